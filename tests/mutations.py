@@ -42,7 +42,7 @@ class Mutation(NamedTuple):
 KERNELS = "teleport_kernels"
 TRITON, CPU = f"{KERNELS}/backends/triton.py", f"{KERNELS}/csrc/cpu_mix.cpp"
 CSRC, REPORT = "teleport_bench/native/csrc", "teleport_bench/report"
-ROUNDS, NETWORK, STAGES = (f"{CSRC}/{n}" for n in ("rounds.cpp", "network.hpp", "stages.hpp"))
+LEARNING, OPERATIONS, STAGES = (f"{CSRC}/{n}.hpp" for n in ("learning", "operations", "stages"))
 STATISTICS, CLAIMS = f"{REPORT}/statistics.py", f"{REPORT}/items/claims.py"
 MUTATIONS = [
     Mutation(
@@ -181,42 +181,42 @@ MUTATIONS = [
     ),
     Mutation(
         "rows take the noise of the first member",
-        ROUNDS,
+        OPERATIONS,
         "a->noise ? a->noise + member * d : nullptr;",
         "a->noise;",
         "native/test_native.py",
     ),
     Mutation(
         "rows of another member keep the batch before theirs",
-        ROUNDS,
+        LEARNING,
         "const bool fresh = i == 0 || member != a->rows.member[rows[i - 1]];",
         "const bool fresh = i == 0;",
         "native/test_native.py",
     ),
     Mutation(
         "the last of equal logits is the answer",
-        ROUNDS,
+        LEARNING,
         "found &= logits[c][b] < own;",
         "found &= logits[c][b] <= own;",
         "native/test_native.py",
     ),
     Mutation(
         "a term of 1 / eta is one of eta",
-        ROUNDS,
+        OPERATIONS,
         "lr == 0 ? 0 : factor / lr",
         "lr == 0 ? 0 : factor * lr",
         "algorithms/test_algorithms.py",
     ),
     Mutation(
         "a ReLU lets every gradient pass",
-        NETWORK,
+        f"{CSRC}/network.hpp",
         "dy[i] = y[i] <= 0 ? Vector{} : dy[i];",
         "dy[i] = y[i] < 0 ? Vector{} : dy[i];",
         "native/test_native.py",
     ),
     Mutation(
         "a layer's gradient forgets the first part of a batch",
-        NETWORK,
+        f"{CSRC}/linear.hpp",
         "put(to, old ? s + get(to, n) : s, n);",
         "put(to, s, n);",
         "native/test_native.py",

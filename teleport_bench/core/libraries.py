@@ -11,8 +11,5 @@ ROUNDS = Library(
     # for some processors GCC fuses multiplication and addition in several chains of sums, and not
     # in a single one: the bits of a row would depend on how many rows are computed together
     optional=("--param=avoid-fma-max-bits=0",),
-    includes=(
-        *(NATIVE / f"{n}.hpp" for n in ("compress", "network", "normals", "stages", "vector")),
-        *HEADERS,
-    ),
+    includes=(*sorted(NATIVE.glob("*.hpp")), *HEADERS),
 )

@@ -168,7 +168,7 @@ class Rows:
         self.order = torch.argsort(part * n + member, stable=True)
 
     def struct(self, x: Tensor, grad: Tensor, width: int) -> ctypes.Structure:
-        """Fill `Rows` of rounds.cpp. x, grad: (rows, width)."""
+        """Fill `Rows` of rows.hpp. x, grad: (rows, width)."""
         shape = len(self.member), width
         x, grad = checked("x", x, shape, rows=True), checked("grad", grad, shape, rows=True)
         return ROWS(

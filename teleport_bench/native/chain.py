@@ -39,7 +39,7 @@ from teleport_bench.native.calls import (
 )
 
 _LINEAR, _CONV, _RELU, _POOL, _NORM, _FLATTEN, _PICK, _MEAN, _ADD = range(9)
-"""The numbers of kinds of layers in network.hpp."""
+"""The numbers of kinds of layers in layer.hpp."""
 
 _SIMPLE = (Linear, Conv2d, ReLU, MaxPool2d, GroupNorm, Flatten, GlobalAvgPool2d)
 
@@ -57,7 +57,7 @@ def _has(layer: Layer) -> bool:
 
 
 def _table(layers: Sequence[Layer], shape: Shape) -> tuple[list[ctypes.Structure], int]:
-    """Return the table of network.hpp for a chain of layers, and the number of parameters."""
+    """Return the table of layer.hpp for a chain of layers, and the number of parameters."""
     rows, n_params, starts = list[ctypes.Structure](), 0, list[int]()
 
     def put(kind: int, inputs: Shape, outputs: Shape, *sizes: int) -> None:

@@ -1,0 +1,143 @@
+// Convolutions, and their derivatives by the input and by the weights.
+
+#pragma once
+
+#include "layer.hpp"
+
+namespace teleport {
+
+// Copy the rows of an activation, with zeros left and right of each.
+inline void pad(const Vector* x, int64_t rows, int64_t width, int64_t padding, Vector* to) {
+    const int64_t whole = width + 2 * padding;
+    for (int64_t r = 0; r < rows; ++r, to += whole, x += width) {
+        std::fill(to, to + padding, Vector{});
+        std::copy(x, x + width, to + padding);
+        std::fill(to + padding + width, to + whole, Vector{});
+    }
+}
+
+// y[o][p] = bias[o] + sum over inputs i and kernel places of w[o, i, ky, kx] x[i][p + (ky, kx)].
+// Also the derivative by the input, which is a convolution with the kernel turned round: then the
+// strides of w swap roles and `turn` is -1. x has its rows padded; rows above and below are skipped.
+struct Convolution {
+    int64_t inputs, height, padded;        // of x
+    int64_t outputs, out_height, out_width;  // of y
+    int64_t size, above;                   // kernel; padding on each side
+    int64_t by_output, by_input, turn;     // strides of w
+
+    // Write the weights of N outputs next to each other, for each input and place of the kernel.
+    template <int N> [[gnu::optimize("no-tree-vectorize")]] void pack(const float* w, float* to) const {
+        for (int64_t i = 0; i < inputs; ++i, w += by_input)
+            for (int64_t k = 0; k < size * size; ++k, to += N)
+                for (int n = 0; n < N; ++n) to[n] = w[n * by_output + turn * k];
+    }
+
+    // a: packed weights.
+    template <int N, int P>
+    void tile(const Vector* x, const float* a, const float* bias, Vector* y, int64_t o, int64_t r,
+              int64_t c) const {
+        Vector s[N][P];
+        UNROLLED for (int n = 0; n < N; ++n)
+            for (int p = 0; p < P; ++p) s[n][p] = splat(bias ? bias[o + n] : 0.0f);
+        const int64_t first = std::max<int64_t>(0, above - r);
+        const int64_t last = std::min(size, height + above - r);
+        const int64_t left = std::max<int64_t>(0, above - c - (P - 1));  // before it are only zeros
+        const int64_t columns = std::min(size, padded - above - c) - left;
+        for (int64_t i = 0; i < inputs; ++i) {
+            const Vector* line = x + (i * height + r + first - above) * padded + c + left;
+            const float* w = a + ((i * size + first) * size + left) * N;
+            for (int64_t ky = first; ky < last; ++ky, line += padded, w += size * N)
+                for (int64_t kx = 0; kx < columns; ++kx) {
+                    Vector v[P];
+                    for (int p = 0; p < P; ++p) v[p] = line[kx + p];
+                    for (int n = 0; n < N; ++n)
+                        for (int p = 0; p < P; ++p) s[n][p] += w[kx * N + n] * v[p];
+                }
+        }
+        UNROLLED for (int n = 0; n < N; ++n)
+            for (int p = 0; p < P; ++p)
+                y[((o + n) * out_height + r) * out_width + c + p] = s[n][p];
+    }
+
+    // A tile has few places and many filters: each value is loaded once for all of these.
+    ONCE void run(const Vector* x, const float* w, const float* bias, Vector* y) const {
+        constexpr int MANY = 4 * WIDE_TILE / TILE;
+        static thread_local std::vector<float> packed;
+        packed.resize(std::max<size_t>(packed.size(), inputs * size * size * MANY));
+        in_tiles<MANY>(outputs, [&](int64_t o, auto many) {
+            pack<many.value>(w + o * by_output, packed.data());
+            in_tiles<TILE / 4>(out_width, [&](int64_t c, auto wide) {
+                for (int64_t r = 0; r < out_height; ++r)
+                    tile<many.value, wide.value>(x, packed.data(), bias, y, o, r, c);
+            });
+        });
+    }
+};
+
+inline void convolution(const Layer& l, const float* w, const Vector* x, Vector* y,
+                        Vector* spare) {
+    const int64_t K = l.size;
+    if (l.padding) pad(x, l.channels * l.height, l.width, l.padding, spare);
+    Convolution{l.channels, l.height,     l.padded(),  l.filters,          l.out_height,
+                l.out_width, K,           l.padding,   l.channels * K * K, K * K,
+                1}
+        .run(l.padding ? spare : x, w, w + l.filters * l.channels * K * K, y);
+}
+
+inline void convolution_input(const Layer& l, const float* w, const Vector* dy, Vector* dx,
+                              Vector* spare) {
+    const int64_t K = l.size, margin = K - 1 - l.padding;
+    pad(dy, l.filters * l.out_height, l.out_width, margin, spare);
+    Convolution{l.filters, l.out_height, l.out_width + 2 * margin, l.channels, l.height,
+                l.width,   K,            margin,                   K * K,      l.channels * K * K,
+                -1}
+        .run(spare, w + K * K - 1, nullptr, dx);
+}
+
+ONCE void convolution_weights(const Layer& l, const Vector* x, const Vector* dy, float* dw,
+                                bool more, Vector* spare) {
+    const int64_t K = l.size, C = l.channels, H = l.height, W = l.padded();
+    const int64_t places = l.out_height * l.out_width;
+    if (l.padding) pad(x, C * H, l.width, l.padding, spare);
+    const Vector* const in = l.padding ? spare : x;
+    const auto store = [&](float* to, Vector s) { *to = more ? *to + sum(s) : sum(s); };
+    const auto strip = [&](auto wide) {  // kernel columns at once
+        constexpr int N = wide.value;
+        return [&](int64_t kx) {
+            in_tiles<WIDE_TILE / N>(l.filters, [&](int64_t f, auto many) {
+                constexpr int M = many.value;
+                for (int64_t c = 0; c < C; ++c)
+                    for (int64_t ky = 0; ky < K; ++ky) {
+                        Vector s[M][N] = {};
+                        const int64_t first = std::max<int64_t>(0, l.padding - ky);
+                        const int64_t last = std::min(l.out_height, H + l.padding - ky);
+                        for (int64_t r = first; r < last; ++r) {
+                            const Vector* line = in + (c * H + r + ky - l.padding) * W + kx;
+                            const Vector* d = dy + f * places + r * l.out_width;
+                            for (int64_t p = 0; p < l.out_width; ++p) {
+                                Vector v[N];
+                                for (int n = 0; n < N; ++n) v[n] = line[p + n];
+                                UNROLLED for (int m = 0; m < M; ++m)
+                                    for (int n = 0; n < N; ++n)
+                                        s[m][n] += d[m * places + p] * v[n];
+                            }
+                        }
+                        UNROLLED for (int m = 0; m < M; ++m)
+                            for (int n = 0; n < N; ++n)
+                                store(dw + (((f + m) * C + c) * K + ky) * K + kx + n, s[m][n]);
+                    }
+            });
+        };
+    };
+    int64_t kx = 0;
+    for (; kx + 5 <= K; kx += 5) strip(Size<5>())(kx);
+    for (; kx + 3 <= K; kx += 3) strip(Size<3>())(kx);
+    for (; kx < K; ++kx) strip(Size<1>())(kx);
+    for (int64_t f = 0; f < l.filters; ++f) {
+        Vector s = {};
+        for (int64_t p = 0; p < places; ++p) s += dy[f * places + p];
+        store(dw + l.filters * C * K * K + f, s);
+    }
+}
+
+}  // namespace teleport

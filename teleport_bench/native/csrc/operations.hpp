@@ -1,0 +1,258 @@
+// The other operations of a round: gradients of quadratics, sums of tensors, AdamW, compression.
+
+#pragma once
+
+#include "compress.hpp"
+#include "rows.hpp"
+#include "vector.hpp"
+
+namespace teleport {
+
+constexpr int64_t COLUMNS = 1024;  // of a sum at a time: in the first-level cache
+
+#ifdef __clang__  // which fuses nothing across statements
+#define ROUNDED
+#else
+#define ROUNDED [[gnu::optimize("fp-contract=off")]]
+#endif
+
+// out <- c_1 x_1 + .. + c_N x_N for N terms, each product rounded before it is added, as torch does it.
+template <int N>
+ROUNDED static void add_first(const float* const* x, const float* c, float* __restrict out, int64_t n) {
+    const float *const a = x[0], *const b = x[N > 1], *const d = x[N > 2 ? 2 : 0];
+    for (int64_t i = 0; i < n; ++i) {
+        float sum = c[0] * a[i];
+        if (N > 1) {
+            const float product = c[1] * b[i];
+            sum = sum + product;
+        }
+        if (N > 2) {
+            const float product = c[2] * d[i];
+            sum = sum + product;
+        }
+        out[i] = sum;
+    }
+}
+
+// out <- out + c x.
+ROUNDED static void add_term(float c, const float* __restrict x, float* __restrict out, int64_t n) {
+    for (int64_t i = 0; i < n; ++i) {
+        const float product = c * x[i];
+        out[i] = out[i] + product;
+    }
+}
+
+// H x - linear + noise, with H a number (pitch 0) or symmetric with lines of `pitch` values.
+struct Quadratic {
+    Rows rows;
+    int64_t dim, pitch;
+    const float *hessian, *linear;
+    const float* noise;   // (members, dim), or null
+    const int64_t* node;  // (members)
+};
+
+// R rows of one member at a time: one row alone waits for each sum before the next term.
+template <int R> ONCE void quadratic_block(const Quadratic* a, const int64_t* rows) {
+    const int64_t d = a->dim, member = a->rows.member[rows[0]];
+    const float *x[R], *const linear = a->linear + a->node[member] * d;
+    const float* const noise = a->noise ? a->noise + member * d : nullptr;
+    float* g[R];
+    for (int r = 0; r < R; ++r) {
+        x[r] = a->rows.x + rows[r] * a->rows.x_stride;
+        g[r] = a->rows.grad + rows[r] * a->rows.grad_stride;
+    }
+    const Vector* const lines = (const Vector*)(a->hessian + a->node[member] * d * a->pitch);
+    const int64_t stride = a->pitch / V, columns = (d + V - 1) / V;
+    in_tiles<4>(columns, [&](int64_t j, auto wide) {
+        constexpr int N = wide.value;
+        Vector s[R][N] = {};
+        for (int64_t i = 0; i < d; ++i) {
+            Vector line[N];
+            for (int n = 0; n < N; ++n) line[n] = lines[i * stride + j + n];
+            for (int r = 0; r < R; ++r)
+                for (int n = 0; n < N; ++n) s[r][n] += x[r][i] * line[n];
+        }
+        for (int r = 0; r < R; ++r)
+            for (int n = 0; n < N; ++n) {
+                const int64_t at = (j + n) * V, count = std::min<int64_t>(V, d - at);
+                const Vector exact = s[r][n] - get(linear + at, count);
+                put(g[r] + at, exact + (noise ? get(noise + at, count) : Vector{}), count);
+            }
+    });
+}
+
+ONCE void quadratic_rows(const Quadratic* a, const int64_t* rows, int64_t n_rows) {
+    const auto member = [&](int64_t i) { return a->rows.member[rows[i]]; };
+    if (a->pitch) {
+        constexpr int R = VECTOR_BYTES == 64 ? 4 : 2;  // there are registers for 4 R sums
+        for (int64_t i = 0; i < n_rows;)
+            if (i + R <= n_rows && member(i) == member(i + R - 1))  // sorted by member
+                quadratic_block<R>(a, rows + i), i += R;
+            else
+                quadratic_block<1>(a, rows + i++);
+        return;
+    }
+    for (int64_t i = 0; i < n_rows; ++i) {
+        const float* __restrict const x = a->rows.x + rows[i] * a->rows.x_stride;
+        float* __restrict const g = a->rows.grad + rows[i] * a->rows.grad_stride;
+        const float* const linear = a->linear + a->node[member(i)] * a->dim;
+        const float* const noise = a->noise ? a->noise + member(i) * a->dim : nullptr;
+        const float h = a->hessian[a->node[member(i)]];
+        if (noise)
+            for (int64_t c = 0; c < a->dim; ++c) g[c] = (h * x[c] - linear[c]) + noise[c];
+        else  // the sum with 0 is never -0
+            for (int64_t c = 0; c < a->dim; ++c) g[c] = (h * x[c] - linear[c]) + 0.0f;
+    }
+}
+
+extern "C" void teleport_quadratic(const Quadratic* a) {
+    const Rows& rows = a->rows;
+    in_pieces(mixer->run, rows.threads, rows.n, [&](int64_t, int64_t first, int64_t last) {
+        quadratic_rows(a, rows.order + first, last - first);
+    });
+}
+
+// A term c x of a sum; c = factor lr^power, with power -1, 0 or 1 and lr of the row.
+struct Term {
+    const float* x;
+    int64_t x_stride;
+    float factor;
+    int32_t power;
+    float coefficient(float lr) const {
+        return !power ? factor : power > 0 ? factor * lr : lr == 0 ? 0 : factor / lr;
+    }
+};
+
+struct Sum {
+    int64_t rows, width, n_terms;
+    const Term* terms;
+    const float* lr;  // (rows)
+    float* out;
+    int64_t out_stride, threads;
+};
+
+ONCE static void combine_part(const Sum* a, int64_t row, int64_t from) {
+    const int64_t n = std::min(COLUMNS, a->width - from);
+    float* const out = a->out + row * a->out_stride + from;
+    const auto x = [&](int64_t j) {
+        return a->terms[j].x + row * a->terms[j].x_stride + from;
+    };
+    const auto c = [&](int64_t j) { return a->terms[j].coefficient(a->lr[row]); };
+    const int64_t first = std::min<int64_t>(a->n_terms, 3);
+    const float* near[3];
+    float factors[3];
+    for (int64_t j = 0; j < first; ++j) near[j] = x(j), factors[j] = c(j);
+    (first == 1 ? add_first<1> : first == 2 ? add_first<2> : add_first<3>)(near, factors, out, n);
+    for (int64_t j = 3; j < a->n_terms; ++j) add_term(c(j), x(j), out, n);
+}
+
+extern "C" void teleport_combine(const Sum* a) {
+    const int64_t parts = (a->width + COLUMNS - 1) / COLUMNS;
+    in_pieces(mixer->run, a->threads, a->rows * parts, [&](int64_t, int64_t first, int64_t last) {
+        for (int64_t i = first; i < last; ++i) combine_part(a, i / parts, i % parts * COLUMNS);
+    });
+}
+
+// The directions of AdamW. kept: the moments m and v of each row, and the number of its steps.
+struct AdamW {
+    int64_t rows, width;
+    const float* grad;
+    int64_t grad_stride;
+    float* kept;
+    int64_t kept_stride;
+    float* out;
+    int64_t out_stride;
+    double beta1, beta2, eps;
+    int64_t threads;
+};
+
+// Every product is rounded: what the compiler fuses may depend on where a row lies.
+ROUNDED static void adamw_row(const AdamW* a, int64_t row) {
+    const float* __restrict const g = a->grad + row * a->grad_stride;
+    float* __restrict const m = a->kept + row * a->kept_stride;
+    float* __restrict const v = m + a->width;
+    float* __restrict const out = a->out + row * a->out_stride;
+    const double step = v[a->width] += 1;
+    const float old1 = a->beta1, old2 = a->beta2, new1 = 1 - a->beta1, new2 = 1 - a->beta2;
+    const float scale = 1 / (1 - std::pow(a->beta1, step)), eps = a->eps;
+    const float root = 1 / std::sqrt(1 - std::pow(a->beta2, step));
+    for (int64_t i = 0; i < a->width; ++i) {
+        const float m_old = old1 * m[i], m_new = new1 * g[i];
+        const float v_old = old2 * v[i], v_new = new2 * g[i] * g[i];
+        m[i] = m_old + m_new;
+        v[i] = v_old + v_new;
+        const float above = scale * m[i], below = root * std::sqrt(v[i]);
+        out[i] = above / (below + eps);
+    }
+}
+
+extern "C" void teleport_adamw(const AdamW* a) {
+    in_pieces(mixer->run, a->threads, a->rows, [&](int64_t, int64_t first, int64_t last) {
+        for (int64_t row = first; row < last; ++row) adamw_row(a, row);
+    });
+}
+
+struct Compress {
+    int64_t rows, width;
+    const float* x;
+    int64_t x_stride;
+    float* out;
+    int64_t out_stride;
+    const int64_t *key, *member;
+    int64_t kind;  // top-k, random-k, sign, QSGD
+    int64_t kept, levels, bucket, threads;
+};
+
+// QSGD's rounding of the entries from `from` to `end`, which share a scale.
+static void round_bucket(const Compress* a, const float* __restrict x, float* __restrict out,
+                         int64_t key, int64_t from, int64_t end) {
+    uint32_t bits = 0;
+    for (int64_t i = from; i < end; ++i) bits = std::max(bits, magnitude(x[i]));
+    float most;
+    std::memcpy(&most, &bits, sizeof most);
+    const double unit = double(most) / a->levels, top = double(a->levels);
+    const double divisor = most == 0 ? 1 : unit;
+    int32_t random[COLUMNS];  // less 2^31: signed numbers are converted by one instruction
+    for (; from < end; from += COLUMNS) {
+        const int64_t count = std::min(COLUMNS, end - from);
+        for (int64_t i = 0; i < count; ++i)
+            random[i] = int32_t(hashed(key, from + i) ^ 0x80000000u);
+        for (int64_t i = 0; i < count; ++i) {
+            const float v = x[from + i];
+            const double steps = std::fabs(v) / divisor + (random[i] * 0x1p-32 + 0.5);
+            // below 2^31, whose truncation is one instruction for many numbers
+            const double level = int32_t(std::min(top, steps));
+            out[from + i] = std::copysign(float(level * unit), v);
+        }
+    }
+}
+
+static void compress_row(const Compress* a, int64_t row) {
+    const float* __restrict const x = a->x + row * a->x_stride;
+    float* __restrict const out = a->out + row * a->out_stride;
+    const int64_t n = a->width, key = a->key[a->member[row]];
+    if (a->kind < 2 && a->kept == n) {
+        std::memcpy(out, x, n * sizeof(float));
+    } else if (a->kind == 0) {
+        keep_largest(x, out, n, a->kept, [&](int64_t i) { return magnitude(x[i]); });
+    } else if (a->kind == 1) {
+        keep_largest(x, out, n, a->kept, [&](int64_t i) { return hashed(key, i); });
+    } else if (a->kind == 2) {
+        double sums[8] = {};  // as one sum would wait for each addition
+        for (int64_t i = 0; i < n; ++i) sums[i & 7] += std::fabs(x[i]);
+        for (int j = 1; j < 8; ++j) sums[0] += sums[j];
+        const float mean = float(sums[0] / n);
+        for (int64_t i = 0; i < n; ++i) out[i] = x[i] < 0 ? -mean : mean;
+    } else {
+        for (int64_t from = 0; from < n; from += a->bucket)
+            round_bucket(a, x, out, key, from, std::min(n, from + a->bucket));
+    }
+}
+
+extern "C" void teleport_compress(const Compress* a) {
+    in_pieces(mixer->run, a->threads, a->rows, [&](int64_t, int64_t first, int64_t last) {
+        for (int64_t row = first; row < last; ++row) compress_row(a, row);
+    });
+}
+
+}  // namespace teleport
