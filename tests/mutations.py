@@ -189,8 +189,8 @@ MUTATIONS = [
     Mutation(
         "rows of another member keep the batch before theirs",
         LEARNING,
-        "const bool fresh = i == 0 || member != a->rows.member[rows[i - 1]];",
-        "const bool fresh = i == 0;",
+        "if (member != loaded)",
+        "if (loaded < 0)",
         "native/test_native.py",
     ),
     Mutation(
@@ -209,17 +209,31 @@ MUTATIONS = [
     ),
     Mutation(
         "a ReLU lets every gradient pass",
-        f"{CSRC}/network.hpp",
-        "dy[i] = y[i] <= 0 ? Vector{} : dy[i];",
-        "dy[i] = y[i] < 0 ? Vector{} : dy[i];",
+        f"{CSRC}/vector.hpp",
+        "~(y <= 0)",
+        "~(y < 0)",
         "native/test_native.py",
     ),
     Mutation(
         "a layer's gradient forgets the first part of a batch",
         f"{CSRC}/linear.hpp",
-        "put(to, old ? s + get(to, n) : s, n);",
-        "put(to, s, n);",
+        "if (w.more)",
+        "if (false)",
         "native/test_native.py",
+    ),
+    Mutation(
+        "a fused stage skips a tensor of the state",
+        f"{CSRC}/rounds.cpp",
+        "three->second.until >= last",
+        "s + 2 >= begins[last]",
+        "native/test_stages.py",
+    ),
+    Mutation(
+        "a fused stage skips a tensor that a later call reads",
+        f"{CSRC}/rounds.cpp",
+        "if (!m || m->x == tensor || m->grad == tensor || m->momentum == tensor)",
+        "if (!m)",
+        "native/test_stages.py",
     ),
     Mutation(
         "a sum begins before its neighbours have stepped",

@@ -129,7 +129,7 @@ class NativeNetwork:
             ctypes.byref(self._net), WORD(math.prod(input_shape)), WORD(batch)
         )
         self._threads = torch.get_num_threads()
-        self._memory = torch.empty(self._threads * space, dtype=torch.uint8)
+        self._memory = torch.empty(self._threads, space, dtype=torch.uint8)
 
     @staticmethod
     def supports(network: Chain) -> bool:
@@ -208,6 +208,7 @@ class NativeNetwork:
             views,
             *of_nodes,
             self._memory.data_ptr(),
+            self._memory.shape[1],
         )
         keep = (self, rows, x, grad, ids, images, node, weights)
         return Call(self._library.teleport_gradient, arguments, "gradient", keep)
@@ -233,6 +234,7 @@ class NativeNetwork:
             right.data_ptr(),
             self._threads,
             self._memory.data_ptr(),
+            self._memory.shape[1],
         )
         self._library.teleport_score(ctypes.byref(arguments))
         return loss / samples, right / samples

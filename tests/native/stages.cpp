@@ -32,20 +32,17 @@ void count(const Round& r, const int64_t* rows, int64_t n, int64_t stage) {
     for (int64_t i = 0; i < n; ++i) *r.wrong += r.made[rows[i]]++ != 3 * r.number + stage;
 }
 
-void gradient(const void* a, char*, const int64_t* rows, int64_t n, int64_t) {
-    const Round& r = *(const Round*)a;
+void gradient(const Round& r, char*, const int64_t* rows, int64_t n) {
     count(r, rows, n, 0);
     linger(rows[0], r.number);
 }
 
-void step(const void* a, char* shared, const int64_t* rows, int64_t n, int64_t) {
-    const Round& r = *(const Round*)a;
+void step(const Round& r, char* shared, const int64_t* rows, int64_t n) {
     count(r, rows, n, 1);
     for (int64_t i = 0; i < n; ++i) ((volatile int64_t*)shared)[rows[i]] = r.number;
 }
 
-void sum(const void* a, char* shared, const int64_t* rows, int64_t n, int64_t) {
-    const Round& r = *(const Round*)a;
+void sum(const Round& r, char* shared, const int64_t* rows, int64_t n) {
     count(r, rows, n, 2);
     for (int again = 0; again < 2; ++again) {
         for (int64_t i = 0; i < n; ++i)
@@ -74,10 +71,12 @@ extern "C" int64_t make_stages(int64_t threads, int64_t rows, const int64_t* ord
     }
     std::vector<Stage> stages;
     for (int64_t t = 0; t < rounds; ++t) {
-        const int which = t % 2;
-        stages.push_back({gradient, &each[t], 1});
-        stages.push_back({step, &each[t], 2, which});
-        stages.push_back({sum, &each[t], 2, which, &needs[t]});
+        const auto of_round = [t, r = &each[t]](auto make) {
+            return [=](Turn& turn) { make(*r, turn.shared[t % 2], turn.rows, turn.n); };
+        };
+        stages.push_back({of_round(gradient), 1});
+        stages.push_back({of_round(step), 2});
+        stages.push_back({of_round(sum), 2, &needs[t]});
     }
     std::vector<int64_t> shared(2 * rows, -1);
     const int64_t bytes = rows * int64_t(sizeof(int64_t));

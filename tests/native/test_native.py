@@ -37,6 +37,10 @@ NETWORKS: dict[str, tuple[Chain, tuple[int, int, int]]] = {
         Chain([Flatten(), Linear(48, 33), ReLU(), Linear(33, 17), ReLU(), ReLU(), Linear(17, 3)]),
         (3, 4, 4),
     ),
+    "wide": (  # inputs in several parts, and outputs in every kind of panel
+        Chain([Flatten(), Linear(200, 131), ReLU(), Linear(131, 80), Linear(80, 24)]),
+        (2, 10, 10),
+    ),
     "relu first": (Chain([ReLU(), Flatten(), ReLU(), Linear(20, 2)]), (1, 4, 5)),
     "pool first": (Chain([MaxPool2d(2), ReLU(), Flatten(), Linear(12, 4)]), (2, 5, 7)),
     "lenet": (lenet((1, 17, 19), 10), (1, 17, 19)),

@@ -20,6 +20,7 @@ from teleport_bench.core.seeds import BLOCK
 from teleport_bench.engine import draws
 from teleport_bench.engine.draws import drawn_ahead
 from teleport_bench.engine.fleet import Fleet
+from teleport_bench.engine.native import NativeEngine
 from teleport_bench.engine.round import TorchEngine
 from teleport_bench.native.calls import POINTER, WORD, Call
 from teleport_kernels import build
@@ -146,6 +147,46 @@ def test_stages_have_the_bits_of_separate_calls(name: str, problem: Any, n: int)
     rounds = 3 * BLOCK + 9
     shared = {"nodes": 14, "problem": problem, "lr": 0.05, "rounds": rounds, "eval_every": 25}
     staged_as_called(n, RunSpec.model_validate(shared | SETTINGS[name]))
+
+
+MLP = DIGITS | {"model": {"name": "mlp", "hidden": [21, 5]}, "batch_size": 37}
+
+
+@pytest.mark.parametrize("n", [1, 3])
+@pytest.mark.parametrize(
+    "settings",
+    [
+        *(SETTINGS[name] for name in ("momentum", "a matrix a round", "few of many", "losses")),
+        {"algorithm": "dsgd", "weight_decay": 0.01},
+        {"algorithm": "dsgd", "schedule": "cosine", "away": {"share": 0.3, "spell": 4}},
+    ],
+)
+def test_fused_stages_have_the_bits_of_separate_calls(settings: dict[str, Any], n: int) -> None:
+    """One thread only has stages if they are fused."""
+    shared = {"nodes": 14, "problem": MLP, "lr": 0.05, "rounds": 2 * BLOCK + 9, "eval_every": 31}
+    staged_as_called(n, RunSpec.model_validate(shared | settings))
+
+
+@pytest.mark.parametrize("use", ["kept", "read again"])
+def test_fused_stages_skip_no_tensor_that_is_needed(
+    use: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def step(_: Any, state: State, r: Any) -> State:
+        x = state["x"]
+        y = r.sgd_mix(x, g := r.gradient(x), None)
+        return {"x": y, "before": x, "g": g} if use == "kept" else {"x": r.sgd_mix(y, g, None)}
+
+    def advance(*arguments: Any, advance: Any = NativeEngine.advance) -> State:
+        state = advance(*arguments)
+        seen.append(torch.stack(list(state.values())))
+        return state
+
+    spec = RunSpec(algorithm="dsgd", nodes=6, problem=MLP, lr=0.05, rounds=150, eval_every=31)
+    monkeypatch.setattr(type(spec.resolve().algorithm), "step", step)
+    monkeypatch.setattr(NativeEngine, "advance", advance)
+    seen: list[torch.Tensor] = []
+    staged_as_called(2, spec)
+    assert torch.equal(*torch.stack(seen).chunk(2))
 
 
 @pytest.mark.parametrize("dim", [1, 1300])

@@ -187,8 +187,9 @@ template <class T, class A> struct Pass {
         for (int v = 0; v < M; ++v)
             for (int p = 0; p < SUMS; ++p) s[v][p] = none;
         for (int64_t e = first; e < last; ++e) {
-            const Y* const row = y + of.indices[e] * of.pitch;
+            const Y* row = y + of.indices[e] * of.pitch;
             const A w = of.weights[e];
+            asm("" : "+r"(row));  // GCC would compute an address for each register
             for (int v = 0; v < M; ++v) {
                 unpack(r, row + at(v));
                 for (int p = 0; p < SUMS; ++p) s[v][p] = s[v][p] + w * r[p];

@@ -9,14 +9,15 @@ namespace teleport {
 
 inline int64_t slices(int64_t samples) { return (samples + V - 1) / V; }
 
-inline int64_t training_space(const Network& net, int64_t features, int64_t batch) {
-    return Worker(net, true, nullptr).size + slices(batch) * features;
-}
-
 constexpr int64_t SLICES = 4;  // slices that a row is evaluated on while its parameters are near
 
-inline int64_t scoring_space(const Network& net, int64_t features) {
-    return Worker(net, false, nullptr).size + SLICES * features;
+// Return the bytes of a thread's memory for gradients and scores.
+extern "C" int64_t teleport_space(const Network* net, int64_t features, int64_t batch) {
+    const int64_t batches = slices(batch) * (features + 1) + features;
+    const int64_t training = Worker(*net, true, nullptr).size + batches;
+    const int64_t scoring = Worker(*net, false, nullptr).size + SLICES * features;
+    constexpr int64_t PAGE = 4096;  // within which a core would prefetch another thread's memory
+    return (std::max(training, scoring) * int64_t(sizeof(Vector)) / PAGE + 2) * PAGE;
 }
 
 struct Gradient {
@@ -27,63 +28,77 @@ struct Gradient {
     int64_t batch, views;
     const int64_t* node;   // (members)
     const float* weights;  // of the nodes' functions; null: all 1
-    Vector* memory;        // (threads, teleport_space)
+    char* memory;          // (threads, space)
+    int64_t space;
 };
 
-extern "C" int64_t teleport_space(const Network* net, int64_t features, int64_t batch) {
-    return std::max(training_space(*net, features, batch), scoring_space(*net, features)) *
-           int64_t(sizeof(Vector));
-}
+// Computes the gradients of a call on one thread, row by row.
+class Learner {
+    const Gradient& a;
+    const int64_t features, n;  // n: slices of a batch
+    Vector* const input;
+    Words* const labels;
+    Worker worker;
+    int64_t loaded = -1;  // the member whose batch is in `input`
 
-ONCE static void gradient_rows(const Gradient* a, const int64_t* rows, int64_t n_rows,
-                               int64_t thread) {
-    const Network& net = *a->net;
-    const Images& set = *a->set;
-    const int64_t features = set.features(), n = slices(a->batch);
-    const int64_t space = training_space(net, features, a->batch);
-    Vector* const input = a->memory + thread * space;
-    Worker worker(net, true, input + n * features);
-    std::vector<int32_t> labels(n * V);
-    std::vector<uint8_t> views(a->views ? V * features : 0);
-    for (int64_t i = 0; i < n_rows; ++i) {
-        const int64_t row = rows[i], member = a->rows.member[row];
-        const bool fresh = i == 0 || member != a->rows.member[rows[i - 1]];
-        const int32_t* const ids = a->ids + member * (a->views ? 2 : 1) * a->batch;
-        const float* const x = a->rows.x + row * a->rows.x_stride;
-        for (int64_t s = 0; fresh && s < n; ++s) {
-            const int64_t count = std::min<int64_t>(V, a->batch - s * V);
-            Vector* const samples = input + s * features;
-            const uint8_t* sample[V];
-            for (int64_t b = 0; b < count && set.pixels; ++b) {
-                sample[b] = set.pixels + ids[s * V + b] * features;
-                if (!a->views) continue;
-                uint8_t* const to = &views[b * features];
-                view(set, sample[b], ids[a->batch + s * V + b], to);
-                sample[b] = to;
+    void load(int64_t member) {
+        const Images& set = *a.set;
+        const int32_t* ids = a.ids + member * (a.views ? 2 : 1) * a.batch;
+        uint8_t* const views = (uint8_t*)(labels + n + worker.size);
+        for (int64_t s = 0; s < n; ++s, ids += V) {
+            const int64_t count = std::min<int64_t>(V, a.batch - s * V);
+            for (int64_t b = 0; b < V; ++b) labels[s][b] = set.labels[ids[std::min(b, count - 1)]];
+            if (!set.pixels) {
+                fetch_values(set, [&](int64_t b) { return ids[b]; }, count, input + s * features);
+                continue;
             }
-            if (set.pixels)
-                fetch(set, sample, count, samples);
-            else
-                fetch_values(set, [&](int64_t b) { return ids[s * V + b]; }, count, samples);
-            for (int64_t b = 0; b < V; ++b)
-                labels[s * V + b] = set.labels[ids[s * V + std::min(b, count - 1)]];
+            const uint8_t* sample[V];
+            for (int64_t b = 0; b < count; ++b) {
+                sample[b] = set.pixels + ids[b] * features;
+                if (!a.views) continue;
+                view(set, sample[b], ids[a.batch + b], views + b * features);
+                sample[b] = views + b * features;
+            }
+            fetch(set, sample, count, input + s * features);
         }
-        float* const grad = a->rows.grad + row * a->rows.grad_stride;
-        const float share = (a->weights ? a->weights[a->node[member]] : 1.0f) / a->batch;
+        loaded = member;
+    }
+
+  public:
+    Learner(const Gradient& a, int64_t thread)
+        : a(a),
+          features(a.set->features()),
+          n(slices(a.batch)),
+          input((Vector*)(a.memory + thread * a.space)),
+          labels((Words*)(input + n * features)),
+          worker(*a.net, true, (Vector*)(labels + n)) {}
+
+    bool can_step() const { return worker.can_step(); }
+
+    // grad <- the gradient at x on the batch of a row. lr: as in `Worker::backward`.
+    ONCE void gradient(int64_t row, const float* x, float* grad, const float* lr = nullptr) {
+        const int64_t member = a.rows.member[row], classes = a.net->classes;
+        if (member != loaded) load(member);
+        const float share = (a.weights ? a.weights[a.node[member]] : 1.0f) / a.batch;
         for (int64_t s = 0, many; s < n; s += many) {
             many = worker.slices(n - s);
             const Vector* const logits = worker.forward(x, input + s * features, many);
             Vector* const d = worker.first_delta();
-            for (int64_t i = s; i < s + many; ++i) {
-                Vector weight;
-                for (int64_t b = 0; b < V; ++b)
-                    weight[b] = i * V + b < a->batch ? share : 0.0f;
-                const int64_t at = (i - s) * net.classes;
-                cross_entropy_back(logits + at, net.classes, &labels[i * V], weight, d + at);
+            for (int64_t i = s, at = 0; i < s + many; ++i, at += classes) {
+                const Vector weight = lanes() < int32_t(a.batch - i * V) ? splat(share) : Vector{};
+                cross_entropy_back(logits + at, classes, labels[i], weight, d + at);
             }
-            worker.backward(x, input + s * features, d, grad, s > 0, many);
+            worker.backward(x, input + s * features, d, grad, s > 0, many,
+                            s + many == n ? lr : nullptr);
         }
     }
+};
+
+ONCE void gradient_rows(const Gradient* a, const int64_t* rows, int64_t n, int64_t thread) {
+    Learner learner(*a, thread);
+    const Rows& r = a->rows;
+    for (const int64_t* row = rows; row < rows + n; ++row)
+        learner.gradient(*row, r.x + *row * r.x_stride, r.grad + *row * r.grad_stride);
 }
 
 extern "C" void teleport_gradient(const Gradient* a) {
@@ -102,7 +117,8 @@ struct Score {
     int64_t samples;
     double *loss, *right;  // (rows): sums over the samples
     int64_t threads;
-    Vector* memory;
+    char* memory;  // (threads, space)
+    int64_t space;
 };
 
 // Sums over samples are taken slice by slice in order, so that threads do not change them.
@@ -110,11 +126,10 @@ extern "C" void teleport_score(const Score* a) {
     const Network& net = *a->net;
     const Images& set = *a->set;
     const int64_t features = set.features(), n = slices(a->samples);
-    const int64_t space = scoring_space(net, features);
     std::vector<double> loss(n * a->rows), right(n * a->rows);
     const int64_t groups = (n + SLICES - 1) / SLICES;
     in_pieces(mixer->run, a->threads, groups, [&](int64_t thread, int64_t begin, int64_t end) {
-        Vector* const input = a->memory + thread * space;
+        Vector* const input = (Vector*)(a->memory + thread * a->space);
         Worker worker(net, false, input + SLICES * features);
         std::vector<Vector> spare(net.classes);
         for (int64_t group = begin; group < end; ++group) {

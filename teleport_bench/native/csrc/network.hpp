@@ -17,14 +17,12 @@ namespace teleport {
 
 // Comparisons are written so that a NaN stays one.
 
-inline Vector positive(Vector x) { return x < 0 ? Vector{} : x; }
-
 inline void relu(int64_t n, const Vector* x, Vector* y) {
     for (int64_t i = 0; i < n; ++i) y[i] = positive(x[i]);
 }
 
 inline void relu_input(int64_t n, const Vector* y, Vector* dy) {
-    for (int64_t i = 0; i < n; ++i) dy[i] = y[i] <= 0 ? Vector{} : dy[i];
+    for (int64_t i = 0; i < n; ++i) dy[i] = passed(y[i], dy[i]);
 }
 
 // Calls visit(output, first of its window, size) for every window. The compiler knows the usual size.
@@ -57,7 +55,7 @@ inline void pool_input(const Layer& l, const Vector* x, const Vector* y, const V
     if (l.height % l.size || l.width % l.size) std::fill(dx, dx + l.inputs(), Vector{});
     windows(l, [&](int64_t o, int64_t from, auto size) {
         const Vector best = y[o];
-        Vector left = clipped ? (best <= 0 ? Vector{} : dy[o]) : dy[o];
+        Vector left = clipped ? passed(best, dy[o]) : dy[o];
         for (int64_t a = 0; a < size; ++a)
             for (int64_t b = 0; b < size; ++b) {
                 const int64_t i = from + a * l.width + b;
@@ -193,17 +191,16 @@ template <typename T>
 ONCE void fetch(const Images& set, const T* (&sample)[V], int64_t n, Vector* to) {
     std::fill(sample + n, sample + V, sample[n - 1]);
     const int64_t features = set.features();
+    const float *const scale = set.scale, *const shift = set.shift;
     int64_t i = 0;
     for (; i + V <= features; i += V) {
         Vector block[V];
         for (int64_t b = 0; b < V; ++b) block[b] = widened(sample[b] + i);
         transpose(block);
-        for (int64_t p = 0; p < V; ++p)
-            to[i + p] = block[p] * set.scale[i + p] + set.shift[i + p];
+        for (int64_t p = 0; p < V; ++p) to[i + p] = block[p] * scale[i + p] + shift[i + p];
     }
     for (; i < features; ++i)
-        for (int64_t b = 0; b < V; ++b)
-            to[i][b] = float(sample[b][i]) * set.scale[i] + set.shift[i];
+        for (int64_t b = 0; b < V; ++b) to[i][b] = float(sample[b][i]) * scale[i] + shift[i];
 }
 
 // Load n <= V samples by their numbers, which are floats.
@@ -270,6 +267,9 @@ class Worker {
     // Return how many slices to take at once if n are left.
     int64_t slices(int64_t n) const { return in_pairs ? std::min<int64_t>(2, n) : 1; }
 
+    // Whether `backward` can write the result of a plain SGD step, as linear layers can.
+    bool can_step() const { return in_pairs; }
+
     // Return the logits of so many slices, (slices, classes).
     const Vector* forward(const float* row, const Vector* input, int64_t slices) {
         for (int64_t i = 0; i < net.n_layers; ++i) {
@@ -279,10 +279,10 @@ class Worker {
             Vector* y = at[i + 1];
             if (added[i]) std::copy(x, x + l.inputs(), held);
             switch (l.kind) {
-                case LINEAR: (slices == 2 ? linear<2> : linear<1>)(l, p, x, y); break;
+                case LINEAR: (slices == 2 ? linear<2> : linear<1>)(l, p, x, y, between(i + 1)); break;
                 case CONV: convolution(l, p, x, y, spare); break;
                 case RELU:
-                    if (!clipped(i + 1)) relu(slices * l.outputs(), x, y);
+                    if (!clipped(i + 1) && !between(i)) relu(slices * l.outputs(), x, y);
                     break;
                 case POOL: pool(l, x, y, clipped(i)); break;
                 case NORM: norm(l, p, x, y, stats[i]); break;
@@ -296,9 +296,9 @@ class Worker {
     }
 
     // Compute the gradient of the row from that of the logits, after `forward`. more: add it to what
-    // is there. `d` is overwritten.
+    // is there. `d` is overwritten. lr: write row - lr gradient instead, if `can_step`; or null.
     void backward(const float* row, const Vector* input, Vector* d, float* grad, bool more,
-                  int64_t slices) {
+                  int64_t slices, const float* lr) {
         for (int64_t i = net.n_layers - 1, flip = 0; i >= 0; --i) {
             const Layer& l = net.layers[i];
             const Vector *x = here(i, input), *y = here(i + 1, input);
@@ -308,15 +308,18 @@ class Worker {
             const bool needed = i > first_with_parameters;
             switch (l.kind) {
                 case LINEAR:
-                    (slices == 2 ? linear_weights<2> : linear_weights<1>)(l, x, d, g, more, spare);
-                    if (needed) (slices == 2 ? linear_input<2> : linear_input<1>)(l, p, d, dx);
+                    (slices == 2 ? linear_weights<2> : linear_weights<1>)(l, x, d, g, more, p, lr,
+                                                                          spare);
+                    if (!needed) return;
+                    (slices == 2 ? linear_input<2> : linear_input<1>)(l, p, d, dx,
+                                                                      between(i - 1) ? x : nullptr);
                     break;
                 case CONV:
                     convolution_weights(l, x, d, g, more, spare);
                     if (needed) convolution_input(l, p, d, dx, spare);
                     break;
                 case RELU:
-                    if (!clipped(i + 1)) relu_input(slices * l.outputs(), y, d);
+                    if (!clipped(i + 1) && !between(i)) relu_input(slices * l.outputs(), y, d);
                     continue;
                 case POOL: pool_input(l, x, y, d, dx, clipped(i)); break;
                 case NORM: norm_back(l, p, x, stats[i], d, g, more); continue;
@@ -343,6 +346,12 @@ class Worker {
         return i > 0 && i < net.n_layers && net.layers[i].kind == POOL &&
                net.layers[i - 1].kind == RELU && at[i] == at[i - 1];
     }
+    // Whether layer i is a ReLU between linear layers, which do its work.
+    bool between(int64_t i) const {
+        const Layer* const l = net.layers + i;
+        return i > 0 && i + 1 < net.n_layers && l->kind == RELU && l[-1].kind == LINEAR &&
+               l[1].kind == LINEAR;
+    }
     // Flatten changes nothing. ReLU and ADD may overwrite the output of most layers, which do not
     // need it on the way back.
     bool in_place(int64_t i) const {
@@ -364,12 +373,14 @@ inline Vector softmax(const Vector* logits, int64_t classes, Vector& most, Vecto
 }
 
 // d = weight * the gradient of the cross-entropy by the logits.
-inline void cross_entropy_back(const Vector* logits, int64_t classes, const int32_t* label,
-                               Vector weight, Vector* d) {
+inline void cross_entropy_back(const Vector* logits, int64_t classes, Words label, Vector weight,
+                               Vector* d) {
     Vector most;
     const Vector share = weight / softmax(logits, classes, most, d);
-    for (int64_t c = 0; c < classes; ++c) d[c] *= share;
-    for (int64_t b = 0; b < V; ++b) d[label[b]][b] -= weight[b];
+    for (int32_t c = 0; c < classes; ++c) {
+        const Vector part = d[c] * share;
+        d[c] = label == c ? part - weight : part;
+    }
 }
 
 }  // namespace teleport

@@ -146,6 +146,10 @@ ONCE static void combine_part(const Sum* a, int64_t row, int64_t from) {
     for (int64_t j = 3; j < a->n_terms; ++j) add_term(c(j), x(j), out, n);
 }
 
+static void combine_row(const Sum* a, int64_t row) {
+    for (int64_t from = 0; from < a->width; from += COLUMNS) combine_part(a, row, from);
+}
+
 extern "C" void teleport_combine(const Sum* a) {
     const int64_t parts = (a->width + COLUMNS - 1) / COLUMNS;
     in_pieces(mixer->run, a->threads, a->rows * parts, [&](int64_t, int64_t first, int64_t last) {

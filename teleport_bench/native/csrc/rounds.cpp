@@ -8,6 +8,7 @@
 #include <array>
 #include <map>
 #include <memory>
+#include <optional>
 #include <vector>
 
 using namespace teleport;
@@ -58,36 +59,119 @@ const int64_t* teleport_sizes() {
         sizeof(Compress), sizeof(Copy), sizeof(Call)};
     return sizes;
 }
+}
+
+// A line of memory, at which buffers begin.
+struct alignas(64) Line {
+    float values[16];
+};
+
+// The sum of a mix, the gradient at its result, and the step of the next mix, as one stage. A row
+// passes all three while it is in the cache, and only the step's result is written to memory. The
+// tensors between them are skipped, so a replay must go on until later calls have overwritten them.
+struct Fused {
+    const Mix *sum, *step;
+    const Gradient* gradient;
+    int64_t mix_phase, gradient_phase;
+    int from;       // the buffer that the sum reads
+    int64_t until;  // the last of these later calls
+
+    void make(Turn& turn) const {
+        static thread_local std::vector<Line> own;
+        own.resize(std::max<size_t>(own.size(), sum->width / 16 + 1));
+        float *const x = (float*)own.data(), *const y = (float*)turn.shared[1 - from];
+        Mix to_x = *sum, in_y = *step;
+        to_x.out = x, to_x.out_stride = 0;
+        in_y.x = x, in_y.x_stride = 0;
+        in_y.grad = y, in_y.grad_stride = mixer->space(step) / step->k / sizeof(float);
+        Learner learner(*gradient, turn.thread);
+        const bool plain = !step->momentum && step->decay == 0 && learner.can_step();
+        for (const int64_t* row = turn.rows; row < turn.rows + turn.n; ++row) {
+            mixer->sum(&to_x, turn.shared[from], row, 1);
+            turn.count(mix_phase);
+            const float* const lr = plain ? (const float*)step->lr + *row : nullptr;
+            learner.gradient(*row, x, y + *row * in_y.grad_stride, lr);
+            turn.count(gradient_phase);
+            if (!plain) mixer->step(&in_y, y, row, 1);
+        }
+    }
+};
 
 // The calls of a block of rounds, and the same as stages, unless they are better made call by call.
 struct Tape {
     std::vector<Call> calls;
     std::unique_ptr<Groups> groups;  // or null: call by call
     std::vector<Stage> stages;
-    std::vector<int64_t> begins;  // of each call's stages, and their end
+    std::vector<int64_t> begins;     // of each call's stages, and their end
+    std::map<int64_t, Fused> fused;  // by the first of the three stages that each replaces
     std::map<std::array<const int64_t*, 4>, Needs> needs;  // by two matrices
     int64_t shared = 0;  // bytes of one of the two buffers
     bool moves = false;  // whether matrices are others in every block
 
-    void add(const Call& call, decltype(Stage::make) make, int which = 0,
-             const Needs* needed = nullptr) {
-        stages.push_back({make, call.arguments, call.phase, which, needed});
+    // Return the arguments of call i if it is one of this function, and else null.
+    template <class Result, class Arguments>
+    const Arguments* of(Result (*function)(const Arguments*), size_t i) const {
+        const bool found = i < calls.size() && (void*)calls[i].run == (void*)function;
+        return found ? (const Arguments*)calls[i].arguments : nullptr;
+    }
+
+    // Return the stages of the calls first .. last - 1.
+    std::vector<Stage> stages_of(int64_t first, int64_t last) const {
+        std::vector<Stage> found;
+        for (int64_t s = begins[first]; s < begins[last]; ++s) {
+            found.push_back(stages[s]);
+            const auto three = fused.find(s);
+            if (three == fused.end() || three->second.until >= last) continue;
+            found.back().make = [three](Turn& turn) { three->second.make(turn); };
+            s += 2;
+        }
+        return found;
     }
 };
 
 // Return whether every row is a block: it needs no other, as in a step without gossip.
 static bool alone(const Mix* m) { return m->n_blocks == m->k; }
 
+constexpr int64_t NEVER = INT64_MAX;
+
+// Return the first call from i on that overwrites a tensor; NEVER if it may be read before.
+static int64_t overwritten(const Tape& tape, int64_t i, const void* tensor) {
+    for (;; ++i)
+        if (const Gradient* g = tape.of(teleport_gradient, i)) {
+            if (g->rows.x == tensor) return NEVER;
+            if (g->rows.grad == tensor) return i;
+        } else {
+            const Mix* m = tape.of(mixer->mix, i);
+            if (!m || m->x == tensor || m->grad == tensor || m->momentum == tensor) return NEVER;
+            if (m->out == tensor) return i;
+        }
+}
+
+// Return the mix of call i fused with the next two calls, if they allow it.
+static std::optional<Fused> fuse(const Tape& tape, int64_t i, int from) {
+    const Mix *const sum = tape.of(mixer->mix, i), *const step = tape.of(mixer->mix, i + 2);
+    const Gradient* const g = tape.of(teleport_gradient, i + 1);
+    if (!g || !step || alone(step)) return {};
+    if (g->rows.x != sum->out || step->x != sum->out || step->grad != g->rows.grad) return {};
+    const int64_t until =
+        std::max(overwritten(tape, i + 3, step->x), overwritten(tape, i + 3, step->grad));
+    if (until == NEVER) return {};
+    return Fused{sum, step, g, tape.calls[i].phase, tape.calls[i + 1].phase, from, until};
+}
+
 // Return whether sums over whole rows, which read y from memory, are no slower than sums over tiles,
 // which have it in the cache. Measured: if a thread's sums read what its core's cache holds, or if
 // rows and neighbours are few. Tiles are better for many equal rows, which they sum once, and for
-// blocks smaller than a thread's rows.
-static bool suits_stages(const Mix* m, int64_t threads) {
+// blocks smaller than a thread's rows. Fused stages save passes over memory, and so win more often.
+static bool suits_stages(const Mix* m, int64_t threads, bool fused) {
     constexpr int64_t NEAR = 2 * 1024 * 1024, FEW_ROWS = 16, FEW_NEIGHBOURS = 8;
+    constexpr int64_t FUSED_BYTES = 16 * 1024 * 1024, FUSED_NEIGHBOURS = 12;
     if (m->dtype || m->source || m->target || m->past) return false;
-    if (alone(m)) return true;
+    if (alone(m)) return threads > 1 || fused;
     if (3 * m->n_runs < m->k) return false;
     const int64_t entries = m->indptr[m->k], read = entries * (mixer->space(m) / m->k);
+    if (fused && entries <= FUSED_NEIGHBOURS * m->k && mixer->space(m) <= FUSED_BYTES) return true;
+    if (threads == 1) return false;
     if (m->k <= FEW_ROWS * threads && entries <= FEW_NEIGHBOURS * m->k) return true;
     int64_t largest = 0;
     for (int64_t b = 0; b < m->n_blocks; ++b)
@@ -99,55 +183,40 @@ static bool suits_stages(const Mix* m, int64_t threads) {
 static bool add_stages(Tape* tape, int64_t rows, int64_t threads) {
     const Mix* before = nullptr;
     int which = 0;
-    for (const Call& call : tape->calls) {
-        const auto is = [&](auto* function) { return call.run == (void (*)(const void*))function; };
+    for (size_t i = 0; i < tape->calls.size(); ++i) {
+        const auto add = [&](auto make, const Needs* needs = nullptr) {
+            tape->stages.push_back({make, tape->calls[i].phase, needs});
+        };
+        const auto add_by_row = [&](auto* arguments, auto* make) {
+            add([=](Turn& t) {
+                for (int64_t r = 0; r < t.n; ++r) make(arguments, t.rows[r]);
+            });
+        };
         tape->begins.push_back(int64_t(tape->stages.size()));
-        if (is(teleport_gradient)) {
-            if (((const Gradient*)call.arguments)->rows.n != rows) return false;
-            tape->add(call, [](const void* a, char*, const int64_t* r, int64_t n, int64_t thread) {
-                gradient_rows((const Gradient*)a, r, n, thread);
-            });
-        } else if (is(teleport_quadratic)) {
-            if (((const Quadratic*)call.arguments)->rows.n != rows) return false;
-            tape->add(call, [](const void* a, char*, const int64_t* r, int64_t n, int64_t) {
-                quadratic_rows((const Quadratic*)a, r, n);
-            });
-        } else if (is(teleport_combine)) {
-            if (((const Sum*)call.arguments)->rows != rows) return false;
-            tape->add(call, [](const void* a, char*, const int64_t* r, int64_t n, int64_t) {
-                const Sum* const sum = (const Sum*)a;
-                for (int64_t i = 0; i < n; ++i)
-                    for (int64_t c = 0; c < sum->width; c += COLUMNS) combine_part(sum, r[i], c);
-            });
-        } else if (is(teleport_adamw)) {
-            if (((const AdamW*)call.arguments)->rows != rows) return false;
-            tape->add(call, [](const void* a, char*, const int64_t* r, int64_t n, int64_t) {
-                for (int64_t i = 0; i < n; ++i) adamw_row((const AdamW*)a, r[i]);
-            });
-        } else if (is(teleport_compress)) {
-            if (((const Compress*)call.arguments)->rows != rows) return false;
-            tape->add(call, [](const void* a, char*, const int64_t* r, int64_t n, int64_t) {
-                for (int64_t i = 0; i < n; ++i) compress_row((const Compress*)a, r[i]);
-            });
-        } else if (is(mixer->mix)) {
-            const Mix* const mix = (const Mix*)call.arguments;
-            if (mix->k != rows || !suits_stages(mix, threads)) return false;
+        if (auto* a = tape->of(teleport_gradient, i); a && a->rows.n == rows) {
+            add([=](Turn& t) { gradient_rows(a, t.rows, t.n, t.thread); });
+        } else if (auto* a = tape->of(teleport_quadratic, i); a && a->rows.n == rows) {
+            add([=](Turn& t) { quadratic_rows(a, t.rows, t.n); });
+        } else if (auto* a = tape->of(teleport_combine, i); a && a->rows == rows) {
+            add_by_row(a, combine_row);
+        } else if (auto* a = tape->of(teleport_adamw, i); a && a->rows == rows) {
+            add_by_row(a, adamw_row);
+        } else if (auto* a = tape->of(teleport_compress, i); a && a->rows == rows) {
+            add_by_row(a, compress_row);
+        } else if (auto* mix = tape->of(mixer->mix, i); mix && mix->k == rows) {
+            const auto three = alone(mix) ? std::nullopt : fuse(*tape, i, which);
+            if (three) tape->fused.emplace(tape->stages.size() + 1, *three);
+            if (!suits_stages(mix, threads, !tape->fused.empty())) return false;
             if (alone(mix)) {
-                tape->add(call, [](const void* a, char*, const int64_t* r, int64_t n, int64_t) {
-                    mixer->alone((const Mix*)a, r, n);
-                });
+                add([=](Turn& t) { mixer->alone(mix, t.rows, t.n); });
                 continue;
             }
             if (!before) before = mix;
             const auto [known, fresh] = tape->needs.try_emplace(
                 {mix->indptr, mix->indices, before->indptr, before->indices});
             if (fresh) known->second = tape->groups->needs(*mix, *before);
-            tape->add(call, [](const void* a, char* y, const int64_t* r, int64_t n, int64_t) {
-                mixer->step((const Mix*)a, y, r, n);
-            }, which);
-            tape->add(call, [](const void* a, char* y, const int64_t* r, int64_t n, int64_t) {
-                mixer->sum((const Mix*)a, y, r, n);
-            }, which, &known->second);
+            add([=](Turn& t) { mixer->step(mix, t.shared[which], t.rows, t.n); });
+            add([=](Turn& t) { mixer->sum(mix, t.shared[which], t.rows, t.n); }, &known->second);
             tape->shared = std::max(tape->shared, mixer->space(mix));
             which = 1 - which;
             before = mix;
@@ -159,11 +228,13 @@ static bool add_stages(Tape* tape, int64_t rows, int64_t threads) {
     return true;
 }
 
+extern "C" {
+
 // order: (rows) as in Rows.
 Tape* teleport_tape(const Call* calls, int64_t n, const int64_t* order, int64_t rows,
                     int64_t threads) {
-    Tape* const tape = new Tape{{calls, calls + n}, {}, {}, {}, {}};
-    if (threads < 2 || rows < threads) return tape;
+    Tape* const tape = new Tape;
+    tape->calls.assign(calls, calls + n);
     tape->groups.reset(new Groups(order, rows, threads));
     if (!add_stages(tape, rows, threads)) tape->groups.reset();
     return tape;
@@ -175,9 +246,8 @@ void teleport_moves(Tape* tape) { tape->moves = true; }
 static void need_anew(Tape* tape, int64_t first, int64_t last) {
     const Mix* before = nullptr;
     for (int64_t i = 0; i < last; ++i) {
-        if (tape->calls[i].run != (void (*)(const void*))mixer->mix) continue;
-        const Mix* const mix = (const Mix*)tape->calls[i].arguments;
-        if (alone(mix)) continue;
+        const Mix* const mix = tape->of(mixer->mix, i);
+        if (!mix || alone(mix)) continue;
         if (!before) before = mix;
         if (i >= first)
             tape->needs.at({mix->indptr, mix->indices, before->indptr, before->indices}) =
@@ -198,11 +268,11 @@ void teleport_replay(Tape* tape, const Copy* copies, int64_t n_copies, int64_t f
     for (int64_t i = 0; i < n_copies; ++i) teleport_copy(copies + i);
     if (tape->groups && !ends) {
         if (tape->moves) need_anew(tape, first, last);
-        static thread_local std::vector<Vector> shared;  // new memory costs as much as some rounds
-        shared.resize(std::max(shared.size(), size_t(2 * tape->shared) / sizeof(Vector)));
-        const int64_t from = tape->begins[first];
-        tape->groups->make(mixer->run, tape->stages.data() + from, tape->begins[last] - from,
-                           (char*)shared.data(), tape->shared, seconds);
+        static thread_local std::vector<Line> shared;  // new memory costs as much as some rounds
+        shared.resize(std::max(shared.size(), size_t(2 * tape->shared) / sizeof(Line)));
+        const std::vector<Stage> stages = tape->stages_of(first, last);
+        tape->groups->make(mixer->run, stages.data(), int64_t(stages.size()), (char*)shared.data(),
+                           tape->shared, seconds);
         return;
     }
     const auto start = Clock::now();

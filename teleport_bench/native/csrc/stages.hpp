@@ -10,6 +10,7 @@
 
 #include "parallel.hpp"
 
+#include <functional>
 #include <memory>
 #include <vector>
 
@@ -26,14 +27,26 @@ struct Needs {
     std::vector<int32_t> begins, ids;
 };
 
+// A thread's work on the rows of a group.
+struct Turn {
+    const int64_t* rows;
+    int64_t n, thread;
+    char* const* shared;  // two buffers that pass between groups
+    double* seconds;      // by phase; null if this turn is not timed
+    Clock::time_point began;
+
+    // Count the time since the last call to a phase.
+    void count(int64_t phase) {
+        if (!seconds) return;
+        const auto now = Clock::now();
+        seconds[phase] += between(began, now);
+        began = now;
+    }
+};
+
 struct Stage {
-    // Makes the stage for n rows. shared: memory that passes between groups; thread: the number of the
-    // thread whose own memory may be used.
-    void (*make)(const void* arguments, char* shared, const int64_t* rows, int64_t n,
-                 int64_t thread);
-    const void* arguments;
+    std::function<void(Turn&)> make;
     int64_t phase;
-    int which = 0;                 // of the two buffers that pass between groups
     const Needs* needs = nullptr;  // null: nothing of other groups
 };
 
@@ -82,18 +95,13 @@ class Groups {
             group.taken.exchange(true, std::memory_order_acquire))
             return false;
         Spent& spent = loop.spent[thread];
-        const bool timed = spent.turns++ % SAMPLE == 0;
-        Clock::time_point began;
-        if (timed) began = Clock::now();
+        Turn turn{order + group.first, group.last - group.first, thread, loop.shared, nullptr, {}};
+        if (spent.turns++ % SAMPLE == 0) turn.seconds = spent.seconds, turn.began = Clock::now();
         const int64_t before = at = group.made.load(std::memory_order_relaxed);
         for (; ready(loop, g, at); group.made.store(++at, std::memory_order_release)) {
             const Stage& stage = loop.stages[at];
-            stage.make(stage.arguments, loop.shared[stage.which], order + group.first,
-                       group.last - group.first, thread);
-            if (!timed) continue;
-            const auto now = Clock::now();
-            spent.seconds[stage.phase] += between(began, now);
-            began = now;
+            stage.make(turn);
+            turn.count(stage.phase);
         }
         group.taken.store(false, std::memory_order_release);
         if (at > before && at == loop.n) --loop.unfinished;

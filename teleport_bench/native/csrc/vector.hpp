@@ -17,6 +17,9 @@ namespace teleport {
 // Compiled once, not again at each of its calls: half of the time that compiling takes.
 #define ONCE [[gnu::noinline]] inline
 
+// The same with all that it calls inline, so that arrays which lambdas share stay in registers.
+#define WHOLE [[gnu::noinline, gnu::flatten]] inline
+
 // A loop over an array of registers: GCC unrolls at most 16 turns by itself, and would keep the
 // array in memory.
 #define UNROLLED _Pragma("GCC unroll 24")
@@ -43,6 +46,13 @@ template <int N> using Size = std::integral_constant<int, N>;
 
 inline Vector splat(float a) { return a - Vector{}; }  // a + 0 would be an addition
 
+// Return 0, 1, ... V - 1.
+inline Words lanes() {
+    Words numbers = {};
+    for (int i = 0; i < V; ++i) numbers[i] = i;
+    return numbers;
+}
+
 inline Vector widened(const uint8_t* from) {
 #if defined(__AVX512F__)
     return (Vector)_mm512_cvtepi32_ps(_mm512_cvtepu8_epi32(_mm_loadu_si128((const __m128i*)from)));
@@ -67,9 +77,7 @@ inline Vector get(const float* from, int64_t n) {
 #ifdef __AVX512F__
     return (Vector)_mm512_maskz_loadu_ps((1u << n) - 1, from);
 #elif defined(__AVX__)
-    static_assert(V == 8);
-    const Words place = {0, 1, 2, 3, 4, 5, 6, 7};
-    return (Vector)_mm256_maskload_ps(from, (__m256i)(place < (int32_t)n));
+    return (Vector)_mm256_maskload_ps(from, (__m256i)(lanes() < (int32_t)n));
 #else
     Vector v = {};
     std::memcpy(&v, from, n * sizeof(float));
@@ -119,6 +127,28 @@ inline float sum(Vector v) {
     return folded<V / 2>(v, std::make_integer_sequence<int, V>())[0];
 }
 
+// The ReLU, which keeps a NaN, and the part of a gradient that passes it if its result was y.
+inline Vector positive(Vector x) {
+#if defined(__AVX__) && VECTOR_BYTES == 32  // GCC would compare and blend
+    return (Vector)_mm256_max_ps(__m256{}, (__m256)x);
+#else
+    return x < 0 ? Vector{} : x;
+#endif
+}
+inline Vector passed(Vector y, Vector dy) { return (Vector)((Words)dy & ~(y <= 0)); }
+
+// Keep the compiler from fusing a product with a sum.
+inline Vector rounded(Vector v) {
+#if defined(__x86_64__)
+    asm("" : "+v"(v));
+#elif defined(__aarch64__)
+    asm("" : "+w"(v));
+#else
+    asm("" : "+m"(v));
+#endif
+    return v;
+}
+
 inline Vector root(Vector v) {
     for (int i = 0; i < V; ++i) v[i] = std::sqrt(v[i]);
     return v;
@@ -141,6 +171,12 @@ inline Vector exponential(Vector x) {
     const Vector sound = x < -87.0f ? Vector{} : n;
     const Vector power = (Vector)((__builtin_convertvector(sound, Words) + 127) << 23);
     return x < -87.0f ? Vector{} : p * power;
+}
+
+// Calls body(row, column) for a grid of registers, without a loop.
+template <int R, int N, class Body> [[gnu::always_inline]] inline void in_grid(const Body& body) {
+    UNROLLED for (int r = 0; r < R; ++r)
+        UNROLLED for (int n = 0; n < N; ++n) body(r, n);
 }
 
 // Calls body(first, Size<count>()) over 0 .. n - 1 in tiles of T, and of powers of two for the rest.
