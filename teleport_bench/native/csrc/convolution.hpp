@@ -34,7 +34,7 @@ struct Convolution {
 
     // a: packed weights.
     template <int N, int P>
-    void tile(const Vector* x, const float* a, const float* bias, Vector* y, int64_t o, int64_t r,
+    WHOLE void tile(const Vector* x, const float* a, const float* bias, Vector* y, int64_t o, int64_t r,
               int64_t c) const {
         Vector s[N][P];
         UNROLLED for (int n = 0; n < N; ++n)
@@ -43,20 +43,22 @@ struct Convolution {
         const int64_t last = std::min(size, height + above - r);
         const int64_t left = std::max<int64_t>(0, above - c - (P - 1));  // before it are only zeros
         const int64_t columns = std::min(size, padded - above - c) - left;
-        for (int64_t i = 0; i < inputs; ++i) {
-            const Vector* line = x + (i * height + r + first - above) * padded + c + left;
-            const float* w = a + ((i * size + first) * size + left) * N;
-            for (int64_t ky = first; ky < last; ++ky, line += padded, w += size * N)
-                for (int64_t kx = 0; kx < columns; ++kx) {
-                    Vector v[P];
-                    for (int p = 0; p < P; ++p) v[p] = line[kx + p];
-                    for (int n = 0; n < N; ++n)
-                        for (int p = 0; p < P; ++p) s[n][p] += w[kx * N + n] * v[p];
-                }
-        }
-        UNROLLED for (int n = 0; n < N; ++n)
-            for (int p = 0; p < P; ++p)
-                y[((o + n) * out_height + r) * out_width + c + p] = s[n][p];
+        const auto add = [&](auto columns) {
+            const Vector* line = x + (r + first - above) * padded + c + left;
+            const float* w = a + (first * size + left) * N;
+            const int64_t lines = last - first;
+            for (int64_t i = 0; i < inputs; ++i) {
+                for (int64_t ky = 0; ky < lines; ++ky, line += padded, w += size * N)
+                    _Pragma("GCC unroll 5") for (int64_t kx = 0; kx < columns; ++kx)
+                        in_grid<N, P>(
+                            [&](int n, int p) { s[n][p] += w[kx * N + n] * line[kx + p]; });
+                line += (height - lines) * padded, w += (size - lines) * size * N;
+            }
+        };
+        columns == 5 ? add(Size<5>()) : columns == 3 ? add(Size<3>()) : add(columns);
+        const int64_t places = out_height * out_width;
+        Vector* const to = y + o * places + r * out_width + c;
+        in_grid<N, P>([&](int n, int p) { to[n * places + p] = s[n][p]; });
     }
 
     // A tile has few places and many filters: each value is loaded once for all of these.
@@ -94,7 +96,7 @@ inline void convolution_input(const Layer& l, const float* w, const Vector* dy, 
         .run(spare, w + K * K - 1, nullptr, dx);
 }
 
-ONCE void convolution_weights(const Layer& l, const Vector* x, const Vector* dy, float* dw,
+WHOLE void convolution_weights(const Layer& l, const Vector* x, const Vector* dy, float* dw,
                                 bool more, Vector* spare) {
     const int64_t K = l.size, C = l.channels, H = l.height, W = l.padded();
     const int64_t places = l.out_height * l.out_width;
@@ -114,12 +116,11 @@ ONCE void convolution_weights(const Layer& l, const Vector* x, const Vector* dy,
                         for (int64_t r = first; r < last; ++r) {
                             const Vector* line = in + (c * H + r + ky - l.padding) * W + kx;
                             const Vector* d = dy + f * places + r * l.out_width;
-                            for (int64_t p = 0; p < l.out_width; ++p) {
-                                Vector v[N];
-                                for (int n = 0; n < N; ++n) v[n] = line[p + n];
-                                UNROLLED for (int m = 0; m < M; ++m)
-                                    for (int n = 0; n < N; ++n)
-                                        s[m][n] += d[m * places + p] * v[n];
+                            for (const Vector* end = d + l.out_width; d < end; ++d, ++line) {
+                                // No registers are left to keep the line's values for the next place.
+                                if (N == 3) asm("" : "+r"(line));
+                                in_grid<M, N>(
+                                    [&](int m, int n) { s[m][n] += d[m * places] * line[n]; });
                             }
                         }
                         UNROLLED for (int m = 0; m < M; ++m)
