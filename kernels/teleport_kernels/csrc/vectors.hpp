@@ -48,7 +48,13 @@ struct BF16 {
     uint16_t bits;
 };
 inline Floats widened(BF16, const Halves h) {
+#if defined(__AVX512F__)  // GCC 12 would convert the halves of a register separately
+    return (Floats)((Words)_mm512_cvtepu16_epi32((__m256i)h) << 16);
+#elif defined(__AVX2__)
+    return (Floats)((Words)_mm256_cvtepu16_epi32((__m128i)h) << 16);
+#else
     return (Floats)(__builtin_convertvector(h, Words) << 16);
+#endif
 }
 // Round to bfloat16, in the upper half of each word. A NaN stays one.
 inline Words rounded(const Floats v) {
@@ -58,6 +64,10 @@ inline Words rounded(const Floats v) {
 inline Halves narrowed(BF16, const Floats v) {
 #if defined(__AVX512F__)
     return (Halves)_mm512_cvtepi32_epi16((__m512i)(rounded(v) >> 16));
+#elif defined(__AVX2__)
+    const __m256i words = (__m256i)(rounded(v) >> 16);
+    return (Halves)_mm_packus_epi32(_mm256_castsi256_si128(words),
+                                    _mm256_extracti128_si256(words, 1));
 #else
     return __builtin_convertvector(rounded(v) >> 16, Halves);
 #endif
@@ -141,6 +151,13 @@ template <class Y, class T, class Vector> TK_INLINE Words pack(const Vector (&v)
 template <class Y, class T> TK_INLINE Words pack(const Floats (&v)[2]) {
     if constexpr (std::is_same_v<Y, BF16>)
         return rounded(v[0]) >> 16 | (rounded(v[1]) & 0xffff0000);
+#if defined(__AVX2__) && TK_BYTES == 32
+    if constexpr (std::is_same_v<T, BF16>) {
+        const Words low = rounded(v[0]) >> 16, high = rounded(v[1]) >> 16;
+        const __m256i quarters = _mm256_packus_epi32((__m256i)low, (__m256i)high);
+        return (Words)_mm256_permute4x64_epi64(quarters, 0b11011000);
+    }
+#endif
     const Halves low = narrowed(T(), v[0]), high = narrowed(T(), v[1]);
 #if defined(__AVX512F__)
     return (Words)_mm512_inserti64x4(_mm512_castsi256_si512((__m256i)low), (__m256i)high, 1);
