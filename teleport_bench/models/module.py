@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
+import operator
 import traceback
 import warnings
 from collections.abc import Callable, Mapping, Sequence
@@ -24,12 +25,16 @@ from torch.utils._pytree import tree_leaves, tree_map
 from teleport_bench.core.errors import UserError, first_line
 from teleport_bench.core.objects import Digest, held
 from teleport_bench.core.registry import MODELS
+from teleport_bench.models.batching import RECURRENT, Forms, Replacing, forms_for
 from teleport_bench.models.seeding import RowByRow, seeded, seeding
 
-GROUPED = 2**19
+GROUPED = 2**21
 """Numbers that a row keeps for the backward pass, from which the CPU computes convolutions row by
-row. `vmap` makes grouped convolutions instead. Measured with 16 rows, grouped ones took a fifth to
-four fifths of the time below this limit, and up to three times as long above it."""
+row. `vmap` makes grouped convolutions instead, which are only faster below this limit."""
+
+PASS = 3 * 2**22
+"""Limit on these numbers for all rows of a call on the CPU. Larger tensors leave the cache, and
+the system clears new pages for them in every round."""
 
 Tree = Any
 """A tensor, or a dict, tuple or list of trees."""
@@ -49,7 +54,7 @@ class ModuleRows:
     P counts the parameters that require gradients, in the order of `named_parameters`. Frozen
     parameters and constant buffers belong to the problem: all rows and seeds share the values of
     the first module that `make` returns. `torch.func.vmap` computes all rows in one call. If it
-    cannot, as with recurrent layers, rows are computed one by one, with the same results to
+    cannot, as with `.item()`, rows are computed one by one, with the same results to
     rounding.
 
     Raises UserError for a module that has nothing to train, or parameters of another dtype.
@@ -93,6 +98,12 @@ class ModuleRows:
             norm.momentum = None  # if it tracks statistics, they are plain means over batches
         self.at_once = True
         """Whether `vmap` computes all rows in one call."""
+        self._forms: Forms = {}
+        """The functions of torch that are replaced inside of `vmap`."""
+        self.recurrent = False
+        """Whether it has recurrent layers, which `vmap` only supports with these replacements."""
+        self._fewest = 1
+        """Number of rows from which `vmap` is faster on the CPU."""
         self.convolves = any(isinstance(m, _ConvNd) for m in self.module.modules())
         self.draws = False
         """Whether a call takes random numbers, as dropout does."""
@@ -159,8 +170,21 @@ class ModuleRows:
             return self._each_row(alone, x, *data)
         if compiled and seeds is not None:
             return self._compiled(loss, x.device.type)(x, inputs, targets)
-        leaf = x.detach().requires_grad_()
-        return torch.autograd.grad(self._each_row(function, leaf, *data).sum(), leaf)[0]
+
+        def at_once(x: Tensor, *data: Any) -> Tensor:
+            leaf = x.detach().requires_grad_()
+            return torch.autograd.grad(self._each_row(function, leaf, *data).sum(), leaf)[0]
+
+        if seeds is None or x.device.type != "cpu":
+            return at_once(x, *data)
+        numbers = len(x) * tree_leaves(inputs)[0].shape[1] * self.activations
+        if numbers <= PASS:
+            return at_once(x, *data)
+        rows, found = math.ceil(len(x) / math.ceil(numbers / PASS)), torch.empty_like(x)
+        for part in (slice(a, a + rows) for a in range(0, len(x), rows)):
+            own = tree_map(operator.itemgetter(part), (statistics or {}, inputs, targets))
+            found[part] = at_once(x[part], *own, seeds[part])
+        return found
 
     def state_dicts(self, x: Tensor, statistics: Mapping[str, Tensor]) -> list[dict[str, Any]]:
         """Return the module's `state_dict` for each row of parameters, on the CPU.
@@ -197,12 +221,13 @@ class ModuleRows:
         rows = [self.init(np.random.default_rng(seed)) for seed in (0, 1)]
         x = torch.from_numpy(np.stack(rows)).to(device)
         trial = x, inputs, targets, [0, 1]
-        self.at_once, self.draws = False, False
+        self.at_once, self.draws, self._fewest = False, False, 1
         buffers = {name: buffer.clone() for name, buffer in self.module.named_buffers()}
         with seeding(device, 0) as generator:
             before = generator.get_state()
             try:
-                self.activations = self._saved(tree_map(lambda t: t[0], inputs))
+                with (calls := Replacing({})):
+                    self.activations = self._saved(tree_map(lambda t: t[0], inputs))
                 alone = self.gradients(checked, *trial)
             except UserError:
                 raise
@@ -223,20 +248,31 @@ class ModuleRows:
             )
         if self.draws:
             alone = self.gradients(loss, *trial)
-        self.at_once = True
-        reason = None
+        self.at_once, self.recurrent = True, bool(calls.called & RECURRENT)
+        self._forms = forms_for(calls.called)
+        reason = self._obstacle(loss, alone, *trial)
+        if reason and self._forms and not self.recurrent:
+            self._forms = {}
+            reason = self._obstacle(loss, alone, *trial)
+        self.at_once = reason is None
+        self._fewest = 4 if self.recurrent or self.convolves else 1
+        return reason
+
+    def _obstacle(
+        self, loss: Head, alone: Tensor, x: Tensor, inputs: Tree, targets: Tree, seeds: list[int]
+    ) -> str | None:
+        """Return why `vmap` fails to compute these gradients, or None if it succeeds."""
         try:
-            together = self.gradients(loss, *trial)
+            together = self.gradients(loss, x, inputs, targets, seeds)
             self.values(loss, x, *tree_map(lambda t: t[0], (inputs, targets)))
         except Exception as error:
-            reason = _advice(self.module, error)
-        if reason is None and not torch.allclose(alone, together, 1e-3, 1e-5, equal_nan=True):
-            reason = (
-                "torch.func.vmap computes other gradients than the module alone; to train "
-                "faster, remove everything from forward that depends on earlier calls"
-            )
-        self.at_once = reason is None
-        return reason
+            return _advice(self.module, error)
+        if torch.allclose(alone, together, 1e-3, 1e-5, equal_nan=True):
+            return None
+        return (
+            "torch.func.vmap computes other gradients than the module alone; to train faster, "
+            "remove everything from forward that depends on earlier calls"
+        )
 
     def _saved(self, inputs: Tree) -> int:
         """Count the numbers that the module stores for the backward pass of each of these
@@ -275,13 +311,15 @@ class ModuleRows:
                 )
                 return
 
-    def together(self, device: torch.device, samples: int) -> bool:
+    def together(self, device: torch.device, rows: int, samples: int) -> bool:
         """Whether one call computes all rows, with so many samples each; see `GROUPED`."""
-        grouped = self.convolves and device.type == "cpu"
-        return self.at_once and not (grouped and samples * self.activations >= GROUPED)
+        if not self.at_once or (self.recurrent and not _replaces(device)):
+            return False
+        large = self.convolves and samples * self.activations >= GROUPED
+        return device.type != "cpu" or (rows >= self._fewest and not large)
 
     def _together(self, x: Tensor, inputs: Tree, *, own: bool) -> bool:
-        return self.together(x.device, next(iter(tree_leaves(inputs))).shape[int(own)])
+        return self.together(x.device, len(x), tree_leaves(inputs)[0].shape[int(own)])
 
     def _compiled(self, loss: Head, device: str) -> Callable[..., Tensor]:
         """Return a compiled function of rows, inputs and targets: the gradient of each row."""
@@ -334,6 +372,8 @@ class ModuleRows:
                 warnings.simplefilter("ignore")  # "there is a performance drop", row by row
                 if x.device.type == "cpu":  # vmap has no rule for the fused kernel
                     stack.enter_context(sdpa_kernel(SDPBackend.MATH))
+                if self._forms and _replaces(x.device):
+                    stack.enter_context(Replacing(self._forms))
                 if self.draws:
                     stack.enter_context(RowByRow(seeds, x.device))
                 at = 0 if own else None
@@ -374,6 +414,11 @@ class ModuleRows:
             for _, norm in self.norms:
                 norm.track_running_stats = False
         return {name: torch.stack([row[name] for row in rows]) for name in rows[0]}
+
+
+def _replaces(device: torch.device) -> bool:
+    """Whether the forms of batching.py apply: in bfloat16 they would round at other places."""
+    return device.type == "cpu" and not torch.is_autocast_enabled("cpu")
 
 
 def outline(tree: Tree) -> str:

@@ -319,8 +319,9 @@ class FleetLearning(FleetProblem):
         """Let torch use one thread for a pass of a module over few rows and samples."""
         if isinstance(self.network, Chain) or self.device.type != "cpu":
             return nullcontext()
-        at_once = rows if self.network.together(self.device, samples) else 1
-        products = at_once * samples * (self.network.n_params + self.network.activations)
+        at_once = rows if self.network.together(self.device, rows, samples) else 1
+        # convolutions and sequences use a parameter many times, which only activations show
+        products = at_once * samples * (self.network.n_params + 16 * self.network.activations)
         return pool_alone() if products < SMALL else nullcontext()
 
     def _statistics(self, x: Tensor) -> dict[str, Tensor]:

@@ -241,6 +241,8 @@ class Learning(Problem):
             return "the layers of the model are built in"
         if not self.network.at_once:
             return "the models of the nodes are computed one after the other"
+        if self.network.recurrent:
+            return "torch does not compile recurrent layers"
         return "the module draws random numbers" if self.network.draws else None
 
     def _shard_size(self, n_nodes: int) -> int:

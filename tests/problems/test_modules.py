@@ -109,7 +109,6 @@ def test_every_algorithm_trains_a_module(name: str) -> None:
 
 
 @pytest.mark.parametrize("make", [forgetful, Recurrent])
-@pytest.mark.filterwarnings("ignore:teleport_bench. computing the models:RuntimeWarning")
 def test_a_run_has_the_same_results_in_any_fleet(make: Any) -> None:
     problem = posed(make)
     runs = [spec(problem, "teleportation", active=k, lr=lr) for k in (2, 3) for lr in (0.1, 0.2)]
@@ -131,7 +130,11 @@ def test_compiled_gradients_train_the_same_models() -> None:
 
 def test_compile_is_refused_if_it_has_no_effect() -> None:
     built_in = nn.Sequential(nn.Linear(6, 2))
-    for make, reason in (built_in, "are built in"), (forgetful, "draws random numbers"):
+    for make, reason in (
+        (built_in, "are built in"),
+        (forgetful, "draws random numbers"),
+        (Recurrent, "recurrent layers"),
+    ):
         with pytest.raises(tb.UserError, match=f"compile = true has no effect.*{reason}: remove"):
             tb.run(spec(posed(make, compile=True)))
 
@@ -236,7 +239,10 @@ class Signed(nn.Module):
 @pytest.mark.parametrize(
     ("make", "reason"),
     [
-        (Recurrent, r"layer lstm \(LSTM\) for all nodes at once; replace it"),
+        (
+            lambda: nn.Sequential(nn.Linear(6, 2), nn.RReLU()),
+            r"layer 1 \(RReLU\) for all nodes at once; replace it",
+        ),
         (
             lambda: nn.Sequential(nn.Linear(6, 2), Signed()),
             r"layer 1 \(Signed\) .*\.item\(\).*; use",
@@ -378,7 +384,6 @@ def simple() -> nn.Module:
 
 
 @pytest.mark.parametrize("make", [net, normalised, tied, simple, Recurrent])
-@pytest.mark.filterwarnings("ignore:teleport_bench. computing the models:RuntimeWarning")
 def test_a_module_loads_the_models_of_a_run(make: Any) -> None:
     (record,) = tb.run_fleet([spec(posed(make), lr=0.3)], keep="rows")
     module = seeded(make, 7).eval()

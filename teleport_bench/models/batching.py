@@ -1,0 +1,235 @@
+"""Forms of torch's functions for `vmap` on the CPU, if torch has a slow one or none.
+
+Each computes the same as torch's function, to rounding, and calls it for unusual arguments.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch._C._functorch import is_batchedtensor
+from torch.nn import functional as F
+from torch.overrides import TorchFunctionMode
+
+Function = Callable[..., Any]
+Forms = Mapping[Function, Function]
+"""The replacements of torch's functions."""
+
+
+class Replacing(TorchFunctionMode):
+    """Replaces functions of torch in a `with` block, and collects all that are called."""
+
+    def __init__(self, forms: Forms) -> None:
+        super().__init__()
+        self._forms, self.called = forms, set[Function]()
+
+    def __torch_function__(
+        self, func: Function, types: Any, args: Sequence[Any] = (), kwargs: Any = None
+    ) -> Any:
+        self.called.add(func)
+        return self._forms.get(func, func)(*args, **(kwargs or {}))
+
+
+def forms_for(called: set[Function]) -> Forms:
+    """Return the replacements that speed up a module which calls these functions."""
+    forms: dict[Function, Function] = {
+        kind: functools.partial(_recurrent, kind) for kind in called & RECURRENT
+    }
+    if forms:
+        forms[F.dropout] = _dropout
+    if F.scaled_dot_product_attention in called:
+        forms[F.scaled_dot_product_attention] = _attention
+    # these norms would copy their input back to the usual layout
+    if F.conv2d in called and not called & {F.batch_norm, F.instance_norm}:
+        forms |= {F.conv2d: _conv2d, F.group_norm: _group_norm, F.max_pool2d: _max_pool2d}
+        forms[Tensor.view] = _view
+    return forms
+
+
+class _AllRows(torch.autograd.Function):
+    """Calls a function inside of `vmap` with the tensors of all rows, (rows, ...) each. Autograd
+    records the function's own operations, so that this class needs no `backward`."""
+
+    @staticmethod
+    def setup_context(ctx: Any, inputs: Any, output: Any) -> None:
+        """Save nothing; `vmap` requires this method."""
+
+    @staticmethod
+    def vmap(info: Any, in_dims: Any, *args: Any) -> Any:
+        """Move the rows of each tensor to the front, and repeat tensors that all rows share."""
+        function, *tensors = args
+        stacked = [
+            t.expand(info.batch_size, *t.shape) if dim is None else t.movedim(dim, 0)
+            for t, dim in zip(tensors, in_dims[1:], strict=True)
+        ]
+        return function(*stacked), 0
+
+
+def _of_all_rows(function: Function, *tensors: Tensor) -> Any:
+    """Return a row's part of function(tensors of all rows)."""
+    if any(map(is_batchedtensor, tensors)):
+        return _AllRows.apply(function, *tensors)  # type: ignore[no-untyped-call]
+    result = function(*(t[None] for t in tensors))  # a frozen layer on inputs that all rows share
+    return result[0] if isinstance(result, Tensor) else tuple(t[0] for t in result)
+
+
+# ---- attention ------------------------------------------------------------------------------
+
+
+def _attention(query: Tensor, key: Tensor, value: Tensor, *args: Any, **options: Any) -> Tensor:
+    """Compute attention without torch's search for queries whose keys are all masked."""
+    masked = options.get("attn_mask") is not None
+    unusual = args or masked or options.get("dropout_p") or options.get("enable_gqa")
+    if unusual:
+        return F.scaled_dot_product_attention(query, key, value, *args, **options)
+    scale = options.get("scale")
+    scores = (query * (query.shape[-1] ** -0.5 if scale is None else scale)) @ key.mT
+    if options.get("is_causal"):
+        scores = scores + torch.full(scores.shape[-2:], -torch.inf, dtype=scores.dtype).triu(1)
+    result: Tensor = scores.softmax(-1) @ value
+    return result
+
+
+# ---- images ---------------------------------------------------------------------------------
+
+
+def _as_channels(function: Function, x: Tensor, *parameters: Tensor | None) -> Tensor:
+    """Call function(rows, images, *parameters) once, with the channels of all rows side by side,
+    and last in memory: torch then computes several channels in each vector register."""
+
+    def joined(x: Tensor, *own: Tensor) -> Tensor:
+        images = x.transpose(0, 1).flatten(1, 2).contiguous(memory_format=torch.channels_last)
+        flat = (p.flatten(0, 1) for p in own)
+        y: Tensor = function(len(x), images, *(p if p is None else next(flat) for p in parameters))
+        return torch.unflatten(y, 1, (len(x), -1)).transpose(0, 1)
+
+    if x.ndim != 4:
+        return function(1, x, *parameters)  # type: ignore[no-any-return]
+    result: Tensor = _of_all_rows(joined, x, *(p for p in parameters if p is not None))
+    return result
+
+
+def _conv2d(
+    x: Tensor,
+    weight: Tensor,
+    bias: Tensor | None = None,
+    stride: Any = 1,
+    padding: Any = 0,
+    dilation: Any = 1,
+    groups: int = 1,
+) -> Tensor:
+    def convolve(rows: int, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+        return F.conv2d(x, weight, bias, stride, padding, dilation, rows * groups)
+
+    if not is_batchedtensor(weight):  # frozen: `vmap` makes one large batch
+        return convolve(1, x, weight, bias)
+    return _as_channels(convolve, x, weight, bias)
+
+
+def _group_norm(
+    x: Tensor, groups: int, weight: Tensor | None, bias: Tensor | None, eps: float
+) -> Tensor:
+    """Normalise without torch's kernel. With channels last, it loses the variance of values far
+    from zero, and crashes if they need no gradient."""
+
+    def normalise(rows: int, x: Tensor, weight: Tensor | None, bias: Tensor | None) -> Tensor:
+        def mean(values: Tensor) -> Tensor:
+            sums = values.sum((1, 2)).reshape(len(x), rows * groups, -1) / (x.shape[2] * x.shape[3])
+            return sums.mean(2, keepdim=True).expand_as(sums).reshape(len(x), 1, 1, -1)
+
+        y = x.permute(0, 2, 3, 1)
+        y = y + mean(y).neg()  # a difference would negate the whole gradient
+        scale = (mean(y * y) + eps).rsqrt()
+        y = y * (scale if weight is None else scale * weight)
+        return (y if bias is None else y.add_(bias)).permute(0, 3, 1, 2)
+
+    if x.ndim != 4:
+        return F.group_norm(x, groups, weight, bias, eps)
+    return _as_channels(normalise, x, weight, bias)
+
+
+def _max_pool2d(x: Tensor, *args: Any, **options: Any) -> Tensor:
+    return _as_channels(lambda _, x: F.max_pool2d(x, *args, **options), x)
+
+
+def _view(x: Tensor, *args: Any, **options: Any) -> Tensor:
+    """Copy if needed: `x.view(len(x), -1)` is impossible with channels last."""
+    try:
+        return x.view(*args, **options)
+    except RuntimeError:
+        return x.contiguous().view(*args, **options)
+
+
+# ---- recurrent layers -----------------------------------------------------------------------
+
+RECURRENT: set[Function] = {torch.gru, torch.lstm, torch.rnn_tanh, torch.rnn_relu}
+
+
+def _recurrent(kind: Function, x: Tensor, start: Any, weights: Any, *options: Any) -> Any:
+    """Compute a function of RECURRENT, layer by layer and direction by direction."""
+    biased, layers, dropout, training, both_ways, batch_first = options
+    if not isinstance(biased, bool):  # packed sequences have other arguments
+        return kind(x, start, weights, *options)
+    states = start if kind is torch.lstm else (start,)
+    ways = 1 + both_ways
+    each = len(weights) // (layers * ways)
+    scan = (
+        functools.partial(_lstm, biased) if kind is torch.lstm else functools.partial(_scan, kind)
+    )
+    x, ends = x.transpose(0, 1) if batch_first else x, []
+    for layer in range(layers):
+        x, outputs = F.dropout(x, dropout, training) if layer else x, []
+        for backward in range(ways):
+            i = layer * ways + backward
+            own = *(state[i] for state in states), *weights[i * each : (i + 1) * each]
+            y, *end = _of_all_rows(scan, x.flip(0) if backward else x, *own)
+            outputs.append(y.flip(0) if backward else y)
+            ends.append(end)
+        x = torch.cat(outputs, 2) if both_ways else outputs[0]
+    return x.transpose(0, 1) if batch_first else x, *map(torch.stack, zip(*ends, strict=True))
+
+
+def _dropout(x: Tensor, **options: Any) -> Tensor:
+    """Draw in the order of memory, as torch does without `vmap`: outputs with `batch_first` are
+    transposed."""
+    if x.ndim == 3 and x.stride(0) < x.stride(1):
+        return F.dropout(x.transpose(0, 1), **options).transpose(0, 1)
+    return F.dropout(x, **options)
+
+
+def _scan(
+    kind: Function, x: Tensor, h: Tensor, of_input: Tensor, of_state: Tensor, *biases: Tensor
+) -> tuple[Tensor, Tensor]:
+    """Return all states and the last one of a GRU or a plain recurrent layer.
+
+    x: (rows, steps, batch, inputs); h: (rows, batch, width). In the loop, samples are the last
+    dimension, so that each gate of a row is contiguous.
+    """
+    first, second = (b[..., None] for b in biases or h.new_zeros(2, 1, 1))
+    inputs = torch.baddbmm(first, of_input, x.flatten(1, 2).mT)
+    sizes, h, states = [2 * h.shape[2], h.shape[2]], h.mT, []
+    for new in torch.unflatten(inputs, 2, x.shape[1:3]).movedim(2, 0).contiguous():
+        old = torch.baddbmm(second, of_state, h)
+        if kind is torch.gru:
+            (gates, new), (old_gates, old) = torch.split(new, sizes, 1), torch.split(old, sizes, 1)
+            reset, update = (gates + old_gates).sigmoid_().chunk(2, 1)
+            h = torch.addcmul(new, reset, old).tanh_().lerp(h, update)
+        else:
+            h = (new + old).tanh_() if kind is torch.rnn_tanh else (new + old).relu_()
+        states.append(h)
+    return torch.stack(states, 1).mT.contiguous(), h.mT.contiguous()
+
+
+def _lstm(biased: bool, *tensors: Tensor) -> tuple[Tensor, ...]:
+    """Return outputs and both last states of an LSTM, by torch's fused kernel for each row."""
+    options = biased, 1, 0.0, torch.is_grad_enabled(), False, False
+    rows = [
+        torch.lstm(x, (h[None], c[None]), weights, *options)
+        for x, h, c, *weights in zip(*tensors, strict=True)
+    ]
+    outputs, *states = zip(*rows, strict=True)
+    return torch.stack(outputs), *map(torch.cat, states)
