@@ -27,7 +27,7 @@ from teleport_bench.engine.recorder import Evaluation, Outcome, Recorder
 from teleport_bench.engine.round import TorchEngine
 from teleport_bench.problems.base import FleetProblem, worlds_of
 from teleport_bench.record.checkpoint import Checkpoint
-from teleport_bench.spec.run import Run, RunSpec, canonical
+from teleport_bench.spec.run import Run, RunSpec, canonical, family_of
 
 
 @dataclass(frozen=True)
@@ -248,17 +248,19 @@ def group(specs: Sequence[RunSpec], most: int | None = None) -> list[list[RunSpe
     most = FLEET_BYTES if most is None else most
     alike: dict[tuple[str, tuple[int, ...]], list[_OpenFleet]] = {}
     needs: dict[object, tuple[list[_OpenFleet], int, int]] = {}
+    keys: dict[object, object] = {}
     for spec in specs:
-        objects = objects_of(spec.problem)
         # a run needs as much with any seed and step size
-        like = canonical(spec.model_dump(mode="json", exclude={"seed", "lr"})), objects
-        if like not in needs:
+        if (family := family_of(spec)) not in keys:
+            shared = canonical(spec.model_dump(mode="json", exclude={"seed", "lr"}))
+            keys[family] = shared, objects_of(spec.problem)
+        if (like := keys[family]) not in needs:
             run = spec.resolve()
             period = run.graphs_after_faults.period
             settings = canonical(spec.model_dump(mode="json", exclude=OWN))
             # a row counts at least as much as its part of the matrices of a period, or of a block
             size = spec.n_active * max(run.problem.n_params, period or BLOCK) * 4
-            fleets = alike.setdefault((settings, objects), [])
+            fleets = alike.setdefault((settings, objects_of(spec.problem)), [])
             needs[like] = fleets, size, period or 1
         fleets, size, period = needs[like]
         for fleet in fleets:

@@ -14,7 +14,7 @@ from teleport_bench.analysis.traffic import Outline, dry_run
 from teleport_bench.core.machine import free_memory
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.engine.draws import block_bytes, drawn_ahead
-from teleport_bench.spec.run import Run, RunSpec
+from teleport_bench.spec.run import Run, RunSpec, family_of, member_of
 from teleport_bench.topologies import AnyTopology, Topology
 from teleport_kernels.backends.sizes import scratch_bytes
 
@@ -38,10 +38,13 @@ def needed(
     already, torch with its libraries and allocators, and temporary tensors of an algorithm's own
     operations. On two cores, fleets of 0.1 to 1 GB took 0.5 to 1.4 times the estimate.
     """
-    runs = [run.resolve() for run in runs]
-    specs = [run.spec for run in runs]
+    specs = [run.spec if isinstance(run, Run) else run for run in runs]
+    # building every run of a sweep would take seconds: one stands for all seeds and step sizes
+    families = list(map(family_of, specs))
+    built = {key: runs[i].resolve() for key, i in {k: i for i, k in enumerate(families)}.items()}
+    runs = [built[key] for key in families]
     spec, problem = specs[0], runs[0].problem  # the runs have these in common
-    rows, members = sum(s.n_active for s in specs), list(dict.fromkeys(r.member for r in runs))
+    rows, members = sum(s.n_active for s in specs), list(dict.fromkeys(map(member_of, specs)))
     vectors = rows * (_vectors(runs[0]) + 1) + len(specs)
     buffers = runs[0].optimizer.vectors  # `_vectors` counts one of them, like SGD's momentum
     if spec.optimizer["name"] != "sgd":

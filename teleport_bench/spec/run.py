@@ -6,6 +6,7 @@ import functools
 import hashlib
 import itertools
 import json
+import operator
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -39,6 +40,9 @@ from teleport_bench.spec.settings import (
 from teleport_bench.spec.settings import build_algorithm as build_algorithm  # also found here
 from teleport_bench.spec.settings import build_problem as build_problem
 from teleport_bench.topologies import AnyTopology, of_seed, topology
+
+_SHARED = operator.itemgetter(*(key for key in Settings.model_fields if key not in ("seed", "lr")))
+_ENCODER = json.JSONEncoder(sort_keys=True, separators=(",", ":"))
 
 
 class RunSpec(Settings, OfRunSpec):
@@ -149,8 +153,7 @@ class RunSpec(Settings, OfRunSpec):
     def resolve(self) -> Run:
         """Return the run ready to execute. This takes little time, since runs share equal parts."""
         algorithm = build_algorithm(self.algorithm)
-        share = (self.share.first, self.share.among) if self.share else None
-        member = Member(self.seed, self.nodes, self.n_active, share)
+        member = member_of(self)
         return Run(
             spec=self,
             member=member,
@@ -267,6 +270,18 @@ class Run(OfRun):
         return presence
 
 
+def member_of(spec: RunSpec) -> Member:
+    """Return the settings on which the random choices of a run depend."""
+    share = (spec.share.first, spec.share.among) if spec.share else None
+    return Member(spec.seed, spec.nodes, spec.n_active, share)
+
+
+def family_of(spec: RunSpec) -> tuple[int, ...]:
+    """Return a key that a run shares with its copies for other seeds and step sizes, as long as
+    they exist. It has the addresses of all other settings, since sweeps would wait for hashes."""
+    return tuple(map(id, _SHARED(spec.__dict__)))
+
+
 def flat(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Return the values of nested tables by dotted key."""
     found: dict[str, Any] = {}
@@ -278,7 +293,7 @@ def flat(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 
 def canonical(value: Any) -> str:
     """Write a value as JSON with sorted keys: equal values have equal text."""
-    return json.dumps(value, sort_keys=True, separators=(",", ":"))
+    return _ENCODER.encode(value)
 
 
 def id_of(settings: dict[str, Any]) -> str:

@@ -19,7 +19,7 @@ from teleport_bench.core.metrics import (
 )
 from teleport_bench.core.registry import PROBLEMS, SCHEDULES
 from teleport_bench.core.strict import Loc
-from teleport_bench.spec.run import RunSpec
+from teleport_bench.spec.run import RunSpec, family_of
 from teleport_bench.suite.expand import Plan, PlannedRun
 from teleport_bench.suite.items import ClaimSpec, Item
 from teleport_bench.suite.keys import ITEMS, SuiteSpec, has, merge
@@ -80,6 +80,10 @@ def check_report(suite: SuiteSpec, runs: Sequence[PlannedRun], where: SourceMap)
         where.refuse(where.at(("tune", "metric"), message))
     if where.refused is not None:
         return  # its items were checked before it was run, which takes long for many runs
+    items = [item for kind in ITEMS for item in getattr(suite, kind)]
+    named = {key for item in items for key in (*item.where, *(k for _, k in item.named("setting")))}
+    if "seed" not in named:  # then one run stands for all of its seeds
+        runs = list({(run.label, run.spec.lr, family_of(run.spec)): run for run in runs}.values())
     checker = _Checker(suite, runs, where)
     if tune:
         checker.check_evaluated(tune.metric, "it cannot choose step sizes", ("tune", "metric"))

@@ -160,15 +160,17 @@ class _MethodRuns:
 
     def plan(self, cell: dict[str, Any]) -> PlannedRun:
         """Return the run at a point of the grid, before its step size and k are tuned. Settings are
-        validated, and named, once for all seeds."""
-        seed, others = cell.get("seed"), repr([pair for pair in cell.items() if pair[0] != "seed"])
-        first = self._first.get(others)
-        if first is None or type(seed) is not int or not 0 <= seed <= MAX_SEED:
-            first = self._plan(cell)
-            if "{seed" not in (self.method.label or ""):
-                self._first[others] = first
-            return first
-        return dataclasses.replace(first, spec=first.spec.varied(seed=seed))
+        validated, and named, once for all seeds and step sizes."""
+        seed, lr, label = cell.get("seed"), cell.get("lr"), self.method.label or ""
+        valid = {
+            "seed": type(seed) is int and 0 <= seed <= MAX_SEED,
+            "lr": type(lr) is float and 0 < lr < math.inf,
+        }
+        varied = {key: cell[key] for key in valid if valid[key] and f"{{{key}" not in label}
+        others = repr([pair for pair in cell.items() if pair[0] not in varied])
+        if first := self._first.get(others):
+            return PlannedRun(first.label, first.cell, first.spec.varied(**varied), first.search)
+        return self._first.setdefault(others, self._plan(cell))
 
     def _plan(self, cell: dict[str, Any]) -> PlannedRun:
         """Return the run with its label; a setting that tuning chooses has any valid value."""

@@ -41,6 +41,32 @@ def test_a_grid_is_the_product_of_its_lists_in_their_order(source):
     assert settings(runs, "nodes", "seed", "momentum") == expected
 
 
+@pytest.mark.parametrize("label", ["D-SGD", "at {lr:g}", "from {seed}"])
+def test_a_run_of_a_grid_equals_the_same_run_planned_by_itself(source, label):
+    method = [{"algorithm": "dsgd", "label": label}]
+    grid = {"nodes": [4, 6], "lr": [0.5, 1, 0.0, 0.25], "seed": [3, 1]}
+    for run, values in zip(
+        expand(source, grid=grid, method=method), itertools.product(*grid.values()), strict=True
+    ):
+        point = {key: [value] for key, value in zip(grid, values, strict=True)}
+        (alone,) = expand(source, grid=point, method=method)
+        assert (run.label, run.cell, run.spec.id) == (alone.label, alone.cell, alone.spec.id)
+
+
+@pytest.mark.parametrize("wrong", [-0.5, float("inf"), float("nan"), True])
+def test_every_step_size_of_a_grid_is_checked(source, wrong):
+    with pytest.raises(UserError, match="lr"):
+        expand(source, grid={"nodes": [4], "lr": [0.5, wrong]})
+
+
+def test_items_are_checked_against_every_seed_and_step_size(source):
+    grid = {"nodes": [4], "lr": [0.1, 0.2], "seed": [0, 1, 2]}
+    table = {"name": "gap", "values": ["objective_gap"]}
+    assert expand(source, grid=grid, table=[table | {"where": {"seed": 1}}])
+    with pytest.raises(UserError, match="would average over lr"):
+        expand(source, grid=grid, table=[table | {"pivot": "nodes"}])
+
+
 def test_every_method_runs_on_the_whole_grid_and_on_its_own(source):
     runs = expand(source)
     assert len(runs) == 2 * 2 * (1 + 2)
