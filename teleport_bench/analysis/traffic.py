@@ -7,7 +7,7 @@ import functools
 import itertools
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import NamedTuple
 
 import numpy as np
@@ -18,7 +18,7 @@ from torch import Tensor
 from teleport_bench.algorithms import Algorithm, Rate, State
 from teleport_bench.algorithms.base import BYTES_PER_PARAMETER, Communication, Fetched
 from teleport_bench.core.seeds import BLOCK
-from teleport_bench.native import Buffers, remembered
+from teleport_bench.native.tape import Buffers, is_built_in, remembered
 from teleport_bench.spec.run import Run
 from teleport_bench.spec.settings import build_algorithm
 from teleport_bench.topologies import AnyTopology, RandomTopology
@@ -118,13 +118,14 @@ def dry_run(run: Run, r: Outline) -> Iterator[tuple[Algorithm, State]]:
     The algorithm is a new object, since the run's may keep values from round to round.
     """
     algorithm = build_algorithm(run.spec.algorithm)
-    with _same_random_numbers():
+    guarded = nullcontext if is_built_in(algorithm) else _same_random_numbers
+    with guarded():
         state = algorithm.start(r.gradient(), momentum=run.spec.remembers)
     state = {name: r.own(x) for name, x in state.items()}
     for t in itertools.count():
         yield algorithm, state
         r.begin(t)
-        with _same_random_numbers():
+        with guarded():
             state = algorithm.step(state, r)
 
 
@@ -180,7 +181,7 @@ def _gossips(run: Run, n_params: int, linear: bool) -> Iterator[Gossips]:
         r, before = Outline(spec.momentum, *shape, sizes, linear=linear), None
         try:
             for t, (algorithm, state) in enumerate(dry_run(run, r)):
-                known = remembered(algorithm), [*state]
+                known = remembered(algorithm, built_in=is_built_in(algorithm)), [*state]
                 if t:
                     made = True
                     yield r.gossips

@@ -22,18 +22,21 @@ _ERRORS = {"divide": "warn", "over": "warn", "under": "ignore", "invalid": "warn
 Precision = Literal["ieee", "tf32", "bf16"]
 
 
+_BACKENDS: Any = torch.backends  # its types are incomplete
+_PRODUCTS = (
+    *(_BACKENDS.cuda.matmul, _BACKENDS.cudnn.conv, _BACKENDS.cudnn.rnn),
+    *(_BACKENDS.mkldnn.matmul, _BACKENDS.mkldnn.conv, _BACKENDS.mkldnn.rnn),
+)
+
+
 @contextmanager
 def rounding(to: Literal["ieee", "tf32"]) -> Iterator[None]:
     """Allow or forbid products of float32 to round their factors to TF32, with 10 of 23 bits; by
     default torch does so in the convolutions of CUDA devices. This only uses torch's newer
     settings: after a change of these, torch refuses to read the older ones."""
-    torch_s: Any = torch.backends  # its types are incomplete
     changed = [
         (part, before)
-        for part in (
-            *(torch_s.cuda.matmul, torch_s.cudnn.conv, torch_s.cudnn.rnn),
-            *(torch_s.mkldnn.matmul, torch_s.mkldnn.conv, torch_s.mkldnn.rnn),
-        )
+        for part in _PRODUCTS
         if (before := part.fp32_precision) not in (to, "none" if to == "ieee" else to)
     ]
     try:

@@ -14,6 +14,7 @@ from teleport_bench.compressors import Compressor
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.round import TorchEngine, TorchRound, unwatched
+from teleport_bench.native.tape import is_built_in
 from teleport_bench.optimizers.adamw import AdamW
 from teleport_bench.problems.base import FleetProblem
 from teleport_kernels import checks
@@ -122,6 +123,7 @@ class NativeEngine(TorchEngine):
         self._kept: State = {}
         """The momentum, if its shape is not that of "x" (`Run.buffer`). It is updated in place,
         and is therefore not in the state that a tape moves between buffers."""
+        self._built_in = is_built_in(context.run.algorithm, context.problem.call)
         self._tape: native.Tape | None = None
         self._recorded: dict[Place, native.Recorded] = {}
 
@@ -149,7 +151,7 @@ class NativeEngine(TorchEngine):
             if (end := min(start + tape.rounds, last)) > first:
                 state, first = tape.replay(state, first - start, end - start, seconds), end
             else:  # a new round: the tape can contain it only after it was computed
-                watch = watch or native.Watch(self.context.run.algorithm)
+                watch = watch or native.Watch(self.context.run.algorithm, built_in=self._built_in)
                 state, first = self._record(state, tape, first, place, watch), first + 1
         for t in range(first, last):
             state = self.step(state, self.round(t, t - start))

@@ -11,6 +11,7 @@ does not wait for the end of each call: each row continues as soon as its neighb
 from __future__ import annotations
 
 import ctypes
+import functools
 import pickle
 import random
 import time
@@ -76,12 +77,22 @@ CHANGING = (int, float, str, list, dict, set, random.Random, np.random.Generator
 """Types of the values that are compared from one round to the next."""
 
 
-def remembered(algorithm: object) -> tuple[object, ...] | None:
+def is_built_in(algorithm: Any, *others: object) -> bool:
+    """Whether an algorithm and other functions are those of this package, which keep nothing
+    from round to round. Watching them would take a fifth of a short run."""
+    parts = type(algorithm), algorithm.start, algorithm.step, *others
+    return all(str(getattr(p, "__module__", "")).startswith("teleport_bench.") for p in parts)
+
+
+def remembered(algorithm: object, *, built_in: bool = False) -> tuple[object, ...] | None:
     """Return the visible state outside of tensors that a step may have changed.
 
     It consists of attributes of the algorithm and its class, variables around its methods, and the
     global generators of Python and NumPy. None if a part of this state cannot be compared.
+    built_in: the result of `is_built_in`.
     """
+    if built_in:
+        return ()
     members = [item for kind in type(algorithm).__mro__ for item in vars(kind).items()]
     of_class = [x for name, x in members if isinstance(x, CHANGING) and name[:2] != "__"]
     shared: Any = np.random.get_state()  # noqa: NPY002 - a step may use it
@@ -106,14 +117,15 @@ class Watch(TorchFunctionMode):
     """Detects side effects of steps, each in a `with` block: operations of torch, except where
     `engine.native` disables this, and changes of the `remembered` state."""
 
-    def __init__(self, algorithm: object) -> None:
+    def __init__(self, algorithm: object, *, built_in: bool = False) -> None:
         super().__init__()
         self.seen = False
-        self._algorithm, self._known = algorithm, remembered(algorithm)
+        self._state = functools.partial(remembered, algorithm, built_in=built_in)
+        self._known = self._state()
 
     def __exit__(self, *error: object) -> None:
         super().__exit__(*error)  # type: ignore[no-untyped-call]
-        self.seen |= self._known is None or remembered(self._algorithm) != self._known
+        self.seen |= self._known is None or self._state() != self._known
 
     def __torch_function__(
         self,

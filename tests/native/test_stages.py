@@ -16,6 +16,7 @@ from sessions import threads
 from teleport_bench import RunSpec, native
 from teleport_bench.algorithms import State
 from teleport_bench.core import libraries
+from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.engine import draws
 from teleport_bench.engine.draws import drawn_ahead
@@ -234,6 +235,18 @@ def test_an_algorithm_is_called_for_a_few_rounds_and_the_others_are_replayed(
         settings = {"algorithm": algorithm, "topology": topology, "eval_every": 4 * BLOCK + 1}
         Fleet([RunSpec.model_validate(shared | settings)], compiled=True).advance()
         assert 1 <= len(asked) <= most
+
+
+@pytest.mark.parametrize("name", ALGORITHMS.names())
+def test_built_in_algorithms_keep_nothing_between_rounds(name: str) -> None:
+    """Tapes and dry runs rely on this without a check."""
+    active = 2 if ALGORITHMS[name].component.partial else None
+    spec = RunSpec(algorithm=name, nodes=4, active=active, problem="quadratic", lr=0.1, rounds=4)
+    run = spec.resolve()
+    before = native.remembered(run.algorithm)
+    Fleet([run], compiled=True, replay=False).advance()
+    assert before
+    assert native.remembered(run.algorithm) == before
 
 
 def test_a_moved_call_only_moves_pointers_into_the_table() -> None:

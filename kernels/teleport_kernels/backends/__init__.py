@@ -33,6 +33,8 @@ NAMES = ("triton", "cpu", "reference")
 VARIABLE = "TELEPORT_KERNELS_BACKEND"
 
 _context: ContextVar[str | None] = ContextVar("teleport_kernels.backend", default=None)
+_variable = functools.partial(vars(os.environ)["_data"].get, os.environ.encodekey(VARIABLE))
+"""Reads VARIABLE. `os.environ.get` takes a tenth of a small mix, as it raises and catches."""
 
 
 @contextlib.contextmanager
@@ -132,7 +134,7 @@ def gossip(x: Tensor, mixing: Mixing, out: Tensor | None) -> Tensor | None:
 
     Returns None, and writes nothing, if the call needs another path, or may have to be refused.
     """
-    if _context.get() is not None or os.environ.get(VARIABLE):
+    if _context.get() is not None or _variable():
         return None
     if type(mixing) is not Mixing or not is_plain(x):
         return None

@@ -215,7 +215,7 @@ def mix_plain(x: Tensor, mixing: Mixing, out: Tensor) -> bool:
         known = x.ndim == 2 and x.dtype in CODES and mixing.device.type == "cpu"
         if not known or len(x) != mixing.n_rows or not available():
             return False
-        plan = functools.partial(function("gossip"), ctypes.pointer(arguments(x, mixing, x)))
+        plan = functools.partial(function("gossip"), ctypes.byref(arguments(x, mixing, x)))
         mixing.plans[key] = plan
     # not 0 if there is no compiled code for the dtype
     return not _forked and not plan(x.data_ptr(), out.data_ptr())
@@ -259,9 +259,7 @@ def _library() -> ctypes.CDLL | None:
     build.check_sizes(library.teleport_kernels_sizes, _Mix)
     library.teleport_kernels_mix.argtypes = (ctypes.POINTER(_Mix),)
     library.teleport_kernels_mix.restype = ctypes.c_int
-    library.teleport_kernels_gossip.argtypes = (
-        *(ctypes.POINTER(_Mix), ctypes.c_void_p, ctypes.c_void_p),
-    )
+    library.teleport_kernels_gossip.argtypes = (ctypes.c_void_p,) * 3
     library.teleport_kernels_gossip.restype = ctypes.c_int
     word, pointer = ctypes.c_int64, ctypes.c_void_p
     library.teleport_kernels_consensus.argtypes = (
