@@ -85,7 +85,7 @@ STEPS = [
     Step("counters", KERNELS, FIVE, untimed=True, rehearsed=False, counted=True),
     Step("rivals", KERNELS, THEIRS, rehearsed=False),
     Step("bandwidth", KERNELS, SWEPT, rehearsed=False),
-    Step("rounds", ROUNDS, "not test_models", kernels=False),
+    Step("rounds", ROUNDS, "not test_models and not test_modules", kernels=False),
 ]
 COUNTERS = (
     *("gpu__time_duration.sum", "dram__bytes_read.sum", "dram__bytes_write.sum"),

@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
+import modules
 import numpy as np
 import pytest
 import torch
@@ -255,6 +256,46 @@ def test_algorithms(
         "tensors": len(Calls(spec.resolve()).of(1)),
         "local_steps": method.local_steps,
         **timed.facts(),
+    }
+
+
+@pytest.mark.parametrize("n", [16, 64])
+@pytest.mark.parametrize(
+    ("name", "who"),
+    [
+        *((name, "default") for name in modules.MODULES),
+        *((name, "compile = true") for name in ("mlp", "cnn", "gpt")),
+    ],
+)
+def test_modules(
+    benchmark: Any, name: str, who: str, n: int, device: torch.device, scale: str
+) -> None:
+    """Time rounds of a user's module next to a loop over such modules."""
+    small, make = scale == "small", modules.MODULES[name]
+    if small and (n > 16 or who != "default"):
+        pytest.skip("the small scale has at most 16 nodes, and compiles nothing")
+    torch.compiler.reset()
+    spec = modules.spec(modules.problem_of(make, compile=who != "default"), n)
+    me, loop = Ours(spec, device), modules.Loop(spec, make, device)
+    found, wanted = loop.in_order(me.advance(CHECKED)[1]), loop.advance(CHECKED)[1]
+    assert (found - wanted).norm() <= 2**-7 * (wanted - loop.start).norm()
+
+    problem = spec.resolve().problem
+    work = Work(n * problem.operations(), bytes_moved("gossip_mix", n, problem.n_params, 4))
+    timed = Timed(me, {"loop": loop}, work, device, 0.0 if small else BUDGET)
+    timed.measure(benchmark, pairs=1 if small else 9)
+    benchmark.extra_info |= {
+        "kind": "module",
+        "model": name,
+        "method": "dsgd",
+        "nodes": n,
+        "batch": problem.batch_size,
+        "params": problem.n_params,
+        "who": who,
+        "engine": me.engine,
+        # no floor: the operations of a module are not known
+        "updates_per_second": timed.facts()["updates_per_second"],
+        **ratios("over_loop", timed.others["loop"], timed.taken),
     }
 
 

@@ -39,7 +39,7 @@ def test_a_run_leaves_tables_a_figure_and_all_samples(measured: Path) -> None:
     names = {p.relative_to(measured).as_posix() for p in measured.rglob("*") if p.is_file()}
     tables = {
         f"tables/{name}.{form}"
-        for name in ("updates", "few-tokens", "fleets", "algorithms", "models")
+        for name in ("updates", "few-tokens", "fleets", "algorithms", "modules", "models")
         for form in ("md", "tex")
     }
     figures = {"figures/updates.svg", "figures/updates.png"}
@@ -49,6 +49,9 @@ def test_a_run_leaves_tables_a_figure_and_all_samples(measured: Path) -> None:
     assert {f["who"] for f in facts if f["kind"] == "rounds"} == set(rounds.WHO)
     for f in facts:
         assert f["updates_per_second"] > 0
+        if f["kind"] == "module":
+            assert f["over_loop"] > 0
+            continue
         assert f["operations"] > 0
         assert f["times_floor"] > 0
         beside_ours = f["kind"] != "model" and f["who"] not in ("compiled", "fleet")
@@ -79,6 +82,7 @@ def test_tables_have_the_numbers_of_the_samples(tmp_path: Path, bench: Callable[
     alone = fleet | {"who": "one by one", "times_ours": 1.5, "times_ours_range": [1.4, 1.6]}
     tracking = {"kind": "algorithm", "method": "Gradient tracking", "tensors": 2, "local_steps": 1}
     tracking |= {"times_dsgd": 1.5, "times_dsgd_range": [1.4, 1.6]}
+    faster = {"over_loop": 4.0, "over_loop_range": [3.9, 4.1]}
     content = {
         "machine_info": {"cpu": {"brand_raw": "A Processor"}, "threads": 2, "torch": "2.13.0"},
         "benchmarks": [
@@ -88,6 +92,7 @@ def test_tables_have_the_numbers_of_the_samples(tmp_path: Path, bench: Callable[
             case(who="compiled", updates_per_second=2.4e5, **few),
             case(**fleet),
             case(**alone),
+            case(kind="module", model="gru", who="default", updates_per_second=700.0, **faster),
             case(who="compiled", updates_per_second=2e5, **tracking),
             case(kind="model", model="vgg11", who="tf32", updates_per_second=9e3, difference=2e-3),
         ],
@@ -111,5 +116,6 @@ def test_tables_have_the_numbers_of_the_samples(tmp_path: Path, bench: Callable[
         ["fleet", "2,000", ""],
         ["one by one", "2,000", "1.5"],
     ]
+    assert cells("modules") == [["GRU", "16", "default", "700", "4.0"]]
     assert cells("models") == [["vgg11", "tf32", "9,000", "~3.0", "0.002"]]
     assert cells("algorithms") == [["MLP 64-64-10", "Gradient tracking", "2", "1", "1.50", "0.75"]]

@@ -33,6 +33,14 @@ FLEETS = {
     "lenet": "4 seeds, LeNet, n = 8",
 }
 FIELD = {"mlp": MODELS["mlp"], "curvature": "quadratic, d = 5,000"}
+MODULES = {
+    "recognised": "MLP with ReLU",
+    "mlp": "MLP with tanh",
+    "cnn": "CNN with GroupNorm",
+    "gru": "GRU",
+    "lstm": "LSTM",
+    "gpt": "GPT",
+}
 NEEDS = ("updates_per_second", "who", "kind")
 CASE = ("kind", "model", "method", "nodes", "who")
 
@@ -46,7 +54,7 @@ def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], 
     tables = [_updates(rounds, machine)] if len(rounds) else []
     if "times_dsgd" in rounds and rounds["times_dsgd"].notna().any():
         tables.append(_few_tokens(rounds))
-    others = {"fleet": _fleets, "algorithm": _algorithms, "model": _models}
+    others = {"fleet": _fleets, "algorithm": _algorithms, "module": _modules, "model": _models}
     tables += [build(kinds[kind], machine) for kind, build in others.items() if kind in kinds]
     return tables, {"updates": _figure(rounds, machine)} if len(rounds) else {}
 
@@ -127,6 +135,22 @@ def _algorithms(field: pd.DataFrame, _: Mapping[str, Any]) -> Table:
     ]
     caption = "Time of a round of each algorithm, divided by the time of D-SGD"
     return Table.of("algorithms", caption, rows, notes=notes)
+
+
+def _modules(modules: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
+    rows: Rows = [
+        {"module": name, "n": row["nodes"], "way": row["who"]}
+        | {"node-updates per second": _speed(row), "over loop": ratio(row, "over_loop")}
+        for model, name in MODULES.items()
+        for row in modules[modules["model"] == model].to_dict("records")
+    ]
+    notes = [
+        f"{machine_line(machine)}. D-SGD on a ring, with the modules of suites/bench/modules.py. "
+        "On a CPU, the MLP with ReLU runs in C++, and the others in torch.",
+        "over loop: time of a loop over modules divided by ours, without the time to compile.",
+        SPREAD_NOTE,
+    ]
+    return Table.of("modules", "Rounds of torch modules", rows, notes=notes)
 
 
 def _models(models: pd.DataFrame, machine: Mapping[str, Any]) -> Table:

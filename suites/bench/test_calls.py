@@ -1,0 +1,43 @@
+"""Time calls that mostly run Python: `pytest suites/bench/test_calls.py`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+from graphs import graph
+
+import teleport_bench as tb
+import teleport_kernels as tk
+from teleport_bench.execution.units import Setup, units
+
+
+@pytest.mark.parametrize("result", ["new", "in place", "out"])
+def test_a_small_mix(benchmark: Any, result: str) -> None:
+    x, mixing = torch.ones(8, 1000), graph("ring", 8)
+    out = {"new": None, "in place": x, "out": torch.empty_like(x)}[result]
+    mixed = benchmark.pedantic(tk.gossip_mix, (x, mixing, out), iterations=500, rounds=200)
+    torch.testing.assert_close(mixed, torch.ones_like(x))
+
+
+def test_a_short_run(benchmark: Any) -> None:
+    settings = {"nodes": 8, "problem": "quadratic", "lr": 0.1, "rounds": 10, "eval_every": 10}
+    spec = tb.RunSpec(algorithm="dsgd", **settings)
+    assert benchmark.pedantic(tb.run, (spec, "cpu"), rounds=200).status == "finished"
+
+
+@pytest.mark.parametrize("seeds", [5, 1250])
+def test_a_plan_of_100_000_runs(benchmark: Any, seeds: int) -> None:
+    step_sizes = [1 / (i + 1) for i in range(12_500 // seeds)]
+    source = {
+        "title": "Many runs",
+        "run": {"rounds": 100, "problem": "quadratic"},
+        "grid": {"nodes": [8, 16, 32, 64], "lr": step_sizes, "seed": list(range(seeds))},
+        "method": [{"algorithm": "dsgd"}, {"algorithm": "teleportation", "active": 4}],
+        "table": [{"name": "gap", "values": ["objective_gap"]}],
+    }
+    plan = benchmark.pedantic(
+        lambda: units(tb.Suite.from_source("many", source), "reported", Setup()), rounds=3
+    )
+    assert sum(len(unit.specs) for unit in plan) == 100_000
