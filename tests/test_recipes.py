@@ -53,7 +53,7 @@ def test_the_first_algorithm_passes_the_tests_of_algorithms(project: Path) -> No
     assert list(FILES) == ["teleport_bench/algorithms/two_gossips.py"]
     (command,) = (line for line in COMMANDS if line.startswith("pytest tests/algorithms "))
     done = subprocess.run(
-        [sys.executable, "-m", *shlex.split(command, comments=True), "-q"],
+        [sys.executable, "-m", *shlex.split(command, comments=True), "-q", "-rp"],
         cwd=project,
         env=os.environ | {"PYTHONPATH": f"{project}{os.pathsep}{project / 'kernels'}"},
         capture_output=True,
@@ -61,7 +61,13 @@ def test_the_first_algorithm_passes_the_tests_of_algorithms(project: Path) -> No
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert int(re.findall(r"(\d+) passed", done.stdout)[0]) > 10
+    assert set(re.findall(r"PASSED \S+::test_(\w+)", done.stdout)) >= {
+        "engines_agree_and_rounds_are_replayed_and_captured",
+        "a_step_size_of_zero_changes_nothing",
+        "settings_that_an_algorithm_does_not_support_are_refused",
+        "simulated_bytes_equal_the_recorded_ones",
+        "without_noise_algorithms_converge_like_gradient_descent",
+    }
 
 
 @pytest.mark.extended
