@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-import runpy
+import importlib
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,7 @@ from teleport_bench.core.registry import DATA
 from teleport_bench.data import Samples
 
 LR, BATCH = 0.05, 16
-EXAMPLE = Path(__file__).parents[2] / "examples" / "language_model.py"
+sys.path.append(str(Path(__file__).parents[2] / "examples"))
 
 
 def mlp(between: type[nn.Module] = nn.ReLU) -> nn.Module:
@@ -52,7 +53,7 @@ def lstm() -> nn.Module:
 
 
 def gpt() -> nn.Module:
-    return runpy.run_path(str(EXAMPLE))["GPT"]()
+    return importlib.import_module("language_model").GPT()
 
 
 MODULES = {

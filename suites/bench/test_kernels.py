@@ -251,6 +251,8 @@ def test_kernel(benchmark: Any, case: Any, device: torch.device, scale: str, unt
     op, who, (k, width), name, dtype = case
     if who == "state dicts" and device.type == "cuda" and k > 64:
         pytest.skip("takes minutes: one launch for each entry and tensor")
+    if who == "dense matmul" and dtype == torch.bfloat16 and device.type == "cpu" and k > 64:
+        pytest.skip("takes up to an hour on a processor without AVX-512")
     sets = inputs(k, width, name, dtype, device, rotated=ROTATED if scale == "full" else 1)
     torch.compiler.reset()
     call = OPS[op].call if who == "teleport_kernels" else THEIRS[op][who](sets[0])

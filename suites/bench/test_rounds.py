@@ -217,7 +217,7 @@ def test_algorithms(
     shared = {
         "nodes": 16,
         "problem": FIELD[model],
-        "lr": 0.01,
+        "lr": 1e-4 if name == "slowmo" else 0.01,  # with two momenta it would diverge
         "momentum": 0.9 if kind.momentum else 0.0,
         "rounds": CHECKED,
     }
@@ -405,6 +405,7 @@ class Ours:
         ticks: list[float] = []
         fleet = self._fleet(rounds)
         fleet.advance(lambda _: ticks.append(now(self.device)))
+        assert fleet.made == rounds, "the run has diverged, and ended early"
         # the first and the last tick follow evaluations
         return ticks[-2] - ticks[0], fleet.final.clone()
 
