@@ -11,7 +11,7 @@ import pytest
 ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text()
 
-MACHINE = "intel-r-xeon-r-processor-2-00ghz-2-threads"  # that docs/performance.md is about
+MACHINE = "amd-epyc-2-threads"  # that docs/performance.md is about
 
 
 def blocks(language: str) -> list[str]:

@@ -66,7 +66,7 @@ class Learning(Problem):
     left to right with probability 1/2.
 
     compile: compute the gradients of a torch module by `torch.compile`. The first round then takes
-    up to a minute, and later ones a third to a half of the time; convolutions gain nothing.
+    up to a minute, and later ones of a small MLP half of the time; convolutions get slower.
     """
 
     def __init__(
