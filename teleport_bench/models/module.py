@@ -249,7 +249,8 @@ class ModuleRows:
         if self.draws:
             alone = self.gradients(loss, *trial)
         self.at_once, self.recurrent = True, bool(calls.called & RECURRENT)
-        self._forms = forms_for(calls.called)
+        tried = self._together(x, inputs, own=True)  # else nothing would check optional forms
+        self._forms = forms_for(calls.called if tried else calls.called & RECURRENT)
         reason = self._obstacle(loss, alone, *trial)
         if reason and self._forms and not self.recurrent:
             self._forms = {}

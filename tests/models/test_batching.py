@@ -136,6 +136,15 @@ def test_functions_are_not_replaced_if_that_changes_the_gradients():
     assert not compared(lambda: Calling(nn.Conv2d(2, 4, 3), write_to_a_view), 2, 6, 7)
 
 
+def test_functions_are_not_replaced_if_the_trial_is_too_large_for_vmap(monkeypatch):
+    """The last batch of an evaluation may still be small enough."""
+    monkeypatch.setattr(module, "GROUPED", 100)
+    rows, inputs = ModuleRows(lambda: nn.Conv2d(2, 4, 3)), torch.ones(2, BATCH, 2, 6, 7)
+    assert rows.settle(loss, inputs, inputs) is None
+    assert rows.together(inputs.device, ROWS, 1)
+    assert not rows._forms
+
+
 @pytest.mark.parametrize("limit", [1, 100])
 def test_rows_keep_their_samples_and_seeds_in_several_passes(limit, monkeypatch):
     monkeypatch.setattr(module, "PASS", limit)

@@ -33,7 +33,11 @@ NAMES = ("triton", "cpu", "reference")
 VARIABLE = "TELEPORT_KERNELS_BACKEND"
 
 _context: ContextVar[str | None] = ContextVar("teleport_kernels.backend", default=None)
-_variable = functools.partial(vars(os.environ)["_data"].get, os.environ.encodekey(VARIABLE))
+_variable = (
+    functools.partial(os.environ._data.get, os.environ.encodekey(VARIABLE))
+    if hasattr(os.environ, "_data")  # a program may have replaced it by a dict
+    else functools.partial(os.getenv, VARIABLE)
+)
 """Reads VARIABLE. `os.environ.get` takes a tenth of a small mix, as it raises and catches."""
 
 
