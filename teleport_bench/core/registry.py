@@ -173,7 +173,7 @@ class Registry(Generic[C]):
         # a copy: a component may change its lists and tables, and the choice belongs to a run
         options = {key: copy.deepcopy(value) for key, value in choice.items() if key != "name"}
         component = self[choice["name"]].component
-        own = component.__module__.startswith("teleport_bench.") and choice["name"] != objects.NAME
+        own = of_this_package(component) and choice["name"] != objects.NAME
         what = f"{self.kind} '{choice['name']}'"
         try:
             built = component(*args, **options)
@@ -343,6 +343,11 @@ def outdated(recorded: Iterable[Mapping[str, str]]) -> list[str]:
 _digest = functools.cache(objects.digest_of)  # of components that scripts have registered
 
 
+def of_this_package(component: object) -> bool:
+    """Whether a function or class is defined in this package, and not by a user."""
+    return str(getattr(component, "__module__", "")).startswith("teleport_bench.")
+
+
 def _loaded() -> dict[str, plugins.Plugin]:
     """Return all plugins. A component that was registered by a script counts as a plugin; its
     version is its digest, if it has one."""
@@ -350,8 +355,7 @@ def _loaded() -> dict[str, plugins.Plugin]:
     others = set[str]().union(*(plugin.components for plugin in plugins.LOADED.values()))
     for kind in KINDS:
         for name, entry in kind.entries().items():
-            own = entry.component.__module__.startswith("teleport_bench.")
-            if not own and name not in others:
+            if not of_this_package(entry.component) and name not in others:
                 version = _digest(entry.component) or ""
                 found[f"{kind.kind} '{name}'"] = plugins.Plugin(version, frozenset([name]))
     return found

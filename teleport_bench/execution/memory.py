@@ -41,7 +41,8 @@ def needed(
     specs = [run.spec if isinstance(run, Run) else run for run in runs]
     # building every run of a sweep would take seconds: one stands for all seeds and step sizes
     families = list(map(family_of, specs))
-    built = {key: runs[i].resolve() for key, i in {k: i for i, k in enumerate(families)}.items()}
+    one_of_each = dict[object, Run | RunSpec](zip(families, runs, strict=True))
+    built = {key: run.resolve() for key, run in one_of_each.items()}
     runs = [built[key] for key in families]
     spec, problem = specs[0], runs[0].problem  # the runs have these in common
     rows, members = sum(s.n_active for s in specs), list(dict.fromkeys(map(member_of, specs)))

@@ -28,6 +28,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from teleport_bench.core import trace
+from teleport_bench.core.registry import of_this_package
 from teleport_bench.native.calls import CALL, COPY, PHASES, WORD, Call, Rows, Steps, Table, library
 
 
@@ -81,7 +82,7 @@ def is_built_in(algorithm: Any, *others: object) -> bool:
     """Whether an algorithm and other functions are those of this package, which keep nothing
     from round to round. Watching them would take a fifth of a short run."""
     parts = type(algorithm), algorithm.start, algorithm.step, *others
-    return all(str(getattr(p, "__module__", "")).startswith("teleport_bench.") for p in parts)
+    return all(map(of_this_package, parts))
 
 
 def remembered(algorithm: object, *, built_in: bool = False) -> tuple[object, ...] | None:

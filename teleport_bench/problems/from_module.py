@@ -12,7 +12,7 @@ from torch.nn.parameter import is_lazy
 
 from teleport_bench.core import objects
 from teleport_bench.core.errors import UserError, type_in_words
-from teleport_bench.core.registry import PROBLEMS, Choice
+from teleport_bench.core.registry import PROBLEMS, Choice, of_this_package
 from teleport_bench.data import Samples
 from teleport_bench.data.own import dataset_of
 from teleport_bench.models.seeding import seeded
@@ -101,7 +101,7 @@ def _names(metrics: Sequence[str | Callable[..., Tensor]]) -> list[str]:
 
 
 def _is_own(measure: Measure) -> bool:
-    return not measure.function.__module__.startswith("teleport_bench.")
+    return not of_this_package(measure.function)
 
 
 def _with_module(make: nn.Module | Callable[[], nn.Module]) -> Any:
