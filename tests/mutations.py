@@ -40,7 +40,7 @@ class Mutation(NamedTuple):
 
 
 KERNELS = "teleport_kernels"
-TRITON, CPU = f"{KERNELS}/backends/triton.py", f"{KERNELS}/csrc/cpu_mix.cpp"
+TRITON, CPU = f"{KERNELS}/backends/triton.py", f"{KERNELS}/csrc/pass.hpp"
 CSRC, REPORT = "teleport_bench/native/csrc", "teleport_bench/report"
 LEARNING, OPERATIONS, STAGES = (f"{CSRC}/{n}.hpp" for n in ("learning", "operations", "stages"))
 STATISTICS, CLAIMS = f"{REPORT}/statistics.py", f"{REPORT}/items/claims.py"
@@ -129,7 +129,7 @@ MUTATIONS = [
     ),
     Mutation(
         "source and target swapped",
-        CPU,
+        f"{KERNELS}/csrc/cpu_mix.cpp",
         "a->out_stride, a->target}",
         "a->out_stride, a->source}",
     ),
@@ -150,6 +150,13 @@ MUTATIONS = [
         CPU,
         "first_y = y ? y - t.begin * pitch :",
         "first_y = y ? y :",
+        "kernels/test_cpu.py",
+    ),
+    Mutation(
+        "a narrow tile begins with the last results of another row",
+        f"{KERNELS}/csrc/narrow.hpp",
+        "left + (i - t.begin) * LINE",
+        "left",
         "kernels/test_cpu.py",
     ),
     Mutation(

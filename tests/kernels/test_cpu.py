@@ -92,7 +92,45 @@ STEPS: dict[str, dict[str, Any]] = {
 def test_a_mix_has_the_reference_s_bits_with_any_threads_tiles_and_strides(
     graph: str, width: int, dtype: torch.dtype, kind: str, data: st.DataObject
 ) -> None:
-    mixing, rng = GRAPHS[graph], torch.Generator().manual_seed(0)
+    check_a_mix(GRAPHS[graph], width, dtype, kind, data, past_cache=[0, 2**40])
+
+
+def expander(n: int) -> tk.Mixing:
+    """Draw a directed graph with three neighbours a row on average; some rows have none."""
+    rng = torch.Generator().manual_seed(n)
+    row, column = torch.randint(n, (2, 3 * n), generator=rng).unique(dim=1)
+    return tk.Mixing.from_edges(n, row, column, torch.randn(len(row), generator=rng))
+
+
+LARGE = [expander(513), tk.block_diag([expander(600), fleet(), expander(531)])]
+
+
+@needs_compiler
+@pytest.mark.parametrize("dtype", DTYPES)
+@settings(deadline=None, max_examples=20)
+@given(
+    st.sampled_from(LARGE),
+    st.sampled_from([515, 512, 639, 1025]),
+    st.sampled_from(["no step", "nesterov"]),
+    st.data(),
+)
+def test_narrow_tiles_of_large_graphs_have_the_reference_s_bits(
+    dtype: torch.dtype, mixing: tk.Mixing, width: int, kind: str, data: st.DataObject
+) -> None:
+    assert mixing.block_rows >= 512
+    check_a_mix(mixing, width, dtype, kind, data, past_cache=[0])
+
+
+def check_a_mix(
+    mixing: tk.Mixing,
+    width: int,
+    dtype: torch.dtype,
+    kind: str,
+    data: st.DataObject,
+    past_cache: list[int],
+) -> None:
+    """Mix with drawn threads, tiles and strides: only the columns of the result may change."""
+    rng = torch.Generator().manual_seed(0)
     k, first = mixing.n_rows, data.draw(st.integers(0, 5), "first column")
     cut = slice(first, first + width)  # of wider rows
     wide, x, grad, out = (torch.randn(k, width + 5, generator=rng).to(dtype) for _ in range(4))
@@ -109,19 +147,21 @@ def test_a_mix_has_the_reference_s_bits_with_any_threads_tiles_and_strides(
     reference.mix(x, mixing, expected, twin, source, target)
     if data.draw(st.booleans(), "in place"):
         out = x
+    whole = out._base.clone()
+    whole[:, cut] = expected
     n = data.draw(st.sampled_from([1, 2, 3, 5]), "threads")
     with pytest.MonkeyPatch.context() as patch, threads(n):
         patch.setattr(cpu, "PARALLEL", 0)
         patch.setattr(cpu, "POOLED", 0)
         patch.setattr(cpu, "RUN", data.draw(st.sampled_from([64, 128, 512])))
         patch.setattr(cpu, "TILE_BYTES", data.draw(st.sampled_from([1, 8 * 1024, 128 * 1024])))
-        patch.setattr(cpu, "PAST_CACHE", data.draw(st.sampled_from([0, 2**40])))
+        patch.setattr(cpu, "PAST_CACHE", data.draw(st.sampled_from(past_cache)))
         if data.draw(st.booleans(), "pool"):
             call = cpu.prepare(x, mixing, out, step, source, target, pool=n)
             assert cpu.function()(ctypes.byref(call)) == 0
         else:
             cpu.mix(x, mixing, out, step, source, target)
-    assert equal_bits(out, expected)
+    assert equal_bits(out._base, whole)
     if step and step.momentum is not None:
         assert equal_bits(step.momentum, twin.momentum)
 

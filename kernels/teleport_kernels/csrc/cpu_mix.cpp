@@ -1,32 +1,12 @@
-// Local step, teleport and gossip in one pass over memory:
-//
-//   y[b]           = x[source[b]] - lr[b] * u(grad[b], momentum[b], x[source[b]])
-//   out[target[a]] = sum_j weights[a, j] * y[j]
-//
-// The matrix is cut into parts: one block, or several small ones. A tile is a range of columns of a
-// part, so narrow that the y of all its rows stay in the cache of a core. So each input is read
-// from memory once and each output written once, whatever the degree of the graph. Without a step y
-// is x, and a few rows are summed as they lie. More are copied first, since they lie far apart in
-// memory, often at multiples of the page, where they would displace each other in the cache. Where
-// there is an order of rows in which few of them are needed at a time, tiles are wide instead.
-//
-// Reading takes most of the time, so while a tile is summed the inputs of the next are fetched.
-// Results go past the cache in whole lines of memory, since a part of a line costs as much as
-// reading and writing all of it. Where a row's tile ends within a line, the next tile writes it.
-//
-// Neighbours are added in ascending order, and every product and sum is rounded on its own, so that
-// the results are those of reference.py bit for bit. This needs -ffp-contract=off.
-
-#include <algorithm>
-#include <cstdint>
-#include <vector>
+// The library of mixing on a CPU: the choice among the ways of pass.hpp and narrow.hpp, and the
+// functions that Python calls.
 
 #include <dlfcn.h>
 
 #include "consensus.hpp"
 #include "mixing.hpp"
-#include "order.hpp"
-#include "vectors.hpp"
+#include "narrow.hpp"
+#include "pass.hpp"
 
 namespace {
 
@@ -68,446 +48,6 @@ inline void run_in_openmp(int64_t most, int64_t n, teleport::Pool::Body body, vo
     openmp.parallel(part, &loop, unsigned(most), 0);
 }
 
-constexpr int64_t AHEAD = 8;    // rows between the one at work and the one that is prefetched
-constexpr int64_t LONG = 4096;  // bytes of a row in a tile that the processor prefetches by itself
-constexpr int64_t CACHE = 400 * 1024;  // most bytes of y and of the next tile's inputs together
-constexpr int64_t EQUAL = 4096;  // most columns at a time of rows with equal results
-constexpr int64_t NEAR = 8 * 1024 * 1024;  // most bytes of rows that are summed without tiles
-// Of rows that are mixed in an order: most columns at a time, and most y that are kept, and bytes.
-constexpr int64_t IN_ORDER = 12 * 1024, FEW = 32, PLACES = 128 * 1024;
-
-struct Tile {
-    int64_t begin, end, from, n;  // rows, first column, number of columns
-    bool continues;               // the tile before it has the same rows and the columns before
-    bool fetched;                 // its inputs are fetched while the tile before it is summed
-};
-
-// Cut n columns evenly into tiles of about `most` at most, as many for each thread, and return how
-// many columns a tile has.
-inline int64_t even(int64_t n, int64_t most, int64_t threads = 1) {
-    const int64_t tiles = (n + most * threads - 1) / (most * threads) * threads;
-    return tiles ? (n + 64 * tiles - 1) / (64 * tiles) * 64 : 64;
-}
-
-template <class T, class A> struct Pass {
-    int64_t k, width;
-    const int64_t *indptr, *indices;
-    int64_t n_runs;
-    const int64_t* runs;
-    int64_t n_blocks;
-    const int64_t* blocks;
-    const A* weights;
-    const T* x;
-    int64_t x_stride;
-    const int64_t* source;
-    const T* grad;
-    int64_t grad_stride;
-    T* momentum;
-    int64_t momentum_stride;
-    const A* lr;
-    A beta, decay;
-    bool nesterov;
-    T* out;
-    int64_t out_stride;
-    const int64_t* target;
-
-    // Return the row of x that row b begins from.
-    TK_INLINE const T* input(int64_t b) const { return x + (source ? source[b] : b) * x_stride; }
-
-    // Compute y of row b, for the columns from .. from + n - 1.
-    void local_step(A* y, int64_t b, int64_t from, int64_t n) const {
-        const T* xr = input(b) + from;
-        if (!grad) return widen(y, xr, n);
-        const T* g = grad + b * grad_stride + from;
-        T* m = momentum ? momentum + b * momentum_stride + from : nullptr;
-        using Vector = typename Wide<A>::Vector;
-        constexpr int64_t V = Wide<A>::size;
-        const bool look_ahead = nesterov, shrinks = decay != 0;
-        const A keep = beta, shrink = decay, eta = lr[b];
-        const auto stepped = [&](int64_t c, int64_t count, Vector& after)
-                                 __attribute__((always_inline)) -> Vector {
-            const Vector v = load<A>(xr + c, count);
-            Vector d = load<A>(g + c, count);
-            if (shrinks) d = d + shrink * v;
-            if (m) {
-                after = keep * load<A>(m + c, count) + d;
-                d = look_ahead ? d + keep * after : after;
-            }
-            return v - eta * d;
-        };
-        Vector after{}, last_after{};
-        if (n < V) {
-            store(y, stepped(0, n, after), n);
-            if (m) store(m, after, n);
-            return;
-        }
-        // The last register may overlap the one before, so it is computed first, while m is old.
-        const Vector last = stepped(n - V, V, last_after);
-        for (int64_t c = 0; c < n - V; c += V) {
-            store(y + c, stepped(c, V, after), V);
-            if (m) store(m + c, after, V);
-        }
-        store(y + n - V, last, V);
-        if (m) store(m + n - V, last_after, V);
-    }
-
-    // Get y of row b for the columns of a tile, as A after a step, and else as T.
-    template <class Y> void get(Y* y, int64_t b, const Tile& t) const {
-        if constexpr (sizeof(Y) == sizeof(A))
-            local_step(y, b, t.from, t.n);
-        else
-            copy(y, input(b) + t.from, t.n);
-    }
-
-    // V: values in a register; LINE: in a line of memory; STRIP: columns that are summed at a time,
-    // at most 64, in N registers of results or N * SUMS of sums.
-    static constexpr int64_t V = TK_BYTES / sizeof(T), LINE = 64 / sizeof(T);
-    static constexpr int SUMS = sizeof(A) / sizeof(T);
-    static constexpr int N = std::min<int>(8, 64 * sizeof(A) / TK_BYTES) / SUMS;
-    static constexpr int64_t STRIP = N * V;
-
-    // The neighbours of a row, entries first .. last - 1 of the matrix, whose y lie `pitch` apart.
-    struct Neighbours {
-        int64_t first, last;
-        const int64_t* indices;
-        const A* weights;
-        int64_t pitch;
-    };
-
-    // Sum neighbours over the columns 0 .. n - 1 of y and `to`, which M registers hold: the last
-    // one ends at n, and so may overlap the one before. Y is A after a step, and else T, of which
-    // the cache holds more.
-    template <bool past, int M, class Y>
-    TK_INLINE static void sum_strip(T* to, const Neighbours& of, const Y* y, int64_t n) {
-        using Vector = typename Wide<A>::Vector;
-        Vector s[M][SUMS], r[SUMS];
-        const int64_t first = of.first, last = of.last;
-        const Vector none = first < last ? -Vector{} : Vector{};  // -0 + v is v, also for v = -0
-        const auto at = [&](int v) { return v < M - 1 ? v * V : n - V; };
-        for (int v = 0; v < M; ++v)
-            for (int p = 0; p < SUMS; ++p) s[v][p] = none;
-        for (int64_t e = first; e < last; ++e) {
-            const Y* row = y + of.indices[e] * of.pitch;
-            const A w = of.weights[e];
-            asm("" : "+r"(row));  // GCC would compute an address for each register
-            for (int v = 0; v < M; ++v) {
-                unpack(r, row + at(v));
-                for (int p = 0; p < SUMS; ++p) s[v][p] = s[v][p] + w * r[p];
-            }
-        }
-        for (int v = 0; v < M; ++v) {
-            const Words packed = pack<Y, T>(s[v]);
-            if (past)
-                TK_STREAM((Words*)(to + at(v)), packed);
-            else
-                std::memcpy(to + at(v), &packed, TK_BYTES);
-        }
-    }
-
-    // The same for any n from V to STRIP, in as few registers as hold it.
-    template <int M = N, class Y>
-    TK_INLINE static void sum_rest(T* to, const Neighbours& of, const Y* y, int64_t n) {
-        if constexpr (M > 1)
-            if (n <= (M - 1) * V) return sum_rest<M - 1>(to, of, y, n);
-        sum_strip<false, M>(to, of, y, n);
-    }
-
-    // Rows of results, which get the columns from .. to - 1. An end within a line of memory may be
-    // moved to where the line begins.
-    struct Results {
-        T* data;
-        int64_t stride;
-        const int64_t* target;
-        int64_t from, to;
-        bool moved_from = false, moved_to = false;
-        Tile next = {};  // with row i the inputs of row i + offset of this tile are fetched
-        int64_t offset = 0;
-
-        TK_INLINE T* row(int64_t i) const { return data + (target ? target[i] : i) * stride; }
-        TK_INLINE int64_t first(const T* row) const {
-            return moved_from ? line_of(row, from) : from;
-        }
-        TK_INLINE int64_t last(const T* row) const { return moved_to ? line_of(row, to) : to; }
-    };
-
-    // Sum rows begin .. end - 1. y points to column 0 of row 0. Not inline, since its callers would
-    // each have all that it is made of, and take twice as long to compile.
-    template <bool past, class Y>
-    __attribute__((noinline)) void sum(const Results& results, const Y* y, int64_t pitch,
-                                       int64_t begin, int64_t end) const {
-        const Results r = results;
-        Neighbours of{indptr[begin], 0, indices, weights, pitch};
-        for (int64_t i = begin; i < end; ++i, of.first = of.last) {
-            of.last = indptr[i + 1];
-            T* const row = r.row(i);
-            int64_t from = r.first(row);
-            const int64_t to = r.last(row), b = i + r.offset;
-            const bool then = r.next.fetched && b < r.next.end;
-            // One line is enough past the cache: later stores wait until the page is known.
-            if (i + AHEAD < end) fetch<true>(r.row(i + AHEAD) + r.from, past ? 1 : to);
-            // Sum a whole strip, of which the row gets n columns.
-            const auto less = [&](int64_t n) __attribute__((always_inline)) {
-                alignas(64) T strip[STRIP];
-                const int64_t at = to < STRIP ? from : std::min(from, to - STRIP);
-                sum_strip<false, N>(strip, of, y + at, STRIP);
-                copy(row + from, strip + from - at, n);
-                from += n;
-            };
-            const int64_t line = line_of(row, from);
-            if (past && line < from) less(std::min(line + LINE, to) - from);
-            for (; from + STRIP <= to; from += STRIP) {
-                if (then) fetch_inputs(b, r.next.from + from, STRIP);
-                sum_strip<past, N>(row + from, of, y + from, STRIP);
-            }
-            if (then && from < r.next.n) fetch_inputs(b, r.next.from + from, r.next.n - from);
-            if (from >= to) continue;
-            if (past || to < V) {
-                less(to - from);
-                continue;
-            }
-            from = std::min(from, to - V);
-            sum_rest(row + from, of, y + from, to - from);
-        }
-    }
-
-    // Return the column at which the line of memory begins that holds column c of a row.
-    TK_INLINE static int64_t line_of(const T* row, int64_t c) {
-        return c - int64_t(uintptr_t(row + c) % 64 / sizeof(T));
-    }
-
-    // Prefetch a row that is soon read or written, unless it is so long that the processor does.
-    // Inline, since GCC takes a function that only prefetches for one without effect and drops it.
-    template <bool written = false> TK_INLINE static void fetch(const T* row, int64_t n) {
-        if (n * sizeof(T) >= LONG) return;
-        for (int64_t c = 0; c < n; c += LINE) __builtin_prefetch(row + c, written);
-        __builtin_prefetch(row + n - 1, written);  // where a row begins within a line
-    }
-    TK_INLINE void fetch_inputs(int64_t b, int64_t from, int64_t n) const {
-        fetch(input(b) + from, n);
-        if (grad) fetch(grad + b * grad_stride + from, n);
-        if (momentum) fetch<true>(momentum + b * momentum_stride + from, n);
-    }
-
-    // Return where the parts begin: neighbouring blocks of at most `rows` rows together.
-    std::vector<int64_t> parts(int64_t rows) const {
-        std::vector<int64_t> begins{0};
-        for (int64_t b = 1; b < n_blocks; ++b)
-            if (blocks[b + 1] - begins.back() > rows) begins.push_back(blocks[b]);
-        begins.push_back(k);
-        return begins;
-    }
-
-    // Tell whether no result is written over a row that is read.
-    bool apart() const {
-        const auto first = [](const T* rows) { return uintptr_t(rows); };
-        const auto last = [&](const T* rows, int64_t stride) {
-            return uintptr_t(rows + (k - 1) * stride + width);
-        };
-        return last(x, x_stride) <= first(out) || last(out, out_stride) <= first(x);
-    }
-
-    // Tell whether rows can be summed as they lie. No tile may be narrow, as whole strips are read.
-    bool as_they_lie(int64_t tile, bool past) const {
-        const int64_t narrowest = (width - 1) % tile + 1;
-        return !grad && !source && !target && apart() && narrowest >= (past ? STRIP : V);
-    }
-
-    // Mix a tile, and fetch the inputs of the next. Where results go past the cache and a row's
-    // tile ends within a line, the next tile writes that line: its y begins with the last columns.
-    // y: null to sum rows as they lie.
-    template <bool past, class Y>
-    void mix(Y* y, T* line, int64_t pitch, const Tile& t, const Tile& next) const {
-        for (int64_t b = t.begin; y && b < t.end; ++b) {
-            if (!t.fetched && b + AHEAD < t.end) fetch_inputs(b + AHEAD, t.from, t.n);
-            get(y + (b - t.begin) * pitch, b, t);
-        }
-        const Y* const first_y = y ? y - t.begin * pitch : (const Y*)(x + t.from);
-        const int64_t apart = y ? pitch : x_stride;
-        const Results results{out + t.from, out_stride, target, 0, t.n, past && t.continues,
-                              past && next.continues, next, next.begin - t.begin};
-        const int64_t* run = std::upper_bound(runs, runs + n_runs, t.begin);
-        for (int64_t first = t.begin, last; first < t.end; first = last) {
-            for (last = first; last < t.end && *run == last + 1; ++last) ++run;
-            if (last > first) {
-                sum<past>(results, first_y, apart, first, last);
-                continue;
-            }
-            last = std::min(*run++, t.end);  // a run of rows without entries may cross parts
-            sum<false>({line, 0, nullptr, results.moved_from ? -LINE : 0, t.n}, first_y, apart,
-                       first, first + 1);
-            for (int64_t i = first; i < last; ++i) {
-                if (i + AHEAD < t.end) fetch<true>(results.row(i + AHEAD), past ? 1 : t.n);
-                const int64_t b = i + results.offset;
-                if (next.fetched && b < next.end) fetch_inputs(b, next.from, next.n);
-                T* const row = results.row(i);
-                const int64_t c = results.first(row), n = results.last(row) - c;
-                past ? stream(row + c, line + c, n) : copy(row + c, line + c, n);
-            }
-        }
-        const bool in_lines = uintptr_t(out) % 64 == 0 && out_stride % LINE == 0;
-        if (y && past && next.continues && !in_lines)
-            for (int64_t b = t.begin; b < t.end; ++b, y += pitch)
-                std::memcpy(y - LINE, y + t.n - LINE, LINE * sizeof(Y));
-    }
-
-    // The same in two passes over whole rows, with y of all rows in memory. A row then needs only
-    // the y of its neighbours from other cores, and waits for no other row.
-    int64_t pitch() const { return (width + 63) / 64 * 64 + 16; }  // no multiple of a page
-    void step_row(A* y, int64_t b) const { local_step(y + b * pitch(), b, 0, width); }
-    void sum_row(const A* y, int64_t i) const {
-        sum<false>({out, out_stride, nullptr, 0, width}, y, pitch(), i, i + 1);
-    }
-
-    // The same for a row without other neighbours, in one pass.
-    void alone_row(int64_t i) const {
-        constexpr int64_t STRIP = 512;
-        alignas(64) A line[STRIP];
-        T* const to = out + i * out_stride;
-        if (indptr[i] == indptr[i + 1]) {
-            std::fill(to, to + width, T(0));
-            return;
-        }
-        const A w = weights[indptr[i]];
-        if (w == 1) return local_step(to, i, 0, width);
-        for (int64_t from = 0; from < width; from += STRIP) {
-            const int64_t n = std::min(STRIP, width - from);
-            local_step(line, i, from, n);
-            for (int64_t c = 0; c < n; ++c) to[from + c] = w * line[c];
-        }
-    }
-
-    // Sum the results t.begin .. t.end - 1 of an order. y: null to sum rows as they lie.
-    template <bool past, class Y>
-    void mix_in_order(const Order& o, Y* y, int64_t pitch, const Tile& t) const {
-        Pass sums = *this;
-        if (y) sums.indices = o.places.data();
-        const Y* const rows = y ? y : (const Y*)(x + t.from);
-        Results to{out + t.from, out_stride, target, 0, t.n, past && !y && t.from,
-                   past && !y && t.from + t.n < width, {0, k, t.from, t.n, false, true}};
-        for (int64_t a = t.begin, b = 0, end; a < t.end; a = end) {
-            for (; y && b < o.until[a]; ++b) get(y + o.place[o.needed[b]] * pitch, o.needed[b], t);
-            // Sum rows that follow each other at once, if there is nothing to do between them.
-            for (end = a + 1; !y && end < t.end && o.rows[end] == o.rows[end - 1] + 1;) ++end;
-            const int64_t i = o.rows[a];
-            to.offset = o.needed[std::min(o.until[a], k - 1)] - i;
-            if (a + AHEAD < t.end) fetch<true>(to.row(o.rows[a + AHEAD]), past ? 1 : t.n);
-            sums.template sum<past>(to, rows, pitch, i, i + end - a);
-        }
-        if (past) TK_STREAMED();
-    }
-
-    // Mix in an order, as rows lie: each thread takes some of the rows.
-    template <bool past> void run_lying(const Order& o, int threads, teleport::Run how) const {
-        const int64_t n = even(width, IN_ORDER);
-        teleport::in_pieces(how, threads, k, [&](int64_t, int64_t first, int64_t last) {
-            for (int64_t from = 0; from < width; from += n)
-                mix_in_order<past, T>(o, nullptr, x_stride,
-                                      {first, last, from, std::min(n, width - from), false, true});
-        });
-    }
-
-    // Mix in an order, with y in its places: each thread takes some of the columns.
-    template <class Y> void run_in_order(const Order& o, int threads, teleport::Run how) const {
-        const int64_t room = PLACES / sizeof(Y) / o.size;
-        const int64_t n = even(width, std::min(IN_ORDER, room), threads);
-        const int64_t pitch = n + 64 / sizeof(Y);  // an odd number of lines
-        const auto range = [&](int64_t, int64_t first, int64_t last) {
-            Y* const y = (Y*)scratch((o.size * pitch + 64) * sizeof(Y));
-            for (int64_t i = first; i < last; ++i) {
-                const Tile t{0, k, i * n, std::min(n, width - i * n), false, true};
-                mix_in_order<true>(o, y, pitch, t);
-            }
-        };
-        teleport::in_pieces(how, threads, (width + n - 1) / n, range);
-    }
-
-    // Mix where all results are equal, as on the complete graph: add up y one after the other,
-    // over wide tiles.
-    void run_equal(int threads, teleport::Run how) const {
-        const int64_t n = even(width, EQUAL, threads);
-        const auto range = [&](int64_t, int64_t first, int64_t last) {
-            A* const y = (A*)scratch(n * (2 * sizeof(A) + sizeof(T)));
-            A* __restrict const total = y + n;
-            T* const line = (T*)(total + n);
-            for (int64_t i = first; i < last; ++i) {
-                const Tile t{0, k, i * n, std::min(n, width - i * n), false, false};
-                std::fill(total, total + t.n, indptr[1] ? -A{} : A{});
-                for (int64_t b = 0, e = 0; b < k; ++b) {
-                    const A* row = y;
-                    if (grad)
-                        local_step(y, b, t.from, t.n);
-                    else
-                        row = wide(input(b) + t.from, y, t.n);
-                    if (e == indptr[1] || indices[e] != b) continue;
-                    const A w = weights[e++];
-                    for (int64_t c = 0; c < t.n; ++c) total[c] = total[c] + w * row[c];
-                }
-                constexpr int64_t V = Wide<A>::size;
-                for (int64_t c = 0; c < t.n; c += V) store(line + c, load<A>(total + c, V), V);
-                for (int64_t b = 0; b < k; ++b)
-                    stream(out + (target ? target[b] : b) * out_stride + t.from, line, t.n);
-            }
-            TK_STREAMED();
-        };
-        teleport::in_pieces(how, threads, (width + n - 1) / n, range);
-    }
-
-    // Mix all tiles. tile: columns, a multiple of 64; rows: the most that a part has.
-    void run(int64_t tile, int64_t rows, int threads, bool past, teleport::Run how) const {
-        if (!width) return;
-        const bool equal = 2 * n_runs < k;  // of equal rows one is summed: that needs a tile
-        const bool near = width >= STRIP && k * width * int64_t(sizeof(T)) <= NEAR;
-        if (!equal && near && as_they_lie(width, past))
-            return teleport::in_pieces(how, threads, k, [&](int64_t, int64_t first, int64_t last) {
-                sum<false>({out, out_stride, nullptr, 0, width}, x, x_stride, first, last);
-            });
-        if (k >= 128 && n_runs == 1 && past) return run_equal(threads, how);
-        // Looking for an order takes as long as mixing some columns.
-        if (k >= 128 * n_blocks && indptr[k] <= 16 * k && width >= 512 && apart()) {
-            if (as_they_lie(even(width, IN_ORDER), past)) {
-                const Order o = order(k, indptr, indices, k / 4);
-                const auto lying = past ? &Pass::run_lying<true> : &Pass::run_lying<false>;
-                if (o.size) return (this->*lying)(o, threads, how);
-            } else if (past) {
-                const Order o = order(k, indptr, indices, FEW);
-                const auto in_order = grad ? &Pass::run_in_order<A> : &Pass::run_in_order<T>;
-                if (o.size) return (this->*in_order)(o, threads, how);
-            }
-        }
-        const auto all = grad ? &Pass::run_with<A> : &Pass::run_with<T>;
-        (this->*all)(tile, rows, threads, past, how);
-    }
-    template <class Y>
-    void run_with(int64_t tile, int64_t rows, int threads, bool past, teleport::Run how) const {
-        const int64_t tiles = (width + tile - 1) / tile;
-        const std::vector<int64_t> begins = parts(rows);
-        const int64_t n_parts = int64_t(begins.size()) - 1;
-        // An odd number of lines, so that rows do not displace each other in the cache.
-        constexpr int64_t line = 64 / sizeof(Y);
-        const int64_t pitch = ((tile + LINE) / line | 1) * line;
-        const int64_t inputs = 1 + (grad != nullptr) + (momentum != nullptr);
-        const int64_t bytes = pitch * sizeof(Y) + inputs * tile * sizeof(T);
-        const bool fits = rows * bytes <= CACHE, lie = fits && as_they_lie(tile, past);
-        // Strips may read up to 64 columns behind the last row of y.
-        const int64_t size = LINE + rows * pitch + 64;
-        const auto range = [&](int64_t, int64_t first, int64_t last) {
-            Y* const y = (Y*)scratch(size * sizeof(Y) + (LINE + tile) * sizeof(T));
-            T* const equal = (T*)(y + size) + LINE;
-            const auto at = [&](int64_t i) -> Tile {
-                if (i == last) return {};
-                const int64_t part = i / tiles, from = i % tiles * tile;
-                return {begins[part], begins[part + 1], from, std::min(tile, width - from),
-                        i > first && from, i > first && fits};
-            };
-            const auto mix = past ? &Pass::mix<true, Y> : &Pass::mix<false, Y>;
-            for (int64_t i = first; i < last; ++i)
-                (this->*mix)(lie ? nullptr : y + LINE, equal, pitch, at(i), at(i + 1));
-            if (past) TK_STREAMED();
-        };
-        teleport::in_pieces(how, threads, n_parts * tiles, range);
-    }
-};
-
 using teleport::Mix;
 
 template <class T, class A> Pass<T, A> pass(const Mix* a) {
@@ -515,6 +55,47 @@ template <class T, class A> Pass<T, A> pass(const Mix* a) {
             (const A*)a->weights, (const T*)a->x, a->x_stride, a->source, (const T*)a->grad,
             a->grad_stride, (T*)a->momentum, a->momentum_stride, (const A*)a->lr, A(a->beta),
             A(a->decay), a->nesterov != 0, (T*)a->out, a->out_stride, a->target};
+}
+
+constexpr int64_t NEAR = 8 * 1024 * 1024;  // most bytes of rows that are summed without tiles
+constexpr int64_t FEW = 32;                // most y that an order may keep
+constexpr int64_t TALL = 512;              // least rows of a part whose tiles are narrow
+constexpr int64_t WIDE = 512;              // least columns for an order, or for narrow tiles
+
+// Choose the way that suits the matrix and the size of the rows, and mix.
+template <class T, class A> void run(const Mix* a) {
+    using P = Pass<T, A>;
+    const P p = pass<T, A>(a);
+    const int64_t k = p.k, width = p.width;
+    const int threads = int(a->threads);
+    const bool past = a->past != 0;
+    const teleport::Run how = a->pool ? teleport::run_in_pool : run_in_openmp;
+    if (!width) return;
+    const bool equal = 2 * p.n_runs < k;  // of equal rows one is summed: that needs a tile
+    const bool near = width >= P::STRIP && k * width * int64_t(sizeof(T)) <= NEAR;
+    if (!equal && near && p.as_they_lie(width, past))
+        return teleport::in_pieces(how, threads, k, [&](int64_t, int64_t first, int64_t last) {
+            p.template sum<false>({p.out, p.out_stride, nullptr, 0, width}, p.x, p.x_stride, first,
+                                  last);
+        });
+    if (k >= 128 && p.n_runs == 1 && past) return p.run_equal(threads, how);
+    // Looking for an order takes as long as mixing some columns.
+    if (k >= 128 * p.n_blocks && p.indptr[k] <= 16 * k && width >= WIDE && p.apart()) {
+        if (p.as_they_lie(even(width, IN_ORDER), past)) {
+            const Order o = order(k, p.indptr, p.indices, k / 4);
+            const auto lying = past ? &P::template run_lying<true> : &P::template run_lying<false>;
+            if (o.size) return (p.*lying)(o, threads, how);
+        } else if (past) {
+            const Order o = order(k, p.indptr, p.indices, FEW);
+            const auto in_order =
+                p.grad ? &P::template run_in_order<A> : &P::template run_in_order<T>;
+            if (o.size) return (p.*in_order)(o, threads, how);
+        }
+    }
+    if (past && !equal && a->rows >= TALL && width >= WIDE)
+        return (p.grad ? Narrow<A, T, A>::run : Narrow<T, T, A>::run)(p, a->rows, threads, how);
+    const auto all = p.grad ? &P::template run_with<A> : &P::template run_with<T>;
+    (p.*all)(a->tile, a->rows, threads, past, how);
 }
 
 }  // namespace
@@ -529,15 +110,12 @@ const int64_t* teleport_kernels_sizes() {
 
 // Return 0, or 1 for a dtype that this build does not know.
 int teleport_kernels_mix(const Mix* a) {
-#define TK_RUN(T, A) \
-    pass<T, A>(a).run(a->tile, a->rows, int(a->threads), a->past != 0, \
-                      a->pool ? teleport::run_in_pool : run_in_openmp)
     switch (a->dtype) {
-        case 0: TK_RUN(float, float); return 0;
-        case 1: TK_RUN(double, double); return 0;
-        case 2: TK_RUN(BF16, float); return 0;
+        case 0: run<float, float>(a); return 0;
+        case 1: run<double, double>(a); return 0;
+        case 2: run<BF16, float>(a); return 0;
 #ifdef TK_HALF
-        case 3: TK_RUN(_Float16, float); return 0;
+        case 3: run<_Float16, float>(a); return 0;
 #endif
         default: return 1;
     }
