@@ -114,7 +114,8 @@ template <int S> struct LinearWeights {
         // If outputs do not fill the last register, it overlaps the one before, in a panel of both.
         const int64_t rest = O % V, n = O / V - (rest != 0);
         if (n >= N) columns<N>(0, n / N, whole, whole);
-        if (n % N) columns<1>(n / N * N * V, n % N, whole, whole);
+        if (n % N >= 2) columns<2>(n / N * N * V, 1, whole, whole);
+        if (n % 2) columns<1>((n - 1) * V, 1, whole, whole);
         if (rest) columns<2>(n * V, 1, rest, whole);
     }
 };
