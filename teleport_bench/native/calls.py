@@ -30,11 +30,11 @@ WORD, POINTER = ctypes.c_int64, ctypes.c_void_p
 
 MIRRORS = ROUNDS.structures(
     *("Rows", "Layer", "Network", "Images", "Gradient", "Score", "Quadratic"),
-    *("Term", "Sum", "AdamW", "Compress", "Copy", "Call"),
+    *("Term", "Sum", "AdamW", "Compress", "Copy", "Call", "Batches"),
 )
 """The structures of the library, in the order of `teleport_sizes`."""
 ROWS, LAYER, NETWORK, IMAGES, GRADIENT, SCORE, QUADRATIC, *_OTHERS = MIRRORS
-TERM, SUM, ADAMW, COMPRESS, COPY, CALL = _OTHERS
+TERM, SUM, ADAMW, COMPRESS, COPY, CALL, BATCHES = _OTHERS
 
 PHASES = ("data", "gradient", "mix", "metric")
 """Phases to which the time of a run is counted, in the order of the library."""
@@ -206,7 +206,7 @@ def library() -> ctypes.CDLL | None:
     build.check_sizes(loaded.teleport_sizes, *MIRRORS)
     loaded.teleport_space.restype = ctypes.c_int64
     loaded.teleport_tape.restype = ctypes.c_void_p
-    loaded.teleport_normals.restype = ctypes.c_bool
+    loaded.teleport_normals.restype = loaded.teleport_batches.restype = ctypes.c_bool
     mixer = cpu.function("mixer")
     mixer.restype = ctypes.c_void_p
     loaded.teleport_use(ctypes.c_void_p(mixer()))

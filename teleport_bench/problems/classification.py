@@ -195,7 +195,11 @@ class FleetLearning(FleetProblem):
         """Draw sample ids, (BLOCK, k, batch); with augmentation ids and views, (BLOCK, k, 2,
         batch). For a module that draws random numbers, all of these and its seeds are side by
         side."""
-        ids, m = self.samplers[member].block(block, holders).astype(np.int32), self.members[member]
+        sampler, m = self.samplers[member], self.members[member]
+        if isinstance(sampler, Replacement):
+            ids = sampler.block(block, holders, compiled=bool(self._images))
+        else:
+            ids = sampler.block(block, holders).astype(np.int32)
         if self._flipped:
             wrong = self._flipped[m.seed, m.nodes][holders]
             ids += np.int32(len(self.problem.dataset.train)) * wrong[:, :, None]

@@ -18,7 +18,8 @@ from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import PROBLEMS
 from teleport_bench.core.seeds import BLOCK, by_step, generator
 from teleport_bench.native.calls import Call, Rows
-from teleport_bench.native.operations import NativeQuadratic, normals
+from teleport_bench.native.operations import NativeQuadratic
+from teleport_bench.native.random import normals
 from teleport_bench.problems.base import FleetProblem, Member, Problem, worlds_of
 
 

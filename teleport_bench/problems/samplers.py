@@ -16,37 +16,34 @@ from teleport_bench.core.seeds import BLOCK, by_step, generator
 from teleport_bench.data import Dataset
 from teleport_bench.data.partition import Shards, shard_sizes
 from teleport_bench.data.samples import mapped
+from teleport_bench.native.random import Ids, batches
 
 
 class Replacement:
     """Sampler that draws each sample of a batch uniformly from the holder's shard."""
 
     def __init__(self, shards: Shards, seed: int, batch_size: int) -> None:
-        self.shards, self.seed, self.batch_size = shards, seed, batch_size
+        self.shards, self.seed = np.ascontiguousarray(shards, np.int32), seed
+        self.batch_size = batch_size
         sizes = shard_sizes(shards)
-        self.sizes = None if (sizes == shards.shape[1]).all() else sizes
+        self.sizes = None if (sizes == shards.shape[1]).all() else sizes.astype(np.int32)
         """(n,); None if all are the same, which is drawn faster."""
 
-    def block(self, block: int, holders: NDArray[np.int64]) -> NDArray[np.integer]:
+    def block(self, block: int, holders: NDArray[np.int64], *, compiled: bool = False) -> Ids:
         """Draw sample ids, (BLOCK s, k, batch), for holders (BLOCK s, k): s local steps per
-        round."""
-        n, shard_size = self.shards.shape
-        k = holders.shape[1]
-        sizes = None if self.sizes is None else self.sizes[holders[:: len(holders) // BLOCK], None]
-        position: Shards = by_step(
-            lambda rng: rng.integers(
-                shard_size if sizes is None else sizes, size=(BLOCK, k, self.batch_size)
+        round. compiled: use the C++ library, which draws the same."""
+        steps = len(holders) // BLOCK
+        return by_step(
+            lambda rng: batches(
+                rng, self.shards, self.sizes, holders[::steps], self.batch_size, compiled=compiled
             ),
-            len(holders) // BLOCK,
+            steps,
             self.seed,
             "batches",
-            nodes=n,
-            active=k,
+            nodes=len(self.shards),
+            active=holders.shape[1],
             block=block,
         )
-        # takes a third of the time of shards[holders[:, :, None], position]
-        ids: Shards = self.shards.reshape(-1).take(holders[:, :, None] * shard_size + position)
-        return ids
 
 
 class Shuffle:

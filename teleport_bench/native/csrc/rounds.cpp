@@ -28,6 +28,31 @@ bool teleport_normals([[maybe_unused]] const uint64_t* key, [[maybe_unused]] int
 #endif
 }
 
+// Batches that are drawn with replacement, as `Replacement` of problems/samplers.py does in NumPy.
+struct Batches {
+    const uint64_t* key;  // (2)
+    int64_t nodes, width;
+    const int32_t* shards;  // (nodes, width)
+    const int32_t* sizes;   // (nodes); null: all shards are as large as `width`
+    int64_t n, batch;
+    const int64_t* holders;  // (n)
+    int32_t* out;            // (n, batch)
+};
+
+// Returns false for a holder without samples.
+bool teleport_batches(const Batches* arguments) {
+    const Batches a = *arguments;
+    Philox words(a.key);
+    for (int64_t i = 0; i < a.n; ++i) {
+        const int64_t node = a.holders[i];
+        if (node < 0 || node >= a.nodes) return false;
+        const int64_t size = a.sizes ? a.sizes[node] : a.width;
+        if (size < 1 || size > a.width) return false;
+        words.choose(a.shards + node * a.width, uint32_t(size), a.batch, a.out + i * a.batch);
+    }
+    return true;
+}
+
 void teleport_use(const Mixer* other) { mixer = other; }
 
 struct Copy {
@@ -56,7 +81,7 @@ const int64_t* teleport_sizes() {
     static const int64_t sizes[] = {
         sizeof(Rows),  sizeof(Layer),     sizeof(Network), sizeof(Images), sizeof(Gradient),
         sizeof(Score), sizeof(Quadratic), sizeof(Term),    sizeof(Sum),    sizeof(AdamW),
-        sizeof(Compress), sizeof(Copy), sizeof(Call)};
+        sizeof(Compress), sizeof(Copy), sizeof(Call), sizeof(Batches)};
     return sizes;
 }
 }
