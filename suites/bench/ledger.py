@@ -60,6 +60,7 @@ def machine(*, cuda: bool = True) -> dict[str, Any]:
     return {
         "torch": torch.__version__,
         "threads": torch.get_num_threads(),
+        "vectors": torch.backends.cpu.get_cpu_capability(),
         "gpu": torch.cuda.get_device_name() if cuda else None,
         "cuda": torch.version.cuda if cuda else None,
         "capability": torch.cuda.get_device_capability() if cuda else None,

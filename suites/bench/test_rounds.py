@@ -24,6 +24,7 @@ import pytest
 import torch
 from rivals import Loop, Products, Rival, Vmap, now, sgd_mix
 from torch import Tensor
+from torch.nn import functional as F
 from traffic import noise
 
 from teleport_bench import Compressor, RunSpec, native
@@ -510,17 +511,16 @@ class Rates(NamedTuple):
 
 
 def rates(work: Work, device: torch.device) -> Rates:
-    """Measure the faster of two float32 products, and a copy of as many bytes as a round moves.
+    """Measure the fastest of some float32 products, and a copy of as many bytes as a round moves.
 
-    On the CPU, one of the products stays in its caches. The copy has at least 1 MiB, so that the
-    call itself is negligible. Each is the best of several tries."""
-    products = []
-    for size, repeat in ((256, 9), (1024, 1)) if device.type == "cpu" else ((1024, 9), (4096, 3)):
-        multiply = functools.partial(torch.mm, *matrices(size, device))
-        products.append(2 * size**3 / best(multiply, device, repeat))
+    The copy has at least 1 MiB, so that the call itself is negligible. Each is the best of several
+    tries."""
+    rate = max(
+        2 * size**3 / best(multiply, device, repeat) for size, repeat, multiply in products(device)
+    )
     to, source = buffers(max(work.bytes // 2, 2**19), device)
     copied = best(lambda: to.copy_(source), device, max(1, 2**23 // source.nbytes))
-    return Rates(max(products), 2 * source.nbytes / copied)
+    return Rates(rate, 2 * source.nbytes / copied)
 
 
 def best(call: Callable[[], object], device: torch.device, repeat: int) -> float:
@@ -528,8 +528,19 @@ def best(call: Callable[[], object], device: torch.device, repeat: int) -> float
 
 
 @functools.cache
-def matrices(size: int, device: torch.device) -> list[Tensor]:
-    return [torch.randn(size, size, device=device) for _ in range(2)]
+def products(device: torch.device) -> list[tuple[int, int, Callable[[], object]]]:
+    """Return products of square matrices: their size, how often each is timed, and the call.
+
+    On the CPU, the smaller ones stay in its caches. oneDNN is timed as well, since `torch.mm` calls
+    MKL, which has half of its rate on AMD's processors with AVX-512.
+    """
+    found = []
+    for size, repeat in ((256, 9), (1024, 1)) if device.type == "cpu" else ((1024, 9), (4096, 3)):
+        a, b = torch.randn(2, size, size, device=device)
+        found.append((size, repeat, functools.partial(torch.mm, a, b)))
+        if device.type == "cpu" and torch.backends.mkldnn.is_available():
+            found.append((size, repeat, functools.partial(F.linear, a.to_mkldnn(), b.to_mkldnn())))
+    return found
 
 
 @functools.lru_cache(maxsize=1)

@@ -122,11 +122,13 @@ def machine_name(machine: Mapping[str, Any]) -> str:
 
 
 def machine_line(machine: Mapping[str, Any]) -> str:
-    """Describe a machine in a line: device, threads and version of torch."""
+    """Describe a machine in a line: device, threads, version of torch, and a CPU's vector
+    instructions, since processors with and without AVX-512 may have the same name."""
     cpu = machine.get("cpu", {}).get("brand_raw", "unknown processor")
     threads = machine.get("threads")
     device = machine.get("gpu") or f"{cpu}, {threads} thread{'s' * (threads != 1)}"
-    return f"{device}; torch {machine.get('torch')}"
+    vectors = None if machine.get("gpu") else machine.get("vectors")
+    return f"{device}; torch {machine.get('torch')}{f', {vectors}' if vectors else ''}"
 
 
 def ratio(row: Any, name: str, form: str = "{:.1f}", parts: int = 1) -> str:

@@ -82,7 +82,7 @@ def _updates(rounds: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
         "choices, local step and mixing, but without evaluations. Batches of 16, LeNet 32.",
         "over: time of the other way divided by ours, compiled; median of pairs timed one after "
         "the other. The results were compared before they were timed.",
-        "floor: operations over the rate of the better of two large matrix products, plus the time "
+        "floor: operations over the rate of the fastest large matrix product, plus the time "
         "to read and write the parameters once, at the rate of a copy of equal size, on all cores. "
         "its products: only its matrix products, in their own sizes, by torch.bmm.",
         SPREAD_NOTE,
