@@ -102,8 +102,9 @@ class ModuleRows:
         """The functions of torch that are replaced inside of `vmap`."""
         self.recurrent = False
         """Whether it has recurrent layers, which `vmap` only supports with these replacements."""
-        self._fewest = 1
-        """Number of rows from which `vmap` is faster on the CPU."""
+        self._fewest: float = 1
+        """Number of rows from which the CPU uses `vmap`. Infinite if the trial was too large for
+        it, since nothing has checked it for the few batches that are smaller."""
         self.convolves = any(isinstance(m, _ConvNd) for m in self.module.modules())
         self.draws = False
         """Whether a call takes random numbers, as dropout does."""
@@ -249,14 +250,13 @@ class ModuleRows:
         if self.draws:
             alone = self.gradients(loss, *trial)
         self.at_once, self.recurrent = True, bool(calls.called & RECURRENT)
-        tried = self._together(x, inputs, own=True)  # else nothing would check optional forms
-        self._forms = forms_for(calls.called if tried else calls.called & RECURRENT)
+        self._forms, tried = forms_for(calls.called), self._together(x, inputs, own=True)
         reason = self._obstacle(loss, alone, *trial)
         if reason and self._forms and not self.recurrent:
             self._forms = {}
             reason = self._obstacle(loss, alone, *trial)
         self.at_once = reason is None
-        self._fewest = 4 if self.recurrent or self.convolves else 1
+        self._fewest = math.inf if not tried else 4 if self.recurrent or self.convolves else 1
         return reason
 
     def _obstacle(

@@ -136,13 +136,20 @@ def test_functions_are_not_replaced_if_that_changes_the_gradients():
     assert not compared(lambda: Calling(nn.Conv2d(2, 4, 3), write_to_a_view), 2, 6, 7)
 
 
-def test_functions_are_not_replaced_if_the_trial_is_too_large_for_vmap(monkeypatch):
-    """The last batch of an evaluation may still be small enough."""
-    monkeypatch.setattr(module, "GROUPED", 100)
-    rows, inputs = ModuleRows(lambda: nn.Conv2d(2, 4, 3)), torch.ones(2, BATCH, 2, 6, 7)
+def test_a_module_whose_trial_is_too_large_for_vmap_is_always_computed_row_by_row(monkeypatch):
+    """The last batch of an evaluation may be small enough, but nothing has checked `vmap`."""
+
+    def make():
+        return Calling(nn.Conv2d(2, 4, 3), lambda layer, x: layer(x) * layer.bias[0].item())
+
+    monkeypatch.setattr(module, "GROUPED", 200)
+    rows, inputs = ModuleRows(make), torch.ones(2, BATCH, 2, 6, 7)
     assert rows.settle(loss, inputs, inputs) is None
-    assert rows.together(inputs.device, ROWS, 1)
-    assert not rows._forms
+    assert rows.activations < module.GROUPED <= BATCH * rows.activations
+    x, last = torch.ones(ROWS, rows.n_params), inputs[0, :1]
+    torch.testing.assert_close(
+        rows.values(loss, x, last, last), loss(torch.full((4, 4, 5), 19.0), None).expand(ROWS)
+    )
 
 
 @pytest.mark.parametrize("limit", [1, 100])
