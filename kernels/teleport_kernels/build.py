@@ -27,8 +27,8 @@ from typing import Any
 FLAGS = ("-O3", "-pthread", "-std=c++17", "-shared", "-fPIC")
 
 CSRC = Path(__file__).with_name("csrc")
-HEADERS = (CSRC / "parallel.hpp", CSRC / "mixing.hpp")
-"""Headers that other libraries include: loops on several threads, and mixing between them."""
+HEADERS = (CSRC / "parallel.hpp", CSRC / "scratch.hpp", CSRC / "mixing.hpp")
+"""Headers that other libraries include: threads, their memory, and mixing between their loops."""
 
 LEVELS = {"AVX2": "x86-64-v3", "AVX512": "x86-64-v4"}
 """The levels of x86-64 by the names that torch has for them; older processors run torch."""

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from teleport_bench.core.libraries import ROUNDS
 from teleport_kernels import build
 from teleport_kernels.build import Library
 
@@ -118,3 +119,9 @@ extern "C" const int64_t* sizes() { static int64_t n[] = {sizeof(Pair), sizeof(A
     build.check_sizes(sizes, pair, both)
     with pytest.raises(ImportError, match="All has 48 bytes in Python and 32 in C"):
         build.check_sizes(sizes, both)
+
+
+def test_only_the_scratch_is_local_to_a_thread() -> None:
+    """Its header says why: Clang 14 would lose values in registers."""
+    files = {path for each in (build.MIX, ROUNDS) for path in (each.source, *each.includes)}
+    assert [path.name for path in files if "thread_local" in path.read_text()] == ["scratch.hpp"]

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from sessions import threads
 from torch import Tensor
@@ -158,7 +158,9 @@ def check_a_mix(
         patch.setattr(cpu, "PAST_CACHE", data.draw(st.sampled_from(past_cache)))
         if data.draw(st.booleans(), "pool"):
             call = cpu.prepare(x, mixing, out, step, source, target, pool=n)
-            assert cpu.function()(ctypes.byref(call)) == 0
+            unknown = cpu.function()(ctypes.byref(call))
+            assume(not unknown or dtype != torch.float16)  # Clang 14 has no _Float16
+            assert not unknown
         else:
             cpu.mix(x, mixing, out, step, source, target)
     assert equal_bits(out._base, whole)

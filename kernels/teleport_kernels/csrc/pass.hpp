@@ -25,6 +25,7 @@
 
 #include "order.hpp"
 #include "parallel.hpp"
+#include "scratch.hpp"
 #include "vectors.hpp"
 
 namespace {
@@ -35,6 +36,9 @@ constexpr int64_t CACHE = 400 * 1024;  // most bytes of y and of the next tile's
 constexpr int64_t EQUAL = 4096;  // most columns at a time of rows with equal results
 // Of rows that are mixed in an order: most columns at a time, and most bytes of y that are kept.
 constexpr int64_t IN_ORDER = 12 * 1024, PLACES = 128 * 1024;
+
+// Return this thread's memory for y.
+inline char* scratch(size_t bytes) { return teleport::scratch<struct Steps>(bytes); }
 
 struct Tile {
     int64_t begin, end, from, n;  // rows, first column, number of columns

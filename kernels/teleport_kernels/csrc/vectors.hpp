@@ -4,7 +4,6 @@
 
 #include <cstdint>
 #include <cstring>
-#include <new>
 #include <type_traits>
 
 #if defined(__SSE2__)
@@ -208,23 +207,6 @@ template <class T> inline void stream(T* __restrict to, const T* __restrict from
         TK_STREAM((Vector*)(to + c), v);
     }
     std::memcpy(to + c, from + c, (n - c) * sizeof(T));
-}
-
-// Return aligned memory of this thread. Later calls get the same memory, since new memory would
-// cost more than what a small tile does with it.
-inline char* scratch(size_t bytes) {
-    constexpr std::align_val_t line{64};
-    static thread_local struct Kept {
-        char* data = nullptr;
-        size_t bytes = 0;
-        ~Kept() { ::operator delete(data, line); }
-    } kept;
-    if (kept.bytes < bytes) {
-        ::operator delete(kept.data, line);
-        kept.data = (char*)::operator new(bytes, line);
-        kept.bytes = bytes;
-    }
-    return kept.data;
 }
 
 }  // namespace

@@ -2,9 +2,10 @@
 
 #pragma once
 
+#include "scratch.hpp"
+
 #include <cstdint>
 #include <cstring>
-#include <vector>
 
 namespace teleport {
 
@@ -29,9 +30,7 @@ inline uint32_t magnitude(float x) {
 template <class Score>
 void keep_largest(const float* __restrict x, float* __restrict out, int64_t n, int64_t k,
                   Score score) {
-    static thread_local std::vector<uint32_t> held;
-    held.resize(n);
-    uint32_t* const scores = held.data();
+    uint32_t* const scores = (uint32_t*)scratch<struct Scores>(n * sizeof(uint32_t));
     for (int64_t i = 0; i < n; ++i) scores[i] = score(i);
     uint32_t last = 0;  // the bits found so far of the k-th largest
     int64_t equal = k;  // so many of those that are equal to it are kept

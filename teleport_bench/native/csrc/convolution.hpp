@@ -3,6 +3,7 @@
 #pragma once
 
 #include "layer.hpp"
+#include "scratch.hpp"
 
 namespace teleport {
 
@@ -64,13 +65,13 @@ struct Convolution {
     // A tile has few places and many filters: each value is loaded once for all of these.
     ONCE void run(const Vector* x, const float* w, const float* bias, Vector* y) const {
         constexpr int MANY = 4 * WIDE_TILE / TILE;
-        static thread_local std::vector<float> packed;
-        packed.resize(std::max<size_t>(packed.size(), inputs * size * size * MANY));
+        float* const packed =
+            (float*)scratch<struct Packed>(inputs * size * size * MANY * sizeof(float));
         in_tiles<MANY>(outputs, [&](int64_t o, auto many) {
-            pack<many.value>(w + o * by_output, packed.data());
+            pack<many.value>(w + o * by_output, packed);
             in_tiles<TILE / 4>(out_width, [&](int64_t c, auto wide) {
                 for (int64_t r = 0; r < out_height; ++r)
-                    tile<many.value, wide.value>(x, packed.data(), bias, y, o, r, c);
+                    tile<many.value, wide.value>(x, packed, bias, y, o, r, c);
             });
         });
     }

@@ -86,11 +86,6 @@ const int64_t* teleport_sizes() {
 }
 }
 
-// A line of memory, at which buffers begin.
-struct alignas(64) Line {
-    float values[16];
-};
-
 // The sum of a mix, the gradient at its result, and the step of the next mix, as one stage. A row
 // passes all three while it is in the cache, and only the step's result is written to memory. The
 // tensors between them are skipped, so a replay must go on until later calls have overwritten them.
@@ -102,9 +97,8 @@ struct Fused {
     int64_t until;  // the last of these later calls
 
     void make(Turn& turn) const {
-        static thread_local std::vector<Line> own;
-        own.resize(std::max<size_t>(own.size(), sum->width / 16 + 1));
-        float *const x = (float*)own.data(), *const y = (float*)turn.shared[1 - from];
+        float* const x = (float*)scratch<Fused>((sum->width + 16) * sizeof(float));
+        float* const y = (float*)turn.shared[1 - from];
         Mix to_x = *sum, in_y = *step;
         to_x.out = x, to_x.out_stride = 0;
         in_y.x = x, in_y.x_stride = 0;
@@ -293,11 +287,10 @@ void teleport_replay(Tape* tape, const Copy* copies, int64_t n_copies, int64_t f
     for (int64_t i = 0; i < n_copies; ++i) teleport_copy(copies + i);
     if (tape->groups && !ends) {
         if (tape->moves) need_anew(tape, first, last);
-        static thread_local std::vector<Line> shared;  // new memory costs as much as some rounds
-        shared.resize(std::max(shared.size(), size_t(2 * tape->shared) / sizeof(Line)));
+        char* const shared = scratch<Tape>(2 * tape->shared);
         const std::vector<Stage> stages = tape->stages_of(first, last);
-        tape->groups->make(mixer->run, stages.data(), int64_t(stages.size()), (char*)shared.data(),
-                           tape->shared, seconds);
+        tape->groups->make(mixer->run, stages.data(), int64_t(stages.size()), shared, tape->shared,
+                           seconds);
         return;
     }
     const auto start = Clock::now();

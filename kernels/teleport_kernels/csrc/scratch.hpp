@@ -1,0 +1,29 @@
+// Memory that each thread keeps between calls: new memory costs more than a small tile or a round.
+
+#pragma once
+
+#include <cstddef>
+#include <new>
+
+namespace teleport {
+
+// Return this thread's memory for one Use, which is any name. It begins at a line, and has any content.
+//
+// No other function has a thread_local, and this one is never inline: Clang 14 keeps values in the
+// upper registers of AVX-512 across the access, and glibc may overwrite them at a thread's first.
+template <class Use> [[gnu::noinline]] static char* scratch(size_t bytes) {
+    constexpr std::align_val_t line{64};
+    static thread_local struct Kept {
+        char* data = nullptr;
+        size_t bytes = 0;
+        ~Kept() { ::operator delete(data, line); }
+    } kept;
+    if (kept.bytes < bytes) {
+        ::operator delete(kept.data, line);
+        kept.data = (char*)::operator new(bytes, line);
+        kept.bytes = bytes;
+    }
+    return kept.data;
+}
+
+}  // namespace teleport
