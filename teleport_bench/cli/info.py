@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import functools
 import importlib
 import json
@@ -229,4 +230,7 @@ def _measure(source: str, path: Path, device: str, scale: str) -> int:
     code = subprocess.run(command, env=environment, check=False).returncode
     if code:
         warn(f"the benchmarks ended with exit code {code}")
+    with contextlib.suppress(OSError, ValueError):  # the report refuses a missing or broken file
+        # pytest-benchmark's indentation would be a third of what is committed
+        path.write_text(json.dumps(json.loads(path.read_bytes()), indent=1))
     return code
