@@ -1,4 +1,4 @@
-// The stream of NumPy's Philox, bit for bit, many blocks at a time, as each depends only on its counter.
+// The stream of NumPy's Philox, bit for bit, many blocks at a time: each depends only on its counter.
 //
 // Philox4x64-10: Salmon et al. 2011, "Parallel random numbers: as easy as 1, 2, 3".
 
@@ -66,7 +66,8 @@ class Philox {
             const uint32_t* const word = ahead(count);
             for (int64_t i = 0; i < count; ++i) {
                 const uint64_t product = uint64_t(word[i]) * size;
-                if (__builtin_expect(uint32_t(product) >= biased, 1)) out[done++] = values[product >> 32];
+                if (__builtin_expect(uint32_t(product) >= biased, 1))
+                    out[done++] = values[product >> 32];
             }
             skip(count);
         }
