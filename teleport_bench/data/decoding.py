@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import glob
 import io
 import os
@@ -166,6 +167,9 @@ def opened(folder: Path, source: Source) -> Iterator[Copy]:
         except Exception as error:  # with any content, the libraries may raise anything
             said = in_short(error).replace(str(links), str(folder))
             raise UserError(f"{folder} cannot be read as a data set: {said}") from error
+        finally:
+            if kind == "imagefolder":  # its reader leaves metadata files open: Python would warn
+                gc.collect()
 
 
 def decode(folder: Path, source: Source) -> Splits:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import io
 import itertools
 import shutil
@@ -240,6 +241,7 @@ def test_names_in_a_metadata_file_refer_to_its_folder(root: Path) -> None:
     )
     with pytest.raises(UserError, match=r"tiny cannot be read|in the place of an image"):
         tiny(validation=1)
+    gc.collect()  # warns if the metadata file was left open
 
 
 def test_the_fingerprint_includes_the_targets_of_links(
