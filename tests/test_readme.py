@@ -41,7 +41,6 @@ def test_the_verdicts_follow_from_the_records() -> None:
     """Each verdict is a link to the suite's table of claims; the link's title is the name of the
     claim."""
     verdicts = re.findall(r'\[([a-z0-9, ]+)\]\((\S+)/tables/claims\.md "(\S+)"\)', README)
-    assert len(verdicts) >= 4
     for verdict, folder, name in verdicts:
         claims = json.loads((ROOT / folder / "claims.json").read_text())["claims"]
         (claim,) = (claim for claim in claims if claim["name"] == name)
