@@ -9,7 +9,7 @@ import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import numpy as np
 import torch
@@ -19,6 +19,7 @@ from torch import Tensor
 
 from teleport_bench.core.registry import DATA, MODELS, PARTITIONS, PROBLEMS, Choice
 from teleport_bench.core.seeds import BLOCK, by_step, generator
+from teleport_bench.core.strict import ADDED
 from teleport_bench.data.partition import label_histogram, node_weights
 from teleport_bench.data.samples import Samples, mapped
 from teleport_bench.models import Chain
@@ -89,8 +90,9 @@ class Supervised(Learning):
 class Classification(Supervised):
     """f_i = mean cross-entropy of a model on the shard of node i.
 
-    Batches, augmentation and `gradient_norm2` work as in "supervised". The accuracy of the worst
-    node's model, and the accuracy on a node's own classes, are evaluated on request (`metrics`).
+    Batches, augmentation, `eval_samples` and `gradient_norm2` work as in "supervised". The accuracy
+    of the worst node's model, and the accuracy on a node's own classes, are evaluated on request
+    (`metrics`).
     """
 
     on_request = ("gradient_norm2", "test_accuracy_worst", "test_accuracy_local")
@@ -104,6 +106,7 @@ class Classification(Supervised):
         batch_size: PositiveInt = 32,
         batches: Literal["replacement", "shuffle"] = "replacement",
         augment: Literal["none", "crop", "crop_flip"] = "none",
+        eval_samples: Annotated[PositiveInt | None, ADDED] = None,
     ) -> None:
         super().__init__(
             model=model,
@@ -112,6 +115,7 @@ class Classification(Supervised):
             batch_size=batch_size,
             batches=batches,
             augment=augment,
+            eval_samples=eval_samples,
             loss=Choice({"name": "cross_entropy"}),
         )
 
@@ -166,22 +170,65 @@ class FleetLearning(FleetProblem):
         name, _, measure = metric.partition("_")
         measures = self.problem.measures
         known = {"train": ("loss",), "validation": measures, "test": measures}.get(name, ())
-        return self.scores(mean, {name: [measure]})[name][0] if measure in known else None
+        return self._scores_of_mean(mean, {name: [measure]})[name][0] if measure in known else None
 
     def evaluate(self, x: Tensor, mean: Tensor, run: Tensor, world: Tensor) -> dict[str, Tensor]:
         names = self.problem.measures
-        of_mean = self.scores(mean, {"test": names, "train": ["loss"], "validation": names})
+        wanted = {"test": names, "train": ["loss"], "validation": names}
+        of_mean = self._scores_of_mean(mean, wanted)
         own = of_mean["test"][:, run]
         # at the start, or after an exact average, all rows equal their mean, which has been scored
         differ = (x != mean[run]).any(1)
-        if differ.any():
-            own[:, differ] = self.scores(x[differ], {"test": names})["test"]
-        rows, values = torch.bincount(run, minlength=len(mean)), {"train_loss": of_mean["train"][0]}
+        rows = torch.bincount(run, minlength=len(mean))
+        for part, tested in self._test_parts(run, rows, differ).items():
+            own[:, tested] = self.scores(x[tested], {part: names})[part]
+        values = {"train_loss": of_mean["train"][0]}
         for i, name in enumerate(names):
             sums = torch.zeros_like(of_mean["test"][i]).index_add_(0, run, own[i])
             values |= {f"test_{name}": of_mean["test"][i], f"test_{name}_rows": sums / rows}
             values[f"validation_{name}"] = of_mean["validation"][i]
         return values
+
+    def _scores_of_mean(
+        self, mean: Tensor, wanted: Mapping[str, Sequence[str]]
+    ) -> dict[str, Tensor]:
+        """Return `scores` of the mean models, on as many samples as `eval_samples` allows."""
+        parts = {name: self._part(name, models=1) for name in wanted}
+        scores = self.scores(mean, {parts[name]: measures for name, measures in wanted.items()})
+        return {name: scores[part] for name, part in parts.items()}
+
+    def _test_parts(self, run: Tensor, rows: Tensor, tested: Tensor) -> dict[str, list[int]]:
+        """Group the tested rows by the name of the samples on which they are tested."""
+        counts = rows.tolist()
+        starts = [0, *itertools.accumulate(counts)]
+        runs = run.tolist()
+        parts: dict[str, list[int]] = {}
+        for row in tested.nonzero()[:, 0].tolist():
+            part = self._part("test", counts[runs[row]], row - starts[runs[row]])
+            parts.setdefault(part, []).append(row)
+        return parts
+
+    def _part(self, name: str, models: int, index: int = 0) -> str:
+        """Name the samples of a set for one of several models that share `eval_samples`."""
+        limit = self.problem.eval_samples
+        if limit is None:
+            return name
+        size = self.sets.size(name)
+        step = min(size, math.ceil(models * size / limit))
+        if step <= 1:
+            return name
+        first = index % step
+        part = f"{name}[{first}::{step}]"
+        if part not in self.sets.pairs:
+            self._add_subset(part, name, torch.arange(first, size, step, device=self.device))
+        return part
+
+    def _add_subset(self, name: str, of: str, ids: Tensor) -> None:
+        """Copy some samples of a set into a new set."""
+        inputs, targets = (mapped(lambda t, _: t[ids], tree) for tree in self.sets.pairs[of])
+        self.sets.pairs[name] = inputs, targets
+        if self._images and len(ids):
+            self._images[name] = self._of_batch(self.problem.batch_size).images(inputs, targets)
 
     def weighted(self, gradient: Tensor, node: Tensor) -> Tensor:
         """Return w_i times the gradient of each row's node i, (rows, P)."""
@@ -401,12 +448,10 @@ class FleetLearning(FleetProblem):
 
     def _of_class(self, c: int) -> str:
         """Return the name of the set with the test samples of a class."""
-        name, (inputs, labels) = f"test {c}", self.sets.pairs["test"]
+        name = f"test {c}"
         if name not in self.sets.pairs:
-            ids = (labels == c).nonzero()[:, 0]
-            pair = self.sets.pairs[name] = mapped(lambda t, _: t[ids], inputs), labels[ids]
-            if self._images and len(ids):
-                self._images[name] = self._of_batch(self.problem.batch_size).images(*pair)
+            labels = self.sets.pairs["test"][1]
+            self._add_subset(name, "test", (labels == c).nonzero()[:, 0])
         return name
 
     def _accuracy(self, x: Tensor, name: str) -> Tensor:

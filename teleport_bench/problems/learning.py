@@ -20,6 +20,7 @@ from torch import Tensor
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.objects import Digest, held
 from teleport_bench.core.registry import DATA, LOSSES, MODELS, PARTITIONS, Choice
+from teleport_bench.core.strict import ADDED
 from teleport_bench.data import Dataset, load
 from teleport_bench.data.partition import (
     Shards,
@@ -67,6 +68,11 @@ class Learning(Problem):
 
     compile: compute the gradients of a torch module by `torch.compile`. The first round then takes
     up to a minute, and later ones of a small MLP half of the time; convolutions get slower.
+
+    eval_samples: limits the cost of an evaluation to about this many predictions for each metric.
+    The mean model is evaluated on every m-th sample of a larger set. The models of a run's rows
+    divide the test samples among them: row i takes every m-th sample from the i-th on, so that the
+    mean over the rows still covers the test set. Metrics on request use whole sets.
     """
 
     def __init__(
@@ -82,6 +88,7 @@ class Learning(Problem):
         metrics: tuple[str, ...] = (),
         compile: Annotated[bool, Field(exclude_if=operator.not_)] = False,  # noqa: A002
         own_metrics: Annotated[Digest | None, Field(exclude_if=lambda own: own is None)] = None,
+        eval_samples: Annotated[PositiveInt | None, ADDED] = None,
     ) -> None:
         self.model: Choice = model
         self.data: Choice = data
@@ -93,6 +100,7 @@ class Learning(Problem):
         self.measures: tuple[str, ...] = metrics or USUAL.get(loss["name"], ("loss",))
         """Names of the metrics on test and validation sets."""
         self.compile = compile
+        self.eval_samples = eval_samples
         self._own_metrics = own_metrics
 
     @property
