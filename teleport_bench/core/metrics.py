@@ -49,12 +49,23 @@ class Metric:
 class _Metrics(dict[str, Metric]):
     """Metrics by name. A name cannot be registered twice, as reports would use the later metric."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self._replaceable: set[str] = set()
+
+    def add_replaceable(self, metrics: dict[str, Metric]) -> None:
+        """Add metrics whose names were free in earlier releases, so that plugins may take them."""
+        self.update(metrics)
+        self._replaceable.update(metrics)
+
     def __setitem__(self, name: str, metric: Metric) -> None:
         if not isinstance(metric, Metric):
             raise UserError(
                 f"the metric {name!r:.80} is {metric!r:.80}: use a teleport_bench.metrics.Metric"
             )
-        if self.get(name, metric) != metric:
+        if name in self._replaceable:
+            self._replaceable.remove(name)
+        elif self.get(name, metric) != metric:
             raise UserError(
                 f"the metric {name!r:.80} already exists, as {self[name]}: choose another name"
             )
@@ -85,6 +96,13 @@ METRICS |= {
 test_accuracy_local: of a node's model on test samples of the classes that the node has, as often as
 it has them; mean over the nodes.
 consensus: squared distance of the rows to their mean, averaged over the rows."""
+
+METRICS.add_replaceable(
+    {
+        "distance": Metric("‖x̄ − x*‖²", "lower", "{:.3g}", log=True),
+        "distance_rows": Metric("error, mean ‖x_i − x*‖²", "lower", "{:.3g}", log=True),
+    }
+)
 
 
 def of_test_set(name: str) -> bool:

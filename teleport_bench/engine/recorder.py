@@ -83,11 +83,15 @@ class Target:
     def look(self, t: int, values: NDArray[np.float64]) -> NDArray[np.bool_]:
         """Add the metric after t rounds, and return the runs that have just reached the target."""
         self._looks.append((t, values))
-        mean = np.mean([values for _, values in self._looks], axis=0)
+        window = self._sign * np.array([values for _, values in self._looks])
+        goal = self._sign * self._value
+        meets = window >= goal
         full = len(self._looks) == self._looks.maxlen
-        reached = full & (self._sign * mean >= self._sign * self._value)
+        # by rounding, a mean can meet the target although none of its values does
+        reached = full & (window.mean(0) >= goal) & meets.any(0)
         new: NDArray[np.bool_] = reached & (self.reached_at < 0)
-        self.reached_at[new] = self._looks[0][0]
+        rounds = np.array([at for at, _ in self._looks])
+        self.reached_at[new] = rounds[meets.argmax(0)[new]]
         return new
 
     def keep(self) -> dict[str, Any]:
@@ -328,6 +332,11 @@ class Recorder:
                 values[name] = value.double().cpu().numpy()
             models = torch.bincount(tested.run, minlength=stack.n_runs)
             values["consensus"] = (tested.distance / models).double().cpu().numpy()
+            if self._problem.knows_optimum:
+                distance = self._context.problem.distance(tested.mean, stack.world).cpu().numpy()
+                values.setdefault("distance", distance)
+                # mean ||x_i - x*||^2 = mean ||x_i - xbar||^2 + ||xbar - x*||^2
+                values.setdefault("distance_rows", values["consensus"] + distance)
         for name in self._problem.on_request:
             if name in self._known:
                 self._request(t, x, name, values)

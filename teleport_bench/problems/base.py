@@ -101,6 +101,18 @@ class FleetProblem(ABC):
         `evaluate`; None for other metrics. So the check of a target needs no pass over all rows."""
         return None
 
+    def distance(self, mean: Tensor, world: Tensor) -> Tensor:
+        """Compute the squared distance to the minimum, if the problem `knows_optimum`.
+
+        Args:
+            mean: The mean model of each run, (runs, P).
+            world: The index of each run's world, (runs,).
+
+        Returns:
+            ||mean - x*||^2 of each run, (runs,), in float64.
+        """
+        raise NotImplementedError
+
     def requested(
         self, name: str, x: Tensor, mean: Tensor, run: Tensor, world: Tensor, decay: float
     ) -> Tensor:
@@ -138,6 +150,10 @@ class Problem(ABC):
     """Metrics that take long, and so are evaluated only for runs whose target they are, or that ask
     for them (`metrics`). See `FleetProblem.requested`."""
 
+    knows_optimum: bool = False
+    """Whether `FleetProblem.distance` is defined. Runs then have the metrics `distance` and
+    `distance_rows`."""
+
     @abstractmethod
     def check(self, n_nodes: int) -> None:
         """Raise UserError if the problem does not exist for n nodes."""
@@ -170,6 +186,12 @@ class Problem(ABC):
     @abstractmethod
     def epochs(self, n_nodes: int, gradients: int) -> float:
         """Convert a number of gradients into epochs."""
+
+
+def usual_metrics(problem: Problem) -> tuple[str, ...]:
+    """Name the metrics that every run of a problem has, except `consensus`."""
+    distances = ("distance", "distance_rows") if problem.knows_optimum else ()
+    return tuple(dict.fromkeys((*problem.metrics, *distances)))
 
 
 def check_metrics(problem: Problem) -> tuple[str, ...]:

@@ -41,18 +41,25 @@ class World:
 
 @PROBLEMS.register("quadratic")
 class Quadratic(Problem):
-    """Quadratics of two families, noise N(0, sigma2/d I), start N(0, I) (assumed, not the paper's).
+    """Quadratics of three families, with gradient noise N(0, sigma2/d I) and the start N(0, I).
 
-    "curvature": f_i = 1/2 ||A_i x - b_i||^2, A_i^2 = (i^2/n) I, b_i ~ N(0, zeta2/i^2 I), i = 1..n
-    (Koloskova et al. 2020); the curvature grows with n. "spectrum": H_i = Q_i diag(mu .. L) Q_i^T,
-    log-spaced (only L in one dimension), with random rotations Q_i, and gradients at the optimum
-    scaled so that (1/n) sum ||grad f_i(x*)||^2 = zeta2 exactly.
+    "paper": f_i = 1/2 ||A_i (x - b_i)||^2 with A_i = (i / sqrt(n)) I and b_i ~ N(0, zeta2/i^2 I),
+    i = 1..n, as in Section 5.1 of Takezawa and Stich 2025, which does not give the start.
+
+    "curvature": f_i = 1/2 ||A_i x - b_i||^2 with the same A_i and b_i (Koloskova et al. 2020). In
+    both of these families the curvature grows with n.
+
+    "spectrum": H_i = Q_i diag(mu .. L) Q_i^T, log-spaced (only L in one dimension), with random
+    rotations Q_i, and gradients at the optimum scaled so that (1/n) sum ||grad f_i(x*)||^2 = zeta2
+    exactly.
     """
+
+    knows_optimum = True
 
     def __init__(
         self,
         *,
-        family: Literal["curvature", "spectrum"] = "spectrum",
+        family: Literal["paper", "curvature", "spectrum"] = "spectrum",
         dim: PositiveInt = 50,
         zeta2: NonNegativeFloat = 1.0,
         sigma2: NonNegativeFloat = 1.0,
@@ -88,7 +95,7 @@ class Quadratic(Problem):
         return gradients / n_nodes
 
     def operations(self) -> int:
-        return self.dim * (3 if self.family == "curvature" else 2 * self.dim + 2)
+        return self.dim * (2 * self.dim + 2 if self.family == "spectrum" else 3)
 
     def drawn(self) -> int:
         return self.dim if self.sigma2 else 0
@@ -99,7 +106,7 @@ class Quadratic(Problem):
         """Count the nodes' functions, in float64 twice and in float32 once, and in torch the
         Hessian of each row with its products."""
         nodes = sum(n for _, n in worlds_of(members))
-        of_node = self.dim * (1 if self.family == "curvature" else self.dim)
+        of_node = self.dim * (self.dim if self.family == "spectrum" else 1)
         return of_node * (
             (20 if device.type == "cpu" else 12) * nodes + (0 if compiled else 8 * rows)
         )
@@ -111,10 +118,12 @@ class Quadratic(Problem):
     def world(self, seed: int, n_nodes: int) -> World:
         """Build the functions of all nodes, which only depend on seed and n."""
         rng = generator(seed, "quadratic", family=self.family, nodes=n_nodes, dim=self.dim)
-        if self.family == "curvature":
+        if self.family != "spectrum":
             i = np.arange(1, n_nodes + 1)[:, None]
             b = rng.standard_normal((n_nodes, self.dim)) * math.sqrt(self.zeta2) / i
             a = i / math.sqrt(n_nodes)
+            if self.family == "paper":
+                b = a * b  # A (x - b) = A x - A b
             optimum = (a * b).mean(0) / (a**2).mean()
             return World(a**2, a**2 * optimum - a * b, optimum)
         rotations = np.linalg.qr(rng.standard_normal((n_nodes, self.dim, self.dim)))[0]
@@ -192,6 +201,9 @@ class FleetQuadratic(FleetProblem):
             "objective_gap": 0.5 * (away * gradient).sum(1),
             "gradient_norm2": (gradient**2).sum(1),
         }
+
+    def distance(self, mean: Tensor, world: Tensor) -> Tensor:
+        return (mean.double() - self.optimum[world]).square().sum(1)
 
 
 def _times(hessian: Any, x: Any) -> Any:

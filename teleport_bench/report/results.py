@@ -28,7 +28,7 @@ from teleport_bench.suite.suite import Suite
 T = TypeVar("T")
 K = TypeVar("K")
 
-NOT_SENT = {"problem", "lr", "schedule", "weight_decay", "eval_every", "stop"}
+NOT_SENT = {"problem", "lr", "schedule", "weight_decay", "eval_every", "eval_at", "stop"}
 """Settings that do not change which messages a run sends, given its rounds and parameters."""
 
 

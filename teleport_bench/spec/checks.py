@@ -12,6 +12,7 @@ from teleport_bench.core.ambient import default_settings
 from teleport_bench.core.errors import UserError, nearest
 from teleport_bench.core.registry import MIXINGS
 from teleport_bench.core.seeds import BLOCK
+from teleport_bench.problems.base import usual_metrics
 from teleport_bench.spec.settings import (
     MAX_DRAWN,
     MAX_EVALUATIONS,
@@ -96,7 +97,7 @@ def _check_evaluations(spec: Settings, _: Algorithm) -> Mistakes:
     if not (spec.stop or spec.metrics):
         return
     problem = build_problem(spec.problem)
-    known = (*problem.metrics, *problem.on_request, "consensus")
+    known = (*usual_metrics(problem), *problem.on_request, "consensus")
     if spec.stop and spec.stop.metric not in known:
         yield "stop", f"unknown metric '{spec.stop.metric}'{nearest(spec.stop.metric, known)}"
     for name in (name for name in spec.metrics if name not in problem.on_request):

@@ -26,6 +26,7 @@ from teleport_bench.core.strict import StrictModel, error_at, python_values
 from teleport_bench.mixing import MixingRule
 from teleport_bench.optimizers import Optimizer
 from teleport_bench.problems import Member, Problem
+from teleport_bench.problems.base import usual_metrics
 from teleport_bench.spec.checks import CHECKS
 from teleport_bench.spec.schedules import Factor
 from teleport_bench.spec.settings import (
@@ -223,10 +224,11 @@ class Run(OfRun):
         return conditioned(self.graphs_before_faults, Losses(0.0), self.placement)
 
     def evaluations(self) -> list[int]:
-        """Rounds after which metrics are evaluated: 0, every eval_every, and the last."""
+        """Rounds after which metrics are evaluated: 0, every eval_every, eval_at, and the last."""
         rounds, every = self.spec.rounds, self.spec.eval_every
         assert every is not None
-        return sorted({*range(0, rounds + 1, every), rounds})
+        further = (t for t in self.spec.eval_at if t < rounds)
+        return sorted({*range(0, rounds + 1, every), *further, rounds})
 
     def target_checks(self) -> list[int]:
         """Rounds after which the target is checked, ascending; empty without a target."""
@@ -244,7 +246,7 @@ class Run(OfRun):
         """The metrics that are evaluated along the run."""
         asked = {*self.spec.metrics, self.spec.stop and self.spec.stop.metric}
         on_request = (m for m in self.problem.on_request if m in asked)
-        return (*self.problem.metrics, *on_request, "consensus")
+        return (*usual_metrics(self.problem), *on_request, "consensus")
 
     def holders(self, block: int) -> NDArray[np.int64]:
         """(BLOCK, k): the node that holds token a in each round of the block."""

@@ -64,7 +64,8 @@ class SharedDraw(StrictModel):
 
 class Stop(StrictModel):
     """A target at which a run ends: the first check at which the mean of the metric over the last
-    `window` checks is at least as good as `value`.
+    `window` checks is at least as good as `value`. The run has reached its target at the first of
+    these checks at which the metric itself is at least as good.
 
     metric: the metric that is checked. value: the target. window: number of averaged checks. every:
     rounds between checks.
@@ -130,8 +131,10 @@ class Settings(StrictModel):
     draw of active nodes; see `SharedDraw`. topology: the graph on the k active tokens; an algorithm
     with its own graph replaces it. lr: step size eta. optimizer: SGD, or another rule for steps.
     momentum: beta of heavy ball or Nesterov, only for SGD. rounds: T. eval_every: rounds between
-    evaluations; round 0 and the last are always evaluated. stop: a target at which the run ends;
-    see `Stop`. metrics: further metrics, which the problem only evaluates on request. precision:
+    evaluations; round 0 and the last are always evaluated. eval_at: further rounds after which the
+    run is evaluated, such as early ones for a logarithmic axis; those after its end are ignored.
+    stop: a target at which the run ends; see `Stop`.
+    metrics: further metrics, which the problem only evaluates on request. precision:
     the precision of products in gradients; their sums are always float32. "ieee" multiplies
     float32, "tf32" may round to 10 bits first (on CUDA; a CPU has no TF32), "bf16" rounds them and
     the activations to bfloat16, by torch's autocast. Parameters, momentum, mixing and metrics are
@@ -177,6 +180,9 @@ class Settings(StrictModel):
     )
     rounds: Annotated[Count, ROUNDS]
     eval_every: Annotated[Count, ROUNDS] | None = None
+    eval_at: tuple[Annotated[Count, ROUNDS], ...] = Field(
+        default=(), max_length=MAX_EVALUATIONS, exclude_if=_is_usual
+    )
     stop: Stop | None = None
     metrics: tuple[str, ...] = Field(default=(), exclude_if=_is_usual)
     seed: int = Field(default=0, ge=0, le=MAX_SEED, strict=True)

@@ -302,12 +302,12 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
 def _notes_on_run(spec: RunSpec) -> Iterator[str]:
     """Return notes on settings that only apply after the end of a run."""
     rounds, schedule, problem = spec.rounds, spec.schedule, spec.problem
-    if problem["name"] == "quadratic" and problem["family"] == "curvature":
+    if problem["name"] == "quadratic" and problem["family"] != "spectrum":
         for key in ("mu", "L"):
             if problem[key] != PROBLEMS["quadratic"].options.model_fields[key].default:
                 yield (
-                    f'problem: {key} has no effect with family = "curvature", whose curvatures '
-                    "are i^2/n: remove it"
+                    f'problem: {key} has no effect with family = "{problem["family"]}", whose '
+                    "curvatures are i^2/n: remove it"
                 )
     warmup, milestones = schedule.get("warmup", 0), schedule.get("milestones", ())
     if SCHEDULES[schedule["name"]].component.__module__ == "teleport_bench.spec.schedules":
@@ -334,7 +334,7 @@ def _notes_on_run(spec: RunSpec) -> Iterator[str]:
                 f"{stop.every}: set a smaller every"
             )
     assert spec.eval_every is not None
-    if spec.eval_every > rounds:
+    if spec.eval_every > rounds and not spec.eval_at:
         yield (
             f"eval_every = {spec.eval_every} is more than the {rounds} rounds, so runs are only "
             "evaluated at their start and end"

@@ -26,7 +26,16 @@ from teleport_bench.spec.settings import (
     build_algorithm,
     usual_eval_every,
 )
-from teleport_bench.suite.keys import Method, Search, SuiteSpec, changes_of, has, merge, put
+from teleport_bench.suite.keys import (
+    Candidates,
+    Method,
+    Search,
+    SuiteSpec,
+    changes_of,
+    has,
+    merge,
+    put,
+)
 from teleport_bench.suite.settings import RECORDED, Scalar, fill_label, settings_of
 from teleport_bench.suite.toml import SourceMap
 
@@ -201,15 +210,17 @@ class _MethodRuns:
                 "{active} or {nodes}"
             )
             raise UserError(self.where.at((*self.place, "label"), message)) from None
-        common = spec.model_dump(mode="json", exclude={"lr", "seed", "eval_every"} | unknown)
+        within_cell = {"lr", "seed", "eval_every", "eval_at"} | unknown
+        common = spec.model_dump(mode="json", exclude=within_cell)
         return PlannedRun(label, f"{label} | {canonical(common)}", spec, search)
 
     def trials(self, run: PlannedRun, cell: dict[str, Any]) -> Iterator[PlannedRun]:
         """The runs that choose the step size, and the k, of the run at that point of the grid."""
         tune = self.suite.tune
         assert tune
-        for k in candidate_settings(run.spec.nodes, self.method.search):
-            first = self._spec(cell, lr=tune.lr[0], eval_every=run.spec.rounds, **k)
+        only_at_the_end = {"eval_every": run.spec.rounds, "eval_at": ()}
+        for k in candidate_settings(run.spec.nodes, self.method.search, tune.candidates):
+            first = self._spec(cell, lr=tune.lr[0], **only_at_the_end, **k)
             if first.stop and of_test_set(first.stop.metric):
                 first = first.varied(stop=None)  # the test set must not decide any choice
             for lr, seed in itertools.product(tune.lr, tune.seeds):
@@ -325,17 +336,33 @@ def grid_of(suite: SuiteSpec, own: dict[str, Any], of_method: dict[str, Any]) ->
     }
 
 
-def candidate_settings(n_nodes: int, search: Search | None) -> list[dict[str, Any]]:
-    """Return the candidate settings for k, all powers of two up to n; one empty table if k is
-    fixed. 1 + 2 + .. + 2^(m-1) = 2^m - 1 < n: in a search, all of them except the largest, 2^m, are
-    active at disjoint nodes in the same T rounds. The largest is active in T more rounds."""
+def candidate_settings(
+    n_nodes: int, search: Search | None, candidates: Candidates = "paper"
+) -> list[dict[str, Any]]:
+    """List the values of k that tuning tries, as settings of a run.
+
+    The paper's search (Section 3.3, Lemma 1) takes the longest series 1, 2, 4, .. whose sum is at
+    most n. These candidates run in the same T rounds, on disjoint nodes. The lemma does not cover
+    k = n, which runs in T more rounds.
+
+    Args:
+        n_nodes: The number of nodes, n.
+        search: How k is tuned, or None if it is fixed.
+        candidates: See `keys.Candidates`.
+
+    Returns:
+        One dict of settings for each candidate, by ascending k; a single empty dict if k is fixed.
+    """
     if search is None:
         return [{}]
     powers = [2**j for j in range(n_nodes.bit_length())]
+    largest = n_nodes if candidates == "paper" else powers[-1]
+    smaller = [k for k in powers if k < largest]
     if search == "best":
-        return [{"active": k} for k in powers]
-    *smaller, largest = powers
-    shared = [{"active": k, "share": {"first": k - 1, "among": largest - 1}} for k in smaller]
+        return [{"active": k} for k in (*smaller, largest)]
+    # 1 + 2 + .. + k = 2 k - 1 nodes are active together
+    together = [k for k in smaller if 2 * k - 1 <= n_nodes]
+    shared = [{"active": k, "share": {"first": k - 1, "among": sum(together)}} for k in together]
     return [*shared, {"active": largest}]
 
 
@@ -366,7 +393,7 @@ def _check_size(suite: SuiteSpec, where: SourceMap) -> None:
         sizes = {key: len(values) for key, values in grid.items() if isinstance(values, list)}
         runs += math.prod(sizes.values())
         if tune:
-            shared = ("seed", "eval_every", TABLES)
+            shared = ("seed", "eval_every", "eval_at", TABLES)
             cells = math.prod(size for key, size in sizes.items() if key not in shared)
             runs += cells * len(tune.lr) * len(tune.seeds)
         if runs > MAX_RUNS:

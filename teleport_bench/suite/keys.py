@@ -26,8 +26,12 @@ from teleport_bench.suite.toml import SourceMap, value_of_option
 Scale = Literal["full", "small"]
 
 Search = Literal["search", "best"]
-"""How [tune] chooses k, as a method's `active`. search: all powers of two except the largest share
-a network for T rounds, then the largest uses it for T more. best: each has its own network."""
+"""How [tune] chooses k, as a method's `active`. search: as many powers of two as fit share a
+network for T rounds, then k = n uses it for T more. best: n, and every power of two below it, has
+its own network."""
+
+Candidates = Literal["paper", "powers_of_two"]
+"""The largest k that tuning tries: n, as in the paper, or the largest power of two up to n."""
 
 ITEMS = ("table", "figure", "claim", "profile")  # the keys of a suite that describe its report
 MAX_SHOWN = 8  # limit on the values of a list that a note shows in full
@@ -67,12 +71,16 @@ class Tune(StrictModel):
     runners_up: other seeds might have led to another choice. If true, every value that at least 5 %
     of the resamples of these seeds would choose is run on the reported seeds as well
     (`tune.resamples`), and the interval of a claim includes all these values.
+
+    candidates: the values of a tuned k end with n ("paper"), or with the largest power of two up to
+    n ("powers_of_two").
     """
 
     lr: Annotated[list[PositiveFloat], AfterValidator(distinct)] = Field(min_length=1)
     seeds: Annotated[list[NonNegativeInt], AfterValidator(distinct)] = Field(min_length=1)
     metric: MetricName
     runners_up: bool = False
+    candidates: Candidates = "paper"
 
 
 class MeasuredTheory(TheorySpec):

@@ -13,7 +13,7 @@ from teleport_bench.spec.run import RunSpec, flat
 
 Scalar = str | bool | int | float
 
-NOT_COMPARED = ("seed", "lr", "active", "share.first", "share.among", "eval_every")
+NOT_COMPARED = ("seed", "lr", "active", "share.first", "share.among", "eval_every", "eval_at")
 """Settings that do not make cases of a claim, since they belong to a method or a seed."""
 
 ABSENT: dict[str, Scalar] = {

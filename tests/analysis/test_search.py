@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import tomllib
 
 import pytest
@@ -61,17 +62,27 @@ def make(**changes) -> Suite:
     return Suite.from_source("searching", tomllib.loads(SEARCH) | changes)
 
 
-def test_the_candidates_are_the_powers_of_two_and_all_but_the_largest_fit_into_n_nodes():
+def test_the_candidates_are_those_of_lemma_1_and_n():
+    assert [c["active"] for c in candidate_settings(25, "search")] == [1, 2, 4, 8, 25]
+    assert [c["active"] for c in candidate_settings(100, "search")] == [1, 2, 4, 8, 16, 32, 100]
     for n in range(1, 140):
         found = candidate_settings(n, "search")
-        powers = [2**j for j in range(n.bit_length()) if 2**j <= n]
-        assert [c["active"] for c in found] == powers, n
-        assert [c["active"] for c in candidate_settings(n, "best")] == powers, n
+        lemma = [2**j for j in range(math.floor(math.log2(n + 1)))]
+        assert [c["active"] for c in found] == sorted({*lemma, n}), n
+        assert all(any(best / 4 < k <= best for k in lemma) for best in range(1, n)), n
+        powers = [2**j for j in range(n.bit_length())]
+        assert [c["active"] for c in candidate_settings(n, "best")] == sorted({*powers, n}), n
         shares = [(c["share"]["first"], c["active"], c["share"]["among"]) for c in found[:-1]]
         assert "share" not in found[-1]
         taken = [node for first, k, _ in shares for node in range(first, first + k)]
         assert taken == list(range(len(taken))), n  # disjoint, without a gap
-        assert all(among == len(taken) < n for *_, among in shares), n
+        assert all(among == len(taken) <= n for *_, among in shares), n
+
+
+def test_the_candidates_can_end_with_a_power_of_two():
+    *shared, largest = candidate_settings(25, "search", "powers_of_two")
+    assert [c["share"] for c in shared] == [{"first": k - 1, "among": 15} for k in (1, 2, 4, 8)]
+    assert largest == {"active": 16}
 
 
 @pytest.fixture
@@ -96,10 +107,10 @@ def searched(suite):
 
 def test_the_best_pair_of_k_and_step_size_is_chosen(records):
     suite = make()
-    scores = {(4, 0.1): 1.0, (8, 0.05): 0.5}
+    scores = {(4, 0.1): 1.0, (9, 0.05): 0.5}
     found = choose(suite, records(suite, lambda k, lr, _: scores.get((k, lr), 2.0)))
     choice = found[searched(suite)]
-    assert (choice.active, choice.lr) == (8, 0.05)
+    assert (choice.active, choice.lr) == (9, 0.05)
     assert choice.scores == {0.05: 0.5, 0.1: 1.0}  # the best of any k
     assert choice.by_active[4] == {0.05: 2.0, 0.1: 1.0}
     fixed = [c for cell, c in found.items() if "searched" not in cell]
@@ -118,7 +129,7 @@ def test_ties_go_to_the_smaller_k_and_then_to_the_smaller_step_size(records):
 
 def test_a_diverged_k_is_only_excluded_at_that_step_size(records):
     suite = make()
-    bad = {(8, 0.1, 101): "diverged"}
+    bad = {(9, 0.1, 101): "diverged"}
     made = records(suite, lambda k, lr, s: bad.get((k, lr, s), 1 / k + (lr == 0.05)))
     choice = choose(suite, made)[searched(suite)]
     assert (choice.active, choice.lr) == (4, 0.1)
@@ -203,7 +214,7 @@ def test_the_search_takes_2t_rounds_and_separate_runs_take_m_plus_1_times_t(tune
     by_n = {f["nodes"]: f for f in found}
     assert [by_n[n]["rounds"] for n in (5, 9)] == [140, 140]
     assert [by_n[n]["alone_rounds"] for n in (5, 9)] == [3 * 70, 4 * 70]
-    assert [by_n[n]["most_active"] for n in (5, 9)] == [4, 8]
+    assert [by_n[n]["most_active"] for n in (5, 9)] == [5, 9]
     for f in found:
         assert set(f["alone"]) == set(f["scores"])
         largest = max(f["scores"], key=int)

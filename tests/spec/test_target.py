@@ -31,13 +31,45 @@ def compiled(request: pytest.FixtureRequest) -> str:
 
 
 @given(st.lists(st.floats(0, 2), min_size=1, max_size=40), st.integers(1, 6))
-def test_a_target_is_reached_at_the_start_of_the_first_window_below_it(values, window):
+def test_a_target_is_reached_when_it_is_first_met_in_the_first_window_below_it(values, window):
     target = Target("gradient_norm2", 1.0, window, n_runs=1)
     known = [bool(target.look(3 * t, np.array([v]))[0]) for t, v in enumerate(values)]
     means = [np.mean(values[t : t + window]) for t in range(len(values) - window + 1)]
     first = next((t for t, mean in enumerate(means) if mean <= 1.0), None)
-    assert target.reached_at[0] == (-1 if first is None else 3 * first)
+    if first is None:
+        assert target.reached_at[0] == -1
+    else:
+        met = next(t for t in range(first, first + window) if values[t] <= 1.0)
+        assert target.reached_at[0] == 3 * met
     assert known == [first is not None and t == first + window - 1 for t in range(len(values))]
+
+
+@pytest.mark.parametrize("window", [1, 2, 10, 30])
+def test_a_falling_metric_reaches_its_target_in_the_same_round_with_any_window(window):
+    target = Target("gradient_norm2", 0.01, window, n_runs=1)
+    for t in range(100):
+        target.look(t, np.array([0.5**t]))
+    assert target.reached_at[0] == 7  # 0.5^7 = 0.0078
+
+
+def test_an_untrained_model_has_not_reached_an_accuracy():
+    problem = {"name": "classification", "model": "logistic", "data": "digits"}
+    stop = {"metric": "validation_accuracy", "value": 0.8, "every": 10}
+    (record,) = run_fleet([spec(problem=problem, lr=0.3, eval_every=1, stop=stop)], "cpu")
+    curve = record.curves["validation_accuracy"]
+    assert record.reached_at == next(t for t in range(0, len(curve), 10) if curve[t] >= 0.8) > 0
+
+
+def test_eval_at_adds_evaluations_and_changes_no_value(compiled):
+    sparse, dense = run_fleet(
+        [spec(stop=None, eval_at=[3, 1, 70, 900]), spec(stop=None, eval_every=1)],
+        "cpu",
+        compile=compiled,
+    )
+    assert sparse.curves["rounds"] == [0, 1, 3, 50, 70, 100, 150, 200]
+    for name, curve in sparse.curves.items():
+        assert curve == [dense.curves[name][int(t)] for t in sparse.curves["rounds"]]
+    assert spec(eval_at=[]).id == spec().id
 
 
 def test_targets_for_accuracies_are_reached_from_below():
@@ -71,7 +103,7 @@ def test_a_run_ends_at_its_target_and_is_otherwise_unchanged(compiled):
     first = int(np.argmax(means <= 0.05))
     assert means[first] <= 0.05
     assert 0 < first < 100
-    assert stopped.reached_at == first
+    assert stopped.reached_at == first + int(np.argmax(norms[first:] <= 0.05))
     assert whole.reached_at is None
     last = first + 4
     assert stopped.curves["rounds"] == [*range(0, last, 50), last]
