@@ -117,7 +117,7 @@ def test_the_best_pair_of_k_and_step_size_is_chosen(records):
     assert {(c.active, c.lr) for c in fixed} == {(None, 0.05)}
     reported = suite.reported(step_sizes(found))
     mine = {(r.spec.n_active, r.spec.lr) for r in reported if r.cell == searched(suite)}
-    assert mine == {(8, 0.05)}
+    assert mine == {(9, 0.05)}
     assert all(r.spec.share is None for r in reported)
 
 
@@ -133,7 +133,7 @@ def test_a_diverged_k_is_only_excluded_at_that_step_size(records):
     made = records(suite, lambda k, lr, s: bad.get((k, lr, s), 1 / k + (lr == 0.05)))
     choice = choose(suite, made)[searched(suite)]
     assert (choice.active, choice.lr) == (4, 0.1)
-    assert choice.by_active[8] == {0.05: 1.125, 0.1: None}
+    assert choice.by_active[9] == {0.05: 1 / 9 + 1, 0.1: None}
     assert choice.lost == {}
 
 
