@@ -1,9 +1,8 @@
 """Convergence rates of D-SGD and TELEPORTATION, the best number of active nodes, spectral gaps.
 
-Everything here is derived. The bounds are upper bounds on an average of ||grad f||^2 over T rounds,
-up to a constant factor: the bound of D-SGD follows Koloskova et al. 2020; the bound of
-TELEPORTATION treats heterogeneity as noise, since holders are drawn anew. None is quoted from
-Takezawa and Stich 2025.
+The bounds are upper bounds on an average of ||grad f||^2 over T rounds, up to a constant factor.
+For static graphs they are Proposition 1 and Theorem 1 of Takezawa and Stich 2025. For graphs that
+change, which those do not cover, we put p / tau in the place of p.
 
 Symbols: f_i is L-smooth on each of n nodes, sigma2 the variance of a stochastic gradient, zeta2 the
 mean of ||grad f_i - grad f||^2 over the nodes, r0 = f(x0) - min f, D = L r0, V = sigma2 + zeta2,
@@ -40,15 +39,13 @@ def dsgd_bound(
     """Bound D-SGD after T rounds on n nodes that contract by 1 - p_n over tau rounds, p = p_n;
     arguments are broadcast:
 
-    sqrt(D sigma2 / (n T)) + (D^2 (tau sigma2 / p + tau^2 zeta2 / p^2) / T^2)^(1/3) + tau D / (p T).
+    sqrt(D sigma2 / (n T)) + (D^2 (q sigma2 + zeta2) (1 - q) / (q T)^2)^(1/3) + D / (q T),
 
-    Koloskova et al. 2020, Theorem 2, non-convex: T = O(sigma2 / (n e^2) + (zeta tau + sigma
-    sqrt(p tau)) / (p e^(3/2)) + tau / (p e)) L r0 rounds for an error e, solved for e. It only
-    depends on p / tau.
+    where q = p / tau. This is Proposition 1 of the paper, which is due to Koloskova et al. 2020.
     """
     p, n, T, tau = (np.asarray(v, dtype=float) for v in (p, n, T, tau))
     D, rate = c.L * c.r0, p / tau
-    agreement = np.cbrt(D**2 * (rate * c.sigma2 + c.zeta2) / (rate * T) ** 2)
+    agreement = np.cbrt(D**2 * (rate * c.sigma2 + c.zeta2) * (1 - rate) / (rate * T) ** 2)
     bound: Floats = np.sqrt(D * c.sigma2 / (n * T)) + agreement + D / (rate * T)
     return bound
 
@@ -60,23 +57,48 @@ def teleportation_bound(
     """Bound TELEPORTATION after T rounds with k of n nodes active, which contract by 1 - p_k over
     tau rounds, p = p_k; p, k, T and tau are broadcast:
 
-    sqrt(D (sigma2 + (1-(k-1)/(n-1)) zeta2) / (k T)) + (D^2 V tau / (p T^2))^(1/3) + D tau / (p T).
+    sqrt(D (sigma2 + (1-(k-1)/(n-1)) zeta2) / (k T)) + (D^2 V (1 - q) / (q T^2))^(1/3) + D / (q T),
 
-    With k = n, the mean over the active nodes equals the mean over all nodes, and their difference
-    vanishes. n may be infinite. Derived from the terms of the bound of D-SGD, with heterogeneity as
-    noise: noise drives the nodes apart in proportion to tau / p, fixed heterogeneity in proportion
-    to tau^2 / p^2.
+    where q = p / tau. This is Theorem 1 of the paper. n may be infinite. Nodes are drawn anew, so
+    heterogeneity acts like noise: it drives the models apart in proportion to 1 / q, and not to
+    1 / q^2 as in D-SGD.
     """
     p, k, T, tau = (np.asarray(v, dtype=float) for v in (p, k, T, tau))
     D, V, rate = c.L * c.r0, c.sigma2 + c.zeta2, p / tau
     left_out = 1.0 if math.isinf(n) else (n - k) / max(n - 1, 1)
     sampling = np.sqrt(D * (c.sigma2 + left_out * c.zeta2) / (k * T))
-    bound: Floats = sampling + np.cbrt(D**2 * V / (rate * T**2)) + D / (rate * T)
+    agreement = np.cbrt(D**2 * V * (1 - rate) / (rate * T**2))
+    bound: Floats = sampling + agreement + D / (rate * T)
     return bound
 
 
+THEOREM_2_ROOTS = {"ring": (7, 5), "exponential": (3, 1)}
+"""The roots of T V / D of which Theorem 2 takes the smaller one as k, by topology."""
+
+
+def theorem_2_k(name: str, n: int, T: float, c: Constants = ONES) -> int:
+    """Return the number of active nodes with which Theorem 2 of the paper gets its rate.
+
+    Args:
+        name: "ring" or "exponential", the two topologies of the theorem.
+        n: The number of nodes.
+        T: The number of rounds.
+        c: The constants of the problem.
+
+    Returns:
+        With a = T V / D: max{1, min{ceil(a^(1/7)), ceil(a^(1/5)), n}} on the ring, and
+        max{1, min{ceil(a^(1/3)), ceil(a), n}} on the exponential graph.
+    """
+    a = T * (c.sigma2 + c.zeta2) / (c.L * c.r0)
+    # a whole root must not be rounded up because of its last bit
+    roots: list[int] = [
+        math.ceil(a ** (1 / degree) * (1 - 1e-12)) for degree in THEOREM_2_ROOTS[name]
+    ]
+    return max(1, min(*roots, n))
+
+
 def powers_of_two(n: int) -> list[int]:
-    """Return 1, 2, 4, .. up to n: the candidates of a search for k."""
+    """Return 1, 2, 4, .. up to n."""
     return [2**j for j in range(n.bit_length())]
 
 
@@ -187,7 +209,7 @@ SCALINGS = {
         lambda k: 4 * np.log2(k) / (1 + np.log2(k)) ** 2, Fraction(1, 3), Fraction(-2, 3)
     ),
     "base": Scaling(lambda k: 1 / np.log2(k), Fraction(1, 3), Fraction(-2, 3)),
-    "complete": Scaling(np.ones_like, None, Fraction(-2, 3)),
+    "complete": Scaling(np.ones_like, None, Fraction(-1)),
 }
 """Topologies whose gap is known in closed form. The base graph's: tau_k = log2 k rounds to exact
 consensus for degree 1 and k a power of two, among which a search chooses; at most 2 log_(d+1) k + 2
@@ -212,6 +234,9 @@ def exponents(name: str, decades: tuple[float, float] = DECADES) -> Exponents:
     T = np.logspace(*decades, 31)
     k = np.geomspace(2, 10.0 ** (decades[1] / 2), 100_001)
     p = np.minimum(SCALINGS[name].gap(k), 1.0)
+    exact = bool((p == 1).all())
+    if exact:
+        k = np.full_like(k, math.inf)
     found = [teleportation_bound(p, k, math.inf, t) for t in T]
     best = np.array([bound.argmin() for bound in found])
     least = np.array([bound[i] for bound, i in zip(found, best, strict=True)])
@@ -219,5 +244,4 @@ def exponents(name: str, decades: tuple[float, float] = DECADES) -> Exponents:
     def slope(values: Floats) -> float:
         return float(np.polyfit(np.log(T), np.log(values), 1)[0])
 
-    at_end = (best == len(k) - 1).all()
-    return Exponents(None if at_end else slope(k[best]), slope(least))
+    return Exponents(None if exact else slope(k[best]), slope(least))

@@ -80,11 +80,11 @@ def test_exact_consensus_after_tau_rounds_has_one_gap_for_all_tau_rounds(
         assert theory.consensus(name, [n])[n].rate == pytest.approx(1 / tau)
         # both bounds by hand, D = V / 2 = 1: a heterogeneity that stays has tau^2 / p^2
         T, k = 1000, n
-        third = (tau + tau**2) / T**2
+        third = (tau + tau**2) * (1 - 1 / tau) / T**2
         assert dsgd_bound(1, n, T, tau=tau) == pytest.approx(
             (1 / (n * T)) ** 0.5 + third ** (1 / 3) + tau / T
         )
-        redrawn = (1 / (k * T)) ** 0.5 + (2 * tau / T**2) ** (1 / 3) + tau / T
+        redrawn = (1 / (k * T)) ** 0.5 + (2 * (tau - 1) / T**2) ** (1 / 3) + tau / T
         assert teleportation_bound(1, k, n, T, tau=tau) == pytest.approx(redrawn)
         assert best_k(name, n, T, among=[n]).bound == pytest.approx(redrawn)
 
@@ -139,7 +139,7 @@ def test_with_all_nodes_active_heterogeneity_is_only_in_the_second_term(
     p: float, n: int, T: int, c: Constants
 ) -> None:
     D, V = c.L * c.r0, c.sigma2 + c.zeta2
-    rest = (D**2 * V / (p * T**2)) ** (1 / 3) + D / (p * T)
+    rest = (D**2 * V * (1 - p) / (p * T**2)) ** (1 / 3) + D / (p * T)
     expected = math.sqrt(D * c.sigma2 / (n * T)) + rest
     assert teleportation_bound(p, n, n, T, c) == pytest.approx(expected)
     one = math.sqrt(D * (V if n > 1 else c.sigma2) / T) + rest  # n = 1: nothing to sample
@@ -154,6 +154,30 @@ def test_both_methods_have_the_same_bound_on_the_complete_graph(
 ) -> None:
     assert teleportation_bound(1, n, n, T, c) == pytest.approx(dsgd_bound(1, n, T, c))
     assert best_k("complete", n, T, c, [1, n]).bound <= teleportation_bound(1, 1, n, T, c)
+
+
+def test_the_bounds_are_proposition_1_and_theorem_1() -> None:
+    c = Constants(L=2.0, r0=3.0, sigma2=5.0, zeta2=7.0)
+    p, k, n, T = 0.25, 4, 16, 100
+    middle = (2**2 * 3**2 * (p * 5 + 7) * (1 - p) / (T**2 * p**2)) ** (1 / 3)
+    expected = math.sqrt(2 * 3 * 5 / (n * T)) + middle + 2 * 3 / (T * p)
+    assert dsgd_bound(p, n, T, c) == pytest.approx(expected)
+    first = math.sqrt(2 * 3 * (5 + (1 - (k - 1) / (n - 1)) * 7) / (k * T))
+    middle = (2**2 * 3**2 * (5 + 7) * (1 - p) / (T**2 * p)) ** (1 / 3)
+    assert teleportation_bound(p, k, n, T, c) == pytest.approx(first + middle + 2 * 3 / (T * p))
+
+
+@pytest.mark.parametrize(
+    ("name", "n", "a", "k"),
+    [
+        *[("ring", 100, 3**7, 3), ("ring", 100, 3**7 + 1, 4), ("ring", 2, 3**7, 2)],
+        *[("exponential", 100, 1000, 10), ("exponential", 100, 1001, 11)],
+        *[("exponential", 8, 1000, 8), ("exponential", 8, 0.5, 1), ("ring", 8, 0, 1)],
+    ],
+)
+def test_the_k_of_theorem_2(name: str, n: int, a: float, k: int) -> None:
+    """a = T (sigma2 + zeta2) / (L r0)."""
+    assert theory.theorem_2_k(name, n, 4, Constants(L=2.0, r0=2.0, sigma2=a, zeta2=0.0)) == k
 
 
 def test_a_graph_without_consensus_has_no_bound() -> None:
@@ -201,7 +225,7 @@ def test_exponents_of_the_exponential_graph_converge_slowly() -> None:
 
 
 def test_if_p_is_one_all_nodes_should_be_active() -> None:
-    assert theory.exponents("complete") == (None, pytest.approx(-2 / 3, abs=1e-3))
+    assert theory.exponents("complete") == (None, pytest.approx(-1, abs=1e-3))
     assert theory.SCALINGS["complete"].best_k is None
     assert best_k("complete", 64, 10).k == 64
 
@@ -242,12 +266,16 @@ def test_the_smallest_bound_equals_the_table_up_to_a_constant(
     symbols = {"n": n, "T": T, "D": c.L * c.r0, "V": V, "σ": c.sigma2**0.5, "ζ": c.zeta2**0.5}
     one = theory.consensus(name, [n])[n]
     # a ring's tau / p is 3 n^2 / (8 pi^2)
-    assert 0.03 < dsgd_bound(one.p, n, T, c, one.tau) / value(dsgd, **symbols) < 8
+    of_dsgd = dsgd_bound(one.p, n, T, c, one.tau) / value(dsgd, **symbols)
+    assert of_dsgd < 8
+    if one.rate < 0.99 or name == "complete":  # the smallest graphs are complete, and lack a term
+        assert of_dsgd > 0.03
     best, at = best_k(name, n, T, c), value(k, **symbols)
     assert 1 <= at <= n
     ratio = best.bound / value(teleportation, **symbols, k=at)
     assert ratio < 4
-    if best.k < n:  # with all nodes active less noise is left than V
+    is_complete = theory.consensus(name, [best.k])[best.k].rate > 0.99
+    if best.k < n and not is_complete:  # with all nodes active less noise is left than V
         assert ratio > 0.15
 
 
@@ -268,13 +296,13 @@ def test_settings_are_sorted_without_duplicates() -> None:
 def test_tables_have_the_values_of_the_functions(built: Built) -> None:
     tables, files = built
     named = {table.name: table for table in tables}
-    assert list(named) == ["rates", "exponents", "spectral-gaps", "best-k"]
+    assert list(named) == ["rates", "exponents", "spectral-gaps", "best-k", "theorem-2"]
     figures = {f"figures/best-k.{form}" for form in ("svg", "png")}
     paths = {f"tables/{name}.{form}" for name in named for form in ("md", "csv", "tex")}
     assert set(files) == paths | figures
     for name in ("rates", "exponents", "best-k"):
-        assert "(derived)" in named[name].caption
-        assert "not quoted from the paper" in named[name].markdown()
+        assert "Proposition 1 and Theorem 1 of Takezawa and Stich" in named[name].markdown()
+    assert named["theorem-2"].rows[3] == ["exponential", 16, 3, 13]  # the cube roots of 20, 2,000
     rows = {(row[0], row[1]): row for row in named["best-k"].rows}
     assert len(rows) == 4 * 2
     best = best_k("ring", 16, 1000)
@@ -289,17 +317,17 @@ def test_tables_have_the_values_of_the_functions(built: Built) -> None:
 def test_formulas_are_typeset_in_latex_and_plain_text_elsewhere(built: Built) -> None:
     (rates, *_), files = built
     tex = files["tables/rates.tex"].decode()
-    assert r"$\max\{1, \min\{n, (VT/D)^{1/7}\}\}$" in tex
+    assert r"$\max\{1, \min\{n, (VT/D)^{1/7}, (VT/D)^{1/5}\}\}$" in tex
     body = tex.partition("midrule")[2].partition("bottomrule")[0]
     assert body.isascii()
-    assert "max{1, min{n, (VT/D)^(1/7)}}" in rates.markdown()
+    assert "max{1, min{n, (VT/D)^(1/7), (VT/D)^(1/5)}}" in rates.markdown()
     assert files["tables/rates.csv"].decode().count("\n") == 5
 
 
 def test_a_graph_without_a_closed_form_has_gaps_and_a_best_k() -> None:
     cubic = {"name": "random_regular", "degree": 4}
     tables, _ = report.build(TheorySpec(topologies=[cubic], nodes=[8], rounds=[10, 100]))
-    assert [table.name for table in tables] == ["spectral-gaps", "best-k"]
+    assert [table.name for table in tables] == ["spectral-gaps", "best-k", "theorem-2"]
     assert all(row[0] == "random_regular, degree = 4" for table in tables for row in table.rows)
 
 
@@ -374,7 +402,7 @@ def test_a_suite_with_only_theory_needs_no_runs(
     text = 'title = "Rates"\n[theory]\nnodes = [4, 8]\nrounds = [10, 100]\n'
     done = run(write(text, "rates"))
     assert done.code == 0, done.err
-    assert "Rates of D-SGD and TELEPORTATION (derived)" in done.out
+    assert "Rates of D-SGD and TELEPORTATION" in done.out
     page = (tmp_path / "out/rates/index.html").read_text()
     assert "figures/best-k.svg" in page
     results = tb.load_results(tmp_path / "out/rates")

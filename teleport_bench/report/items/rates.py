@@ -30,8 +30,8 @@ POINTS_PER_DECADE = 20  # points of a predicted curve in each decade of T
 MEASURED: dict[str, Any] = {"ls": "", "marker": "o", "markersize": 6, "markeredgecolor": "white"}
 
 DERIVED = (
-    "Derived for this project after Koloskova et al. 2020 (Theorem 2, with τ and p); not quoted "
-    "from the paper."
+    "The bounds are Proposition 1 and Theorem 1 of Takezawa and Stich 2025. For graphs that "
+    "change, which those do not cover, p/τ stands for p."
 )
 SYMBOLS = (
     "D = L (f(x0) − f*), V = σ² + ζ²; n nodes, k of them active, T rounds; τ rounds contract by "
@@ -42,18 +42,15 @@ SYMBOLS = (
 AGREED = "√(Dσ²/(nT)) + "
 """The bound of n nodes that always agree, to which graphs add other terms."""
 
-_EXACT = f"{AGREED}(D²V/T²)^(1/3) + D/T"
-_LOGARITHMIC = (
-    f"{AGREED}(D²(σ²(1 + log n) + ζ²(1 + log n)²)/T²)^(1/3) + D(1 + log n)/T",
-    "max{1, min{n, (VT/D)^(1/3)}}",
-    f"{AGREED}(D²V(1 + log k)/T²)^(1/3) + D(1 + log k)/T",
-)
+_EXACT = f"{AGREED}D/T"
+_LOGARITHMIC = f"{AGREED}(D²(σ²(1 + log n) + ζ²(1 + log n)²)/T²)^(1/3) + D(1 + log n)/T"
+_LOGARITHMIC_AT_K = f"{AGREED}(D²V(1 + log k)/T²)^(1/3) + D(1 + log k)/T"
 FORMULAS = {
     "ring": (
         "Θ(1/k²)",
         f"{AGREED}(D²(n²σ² + n⁴ζ²)/T²)^(1/3) + Dn²/T",
-        "max{1, min{n, (VT/D)^(1/7)}}",
-        f"{AGREED}(D⁴V³/T⁴)^(1/7) + (D⁵V²/T⁵)^(1/7) + D/T",
+        "max{1, min{n, (VT/D)^(1/7), (VT/D)^(1/5)}}",
+        f"{AGREED}(D⁴V³/T⁴)^(1/7) + (D³V²/T³)^(1/5) + D/T",
     ),
     "torus": (
         "Θ(1/k)",
@@ -61,8 +58,18 @@ FORMULAS = {
         "max{1, min{n, (VT/D)^(1/5)}}",
         f"{AGREED}(D³V²/T³)^(1/5) + (D⁴V/T⁴)^(1/5) + D/T",
     ),
-    "exponential": ("Θ(1/(1 + log k))", *_LOGARITHMIC),
-    "base": ("1/τ, τ = Θ(1 + log k)", *_LOGARITHMIC),
+    "exponential": (
+        "Θ(1/(1 + log k))",
+        _LOGARITHMIC,
+        "max{1, min{n, (VT/D)^(1/3), VT/D}}",
+        _LOGARITHMIC_AT_K,
+    ),
+    "base": (
+        "1/τ, τ = Θ(1 + log k)",
+        _LOGARITHMIC,
+        "max{1, min{n, (VT/D)^(1/3)}}",
+        _LOGARITHMIC_AT_K,
+    ),
     "complete": ("1", _EXACT, "n", _EXACT),
 }
 """Spectral gap, bound of D-SGD, best k, and bound of TELEPORTATION at that k, up to constants."""
@@ -93,12 +100,14 @@ def report(
     known = [g["name"] for g in spec.topologies if g["name"] in SCALINGS]
     tables = [_rates(known), _exponents(known)] if known else []
     tables += [_gaps(spec), _best(spec)]
+    if covered := [name for name in known if name in theory.THEOREM_2_ROOTS]:
+        tables.append(_theorem_2(spec, covered))
     how = ""
     if measured is not None:
         assert isinstance(spec, MeasuredTheory)
         tables.append(_measured(spec, measured))
         how = ", measured and"
-    caption = f"The best number of active nodes{how} by the derived bounds. {DERIVED}"
+    caption = f"The best number of active nodes{how} by the bounds. {DERIVED}"
     return tables, Drawing("best-k", caption, draw_best_k(spec, measured, note, look))
 
 
@@ -191,8 +200,23 @@ def _rates(names: Sequence[str]) -> Table:
     columns = ["topology", "p/τ", "D-SGD", "best k", "TELEPORTATION at its best k"]
     keys = ["topology", "spectral_gap", "dsgd", "best_k", "teleportation"]
     rows: list[list[Cell]] = [[name, *map(Formula, FORMULAS[name])] for name in names]
-    caption = "Rates of D-SGD and TELEPORTATION (derived)"
-    return Table("rates", caption, columns, keys, rows, [SYMBOLS, DERIVED], texts=range(5))
+    caption = "Rates of D-SGD and TELEPORTATION"
+    origin = (
+        "k, rounded up, and the rate of TELEPORTATION on the ring and on the exponential graph are "
+        "Theorem 2 of the paper, which has log(VT/D) in place of 1 + log k. All other formulas are "
+        "derived from the bounds."
+    )
+    return Table("rates", caption, columns, keys, rows, [SYMBOLS, DERIVED, origin], texts=range(5))
+
+
+def _theorem_2(spec: TheorySpec, names: Sequence[str]) -> Table:
+    rows: list[dict[str, Cell]] = []
+    for name, n in itertools.product(names, spec.nodes):
+        by_rounds = {f"T{T}": theory.theorem_2_k(name, n, T, spec) for T in spec.rounds}
+        rows.append({"topology": name, "nodes": n, **by_rounds})
+    heads = {"topology": "topology"} | {f"T{T}": f"T = {T:,}" for T in spec.rounds}
+    notes = [f"{_constants(spec)}. This k gives the theorem's rate; it ignores constant factors."]
+    return Table.of("theorem-2", "The k of Theorem 2", rows, heads, notes=notes)
 
 
 def _exponents(names: Sequence[str]) -> Table:
@@ -264,7 +288,7 @@ def _best(spec: TheorySpec) -> Table:
         ["topology", "nodes", *itertools.chain(*keys)],
         rows,
         [
-            f"{_constants(spec)}. k is 1, 2, 4, .. up to n, as in the search for k. Bounds lack a "
+            f"{_constants(spec)}. k is 1, 2, 4, .. up to n. Bounds lack a "
             "constant factor: only their order, and their dependence on n and T, have a meaning.",
             DERIVED,
         ],
