@@ -29,6 +29,7 @@ FIRST_STYLES = {
     "ad_psgd": (GREEN, "v"),
     "allreduce": (BLACK, "p"),
     "choco_sgd": (OLIVE, "s"),
+    "client_sampling": (GREEN, "s"),
     "d2": (MAGENTA, "*"),
     "dcd": (MAGENTA, "p"),
     "decentlam": (OLIVE, "h"),

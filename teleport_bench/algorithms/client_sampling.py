@@ -1,0 +1,86 @@
+"""Decentralized SGD with client sampling."""
+
+from __future__ import annotations
+
+import functools
+
+import numpy as np
+from numpy.typing import NDArray
+from pydantic import PositiveInt
+
+from teleport_bench.algorithms.base import Algorithm, Round, State
+from teleport_bench.core.registry import ALGORITHMS, Choice
+from teleport_bench.core.seeds import BLOCK, generator, sample_distinct
+from teleport_bench.topologies import AnyTopology, RandomTopology
+from teleport_bench.topologies.rounds import MAX_ENTRIES, Block, changed, packed
+
+PERIOD = 4096
+"""Rounds after which the samples repeat, unless so many would not fit into memory."""
+
+
+@ALGORITHMS.register("client_sampling")
+class ClientSampling(Algorithm):
+    """Client sampling: D-SGD on the graph of all n nodes, of which k take part in a round.
+
+      S    = k = `sampled` distinct nodes (at most n), drawn uniformly in each round
+      y_i  = x_i - eta grad F_i(x_i)                     for i in S
+      x_i <- y_i + sum_(j in S) W_ij (y_j - y_i)         for i in S
+
+    Other nodes keep their models. Two nodes only exchange if they are neighbours and drawn
+    together, so the models agree more slowly as n grows. TELEPORTATION also activates k nodes, but
+    moves the models to them. The draws repeat after 4,096 rounds, and sooner with more than 32,768
+    nodes. Source: Takezawa and Stich 2025, Section 3.1, after Liu et al. 2022. That the weight of
+    an absent neighbour stays with the node itself is assumed.
+    """
+
+    label = "Client sampling"
+    momentum = False  # the momentum of a node that is not sampled would change
+    nesterov = False
+    at_nodes = False  # nodes that are away would have to be left out of the sample
+
+    def __init__(self, *, sampled: PositiveInt = 4) -> None:
+        self.sampled = sampled
+
+    def finishes(self, n_nodes: int, seed: int) -> NDArray[np.bool_]:
+        return _samples(n_nodes, min(self.sampled, n_nodes), seed)
+
+    def graphs(self, choice: Choice, n_tokens: int, seed: int) -> AnyTopology:
+        whole = super().graphs(choice, n_tokens, seed)
+        return _among_sampled(whole, min(self.sampled, n_tokens), seed)
+
+    def step(self, state: State, r: Round) -> State:
+        x = state["x"]
+        return {"x": r.sgd_mix(x, r.gradient(x), None)}  # eta is 0 for the other nodes
+
+
+@functools.lru_cache(maxsize=64)
+def _samples(n: int, k: int, seed: int) -> NDArray[np.bool_]:
+    """Draw whether each node is sampled in each round of the period, (period, n)."""
+    period = BLOCK * max(1, min(PERIOD, MAX_ENTRIES // n) // BLOCK)
+    drawn = sample_distinct(generator(seed, "client_sampling", nodes=n, sampled=k), n, k, period)
+    sampled = np.zeros((period, n), dtype=bool)
+    np.put_along_axis(sampled, drawn, True, axis=1)
+    return sampled
+
+
+@functools.lru_cache(maxsize=64)
+def _among_sampled(graphs: AnyTopology, k: int, seed: int) -> RandomTopology:
+    """Keep the links between sampled nodes, and move the other weights to the diagonal."""
+    n = graphs.size
+
+    def restrict(block: Block, number: int) -> Block:
+        samples = _samples(n, k, seed)
+        rounds = np.arange(BLOCK)[:, None]
+        sampled = samples[(number * BLOCK + rounds[:, 0]) % len(samples)]
+        rows = np.where(block.is_entry, block.rows, 0)
+        diagonal = block.is_entry & (rows == block.indices)
+        link = block.is_entry & ~diagonal & sampled[rounds, rows] & sampled[rounds, block.indices]
+        receiver = rounds * n + rows
+        received = np.bincount(receiver[link], block.weights[link], minlength=BLOCK * n)
+        weights = block.weights.copy()
+        weights[diagonal] = np.maximum(1 - received, 0)
+        kept = diagonal | link
+        degrees = np.bincount(receiver[kept], minlength=BLOCK * n).reshape(BLOCK, n)
+        return packed(kept, degrees, block.indices, weights)
+
+    return changed(graphs, restrict)
