@@ -14,6 +14,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from latex2mathml.converter import convert
 from reference import licences_page  # in this folder
 
 from teleport_bench.record.store import SUITE_FILE
@@ -26,6 +27,8 @@ SOURCES = ROOT / "out" / "docs"
 
 LINK = re.compile(r'(\]\(|src=")([^)\s"#:]+)')
 FENCE = re.compile(r"(^ *```.*?^ *```)", re.DOTALL | re.MULTILINE)
+DISPLAYED = re.compile(r"^```math\n(.*?)^```", re.DOTALL | re.MULTILINE)
+INLINE = re.compile(r"\$`(.+?)`\$")
 OPENED_AS_THEY_ARE = (".html", ".svg", ".png", ".csv", ".json", ".ipynb")
 
 
@@ -60,7 +63,7 @@ def write_sources() -> None:
             shutil.copyfile(path, SOURCES / address)
         elif path.suffix == ".md":
             text, linked = relinked(path)
-            _write(address, text)
+            _write(address, typeset(text))
             waiting += linked
         else:
             _write(address, f"# {path.name}\n\n````{path.suffix[1:]}\n{path.read_text()}\n````\n")
@@ -81,6 +84,17 @@ def relinked(page: Path) -> tuple[str, list[Path]]:
     parts = FENCE.split(page.read_text())
     parts[::2] = [LINK.sub(link, part) for part in parts[::2]]
     return "".join(parts), linked
+
+
+def typeset(text: str) -> str:
+    """Turn formulas in GitHub's notation into MathML, which browsers show without a script."""
+    text = DISPLAYED.sub(
+        lambda formula: (
+            f'<div style="overflow-x: auto">{convert(formula[1], display="block")}</div>'
+        ),
+        text,
+    )
+    return INLINE.sub(lambda formula: convert(formula[1]), text)
 
 
 def address_of(path: Path) -> str:
