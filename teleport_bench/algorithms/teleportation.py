@@ -18,14 +18,15 @@ class Teleportation(Algorithm):
       y_a  = x_a - eta grad F_holder(a)(x_a)                                  (local step)
       x_a <- sum_b W_ab y_b, W on the k tokens                                (gossip)
 
-    With momentum (an assumption, not the paper's) the buffer belongs to the token and travels with
-    it: a second vector in each teleport. `momentum_buffer = "stays"` leaves a buffer at each node,
-    which continues when the node is active again; "reset" begins every round with a buffer of zero,
-    so that momentum only acts within the local steps of one round. With a single local step,
-    "reset" is SGD without momentum; with Nesterov's, the step size is (1 + beta) eta. `holders =
-    "fixed"` leaves token a at node a, the same method without teleports. `local_steps` = H (not the
-    paper's either) takes H local steps before the gossip. Source: Takezawa and Stich 2025,
-    Algorithm 1.
+    With momentum the buffer belongs to the token and travels with it, as in Section 5.2 of the
+    paper: a second vector in each teleport. Source: Takezawa and Stich 2025, Algorithm 1.
+
+    The options are ours. `momentum_buffer = "stays"` leaves a buffer at each node, which continues
+    when the node is active again; "reset" begins every round with a buffer of zero, so that
+    momentum only acts within the local steps of one round. With a single local step, "reset" is SGD
+    without momentum; with Nesterov's, the step size is (1 + beta) eta. `holders = "fixed"` leaves
+    token a at node a, the same method without teleports. `local_steps` = H takes H local steps
+    before the gossip.
     """
 
     label = "TELEPORTATION"

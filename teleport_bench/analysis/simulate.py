@@ -23,7 +23,7 @@ from teleport_bench.analysis.traffic import (
     links_of,
     relayed,
 )
-from teleport_bench.conditions.network import Network, Stragglers
+from teleport_bench.conditions.network import LinkTimes, Network, Stragglers
 from teleport_bench.core.registry import Choice, remember
 from teleport_bench.core.seeds import BLOCK, generator
 from teleport_bench.spec.run import Run, RunSpec
@@ -59,6 +59,11 @@ class _Clock:
         self.compute = run.algorithm.local_steps * network.compute
         self.links = _links(network.preferred, self.n_nodes) if network.tau > 1 else None
         self.calls = Calls(run, n_params)
+        self.link_times = LinkTimes(network, self.n_nodes) if network.in_seconds else None
+        self.transmission = network.transmission
+        """The time to send a vector; None if each vector takes the time of its link."""
+        if network.in_seconds and network.transmission is None:
+            self.transmission = 0.0
 
     def costs(self, at: Ints) -> tuple[Floats, Ints, Ints]:
         """Return time, bytes, and bytes of the busiest node after each number of rounds."""
@@ -124,8 +129,9 @@ class _Clock:
             if t in at:
                 busiest[t] = sent.max()
         down = np.maximum(at - 1, 0)
-        sending = self.network.transmission or 0.0  # the server sends k vectors, nodes one each
-        up, down_time = self.network.tau + sending, self.network.tau + k * sending
+        sending = self.transmission or 0.0  # the server sends k vectors, nodes one each
+        link = self.link_times.slowest() if self.link_times else self.network.tau
+        up, down_time = link + sending, link + k * sending
         more = mixes - at
         time: Floats = at * (self.compute + up) + down * down_time + more * (up + down_time)
         size = k * self.vector
@@ -199,7 +205,7 @@ class _Clock:
         if attempts is not None:
             vectors = vectors * np.where(links.rows == links.cols, attempts[links.rows], 1)
         cost = self._cost(senders, receivers, vectors / self.vector)
-        if links.together and self.network.transmission is not None:
+        if links.together and self.transmission is not None:
             cost = np.array([self._all_reduce_time()])
         if self.network.mode == "synchronous" or links.together:
             arrival = np.full_like(done, done.max() + cost.max())
@@ -213,14 +219,16 @@ class _Clock:
         vector."""
         every, n = np.arange(self.n_nodes), self.n_nodes
         slowest, each = float(self._link(every, (every + 1) % n).max()), 2 * (n - 1) / n
-        sending = self.network.transmission
+        sending = self.transmission
         return each * slowest if sending is None else each * (n * slowest + sending)
 
     def _cost(self, senders: Ints, receivers: Ints, vectors: Floats) -> Floats:
         """Return the time of each message, from when the sender is ready until it arrives."""
-        link, sending = self._link(senders, receivers), self.network.transmission
+        link, sending = self._link(senders, receivers), self.transmission
         if sending is None:
             return link * vectors
+        if not sending:
+            return link
         order = np.lexsort((receivers, senders))
         sizes = np.where(senders == receivers, 0, vectors)[order]
         first = np.flatnonzero(np.diff(senders[order], prepend=-1))
@@ -231,7 +239,9 @@ class _Clock:
         return np.where(senders == receivers, 0, link + sending * queued)
 
     def _link(self, senders: Ints, receivers: Ints) -> Floats:
-        """Return the time of the link from each sender to its receiver: 0, 1 or tau."""
+        """Return the time of the link from each sender to its receiver: seconds, or 0, 1 or tau."""
+        if self.link_times:
+            return self.link_times.between(senders, receivers)
         moved = senders != receivers
         time: Floats = moved.astype(float)
         if self.links is not None:

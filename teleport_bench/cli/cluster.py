@@ -12,6 +12,7 @@ from pathlib import Path
 import torch
 from tqdm import tqdm
 
+from teleport_bench.analysis.outdated import without_outdated
 from teleport_bench.analysis.tune import choose, decided
 from teleport_bench.cli import OK, WAITING, report, warn
 from teleport_bench.core.errors import UserError, counted, first_few
@@ -26,7 +27,7 @@ from teleport_bench.record.store import SUITE_FILE
 from teleport_bench.record.store import merge as merge_records
 from teleport_bench.report import folders
 from teleport_bench.report.table import Cell, Table
-from teleport_bench.suite.suite import Suite, built_in, from_json, to_json
+from teleport_bench.suite.suite import Suite, from_json, is_built_in, to_json
 
 
 def shard(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) -> int:
@@ -35,6 +36,10 @@ def shard(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path)
         raise UserError(
             "--rerun would repeat the runs each time a shard restarts: delete the results, or "
             "choose another folder with --out"
+        )
+    if options.update:
+        raise UserError(
+            "--update cannot be divided into shards: use --executor processes, dask or ray"
         )
     part, store = Shard.parse(options.shard), Store(folder)
     how = {"compile": options.compile, "tuning_only": options.tuning_only}
@@ -83,7 +88,7 @@ def chain(options: argparse.Namespace, suite: Suite, folder: Path) -> Chain:
     for style in options.styles:
         merge += ["--style", style]
     name, origin = _origin(folder, suite, options)
-    if name not in built_in():
+    if not is_built_in(name):
         name = options.suite
     command, *words = (word for word in options.arguments if not word.startswith("--dry"))
     words[words.index(options.suite)] = name  # one suite of a folder
@@ -104,7 +109,7 @@ def _origin(
     name = suite.name.removesuffix("-small") if suite.scale_note else suite.name
     out = Store(folder.absolute()).folder.parents[name.count("/")]
     options = argparse.Namespace(**(vars(options) | {"scale": scale, "out": out}))
-    return name if name in built_in() else f"{name}.toml", options
+    return name if is_built_in(name) else f"{name}.toml", options
 
 
 def merge(options: argparse.Namespace) -> int:
@@ -182,6 +187,8 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
         return OK
     compiled = options.compile != "off"
     records = Records() if options.rerun else folders.load_records(suite, Store(folder))
+    if options.update:
+        records = without_outdated(records)
     phases = {"tuning": suite.tuning}
     if not options.tuning_only:
         chosen = choose(suite, records)

@@ -30,7 +30,7 @@ from teleport_bench.execution.units import Executor, Setup, states
 from teleport_bench.record import Store
 from teleport_bench.record.provenance import code as present_code
 from teleport_bench.suite.styles import given_style
-from teleport_bench.suite.suite import Suite, built_in, suite_name, to_json
+from teleport_bench.suite.suite import Suite, is_built_in, suite_name, to_json
 
 Build = Callable[[Meter, Setup], Executor]  # creates another executor than that of the options
 
@@ -119,13 +119,15 @@ def _execute(
         raise UserError(f"{suite.name} has no [tune], so there is nothing to choose: use `run`")
     # imported late, since they load pandas: mistakes in a suite are reported first
     from teleport_bench.cli import report
-    from teleport_bench.report.folders import place_of
+    from teleport_bench.report.folders import place_of, with_stored_candidates
 
     report.check_tables(suite)
     folder, note = place_of(suite, options.out / suite.name)
     if note:
         warn(note)
-    if name not in built_in():
+    if not (options.rerun or options.update):
+        suite = with_stored_candidates(suite, folder)
+    if not is_built_in(name):
         suite.file = os.path.relpath(name, folder)
     for note in suite.notes():
         warn(f"{suite.name}: {note}")
@@ -139,6 +141,7 @@ def _execute(
             return cluster.shard(options, setup, suite, folder)
         return cluster.submit(options, suite, folder)
     how = {"compile": options.compile, "rerun": options.rerun, "tuning_only": tuning_only}
+    how["update"] = options.update
     how["exhaustive"] = tuning_only and options.exhaustive
     with Store(folder) as store:
         try:

@@ -52,6 +52,7 @@ HELP = {
     "--data": "folder with data sets in the layout of the Hugging Face hub, such as DIR/cifar10 "
     "(default: $TELEPORT_BENCH_DATA); missing ones are downloaded from the hub",
     "--rerun": "also repeat finished runs",
+    "--update": "also repeat the runs whose results a later correction of this package changes",
     "--dry-run": "execute nothing; print the missing runs, their time and memory",
     "--watch": "update the page every few seconds while the suite runs; a browser reloads it",
     "--executor": "where to execute the runs: local (default: this process), processes[:N], "
@@ -118,7 +119,7 @@ VALUES: dict[str, dict[str, Any]] = {
 """Arguments of `ArgumentParser.add_argument` for options with a value; the others are flags."""
 
 STYLE = ("--verbose", "--style")
-OF_RUNS = (*STYLE, "--set", "--compile", "--data", "--rerun")
+OF_RUNS = (*STYLE, "--set", "--compile", "--data", "--rerun", "--update")
 EXECUTION = (
     *("--dry-run", "--watch", "--device", *OF_RUNS),
     *("--executor", "--slurm-option", "--shard", "--deterministic"),
@@ -141,7 +142,7 @@ COMMANDS = {
     "merge": "merge the records of several folders, and write their report",
     "status": "print the progress of runs, and the remaining time",
     "compare": "print the differences between two results of a suite",
-    "theory": "print derived rates, spectral gaps and the best k",
+    "theory": "print the rates of the bounds, spectral gaps and the best k",
     "kernels": "time the mixing kernels next to plain copies",
     "rounds": "time whole rounds next to a loop over modules",
     "env": "print the facts about machine and code in records",

@@ -9,6 +9,7 @@ import textwrap
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path, PurePath
 
+from teleport_bench.analysis.outdated import of_suite
 from teleport_bench.cli import OK, SOME_FAILED, run_command, warn
 from teleport_bench.cli.parser import suites_of
 from teleport_bench.core.errors import UserError, counted, first_few, nearest
@@ -21,7 +22,7 @@ from teleport_bench.report.table import Table
 from teleport_bench.suite import suite as suites
 from teleport_bench.suite.keys import Scale
 from teleport_bench.suite.styles import Styles, given_style, users_style
-from teleport_bench.suite.suite import Suite, built_in, suite_name
+from teleport_bench.suite.suite import Suite, is_built_in, suite_name
 
 
 def report(options: argparse.Namespace) -> int:
@@ -71,7 +72,7 @@ def _all_suites(out: Path) -> list[tuple[str, Scale]]:
     for folder in places(out):
         name = folder.relative_to(out).as_posix()
         plain = name.removesuffix("-small")
-        small = name != plain and plain in built_in()
+        small = name != plain and is_built_in(plain)
         found.append((plain, "small") if small else (name, "full"))
     if not found:
         raise UserError(f"{out} has no results: run a suite first, or choose its folder with --out")
@@ -143,6 +144,8 @@ def compare(options: argparse.Namespace) -> int:
         made = Provenance(results)
         texts = [made.code(), *(environment["title"] for environment in made.environments())]
         _say(f"{name}: {folder}: {' '.join(texts)}")
+        if results.suite.warning:
+            warn(f"{folder}: {results.suite.warning}")
     if differ := folders.differences(first.suite.source, second.suite.source):
         _say(f"Their suites differ: {differ}")
     show(comparison(first, second))
@@ -170,6 +173,9 @@ def finish(
     for lost in (False, True):
         for text in records.faults.say(lost=lost):
             warn(text)
+    if outdated := of_suite(suite, records):
+        again = run_command(options, name, scale or options.scale, suite.overrides)
+        warn(f"{outdated.in_full}\nTo make them again:\n  {again} --update")
     # the other folder has no results
     write(to, content if to != folder else files | content, folders.earlier_files(to))
     if shown is None and not options.verbose:

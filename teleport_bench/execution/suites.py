@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 import torch
 
+from teleport_bench.analysis.outdated import without_outdated
 from teleport_bench.analysis.tune import decided
 from teleport_bench.core.ambient import default_settings
 from teleport_bench.core.errors import UserError, counted
@@ -23,7 +24,7 @@ from teleport_bench.record.schema import Status
 from teleport_bench.record.store import Store
 from teleport_bench.spec.run import RunSpec
 from teleport_bench.suite.expand import PlannedRun
-from teleport_bench.suite.suite import Suite, to_json
+from teleport_bench.suite.suite import Suite, suite_name, to_json
 
 
 @default_settings()
@@ -38,10 +39,12 @@ def run_suite(
     rerun: bool = False,
     tuning_only: bool = False,
     exhaustive: bool = False,
+    update: bool = False,
 ) -> Records:
     """Execute all runs of a suite that have no record yet, or a failed one, and return the records
     of the runs by id. compile: as in `pick_engine`. rerun: execute all runs. tuning_only: skip the
-    reported runs. exhaustive: if the suite searches for k, also run each k separately."""
+    reported runs. exhaustive: if the suite searches for k, also run each k separately. update:
+    also execute the runs whose records a later correction affects."""
     refresh_versions()
     setup = _checked(suite, meter, setup, compile)
     store.prepare()
@@ -49,6 +52,10 @@ def run_suite(
     if rerun:
         store.clear_checkpoints(of_all=True)
     store.keep(to_json(suite))
+    if suite.spec.runs_from and not rerun:
+        _borrow(suite, store, records)
+    if update:
+        records = without_outdated(records)
 
     sweep = _Sweep(suite, store, executor, meter, setup, Records() if rerun else records)
     every_k = suite.exhaustive if exhaustive else None
@@ -100,6 +107,19 @@ def run_shard(
         mine = [unit for unit in reported if shards[unit.id] == shard.index]
         sweep.run("reported", sweep.pending(mine))
     return dict(sorted(waiting.items()))
+
+
+def _borrow(suite: Suite, store: Store, records: Records) -> None:
+    """Add the missing records that the suite named by `runs_from` has in the same output folder."""
+    assert suite.spec.runs_from
+    name = suite_name(suite.spec.runs_from, "small" if suite.scale_note else "full")
+    out = store.folder.absolute().parents[suite.name.count("/")]
+    other = without_outdated(Store(out / name).read())
+    wanted = [run.spec.id for run in (*suite.tuning, *decided(suite, other))]
+    usable = without_outdated(records)
+    if missing := [key for key in wanted if other.sound(key) and not usable.sound(key)]:
+        records.take(other.of(missing))
+        store.write(records)
 
 
 def _checked(suite: Suite, meter: Meter, setup: Setup, mode: str) -> Setup:

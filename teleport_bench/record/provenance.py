@@ -21,6 +21,7 @@ import teleport_kernels
 from teleport_bench import native
 from teleport_bench.core import registry
 from teleport_bench.core.objects import is_own
+from teleport_bench.record.corrections import LATEST
 
 GIT_TIMEOUT = 60  # seconds to wait for git, which reads every file, even on a slow disk
 
@@ -69,7 +70,7 @@ def code() -> dict[str, Any]:
                 facts["dirty"] = bool(_git(root, "status", *CHANGES))
         except (OSError, subprocess.SubprocessError):
             pass  # git is missing or does not answer, or there is no commit: use only the version
-    return facts | {"sources": _digest(_own())[:12]}
+    return facts | {"sources": _digest(_own())[:12], "corrections": LATEST}
 
 
 def loaded() -> str:

@@ -128,10 +128,22 @@ class Records(MutableMapping[str, Record]):
         """Return the id under which a run is stored, or None."""
         if key in self._lines:
             return key
+        return self.renamed().get(key)
+
+    def renamed(self) -> dict[str, str]:
+        """Return the ids that runs of earlier releases have today, each with the stored id."""
         if self._renamed is None:
             records = {key: from_json(self._line(key)) for key in sorted(self._old)}
             self._renamed = {now: key for key, old in records.items() for now in _ids_today(old)}
-        return self._renamed.get(key)
+        return self._renamed
+
+    def without(self, ids: Iterable[str]) -> Records:
+        """Return a copy without the records that are stored under these ids."""
+        others = Records(self.faults)
+        others.take(self)
+        for key in ids:
+            del others[key]
+        return others
 
     def take(self, other: Records) -> None:
         """Add all records of `other`."""

@@ -55,7 +55,8 @@ class Code(TypedDict, total=False):
     """The code that made a record.
 
     sources: a hash of the package's files, C++ included. plugins: the version of each plugin that
-    the run used.
+    the run used. corrections: the number of the last correction of results that the code had; see
+    `record.corrections`.
     """
 
     version: str | None
@@ -63,6 +64,7 @@ class Code(TypedDict, total=False):
     dirty: bool | None
     sources: str
     plugins: dict[str, str]
+    corrections: int
 
 
 @with_config(ConfigDict(extra="allow"))

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import csv
 import functools
+import io
 import json
 import math
 import textwrap
@@ -21,7 +23,7 @@ from teleport_bench.report.folders import PAGE
 from teleport_bench.report.items import claim_tables, figures, profile, rates, search, tables
 from teleport_bench.report.items.claims import Verdict, judge_all
 from teleport_bench.report.origins import Provenance, problems, to_json
-from teleport_bench.report.results import RUNS_FILE, Results, csv_of, grouped
+from teleport_bench.report.results import OUTDATED, RUNS_FILE, Results, csv_of, grouped
 from teleport_bench.report.table import Stat, Table, clip, identifying
 from teleport_bench.suite.items import FigureSpec, Item
 from teleport_bench.suite.settings import order, show
@@ -36,6 +38,7 @@ def build(
     """Return all tables, with the claims last, and all files by path. refresh: seconds after which
     a browser loads the page again; 0 for never."""
     results = Results.of(suite, records)
+    suite = results.suite
     verdicts = judge_all(results)
     cases = [claim_tables.case_table(verdict) for verdict in verdicts]
     parts = parts_of(results, verdicts)
@@ -48,6 +51,9 @@ def build(
     for table in (*shown, *cases):
         table.notes.extend(filter(None, [suite.note]))
         files |= table.files(points=suite.style(table.item).points)
+    if suite.warning:
+        data = [name for name in files if name.endswith(".csv") and name != RUNS_FILE]
+        files |= {name: _with_warning(files[name], suite.warning) for name in data}
     own, summary = (shown[:-1], shown[-1]) if verdicts else (shown, None)
     page = template("page.html.j2").render(
         suite=suite,
@@ -67,6 +73,15 @@ def build(
         cells=to_json({results.name(m, s): s.model_dump(mode="json") for _, m, s in suite.cells()}),
     )
     return shown, files | {PAGE: page.encode()}
+
+
+def _with_warning(content: bytes, warning: str) -> bytes:
+    """Add a last column with a warning to a CSV file, which has no place for notes."""
+    header, *rows = csv.reader(io.StringIO(content.decode()))
+    marked = io.StringIO()
+    writer = csv.writer(marked, lineterminator="\n")
+    writer.writerows([[*header, OUTDATED], *([*row, warning] for row in rows)])
+    return marked.getvalue().encode()
 
 
 def parts_of(results: Results, verdicts: Sequence[Verdict]) -> list[Part]:
@@ -91,7 +106,13 @@ def template(name: str) -> jinja2.Template:
 
 def _tone(verdict: str) -> str:
     """Return the class of a verdict, which sets its colour; an open verdict is neutral."""
-    return "bad" if "contradicted" in verdict else "good" if verdict == "holds" else ""
+    return (
+        "bad"
+        if "contradicted" in verdict
+        else "good"
+        if verdict.partition(";")[0] == "holds"
+        else ""
+    )
 
 
 URL_SAFE = " !<>$'()*+,-./:;=?@[]^_`{|}~"
@@ -160,7 +181,12 @@ def _figure(results: Results, drawing: Drawing) -> dict[str, Any]:
             {"label": name, "colour": s.colour, "marker": s.marker, "dashes": s.dashes}
             for name, (s, _) in lines.items()
         ],
-        "axes": {name: AXIS_LABELS.get(name) or setting(name).label for name in axes},
+        "axes": {
+            name: results.axis_label(name, spec.network)
+            if name in AXIS_LABELS
+            else setting(name).label
+            for name in axes
+        },
         "x": spec.x,
         "y": {"label": METRICS[spec.y].label, "log": METRICS[spec.y].log},
         "ylim": spec.ylim,
@@ -201,11 +227,16 @@ def sentence(tables: Sequence[Table]) -> str:
         return ""
     if tables[-1].name != CLAIMS:
         return _best(tables[0])
-    _, claim, _, verdict, cases, _ = map(str, tables[-1].rows[0])
-    state, *unsure = verdict.split("; ")
-    if " in " not in state and cases != "1":
+    return _claim_sentence(tables[-1].rows[0])
+
+
+def _claim_sentence(row: Sequence[object]) -> str:
+    """Write a row of the table of claims as `Holds in both cases: A is faster than B.`"""
+    _, claim, _, verdict, cases, deciding = map(str, row)
+    state, *caveats = verdict.split("; ")
+    if " in " not in state and cases != "1" and not deciding.startswith(claim_tables.BEST_CASE):
         state += " in both cases" if cases == "2" else f" in all {cases} cases"
-    return f"{'; '.join([state, *unsure]).capitalize()}: {claim}"
+    return f"{'; '.join([state.capitalize(), *caveats])}: {claim}"
 
 
 def _best(table: Table) -> str:
@@ -230,21 +261,20 @@ def _best(table: Table) -> str:
 
 
 def answer(title: str, tables: Sequence[Table], width: int, most: int = 23) -> list[str]:
-    """Return the title, the sentence, the first table and a line for each claim, in at most `most`
-    lines of `width` letters, if the table allows that."""
+    """Return the title, the first table, and a sentence for each claim or else for the best row,
+    in at most `most` lines of `width` letters, if the table allows that."""
 
-    def wrapped(text: str) -> list[str]:
-        return textwrap.wrap(text, width, break_on_hyphens=False)
+    def wrapped(text: str, indent: str = "") -> list[str]:
+        return textwrap.wrap(text, width, subsequent_indent=indent, break_on_hyphens=False)
 
-    above = [*wrapped(title), *wrapped(sentence(tables))]
     if not tables:
-        return above
+        return wrapped(title)
+    above = wrapped(title)
     claims = []
-    if tables[-1].name == CLAIMS:  # one line per claim: its verdict and its name
-        rows = [(str(row[3]), str(row[0])) for row in tables[-1].rows]
-        longest = max(len(verdict) for verdict, _ in rows)
-        lines = (f"{verdict:<{longest}}  {name}" for verdict, name in rows)
-        claims = [line if len(line) <= width else f"{line[: width - 1]}…" for line in lines]
+    if tables[-1].name == CLAIMS:
+        claims = [line for row in tables[-1].rows for line in wrapped(_claim_sentence(row), "  ")]
+    else:
+        above += wrapped(sentence(tables))
     table = [*wrapped(tables[0].caption), *tables[0].terminal(width).splitlines()]
     room = most - len(above) - 3
     claims = clip(claims, max(room - len(table), room // 3))

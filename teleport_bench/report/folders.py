@@ -88,6 +88,7 @@ def with_current_items(stored: Suite, name: str, scale: Scale) -> tuple[Suite, s
         if stored.refused:  # the suite was valid when it was run
             return stored, None
         raise
+    today = today.with_candidates(stored.candidates)
     today.styles, today.file = stored.styles, stored.file
     ids = [{run.spec.id for run in suite.all_runs()} for suite in (stored, today)]
     if ids[0] != ids[1]:
@@ -138,6 +139,19 @@ def place_of(suite: Suite, results: Path) -> tuple[Path, str | None]:
     if folder == results:
         return results, None
     return folder, f"{results} keeps its report, which has other runs; the new one is in {folder}"
+
+
+def with_stored_candidates(suite: Suite, folder: Path) -> Suite:
+    """Return the suite with the values of k that were tried in its folder, if it was run there by
+    an earlier release. Its results then stay as they are, until the user updates them."""
+    if not suite.depends_on_candidates:
+        return suite
+    try:
+        stored = json.loads((folder / SUITE_FILE).read_text("utf-8"))
+        is_earlier = stored["suite"] == suite.source and "candidates" not in stored
+    except (OSError, ValueError, LookupError, TypeError, RecursionError):  # nothing is stored
+        return suite
+    return suite.with_candidates("powers_of_two") if is_earlier else suite
 
 
 def _earlier_runs(suite: Suite, folder: Path) -> Mapping[str, RunSpec | None]:

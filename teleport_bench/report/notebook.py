@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import pandas as pd
 import torch
 
+from teleport_bench.analysis.outdated import of_suite
 from teleport_bench.core import html
 from teleport_bench.core.errors import UserError, counted, nearest
 from teleport_bench.core.files import replacing
@@ -180,7 +181,11 @@ def load_results(folder: str | Path) -> LoadedResults:
 
     Raises UserError if the folder has no readable results.
     """
-    return LoadedResults(*open_report(Path(folder)), Path(folder))
+    suite, records = open_report(Path(folder))
+    if corrected := of_suite(suite, records):
+        remedy = "`run_suite(.., update=True)` or `teleport-bench run --update` makes them again."
+        print(f"{folder}: {corrected.in_full}\n{remedy}", file=sys.stderr)
+    return LoadedResults(suite, records, Path(folder))
 
 
 def _saving(suite: Suite, folder: Path, keep: Keep) -> Callable[..., list[Record]]:
@@ -213,6 +218,7 @@ def run_suite(
     progress: bool = True,
     callbacks: Iterable[Callback] = (),
     keep: Keep | None = None,
+    update: bool = False,
 ) -> LoadedResults:
     """Execute the runs of a suite that have no record yet, and write its report, like
     `teleport-bench run`.
@@ -231,12 +237,16 @@ def run_suite(
     folder, other = place_of(suite, Path(out) / suite.name)
     for note in (*filter(None, [other]), *suite.notes()):
         print(f"{suite.name}: {note}", file=sys.stderr)
+    if not (rerun or update):
+        suite = folders.with_stored_candidates(suite, folder)
     setup = Setup(device=str(pick_device(device)))
     with Store(folder) as store, Meter(show=progress, callbacks=callbacks) as meter:
         saving = _saving(suite, folder / "models", keep) if keep else execute_fleet
         executor = LocalExecutor(meter, saving)
         try:
-            records = execute(suite, store, executor, meter, setup, compile=compile, rerun=rerun)
+            records = execute(
+                suite, store, executor, meter, setup, compile=compile, rerun=rerun, update=update
+            )
         except KeyboardInterrupt:
             print("interrupted: repeat the call to resume", file=sys.stderr)
             return load_results(folder)

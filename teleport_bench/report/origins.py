@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from teleport_bench.core.errors import counted
-from teleport_bench.record.records import has_one_scale
 from teleport_bench.report.results import AnyRun, Results, grouped, small
 from teleport_bench.report.table import equation
 
@@ -18,12 +17,6 @@ ENGINES = {
     "torch": "in torch",
     "distributed": "on real nodes, by processes that send each other messages",
 }
-
-EARLIER = {
-    False: "which drew lost messages and random graphs once for all rounds",
-    True: "by which QSGD had one scale for a whole message",
-}
-"""The earlier rules by which some stored runs were made; the key says whether they are QSGD's."""
 
 
 class Provenance:
@@ -71,10 +64,8 @@ class Provenance:
             yield f"{dirty} of {len(codes)} runs were made by code with uncommitted changes."
         for text in dict.fromkeys(results.suite.refused):
             yield f"These runs were made by earlier rules: {text}."
-        earlier = [record.spec for key, record in self._records.items() if record.id != key]
-        for rule, n in sorted(Counter(EARLIER[has_one_scale(spec)] for spec in earlier).items()):
-            remedy = "`run --rerun` makes them again"
-            yield f"Some runs ({n}) were made by earlier rules, {rule}; {remedy}."
+        if results.outdated:
+            yield from results.outdated.reasons
         plugins = {plugin for code in codes for plugin in code.get("plugins", {}).items()}
         for name, n in sorted(Counter(name for name, _ in plugins).items()):
             if n > 1:

@@ -20,7 +20,8 @@ from teleport_bench.core.seeds import generator
 from teleport_bench.record.store import SUITE_FILE, Store, records_folder
 from teleport_bench.report.build import address, template
 from teleport_bench.report.folders import CLAIMS_FILE, LEADERBOARD, PAGE, open_report
-from teleport_bench.report.items.claims import MIN_SEEDS, Key, in_words
+from teleport_bench.report.items.claim_tables import stored_verdict
+from teleport_bench.report.items.claims import MIN_SEEDS, Key
 from teleport_bench.report.results import Outcome, Results, grouped
 from teleport_bench.report.statistics import CONFIDENCE, Result, t_interval
 from teleport_bench.report.table import equation
@@ -29,7 +30,7 @@ from teleport_bench.suite.settings import order, value_of, varying
 
 SUBJECTS = {
     "paper": "The paper's experiments",
-    "evidence": "More on the paper's claims",
+    "beyond": "Beyond the paper",
     "": "Methods and conditions",
     "scale": "Large networks",
 }
@@ -87,7 +88,7 @@ def _suite(root: Path, place: Path) -> dict[str, Any]:
                 "link": f"{link}{PAGE}#claim-{claim['name']}",
                 "source": str(claim["source"]),
                 "sentence": str(claim.get("sentence", claim["text"])),  # older ones have the text
-                "verdict": in_words(case["state"] for case in claim["cases"]),
+                "verdict": "; ".join(filter(None, [stored_verdict(claim), claim.get("caveat")])),
             }
             for claim in judged["claims"]
         ]

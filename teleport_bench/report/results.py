@@ -11,11 +11,19 @@ from typing import Any, TypeVar
 import numpy as np
 import pandas as pd
 
+from teleport_bench.analysis.outdated import Outdated, of_suite
 from teleport_bench.analysis.simulate import simulate
 from teleport_bench.analysis.tune import Tuned, choose, runners_up, step_sizes
-from teleport_bench.conditions.network import Network
+from teleport_bench.conditions.network import Network, is_in_seconds
 from teleport_bench.core.errors import first_few
-from teleport_bench.core.metrics import COSTS, MEASURED_TIME, METRICS, ROUND_TIME, TO_TARGET
+from teleport_bench.core.metrics import (
+    AXIS_LABELS,
+    COSTS,
+    MEASURED_TIME,
+    METRICS,
+    ROUND_TIME,
+    TO_TARGET,
+)
 from teleport_bench.record import Record
 from teleport_bench.report.statistics import NO_STEP_SIZE, Result
 from teleport_bench.report.table import equation
@@ -124,7 +132,8 @@ class Results:
     """The runs of a suite with their records, from which tables, figures and claims are built.
 
     distinct_settings: the settings besides n in which runs of one method differ. runners_up: the
-    same runs at other settings that tuning might have chosen (`tune.runners_up`).
+    same runs at other settings that tuning might have chosen (`tune.runners_up`). outdated: the
+    runs that a later correction affects.
     """
 
     suite: Suite
@@ -133,12 +142,15 @@ class Results:
     runs: Sequence[Outcome]
     distinct_settings: list[str]
     runners_up: Sequence[Results] = ()
+    outdated: Outdated | None = None
     _simulated: dict[tuple[str, str], tuple[list[float], list[float]]] = field(default_factory=dict)
 
     @classmethod
     def of(cls, suite: Suite, records: Mapping[str, Record]) -> Results:
         """Join a suite's plan with its records; a run without a record is "missing"."""
         choices = choose(suite, records)
+        if outdated := of_suite(suite, records):
+            suite = replace(suite, warning=outdated.in_short)
 
         def outcome(run: PlannedRun, chosen: Mapping[str, Mapping[str, Any]]) -> Outcome:
             if suite.spec.tune and run.cell not in chosen:
@@ -159,7 +171,7 @@ class Results:
             return cls(suite, records, choices, runs, own)
 
         others = [at(settings) for settings in runners_up(suite, choices)]
-        return replace(at(step_sizes(choices)), runners_up=others)
+        return replace(at(step_sizes(choices)), runners_up=others, outdated=outdated)
 
     @property
     def reported(self) -> list[Outcome]:
@@ -176,12 +188,22 @@ class Results:
             runs = [_with_time(run) for run in runs]
         return replace(self, runs=runs)
 
+    def network(self, own: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the settings of the suite's network, overridden by those of an item."""
+        return {**self.suite.spec.network, **own}
+
+    def axis_label(self, name: str, own: Mapping[str, Any]) -> str:
+        """Return the label of an axis of curves. own: as in `network`, for the unit of time."""
+        if name == "time" and is_in_seconds(self.network(own)):
+            return "simulated time, in seconds"
+        return AXIS_LABELS[name]
+
     def on_network(self, run: Outcome, own: Mapping[str, Any]) -> Outcome:
         """Return a run with its simulated costs at each evaluation, if it finished. own: settings
         that override the suite's network. Runs with the same messages share a simulation."""
         if run.status != "finished":
             return run
-        network, compute = {**self.suite.spec.network, **own}, 0.0
+        network, compute = self.network(own), 0.0
         if "compute" in network and not network.get("stragglers") and not run.spec.away:
             # all nodes compute in every round, so gradients add the same time to each round
             compute = network["compute"] * run.spec.resolve().algorithm.local_steps
@@ -238,6 +260,9 @@ def mixed_origins(results: Results) -> list[str]:
     ]
 
 
+OUTDATED = "outdated"
+"""The column by which tables of data mark results that a later correction affects."""
+
 RUNS_FILE = "runs.csv"
 """A line for each reported run, so that a diff shows which of them changed, and by how much."""
 
@@ -250,7 +275,11 @@ def run_table(results: Results) -> pd.DataFrame:
     table["status"] = [run.status for run in results.runs]
     finals = pd.DataFrame([run.final for run in results.runs], table.index)
     # curves of a foreign record must not replace settings
-    return table.join(finals[[name for name in finals if name not in table]])
+    table = table.join(finals[[name for name in finals if name not in table]])
+    if results.outdated:
+        faults = results.outdated.faults
+        table[OUTDATED] = ["; ".join(faults.get(run.spec.id, ())) for run in results.runs]
+    return table
 
 
 def settings_table(runs: Sequence[AnyRun]) -> pd.DataFrame:

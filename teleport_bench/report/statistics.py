@@ -127,6 +127,29 @@ class Comparison:
             return self.wins > self.losses
         return None
 
+    def is_within(self, margin: float) -> bool | None:
+        """Test whether two methods are equivalent.
+
+        Args:
+            margin: The largest difference, or factor, that counts as equal, in either direction.
+
+        Returns:
+            True if the interval lies within the margin, False if it lies outside, else None.
+        """
+        if self.low is None or self.high is None:
+            return None
+        least = 1 / margin if self.ratio else -margin
+        if least < self.low and self.high < margin:
+            return True
+        return False if self.high < least or self.low > margin else None
+
+    @property
+    def distance_from_equal(self) -> float:
+        """The size of the effect in either direction: of a factor, of its logarithm."""
+        if self.effect is None or (self.ratio and self.effect == 0):
+            return math.inf
+        return abs(math.log(self.effect) if self.ratio else self.effect)
+
 
 def compare(a: Sequence[Result], b: Sequence[Result], better: str, log: bool = False) -> Comparison:
     """Compare two methods seed by seed. better: whether "higher" or "lower" values are. log:

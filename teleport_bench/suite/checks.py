@@ -30,7 +30,7 @@ from teleport_bench.topologies import topology
 FILES = {"table": ("table",), "figure": ("figure",), "claim": (), "profile": ("table", "figure")}
 """The files that a report names after an item, by the kind of the item."""
 
-THEORY = ("rates", "exponents", "spectral-gaps", "best-k", "best-k-measured")
+THEORY = ("rates", "exponents", "spectral-gaps", "best-k", "best-k-measured", "theorem-2")
 OWN_FILES: dict[str, dict[str, tuple[str, ...]]] = {
     "tune": {"table": ("step-sizes", "tuning-cost", "search"), "figure": ("search",)},
     "theory": {"table": THEORY, "figure": ("best-k",)},
@@ -204,6 +204,10 @@ class _Checker:
                 except UserError as error:
                     message = f"network.preferred: {error}"
                     raise UserError(self.where.best(places(("preferred",)), message)) from None
+                try:
+                    network.check(nodes)
+                except UserError as error:
+                    raise UserError(self.where.best(places(("latencies",)), str(error))) from None
 
     def _check_setting(self, key: str, shown: Sequence[PlannedRun], place: Loc) -> None:
         """Refuse a setting that not all of the runs have."""
@@ -238,8 +242,7 @@ class _Checker:
     ) -> None:
         """Refuse a claim with one method on both sides, or without a common case."""
         better, than = (
-            [run for run in shown if matches(run.label, pattern)]
-            for pattern in (claim.better, claim.than)
+            [run for run in shown if claim.sides_of(run.label)[side]] for side in (0, 1)
         )
         if both := {run.label for run in better} & {run.label for run in than}:
             message = (
@@ -290,6 +293,12 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
             yield (
                 "[tune] runners_up needs several tune.seeds, got one: add seeds, or remove "
                 "runners_up"
+            )
+    for claim in suite.claim:
+        if claim.source == "paper" and not claim.section:
+            yield (
+                f"the claim '{claim.name}' names no section of the paper, so it is reported as our "
+                'own: add the place that makes it, as in section = "Section 5.1"'
             )
     items = [item for kind in ITEMS for item in getattr(suite, kind)]
     if suite.method and suite.network and not any(item.simulated for item in items):

@@ -118,7 +118,7 @@ class Plan:
     tuning: list[PlannedRun] = field(default_factory=list)
 
 
-def expand(suite: SuiteSpec, where: SourceMap) -> Plan:
+def expand(suite: SuiteSpec, where: SourceMap, candidates: Candidates = "paper") -> Plan:
     """Plan the runs of a suite. Raises UserError, which names the line of an invalid setting."""
     _check_step_sizes(suite, where)
     _check_size(suite, where)
@@ -132,7 +132,7 @@ def expand(suite: SuiteSpec, where: SourceMap) -> Plan:
             plan.reported.append(run)
             if suite.tune and run.cell not in tuned:  # the seeds of a cell share their trials
                 tuned.add(run.cell)
-                plan.tuning += method.trials(run, cell)
+                plan.tuning += method.trials(run, cell, candidates)
             if len(plan.tuning) + len(plan.reported) > MAX_RUNS:
                 raise UserError(f"{where.name}: more than {MAX_RUNS} runs: make the grid smaller")
             if method_of.setdefault(run.label, index) != index:
@@ -214,12 +214,14 @@ class _MethodRuns:
         common = spec.model_dump(mode="json", exclude=within_cell)
         return PlannedRun(label, f"{label} | {canonical(common)}", spec, search)
 
-    def trials(self, run: PlannedRun, cell: dict[str, Any]) -> Iterator[PlannedRun]:
+    def trials(
+        self, run: PlannedRun, cell: dict[str, Any], candidates: Candidates
+    ) -> Iterator[PlannedRun]:
         """The runs that choose the step size, and the k, of the run at that point of the grid."""
         tune = self.suite.tune
         assert tune
         only_at_the_end = {"eval_every": run.spec.rounds, "eval_at": ()}
-        for k in candidate_settings(run.spec.nodes, self.method.search, tune.candidates):
+        for k in candidate_settings(run.spec.nodes, self.method.search, candidates):
             first = self._spec(cell, lr=tune.lr[0], **only_at_the_end, **k)
             if first.stop and of_test_set(first.stop.metric):
                 first = first.varied(stop=None)  # the test set must not decide any choice

@@ -35,6 +35,9 @@ T = TypeVar("T")
 Runs = Sequence[Mapping[str, Scalar]]  # the settings of each
 Referent = Literal["label", "metric", "setting"]
 
+MIN_SEEDS = 5
+"""The usual least number of common seeds, and of tuning seeds, for a comparison."""
+
 
 def _known_metric(name: str) -> str:
     if name not in METRICS:
@@ -60,7 +63,15 @@ def _scalars(value: Any) -> Any:
     return value
 
 
+def _patterns(value: Any) -> Any:
+    patterns = value if isinstance(value, list) else [value]
+    if not patterns or not all(isinstance(pattern, str) for pattern in patterns):
+        raise UserError(f"expected a pattern of labels or a list of them, got {brief(value)}")
+    return value
+
+
 MetricName = Annotated[str, AfterValidator(_known_metric)]
+Patterns = Annotated[str | list[str], BeforeValidator(_patterns)]
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$", max_length=64)]
 
 
@@ -171,7 +182,9 @@ class TableSpec(_Captioned):
     """A table. With `pivot`, it has a row for each method and a column for each value of a setting.
 
     values: metrics, with a column each. pivot: any setting of the runs by its dotted key, as in
-    "problem.partition.alpha".
+    "problem.partition.alpha". rows: with `pivot`, a second setting; each method has a row for each
+    of its values. chosen: with `pivot` and in place of `values`, the setting that tuning chose:
+    "active" or "lr".
 
     best: "bold" marks the best value of each column, among rows of equal settings. scale, format:
     factor and number format of the values, for all or by metric: scale = 100 shows percentages.
@@ -179,17 +192,32 @@ class TableSpec(_Captioned):
     new headings for columns, by the same names, and new labels for methods.
     """
 
-    values: Annotated[list[MetricName], AfterValidator(distinct)] = Field(min_length=1)
+    values: Annotated[list[MetricName], AfterValidator(distinct)] = []
     pivot: str | None = None
+    rows: str | None = None
+    chosen: Literal["active", "lr"] | None = None
     best: Literal["bold"] | None = None
     scale: PositiveFloat | dict[MetricName, PositiveFloat] = 1.0
     format: NumberFormat | dict[MetricName, NumberFormat] | None = None
     columns: Annotated[list[str], AfterValidator(distinct)] = []
     rename: dict[str, str] = {}
-    refers = {"label": ("methods",), "metric": ("values",), "setting": ("pivot",)}
+    refers = {"label": ("methods",), "metric": ("values",), "setting": ("pivot", "rows")}
+
+    @model_validator(mode="after")
+    def _has_content(self) -> TableSpec:
+        if not self.values and not self.chosen:
+            raise error_at(("values", 'is missing: list metrics, as in values = ["train_loss"]'))
+        if self.values and self.chosen:
+            raise error_at(("chosen", "a table has either values or chosen: remove one of them"))
+        for key in ("rows", "chosen"):
+            if getattr(self, key) and not self.pivot:
+                raise error_at((key, f"{key} needs the setting of the columns: set pivot"))
+        if self.rows and self.rows == self.pivot:
+            raise error_at(("rows", "rows and pivot must differ: remove rows"))
+        return self
 
     def groups(self, labels: Sequence[str], settings: Runs) -> list[str] | None:
-        return [self.pivot] if self.pivot else None
+        return [name for _, name in self.named("setting")] or None
 
 
 class FigureSpec(_Captioned):
@@ -197,7 +225,9 @@ class FigureSpec(_Captioned):
 
     y: the metric. x: "rounds", "epochs", .. (an axis of curves), or a setting by its dotted key.
     columns, rows: settings with one panel for each value. xlim, ylim: the limits of the axes.
-    xscale: by default, costs are on a logarithmic axis if the curves end far apart.
+    xscale: by default, costs are on a logarithmic axis if the curves end far apart. ended: a curve
+    of runs that end at a target stops with its first seed ("stop"), or goes on to its last seed
+    while the others keep their last value ("hold").
     """
 
     y: MetricName
@@ -207,6 +237,7 @@ class FigureSpec(_Captioned):
     xlim: Limits | None = None
     ylim: Limits | None = None
     xscale: Literal["linear", "log"] | None = None
+    ended: Literal["stop", "hold"] = "stop"
     refers = {"label": ("methods",), "metric": ("y",), "setting": ("columns", "rows", "x")}
 
     @model_validator(mode="after")
@@ -250,35 +281,49 @@ class FigureSpec(_Captioned):
 
 
 class ClaimSpec(Item):
-    """A sentence of the paper as a comparison that the records decide.
+    """A sentence as a comparison that the records decide.
 
-    text: the sentence. metric: the quantity that is compared. better, than: patterns of labels.
+    text: the sentence. metric: the quantity that is compared. better, than: a pattern of labels,
+    or a list of patterns.
     Every pair of these methods at equal settings is a case, and its seeds are paired. by: the
     settings that make cases; by default all that vary within a method. match: settings in which the
     two methods must agree beyond these, as in "topology.name". margin: the claimed advantage: a
     factor for a metric on a log scale (default: 1), and a difference for others (default: 0).
-    source: the origin of the sentence. also: other metrics, each of which is tested as a separate
-    claim.
+    also: other metrics, each of which is tested as a separate claim. cases: the claim is about
+    "all" cases, or about the "best" one, as in "up to ten times faster".
 
-    kind: "final" compares the metric at the end; "time_to" compares the cost of reaching each of
-    `values` of it, counted on `x` (an axis of curves, such as "rounds" or "time"): each value is a
-    case. A run reaches a value at the first evaluation that is at least as good, if the mean of
-    this and the next evaluations, `window` in all (fewer at the end of the run), is too; so noise
-    alone does not count. The exact time between this evaluation and the one before is unknown.
-    values, x, window: only for "time_to". networks: lists of settings of the network; each
+    source: the origin of the sentence. section: the place of the paper that makes the claim, as in
+    "Section 5.1"; without it, a claim is never reported as the paper's. decided_by: an assumed
+    setting that decides the verdict, in words, which the verdict then names. A case that fails is
+    "not reproduced" instead of "contradicted" if this is given, or if a claim of the paper has
+    `assumed` settings. min_seeds, min_tuning_seeds: with fewer seeds, nothing is tested.
+
+    kind: "final" compares the metric at the end; "equal" claims that the methods end within
+    `margin` of each other; "drop" compares the largest amount by which the metric is ever worse
+    than its best earlier value, a measure of instability; "time_to" compares the cost of reaching
+    each of `values` of it, counted on `x` (an axis of curves, such as "rounds" or "time"): each
+    value is a case. A run reaches a value at the first evaluation that is at least as good, if the
+    mean of this and the next evaluations, `window` in all (fewer at the end of the run), is too; so
+    noise alone does not count. The exact time between this evaluation and the one before is
+    unknown. values, x, window: only for "time_to". networks: lists of settings of the network; each
     combination is a case.
     """
 
     text: str
     source: Literal["paper", "derived", "assumed"]
     metric: MetricName
-    better: str
-    than: str
+    better: Patterns
+    than: Patterns
     by: list[str] | None = None
     match: list[str] = []
     margin: float | None = None
     also: Annotated[list[MetricName], AfterValidator(distinct)] = []
-    kind: Literal["final", "time_to"] = "final"
+    kind: Literal["final", "equal", "drop", "time_to"] = "final"
+    cases: Literal["all", "best"] = "all"
+    section: Annotated[str, Field(min_length=1)] | None = None
+    decided_by: Annotated[str, Field(min_length=1)] | None = None
+    min_seeds: int = Field(default=MIN_SEEDS, ge=2)
+    min_tuning_seeds: PositiveInt = MIN_SEEDS
     values: Annotated[list[float], AfterValidator(distinct)] = []
     x: str = "rounds"
     window: PositiveInt = 3
@@ -291,14 +336,23 @@ class ClaimSpec(Item):
             yield "values", "is missing: list the values to be reached, as in values = [0.7, 0.8]"
         if self.x not in (known := (*AXES, *COSTS)):
             yield "x", f"unknown axis '{self.x}'{nearest(self.x, known)}"
-        if self.kind == "final":
+        if self.kind == "equal" and (self.margin or 0) <= (1 if self.measured.log else 0):
+            least = "a factor above 1" if self.measured.log else "a difference above 0"
+            yield "margin", f'kind = "equal" needs the margin that counts as equal: set {least}'
+        if self.section and self.source != "paper":
+            yield (
+                "section",
+                'only has an effect with source = "paper": set that, or remove this key',
+            )
+        if self.kind != "time_to":
             for key in sorted({"values", "x", "window"} & self.model_fields_set):
                 yield key, 'only has an effect with kind = "time_to": set that, or remove this key'
         if self.metric in self.also:
             yield "also", f"{self.metric} is already the claim's own metric: remove it here"
-        for key, name in self.named("metric") if self.kind == "time_to" else ():
+        for key, name in self.named("metric") if self.kind in ("time_to", "drop") else ():
             if name in (*COSTS, *NOT_EVALUATED):
-                yield key, f"'{name}' has no curve that could reach a value: use another metric"
+                use = "reach a value" if self.kind == "time_to" else "drop"
+                yield key, f"'{name}' has no curve that could {use}: use another metric"
         if self.networks and not self.simulated:
             yield (
                 "networks",
@@ -341,11 +395,29 @@ class ClaimSpec(Item):
     @property
     def measured(self) -> Metric:
         """The quantity that is compared."""
-        if self.kind == "final":
+        if self.kind == "drop":
+            metric = METRICS[self.metric]
+            return Metric(f"largest drop of the {metric.label}", "lower", metric.format)
+        if self.kind != "time_to":
             return METRICS[self.metric]
         axis = {**AXES, **COST_AXES}[self.x]
         label = f"{axis}, to a given {METRICS[self.metric].label}"
         return Metric(label, "lower", "{:.4g}", log=True)
+
+    def sides_of(self, label: str) -> tuple[bool, bool]:
+        """Return whether a method is among the `better` ones, and whether it is among `than`."""
+        keys = {key for key, pattern in self.named("label") if matches(label, pattern)}
+        return "better" in keys, "than" in keys
+
+    @property
+    def origin(self) -> str:
+        """The source as it is reported: a claim is the paper's only if it names its section."""
+        return "assumed" if self.source == "paper" and not self.section else self.source
+
+    @property
+    def rests_on_assumptions(self) -> bool:
+        """Whether a failure may be due to our settings, and so does not contradict the source."""
+        return bool(self.decided_by or (self.origin == "paper" and self.assumed))
 
     @property
     def sentence(self) -> str:

@@ -31,7 +31,8 @@ network for T rounds, then k = n uses it for T more. best: n, and every power of
 its own network."""
 
 Candidates = Literal["paper", "powers_of_two"]
-"""The largest k that tuning tries: n, as in the paper, or the largest power of two up to n."""
+"""The largest k that tuning tries: n, as in the paper, or the largest power of two up to n, as in
+the stored results of earlier releases."""
 
 ITEMS = ("table", "figure", "claim", "profile")  # the keys of a suite that describe its report
 MAX_SHOWN = 8  # limit on the values of a list that a note shows in full
@@ -71,16 +72,12 @@ class Tune(StrictModel):
     runners_up: other seeds might have led to another choice. If true, every value that at least 5 %
     of the resamples of these seeds would choose is run on the reported seeds as well
     (`tune.resamples`), and the interval of a claim includes all these values.
-
-    candidates: the values of a tuned k end with n ("paper"), or with the largest power of two up to
-    n ("powers_of_two").
     """
 
     lr: Annotated[list[PositiveFloat], AfterValidator(distinct)] = Field(min_length=1)
     seeds: Annotated[list[NonNegativeInt], AfterValidator(distinct)] = Field(min_length=1)
     metric: MetricName
     runners_up: bool = False
-    candidates: Candidates = "paper"
 
 
 class MeasuredTheory(TheorySpec):
@@ -104,10 +101,12 @@ class SuiteSpec(StrictModel):
     D-SGD, for which k of n active nodes with H local steps take n/(k H) times as many rounds, and
     the same factor applies to all other settings in rounds (evaluations, checks of a target, spells
     of absence, options of components that are marked with `registry.ROUNDS`). alone: each run has
-    its own fleet, so that its times can be compared.
+    its own fleet, so that its times can be compared. runs_from: the name or path of another suite,
+    whose runs this one reports in other tables and figures. It replaces all keys of this paragraph
+    from `run` on, and records that the other suite has in the same `--out` are not made again.
 
     table, figure, claim, profile: the tables, figures, claims and profiles of the report. style:
-    the style of its figures and tables. theory: rates and best k by the derived bounds, for a suite
+    the style of its figures and tables. theory: rates and best k by the bounds, for a suite
     with or without runs. network: the machine model by which simulated time and the bytes of the
     busiest node are computed. duration: how long the suite takes, by machine, as text. small:
     settings that replace these with `--scale small`, in the same tables. scale_note: the label of
@@ -120,6 +119,7 @@ class SuiteSpec(StrictModel):
     grid: dict[str, Values] = {}
     method: Items[dict[str, Any]] = []
     set: dict[str, Any] = {}
+    runs_from: str | None = None
     small: dict[str, Any] = {}
     scale_note: str | None = None
     tune: Tune | None = None

@@ -9,33 +9,30 @@ import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from importlib import resources
 from pathlib import Path
 from typing import Any, get_args
 
+from teleport_bench.conditions.latencies import read_latencies
 from teleport_bench.core import html, objects, plugins
 from teleport_bench.core.errors import MAX_SHOWN, UserError, brief, counted, nearest
 from teleport_bench.core.registry import used_versions
 from teleport_bench.core.strict import python_values
 from teleport_bench.spec.run import RunSpec
+from teleport_bench.suite.catalog import EARLIER_NAMES, suite_files
+from teleport_bench.suite.catalog import built_in as built_in
 from teleport_bench.suite.checks import check_report, notes_on, with_free_names
 from teleport_bench.suite.expand import Plan, PlannedRun, expand
 from teleport_bench.suite.items import Item
-from teleport_bench.suite.keys import Scale, SuiteSpec, at_small_scale, override
+from teleport_bench.suite.keys import Candidates, Scale, SuiteSpec, at_small_scale, override
 from teleport_bench.suite.settings import check_name
 from teleport_bench.suite.styles import Styles, StyleSpec, checked
 from teleport_bench.suite.toml import SourceMap, check_plain, read
 from teleport_bench.topologies.graph import written_out
 
 
-def built_in() -> dict[str, Path]:
-    """Return the files of the built-in suites by name ("demo", "paper/fig2")."""
-    package = Path(str(resources.files("teleport_bench")))
-    # inside an installed package, or next to it in a checkout
-    root = next((p for p in (package / "suites", package.parent / "suites") if p.is_dir()), None)
-    if root is None:
-        return {}
-    return {p.relative_to(root).with_suffix("").as_posix(): p for p in sorted(root.rglob("*.toml"))}
+def is_built_in(name: str) -> bool:
+    """Whether this is the present or an earlier name of a built-in suite."""
+    return name in built_in() or name in EARLIER_NAMES
 
 
 def find(name: str) -> Path:
@@ -43,6 +40,8 @@ def find(name: str) -> Path:
     suites = built_in()
     if name in suites:
         return suites[name]
+    if name in EARLIER_NAMES:
+        return suite_files()[EARLIER_NAMES[name]]
     path = Path(name)
     with contextlib.suppress(OSError, ValueError):  # raised for names that no file can have
         if path.suffix == ".toml" or path.exists():
@@ -60,17 +59,20 @@ def scales(name: str) -> tuple[Scale, ...]:
 
 def of_group(name: str) -> list[str]:
     """Return the names of the built-in suites in a folder ("paper"), or else the given name."""
-    if name in built_in():
+    if is_built_in(name):
         return [name]
     folder = name.rstrip("/")
-    return [suite for suite in built_in() if suite.startswith(f"{folder}/")] or [name]
+    for names in (built_in(), EARLIER_NAMES):
+        if inside := [suite for suite in names if suite.startswith(f"{folder}/")]:
+            return inside
+    return [name]
 
 
 def suite_name(name: str, scale: Scale = "full") -> str:
     """The folder of a suite's results: the name of a built-in suite, or the file's name without its
     ending, followed by the scale unless that is full."""
     stem = name
-    if name not in built_in():
+    if not is_built_in(name):
         try:
             stem = check_name(Path(name).stem)
         except UserError as error:
@@ -100,6 +102,10 @@ class Suite:
     """The path from the results to a suite file of the user's own; None for a built-in one."""
     refused: Sequence[str] = ()
     """The errors of a suite that was run with earlier rules, but is invalid today."""
+    candidates: Candidates = "paper"
+    """The values of k that tuning tries. Results of earlier releases may have others."""
+    warning: str | None = None
+    """A warning about the records, which every item of the report repeats."""
     _notes: list[str] = field(default_factory=list)
     """Notes on settings and overrides without effect."""
 
@@ -145,25 +151,43 @@ class Suite:
         where: SourceMap | None = None,
         *,
         locator: SourceMap | None = None,
+        candidates: Candidates = "paper",
     ) -> Suite:
         """Validate and expand the parsed content of a suite file.
 
         where: the places of its settings, for messages. locator: the earlier name of `where`.
+        candidates: the values of k that tuning tries.
         """
         where = where or locator or SourceMap(name, "")
         source = python_values(source)
         check_plain(source, where)
         spec = with_free_names(where.validated(SuiteSpec, source), where)
-        plan = expand(spec, where)
+        plan = expand(spec, where, candidates)
         check_report(spec, plan.reported, where)
-        return cls(name, spec, source, plan, _notes=where.notes, refused=where.refused or ())
+        refused = where.refused or ()
+        suite = cls(name, spec, source, plan, _notes=where.notes, refused=refused)
+        if suite.depends_on_candidates:
+            suite.candidates = candidates
+        return suite
+
+    @property
+    def depends_on_candidates(self) -> bool:
+        """Whether k is tuned for a number of nodes that is not a power of two."""
+        return any(run.search and run.spec.nodes.bit_count() > 1 for run in self.planned())
+
+    def with_candidates(self, candidates: Candidates) -> Suite:
+        """Return the suite with other values of k in its tuning runs."""
+        if candidates == self.candidates or not self.depends_on_candidates:
+            return self
+        plan = expand(self.spec, SourceMap(self.name, "", refused=[]), candidates)
+        return dataclasses.replace(self, plan=plan, candidates=candidates)
 
     def renewed(self) -> Suite:
         """Return the suite with new digests of its Python objects, which may have changed."""
         source = objects.renewed(self.source, {})
         if source == self.source:
             return self
-        now = Suite.from_source(self.name, source)
+        now = Suite.from_source(self.name, source, candidates=self.candidates)
         return dataclasses.replace(self, spec=now.spec, source=source, plan=now.plan)
 
     @property
@@ -173,9 +197,10 @@ class Suite:
 
     @property
     def note(self) -> str | None:
-        """The note on tables, figures and page if the suite was run with changes."""
+        """The note on tables, figures and page about changed settings and outdated runs."""
         changed = f"Run with --set {' '.join(self.overrides)}, which the texts do not mention."
-        return " ".join(filter(None, [self.scale_note, changed if self.overrides else ""])) or None
+        notes = [self.warning, self.scale_note, changed if self.overrides else ""]
+        return " ".join(filter(None, notes)) or None
 
     def style(self, item: Item | None = None) -> StyleSpec:
         """Return the style of a table or a figure; None for additional items of a report."""
@@ -233,7 +258,8 @@ class Suite:
             return None
         searching = [raw for raw in self.spec.method if raw.get("active") == "search"]
         source = self.source | {"method": [raw | {"active": "best"} for raw in searching]}
-        return Suite.from_source(self.name, {**source, "table": [], "figure": [], "claim": []})
+        source |= {"table": [], "figure": [], "claim": []}
+        return Suite.from_source(self.name, source, candidates=self.candidates)
 
 
 def read_source(
@@ -244,7 +270,9 @@ def read_source(
         raise UserError(f"unknown scale '{scale}'{nearest(str(scale), get_args(Scale))}")
     path = find(name)
     source, where = read(path)
-    source = written_out(source, path.parent)
+    source = _with_latencies(written_out(source, path.parent), path.parent)
+    if isinstance(other := source.get("runs_from"), str):
+        source = _with_runs_of(other, source, path.parent, where)
     if scale == "small":
         source = at_small_scale(source, where)
     tuned = "tune" in source
@@ -255,6 +283,47 @@ def read_source(
     return source, where
 
 
+def _with_latencies(content: Any, folder: Path) -> Any:
+    """Replace the names of files of latencies by their numbers, since files may change later."""
+    if isinstance(content, list):
+        return [_with_latencies(part, folder) for part in content]
+    if not isinstance(content, dict):
+        return content
+    content = {key: _with_latencies(value, folder) for key, value in content.items()}
+    network = content.get("network")
+    if isinstance(network, dict) and isinstance(path := network.get("latencies"), str):
+        network["latencies"] = read_latencies(folder / Path(path).expanduser())
+    return content
+
+
+OF_RUNS = ("run", "grid", "method", "set", "tune", "equal", "alone")
+"""The keys of a suite that decide which runs it has."""
+
+
+def _with_runs_of(
+    name: str, source: dict[str, Any], folder: Path, where: SourceMap
+) -> dict[str, Any]:
+    """Add the keys of another suite that decide its runs, at both scales. folder: where a path
+    begins."""
+    try:
+        path = find(name if is_built_in(name) else str(folder / name))
+        other = written_out(read(path)[0], path.parent)
+    except UserError as error:
+        raise UserError(where.at(("runs_from",), f"runs_from: {error}")) from None
+    if "runs_from" in other:
+        message = f"runs_from: {name} has no runs of its own: name the suite that has them"
+        raise UserError(where.at(("runs_from",), message))
+    for key in OF_RUNS:
+        if key in source:
+            message = f"{key} comes from {name}, which runs_from names: remove it here"
+            raise UserError(where.at((key,), message))
+    source = source | {key: other[key] for key in OF_RUNS if key in other}
+    own, small = source.get("small", {}), other.get("small")
+    if isinstance(own, dict) and isinstance(small, dict):
+        source["small"] = {key: small[key] for key in OF_RUNS if key in small} | own
+    return source
+
+
 def to_json(suite: Suite) -> str:
     """Write the parts of a suite that `report` needs."""
     content: dict[str, Any] = {"name": suite.name, "suite": suite.source}
@@ -262,6 +331,8 @@ def to_json(suite: Suite) -> str:
         content["overrides"] = suite.overrides
     if any(suite.styles):
         content["styles"] = suite.styles
+    if suite.depends_on_candidates and suite.candidates == "paper":
+        content["candidates"] = suite.candidates
     if suite.file:
         content["file"] = suite.file
     if used := used_versions(suite.source):
@@ -276,7 +347,8 @@ def from_json(text: str, path: str = "suite.json") -> Suite:
         content = json.loads(text)
         check_plain(content, SourceMap(path, ""))
         where = SourceMap(path, "", refused=[])
-        suite = Suite.from_source(content["name"], content["suite"], where)
+        candidates: Candidates = "paper" if "candidates" in content else "powers_of_two"
+        suite = Suite.from_source(content["name"], content["suite"], where, candidates=candidates)
         suite.overrides = [str(override) for override in content.get("overrides", [])]
         suite.file = content.get("file")
         usual, options = content.get("styles", ({}, {}))

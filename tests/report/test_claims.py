@@ -16,7 +16,7 @@ from teleport_bench.core.metrics import METRICS
 from teleport_bench.report.build import build
 from teleport_bench.report.folders import write
 from teleport_bench.report.items.claim_tables import summary
-from teleport_bench.report.items.claims import judge, reached
+from teleport_bench.report.items.claims import judge, largest_drop, reached
 from teleport_bench.report.results import Results
 from teleport_bench.suite.suite import from_json, to_json
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.usefixtures("undrawn")
 CLAIM = {
     "name": "lower",
     "text": "TELEPORTATION has a lower gap than D-SGD.",
-    "source": "paper",
+    "source": "assumed",
     "metric": "objective_gap",
     "better": "TELEPORTATION*",
     "than": "D-SGD",
@@ -100,6 +100,95 @@ def test_one_contradicted_case_contradicts_a_claim_and_is_named(claim):
     case = "n = 8, TELEPORTATION, k=1 against D-SGD"
     assert found.reason == f"contradicted in 1 of 4 cases: {case}"
     assert found.worst.name == case
+
+
+PAPERS = {"source": "paper", "section": "Section 5.1"}
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ({}, "contradicted"),
+        (PAPERS | {"assumed": ""}, "contradicted"),
+        (PAPERS, "not reproduced; some settings are assumed"),
+        ({"decided_by": "start"}, "not reproduced; decided by the assumed start"),
+    ],
+)
+def test_assumed_settings_never_contradict_a_paper(claim, keys, expected):
+    suite, records = claim(gap(2.0), **keys)
+    assert verdict(suite, records).verdict == expected
+    (stored,) = json.loads(build(suite, records)[1]["claims.json"])["claims"]
+    assert stored["verdict"] == expected
+
+
+def test_a_claim_is_the_papers_only_with_its_section(claim):
+    for keys, source in ((PAPERS, "paper, Section 5.1"), ({"source": "paper"}, "assumed")):
+        suite, records = claim(gap(0.5), **keys)
+        tables, files = build(suite, records)
+        assert tables[-1].rows[0][2] == source
+        assert ("The paper makes this claim" in files["index.html"].decode()) == ("section" in keys)
+        assert any("names no section" in note for note in suite.notes()) != ("section" in keys)
+
+
+@pytest.mark.parametrize(
+    ("factor", "margin", "expected"),
+    [
+        (1.0, 1.1, "holds"),
+        (1.0, 1.001, "open"),
+        (0.5, 1.1, "contradicted"),
+        (2.0, 1.1, "contradicted"),
+    ],
+)
+def test_methods_are_equal_if_the_interval_is_within_the_margin(claim, factor, margin, expected):
+    assert verdict(*claim(gap(factor), kind="equal", margin=margin)).verdict == expected
+
+
+def test_equality_needs_a_margin_and_a_method_that_does_not_fail(claim):
+    with pytest.raises(UserError, match="a factor above 1"):
+        claim(gap(1.0), kind="equal")
+    diverging = one(gap(1.0), "D-SGD", "diverged")
+    assert verdict(*claim(diverging, kind="equal", margin=1.1)).verdict == "contradicted"
+
+
+@pytest.mark.parametrize(("margin", "expected"), [(10, "holds"), (30, "contradicted")])
+def test_a_claim_about_the_best_case_needs_only_that_case(claim, margin, expected):
+    def score(run):
+        best = run.label == "TELEPORTATION, k=1" and run.spec.nodes == 8
+        return gap(0.05 if best else 2.0)(run)
+
+    found = verdict(*claim(score, cases="best", margin=margin))
+    assert found.verdict == expected
+    assert found.worst.name == "n = 8, TELEPORTATION, k=1 against D-SGD"
+
+
+def test_the_largest_drop_is_measured_from_the_best_earlier_value():
+    accuracy, loss = METRICS["test_accuracy"], METRICS["train_loss"]
+    assert largest_drop([0.1, 0.8, 0.7, 0.75, 0.5, 0.9], accuracy) == pytest.approx(0.3)
+    assert largest_drop([0.1, 0.5, 0.9], accuracy) == 0
+    assert largest_drop([3.0, 1.0, 1.5, 0.5], loss) == 0.5
+
+
+def test_a_steady_curve_is_more_stable_than_one_that_ends_better(claim):
+    suite, records = claim(gap(1.0), kind="drop")
+    for run in suite.planned():
+        curves = {axis: [0.0, 1.0, 2.0, 3.0] for axis in records[run.spec.id].curves}
+        bump = 1 + run.spec.seed / 100
+        curves["objective_gap"] = [9, 2, 2 + bump, 1] if run.label == "D-SGD" else [9, 8, 7, 6]
+        records[run.spec.id] = records[run.spec.id].model_copy(update={"curves": curves})
+    found = verdict(suite, records)
+    assert found.verdict == "holds"
+    assert found.worst.comparison.effect == pytest.approx(1.02)
+
+
+def test_a_claim_may_name_several_patterns_and_fewer_seeds(claim):
+    def three_seeds(source):
+        source["grid"]["seed"] = [0, 1, 2]
+
+    keys = {"better": "*k=1", "than": ["D-SGD", "*k=2"]}
+    assert verdict(*claim(gap(0.5), three_seeds, **keys)).verdict == "not tested"
+    found = verdict(*claim(gap(0.5), three_seeds, min_seeds=3, **keys))
+    assert [case.state for case in found.cases if case.than == "D-SGD"] == ["holds", "holds"]
+    assert {case.than for case in found.cases} == {"D-SGD", "TELEPORTATION, k=2"}
 
 
 def test_a_case_without_a_clear_difference_is_open(claim):
@@ -556,7 +645,7 @@ def test_claims_are_written_in_every_form(claim):
     }
     (row,) = csv_rows(files["tables/claims.csv"])
     assert row["sentence"] == "TELEPORTATION has a lower gap than D-SGD (f(x̄) − f*)."
-    assert (row["source"], row["verdict"], row["cases"]) == ("paper", "holds", "4")
+    assert (row["source"], row["verdict"], row["cases"]) == ("assumed", "holds", "4")
     assert "5 of 5 seeds better" in row["worst"]
     rows = csv_rows(files["tables/claim-lower.csv"])
     assert [(r["better"], r["nodes"], r["seeds"], r["state"]) for r in rows] == [
@@ -564,7 +653,7 @@ def test_claims_are_written_in_every_form(claim):
     ]
     page = files["index.html"].decode()
     assert '<span class="verdict good">holds</span><br>TELEPORTATION has a lower gap' in page
-    assert "The sentence is the paper&#39;s." in page
+    assert "This claim is ours, not the paper's." in page
     assert '<p class="tag assumed"><b>assumed</b> the objective</p>' in page
     assert '<a href="claims.json">' in page
 
@@ -591,7 +680,12 @@ def test_the_claims_of_several_suites_are_counted(claim, tmp_path):
         write(tmp_path / name, build(*claim(score))[1])
     (tmp_path / "none").mkdir()
     table = summary([tmp_path / name for name in ("a", "b", "c", "none")])
-    counts = {"a": [0, 0, 0, 1], "b": [1, 0, 0, 0], "c": [0, 1, 0, 0], "all": [1, 1, 0, 1]}
+    counts = {
+        "a": [0, 0, 0, 0, 1],
+        "b": [1, 0, 0, 0, 0],
+        "c": [0, 0, 1, 0, 0],
+        "all": [1, 0, 1, 0, 1],
+    }
     assert [list(row[1:]) for row in table.rows] == list(counts.values())
     assert len(table.notes) == 2
     assert "and 1 more" in table.notes[0]

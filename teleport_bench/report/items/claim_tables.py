@@ -6,22 +6,27 @@ import json
 import math
 import statistics
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.metrics import TO_TARGET, Metric, setting
 from teleport_bench.report.drawing import Part
 from teleport_bench.report.folders import CLAIMS_FILE
 from teleport_bench.report.items.claims import MIN_SEEDS, STATES, Case, Verdict, in_words
 from teleport_bench.report.results import Results, grouped, mixed_origins
-from teleport_bench.report.statistics import Result
+from teleport_bench.report.statistics import Result, summarise
 from teleport_bench.report.table import Cell, Table, percent
 from teleport_bench.suite.settings import show
 from teleport_bench.suite.toml import SourceMap, check_plain
 
+BEST_CASE = "the best case is "
+"""Precedes the case that decides a claim about the best case."""
+
 COUNTED = {
     "contradicted": "contradicted in some",
+    "not reproduced": "not reproduced in some",
     "not tested": "not tested in some",
     "open": "open in some",
     "holds": "hold in all cases",
@@ -47,9 +52,11 @@ def claims_table(verdicts: Sequence[Verdict]) -> Table:
         worst, c = v.worst, v.worst.comparison
         seeds = f"{c.wins} of {c.n} seeds better" if c else worst.reason
         numbers = ", ".join(filter(None, [_effect(v.claim.measured, worst), seeds]))
-        row = {"claim": v.claim.name, "sentence": v.claim.sentence, "source": v.claim.source}
+        source = ", ".join(filter(None, [v.claim.origin, v.claim.section]))
+        row = {"claim": v.claim.name, "sentence": v.claim.sentence, "source": source}
         row["verdict"] = v.verdict + ("; settings uncertain" if v.fragile else "")
-        rows.append({**row, "cases": len(v.cases), "worst": f"{worst.name}: {numbers}"})
+        best = BEST_CASE if v.claim.cases == "best" else ""
+        rows.append({**row, "cases": len(v.cases), "worst": f"{best}{worst.name}: {numbers}"})
     notes = [
         "A claim holds in a case if the 95 % interval of the paired advantage excludes anything "
         "less. It is contradicted if the interval excludes the claim, and open if the interval "
@@ -58,6 +65,17 @@ def claims_table(verdicts: Sequence[Verdict]) -> Table:
         f"tuned on fewer than {MIN_SEEDS} seeds.",
         "The advantage of the first method over the second is a factor (×) for metrics on a log "
         "scale, and a difference for others.",
+    ]
+    if any(case.state == "not reproduced" for v in verdicts for case in v.cases):
+        notes.append(
+            "Not reproduced: the interval excludes the claim, but with settings that we had to "
+            "assume, so this does not contradict its source."
+        )
+    notes += [
+        f"{claim.name}: tested from {counted(claim.min_seeds, 'seed')} and "
+        f"{counted(claim.min_tuning_seeds, 'tuning seed')} on."
+        for claim in (v.claim for v in verdicts)
+        if (claim.min_seeds, claim.min_tuning_seeds) != (MIN_SEEDS, MIN_SEEDS)
     ]
     if any(v.fragile for v in verdicts):
         notes.append("Uncertain settings: other tuning seeds might have led to other settings.")
@@ -69,6 +87,8 @@ def claims_table(verdicts: Sequence[Verdict]) -> Table:
 CASE_HEADS = {
     "took_better": "it took the first",
     "took_than": "the second",
+    "mean_better": "mean of the first",
+    "mean_than": "of the second",
     "counts": "better / equal / worse",
     "resamples": "by resamples",
     "state": "the claim",
@@ -77,7 +97,7 @@ CASE_HEADS = {
 
 def case_table(v: Verdict) -> Table:
     """Return a table with a row for each case of a claim."""
-    claim, metric, rows = v.claim, v.claim.measured, []
+    claim, metric, rows = v.claim, v.measured, []
     for case in v.cases:
         c = case.comparison
         row: dict[str, Cell] = {"better": case.better, "than": case.than}
@@ -85,11 +105,14 @@ def case_table(v: Verdict) -> Table:
         row["seeds"] = c.n if c else ""
         if claim.kind == "time_to":
             row |= {"took_better": _took(case.results[0]), "took_than": _took(case.results[1])}
+        if claim.kind in ("equal", "drop"):
+            means = (summarise(results).text(metric.format) for results in case.results)
+            row |= dict(zip(("mean_better", "mean_than"), means, strict=True))
         row |= {"advantage": _effect(metric, case), "counts": "", "p": ""}
         if c:
             unknown = f" ({c.unknown} open)" if c.unknown else ""
             row |= {"counts": f"{c.wins} / {c.ties} / {c.losses}{unknown}", "p": f"{c.p:.3g}"}
-        if v.tuning_seeds:
+        if v.tuning_seeds > 1:
             row["resamples"] = "" if case.sure is None else percent(case.sure)
         rows.append(row | {"state": ": ".join(filter(None, [case.state, case.reason]))})
     return Table.of(
@@ -106,12 +129,28 @@ def case_table(v: Verdict) -> Table:
 def _notes(v: Verdict, metric: Metric) -> list[str]:
     claim, ratios = v.claim, [c.comparison.ratio for c in v.cases if c.comparison]
     margin = "" if claim.margin is None else f" by more than {claim.margin:g}"
+    if claim.kind == "equal":
+        margin = ""
     notes = [
         f"{metric.label}, {metric.better} is better{margin}: the mean advantage over seeds with "
         "its 95 % interval by Student's t"
         + (" on logarithms (a ratio)." if any(ratios) or (metric.log and not ratios) else ".")
         + " Seeds: better / equal / worse. p: exact two-sided sign test."
     ]
+    if claim.kind == "equal":
+        notes.append(
+            f"The methods are equal if the interval lies within {claim.margin:g} either way."
+        )
+    if claim.kind == "drop":
+        notes.append(
+            "The largest drop of a run is the largest amount by which an evaluation is worse than "
+            "the best earlier one."
+        )
+    if claim.cases == "best":
+        notes.append(
+            "The claim is about the best case. Its interval does not account for the choice among "
+            "the cases."
+        )
     if any(ratios) and not all(ratios):
         notes.append("If not all values are positive, the advantage is a difference.")
     if claim.metric in TO_TARGET:
@@ -130,7 +169,9 @@ def _notes(v: Verdict, metric: Metric) -> list[str]:
             "where that happens on one side only the advantage is a bound, on both sides it has "
             "no interval. Times are medians over seeds."
         )
-    if v.tuning:
+    if v.tuning_seeds == 1 and v.tuning:
+        notes.append(f"{v.tuning[0].upper()}{v.tuning[1:]}.")
+    elif v.tuning:
         notes.append(
             f"{v.tuning[0].upper()}{v.tuning[1:]}. by resamples: how often both methods' settings "
             "would be chosen again if the tuning seeds were drawn again from these. "
@@ -179,13 +220,13 @@ def network_table(v: Verdict) -> Table | None:
         rows.append(row)
     note = "whether the claim holds."
     if claim.values:
-        note = "the values for which the claim holds or is contradicted; others are open."
+        note = "the values for which the claim holds or fails; others are open."
     return Table.of(
         f"claim-{claim.name}-networks",
         f"Where it holds: {claim.sentence}",
         rows,
         {head: f"{setting(across).short} = {show(at)}" for head, at in heads.items()},
-        notes=[f"{claim.measured.label}: {note}"],
+        notes=[f"{v.measured.label}: {note}"],
         item=claim,
         texts=range(len(rows[0])),
     )
@@ -210,8 +251,14 @@ def to_json(results: Results, verdicts: Sequence[Verdict]) -> str:
     for v in verdicts:
         timed = v.claim.kind == "time_to"
         named = v.claim.model_dump(include={"name", "text", "source", "metric", "margin"})
+        named["source"] = v.claim.origin
+        named |= v.claim.model_dump(include={"kind", "section"}, exclude_defaults=True)
         if timed:
-            named |= v.claim.model_dump(include={"kind", "values", "x", "window"})
+            named |= v.claim.model_dump(include={"values", "x", "window"})
+        if v.claim.cases != "all":
+            named["about_cases"] = v.claim.cases
+        if v.caveat:
+            named["caveat"] = v.caveat
         named |= {"sentence": v.claim.sentence, "verdict": v.verdict, "tuning": v.tuning}
         named |= {"fragile": v.fragile, "reason": v.reason, "worst": v.worst.name}
         cases = []
@@ -230,6 +277,11 @@ def to_json(results: Results, verdicts: Sequence[Verdict]) -> str:
     return text + "\n"
 
 
+def stored_verdict(claim: Mapping[str, Any]) -> str:
+    """Return the verdict on a claim of claims.json in today's words, without its caveat."""
+    return in_words((case["state"] for case in claim["cases"]), claim.get("about_cases", "all"))
+
+
 def summary(folders: Sequence[Path]) -> Table:
     """Count the claims of the suites in these folders by their verdicts."""
     rows: list[list[Cell]] = []
@@ -242,7 +294,7 @@ def summary(folders: Sequence[Path]) -> Table:
             check_plain(content, SourceMap(str(path), ""))
             name, found = str(content["suite"]), Counter[str]()
             for claim in content["claims"]:
-                verdict = in_words(case["state"] for case in claim["cases"])
+                verdict = stored_verdict(claim)
                 found[next(state for state in COUNTED if state in verdict)] += 1
                 if claim["reason"]:
                     notes.append(f"{name}, {claim['name']}: {verdict}: {claim['reason']}.")

@@ -1,4 +1,4 @@
-"""Claims: sentences of the paper, each judged by the records, method against method."""
+"""Claims: sentences, each judged by the records, method against method."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
+import numpy as np
+
 from teleport_bench.analysis.tune import RUNNER_UP, Candidate, resamples
 from teleport_bench.core.errors import counted, first_few
 from teleport_bench.core.metrics import METRICS, Metric
@@ -17,17 +19,19 @@ from teleport_bench.report.results import Outcome, Results
 from teleport_bench.report.statistics import Comparison, Result, compare, compare_choices, outlasts
 from teleport_bench.report.table import equation, percent
 from teleport_bench.spec.run import canonical
+from teleport_bench.suite.items import MIN_SEEDS as MIN_SEEDS
 from teleport_bench.suite.items import ClaimSpec
-from teleport_bench.suite.settings import Scalar, matches, order, value_of
-
-MIN_SEEDS = 5  # least number of common seeds, and of tuning seeds, for a comparison
+from teleport_bench.suite.settings import Scalar, order, value_of
 
 SURE = 1 - RUNNER_UP
 """A choice of settings is sure if this share of the resampled tuning seeds leads to it."""
 
-State = Literal["contradicted", "open", "not tested", "holds"]
-STATES: tuple[State, ...] = ("holds", "contradicted", "open", "not tested")
+State = Literal["contradicted", "not reproduced", "open", "not tested", "holds"]
+STATES: tuple[State, ...] = ("holds", "contradicted", "not reproduced", "open", "not tested")
 """All states, in the order in which a verdict names them."""
+
+BY_SUPPORT: tuple[State, ...] = ("contradicted", "not reproduced", "open", "not tested", "holds")
+"""All states, from the least support for a claim to the most."""
 
 Key = tuple[tuple[str, Scalar | None], ...]  # the settings of a case
 
@@ -56,10 +60,13 @@ class Case:
         return ", ".join([*settings, f"{self.better} against {self.than}"])
 
 
-def in_words(states: Iterable[str]) -> str:
-    """Return the states of all cases in words: `holds in 49 of 60, 11 open`."""
+def in_words(states: Iterable[str], cases: str = "all") -> str:
+    """Return the states of all cases in words: `holds in 49 of 60, 11 open`. cases: as in
+    `ClaimSpec`; a claim about the "best" case has the state of that case."""
     # "undecided" is the word for "open" in claims.json of the first releases
     found = Counter("open" if state == "undecided" else state for state in states)
+    if cases == "best":
+        return next(state for state in reversed(BY_SUPPORT) if found[state])
     (first, n), *others = [(s, found[s]) for s in STATES if found[s]]
     if not others:
         return first
@@ -75,10 +82,22 @@ class Verdict:
     tuning_seeds: int = 0  # 0 if nothing was tuned
     runners_up: bool = False
     """Whether the other settings that tuning might have chosen were run as well."""
+    axis: str = ""
+    """The label of the axis on which a claim of the kind "time_to" counts."""
+
+    @property
+    def measured(self) -> Metric:
+        """The quantity that is compared, with the unit of the suite's network in its label."""
+        if not self.axis:
+            return self.claim.measured
+        label = f"{self.axis}, to a given {METRICS[self.claim.metric].label}"
+        return replace(self.claim.measured, label=label)
 
     @property
     def fragile(self) -> bool:
         """Whether other tuning seeds might have led to other settings, which were not run."""
+        if 0 < self.tuning_seeds < MIN_SEEDS and any(case.comparison for case in self.cases):
+            return True  # resamples of so few seeds say little
         sure = [case.sure for case in self.cases if case.sure is not None]
         return not self.runners_up and any(share < SURE for share in sure)
 
@@ -88,6 +107,8 @@ class Verdict:
         sure = [case.sure for case in self.cases if case.sure is not None]
         if not sure:
             return ""
+        if self.tuning_seeds == 1:
+            return "tuned on one seed; the intervals do not include other choices"
         same = " to ".join(dict.fromkeys([percent(min(sure)), percent(max(sure))]))
         text = (
             f"tuned on {counted(self.tuning_seeds, 'seed')}, of whose resamples {same} make the "
@@ -102,12 +123,23 @@ class Verdict:
 
     @property
     def verdict(self) -> str:
-        """The verdict in words, as `in_words` has it."""
-        return in_words(case.state for case in self.cases)
+        """The verdict in words, as `in_words` has it, followed by its `caveat`."""
+        states = in_words((case.state for case in self.cases), self.claim.cases)
+        return f"{states}; {self.caveat}" if self.caveat else states
+
+    @property
+    def caveat(self) -> str:
+        """The assumptions that decide the verdict, in words; empty if there are none."""
+        if self.claim.decided_by:
+            return f"decided by the assumed {self.claim.decided_by}"
+        states = in_words((case.state for case in self.cases), self.claim.cases)
+        return "some settings are assumed" if "not reproduced" in states else ""
 
     @property
     def reason(self) -> str:
         """The cases in which the claim does not hold, by state."""
+        if self.claim.cases == "best" and self.worst.state == "holds":
+            return ""
         return "; ".join(
             f"{state} in {len(found)} of {len(self.cases)} cases: "
             + first_few([c.name + (f" ({c.reason})" if c.reason else "") for c in found])
@@ -117,19 +149,23 @@ class Verdict:
 
     @property
     def worst(self) -> Case:
-        """The case with the strongest evidence against the claim."""
+        """The case that decides: the one with the strongest evidence against the claim, or for a
+        claim about the best case, in its favour."""
 
         def support(case: Case) -> tuple[int, float, float]:
-            rank = ("contradicted", "open", "not tested", "holds").index(case.state)
+            rank = BY_SUPPORT.index(case.state)
             c = case.comparison
             if c is None:
                 return rank, 0.0, 0.0
+            if self.claim.kind == "equal":
+                return rank, -c.distance_from_equal, 0.0
             known = c.wins + c.ties + c.losses
             share = (c.wins - c.losses) / known if known else 0.0
             # without a number for the effect, the number of seeds that agree replaces it
             return rank, share * math.inf if c.effect is None and share else c.effect or 0.0, share
 
-        return min(self.cases, key=support)
+        decide = max if self.claim.cases == "best" else min
+        return decide(self.cases, key=support)
 
 
 @dataclass
@@ -162,10 +198,12 @@ def judge(results: Results, claim: ClaimSpec) -> Verdict:
             return Result(-claim.measured.sign * math.inf, censored=True)
         if claim.simulated:
             run = results.on_network(run, claim.on_networks[at])
-        if value is None:
+        if claim.kind in ("final", "equal"):
             return run.result(claim.metric)
         if claim.metric not in run.curves:
             return Result(math.nan)
+        if value is None:
+            return Result(largest_drop(run.curves[claim.metric], METRICS[claim.metric]))
         values, axis = run.curves[claim.metric], run.curves[claim.x]
         return reached(values, axis, METRICS[claim.metric], value, claim.window)
 
@@ -180,7 +218,18 @@ def judge(results: Results, claim: ClaimSpec) -> Verdict:
                 settings = dict(key) | own | ({} if value is None else {"value": value})
                 here = functools.partial(measure, at=at, value=value)
                 cases += [_case(results, claim, settings, a, b, here) for a, b in pairs]
-    return Verdict(claim, cases, len(tune.seeds) if tune else 0, bool(tune and tune.runners_up))
+    return Verdict(
+        claim,
+        cases,
+        tuning_seeds=len(tune.seeds) if tune else 0,
+        runners_up=bool(tune and tune.runners_up),
+        axis=_axis(results, claim),
+    )
+
+
+def _axis(results: Results, claim: ClaimSpec) -> str:
+    """Return the label of the axis of a claim of the kind "time_to"; empty for other kinds."""
+    return results.axis_label(claim.x, claim.on_networks[0]) if claim.kind == "time_to" else ""
 
 
 def _sides(results: Results, claim: ClaimSpec) -> tuple[dict[Key, dict[str, _Side]], ...]:
@@ -191,8 +240,8 @@ def _sides(results: Results, claim: ClaimSpec) -> tuple[dict[Key, dict[str, _Sid
     sides: tuple[dict[Key, dict[str, _Side]], ...] = ({}, {})
     for run, *others in shown:
         key = tuple((k, value_of(run.settings, k)) for k in by)
-        for side, pattern in zip(sides, (claim.better, claim.than), strict=True):
-            if matches(run.label, pattern):
+        for side, belongs in zip(sides, claim.sides_of(run.label), strict=True):
+            if belongs:
                 new = _Side(run.label, run.cell, {})
                 found = side.setdefault(key, {}).setdefault(run.label, new).runs
                 for one in (run, *(other for other in others if not other.untuned)):
@@ -214,6 +263,21 @@ def reached(
     return Result(float(axis[-1]), censored=True)
 
 
+def largest_drop(values: Sequence[float], metric: Metric) -> float:
+    """Measure how unstable a curve is.
+
+    Args:
+        values: The metric at each evaluation.
+        metric: Says whether higher or lower values are better.
+
+    Returns:
+        The largest amount by which a value is worse than the best one before it; 0 for a curve
+        that never gets worse.
+    """
+    scores = metric.sign * np.array(values)
+    return float((np.maximum.accumulate(scores) - scores).max())
+
+
 def _case(
     results: Results,
     claim: ClaimSpec,
@@ -230,7 +294,7 @@ def _case(
     sure = shares.get(chosen, 0.0) if shares else None
     seeds = sorted(a.runs[chosen[0]].keys() & b.runs[chosen[1]].keys())
     untested = Case(settings, a.label, b.label, None, "not tested", sure=sure)
-    if reason := _untestable(results, a, b, len(seeds)):
+    if reason := _untestable(results, claim, a, b, len(seeds)):
         return replace(untested, reason=reason)
     compared = [
         (
@@ -244,23 +308,44 @@ def _case(
     comparison = compare_choices(compared, metric.better, metric.log)
     if claim.margin is not None and metric.log and not comparison.ratio:
         return replace(untested, reason="the margin is a factor, but not all values are positive")
-    outlasting = [outlasts(x, y, metric.better, claim.margin) for _, x, y in compared]
-    if comparison.low is None or None not in outlasting:  # all choices must agree
-        each = {
-            compare(x, y, metric.better, metric.log).exceeds(claim.margin) if wins is None else wins
-            for wins, (_, x, y) in zip(outlasting, compared, strict=True)
-        }
-        holds = each.pop() if len(each) == 1 else None
-    else:
-        holds = comparison.exceeds(claim.margin)
-    states: dict[bool | None, State] = {True: "holds", False: "contradicted", None: "open"}
-    if holds is not None and None not in outlasting:
-        reason = f"{(b if holds else a).label} fails with every seed"
-    state, (_, *both) = states[holds], compared[0]
-    return replace(untested, comparison=comparison, state=state, reason=reason, results=both)
+    holds, winner = _decide(claim, comparison, [(x, y) for _, x, y in compared])
+    if winner is not None:
+        reason = f"{(b if winner else a).label} fails with every seed"
+    failure: State = "not reproduced" if claim.rests_on_assumptions else "contradicted"
+    states: dict[bool | None, State] = {True: "holds", False: failure, None: "open"}
+    _, *both = compared[0]
+    return replace(
+        untested, comparison=comparison, state=states[holds], reason=reason, results=both
+    )
 
 
-def _untestable(results: Results, a: _Side, b: _Side, n_seeds: int) -> str:
+def _decide(
+    claim: ClaimSpec,
+    comparison: Comparison,
+    choices: Sequence[tuple[Sequence[Result], Sequence[Result]]],
+) -> tuple[bool | None, bool | None]:
+    """Return whether a claim holds in a case (None: open), and whether the first method wins
+    because the second fails with every seed (False: the reverse; None: neither).
+
+    choices: the results of both methods, for each pair of settings that tuning might have chosen.
+    """
+    metric = claim.measured
+    margin = None if claim.kind == "equal" else claim.margin
+    outlasting = [outlasts(x, y, metric.better, margin) for x, y in choices]
+    winner = outlasting[0] if len(set(outlasting)) == 1 else None
+    if claim.kind == "equal":
+        assert claim.margin is not None
+        return (comparison.is_within(claim.margin) if winner is None else False), winner
+    if comparison.low is not None and None in outlasting:
+        return comparison.exceeds(margin), None
+    each = {  # all choices must agree
+        compare(x, y, metric.better, metric.log).exceeds(margin) if wins is None else wins
+        for wins, (x, y) in zip(outlasting, choices, strict=True)
+    }
+    return (each.pop() if len(each) == 1 else None), winner
+
+
+def _untestable(results: Results, claim: ClaimSpec, a: _Side, b: _Side, n_seeds: int) -> str:
     """Return the reason why two methods cannot be compared, or an empty text."""
     every = [*a.every, *b.every]
     a_fails, b_fails = (
@@ -272,11 +357,11 @@ def _untestable(results: Results, a: _Side, b: _Side, n_seeds: int) -> str:
     lost.update(run.status for run in judged if run.status == "failed")
     if lost:
         return ", ".join(f"{n} of {len(every)} runs {status}" for status, n in lost.items())
-    if n_seeds < MIN_SEEDS:
-        return f"common seeds: {n_seeds}, at least {MIN_SEEDS} are needed"
+    if n_seeds < claim.min_seeds:
+        return f"common seeds: {n_seeds}, at least {claim.min_seeds} are needed"
     tune = results.suite.spec.tune
-    if tune and len(tune.seeds) < MIN_SEEDS:
-        return f"tuning seeds: {len(tune.seeds)}, at least {MIN_SEEDS} are needed"
+    if tune and len(tune.seeds) < claim.min_tuning_seeds:
+        return f"tuning seeds: {len(tune.seeds)}, at least {claim.min_tuning_seeds} are needed"
     return ""
 
 

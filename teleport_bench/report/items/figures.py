@@ -15,6 +15,7 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from matplotlib.transforms import ScaledTranslation
 
+from teleport_bench.conditions.network import is_in_seconds
 from teleport_bench.core.metrics import AXIS_LABELS, METRICS, TO_TARGET, setting
 from teleport_bench.report.drawing import Drawing, Part, fixed_ticks, panels, render
 from teleport_bench.report.results import Outcome, Results, grouped
@@ -97,6 +98,9 @@ def draw_panel(
     else:
         _curves(ax, spec, lines)
         _cost_axis(ax, spec, look, [mine[-1][spec.x] for mine in by_method.values()])
+        ax.set_xlabel(results.axis_label(spec.x, spec.network))
+        if spec.x == "time" and is_in_seconds(results.network(spec.network)):
+            ax.xaxis.set_major_formatter("{x:g}")
     for value in targets(runs, spec) if spec.curve else ():
         ax.axhline(value, zorder=1, **TARGET)
     chosen = {"xscale": look.xscale, "xlim": look.xlim, "ylim": spec.ylim}
@@ -123,8 +127,10 @@ def points(runs: Sequence[Outcome], spec: FigureSpec, spread: str = "range") -> 
         if all(run.status == "finished" for run in cell)  # a note in the panel names the others
     ]
     if spec.curve:
-        for cell in sound:
-            for at, values in _evaluations(cell, spec.y):
+        evaluations = _held_evaluations if spec.ended == "hold" else _evaluations
+        # records of earlier releases lack newer metrics
+        for cell in (cell for cell in sound if all(spec.y in run.curves for run in cell)):
+            for at, values in evaluations(cell, spec.y):
                 _, results = found.setdefault((cell[0].label, at[spec.x]), (at, []))
                 results += map(Result, values)
     else:
@@ -152,6 +158,25 @@ def _evaluations(
             seeds = [(run.curves, at[t]) for run, at in zip(cell, index, strict=True)]
             means = {name: math.fsum(of[name][i] for of, i in seeds) / len(seeds) for name in axes}
             yield means, [of[metric][i] for of, i in seeds]
+
+
+def _held_evaluations(
+    cell: Sequence[Outcome], metric: str
+) -> Iterator[tuple[dict[str, float], list[float]]]:
+    """Yield evaluations like `_evaluations`, up to the end of the last seed. A seed that has ended
+    keeps its last value, and does not count on the axes."""
+    axes = [name for name in AXIS_LABELS if name in cell[0].curves]
+    index = [{t: i for i, t in enumerate(run.curves["rounds"])} for run in cell]
+    for t in sorted({t for rounds in index for t in rounds}):
+        if any(t not in rounds and t < max(rounds) for rounds in index):
+            continue
+        seeds = [(run.curves, rounds.get(t, -1)) for run, rounds in zip(cell, index, strict=True)]
+        running = [(curves, i) for curves, i in seeds if i >= 0]
+        means = {
+            name: math.fsum(curves[name][i] for curves, i in running) / len(running)
+            for name in axes
+        }
+        yield means, [curves[metric][i] for curves, i in seeds]
 
 
 def _point(seeds: Sequence[Result], spec: FigureSpec, spread: str) -> Point:
@@ -258,8 +283,7 @@ def targets(runs: Sequence[Outcome], spec: FigureSpec) -> list[float]:
 
 
 def _cost_axis(ax: Axes, spec: FigureSpec, look: StyleSpec, ends: Sequence[float]) -> None:
-    """Label and scale the x axis of curves, which end at these values."""
-    ax.set_xlabel(AXIS_LABELS[spec.x])
+    """Scale the x axis of curves, which end at these values."""
     cost = spec.x not in ("rounds", "epochs")
     log = cost and 0 < FAR * min(ends, default=0) < max(ends, default=0)
     if look.xscale == "log" or (log and look.xscale is None):

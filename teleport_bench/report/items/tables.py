@@ -4,7 +4,7 @@ that compare two results of one suite, for example of two commits or machines.""
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -12,7 +12,7 @@ import numpy as np
 
 from teleport_bench.analysis.tune import RUNNER_UP, Tuned, costs
 from teleport_bench.core.errors import UserError, counted, nearest
-from teleport_bench.core.metrics import COSTS, METRICS, ROUND_TIME
+from teleport_bench.core.metrics import COSTS, METRICS, ROUND_TIME, setting
 from teleport_bench.report.drawing import Part
 from teleport_bench.report.results import Outcome, Results, grouped, mixed_origins
 from teleport_bench.report.statistics import Result, compare, summarise
@@ -46,6 +46,8 @@ def build_table(results: Results, spec: TableSpec) -> Table:
     counts = sorted(Counter(run.cell for run in view.runs).values()) or [0]
     n = " to ".join(map(str, dict.fromkeys([counts[0], counts[-1]])))
     notes = [f"Mean ± sample standard deviation over {n} seeds." if n != "1" else "One seed."]
+    if spec.chosen:
+        notes = [f"The choice of tuning: {setting(spec.chosen).label}."]
     if any(isinstance(cell, Stat) and cell.summary.censored for row in table.rows for cell in row):
         notes.append(CENSORED)
     notes += mixed_origins(view)
@@ -119,29 +121,54 @@ def _stat(runs: Sequence[Outcome], metric: str, spec: TableSpec) -> Stat:
 
 
 def _pivot(results: Results, spec: TableSpec) -> Table:
-    """Return a row for each method, and a column for each metric and value of the pivot."""
+    """Return a row for each method and value of `spec.rows`, and a column for each metric and value
+    of the pivot."""
     pivot = str(spec.pivot)
-    found = grouped(results.runs, lambda run: (run.label, run.value(pivot)))
-    values = sorted({v for _, v in found if v is not None and v == v}, key=order)
-    pairs = [(m, v) for m in spec.values for v in values]
+    columns = [spec.chosen] if spec.chosen else spec.values
+    labels = {m: setting(m).label if spec.chosen else METRICS[m].label for m in columns}
+    pairs = [(m, v) for m in columns for v in _values_of(results.runs, pivot)]
     heads = short = [equation(pivot, v) for _, v in pairs]
-    groups = [METRICS[m].label for m, _ in pairs]
-    if len(spec.values) > 1:
+    groups = [labels[m] for m, _ in pairs]
+    if len(columns) > 1:
         heads = [f"{group}, {head}" for group, head in zip(groups, short, strict=True)]
+
+    def cells(runs: Sequence[Outcome]) -> Iterator[Cell]:
+        by_value = grouped(runs, lambda run: run.value(pivot))
+        for name, value in pairs:
+            if value not in by_value:
+                yield ""
+            elif spec.chosen:
+                first = by_value[value][0]
+                yield "none" if first.untuned else first.value(name)
+            else:
+                yield _stat(by_value[value], name, spec)
+
     rows: list[list[Cell]] = []
-    for label in results.suite.style(spec).sorted(dict.fromkeys(label for label, _ in found)):
-        mine = ((m, found.get((label, value))) for m, value in pairs)
-        rows.append([label, *(_stat(runs, m, spec) if runs else "" for m, runs in mine)])
+    by_label = grouped(results.runs, lambda run: run.label)
+    for label in results.suite.style(spec).sorted(by_label):
+        if not spec.rows:
+            rows.append([label, *cells(by_label[label])])
+            continue
+        for value in _values_of(by_label[label], spec.rows):
+            runs = [run for run in by_label[label] if run.value(spec.rows) == value]
+            rows.append([label, show(value), *cells(runs)])
+    first = {"method": "method"} | ({spec.rows: setting(spec.rows).short} if spec.rows else {})
     stem = pivot if pivot in USUAL else f"{pivot.removesuffix('.name').rpartition('.')[2]}_"
     return Table(
         spec.name,
         spec.caption or spec.name,
-        ["method", *heads],
-        ["method", *(f"{m}_{stem}{v}" for m, v in pairs)],
+        [*first.values(), *heads],
+        [*first, *(f"{m}_{stem}{v}" for m, v in pairs)],
         rows,
-        short=["method", *short],
-        groups=["", *groups],
+        short=[*first.values(), *short],
+        groups=[*[""] * len(first), *groups],
     )
+
+
+def _values_of(runs: Sequence[Outcome], key: str) -> list[Any]:
+    """Return the known values of a setting, ascending."""
+    values = {run.value(key) for run in runs}
+    return sorted((v for v in values if v is not None and v == v), key=order)
 
 
 def _details(results: Results, spec: TableSpec) -> Table:

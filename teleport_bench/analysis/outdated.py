@@ -1,0 +1,82 @@
+"""Finds the stored runs of a suite that today's code would not reproduce, and says so."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from teleport_bench.analysis.tune import decided
+from teleport_bench.core.errors import counted, first_few
+from teleport_bench.record import Record, Records
+from teleport_bench.record.corrections import faults_of
+from teleport_bench.suite.suite import Suite
+
+EARLIER_SEARCH = "the search for k ended with a power of two, and not with k = n"
+
+
+@dataclass(frozen=True)
+class Outdated:
+    """The runs of a suite that corrections affect.
+
+    faults: What is wrong with each of these runs, by its id.
+    methods: The labels of their methods.
+    """
+
+    faults: Mapping[str, list[str]]
+    methods: list[str]
+
+    @property
+    def in_short(self) -> str:
+        """The warning for every table and figure."""
+        return (
+            f"Outdated: {counted(len(self.faults), 'run')} ({first_few(self.methods)}) may be "
+            "wrong by a later correction; `teleport-bench run` with --update makes them again."
+        )
+
+    @property
+    def reasons(self) -> list[str]:
+        """A sentence for each correction."""
+        counts = Counter(fault for faults in self.faults.values() for fault in faults)
+        return [
+            f"Some runs ({count}) were made by earlier rules, by which {fault}."
+            for fault, count in counts.items()
+        ]
+
+    @property
+    def in_full(self) -> str:
+        """The methods and all reasons, a line each."""
+        return "\n".join([f"Results of {first_few(self.methods)} are outdated.", *self.reasons])
+
+
+def of_suite(suite: Suite, records: Mapping[str, Record]) -> Outdated | None:
+    """Find the tuning runs and reported runs of a suite that a later correction affects.
+
+    Args:
+        suite: The suite as it was run.
+        records: Its records, by run id.
+
+    Returns:
+        These runs, or None if there are none.
+    """
+    faults: dict[str, list[str]] = {}
+    methods: dict[str, None] = {}
+    for run in (*decided(suite, records), *suite.tuning):
+        if (record := records.get(run.spec.id)) is None:
+            continue
+        of_run = faults_of(record, run.spec.id)
+        if run.search and suite.candidates != "paper" and run.spec.nodes.bit_count() > 1:
+            of_run.append(EARLIER_SEARCH)
+        if of_run:
+            faults[run.spec.id] = of_run
+            methods[run.label] = None
+    return Outdated(faults, [*methods]) if faults else None
+
+
+def without_outdated(records: Records) -> Records:
+    """Return a copy of a folder's records without those that a later correction affects."""
+    today = {stored: now for now, stored in records.renamed().items()}
+    outdated = [
+        key for key, record in records.items() if faults_of(record, today.get(key, record.id))
+    ]
+    return records.without(outdated)

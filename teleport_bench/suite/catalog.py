@@ -1,0 +1,42 @@
+"""The built-in suites by name, including the names of earlier releases."""
+
+from __future__ import annotations
+
+from importlib import resources
+from pathlib import Path
+
+RETIRED = "retired/"
+"""The folder of suites that only remain so that their earlier names work. They are not listed."""
+
+EARLIER_NAMES = {
+    "paper/best_k": "retired/best_k",
+    "paper/cifar10": "full_size/fig3_cifar10",
+    "paper/fashion_mnist": "paper/fig3_fashion_mnist",
+    "evidence/best_k_mlp": "retired/best_k_mlp",
+    "evidence/cifar10": "retired/cifar10",
+    "evidence/equal_cost": "beyond/equal_cost",
+    "evidence/fig2_logistic": "retired/targets_logistic",
+    "evidence/fig2_mlp": "retired/targets_mlp",
+    "evidence/fig2_spectrum": "retired/targets_spectrum",
+    "evidence/fig4_time": "beyond/slow_links_equal_time",
+    "evidence/language": "beyond/language",
+    "evidence/momentum": "beyond/momentum",
+    "evidence/nodes": "beyond/nodes",
+    "evidence/nodes_mnist": "beyond/nodes_mnist",
+}
+"""The present name of each renamed suite. Results go into the folder of the name that is given."""
+
+
+def suite_files() -> dict[str, Path]:
+    """Return all files of built-in suites by their present name, retired ones too."""
+    package = Path(str(resources.files("teleport_bench")))
+    # inside an installed package, or next to it in a checkout
+    root = next((p for p in (package / "suites", package.parent / "suites") if p.is_dir()), None)
+    if root is None:
+        return {}
+    return {p.relative_to(root).with_suffix("").as_posix(): p for p in sorted(root.rglob("*.toml"))}
+
+
+def built_in() -> dict[str, Path]:
+    """Return the files of the listed built-in suites by name ("demo", "paper/fig2")."""
+    return {name: path for name, path in suite_files().items() if not name.startswith(RETIRED)}

@@ -1,0 +1,146 @@
+"""Networks in seconds: delays by distance as in the paper, and measured latencies from a file."""
+
+import json
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import teleport_bench as tb
+from teleport_bench.analysis.simulate import simulate
+from teleport_bench.conditions.latencies import read_latencies
+from teleport_bench.conditions.network import Network
+
+MATRIX = [[0.0, 12.5, 80.0], [13.0, 0.0, 41.0], [79.5, 40.0, 0.0]]
+
+
+def spec(**settings):
+    defaults = {"algorithm": "dsgd", "nodes": 25, "problem": "quadratic", "lr": 0.1, "rounds": 20}
+    return tb.RunSpec(**defaults | settings)
+
+
+def seconds(run, **network):
+    return simulate(run, Network(**network), [run.rounds]).time[0]
+
+
+def test_the_ring_waits_tau_and_others_at_most_24_tau_a_message_as_the_paper_says():
+    network = {"delay": 5e-6, "distance": "paper", "compute": 0.0}
+    assert seconds(spec(), **network) == pytest.approx(20 * 5e-6)
+    assert 20 * 5e-6 < seconds(spec(topology="base"), **network) <= 20 * 24 * 5e-6
+    fused = seconds(spec(algorithm="teleportation", active=8), form="fused", **network)
+    assert 20 * 5e-6 < fused <= 20 * 24 * 5e-6
+
+
+@pytest.mark.parametrize(
+    ("distance", "of"),
+    [
+        ("line", lambda gap: gap),
+        ("ring", lambda gap: min(gap, 25 - gap)),
+        ("paper", lambda gap: gap % 24),
+    ],
+)
+def test_a_round_of_teleportation_waits_for_its_slowest_teleport_and_gossip(distance, of):
+    run = spec(algorithm="teleportation", active=5, momentum=0.9)
+    holders = run.resolve().holders(0)[:20].tolist()
+
+    def slowest(senders, receivers):
+        pairs = zip(senders, receivers, strict=True)
+        return max(0 if i == j else 1e-4 + 5e-6 * of(abs(i - j)) for i, j in pairs)
+
+    gossips = sum(slowest(held, held[1:] + held[:1]) for held in holders)
+    teleports = sum(map(slowest, holders[:-1], holders[1:]))
+    found = seconds(run, latency=1e-4, delay=5e-6, distance=distance, compute=1e-3)
+    assert found == pytest.approx(20 * 1e-3 + gossips + teleports)
+
+
+def test_measured_latencies_are_from_the_row_to_the_column():
+    network = {"latencies": MATRIX, "latencies_unit": "ms", "compute": 0.0}
+    one_way = spec(nodes=3, topology="one_peer_exponential", rounds=1)
+    receivers, senders = np.nonzero(tb.topology("one_peer_exponential", 3).matrix().numpy())
+    assert seconds(one_way, **network) == pytest.approx(
+        np.array(MATRIX)[senders, receivers].max() / 1e3
+    )
+    assert seconds(spec(nodes=2), **network) == pytest.approx(20 * 0.013)
+    served = spec(nodes=3, algorithm="fedavg", active=2, rounds=1)
+    assert seconds(served, **network) == pytest.approx(0.08)
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"delay": 1e-6}, "seconds of a gradient"),
+        ({"delay": 1e-6, "compute": 0, "tau": 5}, "tau has no effect"),
+        ({"distance": "line"}, "no effect without delay"),
+        ({"latencies": MATRIX, "compute": 0}, "go together"),
+        ({"latencies": MATRIX[:2], "latencies_unit": "s", "compute": 0}, "square"),
+        (
+            {"latencies": MATRIX, "latencies_unit": "s", "compute": 0},
+            "of 3 nodes, but a run has 25",
+        ),
+    ],
+)
+def test_mistakes_are_refused(settings, message):
+    with pytest.raises(ValueError, match=message):
+        seconds(spec(), **settings)
+
+
+NAMED = pd.DataFrame(MATRIX, ["Bonn", "Oslo", "New York"], ["Bonn", "Oslo", "New York"])
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        b"0 12.5 80\n13 0 41\n79.5 40 0\n",
+        b"# ms\r\n-;12.5;80;\r\n13;-;41;\r\n79.5;40;-;\r\n;;;\r\n",
+        b",12.5,80\n13,,41\n79.5,40,\n",
+        NAMED.to_csv().encode("utf-8-sig"),
+        NAMED.to_csv(sep="\t", index_label="from").encode("utf-16"),
+        NAMED.to_csv(index=False).encode(),
+        b"sep=;\nPing times;;;;\n;A;;B;C\na;0;;12.5;80\nb;13;;0;41\nc;79.5;;40;0\n",
+        NAMED.to_csv(header=False).encode(),
+        NAMED[["Oslo", "New York", "Bonn"]].to_csv().encode(),
+        pd.DataFrame(MATRIX).to_csv().encode(),
+        pd.DataFrame(MATRIX).to_csv(index=False).encode(),
+    ],
+)
+def test_tables_are_read_as_people_save_them(content, tmp_path):
+    (tmp_path / "ping.csv").write_bytes(content)
+    assert read_latencies(tmp_path / "ping.csv") == MATRIX
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("", "is empty"),
+        ("0,1\n1,0,3\n", "line 2: got 3 cells"),
+        ("0;1,5\n1,5;0\n", "line 1: .* with a decimal point"),
+        ("0,1,2\n1,0,\n2,3,0\n", "line 2: expected a latency"),
+        ("0,-1\n1,0\n", "at least 0"),
+        (",a,b\na,0,1\nc,1,0\n", "alike in both"),
+    ],
+)
+def test_other_tables_are_refused_with_their_cause(text, message, tmp_path):
+    (tmp_path / "ping.csv").write_text(text)
+    with pytest.raises(tb.UserError, match=message):
+        read_latencies(tmp_path / "ping.csv")
+
+
+def test_a_suite_keeps_the_numbers_of_its_file_and_draws_seconds(tmp_path):
+    (tmp_path / "ping.csv").write_text(NAMED.to_csv())
+    (tmp_path / "s.toml").write_text(
+        """title = "Measured"
+run = { nodes = 3, rounds = 10, lr = 0.1, problem = "quadratic" }
+network = { latencies = "ping.csv", latencies_unit = "ms", compute = 0.02 }
+method = [{ algorithm = "dsgd" }]
+table = [{ name = "time", values = ["time"] }]
+figure = [{ name = "curve", y = "distance", x = "time" }]
+"""
+    )
+    tb.run_suite(tmp_path / "s.toml", tmp_path / "out", device="cpu", progress=False)
+    (tmp_path / "ping.csv").unlink()
+    folder = tmp_path / "out" / "s"
+    assert (
+        json.loads((folder / "suite.json").read_text())["suite"]["network"]["latencies"] == MATRIX
+    )
+    assert tb.load_results(folder).table("time").rows[0][3].summary.mean == pytest.approx(1.0)
+    assert "simulated time, in seconds" in (folder / "index.html").read_text()

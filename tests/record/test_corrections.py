@@ -1,0 +1,121 @@
+"""Stored results that a later correction affects open, are marked, and can be updated."""
+
+import json
+import lzma
+
+import pytest
+
+import teleport_bench as tb
+from teleport_bench.record.corrections import LATEST, faults_of
+from teleport_bench.record.schema import digest_of
+from teleport_bench.record.store import RECORDS_FILE
+
+SUITE = """title = "Earlier"
+run = { nodes = 6, rounds = 60, lr = 0.2, problem = { name = "quadratic", dim = 3 } }
+grid = { seed = [0, 1] }
+table = [{ name = "gap", values = ["objective_gap"] }]
+figure = [{ name = "curve", y = "objective_gap" }]
+method = [
+  { label = "plain", algorithm = "dsgd" },
+  { label = "stopped", algorithm = "dsgd", stop = { metric = "objective_gap", value = 0.1 } },
+]
+[[claim]]
+name = "c"
+text = "It helps."
+source = "assumed"
+metric = "objective_gap"
+better = "plain"
+than = "stopped"
+"""
+SEARCH = """title = "Searched"
+run = { nodes = 6, rounds = 10, problem = { name = "quadratic", dim = 3 } }
+tune = { lr = [0.1, 0.2], seeds = [100], metric = "objective_gap" }
+method = [{ algorithm = "teleportation", active = "search" }]
+"""
+
+
+def make_earlier(folder):
+    """Rewrite the records as code without any numbered correction stored them."""
+    with lzma.open(folder / RECORDS_FILE, "rt") as file:
+        records = [json.loads(line) for line in file]
+    for record in records:
+        del record["made"]["code"]["corrections"]
+        record["digest"] = digest_of(record)
+    with lzma.open(folder / RECORDS_FILE, "wt") as file:
+        file.writelines(json.dumps(record, separators=(",", ":")) + "\n" for record in records)
+
+
+def marked(folder):
+    """Whether each file of the report that has text says that it is outdated."""
+    files = [p for p in folder.rglob("*.*") if p.suffix in (".md", ".csv", ".tex", ".svg", ".html")]
+    files.append(folder / "claims.json")
+    return {p.name: "outdated" in p.read_text("utf-8").lower() for p in files}
+
+
+def test_affected_runs_are_marked_everywhere_until_they_are_updated(bench, tmp_path, capsys):
+    (tmp_path / "s.toml").write_text(SUITE)
+    command = ("run", tmp_path / "s.toml", "--out", tmp_path / "out", "--device", "cpu")
+    folder = tmp_path / "out" / "s"
+    assert "outdated" not in bench(*command).err.replace(str(tmp_path), "")
+    make_earlier(folder)
+
+    done = bench(*command)
+    assert (done.code, "4 runs, 0 of them new" in done.err) == (0, True)
+    assert "Results of stopped are outdated" in done.err
+    assert "(2) were made by earlier rules, by which a target could count as reached" in done.err
+    assert f"--out {tmp_path / 'out'} --device cpu --update" in done.err
+    assert [name for name, is_marked in marked(folder).items() if not is_marked] == []
+    runs = tb.load_results(folder).runs
+    assert "update=True" in capsys.readouterr().err
+    assert (runs["outdated"] != "").tolist() == [False, False, True, True]
+
+    assert "4 runs, 2 of them new" in bench(*command, "--update").err
+    assert not any(marked(folder).values())
+    assert "4 runs, 0 of them new" in bench(*command, "--update").err
+
+
+def test_an_earlier_search_keeps_its_candidates_until_it_is_updated(bench, tmp_path):
+    (tmp_path / "s.toml").write_text(SEARCH)
+    earlier = tb.Suite.load(str(tmp_path / "s.toml")).with_candidates("powers_of_two")
+    tb.run_suite(earlier, tmp_path, device="cpu", progress=False)
+    assert "candidates" not in json.loads((tmp_path / "s" / "suite.json").read_text())
+
+    def searched():
+        return [*json.loads((tmp_path / "s" / "search.json").read_text())[0]["scores"]]
+
+    for command in ("report", "run"):
+        done = bench(command, tmp_path / "s.toml", "--out", tmp_path)
+        assert "the search for k ended with a power of two" in done.err
+        assert searched() == ["1", "2", "4"]
+    assert "0 of them new" in done.err
+    assert (
+        "earlier rules" not in bench("run", tmp_path / "s.toml", "--out", tmp_path, "--update").err
+    )
+    assert searched() == ["1", "2", "6"]
+
+
+def stored(version="0.2.1.dev1349+g87ffead42", date="2026-12-25T12:00:00+00:00", **settings):
+    """The record of a short run, as code without any numbered correction stored it."""
+    defaults = {"algorithm": "dsgd", "nodes": 6, "rounds": 3, "lr": 0.1, "problem": "quadratic"}
+    record = tb.run(tb.RunSpec(**defaults | settings), "cpu")
+    assert record.made.code["corrections"] == LATEST
+    assert faults_of(record, record.id) == []
+    made = record.made.model_copy(update={"code": {"version": version}, "date": date})
+    return record.model_copy(update={"made": made})
+
+
+@pytest.mark.parametrize(
+    ("made", "affected"),
+    [
+        ({}, False),
+        ({"version": "0.1.0"}, True),
+        ({"version": "0.2.1.dev900+g1234567"}, True),
+        ({"version": None}, True),
+        ({"date": "2026-12-18T00:00:00+00:00"}, True),
+    ],
+)
+def test_byzantine_runs_are_affected_if_they_are_older_than_their_correction(made, affected):
+    record = stored(byzantine={"share": 0.2}, **made)
+    assert bool(faults_of(record, record.id)) == affected
+    honest = stored(**made)
+    assert faults_of(honest, honest.id) == []

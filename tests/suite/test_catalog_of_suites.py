@@ -1,0 +1,92 @@
+"""Names of built-in suites, suites that report the runs of another, and what they attribute."""
+
+import tomllib
+
+import pytest
+
+import teleport_bench as tb
+from teleport_bench.suite.catalog import EARLIER_NAMES, suite_files
+from teleport_bench.suite.suite import find, of_group, suite_name
+
+RELEASED = """demo byzantine compression conditions directed field field2 scale/million
+scale/synthetic paper/best_k paper/cifar10 paper/fashion_mnist paper/fig2 paper/fig4 paper/table1
+evidence/best_k_mlp evidence/cifar10 evidence/equal_cost evidence/fig2_logistic evidence/fig2_mlp
+evidence/fig2_spectrum evidence/fig4_time evidence/language evidence/momentum evidence/nodes
+evidence/nodes_mnist"""
+
+FIRST = """title = "First"
+run = { nodes = 4, rounds = 5, problem = { name = "quadratic", dim = 2 } }
+grid = { "problem.zeta2" = [0.0, 1.0], "problem.sigma2" = [0.0, 1.0] }
+tune = { lr = [0.1, 0.2], seeds = [100], metric = "distance_rows" }
+method = [{ algorithm = "teleportation", active = "search" }]
+small.run = { rounds = 3 }
+"""
+SECOND = """title = "Second"
+runs_from = "first.toml"
+[[table]]
+name = "k"
+chosen = "active"
+pivot = "problem.zeta2"
+rows = "problem.sigma2"
+[[table]]
+name = "error"
+values = ["distance_rows"]
+pivot = "problem.zeta2"
+rows = "problem.sigma2"
+"""
+
+
+def test_released_names_work_and_keep_their_folders():
+    for name in RELEASED.split():
+        assert find(name).is_file()
+        assert suite_name(name) == name
+    assert of_group("evidence") == [n for n in RELEASED.split() if n.startswith("evidence/")]
+    assert {name for name in suite_files() if name.startswith("retired/")} <= {
+        *EARLIER_NAMES.values()
+    }
+
+
+def test_the_folder_paper_has_the_items_of_the_paper_with_their_runs_first():
+    items = ["fig2", "fig3_cifar10", "fig3_fashion_mnist", "fig4", "table1", "table2"]
+    assert of_group("paper") == [f"paper/{item}" for item in items]
+
+
+@pytest.mark.parametrize("name", suite_files())
+def test_only_the_papers_own_experiments_are_attributed_to_it(name):
+    source = tomllib.loads(suite_files()[name].read_text("utf-8"))
+    items = [item for kind in ("table", "figure", "claim") for item in source.get(kind, ())]
+    attributed = [item for item in items if "paper" in item or item.get("source") == "paper"]
+    assert not attributed or name.startswith(("paper/", "full_size/"))
+    for item in attributed:
+        assert "Section" in item.get("section", item.get("paper", ""))
+
+
+@pytest.mark.parametrize("scale", ["full", "small"])
+def test_runs_from_takes_the_runs_and_records_of_another_suite(bench, tmp_path, scale):
+    (tmp_path / "first.toml").write_text(FIRST)
+    (tmp_path / "second.toml").write_text(SECOND)
+    options = ("--out", tmp_path / "out", "--scale", scale, "--device", "cpu")
+    assert "28 runs, 28 of them new" in bench("run", tmp_path / "first.toml", *options).err
+    assert "28 runs, 0 of them new" in bench("run", tmp_path / "second.toml", *options).err
+    results = tb.load_results(tmp_path / "out" / suite_name("second.toml", scale))
+    assert set(results.runs["rounds"]) == {5 if scale == "full" else 3}
+    runs = results.runs.set_index(["problem.sigma2", "problem.zeta2"])
+    for row, errors in zip(results.table("k").rows, results.table("error").rows, strict=True):
+        of_row = runs.loc[float(row[1])]
+        assert row[2:] == of_row["active"].tolist()
+        assert [cell.summary.mean for cell in errors[2:]] == of_row["distance_rows"].tolist()
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ('runs_from = "missing.toml"', "line 2: runs_from: cannot read"),
+        ('runs_from = "second.toml"', "has no runs of its own"),
+        ('runs_from = "first.toml"\nrun = { rounds = 3 }', "line 3: run comes from first.toml"),
+    ],
+)
+def test_mistakes_of_runs_from_are_refused(tmp_path, text, message):
+    (tmp_path / "first.toml").write_text(FIRST)
+    (tmp_path / "second.toml").write_text(f'title = "Second"\n{text}\n')
+    with pytest.raises(tb.UserError, match=message):
+        tb.Suite.load(str(tmp_path / "second.toml"))
