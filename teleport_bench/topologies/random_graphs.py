@@ -159,7 +159,8 @@ def equi_static(
 
     W = mean over the shifts a of I/n + (n-1)/n P_a, P_a the permutation i <- i + a mod n. Shifts
     are uniform in 1..n-1. Equal shifts are possible, and their weights add up; all are drawn again
-    until the graph is connected. W is doubly stochastic, E[W] = J, and if nothing is drawn again
+    until the graph is connected and, with several shifts, not periodic (for example bipartite). W
+    is doubly stochastic, E[W] = J, and if nothing is drawn again
 
         E ||W x - J x||^2 = (n-2) / (n M) ||x - J x||^2 < 1/M ||x - J x||^2,  M = degree.
 
@@ -171,7 +172,7 @@ def equi_static(
         return static(Mixing.identity(1))
     check_size(n, degree or 0)
     shifts = np.zeros(degree or (n - 1).bit_length(), dtype=np.int64)
-    while math.gcd(n, *shifts.tolist()) > 1:
+    while not _shifts_mix(n, shifts.tolist()):
         shifts = random.integers(1, n, size=len(shifts))
     offset, times = np.unique(np.append(0, shifts), return_counts=True)
     check_size(n, n * len(offset))
@@ -180,3 +181,14 @@ def equi_static(
     every = np.arange(n)
     row, col = every.repeat(len(offset)), (every[:, None] + offset).ravel() % n
     return static(Mixing.from_edges(n, row, col, np.tile(weight, n)))
+
+
+def _shifts_mix(n: int, shifts: list[int]) -> bool:
+    """Whether the graph of these shifts is connected, and aperiodic if such a graph exists.
+
+    If all shifts are equal modulo a divisor d of n, values circle through d groups of nodes, and
+    only the weight 1/n of a node's own value mixes the groups.
+    """
+    if len(shifts) == 1 or n == 2:
+        return math.gcd(n, *shifts) == 1
+    return math.gcd(n, *(shift - shifts[0] for shift in shifts)) == 1

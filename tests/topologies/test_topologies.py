@@ -399,6 +399,15 @@ def test_equi_static_nodes_receive_from_the_same_shifts(n, degree):
     assert different > 5 or degree == 1, "each shift is drawn by itself"
 
 
+@pytest.mark.parametrize(("n", "degree"), [(8, None), (9, 2), (16, None), (30, 3), (300, None)])
+def test_equi_static_graphs_are_not_periodic(n, degree):
+    for seed in range(30):
+        first = equi_static(n, degree=degree, seed=seed).matrix()[0]
+        first[0] = 0  # without the node's own value, a periodic graph has |lambda_2| = lambda_1
+        moduli = torch.fft.fft(first).abs()
+        assert moduli[1:].max() < moduli[0] - 1e-9
+
+
 def test_an_equi_static_graph_is_directed_and_by_default_as_dense_as_exponential():
     for n in (5, 16, 33, 100):
         W = topology("equi_static", n).matrix()
