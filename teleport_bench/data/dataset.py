@@ -229,23 +229,54 @@ def split_by_class(
     return trained, tuned, tested
 
 
-def hold_out(samples: Samples, size: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Choose `size` samples for validation or test, and return the ids of the others, then the
-    chosen ids. Classes keep their shares to within one sample. From a sequence the last samples are
-    taken, since neighbours are similar."""
+def hold_out(
+    samples: Samples, size: int, owners: NDArray[Any] | None = None, *, to_train: bool = False
+) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Choose samples for validation or test.
+
+    Classes keep their shares to within one sample. From a sequence the last samples are taken,
+    since neighbours are similar.
+
+    Args:
+        samples: The samples to choose from.
+        size: The number of samples to choose.
+        owners: The client of each sample, (N,). Each client has a sequence of its own, from whose
+            end it gives its share. It keeps a sample for training, if `size` allows that.
+        to_train: Whether the chosen samples are the ones for training.
+
+    Returns:
+        The ids of the other samples, and the chosen ids, both ascending.
+    """
     if not 0 < size < len(samples):
         raise UserError(
             f"{size} of {len(samples)} samples would be held out, expected at least one, and at "
             "least one for training: add samples, or pass your own validation and test sets"
         )
     targets, rng = samples.targets, np.random.Generator(np.random.Philox(0))
-    if _in_order(samples):
+    if _in_order(samples) and owners is not None:
+        held = _ends_of_owners(owners, size, to_train=to_train)
+    elif _in_order(samples):
         held = np.arange(len(samples) - size, len(samples))
     elif isinstance(targets, np.ndarray) and targets.ndim == 1 and targets.dtype == np.int64:
         held = stratified(np.unique(targets, return_inverse=True)[1], size, rng)
     else:
         held = np.sort(rng.permutation(len(samples))[:size])
     return np.delete(np.arange(len(samples)), held), held
+
+
+def _ends_of_owners(owners: NDArray[Any], size: int, *, to_train: bool) -> NDArray[np.int64]:
+    """Choose the last samples of each owner, in proportion to its number of samples."""
+    _, owner, counts = np.unique(owners, return_inverse=True, return_counts=True)
+    by_owner = np.argsort(owner, kind="stable")
+    from_end = np.empty(len(owner), dtype=np.int64)
+    from_end[by_owner] = np.repeat(np.cumsum(counts), counts) - 1 - np.arange(len(owner))
+    turn = (from_end + 0.5) / counts[owner]
+    if to_train:
+        turn[from_end == 0] -= 1  # every owner gets a sample before any gets two
+    else:
+        turn[from_end == counts[owner] - 1] += 1  # an owner's only remaining sample goes last
+    later_first = -np.arange(len(owner))
+    return np.sort(np.lexsort((later_first, turn))[:size])
 
 
 def chosen(samples: S, ids: NDArray[np.int64]) -> S:

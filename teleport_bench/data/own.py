@@ -52,6 +52,7 @@ def dataset_of(
     held: float = 0.1,
     limit: int | None = None,
     columns: Mapping[str, Any] | None = None,
+    client: str | None = None,
 ) -> Dataset[Any]:
     """Make a data set of data that `samples_of` accepts; missing splits are cut off from `train`.
 
@@ -59,7 +60,9 @@ def dataset_of(
     drawn with seed 0, so that classes keep their shares. Samples of a sequence, whose targets are
     sequences or missing, are taken from its end, since neighbours are similar. limit: maximum
     number of the remaining samples. n_classes: by default one more than the highest target, if each
-    sample has a whole number. columns: see `Dataset`; a value for each sample of `train`.
+    sample has a whole number. columns: see `Dataset`; a value for each sample of `train`. client:
+    the column that tells whose sequence a sample is part of, by default the first. Each client then
+    gives its share from the end of its own sequence.
     """
     _check_frames(train, {"test": test, "validation": validation})
     first: Any = samples_of(train)
@@ -68,15 +71,17 @@ def dataset_of(
     size = held if isinstance(held, int) else max(1, round(held * len(first)))
     known = {name: np.asarray(values) for name, values in (columns or {}).items()}
     check_facts(name, known, len(first))
+    if not isinstance(client, str) or client not in known:
+        client = next(iter(known), "")
     for part, split in (("test", test), ("validation", validation)):
         if split is None:
-            rest, ids = hold_out(first, size)
+            rest, ids = hold_out(first, size, known.get(client))
             first, parts[part] = chosen(first, rest), chosen(first, ids)
             known = {name: values[rest] for name, values in known.items()}
         else:
             parts[part] = samples_of(split)
     if limit and limit < len(first):
-        _, ids = hold_out(first, limit)
+        _, ids = hold_out(first, limit, known.get(client), to_train=True)
         first, known = chosen(first, ids), {name: v[ids] for name, v in known.items()}
     targets = [part.targets for part in (first, *parts.values())]
     if n_classes is None and all(_is_array(values, 1, "iu") for values in targets):

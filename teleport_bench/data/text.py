@@ -50,9 +50,10 @@ def text(
     joined by line breaks and cut into sequences of `length` tokens, which are their own targets
     (loss "next_token"). label: a column of classes; each text is then one sample, cut or padded
     with 0 to `length`. client: a column, such as the author, by which samples can be divided among
-    nodes (partition "by_column"). tokens: "bytes" of UTF-8, 0..255, or "characters" of the training
-    texts, from 1, with 0 for others. test: a split; by default "test" if it exists, otherwise as
-    many samples as for validation. Other options: see `hub`.
+    nodes (partition "by_column"); sequences are then held out from the end of each client's text.
+    tokens: "bytes" of UTF-8, 0..255, or "characters" of the training texts, from 1, with 0 for
+    others. test: a split; by default "test" if it exists, otherwise as many samples as for
+    validation. Other options: see `hub`.
     """
     named = {"column": column, "label": label, "client": client}
     splits, origin = frames(

@@ -64,7 +64,8 @@ def from_module(
     name_of_model = (
         name_of(make) if name_of(make).isidentifier() else name_of(module)
     )  # the name of a lambda
-    data = dataset_of(train, test, validation, name=name or "given", columns=columns)
+    client = partition_by.get("column") if isinstance(partition_by, Mapping) else None
+    data = dataset_of(train, test, validation, name=name or "given", columns=columns, client=client)
     copied = not any(isinstance(part, Samples) for part in (train, test, validation))
     names = _names([metrics] if isinstance(metrics, str) or callable(metrics) else metrics)
     settings = {
