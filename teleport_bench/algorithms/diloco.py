@@ -15,7 +15,7 @@ class DiLoCo(Algorithm):
     """DiLoCo: many local steps, then a Nesterov step along their mean movement.
 
       y_i  = x after H = local_steps steps of the run's optimiser at node i
-      d    = x - mean(y)                  (all-reduce)
+      d    = x - mean(y)                  (all-reduce; weighted for shards of several sizes)
       u   <- mu u + d
       x   <- x - outer_lr (d + mu u)      mu = outer_momentum
 

@@ -10,12 +10,12 @@ class FedAvg(Algorithm):
 
       x_a <- x                           for k = active distinct nodes, drawn afresh each round
       x_a <- x_a - eta grad F_a(x_a)     E = local_steps times, each on a fresh batch
-      x   <- (1/k) sum_a x_a
+      x   <- sum_a w_a x_a / sum_a w_a   w_a = the weight of the node in the objective
 
-    For shards of several sizes, the gradients are weighted, not the mean. There is no momentum,
-    since nodes keep nothing between rounds. A round sends k vectors down and k up; see
-    `analysis.traffic.sent`. With k = n and one step it is all-reduce SGD; its iterates equal those
-    of TELEPORTATION on the complete graph. Source: McMahan et al. 2017.
+    For shards of several sizes, w_a is by default the node's number of samples. There is no
+    momentum, since nodes keep nothing between rounds. A round sends k vectors down and k up; see
+    `analysis.traffic.sent`. With k = n and one step it is all-reduce SGD; with equal weights its
+    iterates equal those of TELEPORTATION on the complete graph. Source: McMahan et al. 2017.
     """
 
     label = "FedAvg"

@@ -14,6 +14,9 @@ class LocalSGD(Algorithm):
     With momentum the buffer stays at its node and is not mixed. One local step is D-SGD; on the
     complete graph it is the usual local SGD. Source: Stich 2019; any topology: Koloskova et al.
     2020.
+
+    For shards of several sizes, a node multiplies its movement in the H steps by its weight w_i
+    before the gossip. On the complete graph, that gives the weighted mean of the models.
     """
 
     label = "Local SGD"

@@ -7,8 +7,8 @@ except for a partition with an option `samples`, the shard size. labels: the tar
 
 Nodes minimise f = (1/n) sum_i w_i f_i, where f_i is the mean loss on shard i, of |D_i| samples. The
 option `weights` of partitions with several sizes sets w_i: n |D_i| / N for "samples", so that f is
-the mean loss over all samples, and 1 for "nodes". Every algorithm uses w_i grad f_i as the gradient
-of node i, and mixes models as usual.
+the mean loss over all samples, and 1 for "nodes". Algorithms use w_i grad f_i as the gradient of
+node i, or multiply its movement in several local steps by w_i, and mix models as usual.
 """
 
 from __future__ import annotations

@@ -92,8 +92,9 @@ def by_size(
     weights: nodes minimise f = (1/n) sum_i w_i f_i, where f_i is the mean loss on the samples D_i
     of node i. With "samples", w_i = n |D_i| / N, so that f is the mean loss over all N samples;
     with "nodes", w_i = 1. The weight multiplies a node's gradients or, with optimisers such as
-    AdamW, its steps; models are mixed as usual. FedAvg also weights the gradients, and takes the
-    plain mean of the models.
+    AdamW, its steps; models are mixed as usual. With several local steps, it multiplies the node's
+    whole movement in a round instead, unless the optimiser's state travels with a token. An average
+    over all nodes is then the weighted mean of their models, as FedAvg's is over the active ones.
     """
     if (shares is None) == (alpha is None):
         raise UserError(

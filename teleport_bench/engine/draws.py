@@ -102,6 +102,12 @@ def _starts(sizes: Iterable[int]) -> NDArray[np.int64]:
     return np.cumsum([0, *sizes], dtype=np.int64)[:-1]
 
 
+def _has_weights(problem: FleetProblem, stack: Stack) -> bool:
+    """Whether the problem weighs its nodes; a plugin may use `weights` for something else."""
+    n_nodes = sum(nodes for _, nodes in worlds_of(stack.members))
+    return isinstance(problem.weights, Tensor) and problem.weights.shape == (n_nodes, 1)
+
+
 Drawn = tuple[list[NDArray[np.int64]], dict[str, NDArray[Any]]]
 """The random choices of a block on the host: its holders, (BLOCK, k) by member, and the values of
 the tensors of `Draws`, by name."""
@@ -147,15 +153,27 @@ class Draws:
     key: Tensor
     """(BLOCK, member rows): 32 random bits for each token, or zeros if the algorithm's compressor
     is not random; only with a compressor."""
+    node_weight: Tensor
+    """(BLOCK, rows): the weight w_i of each token's holder; only if `weighs_steps`."""
+    step_weight: Tensor
+    """(BLOCK, rows): the factor of each row's movement in its local steps; only if `weighs_steps`.
+    It is w_i, which a server divides by its mean over the active nodes."""
     indptr: Tensor
     indices: Tensor
     weights: Tensor
     """The matrices of the block as `Diagonal.block` returns them, if some are drawn afresh."""
+    weighs_steps = False
+    """Whether nodes have weights, which apply to the result of their local steps."""
 
     def __init__(self, runs: Sequence[Run], stack: Stack, problem: FleetProblem) -> None:
         spec, method = runs[0].spec, runs[0].algorithm
         self._runs, self._stack, self._problem = runs, stack, problem
         self.local_steps = method.local_steps
+        self._has_server = method.communication == "server"
+        if (method.local_steps > 1 or self._has_server) and _has_weights(problem, stack):
+            assert problem.weights is not None
+            self._node_weights = problem.weights[:, 0].float().cpu().numpy()
+            self.weighs_steps = True
         self._n_blocks = math.ceil(spec.rounds / BLOCK)
         self._placements = [Placement(method.activation, m, spec.away) for m in stack.members]
         presence = [columns for run in runs if (columns := run.presence()) is not None]
@@ -282,6 +300,8 @@ class Draws:
         }
         if not self._constant or block == self._first:
             found["lr"] = self._step_sizes(block)
+        if self.weighs_steps:
+            found |= self._weights_of(node)
         if compressor := self._runs[0].algorithm.compressor:
             keys = [
                 generator(
@@ -293,6 +313,18 @@ class Draws:
         if self._diagonal:
             found |= self._diagonal.block(block)._asdict()
         return holders, found
+
+    def _weights_of(self, node: list[NDArray[np.int64]]) -> dict[str, NDArray[np.float32]]:
+        """Return `node_weight` and `step_weight` for the holders, (BLOCK, k) by member."""
+        of_nodes = [self._node_weights[holders] for holders in node]
+        of_steps = of_nodes
+        if self._has_server:
+            of_steps = [w / w.mean(1, dtype=np.float64, keepdims=True) for w in of_nodes]
+        members = self._stack.member_of_run
+        return {
+            name: np.concatenate([weights[m] for m in members], axis=1, dtype=np.float32)
+            for name, weights in (("node_weight", of_nodes), ("step_weight", of_steps))
+        }
 
     def _step_sizes(self, block: int) -> NDArray[np.float32]:
         """(BLOCK, rows): step sizes in a block; 0 for a node that is away."""
@@ -341,6 +373,8 @@ class Draws:
         each = [(self.node, 1), (self.data, self.local_steps), (self.lr, 1)]
         if hasattr(self, "key"):
             each.append((self.key, 1))
+        if self.weighs_steps:
+            each += [(self.node_weight, 1), (self.step_weight, 1)]
         if self._diagonal:
             each += [(self.indptr, 1), (self.indices, 1), (self.weights, 1)]
         return [
