@@ -92,13 +92,18 @@ METRICS |= {
     "gradient_norm2": Metric("‖∇f(x̄)‖²", "lower", "{:.3g}", log=True),
     "consensus": Metric("consensus distance, mean ‖x_i − x̄‖²", "lower", "{:.3g}", log=True),
 }
-"""All metrics by name. train_loss: mean cross-entropy of the mean model on the whole training set.
+"""All metrics by name. train_loss: the loss of the mean model on the whole training set.
+objective: the function that the run minimises, at the mean model: the nodes' functions with their
+weights, and the weight decay. objective_gap, gradient_norm2 and the distances to x* refer to it.
 test_accuracy_local: of a node's model on test samples of the classes that the node has, as often as
 it has them; mean over the nodes.
 consensus: squared distance of the rows to their mean, averaged over the rows."""
 
+OBJECTIVE = "objective"
+
 METRICS.add_replaceable(
     {
+        OBJECTIVE: Metric("objective at x̄", "lower", "{:.4g}", log=True),
         "distance": Metric("‖x̄ − x*‖²", "lower", "{:.3g}", log=True),
         "distance_rows": Metric("error, mean ‖x_i − x*‖²", "lower", "{:.3g}", log=True),
     }

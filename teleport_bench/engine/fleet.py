@@ -73,6 +73,8 @@ class Fleet:
             raise UserError(f"fleet of a problem must return a FleetProblem, got {kind}")
         if (wrong := self.spec.byzantine) and wrong.attack == "label_flip":
             self.problem.flip_labels([wrong.nodes(*w) for w in worlds_of(self.stack.members)])
+        if run.objective_decay:
+            self.problem.add_weight_decay(run.objective_decay)
         self.context = Context(
             run=run,
             problem=self.problem,

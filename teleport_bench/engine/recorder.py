@@ -18,17 +18,17 @@ from teleport_bench import native
 from teleport_bench.algorithms.base import BYTES_PER_PARAMETER
 from teleport_bench.analysis.traffic import Calls, along_w, relayed, sent
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.metrics import AXES, METRICS
+from teleport_bench.core.metrics import AXES, METRICS, OBJECTIVE
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.engine.context import Context
-from teleport_bench.problems.base import check_metrics
+from teleport_bench.problems.base import adds_objective, check_metrics
 from teleport_bench.spec.run import Run, RunSpec
 
 Ints = NDArray[np.int64]
 
 DIVERGED = 1e4
 """A run has diverged if its objective is not finite, or more than this factor times its value at
-the start (or more than this value, if it started below 1)."""
+the start (or more than this value, if it started below 1). No other metric decides that."""
 
 OWN_CLASSES = "test_accuracy_local"
 """The metric that also needs the models of liars, to find each node's."""
@@ -42,8 +42,9 @@ MAX_UNCOUNTED = 2**18
 
 @dataclass
 class Outcome:
-    """The result of a run: its curves up to the last finite evaluation, and the rounds in which it
-    diverged or reached its target, None if it did not."""
+    """The result of a run: its curves up to the last evaluation before it diverged, and the rounds
+    in which it diverged or reached its target, None if it did not. A metric is NaN where it has no
+    finite value."""
 
     curves: dict[str, list[float]]
     diverged_at: int | None
@@ -215,7 +216,11 @@ class Recorder:
         self._specs = [run.spec for run in runs]
         self._problem = context.run.problem
         self._metrics = check_metrics(self._problem)
-        self._objective, self._headline = self._metrics[:2]
+        first, self._headline = self._metrics[:2]
+        self._adds_objective = adds_objective(self._problem)
+        self._objective = OBJECTIVE if self._adds_objective and first != "objective_gap" else first
+        """The metric that decides divergence. A gap is the objective without its constant, which
+        would hide its growth."""
         self.evaluations: list[Evaluation] = []
         """The evaluations so far."""
         self._diverged_at = np.full(len(runs), -1)
@@ -253,7 +258,7 @@ class Recorder:
             name, known = self._target.metric, Values()
             if name in self._problem.on_request:
                 self._request(t, x, name, known)
-            elif (found := self._context.problem.at_mean(name, self._models(t, x).mean)) is None:
+            elif (found := self._at_mean(name, self._models(t, x).mean)) is None:
                 known = self._evaluated(t, x, known)
             else:  # without the other metrics
                 known[name] = found.double().cpu().numpy()
@@ -278,7 +283,8 @@ class Recorder:
         point = {name: np.asarray(v, dtype=float) for name, v in zip(AXES, axes, strict=True)}
         began = self.evaluations[0].values if self.evaluations else values
         limit = DIVERGED * np.maximum(1.0, began[self._objective])
-        sound = np.isfinite([*values.values()]).all(0) & ~(values[self._objective] > limit)
+        sound = np.isfinite(values[self._objective]) & ~(values[self._objective] > limit)
+        values = {name: np.where(np.isfinite(v), v, np.nan) for name, v in values.items()}
         whose = ~self.over if all_runs else self.ending
         self.evaluations.append(Evaluation(self._specs, point | values, whose & sound))
         self._diverged_at[whose & ~sound] = t
@@ -328,7 +334,10 @@ class Recorder:
             tested = self._models(t, x)
             self.mean = tested.mean
             found = self._context.problem.evaluate(tested.x, tested.mean, tested.run, stack.world)
-            for name, value in self._checked(found).items():
+            metrics = self._checked(found)
+            if self._adds_objective and OBJECTIVE not in values:
+                metrics[OBJECTIVE] = self._objective_from(metrics, tested.mean)
+            for name, value in metrics.items():
                 values[name] = value.double().cpu().numpy()
             models = torch.bincount(tested.run, minlength=stack.n_runs)
             values["consensus"] = (tested.distance / models).double().cpu().numpy()
@@ -341,6 +350,20 @@ class Recorder:
             if name in self._known:
                 self._request(t, x, name, values)
         return {name: values[name] for name in self._known}
+
+    def _at_mean(self, name: str, mean: Tensor) -> Tensor | None:
+        """Return a metric of the mean models, or None if it needs a whole evaluation."""
+        if name != OBJECTIVE or not self._adds_objective:
+            return self._context.problem.at_mean(name, mean)
+        first = self._metrics[0]
+        value = self._context.problem.at_mean(first, mean)
+        return None if value is None else self._objective_from({first: value}, mean)
+
+    def _objective_from(self, metrics: Mapping[str, Tensor], mean: Tensor) -> Tensor:
+        """Return the objective at the mean models, given metrics of the problem there."""
+        context = self._context
+        decay = context.run.objective_decay
+        return context.problem.objective_from(metrics, mean, context.stack.world, decay)
 
     def _models(self, t: int, x: Tensor) -> Evaluated:
         """Return the models for the metrics after t rounds."""
@@ -382,7 +405,7 @@ class Recorder:
         """Add a metric after t rounds that is evaluated only on request, unless it is known."""
         if name not in values:
             stack = self._context.stack
-            tested, decay = self._models(t, x), self._context.run.spec.weight_decay
+            tested, decay = self._models(t, x), self._context.run.objective_decay
             rows = tested.x, tested.mean, tested.run
             if name == OWN_CLASSES:  # row i is to be node i's
                 rows = x, tested.mean, stack.run

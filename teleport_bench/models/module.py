@@ -7,8 +7,8 @@ import math
 import operator
 import traceback
 import warnings
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, nullcontext, suppress
 from typing import Any
 
 import numpy as np
@@ -111,6 +111,11 @@ class ModuleRows:
         self._programs: dict[tuple[Head, str], Callable[..., Tensor]] = {}
         self.activations = 1
         """About how many numbers a sample keeps for the backward pass."""
+        self.output_size = 1
+        """How many numbers the outputs of a sample have."""
+        self.batch_first = False
+        """Whether all outputs are tensors with a row for each sample, so that the outputs of
+        several batches can be concatenated."""
 
     @property
     def n_params(self) -> int:
@@ -142,6 +147,31 @@ class ModuleRows:
         self.module.eval()
         with torch.no_grad():
             return self._each_row(self._function(head), x, statistics, inputs, targets)
+
+    def outputs(self, x: Tensor, inputs: Tree, statistics: Mapping[str, Tensor]) -> Iterator[Any]:
+        """Compute the outputs of every row in evaluation mode.
+
+        Args:
+            x: Parameters, (rows, P).
+            inputs: A batch, (batch, ..), the same for all rows.
+            statistics: The result of the method `statistics`.
+
+        Yields:
+            The module's outputs for one row after the other.
+        """
+        self.module.eval()
+        function = self._function(lambda outputs, _: outputs)
+        if self.batch_first and self._together(x, inputs, own=False):
+            with torch.no_grad():
+                every = self._each_row(function, x, statistics, inputs, ())
+            for a in range(len(x)):
+                yield tree_map(operator.itemgetter(a), every)
+            return
+        for a, row in enumerate(x):
+            buffers = {name: buffer[a] for name, buffer in statistics.items()}
+            with torch.no_grad(), seeding(x.device, 0) if self.draws else nullcontext():
+                outputs = function(row, buffers, inputs, ())
+            yield outputs
 
     def gradients(
         self,
@@ -247,6 +277,7 @@ class ModuleRows:
                 f"buffer {changed[0]} of the module changes in training, which only the "
                 "statistics of BatchNorm may do: make it a parameter, or compute it in forward"
             )
+        self._measure_outputs(x, inputs)
         if self.draws:
             alone = self.gradients(loss, *trial)
         self.at_once, self.recurrent = True, bool(calls.called & RECURRENT)
@@ -258,6 +289,23 @@ class ModuleRows:
         self.at_once = reason is None
         self._fewest = math.inf if not tried else 4 if self.recurrent or self.convolves else 1
         return reason
+
+    def _measure_outputs(self, x: Tensor, inputs: Tree) -> None:
+        """Find `output_size` and `batch_first`. inputs: (2, batch, ..)."""
+        batch = tree_map(lambda t: t[0], inputs)
+        size = len(tree_leaves(batch)[0])
+
+        def shapes(batch: Tree) -> list[tuple[int, ...]]:
+            (outputs,) = self.outputs(x[:1], batch, {})
+            return [tuple(t.shape) if isinstance(t, Tensor) else () for t in tree_leaves(outputs)]
+
+        self.batch_first = False
+        with suppress(Exception):  # an evaluation reports what fails in evaluation mode
+            once = shapes(batch)
+            self.output_size = max(1, sum(map(math.prod, once)) // size)
+            twice = shapes(tree_map(lambda t: t.flatten(0, 1), inputs))
+            by_sample = all(shape[:1] == (size,) for shape in once)
+            self.batch_first = by_sample and twice == [(2 * size, *shape[1:]) for shape in once]
 
     def _obstacle(
         self, loss: Head, alone: Tensor, x: Tensor, inputs: Tree, targets: Tree, seeds: list[int]

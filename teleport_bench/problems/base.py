@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from teleport_bench.core.errors import ComponentError, UserError, nearest
-from teleport_bench.core.metrics import METRICS
+from teleport_bench.core.metrics import METRICS, OBJECTIVE
 from teleport_bench.native.calls import Call, Rows
 
 
@@ -78,6 +78,16 @@ class FleetProblem(ABC):
             "label_flip needs samples with one class each, which this problem does not have"
         )
 
+    def add_weight_decay(self, decay: float) -> None:  # noqa: B027 - optional
+        """Let gaps, gradient norms and distances refer to f(x) + decay/2 ||x||^2.
+
+        It is called once, before the first round, if the runs have a weight decay. `gradient` must
+        not change, since the algorithm adds the decay.
+
+        Args:
+            decay: The weight decay of the runs, greater than 0.
+        """
+
     def compile(self, rows: Rows) -> bool:
         """Prepare `call` for these rows; return False if the C++ library lacks the problem."""
         return False
@@ -100,6 +110,23 @@ class FleetProblem(ABC):
         """Return a metric that depends only on the mean rows, (runs,), with the same bits as
         `evaluate`; None for other metrics. So the check of a target needs no pass over all rows."""
         return None
+
+    def objective_from(
+        self, metrics: Mapping[str, Tensor], mean: Tensor, world: Tensor, decay: float
+    ) -> Tensor:
+        """Compute the metric `objective`, by default as the first metric plus decay/2 ||x||^2.
+
+        Args:
+            metrics: Values of `evaluate` in the order of `Problem.metrics`, at least the first.
+            mean: The mean model of each run, (runs, P).
+            world: The index of each run's world, (runs,).
+            decay: The weight decay of the runs.
+
+        Returns:
+            The function that each run minimises, at its mean model, (runs,), in float64.
+        """
+        first = next(iter(metrics.values()))
+        return first.double() + penalty(mean, decay)
 
     def distance(self, mean: Tensor, world: Tensor) -> Tensor:
         """Compute the squared distance to the minimum, if the problem `knows_optimum`.
@@ -143,8 +170,9 @@ class Problem(ABC):
     @property
     @abstractmethod
     def metrics(self) -> tuple[str, ...]:
-        """Metrics that `evaluate` returns: first the objective that nodes minimise, which also
-        detects divergence, then the main result, which the progress bar shows."""
+        """Metrics that `evaluate` returns: first the function that nodes minimise, without weight
+        decay, then the main result, which the progress bar shows. Runs also have the metric
+        `objective`; see `FleetProblem.objective_from`."""
 
     on_request: tuple[str, ...] = ()
     """Metrics that take long, and so are evaluated only for runs whose target they are, or that ask
@@ -191,7 +219,34 @@ class Problem(ABC):
 def usual_metrics(problem: Problem) -> tuple[str, ...]:
     """Name the metrics that every run of a problem has, except `consensus`."""
     distances = ("distance", "distance_rows") if problem.knows_optimum else ()
-    return tuple(dict.fromkeys((*problem.metrics, *distances)))
+    objective = (OBJECTIVE,) if adds_objective(problem) else ()
+    return tuple(dict.fromkeys((*problem.metrics, *distances, *objective)))
+
+
+def adds_objective(problem: Problem) -> bool:
+    """Tell whether runs add the metric `objective` to those of a problem.
+
+    Args:
+        problem: Any problem.
+
+    Returns:
+        False if the problem has a metric of that name itself.
+    """
+    return OBJECTIVE not in (*problem.metrics, *problem.on_request)
+
+
+def penalty(x: Tensor, decay: float) -> Tensor:
+    """Compute the term of the weight decay in the objective.
+
+    Args:
+        x: Models, (rows, P).
+        decay: The weight decay.
+
+    Returns:
+        decay/2 ||x||^2 of each row, (rows,), in float64. For a model that is not finite it is not
+        finite either, even without decay.
+    """
+    return decay / 2 * x.double().square().sum(1)
 
 
 def check_metrics(problem: Problem) -> tuple[str, ...]:

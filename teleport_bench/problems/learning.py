@@ -36,6 +36,7 @@ from teleport_bench.models.module import ModuleRows
 from teleport_bench.models.recognised import ChainModule, recognised
 from teleport_bench.models.seeding import seeded
 from teleport_bench.problems.base import Problem
+from teleport_bench.problems.counts import Count
 from teleport_bench.problems.losses import Measure, check_shapes, measure
 from teleport_bench.problems.samplers import Sets
 
@@ -57,6 +58,10 @@ class Learning(Problem):
 
     A model is a chain of layers or any module of torch. The loss and the metrics are functions of
     its outputs and the targets; metrics are evaluated on the validation and the test set.
+
+    `train_loss` is the loss on the whole training set. `objective` is (1/n) sum_i w_i f_i +
+    weight_decay/2 ||x||^2, with the weights w_i of the partition: samples that no node has do not
+    count, and those that several nodes have count several times.
 
     Batches: "replacement" draws each sample of a batch uniformly from the shard, as theory assumes;
     "shuffle" goes through the shard in a random order, epoch after epoch, and continues where the
@@ -102,6 +107,8 @@ class Learning(Problem):
         self.compile = compile
         self.eval_samples = eval_samples
         self._own_metrics = own_metrics
+        self.loss_counts: dict[torch.device, Count | None] = {}
+        """How a user's loss averages over training samples, once a fleet has found that out."""
 
     @property
     def metrics(self) -> tuple[str, ...]:
@@ -203,7 +210,7 @@ class Learning(Problem):
             )
 
     def measure(self, name: str) -> Measure:
-        """Return a metric by name; "loss" is the objective of the nodes."""
+        """Return a metric by name; "loss" is the loss that the nodes train with."""
         if name == "loss":
             return Measure(self.loss_of)
         own: dict[str, Measure] = {}

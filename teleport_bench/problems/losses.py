@@ -1,6 +1,6 @@
 """Losses and metrics of modules: functions of outputs and targets.
 
-They return a mean over the batch, or a number for each sample. Torch broadcasts tensors of
+They return a value of the batch, or a number for each sample. Torch broadcasts tensors of
 different shapes: (N, 1) minus (N,) is (N, N), every output minus every target, and the mean looks
 like a valid loss.
 """
@@ -27,6 +27,9 @@ from teleport_bench.core.registry import LOSSES
 
 OF_CLASSES = (F.cross_entropy, F.nll_loss)
 """Functions that take the scores of classes, which are in the second dimension, and the classes."""
+
+IGNORED = -100
+"""The target that losses of classes leave out, as in torch: it marks padding."""
 
 CHOICES = (torch.take_along_dim, Tensor.take_along_dim)
 """Operations whose second argument is an index into the first."""
@@ -58,7 +61,7 @@ def check_shapes(name: str, function: Callable[..., Any], outputs: Any, targets:
     if _is_sum(function, outputs, targets):
         warnings.warn(
             f"teleport_bench: {name} is a sum over the samples of a batch, so its recorded values "
-            "depend on the size of the batch: return their mean, or a number for each sample, as "
+            "depend on the size of the set: return their mean, or a number for each sample, as "
             'with reduction="mean" or "none"',
             RuntimeWarning,
             stacklevel=2,
@@ -203,6 +206,9 @@ def metric(
     and validation_NAME, of the mean model, and test_NAME_rows, the mean over own models. label,
     unit, format, log: how tables and figures show it. final: a function of the mean over the whole
     set, such as torch.sqrt. Raises UserError for a name that is taken by another metric.
+
+    The value of the metric is that of the function on the outputs and targets of a whole set, so it
+    need not be a mean over samples: F1 and AUC work. A value that is not finite is recorded as NaN.
     """
 
     def register(function: Function) -> Function:
@@ -270,7 +276,7 @@ def own_loss(outputs: Any, targets: Any, *, of: str, sha256: Digest) -> Tensor:
 def accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
     """Share of samples whose target class has the highest score. Scores of classes are in the last
     dimension, or in the second as in torch. If targets are probabilities, the most probable class
-    counts."""
+    counts. Targets of -100 are left out, as in the loss."""
     if targets.is_floating_point():
         if outputs.shape != targets.shape or outputs.ndim < 2:
             raise UserError("accuracy needs classes, but targets are quantities: use 'mae'")
@@ -278,7 +284,7 @@ def accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
         targets = targets.argmax(1)
     scores = -1 if outputs.shape[:-1] == targets.shape else 1
     _check_scores(outputs, scores)
-    return (outputs.argmax(scores) == targets).float().mean()
+    return (outputs.argmax(scores) == targets).sum() / (targets != IGNORED).sum()
 
 
 @metric(better="lower", label="mean absolute error", log=True)

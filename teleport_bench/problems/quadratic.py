@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal
 
@@ -27,16 +27,17 @@ from teleport_bench.problems.base import FleetProblem, Member, Problem, worlds_o
 class World:
     """The functions of all nodes, fixed by seed and n, in float64:
 
-    f_i(x) = 1/2 (x - x*)^T H_i (x - x*) + v_i^T (x - x*) with sum_i v_i = 0.
+    f_i(x) = 1/2 (x - x*)^T H_i (x - x*) + v_i^T (x - x*) + f* with sum_i v_i = 0.
 
-    hessian: (n, 1) where H_i = h_i I, else (n, d, d); v: (n, d), gradients at x*; optimum: (d,).
-    Up to a constant this is every set of quadratics whose mean is strictly convex, so that
+    hessian: (n, 1) where H_i = h_i I, else (n, d, d); v: (n, d), gradients at x*; optimum: (d,);
+    minimum: f*. Up to constants this is every set of quadratics whose mean is strictly convex, and
     f(x) - f* = 1/2 (x - x*)^T H (x - x*) with H the mean of the H_i.
     """
 
     hessian: NDArray[np.float64]
     v: NDArray[np.float64]
     optimum: NDArray[np.float64]
+    minimum: float = 0.0
 
 
 @PROBLEMS.register("quadratic")
@@ -52,6 +53,8 @@ class Quadratic(Problem):
     "spectrum": H_i = Q_i diag(mu .. L) Q_i^T, log-spaced (only L in one dimension), with random
     rotations Q_i, and gradients at the optimum scaled so that (1/n) sum ||grad f_i(x*)||^2 = zeta2
     exactly.
+
+    With weight decay, all metrics refer to f(x) + weight_decay/2 ||x||^2 and to its minimum.
     """
 
     knows_optimum = True
@@ -125,7 +128,8 @@ class Quadratic(Problem):
             if self.family == "paper":
                 b = a * b  # A (x - b) = A x - A b
             optimum = (a * b).mean(0) / (a**2).mean()
-            return World(a**2, a**2 * optimum - a * b, optimum)
+            minimum = 0.5 * ((a * optimum - b) ** 2).sum(1).mean()
+            return World(a**2, a**2 * optimum - a * b, optimum, float(minimum))
         rotations = np.linalg.qr(rng.standard_normal((n_nodes, self.dim, self.dim)))[0]
         spectrum = np.geomspace(self.mu, self.L, self.dim) if self.dim > 1 else np.array([self.L])
         hessian = (rotations * spectrum) @ rotations.transpose(0, 2, 1)
@@ -160,6 +164,19 @@ class FleetQuadratic(FleetProblem):
         self.mean_hessian = torch.stack([torch.from_numpy(w.hessian.mean(0)) for w in worlds]).to(
             device
         )
+        self._minimum = self.optimum.new_tensor([w.minimum for w in worlds])
+
+    def add_weight_decay(self, decay: float) -> None:
+        # the sum of two quadratics is one with the Hessian H + decay I, and another minimum
+        hessian, optimum = self.mean_hessian, self.optimum
+        pull = _times(hessian, optimum)
+        if hessian.ndim == 2:
+            self.mean_hessian = hessian + decay
+            self.optimum = pull / self.mean_hessian
+        else:
+            self.mean_hessian = hessian + decay * torch.eye(hessian.shape[1]).to(hessian)
+            self.optimum = torch.linalg.solve(self.mean_hessian, pull[:, :, None])[:, :, 0]
+        self._minimum = self._minimum + decay / 2 * (optimum * self.optimum).sum(1)
 
     def initial(self, seed: int) -> Tensor:
         x = generator(seed, "init", dim=self.problem.dim).standard_normal(self.problem.dim)
@@ -201,6 +218,13 @@ class FleetQuadratic(FleetProblem):
             "objective_gap": 0.5 * (away * gradient).sum(1),
             "gradient_norm2": (gradient**2).sum(1),
         }
+
+    def objective_from(
+        self, metrics: Mapping[str, Tensor], mean: Tensor, world: Tensor, decay: float
+    ) -> Tensor:
+        if "objective_gap" not in metrics:  # a subclass with other metrics
+            return super().objective_from(metrics, mean, world, decay)
+        return metrics["objective_gap"].double() + self._minimum[world]
 
     def distance(self, mean: Tensor, world: Tensor) -> Tensor:
         return (mean.double() - self.optimum[world]).square().sum(1)

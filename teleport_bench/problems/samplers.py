@@ -156,6 +156,18 @@ class Sets:
             return images.float().mul_(self.scale).add_(self.shift), targets
         return mapped(_widened, inputs), mapped(_widened, targets)
 
+    def targets(self, name: str, ids: Tensor) -> Tree:
+        """Return the targets of samples, without copying their inputs.
+
+        Args:
+            name: The name of a set.
+            ids: The samples.
+
+        Returns:
+            The targets, as `take` returns them.
+        """
+        return mapped(lambda t, at: _widened(t[ids], at), self.pairs[name][1])
+
     def spread(self) -> Iterator[Tree]:
         """Yield all training inputs in batches spread over the set, which may be sorted."""
         n_batches = -(-self.size("train") // SCORED)

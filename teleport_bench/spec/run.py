@@ -199,6 +199,15 @@ class Run(OfRun):
         more = self.optimizer.vectors if method.momentum_buffer == "travels" else 0
         return method.carried(momentum=spec.momentum > 0) + more
 
+    @property
+    def objective_decay(self) -> float:
+        """lambda of the term lambda/2 ||x||^2 in the function that the run minimises.
+
+        It is the weight decay of SGD. Other optimisers decouple the decay from the gradient, so
+        that it is not the gradient of a term of the objective (Loshchilov and Hutter 2019).
+        """
+        return self.spec.weight_decay if self.spec.optimizer["name"] == "sgd" else 0.0
+
     def buffer(self, rows: int, nodes: int) -> tuple[int, int] | None:
         """Return the shape of state["momentum"] if it differs from that of "x".
 

@@ -1,0 +1,449 @@
+"""Losses, metrics and gradients of models on whole sets, computed in passes of bounded memory."""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
+
+from teleport_bench.core.registry import LOSSES
+from teleport_bench.core.seeds import generator
+from teleport_bench.data.samples import mapped
+from teleport_bench.models import Chain
+from teleport_bench.models.module import Head, ModuleRows
+from teleport_bench.native.calls import pool_alone
+from teleport_bench.native.chain import NativeNetwork
+from teleport_bench.problems.counts import BUILT_IN, SAMPLES, Count, Division, agreeing, candidates
+from teleport_bench.problems.learning import Learning
+from teleport_bench.problems.samplers import SCORED, Sets
+
+CHUNK = 2**24
+"""Limit on the numbers that a pass of an evaluation holds, which bounds its memory."""
+
+HELD = 2**24
+"""Limit on the outputs that are kept for a user's function, unless it needs them all at once."""
+
+SMALL = 2**24
+"""Approximate number of products below which a pass uses one thread: several threads would mostly
+wait for each other, and on a busy machine for a core."""
+
+FEWEST_PARTS = 16
+"""Parts into which a set is cut to find the count of a function: a few might be alike by chance."""
+
+Statistics = Mapping[str, Tensor]
+"""The running statistics of a module's layers, (rows, ..) by buffer."""
+
+
+class Scorer:
+    """Scores rows of parameters on sets of samples. No result depends on the size of the passes.
+
+    Built-in functions are means, which are added up pass by pass. A user's function gets the
+    outputs of the whole set at once. If these are more than `HELD` numbers, as the logits of a
+    language model are, they are only kept if the function turns out to be no mean or sum.
+
+    Args:
+        problem: The problem, with its model, loss and metrics.
+        sets: Its samples.
+        device: The device of the samples and the rows.
+    """
+
+    def __init__(self, problem: Learning, sets: Sets, device: torch.device) -> None:
+        self.problem = problem
+        self.sets = sets
+        self.device = device
+        self.images: dict[str, ctypes.Structure] = {}
+        """The sets of samples in C++; empty if torch computes the model."""
+        self._network = problem.network
+        self._native: dict[int, NativeNetwork] = {}
+        self._counts: dict[tuple[str, Count], Tensor] = {}
+        self._remembered: tuple[Tensor, Statistics] | None = None
+        self._pass = SCORED
+        """The number of samples in a pass."""
+        if isinstance(self._network, ModuleRows):
+            self._pass = max(2, min(SCORED, CHUNK // self._network.output_size))
+
+    def compile(self) -> None:
+        """Compute the model in C++ from now on."""
+        network = self.native(self.problem.batch_size)
+        self.images = {name: network.images(*pair) for name, pair in self.sets.pairs.items()}
+
+    def native(self, batch: int) -> NativeNetwork:
+        """Build the model in C++.
+
+        Args:
+            batch: The number of samples in a batch.
+
+        Returns:
+            The model, the same object for the same batch size.
+        """
+        if batch not in self._native:
+            assert isinstance(self._network, Chain)
+            scale, shift = self.sets.scale, self.sets.shift
+            shape = self.problem.input_shape
+            self._native[batch] = NativeNetwork(self._network, shape, batch, scale, shift)
+        return self._native[batch]
+
+    def ids(self, name: str) -> Tensor:
+        """List the samples of a set.
+
+        Args:
+            name: The name of the set.
+
+        Returns:
+            0 .. N-1, as int32.
+        """
+        return torch.arange(self.sets.size(name), dtype=torch.int32, device=self.device)
+
+    def add_subset(self, name: str, of: str, ids: Tensor) -> None:
+        """Copy some samples of a set into a new set.
+
+        Args:
+            name: The name of the new set.
+            of: The name of the existing set.
+            ids: The samples.
+        """
+        inputs, targets = (mapped(lambda t, _: t[ids], tree) for tree in self.sets.pairs[of])
+        self.sets.pairs[name] = inputs, targets
+        if self.images and len(ids):
+            self.images[name] = self.native(self.problem.batch_size).images(inputs, targets)
+
+    def counts(self, name: str, count: Count) -> Tensor:
+        """Weigh the samples of a set.
+
+        Args:
+            name: The name of the set.
+            count: The rule.
+
+        Returns:
+            The weight of each sample, (N,) of float64.
+        """
+        if (name, count) not in self._counts:
+            parts = (self.sets.targets(name, ids) for ids in self._passes(self.ids(name)))
+            self._counts[name, count] = torch.cat([count.of(targets) for targets in parts])
+        return self._counts[name, count]
+
+    def statistics(self, x: Tensor) -> Statistics:
+        """Compute the running statistics of a module's layers on the training set.
+
+        Args:
+            x: Models, (rows, P).
+
+        Returns:
+            The statistics of every row; empty for a model without such layers.
+        """
+        if isinstance(self._network, Chain) or not self._network.norms:
+            return {}
+        if self._remembered and _same_bits(x, self._remembered[0]):
+            return self._remembered[1]
+        with self._threads(1, SCORED):
+            return self._network.statistics(x, self.sets.spread)
+
+    def remember(self, x: Tensor) -> None:
+        """Keep the statistics of models that are scored several times, in place of earlier ones.
+
+        Args:
+            x: Models, (rows, P).
+        """
+        if statistics := self.statistics(x):
+            self._remembered = x.clone(), statistics
+
+    @functools.cached_property
+    def loss_count(self) -> Count | None:
+        """The count of the loss on the training set; None if it is no mean or sum."""
+        if count := self._built_in_count("loss"):
+            return count
+        known = self.problem.loss_counts
+        if self.device not in known:
+            rng = generator(0, "loss_count")
+            initial = self._network.init(rng)
+            # initial values may be zeros, for which all samples have the same loss
+            noise = 0.05 * rng.standard_normal(initial.shape, dtype=initial.dtype)
+            x = torch.from_numpy(initial + noise)[None].to(self.device)
+            loss, ids = self.problem.loss_of, self.ids("train")
+            first, second, _ = self._divided(x, self.statistics(x), "train", [loss], ids)
+            known[self.device] = agreeing(first[0], second[0])
+        return known[self.device]
+
+    def values(
+        self,
+        x: Tensor,
+        statistics: Statistics,
+        name: str,
+        measures: Sequence[str],
+        ids: Tensor | None = None,
+    ) -> Tensor:
+        """Compute metrics of every row on a set.
+
+        Args:
+            x: Models, (rows, P).
+            statistics: Their running statistics.
+            name: The name of the set.
+            measures: The names of the metrics; "loss" is the problem's loss.
+            ids: The samples, if not all of the set.
+
+        Returns:
+            (measures, rows) of float64.
+        """
+        if self.images:
+            loss, accuracy = self._native_scores(x, name, ids)
+            return torch.stack([loss if m == "loss" else accuracy for m in measures])
+        ids = self.ids(name) if ids is None else ids
+        counts = [self._known_count(m, name) for m in measures]
+        chosen = [self.problem.measure(m) for m in measures]
+        if None in counts:
+            values = self._of_whole_set(x, statistics, name, [m.function for m in chosen], ids)
+        else:
+            values = self._means(x, statistics, name, measures, ids)
+        pairs = zip(chosen, values, strict=True)
+        return torch.stack([m.final(value) if m.final else value for m, value in pairs])
+
+    def gradient(self, x: Tensor, statistics: Statistics, ids: Tensor) -> Tensor:
+        """Compute the gradient of every row's loss on training samples, in evaluation mode.
+
+        Args:
+            x: Models, (rows, P).
+            statistics: Their running statistics.
+            ids: The samples, as int32.
+
+        Returns:
+            (rows, P) of float64.
+        """
+        if (count := self.loss_count) is None:
+            rows = self._parts(x, statistics, 1)
+            return torch.cat([self._whole_gradient(*row, ids) for row in rows]).double()
+        passes = self._passes(ids)
+        gradients = (self._pass_gradient(x, statistics, part) for part in passes)
+        return count.combine(gradients, self._weights("train", count, passes))
+
+    def batch_gradients(
+        self,
+        x: Tensor,
+        inputs: Any,
+        targets: Any,
+        seeds: Sequence[int] | None = None,
+        statistics: Statistics | None = None,
+    ) -> Tensor:
+        """Compute the gradient of every row's loss on one batch, by torch.
+
+        Args:
+            x: Models, (rows, P).
+            inputs: (rows, batch, ..) in training, else (batch, ..), the same for all rows.
+            targets: As the inputs.
+            seeds: The seeds of each row's random numbers in training; None in evaluation mode.
+            statistics: The running statistics, in evaluation mode.
+
+        Returns:
+            (rows, P).
+        """
+        if isinstance(self._network, Chain):
+            return self._network.gradients(x, inputs, targets)
+        loss, compiled = self.problem.loss_of, self.problem.compile
+        with self._threads(len(x), self.problem.batch_size if seeds else self._pass):
+            return self._network.gradients(
+                loss, x, inputs, targets, seeds, statistics, compiled=compiled
+            )
+
+    # Means, pass by pass
+
+    def _built_in_count(self, measure: str) -> Count | None:
+        """Return the count of a built-in loss or metric; None for a user's."""
+        if measure == "loss":
+            return BUILT_IN.get(LOSSES[self.problem.loss["name"]].component)
+        return BUILT_IN.get(self.problem.measure(measure).function)
+
+    def _known_count(self, measure: str, name: str) -> Count | None:
+        """Return the count of a metric on a set, if it is known."""
+        if measure == "loss" and name == "train":
+            return self.loss_count
+        return self._built_in_count(measure)
+
+    def _native_scores(self, x: Tensor, name: str, ids: Tensor | None) -> tuple[Tensor, Tensor]:
+        """Return the loss and the accuracy of each row, by C++."""
+        network = self.native(self.problem.batch_size)
+        if ids is None:
+            return network.score(x, self.images[name], self.sets.size(name))
+        samples = [tensor[ids] for tensor in self.sets.pairs[name]]
+        return network.score(x, network.images(*samples), len(ids))
+
+    def _means(
+        self, x: Tensor, statistics: Statistics, name: str, measures: Sequence[str], ids: Tensor
+    ) -> Tensor:
+        """Return metrics whose counts are known, (measures, rows)."""
+        functions = [self.problem.measure(m).function for m in measures]
+
+        def head(outputs: Any, targets: Any) -> Tensor:
+            return torch.stack([f(outputs, targets).float().mean() for f in functions])
+
+        def of_pass(rows: Tensor, own: Statistics, part: Tensor) -> Tensor:
+            batch = self.sets.take(name, part)
+            if isinstance(self._network, Chain):
+                both = self._network.scores(rows, *batch)
+                return torch.stack([both[m == "accuracy"] for m in measures], dim=1)
+            with self._threads(len(rows), self._pass):
+                return self._network.values(head, rows, *batch, own)
+
+        passes = self._passes(ids)
+        parts = self._parts(x, statistics, self._rows_of_a_pass())
+        values = torch.cat([torch.stack([of_pass(*rows, p) for p in passes], 2) for rows in parts])
+        means = []
+        for i, measure in enumerate(measures):
+            count = self._known_count(measure, name) or SAMPLES
+            means.append(count.combine(values[:, i].T, self._weights(name, count, passes)))
+        return torch.stack(means)
+
+    def _pass_gradient(self, x: Tensor, statistics: Statistics, ids: Tensor) -> Tensor:
+        """Return the gradient of each row on the training samples of one pass."""
+        if self.images:
+            return self.native(len(ids)).gradients(x, ids[None], self.images["train"])
+        batch = self.sets.take("train", ids)
+        parts = self._parts(x, statistics, self._rows_of_a_pass())
+        return torch.cat([self.batch_gradients(rows, *batch, None, own) for rows, own in parts])
+
+    # Users' functions, which need not be means
+
+    @property
+    def _module(self) -> ModuleRows:
+        assert isinstance(self._network, ModuleRows)  # chains only have built-in functions
+        return self._network
+
+    def _of_whole_set(
+        self, x: Tensor, statistics: Statistics, name: str, functions: Sequence[Head], ids: Tensor
+    ) -> Tensor:
+        """Return the values of any functions, (functions, rows)."""
+        module = self._module
+        held = module.output_size + (0 if module.batch_first else module.activations)
+        fitting = HELD // (held * len(ids))
+        if fitting or len(ids) <= self._pass:
+            parts = self._parts(x, statistics, max(1, min(fitting, self._rows_of_a_pass())))
+            return torch.cat([self._at_once(*rows, name, functions, ids) for rows in parts], dim=1)
+        rows = self._parts(x, statistics, 1)
+        return torch.stack([self._of_large_set(*row, name, functions, ids) for row in rows], dim=1)
+
+    def _at_once(
+        self, x: Tensor, statistics: Statistics, name: str, functions: Sequence[Head], ids: Tensor
+    ) -> Tensor:
+        """Call each function once for each row, with all outputs; return (functions, rows)."""
+        targets = self.sets.targets(name, ids)
+        every = self._outputs(x, statistics, name, ids)
+        return torch.stack([self._called(functions, outputs, targets) for outputs in every], dim=1)
+
+    def _of_large_set(
+        self, row: Tensor, statistics: Statistics, name: str, functions: Sequence[Head], ids: Tensor
+    ) -> Tensor:
+        """Return the values of one row, (functions,), if possible without keeping its outputs."""
+        first, second, has_nan = self._divided(row, statistics, name, functions, ids)
+        counts = [agreeing(*pair) for pair in zip(first, second, strict=True)]
+        if None in counts and not has_nan:  # a model that has diverged is not worth the memory
+            return self._at_once(row, statistics, name, functions, ids)[:, 0]
+        pairs = zip(first, counts, strict=True)
+        return torch.stack([division.value(count or SAMPLES) for division, count in pairs])
+
+    def _divided(
+        self, row: Tensor, statistics: Statistics, name: str, functions: Sequence[Head], ids: Tensor
+    ) -> tuple[list[Division], list[Division], bool]:
+        """Evaluate functions on a set in its order, and again in smaller, random parts. Return both
+        divisions for each function, and whether an output was NaN."""
+        order = generator(0, "division", samples=len(ids)).permutation(len(ids))
+        shuffled = ids[torch.from_numpy(order).to(ids.device)]
+        passes = self._passes(ids)
+        n_parts = min(max(FEWEST_PARTS, 2 * len(passes)), max(2, len(ids) // 2), len(ids))
+        possible = candidates(self.sets.targets(name, shuffled[:SCORED]))
+        has_nan = False
+        divisions = []
+        for parts in (passes, shuffled.tensor_split(n_parts)):
+            values = []
+            for part in parts:
+                (outputs,) = self._outputs(row, statistics, name, part)
+                values.append(self._called(functions, outputs, self.sets.targets(name, part)))
+                tensors = (t for t in tree_leaves(outputs) if isinstance(t, Tensor))
+                has_nan |= any(bool(t.isnan().any()) for t in tensors)
+            weights = {count: self._weights(name, count, parts) for count in possible}
+            divisions.append([Division(each, weights) for each in torch.stack(values, dim=1)])
+        return divisions[0], divisions[1], has_nan
+
+    def _called(self, functions: Sequence[Head], outputs: Any, targets: Any) -> Tensor:
+        """Return the value of each function, (functions,)."""
+        values = [torch.as_tensor(f(outputs, targets), device=self.device) for f in functions]
+        return torch.stack([value.detach().double().mean() for value in values])
+
+    def _outputs(self, x: Tensor, statistics: Statistics, name: str, ids: Tensor) -> list[Any]:
+        """Return the outputs of each row for these samples."""
+        passes = self._passes(ids) if self._module.batch_first else [ids]
+        by_pass = []
+        for part in passes:
+            inputs, _ = self.sets.take(name, part)
+            with self._threads(len(x), len(part)):
+                by_pass.append(list(self._module.outputs(x, inputs, statistics)))
+        if len(by_pass) == 1:
+            return by_pass[0]
+        return [tree_map(lambda *t: torch.cat(t), *row) for row in zip(*by_pass, strict=True)]
+
+    def _whole_gradient(self, row: Tensor, statistics: Statistics, ids: Tensor) -> Tensor:
+        """Return the gradient of a loss that is no mean, (1, P): the gradient by all outputs at
+        once, which is then propagated back pass by pass."""
+        if not self._module.batch_first or len(ids) <= self._pass:
+            return self._pass_gradient(row, statistics, ids)
+        leaves, structure = tree_flatten(self._outputs(row, statistics, "train", ids)[0])
+        floats = [leaf.requires_grad_() for leaf in leaves if leaf.is_floating_point()]
+        with torch.enable_grad():
+            targets = self.sets.targets("train", ids)
+            loss = self.problem.loss_of(tree_unflatten(leaves, structure), targets)
+            slopes = torch.autograd.grad(loss, floats, materialize_grads=True)
+        total = torch.zeros_like(row, dtype=torch.float64)
+        for part, *own in zip(*map(self._passes, (ids, *slopes)), strict=True):
+            inputs, _ = self.sets.take("train", part)
+            total += self._module.gradients(_linear, row, inputs, own, None, statistics)
+        return total
+
+    # Passes
+
+    def _passes(self, samples: Tensor) -> Sequence[Tensor]:
+        """Cut a tensor with an entry for each sample into passes."""
+        return torch.split(samples, self._pass)
+
+    def _weights(self, name: str, count: Count, parts: Sequence[Tensor]) -> list[float]:
+        """Return the total weight of the samples of each part."""
+        counts = self.counts(name, count)
+        return torch.stack([counts[ids].sum() for ids in parts]).tolist()
+
+    def _rows_of_a_pass(self) -> int:
+        """Return the number of rows that a pass computes at once."""
+        if isinstance(self._network, Chain):
+            numbers = math.prod(self.problem.input_shape)
+        else:
+            numbers = self._network.activations + self._network.output_size
+        return max(1, CHUNK // (self._pass * numbers))
+
+    @staticmethod
+    def _parts(x: Tensor, statistics: Statistics, size: int) -> Iterator[tuple[Tensor, Statistics]]:
+        """Yield `size` rows at a time, with their running statistics."""
+        for part in (slice(a, a + size) for a in range(0, len(x), size)):
+            yield x[part], {name: buffer[part] for name, buffer in statistics.items()}
+
+    def _threads(self, rows: int, samples: int) -> AbstractContextManager[None]:
+        """Let torch use one thread for a pass of a module over few rows and samples."""
+        network = self._network
+        if isinstance(network, Chain) or self.device.type != "cpu":
+            return nullcontext()
+        at_once = rows if network.together(self.device, rows, samples) else 1
+        # convolutions and sequences use a parameter many times, which only activations show
+        products = at_once * samples * (network.n_params + 16 * network.activations)
+        return pool_alone() if products < SMALL else nullcontext()
+
+
+def _linear(outputs: Any, slopes: Sequence[Tensor]) -> Tensor:
+    """Return the linear function of the outputs that has these slopes."""
+    floats = (leaf for leaf in tree_leaves(outputs) if leaf.is_floating_point())
+    return torch.stack([(a * b).sum() for a, b in zip(floats, slopes, strict=True)]).sum()
+
+
+def _same_bits(a: Tensor, b: Tensor) -> bool:
+    """Whether two tensors of float32 are equal, including their NaNs."""
+    return torch.equal(a.view(torch.int32), b.view(torch.int32))
