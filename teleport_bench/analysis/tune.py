@@ -222,15 +222,17 @@ def _score(trials: Sequence[Trial | None]) -> Trial:
 
 
 def _trial(record: Record, metric: str) -> Trial | None:
-    """Return the value of one run; None unless it finished."""
+    """Return the value of one run; None unless it finished and the metric has a value."""
     if record.status != "finished":
         return None
     if metric != ROUNDS_TO_TARGET:
-        return record.final(metric), 0.0
+        value = record.final(metric)
+        return None if math.isnan(value) else (value, 0.0)
     if record.reached_at is not None:
         return record.reached_at, 0.0
     by = record.spec["stop"]["metric"]
-    return CENSORED * record.spec["rounds"], METRICS[by].sign * record.final(by)
+    last = record.final(by)
+    return None if math.isnan(last) else (CENSORED * record.spec["rounds"], METRICS[by].sign * last)
 
 
 def costs(suite: Suite, records: Mapping[str, Record]) -> dict[str, Counter[str]]:

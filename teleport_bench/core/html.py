@@ -32,11 +32,12 @@ def titled(title: str, *parts: str) -> str:
 
 def curve(x: Sequence[float], y: Sequence[float]) -> Markup:
     """Return a small curve without axes, as SVG."""
-    low, high, first = min(y), max(y), x[0]
+    known = [(a, b) for a, b in zip(x, y, strict=True) if not math.isnan(b)]
+    heights = [b for _, b in known] or [0.0]
+    low, high, first = min(heights), max(heights), x[0]
     across, up = x[-1] - first or 1, high - low or 1
     points = " ".join(
-        f"{WIDTH * (a - first) / across:.1f},{HEIGHT * (high - b) / up:.1f}"
-        for a, b in zip(x, y, strict=True)
+        f"{WIDTH * (a - first) / across:.1f},{HEIGHT * (high - b) / up:.1f}" for a, b in known
     )
     return Markup(
         f'<svg width="{WIDTH}" height="{HEIGHT}" viewBox="-2 -2 {WIDTH + 4} {HEIGHT + 4}">'

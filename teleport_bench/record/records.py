@@ -19,7 +19,7 @@ from pydantic_core import from_json
 from teleport_bench.core.errors import UserError, first_line
 from teleport_bench.core.files import replacing
 from teleport_bench.core.metrics import of_test_set
-from teleport_bench.record.schema import SCHEMA, Made, RealNetwork, Record, digest_of
+from teleport_bench.record.schema import SCHEMA, Made, RealNetwork, Record, digest_of, with_nan
 from teleport_bench.spec.run import RunSpec, id_of
 from teleport_bench.spec.settings import usual_eval_every
 
@@ -169,6 +169,7 @@ class Records(MutableMapping[str, Record]):
     def __getitem__(self, key: str) -> Record:
         content = from_json(self._line(key), cache_strings="keys")  # was checked
         content.pop("digest", None)
+        content["curves"] = with_nan(content.get("curves", {}))
         made = content.pop("made")
         if network := made.get("network"):
             made["network"] = RealNetwork.model_construct(**network)

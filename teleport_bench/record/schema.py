@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
 
-from pydantic import ConfigDict, Field, PrivateAttr, model_validator, with_config
+from pydantic import ConfigDict, Field, PrivateAttr, field_validator, model_validator, with_config
 from typing_extensions import TypedDict  # pydantic needs this one before Python 3.12
 
 from teleport_bench.core import html
 from teleport_bench.core.errors import UserError, nearest
-from teleport_bench.core.metrics import AXES, METRICS, Metric
+from teleport_bench.core.metrics import AXES, METRICS, OBJECTIVE, Metric
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.core.strict import StrictModel
 from teleport_bench.spec.run import canonical, flat
@@ -27,6 +28,11 @@ MAX_ON_AXIS = 2.0**100  # limit on the rounds, gradients and bytes of a run
 
 Round = Annotated[int, Field(ge=0, le=2**31 - 1)]
 
+Value = Annotated[float, Field(allow_inf_nan=True)]
+"""A point of a curve. It is NaN, in files null, where a metric has no finite value."""
+
+ALWAYS_FINITE = {*AXES, OBJECTIVE, "objective_gap"}  # a run without an objective has diverged
+
 Status = Literal["finished", "diverged", "failed", "interrupted"]
 
 Keep = Literal["mean", "rows"]
@@ -37,6 +43,24 @@ def check_keep(keep: object) -> None:
     """Raise UserError unless this is a `Keep` or None."""
     if keep not in (None, *get_args(Keep)):
         raise UserError(f"keep must be 'mean', 'rows' or None, got {keep!r:.80}")
+
+
+def with_nan(curves: Any) -> Any:
+    """Convert curves as JSON has them.
+
+    Args:
+        curves: Lists of values by name; anything else is left to validation.
+
+    Returns:
+        The curves with NaN in place of None.
+    """
+    if not isinstance(curves, dict):
+        return curves
+    return curves | {
+        name: [math.nan if value is None else value for value in values]
+        for name, values in curves.items()
+        if isinstance(values, list) and None in values
+    }
 
 
 class Models(tuple[dict[str, Any], ...]):
@@ -129,7 +153,7 @@ class Record(StrictModel):
     status: Status
     spec: dict[str, Any]
     problem: ProblemFacts = {}
-    curves: dict[str, list[float]] = {}
+    curves: dict[str, list[Value]] = {}
     diverged_at: Round | None = None
     reached_at: Round | None = None
     """The round in which the run reached its target (`spec.stop`), soon after which it ended."""
@@ -144,11 +168,21 @@ class Record(StrictModel):
             return {key: value for key, value in data.items() if key != "digest"}
         return data
 
+    @field_validator("curves", mode="before")
+    @classmethod
+    def _null_is_nan(cls, curves: Any) -> Any:
+        return with_nan(curves)
+
     @model_validator(mode="after")
     def _consistent(self) -> Record:
         lengths = {len(values) for values in self.curves.values()}
         if len(lengths) > 1:
             raise ValueError(f"curves must have one length, got {sorted(lengths)}")
+        for name, values in self.curves.items():
+            if not all(map(math.isfinite, values)) and (
+                name in ALWAYS_FINITE or any(map(math.isinf, values))
+            ):
+                raise ValueError(f"the curve {name} must have finite numbers")
         if self.status == "finished":
             if missing := [axis for axis in AXES if not self.curves.get(axis)]:
                 raise ValueError(
@@ -224,7 +258,7 @@ class Record(StrictModel):
                 raise UserError(f"run {self.id} has no curves, since it is {self.status}")
             if name not in self.curves:
                 raise UserError(f"no curve {name!r:.80}{nearest(str(name), self.curves)}")
-        log = _metric(metric).log and min(self.curves[metric]) > 0
+        log = _metric(metric).log and not any(value <= 0 for value in self.curves[metric])
         drawn: Axes = self.to_frame().plot(x=x, y=metric, label=self._name, logy=log, ax=ax)
         drawn.set(xlabel=AXES.get(x, x), ylabel=_metric(metric).label)
         return drawn

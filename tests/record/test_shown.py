@@ -83,7 +83,7 @@ def test_a_record_has_a_repr_a_frame_and_a_plot() -> None:
     mpl.pyplot.close(ax.figure)
     shown = one._repr_html_()
     assert "finished after 6 rounds" in text_of(shown)
-    assert shown.count("<polyline") == 3
+    assert shown.count("<polyline") == 6
     with pytest.raises(tb.UserError, match="no curve 'consesus'; did you mean 'consensus'"):
         one.plot("consesus")
 

@@ -143,6 +143,7 @@ def points(runs: Sequence[Outcome], spec: FigureSpec, spread: str = "range") -> 
     return [
         {"method": label, spec.x: x, "axes": axes} | _point(results, spec, spread)
         for (label, x), (axes, results) in found.items()
+        if not any(math.isnan(result.value) for result in results)
     ]
 
 
