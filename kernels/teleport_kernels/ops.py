@@ -26,16 +26,34 @@ from teleport_kernels.tensors import (
 
 
 def gossip_mix(
-    x: Tensor, mixing: Mixing, out: Tensor | None = None, *, backend: str | None = None
+    x: Tensor,
+    mixing: Mixing,
+    out: Tensor | None = None,
+    *,
+    differences: bool = False,
+    backend: str | None = None,
 ) -> Tensor:
     """Average by gossip: `out_i = sum_j W[i, j] x_j`.
 
-    x: (k, P); mixing: W, (k, k); out: (k, P), x itself to mix in place, or None for a new tensor;
-    backend: "triton", "cpu" or "reference", or None for the one that suits the device.
-    Differentiable if out is None: the gradient of x is W^T times the gradient of the result. Raises
-    ValueError when shapes, dtypes or devices do not fit, or when out overlaps x otherwise. Source:
-    Xiao and Boyd 2004.
+    Differentiable if out is None. Source: Xiao and Boyd 2004.
+
+    Args:
+        x: The rows, (k, P).
+        mixing: W, (k, k).
+        out: Receives the result, (k, P): x itself to mix in place, or None for a new tensor.
+        differences: Compute `out_i = sum_j W[i, j] (x_j - x_i)` instead, which is W x - x if the
+            rows of W sum to 1. It is exactly zero for equal rows, however the weights are rounded.
+            Use it for results that are added up over many rounds.
+        backend: "triton", "cpu" or "reference", or None for the one that suits the device.
+
+    Returns:
+        The result, (k, P), which is out if that is given.
+
+    Raises:
+        ValueError: If shapes, dtypes or devices do not fit, or if out overlaps x and is not x.
     """
+    if differences is not False and flag("differences", differences):
+        return _differences(x, mixing, out, backend)
     if backend is None and not torch_ops.traced():
         mixed = backends.gossip(x, mixing, out)
         if mixed is not None:
@@ -75,11 +93,7 @@ def teleport_mix(
         return torch_ops.dispatched(
             torch_ops.differentiable, x, mixing.tensors(), source, validate, backend
         )
-    if torch.is_grad_enabled() and (x.requires_grad or out.requires_grad):
-        raise ValueError(
-            "a mix into out has no derivative: call it without out, or use torch.no_grad()"
-        )
-    torch_ops.check_no_transform("a mix into out", "call it without out", x, source, target, out)
+    _check_untracked(x, out, source, target)
     _mix_into(x, mixing, out, None, source, target, validate, backend)
     return out
 
@@ -153,6 +167,7 @@ def consensus(
 
     x: (rows, P). Returns (P,) and a scalar, in float32 (float64 for float64). groups: (rows,) ids
     in ascending order, with each of 0..g-1; then there is a result for each group, (g, P) and (g,).
+    Rows are added in float64, so that equal rows of a narrower dtype are exactly their mean.
     Raises ValueError on a bad shape or dtype, for other ids, and if there are no rows.
     """
     check_rows("x", x)
@@ -169,6 +184,27 @@ def consensus(
     else:
         mean, distance = backends.consensus(x, starts, backend)
     return (mean, distance) if groups is not None else (mean[0], distance[0])
+
+
+def _differences(x: Tensor, mixing: Mixing, out: Tensor | None, backend: str | None) -> Tensor:
+    """Compute `gossip_mix` with differences=True."""
+    check_shapes(x, mixing, None, None, out)
+    _check_backend(backend)
+    if not torch_ops.needed(x, out):
+        return backends.differences(x, mixing, out, backend)
+    if out is not None:
+        _check_untracked(x, out)
+    result = torch_ops.dispatched(torch_ops.tracked_differences, x, mixing.tensors(), backend)
+    return result if out is None else out.copy_(result)
+
+
+def _check_untracked(x: Tensor, out: Tensor, *indices: Tensor | None) -> None:
+    """Refuse a mix into out if autograd or torch.func would have to follow it."""
+    if torch.is_grad_enabled() and (x.requires_grad or out.requires_grad):
+        raise ValueError(
+            "a mix into out has no derivative: call it without out, or use torch.no_grad()"
+        )
+    torch_ops.check_no_transform("a mix into out", "call it without out", x, *indices, out)
 
 
 def _check_backend(name: str | None) -> None:

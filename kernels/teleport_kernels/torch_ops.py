@@ -241,6 +241,86 @@ def _(*_: object) -> None:
     return None
 
 
+@torch.library.custom_op("teleport_kernels::differences", mutates_args=())
+def differences(x: Tensor, mixing: Sequence[Tensor], backend: str | None) -> Tensor:
+    """Compute `reference.differences` into a new tensor; mixing: `Mixing.tensors()`."""
+    W = _matrix(mixing)
+    x = x if x.ndim != 2 or x.stride(1) == 1 else x.contiguous()  # derivatives may come expanded
+    check_shapes(x, W, None, None, None)
+    return backends.differences(x, W, None, backend)
+
+
+@differences.register_fake
+def _(x: Tensor, *_: object) -> Tensor:
+    return x.new_empty(x.shape)
+
+
+class Differences(torch.autograd.Function):
+    """`differences` with its derivative, as `Linear` is for `teleport_mix`."""
+
+    generate_vmap_rule = True
+
+    @staticmethod
+    def forward(x: Tensor, backend: str | None, *mixing: Tensor) -> Tensor:
+        result: Tensor = differences(x, mixing, backend)
+        return result
+
+    @staticmethod
+    def setup_context(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:  # noqa: ARG004
+        _, ctx.backend, *mixing = inputs
+        ctx.save_for_backward(*mixing)
+        ctx.save_for_forward(*mixing)
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
+        """Return (W^T - diag(W 1)) times the gradient of the result."""
+        mixing = list(ctx.saved_tensors)
+        transposed = Mixing.from_tensors(mixing).transposed()
+        ones = torch.ones(len(grad), 1, dtype=grad.dtype, device=grad.device)
+        row_sums = differentiable(ones, mixing, None, False, ctx.backend)
+        gradient = differentiable(grad, transposed, None, False, ctx.backend) - row_sums * grad
+        return gradient, None, *(None for _ in mixing)
+
+    @staticmethod
+    def jvp(ctx: Any, tangent: Tensor, *_: None) -> Tensor:
+        """Mix the tangent as x was mixed: the op is linear."""
+        return tracked_differences(tangent, list(ctx.saved_tensors), ctx.backend)
+
+
+def tracked_differences(x: Tensor, mixing: list[Tensor], backend: str | None) -> Tensor:
+    """Call `differences` so that the compiler, or torch.func and autograd, find its derivative."""
+    if torch.compiler.is_compiling():
+        result: Tensor = differences(x, mixing, backend)
+    else:
+        result = Differences.apply(x, backend, *mixing)  # type: ignore[no-untyped-call]
+    return result
+
+
+def _setup_differences(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:
+    x, mixing, backend = inputs
+    Differences.setup_context(ctx, (x, backend, *mixing), output)
+
+
+def _backward_differences(ctx: Any, grad: Tensor) -> tuple[Any, ...]:
+    gradient, _, *mixing = Differences.backward(ctx, grad)
+    return gradient, mixing, None
+
+
+differences.register_autograd(_backward_differences, setup_context=_setup_differences)
+
+
+@differences.register_vmap
+def _(
+    _: Any, in_dims: tuple[Any, ...], x: Tensor, mixing: Sequence[Tensor], backend: str | None
+) -> tuple[Tensor, int]:
+    """Mix a batch of row tensors as a single tensor with more columns."""
+    if any(dim is not None for dim in in_dims[1]):
+        raise ValueError("vmap over the mixing matrix is not supported: use block_diag")
+    batched = x.movedim(in_dims[0], 1)
+    result = differences(batched.flatten(1), mixing, backend)
+    return result.unflatten(1, batched.shape[1:]), 1
+
+
 INSTEAD = "differentiate ((x - x.mean(0)) ** 2).sum()"
 """The remedy in errors about a derivative of `consensus`."""
 

@@ -86,7 +86,7 @@ def matrix(name: str, k: int) -> Mixing:
     return Mixing.from_edges(k, row, column, torch.ones(len(row)))
 
 
-def launches(op: str, dtype: str, name: str, k: int, width: int = 64) -> list[Launch]:
+def launches(op: str, dtype: str, name: str, k: int, width: int = 64, **how: Any) -> list[Launch]:
     """Record the launches of an op's example call on k rows of a graph, without making them."""
     mixing = matrix(name, k)
     k, i = mixing.n_rows, torch.arange(mixing.n_rows)
@@ -100,7 +100,7 @@ def launches(op: str, dtype: str, name: str, k: int, width: int = 64) -> list[La
         patch.setattr(JITFunction, "run", run)
         patch.setattr(backends, "choose", lambda *_: "triton")
         patch.setattr(backends, "gossip", lambda *_: None)  # the short way on the CPU
-        OPS[op].call(Operands(*rows, mixing, i, i, weight_decay=1e-4))
+        OPS[op].call(Operands(*rows, mixing, i, i, weight_decay=1e-4), **how)
     return found
 
 
@@ -139,8 +139,10 @@ def row_accesses(launch: Launch) -> int:
         return -(-values * rows.element_size() // access(launch))
 
     if "squares" in a:  # x in both passes, mean and squares
-        each = a["BLOCK"] // (32 * a["num_warps"])
+        each = a["BLOCK"] // (launchers.WARP * a["num_warps"])
         return 2 * a["UNROLL"] * accesses(each, a["x"]) + 2 * accesses(each, a["mean"])
+    if "ROWS" not in a:  # differences: the own row, its neighbours and the result
+        return (2 + a["UNROLL"]) * accesses(a["BLOCK"] // (launchers.WARP * a["num_warps"]), a["x"])
     step, each = (a[rows] * a["BLOCK"] // a["THREADS"] for rows in ("STEP_ROWS", "ROWS"))
     stepped = 1 + 3 * a["HAS_GRAD"]  # x, grad, momentum read and written
     if a["STAGED"]:
@@ -216,7 +218,7 @@ def gathering(code: str, launch: Launch) -> dict[str, Any]:
     """Describe the loop that adds up neighbours: the instructions for each value that is read, and
     the wide loads: all, those before the first product, and those after the first store."""
     a = launch.arguments
-    if "squares" in a:
+    if "ROWS" not in a:  # another kernel than `mix_kernel`
         return {}
     loop = loops(code, launch).mixing
     wide = rf"(@!?U?P\d )?LDG\.E\S*\.{8 * access(launch)}\b"
@@ -273,6 +275,9 @@ def usual() -> Iterator[tuple[str, str, str, Launch]]:
                 name, _, k = graph.rpartition(" ")
                 for launch in launches(op, dtype, name, int(k)):
                     yield op, dtype, graph, launch
+    for dtype in DTYPES:
+        for launch in launches("gossip_mix", dtype, "ring", 8, differences=True):
+            yield "gossip_mix", dtype, "ring 8, differences", launch
 
 
 def every() -> Iterator[tuple[str, str, str, Launch]]:

@@ -37,12 +37,14 @@ def far_apart(backend: str) -> bool:
     rows = {"source": source, "target": target, "out": out, "backend": backend}
     tk.sgd_mix(x, grad, mixing, lr=lr, momentum=momentum, beta=0.5, **rows)
     mean, distance = tk.consensus(x, backend=backend)
+    differences = tk.gossip_mix(grad, mixing, out=far(4, 70), differences=True, backend=backend)
     y, m = reference.local_step(near, reference.Step(near.flip(0), lr, near.flip(1), beta=0.5))
     assert m is not None
     expected = reference.consensus(near[source.argsort()], torch.tensor([0, 4]))
     return (
         torch.equal(out[target], reference.gossip(y, mixing).half())
         and torch.equal(momentum, m.half())
+        and torch.equal(differences, tk.gossip_mix(near.flip(0), mixing, differences=True))
         and torch.equal(mean, expected[0][0])
         and torch.equal(distance, expected[1][0])
     )
@@ -67,6 +69,7 @@ def mixed(mixing: tk.Mixing, backend: str) -> list[Tensor]:
     step = {"lr": 0.1, "beta": 0.9, "weight_decay": 0.1, "backend": backend}
     return [
         tk.gossip_mix(x, mixing, backend=backend),
+        tk.gossip_mix(x, mixing, differences=True, backend=backend),
         tk.sgd_mix(x, grad, mixing, momentum=momentum, **step),
         tk.sgd_mix(x, grad, mixing, momentum=momentum, nesterov=True, **step, out=x),
         x,

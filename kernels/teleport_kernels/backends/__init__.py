@@ -166,6 +166,21 @@ def gossip(x: Tensor, mixing: Mixing, out: Tensor | None) -> Tensor | None:
     return mixed
 
 
+def differences(x: Tensor, mixing: Mixing, out: Tensor | None, backend: str | None) -> Tensor:
+    """Check memory, call `reference.differences` of the chosen backend, and return out.
+
+    The shapes are checked already. out None: a new (k, P) tensor.
+    """
+    run = function("differences", x.device, backend)
+    tensors = {"x": x, "out": out}
+    checks.check_written("out", tensors, checks.check_memories(**tensors))
+    result = x.new_empty(x.shape) if out is None else out
+    run(x, mixing, result)
+    if out is not None:
+        torch.autograd.graph.increment_version(out)
+    return result
+
+
 def consensus(x: Tensor, starts: Tensor, backend: str | None) -> tuple[Tensor, Tensor]:
     """Call `reference.consensus` of the chosen backend."""
     checks.check_memories(x=x)

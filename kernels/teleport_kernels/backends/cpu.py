@@ -104,9 +104,11 @@ def arguments(
     target: Tensor | None = None,
     *,
     pool: int = 0,
+    differences: bool = False,
 ) -> ctypes.Structure:
     """Return what `prepare` does, for arguments that are checked already. The caller keeps the
-    tensors alive."""
+    tensors alive. differences: compute `reference.differences`, which has no step, source or
+    target."""
     if _forked and not pool:
         pool = torch.get_num_threads()
     k, width, dtype = mixing.n_rows, x.shape[1], accumulation_dtype(x.dtype)
@@ -144,6 +146,7 @@ def arguments(
         # a whole line past the cache needs values that do not lie across lines, as a buffer's may
         k * width * x.element_size() >= PAST_CACHE and out.data_ptr() % out.element_size() == 0,
         pool > 0,
+        differences,
     )
 
 
@@ -162,15 +165,30 @@ def mix(
         filled = arguments(x, mixing, out, step, source, target)
         if not library.teleport_kernels_mix(ctypes.byref(filled)):
             return
-    tile = max(RUN, EAGER_TILE // max(1, mixing.n_rows))
-    for first in range(0, x.shape[1], tile):  # the inputs of a tile stay in the cache
-        cut = slice(first, first + tile)
+    for cut in _eager_tiles(mixing.n_rows, x.shape[1]):
         if step is not None:
             momentum = None if step.momentum is None else step.momentum[:, cut]
             part = step._replace(grad=step.grad[:, cut], momentum=momentum)
         else:
             part = None
         reference.mix(x[:, cut], mixing, out[:, cut], part, source, target)
+
+
+def differences(x: Tensor, mixing: Mixing, out: Tensor) -> None:
+    """Compute `reference.differences` of checked arguments, compiled or in torch as `mix` does."""
+    library = _library()
+    if library is not None:
+        filled = arguments(x, mixing, out, differences=True)
+        if not library.teleport_kernels_mix(ctypes.byref(filled)):
+            return
+    for cut in _eager_tiles(mixing.n_rows, x.shape[1]):
+        reference.differences(x[:, cut], mixing, out[:, cut])
+
+
+def _eager_tiles(rows: int, width: int) -> list[slice]:
+    """Cut the columns into tiles for torch, so narrow that their inputs stay in the cache."""
+    tile = max(RUN, EAGER_TILE // max(1, rows))
+    return [slice(first, first + tile) for first in range(0, width, tile)]
 
 
 def consensus(x: Tensor, starts: Tensor, *, pool: int = 0) -> tuple[Tensor, Tensor]:

@@ -2,7 +2,8 @@
 
 It runs on any device, in float64, float32, bfloat16 and float16. Sums accumulate in float32 (in
 float64 for float64), neighbours in ascending column order. Every product and every sum is rounded
-separately (no fused multiply-add), and the result is rounded once to the dtype of x.
+separately (no fused multiply-add), and the result is rounded once to the dtype of x. Sums over all
+rows of a group, in `consensus`, always accumulate in float64.
 """
 
 from __future__ import annotations
@@ -82,6 +83,22 @@ def gossip(x: Tensor, mixing: Mixing) -> Tensor:
     return torch.zeros_like(x) if out is None else out
 
 
+def differences(x: Tensor, mixing: Mixing, out: Tensor) -> None:
+    """Write `out_i = sum_j W[i, j] (x_j - x_i)`. Each sum begins with +0.
+
+    Args:
+        x: The rows, (k, P).
+        mixing: W, (k, k).
+        out: Receives the result, (k, P). It may be x.
+    """
+    x = x.to(accumulation_dtype(x.dtype))
+    total = torch.zeros_like(x)
+    for slot in mixing.slots(x.dtype):
+        rows = slice(None) if slot.rows is None else slot.rows
+        total[rows] += (x[slot.columns] - x[rows]) * slot.weights
+    out.copy_(total)
+
+
 def local_step(x: Tensor, step: Step) -> tuple[Tensor, Tensor | None]:
     """Return x after the step and the new momentum, both (k, P) in the accumulation dtype."""
     dtype = accumulation_dtype(x.dtype)
@@ -99,19 +116,21 @@ def consensus(x: Tensor, starts: Tensor) -> tuple[Tensor, Tensor]:
     """Return the mean row, (g, P), and the sum of squared distances to it, (g,), of each group.
 
     x: (rows, P); starts: (g + 1,) int64; group i has the rows starts[i] .. starts[i + 1] - 1, at
-    least one. Rows are added in ascending order, columns as in `sum_columns`.
+    least one. Rows are added in ascending order in float64, since the error of a running sum grows
+    with the number of rows. The sums are rounded to the accumulation dtype, in which columns are
+    added as in `sum_columns`.
     """
-    x = x.to(accumulation_dtype(x.dtype))
+    dtype = accumulation_dtype(x.dtype)
     sizes = starts.diff()
     places = [(sizes > p).nonzero().squeeze(1) for p in range(int(sizes.max()))]
-    mean = x[starts[:-1]]
+    mean = x[starts[:-1]].double()
     for p, has in enumerate(places[1:], 1):
         mean[has] += x[starts[has] + p]
     mean /= sizes.unsqueeze(1)
     squares = torch.zeros_like(mean)
     for p, has in enumerate(places):
         squares[has] += (x[starts[has] + p] - mean[has]).square()
-    return mean, sum_columns(squares)
+    return mean.to(dtype), sum_columns(squares.to(dtype))
 
 
 def sum_columns(x: Tensor) -> Tensor:

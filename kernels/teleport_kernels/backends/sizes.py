@@ -108,7 +108,8 @@ def scratch_bytes(k: int, width: int, dtype: torch.dtype, device: torch.device) 
 
 def consensus_threads(groups: int, width: int, itemsize: int, device: torch.device) -> int:
     """Return the number of threads in a program of `consensus_kernel`, each with one widest access
-    of columns: fewer if there would otherwise be too few programs for all multiprocessors."""
+    of columns: fewer if there would otherwise be too few programs for all multiprocessors. For
+    `differences_kernel`, each row is a group."""
     threads, vectors = THREADS, -(-width * itemsize // VECTOR_BYTES)
     while threads > FEWEST and groups * -(-vectors // threads) < multiprocessors(device):
         threads //= 2

@@ -368,6 +368,51 @@ def mix_kernel(
             tl.debug_barrier()  # before the next range overwrites the scratch
 
 
+@triton.jit(do_not_specialize=("x_stride", "out_stride", "k", "begin", "end"))
+def differences_kernel(
+    x,
+    out,
+    indptr,
+    indices,
+    weights,
+    x_stride,
+    out_stride,
+    k,
+    begin,
+    end,
+    ALIGN: tl.constexpr,
+    BLOCK: tl.constexpr,
+    UNROLL: tl.constexpr,
+):
+    """Write out[i] = sum_j W[i, j] (x[j] - x[i]) in the columns begin .. end - 1; out is not x.
+
+    A program is a range of columns of one row. Consecutive programs have the same range, so that
+    they find their neighbours in the second-level cache. Strides, begin and end count ALIGN
+    elements.
+    """
+    ACC: tl.constexpr = tl.float64 if x.dtype.element_ty == tl.float64 else tl.float32
+    x_stride = x_stride.to(tl.int64) * ALIGN
+    out_stride = out_stride.to(tl.int64) * ALIGN
+    program = tl.program_id(0).to(tl.int64)
+    row = program % k
+    first = begin.to(tl.int64) * ALIGN + program // k * BLOCK
+    width = end.to(tl.int64) * ALIGN - first
+    column = tl.arange(0, BLOCK)
+    rows = x + first + column
+    own = tl.load(rows + row * x_stride, mask=column < width).to(ACC)
+    last_entry = tl.load(indptr + row + 1)
+    total = tl.full((BLOCK,), 0.0, ACC)
+    for e in range(tl.load(indptr + row), last_entry, UNROLL):
+        for u in tl.static_range(UNROLL):
+            exists = last_entry - e > u
+            j = tl.load(indices + (e + u), mask=exists, other=0)
+            w = tl.load(weights + (e + u), mask=exists, other=0.0)
+            v = tl.load(rows + j * x_stride, mask=column < tl.where(exists, width, 0)).to(ACC)
+            total = tl.where(exists, total + w * (v - own), total)
+    result = total.to(out.dtype.element_ty)
+    tl.store(out + row * out_stride + first + column, result, mask=column < width)
+
+
 @triton.jit(do_not_specialize=("x_stride", "width", "out_stride"))
 def consensus_kernel(
     x,
@@ -383,9 +428,10 @@ def consensus_kernel(
 ):
     """Write the mean and the squared distances to it of each column, over the rows of a group.
 
-    A program is a range of columns of a group. Strides and width count ALIGN elements.
+    A program is a range of columns of a group. Strides and width count ALIGN elements. Sums are in
+    float64 for every dtype.
     """
-    ACC: tl.constexpr = tl.float64 if x.dtype.element_ty == tl.float64 else tl.float32
+    ACC: tl.constexpr = tl.float64
     x_stride = x_stride.to(tl.int64) * ALIGN
     out_stride = out_stride.to(tl.int64) * ALIGN
     width = width.to(tl.int64) * ALIGN
@@ -406,8 +452,9 @@ def consensus_kernel(
             v = tl.load(rows + (i + u) * x_stride, mask=here).to(ACC)
             total = tl.where(exists, total + v, total)
     size = tl.full((BLOCK,), 0.0, ACC) + (end - begin).to(ACC)
-    m = total / size if ACC is tl.float64 else tl.div_rn(total, size)
-    tl.store(mean + group * out_stride + first + column, m, mask=inside)
+    m = total / size
+    result_at = group * out_stride + first + column
+    tl.store(mean + result_at, m.to(mean.dtype.element_ty), mask=inside)
     distance = tl.full((BLOCK,), 0.0, ACC)
     for i in range(begin, end, UNROLL):
         for u in tl.static_range(UNROLL):
@@ -416,7 +463,7 @@ def consensus_kernel(
             v = tl.load(rows + (i + u) * x_stride, mask=here).to(ACC)
             d = v - m
             distance = tl.where(exists, distance + d * d, distance)
-    tl.store(squares + group * out_stride + first + column, distance, mask=inside)
+    tl.store(squares + result_at, distance.to(squares.dtype.element_ty), mask=inside)
 
 
 def mix(
@@ -580,6 +627,36 @@ def _plan(
             launch(x, *others, scratch)
 
     return run
+
+
+def differences(x: Tensor, mixing: Mixing, out: Tensor) -> None:
+    """Compute `reference.differences` of checked arguments, in as many launches as `mix`."""
+    k, width = x.shape
+    if not k or not width:
+        return
+    if in_place(x, out):  # other programs still read the row that a program writes
+        x = x.clone()
+    weights = mixing.weights_as(accumulation_dtype(x.dtype))
+    threads = consensus_threads(k, width, x.element_size(), x.device)
+    block = threads * VECTOR_BYTES // x.element_size()
+    with _on(x):
+        for align, begin, end in _cuts([x, out], width):
+            differences_kernel[(triton.cdiv(end - begin, block) * k,)](
+                x,
+                out,
+                mixing.indptr,
+                mixing.indices,
+                weights,
+                x.stride(0) // align,
+                out.stride(0) // align,
+                k,
+                begin // align,
+                end // align,
+                ALIGN=align,
+                BLOCK=block,
+                UNROLL=UNROLL,
+                **_options(threads, REGISTERS),
+            )
 
 
 def consensus(x: Tensor, starts: Tensor) -> tuple[Tensor, Tensor]:

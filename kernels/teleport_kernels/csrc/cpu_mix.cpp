@@ -4,6 +4,7 @@
 #include <dlfcn.h>
 
 #include "consensus.hpp"
+#include "differences.hpp"
 #include "mixing.hpp"
 #include "narrow.hpp"
 #include "pass.hpp"
@@ -71,6 +72,7 @@ template <class T, class A> void run(const Mix* a) {
     const bool past = a->past != 0;
     const teleport::Run how = a->pool ? teleport::run_in_pool : run_in_openmp;
     if (!width) return;
+    if (a->differences) return differences(p, a->tile, a->rows, threads, how);
     const bool equal = 2 * p.n_runs < k;  // of equal rows one is summed: that needs a tile
     const bool near = width >= P::STRIP && k * width * int64_t(sizeof(T)) <= NEAR;
     if (!equal && near && p.as_they_lie(width, past))
@@ -140,10 +142,12 @@ const teleport::Mixer* teleport_kernels_mixer() {
         },
         [](const Mix* a, const void* y, const int64_t* rows, int64_t n) {
             const auto p = pass<float, float>(a);
+            if (a->differences) return difference_rows(p, (const float*)y, rows, n);
             for (int64_t i = 0; i < n; ++i) p.sum_row((const float*)y, rows[i]);
         },
         [](const Mix* a, const int64_t* rows, int64_t n) {
             const auto p = pass<float, float>(a);
+            if (a->differences) return difference_alone(p, rows, n);
             for (int64_t i = 0; i < n; ++i) p.alone_row(rows[i]);
         },
     };

@@ -32,6 +32,7 @@ struct Mix {
     int64_t threads;
     int64_t past;  // 1: write the results past the cache
     int64_t pool;  // 1: on threads of the pool, 0: on those of OpenMP
+    int64_t differences;  // 1: as in differences.hpp, without step, source and target
 };
 
 struct Mixer {

@@ -1,0 +1,78 @@
+// Mixing by differences: out[i] = sum_j weights[i, j] * (x[j] - x[i]).
+//
+// Tiles are those of pass.hpp. The rows of a tile are copied before any result is written, so out
+// may be x. Equal rows of the matrix have different results here, so each row has its own sum.
+
+#pragma once
+
+#include "pass.hpp"
+
+namespace {
+
+// Write the columns from .. from + n - 1 of row i, which M registers hold. y has all rows, `pitch`
+// apart, and is read in whole registers.
+template <int M, class T, class A>
+TK_INLINE void difference_strip(const Pass<T, A>& p, T* to, const A* y, int64_t pitch, int64_t i,
+                                int64_t from, int64_t n) {
+    constexpr int64_t V = Wide<A>::size;
+    typename Wide<A>::Vector own[M], total[M] = {};
+    for (int v = 0; v < M; ++v) own[v] = load<A>(y + i * pitch + from + v * V, V);
+    for (int64_t e = p.indptr[i]; e < p.indptr[i + 1]; ++e) {
+        const A* const row = y + p.indices[e] * pitch + from;
+        const A w = p.weights[e];
+        for (int v = 0; v < M; ++v) total[v] = total[v] + w * (load<A>(row + v * V, V) - own[v]);
+    }
+    for (int v = 0; v < M - 1; ++v) store(to + from + v * V, total[v], V);
+    store(to + from + (M - 1) * V, total[M - 1], n - (M - 1) * V);
+}
+
+// Write n columns of row i.
+template <class T, class A>
+void difference_row(const Pass<T, A>& p, T* to, const A* y, int64_t pitch, int64_t i, int64_t n) {
+    constexpr int64_t V = Wide<A>::size;
+    constexpr int M = 4;  // sums at a time, as a single one waits for each addition
+    int64_t from = 0;
+    for (; from + M * V <= n; from += M * V) difference_strip<M>(p, to, y, pitch, i, from, M * V);
+    for (; from + V <= n; from += V) difference_strip<1>(p, to, y, pitch, i, from, V);
+    if (from < n) difference_strip<1>(p, to, y, pitch, i, from, n - from);
+}
+
+// Write n whole rows from the y of `Pass::step_row`.
+template <class A>
+void difference_rows(const Pass<A, A>& p, const A* y, const int64_t* rows, int64_t n) {
+    for (const int64_t* i = rows; i < rows + n; ++i)
+        difference_row(p, p.out + *i * p.out_stride, y, p.pitch(), *i, p.width);
+}
+
+// Write n whole rows without other neighbours: zeros, or NaN where x is not finite.
+template <class A> void difference_alone(const Pass<A, A>& p, const int64_t* rows, int64_t n) {
+    for (const int64_t* i = rows; i < rows + n; ++i) {
+        const A* const own = p.input(*i);
+        A* const to = p.out + *i * p.out_stride;
+        const bool empty = p.indptr[*i] == p.indptr[*i + 1];
+        for (int64_t c = 0; c < p.width; ++c) to[c] = empty ? 0 : own[c] - own[c];
+    }
+}
+
+// Write all tiles. tile: columns, a multiple of 64; rows: the most that a part has.
+template <class T, class A>
+void differences(const Pass<T, A>& p, int64_t tile, int64_t rows, int threads, teleport::Run how) {
+    const Tiles tiles{p.parts(rows), p.width, tile};
+    const int64_t pitch = tile + 64 / sizeof(A);  // an odd number of lines
+    const auto range = [&](int64_t, int64_t first, int64_t last) {
+        A* const copies = (A*)scratch(rows * pitch * sizeof(A));
+        for (int64_t number = first; number < last; ++number) {
+            const Tile t = tiles.at(number, first, last);
+            A* const y = copies - t.begin * pitch;
+            for (int64_t i = t.begin; i < t.end; ++i) {
+                if (i + AHEAD < t.end) p.fetch_inputs(i + AHEAD, t.from, t.n);
+                widen(y + i * pitch, p.input(i) + t.from, t.n);
+            }
+            for (int64_t i = t.begin; i < t.end; ++i)
+                difference_row(p, p.out + i * p.out_stride + t.from, y, pitch, i, t.n);
+        }
+    };
+    teleport::in_pieces(how, threads, tiles.size(), range);
+}
+
+}  // namespace
