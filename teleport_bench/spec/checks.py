@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import warnings
 from collections.abc import Callable, Iterator
 
 import numpy as np
@@ -10,7 +11,7 @@ import numpy as np
 from teleport_bench.algorithms import Algorithm
 from teleport_bench.core.ambient import default_settings
 from teleport_bench.core.errors import UserError, nearest
-from teleport_bench.core.registry import MIXINGS
+from teleport_bench.core.registry import MIXINGS, of_this_package
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.problems.base import usual_metrics
 from teleport_bench.spec.settings import (
@@ -25,6 +26,16 @@ from teleport_bench.topologies import RandomTopology
 
 Mistakes = Iterator[tuple[str, str]]
 """The key of each wrong setting, and a message."""
+
+WITHOUT_GOSSIP = {
+    "all_reduce": "it averages by an all-reduce, not by gossip",
+    "periodic": "it averages by an all-reduce in some rounds",
+    "server": "it averages at a server, not by gossip",
+}
+"""Why messages cannot be changed, by `Algorithm.communication`."""
+
+PERMISSIVE = {"lossy": True, "at_nodes": True, "fixed": False, "balanced": False}
+"""The attributes of `Algorithm` whose defaults allow a condition, with these defaults."""
 
 
 def _check_nodes(spec: Settings, method: Algorithm) -> Mistakes:
@@ -76,15 +87,25 @@ def _check_faults(spec: Settings, method: Algorithm) -> Mistakes:
         if not gossips:
             yield "away", f"{name} needs all nodes in every round: remove away"
         if not method.at_nodes:
-            fault = "keeps more than parameters, which would change at an absent node"
-            yield "away", f"{name} {fault}: remove away"
+            reason = "keeps more than parameters, or does more in a round than step and gossip"
+            yield "away", f"{name} does not support away, because it {reason}: remove away"
         if spec.remembers:
             yield "away", "the momentum of an absent node would change: remove away"
-    mixes = spec.mixing["name"] != "average"
-    exchanged = {"noise": spec.noise, "byzantine": spec.byzantine, "mixing": mixes}
-    for key in (key for key, used in exchanged.items() if used):
-        if not gossips or not method.lossy:
-            yield key, f"{name} does not gossip, so {key} would have no effect: remove it"
+    if gossips and method.lossy:
+        return
+    reason = WITHOUT_GOSSIP.get(method.communication, "it assumes that messages arrive unchanged")
+    for key in _changes_of_messages(spec):
+        yield key, f"{name} does not support {key}, because {reason}: remove {key}, or use dsgd"
+
+
+def _changes_of_messages(spec: Settings) -> list[str]:
+    """Return the keys of the settings that change messages, or the way they are averaged."""
+    used = {
+        "noise": spec.noise > 0,
+        "byzantine": spec.byzantine is not None and spec.byzantine.attack != "label_flip",
+        "mixing": spec.mixing["name"] != "average",
+    }
+    return [key for key, is_used in used.items() if is_used]
 
 
 def _check_evaluations(spec: Settings, _: Algorithm) -> Mistakes:
@@ -156,8 +177,55 @@ def _check_draws(spec: Settings, method: Algorithm) -> Mistakes:
         )
 
 
+def _check_declarations(spec: Settings, method: Algorithm) -> Mistakes:
+    """Warn of each condition that a user's algorithm only allows by default. None is a mistake."""
+    if _has_built_in_step(method):
+        return iter(())
+    conditions = [("lossy", key) for key in _changes_of_messages(spec)]
+    if spec.losing:
+        conditions.append(("lossy", "lost messages"))
+    if spec.away and method.activation == "all":
+        conditions.append(("at_nodes", "nodes that are away"))
+    if not method.graph:  # otherwise its author chose the graph
+        graphs = graphs_of(spec, method)
+        if graphs.period != 1:
+            conditions.append(("fixed", "a graph that changes from round to round"))
+        if not getattr(graphs, "balanced", True):
+            conditions.append(("balanced", "a graph on which columns of W do not sum to 1"))
+    for attribute, condition in conditions:
+        warn_if_undeclared(spec.algorithm["name"], method, attribute, condition)
+    return iter(())
+
+
+def warn_if_undeclared(name: str, method: Algorithm, attribute: str, condition: str) -> None:
+    """Warn if a user's algorithm allows a condition only by the default of an attribute.
+
+    Args:
+        name: The name of the algorithm.
+        method: The algorithm.
+        attribute: A key of `PERMISSIVE`.
+        condition: What the run has, in words.
+    """
+    owners = [method, *(kind for kind in type(method).__mro__ if kind is not Algorithm)]
+    if _has_built_in_step(method) or any(attribute in vars(owner) for owner in owners):
+        return
+    allows = PERMISSIVE[attribute]
+    warnings.warn(
+        f"teleport_bench: algorithm '{name}' does not declare whether it supports {condition}, so "
+        f"its results may be meaningless. In its class, set {attribute} = {allows} if it does, or "
+        f"{attribute} = {not allows} to refuse such runs.",
+        RuntimeWarning,
+        stacklevel=1,  # one place, so that Python shows each text once
+    )
+
+
+def _has_built_in_step(method: Algorithm) -> bool:
+    """Tell whether an algorithm steps as one of this package does, whose attributes are tested."""
+    return of_this_package(type(method)) or of_this_package(method.step)
+
+
 CHECKS = (
     *(_check_nodes, _check_steps, _check_faults),
-    *(_check_components, _check_draws, _check_evaluations),
+    *(_check_components, _check_draws, _check_evaluations, _check_declarations),
 )
 """Functions that yield the mistakes in the settings of a run, in this order."""
