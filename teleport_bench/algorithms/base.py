@@ -128,6 +128,21 @@ class Round(Protocol):
         along: the name of one of `Algorithm.relays`, to use instead of W.
         """
 
+    def differences(self, x: Tensor, *, along: str | None = None) -> Tensor:
+        """Return sum_b W[a, b] (x_b - x_a): how far a gossip moves each row.
+
+        It sends the same messages as `mix`, and equals `mix(x) - x` up to rounding. But it is
+        exactly zero where rows agree, whereas the rounded weights of a row do not sum to 1. Use it
+        for everything that a method adds up over the rounds, such as a correction or a tracker.
+
+        Args:
+            x: The rows that are sent, (rows, P).
+            along: As in `mix`.
+
+        Returns:
+            The differences, (rows, P). With a mixing rule, the rule's result minus x.
+        """
+
     def compress(self, x: Tensor) -> Tensor:
         """Return C(x_a), each row compressed by the algorithm's `compressor`. Call it once in a
         round, since another call would make the same random choices."""
@@ -142,7 +157,12 @@ class Round(Protocol):
 
 
 class Algorithm(ABC):
-    """A decentralized optimization method on rows."""
+    """A decentralized optimization method on rows.
+
+    Its attributes say what it needs and supports; docs/extend.md has a table of them. A subclass
+    outside of this package should set `lossy`, `fixed`, `balanced` and `at_nodes`: a run warns if
+    it relies on the default of one of them.
+    """
 
     label: ClassVar[str]
     """Name in tables and figures."""
@@ -151,6 +171,7 @@ class Algorithm(ABC):
     """True if runs set the number of active nodes (`active = k`)."""
 
     activation: Activation = "all"
+    """Where tokens are: "all" keeps token a at node a, "uniform" draws nodes in each round."""
 
     local_steps: int = 1
     """Number of gradients that a row takes in a round."""
@@ -182,8 +203,9 @@ class Algorithm(ABC):
     while the last holder still does."""
 
     lossy: ClassVar[bool] = True
-    """True if messages of the gossip may be lost: their weight then stays with the receiver's own
-    value, which is only valid if a method mixes one kind of values."""
+    """True if messages of the gossip may be lost or changed: by `message_loss`, `bursts`, `noise`,
+    Byzantine nodes that lie, or a `mixing` rule. The weight of a lost message stays with the
+    receiver's own value, which is only valid if a method mixes one kind of values."""
 
     balanced: ClassVar[bool] = False
     """True if the columns of W must sum to 1, as its rows do."""

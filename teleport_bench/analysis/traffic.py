@@ -33,11 +33,13 @@ SOON = 3
 
 class Gossip(NamedTuple):
     """A mix, which sends rows to neighbours. along: one of `Algorithm.relays`, or W if None. size:
-    the bytes of a row. compressed: whether `Round.compress` returned the rows."""
+    the bytes of a row. compressed: whether `Round.compress` returned the rows. differences: whether
+    it is a call of `Round.differences`."""
 
     along: str | None
     size: int
     compressed: bool
+    differences: bool = False
 
 
 Gossips = Sequence[Gossip]  # the gossips of one round
@@ -99,6 +101,11 @@ class Outline:
         compressed = direction is None and hasattr(x, "is_compressed")
         self.gossips.append(Gossip(along, self._sizes[compressed], compressed))
         return self.gradient()
+
+    def differences(self, x: Tensor, *, along: str | None = None) -> Tensor:
+        result = self.mix(x, along=along)
+        self.gossips[-1] = self.gossips[-1]._replace(differences=True)
+        return result
 
     def sgd_mix(
         self, x: Tensor, grad: Tensor, _: Tensor | None, *, along: str | None = None

@@ -31,6 +31,7 @@ from teleport_bench.distributed.tokens import (
 from teleport_bench.distributed.wire import Receive, Wire, expect, send
 from teleport_bench.engine.context import Context, Exchange
 from teleport_bench.engine.native import NativeEngine
+from teleport_bench.spec.checks import warn_if_undeclared
 
 Ints = NDArray[np.int64]
 
@@ -99,6 +100,8 @@ class Nodes:
             raise UserError(
                 'noise, Byzantine nodes and mixing rules need form = "simple", got "fused": set it'
             )
+        if self.fused:
+            warn_if_undeclared(spec.algorithm["name"], method, "at_nodes", 'form = "fused"')
         graphs = self.run.graphs_before_losses
         self.traffic = Traffic(gossips_of(graphs), graphs.period, graphs.size, fused=self.fused)
         self._calls = Calls(self.run, linear=own_step is None)
@@ -172,13 +175,18 @@ class Nodes:
         """Compute round t for the tokens of this process."""
         mixes, made = len(self._calls.of(t)), 0
 
-        def gossip(x: Tensor, sent: Tensor, mixing: tk.Mixing) -> Tensor:
+        def gossip(x: Tensor, sent: Tensor, mixing: tk.Mixing, differences: bool) -> Tensor:
             nonlocal made
             made += 1
+            if differences and self.fused and made == mixes:
+                raise UserError(
+                    f"a step of '{self.spec.algorithm['name']}' ends with r.differences, which "
+                    'the next holders cannot compute: set at_nodes = False, or form = "simple"'
+                )
             if made > self._gossips(t):
                 return x  # the next holders compute this mix, or it is refused below
             self._barrier()
-            mixed = self._gossip(t, made, tokens, x, sent, mixing)
+            mixed = self._gossip(t, made, tokens, x, sent, mixing, differences=differences)
             self._barrier()
             return mixed
 
@@ -249,7 +257,9 @@ class Nodes:
         if self.wire.rank not in tokens:
             return None
         tags = self._tag(number, 0), self._tag(number, 0) + 1
-        return AllReduce(self.wire, tokens, self.run.problem.n_params, tags)
+        differences = self._calls.of(t)[number - 1].differences
+        n_params = self.run.problem.n_params
+        return AllReduce(self.wire, tokens, n_params, tags, differences=differences)
 
     def _tag(self, number: int, token: int) -> int:
         """Number the messages of a token in one phase of all rounds, which arrive in order; tags
@@ -277,12 +287,20 @@ class Nodes:
                 self.sent += send(self.wire, int(to), self._tag(number, int(token)), *message)
 
     def _gossip(
-        self, t: int, number: int, tokens: Ints, x: Tensor, sent: Tensor, mixing: tk.Mixing
+        self,
+        t: int,
+        number: int,
+        tokens: Ints,
+        x: Tensor,
+        sent: Tensor,
+        mixing: tk.Mixing,
+        *,
+        differences: bool,
     ) -> Tensor:
         """Return the rows of W x for these tokens, or the result of the run's mixing rule.
 
         sent: the messages that neighbours receive; they differ from x if the run has noise or
-        Byzantine nodes.
+        Byzantine nodes. differences: return how far the gossip moves the rows instead.
         """
         if reduce := self._expected[t][number].all_reduce:
             out, size = reduce(sent, mixing)
@@ -296,7 +314,7 @@ class Nodes:
             if compressor:
                 row = compressor.unpack(row, x.shape[1], self._key(t, token))[None]
             rows[token] = row
-        return mixed(rows, tokens, mixing, x, self.context.exchange)
+        return mixed(rows, tokens, mixing, x, self.context.exchange, differences=differences)
 
     def _handed_on(self, t: int, tokens: Ints, x: Tensor) -> Tensor:
         """Return the rows that the last holders of these tokens send on; Byzantine nodes lie."""
@@ -351,18 +369,21 @@ def mixed(
     mixing: tk.Mixing,
     own: Tensor | None = None,
     exchange: Exchange | None = None,
+    *,
+    differences: bool = False,
 ) -> Tensor:
     """Return sum_b W[a, b] x_b for these tokens a, with the same bits as in the whole product W x.
 
     rows: x_b, (1, P), of all b that they need. own: the tokens' own rows, (tokens, P). exchange: a
-    rule that replaces the weighted sum.
+    rule that replaces the weighted sum. differences: mix x_b - x_a instead of x_b.
     """
     known = sorted(rows)
     part, places = _part(mixing, tuple(known), tuple(tokens.tolist()))
     sent = torch.cat([rows[token] for token in known])
     if exchange is None or own is None:
-        return tk.gossip_mix(sent, part)[places]
-    return exchange.received(sent.index_copy(0, places, own), sent, part)[places]
+        return tk.gossip_mix(sent, part, differences=differences)[places]
+    before = sent.index_copy(0, places, own)
+    return exchange.received(before, sent, part, differences=differences)[places]
 
 
 @functools.lru_cache(maxsize=256)

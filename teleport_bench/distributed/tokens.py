@@ -25,8 +25,9 @@ from teleport_bench.engine.round import TorchEngine, TorchRound
 from teleport_bench.problems.base import Member
 from teleport_bench.spec.run import Run
 
-Exchanged = Callable[[Tensor, Tensor, tk.Mixing], Tensor]
-"""A gossip: rows of this process, their messages, (rows here, P), and W on all tokens -> rows."""
+Exchanged = Callable[[Tensor, Tensor, tk.Mixing, bool], Tensor]
+"""A gossip: rows of this process, their messages, (rows here, P), W on all tokens, and whether it
+mixes differences -> rows."""
 
 OwnStep = Callable[[Tensor, Tensor], Tensor]
 """x and gradient, (1, P) each -> x after a step, by a caller's own optimiser."""
@@ -80,13 +81,18 @@ class LocalRound(TorchRound):
             x = self.own_step(x, step["grad"])
         elif step:
             x = super()._mix(x, own, **step)
-        return x if mixing is own else self.gossip(x, x, mixing)
+        return x if mixing is own else self.gossip(x, x, mixing, False)
+
+    def _differences(self, x: Tensor, mixing: tk.Mixing) -> Tensor:
+        return self.gossip(x, x, mixing, True)
 
     def _moved(self, x: Tensor) -> Tensor:
         return x  # the row that arrives comes from its last holder
 
-    def _received(self, own: Tensor, sent: Tensor, mixing: tk.Mixing) -> Tensor:
-        return self.gossip(own, sent, mixing)
+    def _received(
+        self, own: Tensor, sent: Tensor, mixing: tk.Mixing, *, differences: bool = False
+    ) -> Tensor:
+        return self.gossip(own, sent, mixing, differences)
 
 
 class LocalNativeRound(LocalRound, NativeRound):
@@ -123,13 +129,22 @@ class AllReduce:
     Each process adds up its part of the columns of all rows, in their order as a gossip does, and
     sends the sum to all. For n processes with one row each, 2 (n-1) rows are sent in all, as in a
     ring, but with two latencies instead of 2 (n-1). tokens: the rows of each process that has any,
-    ascending. tags: two unused tags.
+    ascending. tags: two unused tags. differences: mix differences, so that each row has its own
+    sum, which is only sent to its process.
     """
 
     def __init__(
-        self, wire: Wire, tokens: dict[int, list[int]], n_params: int, tags: tuple[int, int]
+        self,
+        wire: Wire,
+        tokens: dict[int, list[int]],
+        n_params: int,
+        tags: tuple[int, int],
+        *,
+        differences: bool = False,
     ) -> None:
         self._wire, self._tokens, self._tags = wire, tokens, tags
+        self._differences = differences
+        n_sums = len(tokens[wire.rank]) if differences else 1
         n = len(tokens)
         self._parts = {
             process: slice(n_params * i // n, n_params * (i + 1) // n)
@@ -140,7 +155,7 @@ class AllReduce:
         for p in self._others:
             rows = torch.empty(len(tokens[p]), self._width(wire.rank))
             self._rows[p] = expect(wire, p, tags[0], rows)
-            self._sums[p] = expect(wire, p, tags[1], torch.empty(self._width(p)))
+            self._sums[p] = expect(wire, p, tags[1], torch.empty(n_sums, self._width(p)))
 
     def __call__(self, x: Tensor, mixing: tk.Mixing) -> tuple[Tensor, int]:
         """Return this process's rows of W x, and the number of bytes sent. x: (own rows, P)."""
@@ -150,10 +165,11 @@ class AllReduce:
         part[self._tokens[self._wire.rank]] = x[:, self._parts[self._wire.rank]]
         for process, receive in self._rows.items():
             (part[self._tokens[process]],) = receive()
-        total = tk.gossip_mix(part, mixing)[0]
-        sent += sum(send(wire, p, tags[1], total) for p in self._others)
+        mixed = tk.gossip_mix(part, mixing, differences=self._differences)
+        sums = {p: mixed[rows if self._differences else [0]] for p, rows in self._tokens.items()}
+        sent += sum(send(wire, p, tags[1], sums[p]) for p in self._others)
         out = torch.empty_like(x)
-        out[:, self._parts[self._wire.rank]] = total
+        out[:, self._parts[self._wire.rank]] = sums[wire.rank]
         for process, receive in self._sums.items():
             (out[:, self._parts[process]],) = receive()
         return out, sent

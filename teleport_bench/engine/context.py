@@ -77,9 +77,11 @@ class Exchange:
             x = torch.where(self.liars[node][:, None], self.byzantine.lie(x), x)
         return x + self.noise * draws.noise(t, number, x.shape[1]) if self.noise else x
 
-    def received(self, own: Tensor, sent: Tensor, W: Mixing) -> Tensor:
+    def received(
+        self, own: Tensor, sent: Tensor, W: Mixing, *, differences: bool = False
+    ) -> Tensor:
         """Return the rows after the gossip, (rows, P): see `mixing.mixed`."""
-        return mixed(self.rule, own, sent, W)
+        return mixed(self.rule, own, sent, W, differences=differences)
 
 
 @dataclass(frozen=True, eq=False)

@@ -67,6 +67,14 @@ class NativeRound(TorchRound):
             self._make(native.Call(cpu.function(), arguments, "mix", operands))
             return out
 
+    def _differences(self, x: Tensor, mixing: tk.Mixing) -> Tensor:
+        with unwatched():
+            out = self._buffers.take()
+            operands = self._buffers.alias(x), mixing, self._buffers.alias(out)
+            arguments = cpu.arguments(*operands, pool=self._engine.threads, differences=True)
+            self._make(native.Call(cpu.function(), arguments, "mix", operands))
+            return out
+
     def _combine(self, terms: list[tuple[float | Rate, Tensor]]) -> Tensor:
         with unwatched():
             alias, out = self._buffers.alias, self._buffers.take()

@@ -100,6 +100,16 @@ class TorchRound:
             step = {"grad": direction, "weight_decay": 0.0}
         return self._exchange(x, mixing, **step)
 
+    def differences(self, x: Tensor, *, along: str | None = None) -> Tensor:
+        mixing = self._matrix(along=along)
+        self._own = self._own and along is not None
+        x = self._context.rows("the x of r.differences", x)
+        if self._context.exchange is None:
+            return self._differences(x, mixing)
+        self._mixes += 1
+        sent = self._sent(x, self._node, self._mixes)
+        return self._received(x, sent, mixing, differences=True)
+
     def compress(self, x: Tensor) -> Tensor:
         compressor = self._context.run.algorithm.compressor
         if compressor is None:
@@ -188,11 +198,13 @@ class TorchRound:
         with context.phases("mix"):
             return context.exchange.sent(x, node, context.draws, self._t, number)
 
-    def _received(self, own: Tensor, sent: Tensor, mixing: tk.Mixing) -> Tensor:
-        """Return the rows after a gossip with these messages."""
+    def _received(
+        self, own: Tensor, sent: Tensor, mixing: tk.Mixing, *, differences: bool = False
+    ) -> Tensor:
+        """Return the rows after a gossip with these messages, or how far it moves them."""
         assert self._context.exchange is not None
         with self._context.phases("mix"):
-            return self._context.exchange.received(own, sent, mixing)
+            return self._context.exchange.received(own, sent, mixing, differences=differences)
 
     # What follows is computed here in torch, and otherwise by other engines.
 
@@ -221,6 +233,11 @@ class TorchRound:
                 return tk.gossip_mix(x, mixing, out=out)
             lr = at(self._context.draws.lr, self._i)
             return tk.sgd_mix(x, mixing=mixing, lr=lr, out=out, **step)
+
+    def _differences(self, x: Tensor, mixing: tk.Mixing) -> Tensor:
+        """sum_b W[a, b] (x_b - x_a) for each row a."""
+        with self._context.phases("mix"):
+            return tk.gossip_mix(x, mixing, differences=True)
 
     def _compress(self, compressor: Compressor, x: Tensor) -> Tensor:
         context = self._context

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from abc import ABC, abstractmethod
 from itertools import combinations
 
@@ -10,7 +11,7 @@ from pydantic import NonNegativeInt, PositiveFloat, PositiveInt
 from torch import Tensor
 
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.registry import MIXINGS
+from teleport_bench.core.registry import MIXINGS, of_this_package
 from teleport_kernels import Mixing
 
 CHUNK = 2**17
@@ -35,12 +36,24 @@ class MixingRule(ABC):
         """
 
 
-def mixed(rule: MixingRule, own: Tensor, sent: Tensor, W: Mixing) -> Tensor:
+def mixed(
+    rule: MixingRule, own: Tensor, sent: Tensor, W: Mixing, *, differences: bool = False
+) -> Tensor:
     """Return the new rows if row a receives sent[b] from each b != a with W[a, b] > 0.
 
-    own, sent: (rows, P). A row without entries in W does not change.
+    Args:
+        rule: Combines the values that a row has.
+        own: The rows before the gossip, (rows, P).
+        sent: Their messages, (rows, P).
+        W: The weights. A row without entries does not change.
+        differences: Return how far each row moves instead.
+
+    Returns:
+        The new rows or their changes, (rows, P).
     """
-    out, received = own.clone(), W.weights > 0  # lost messages have weight 0
+    out = torch.zeros_like(own) if differences else own.clone()
+    combine = functools.partial(_change, rule) if differences else rule.combine
+    received = W.weights > 0  # lost messages have weight 0
     row, col, weight = W.rows[received], W.indices[received], W.weights[received].to(own.dtype)
     degrees = torch.bincount(row, minlength=W.n_rows)
     first = degrees.cumsum(0) - degrees
@@ -53,8 +66,19 @@ def mixed(rule: MixingRule, own: Tensor, sent: Tensor, W: Mixing) -> Tensor:
             values = sent[col[entry]]
             home = col[entry] == rows[:, None]
             values[home] = own[rows[home.any(1)]]
-            out[rows] = rule.combine(own[rows], values, weight[entry])
+            out[rows] = combine(own[rows], values, weight[entry])
     return out
+
+
+def _change(rule: MixingRule, own: Tensor, values: Tensor, weights: Tensor) -> Tensor:
+    """Return `rule.combine` minus the rows' own values.
+
+    The built-in rules commute with a shift of all values. So they combine the differences, and
+    equal values give exactly zero. A user's rule may depend on the values themselves.
+    """
+    if of_this_package(type(rule)):
+        return rule.combine(torch.zeros_like(own), values - own[:, None], weights)
+    return rule.combine(own, values, weights) - own
 
 
 def weighted_sum(values: Tensor, weights: Tensor) -> Tensor:

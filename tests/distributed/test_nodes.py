@@ -11,6 +11,7 @@ from watched import WatchedFleet
 
 import teleport_bench as tb
 from teleport_bench import native
+from teleport_bench.algorithms.d2 import D2
 from teleport_bench.analysis.simulate import simulate
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.errors import UserError
@@ -97,6 +98,54 @@ def test_byzantine_nodes_noise_and_rules_work_as_in_the_simulator(together: Toge
         assert sent_as_simulated(together, spec, 3, "simple")
     with pytest.raises(UserError, match='need form = "simple"'):
         together(lambda wire: begin(spec, wire, form="fused"), 2)
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"message_loss": 0.3},
+        {"noise": 0.1, "byzantine": {"share": 0.4}},
+        {"mixing": "trimmed_mean", "topology": "complete"},
+    ],
+    ids=lambda given: next(iter(given)),
+)
+def test_differences_under_conditions_are_the_simulator_s(
+    given: dict[str, Any], together: Together
+) -> None:
+    assert sent_as_simulated(together, a_run("gradient_tracking", **given), 3, "simple")
+
+
+def test_differences_in_an_all_reduce_and_in_the_fused_form(
+    together: Together, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ALGORITHMS, "_entries", ALGORITHMS._entries.copy())
+
+    @ALGORITHMS.register("reduced")
+    class Reduced(D2):
+        """D^2 by an all-reduce."""
+
+        graph = "complete"
+        communication = "all_reduce"
+
+    @ALGORITHMS.register("moving")
+    class Moving(tb.Algorithm):
+        """Tokens that move, and a step that ends with differences."""
+
+        label = "Moving"
+        activation = "uniform"
+
+        def step(self, state: Any, r: Any) -> Any:
+            return {"x": r.differences(r.fetch(state["x"]))}
+
+    spec = a_run("reduced")
+    counted = simulate(spec, Network(), [spec.rounds]).total_bytes[0]
+    assert sent_as_simulated(together, spec, 5, "simple") == counted
+    assert sent_as_simulated(together, spec, 2, "simple")
+    with (
+        pytest.warns(RuntimeWarning, match='does not declare whether it supports form = "fused"'),
+        pytest.raises(UserError, match=r"ends with r\.differences"),
+    ):
+        sent_as_simulated(together, a_run("moving"), 1, "fused")
 
 
 def test_processes_with_several_nodes_make_the_simulator_s_record(

@@ -180,7 +180,7 @@ def test_metrics_omit_the_models_of_byzantine_nodes(method: dict[str, Any], comp
         found = outcomes[i].curves
         for name in ("test_accuracy", "test_accuracy_rows", "validation_accuracy"):
             assert found[name][-1] == pytest.approx(float(expected[name]), abs=0.003), name
-        distance = ((x - x.mean(0)) ** 2).sum(1).mean()
+        distance = x.double().var(0, correction=0).sum()
         assert found["consensus"][-1] == pytest.approx(float(distance), rel=1e-4)
 
 
@@ -201,15 +201,40 @@ def test_conditions_without_effect_do_not_change_the_id() -> None:
         ({"mixing": "krum"}, "krum needs 5 values, but a node on 'ring' has only 3"),
         (
             {"mixing": "median", "algorithm": "allreduce"},
-            "allreduce does not gossip, so mixing would have no effect",
+            "allreduce does not support mixing, because it averages by an all-reduce",
         ),
-        ({"noise": 0.1, "algorithm": "relaysgd"}, "relaysgd does not gossip"),
+        ({"noise": 0.1, "algorithm": "relaysgd"}, "relaysgd does not support noise"),
         ({"byzantine": {"share": 0.1, "attack": "label_flip", "scale": 2}}, "scale has no effect"),
     ],
 )
 def test_settings_without_effect_are_refused(given: dict[str, Any], words: str) -> None:
     with pytest.raises(ValidationError, match=words):
         a_run(**given)
+
+
+class Halved(Average):
+    """A user's rule that does not commute with a shift."""
+
+    def combine(self, own: Any, values: Any, weights: Any) -> Any:
+        return super().combine(own, values, weights) / 2
+
+
+@pytest.mark.parametrize("name", [*MIXINGS.names(), "halved"])
+def test_differences_are_the_change_that_a_rule_makes(name: str) -> None:
+    rule = Halved() if name == "halved" else MIXINGS.build(MIXINGS.resolve(name))
+    rng = torch.Generator().manual_seed(0)
+    dense = torch.rand(7, 7, generator=rng, dtype=torch.float64)
+    dense[0, 1:] = 0  # too few values for most rules
+    W = tk.Mixing.from_dense(dense / dense.sum(1, keepdim=True))
+    own, sent = torch.randn(2, 7, 5, generator=rng, dtype=torch.float64) + 3
+    expected = mixed(rule, own, sent, W) - own
+    torch.testing.assert_close(mixed(rule, own, sent, W, differences=True), expected)
+    equal = own[:1].float().repeat(7, 1)
+    assert name == "halved" or not mixed(rule, equal, equal, W, differences=True).any()
+    if name == "average":
+        x = own.float()
+        found = mixed(rule, x, x, W, differences=True)
+        assert torch.equal(found, tk.gossip_mix(x, W, differences=True))
 
 
 def test_quadratics_have_no_labels_to_flip() -> None:
