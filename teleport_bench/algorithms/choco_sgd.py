@@ -2,6 +2,7 @@
 
 from typing import Annotated
 
+import torch
 from pydantic import Field
 from torch import Tensor
 
@@ -18,8 +19,10 @@ class ChocoSGD(Algorithm):
       h_i <- h_i + q_i                                      their copy of y_i
       x_i <- y_i + gamma sum_j W_ij (h_j - h_i)             gamma = `consensus_lr`
 
-    The numbers that C omits stay in y_i - h_i and are sent later: error feedback. A node keeps s_i
-    = sum_j W_ij h_j in place of all h_j, so that W q is mixed; W must be the same in every round.
+    The numbers that C omits stay in y_i - h_i and are sent later: error feedback. In place of all
+    h_j, a node keeps its pull, sum_j W_ij (h_j - h_i), and adds the differences of q to it; W must
+    be the same in every round. In place of h_i it keeps its lead, x_i - h_i. Both are small, so
+    that float32 loses none of the small q, and the nodes do not drift.
     All nodes start from the same x, which is h_i as well (the paper starts from 0). Without
     compression (top_k with share = 1) and with gamma = 1 it is D-SGD. With momentum the buffer
     stays at its node. Source: Koloskova, Stich and Jaggi 2019, in the form of their Algorithm 6.
@@ -38,11 +41,15 @@ class ChocoSGD(Algorithm):
         self.compressor, self.gamma = COMPRESSORS.build(compressor), consensus_lr
 
     def start(self, x: Tensor, *, momentum: bool) -> State:
-        return super().start(x, momentum=momentum) | {"h": x, "s": x}
+        zeros = {"lead": torch.zeros_like(x), "pull": torch.zeros_like(x)}
+        return super().start(x, momentum=momentum) | zeros
 
     def step(self, state: State, r: Round) -> State:
-        x, h, s, gamma = state["x"], state["h"], state["s"], self.gamma
+        x = state["x"]
         y = r.sgd_step(x, r.gradient(x), state.get("momentum"))
-        q = r.compress(r.combine((1, y), (-1, h)))
-        h, s = r.combine((1, h), (1, q)), r.combine((1, s), (1, r.mix(q)))
-        return state | {"x": r.combine((1, y), (gamma, s), (-gamma, h)), "h": h, "s": s}
+        unsent = r.combine((1, y), (-1, x), (1, state["lead"]))  # y - h
+        q = r.compress(unsent)
+        pull = r.combine((1, state["pull"]), (1, r.differences(q)))
+        new = r.combine((1, y), (self.gamma, pull))
+        lead = r.combine((1, new), (-1, y), (1, unsent), (-1, q))
+        return state | {"x": new, "lead": lead, "pull": pull}

@@ -1,5 +1,6 @@
 """DCD-PSGD."""
 
+import torch
 from torch import Tensor
 
 from teleport_bench.algorithms.base import Algorithm, Round, State
@@ -12,10 +13,10 @@ class DCD(Algorithm):
 
       x_i <- x_i + C(sum_j W_ij x_j - eta grad F_i(x_i) - x_i)
 
-    So all neighbours have the exact x_i. A node keeps s_i = sum_j W_ij x_j, to which W C(..) is
-    added; W must be the same in every round. There is no error feedback: if C is not precise
-    enough, the method diverges. Without compression (top_k with share = 1) it is D-SGD that
-    combines first and then adapts. Source: Tang, Gan, Zhang, Zhang and Liu 2018.
+    So all neighbours have the exact x_i. A node keeps its pull, sum_j W_ij (x_j - x_i), and adds
+    the differences of C(..) to it; W must be the same in every round. There is no error feedback:
+    if C is not precise enough, the method diverges. Without compression (top_k with share = 1) it
+    is D-SGD that combines first and then adapts. Source: Tang, Gan, Zhang, Zhang and Liu 2018.
     """
 
     label = "DCD-PSGD"
@@ -30,10 +31,11 @@ class DCD(Algorithm):
         self.compressor = COMPRESSORS.build(compressor)
 
     def start(self, x: Tensor, *, momentum: bool) -> State:
-        return {"x": x, "s": x}
+        return {"x": x, "pull": torch.zeros_like(x)}
 
     def step(self, state: State, r: Round) -> State:
-        x, s = state["x"], state["s"]
+        x, pull = state["x"], state["pull"]
         g = r.decayed(r.gradient(x), x)
-        q = r.compress(r.combine((1, s), (-r.lr, g), (-1, x)))
-        return {"x": r.combine((1, x), (1, q)), "s": r.combine((1, s), (1, r.mix(q)))}
+        q = r.compress(r.combine((1, pull), (-r.lr, g)))
+        pull = r.combine((1, pull), (1, r.differences(q)))
+        return {"x": r.combine((1, x), (1, q)), "pull": pull}

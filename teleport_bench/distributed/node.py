@@ -14,8 +14,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+import teleport_kernels as tk
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.files import write_atomically
+from teleport_bench.distributed.earlier import upgrade_state
 from teleport_bench.distributed.nodes import Nodes
 from teleport_bench.distributed.wire import PATIENCE, TorchWire, Wire, World, expect, send
 from teleport_bench.engine.fleet import Fleet
@@ -27,6 +29,9 @@ ENDLESS = 2**30
 
 KEPT = 2
 """Checkpoints of a process: when one dies, some may have written a later one than others."""
+
+FORMAT = 2
+"""Number of the layout of a checkpoint. Those of version 0.2 have none."""
 
 UP, DOWN = 0, 1
 """Tags of the messages between rounds, to process 0 and back."""
@@ -118,7 +123,7 @@ class Node:
                 theirs = torch.from_numpy(processes == process)
                 like = rows[theirs]
                 rows[theirs] = self._received(process, like) if process else self._state["x"]
-            mean = rows.mean(0)
+            mean, _ = tk.consensus(rows)
         self._load(self._from_first(mean))
 
     def close(self) -> None:
@@ -194,6 +199,7 @@ class Node:
         assert self._folder is not None
         content = io.BytesIO()
         checkpoint = {
+            "format": FORMAT,
             "settings": self._settings,
             "state": state,
             "module": self.module.state_dict(),
@@ -230,6 +236,8 @@ class Node:
         if self.optimizer:
             self.optimizer.load_state_dict(checkpoint["optimizer"])
         state: dict[str, Tensor] = checkpoint["state"]
+        if "format" not in checkpoint:
+            return upgrade_state(self._nodes.spec.algorithm["name"], state)
         return state
 
 

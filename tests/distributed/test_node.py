@@ -97,6 +97,45 @@ def test_mistakes_are_explained(monkeypatch: pytest.MonkeyPatch) -> None:
         tb.Node(module, lr=0.1)
 
 
+def test_the_average_is_summed_in_float64(together: Together) -> None:
+    def averaged(wire: Any) -> float:
+        module = line()
+        slopes = [2.0**24, 1.0, 1.0, -(2.0**24)]
+        node = tb.Node(module, wire=wire, lr=0.0)
+        node._state["x"][0, 0] = slopes[wire.rank]
+        node.average()
+        return module.weight.item()
+
+    assert together(averaged, 4) == [0.5] * 4
+
+
+EARLIER_STATES: dict[str, Callable[..., dict[str, torch.Tensor]]] = {
+    "d2": lambda x, c: {"x": x, "z": x + c},
+    "dcd": lambda x, pull: {"x": x, "s": x + pull},
+    "choco_sgd": lambda x, lead, pull: {"x": x, "h": x - lead, "s": x - lead + pull},
+    "gradient_tracking": lambda x, mixed_y, g, **_: {"x": x, "mixed_y": mixed_y, "g": g},
+}
+"""The tensors that version 0.2 kept, from the present ones."""
+
+
+@pytest.mark.parametrize("name", EARLIER_STATES)
+def test_earlier_checkpoints_resume(name: str, together: Together, tmp_path: Path) -> None:
+    def train(wire: Any) -> float:
+        module = line()
+        node = tb.Node(module, wire=wire, algorithm=name, lr=0.1, checkpoints=tmp_path, every=4)
+        while node.round < 7:
+            node.step(towards(module, wire.rank**2))
+        return module.weight.item()
+
+    expected = together(train, 5)
+    for path in tmp_path.glob("*.pt"):
+        checkpoint = torch.load(path, weights_only=True)
+        del checkpoint["format"]
+        checkpoint["state"] = EARLIER_STATES[name](**checkpoint["state"])
+        torch.save(checkpoint, path)
+    assert together(train, 5) == pytest.approx(expected, rel=1e-5)
+
+
 def test_a_lost_neighbour_causes_an_error_at_once(together: Together) -> None:
     def train(wire: Any) -> None:
         module = line()

@@ -169,8 +169,8 @@ def test_a_single_run_is_tried_if_half_of_the_estimate_fits(
         ({}, 4),
         ({"momentum": 0.9}, 5),
         ({"algorithm": {"name": "local_sgd", "local_steps": 3}}, 5),
-        ({"algorithm": "d2"}, 7),
-        ({"algorithm": "gradient_tracking"}, 10),
+        ({"algorithm": "d2"}, 8),
+        ({"algorithm": "gradient_tracking"}, 14),
     ],
 )
 def test_the_estimated_rows_of_a_round_equal_those_of_the_engine(
