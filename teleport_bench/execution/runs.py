@@ -19,7 +19,7 @@ import torch
 from teleport_bench import native
 from teleport_bench.core import trace
 from teleport_bench.core.ambient import default_settings
-from teleport_bench.core.errors import UserError, counted, nearest
+from teleport_bench.core.errors import UserError, brief, counted, nearest
 from teleport_bench.core.machine import cores
 from teleport_bench.core.registry import refresh_versions, used_versions
 from teleport_bench.engine.fleet import Fleet, Tick, fleet_bytes, group
@@ -76,6 +76,7 @@ def run_fleet(
     device, invalid settings or a problem that does not exist for these nodes.
     """
     refresh_versions()
+    _check_on_tick(on_tick)
     check_keep(keep)
     wanted = _validated(specs)
     distinct = list({spec.id: spec for spec in wanted}.values())
@@ -110,6 +111,18 @@ def run_fleet(
             ended = f"{len(distinct) - len(left)} of {counted(len(distinct), 'run')} had finished"
             print(f"interrupted: {ended}, the others have their curves so far", file=sys.stderr)
     return [records[spec.id] for spec in wanted]
+
+
+def _check_on_tick(on_tick: object) -> None:
+    """Refuse what cannot be called, such as the mode that is the third argument of `run`."""
+    if callable(on_tick):
+        return
+    is_mode = isinstance(on_tick, str) and on_tick in COMPILE_MODES
+    remedy = f'write compile="{on_tick}"' if is_mode else "leave it out, or pass a function"
+    raise UserError(
+        f"on_tick, the third argument of run_fleet, must be a function, got {brief(on_tick)}: "
+        f"{remedy}"
+    )
 
 
 def _interrupted(
