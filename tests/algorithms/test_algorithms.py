@@ -20,7 +20,7 @@ from teleport_bench.algorithms import Rate, State
 from teleport_bench.analysis.simulate import simulate
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.registry import ALGORITHMS
+from teleport_bench.core.registry import ALGORITHMS, of_this_package
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.engine.cuda_graphs import GraphEngine
 from teleport_bench.engine.fleet import Fleet
@@ -414,7 +414,7 @@ def qg_dsgdm(c: Case) -> list[Array]:
 VARIANTS = [
     pytest.param(name, settings, id=f"{name}-{'-'.join(settings) or 'plain'}")
     for name in NAMES
-    if name in LOOPS
+    if of_this_package(COMPONENTS[name])
     for moving in ({"momentum": 0.7} if name in MOMENTUM else {},)
     for settings in (
         {"weight_decay": 0.2},
@@ -430,6 +430,8 @@ VARIANTS = [
 def test_every_algorithm_follows_its_equation(name: str, settings: Any, compiled: bool) -> None:
     """On differing nodes and a directed graph, with noise, under a falling step size, node by node
     in float64."""
+    if name not in LOOPS:
+        pytest.fail(f'add a loop for {name} to LOOPS: its equation in NumPy, @loop_of("{name}")')
     falling = {"name": "cosine", "warmup": 3, "final": 0.2}
     run = spec(name, **{"topology": "exponential", "rounds": 12, "schedule": falling} | settings)
     if "compressor" in run.algorithm:
@@ -462,7 +464,7 @@ def test_engines_agree_and_rounds_are_replayed_and_captured(name: str) -> None:
     assert fleet.rounds.tapes
     assert [o.curves for o in Fleet([run], compiled=True, replay=False).advance()] == [replayed]
     (in_torch,) = curves(run)
-    if name in ("dsgd", "gradient_tracking", "teleportation"):
+    if name in ("d2", "dsgd", "gradient_tracking", "teleportation"):
         graphed = Fleet([run])
         graphed.rounds = GraphEngine(graphed.context)
         assert [o.curves for o in graphed.advance()] == [in_torch]
@@ -480,7 +482,7 @@ def test_a_step_size_of_zero_changes_nothing(name: str) -> None:
         run = run.varied(algorithm=run.algorithm | HALF)
     (still,) = curves(run, compiled=FAST)
     gap = np.array(still["objective_gap"])
-    # W's rows sum to 1 up to rounding, and D^2 goes on with the velocity of the last round
+    # W's rows sum to 1 up to rounding, and a momentum may add up the errors
     np.testing.assert_allclose(gap, gap[0], rtol=ROUNDS**2 * 4 * 2**-24)
     assert max(still["consensus"]) < 1e-8
 
