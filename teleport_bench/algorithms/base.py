@@ -95,6 +95,33 @@ class Round(Protocol):
     def linear(self) -> bool:
         """Whether the mean of several steps equals a step along the mean gradient, as with SGD."""
 
+    @property
+    def uneven(self) -> bool:
+        """Whether nodes have different weights w_i, and either take several local steps or report
+        to a server. `unweighted` and `weighted` then move the weight from the gradients to the
+        result of the steps; otherwise they change nothing."""
+
+    def unweighted(self, grad: Tensor) -> Tensor:
+        """Remove the weight of the holder from a gradient.
+
+        Args:
+            grad: A result of `gradient`, w_i grad F_i.
+
+        Returns:
+            grad F_i, for `sgd_step`.
+        """
+
+    def weighted(self, x: Tensor, y: Tensor) -> Tensor:
+        """Weight the movement of local steps along unweighted gradients.
+
+        Args:
+            x: The rows before the steps.
+            y: The rows after them.
+
+        Returns:
+            x + w_i (y - x). With a server, w_i is divided by its mean over the active nodes.
+        """
+
     def fetch(self, state: Fetched) -> Fetched:
         """Fetch the state of token a from the node that held it in the last round.
 
@@ -268,7 +295,18 @@ class Algorithm(ABC):
 
     def descend(self, x: Tensor, momentum: Tensor | None, r: Round) -> Tensor:
         """Take the round's `local_steps` steps from x, each on a fresh batch, and mix after the
-        last one."""
+        last one.
+
+        The weight of a node multiplies its whole movement: on each gradient, it would only change
+        the step size with which the node approaches its own minimum. But a momentum that travels
+        has gradients of several nodes, so these keep their weights.
+        """
+        moves = self.activation != "all" and self.momentum_buffer == "travels"
+        if r.uneven and (momentum is None or not moves):
+            y = x
+            for h in range(self.local_steps):
+                y = r.sgd_step(y, r.unweighted(r.gradient(y, h)), momentum)
+            return r.mix(r.weighted(x, y))
         last = self.local_steps - 1
         for h in range(last):
             x = r.sgd_step(x, r.gradient(x, h), momentum)

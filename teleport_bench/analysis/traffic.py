@@ -54,6 +54,7 @@ class Outline:
     """
 
     lr = Rate()
+    uneven = False  # weights change no message
 
     def __init__(
         self,
@@ -114,6 +115,12 @@ class Outline:
 
     def fetch(self, state: Fetched) -> Fetched:
         return state
+
+    def unweighted(self, grad: Tensor) -> Tensor:
+        return grad
+
+    def weighted(self, x: Tensor, y: Tensor) -> Tensor:
+        return y
 
     def decayed(self, grad: Tensor, x: Tensor) -> Tensor:
         return grad

@@ -39,6 +39,7 @@ class Here(Draws):
     def __init__(self, drawn: Draws, n_rows: int, seed: int) -> None:
         self._of_all, self.local_steps, self._seed = drawn, drawn.local_steps, seed
         self.identity = tk.Mixing.identity(n_rows)
+        self.weighs_steps = drawn.weighs_steps
         self._t = 0
 
     def take_round(self, t: int, i: int, tokens: NDArray[np.int64]) -> None:
@@ -50,6 +51,9 @@ class Here(Draws):
         self.lr = drawn.lr[i, mine][None]
         if hasattr(drawn, "key"):
             self.key = drawn.key[i, mine][None]
+        if self.weighs_steps:
+            self.node_weight = drawn.node_weight[i, mine][None]
+            self.step_weight = drawn.step_weight[i, mine][None]
         self.data = drawn.data[i * steps : (i + 1) * steps, mine]
 
     def noise(self, t: int, number: int, size: int) -> Tensor:

@@ -75,13 +75,15 @@ class NativeRound(TorchRound):
             self._make(native.Call(cpu.function(), arguments, "mix", operands))
             return out
 
-    def _combine(self, terms: list[tuple[float | Rate, Tensor]]) -> Tensor:
+    def _combine(
+        self, terms: list[tuple[float | Rate, Tensor]], factors: Tensor | None = None
+    ) -> Tensor:
         with unwatched():
             alias, out = self._buffers.alias, self._buffers.take()
             rates = [(c if isinstance(c, Rate) else Rate(c, 0), x) for c, x in terms]
-            factors = [(c.factor, c.power, alias(x)) for c, x in rates]
-            lr = self._context.draws.lr[self._at]
-            self._make(native.combine(factors, lr, alias(out), self._engine.threads))
+            products = [(c.factor, c.power, alias(x)) for c, x in rates]
+            lr = (self._context.draws.lr if factors is None else factors)[self._at]
+            self._make(native.combine(products, lr, alias(out), self._engine.threads))
             return out
 
     def _compress(self, compressor: Compressor, x: Tensor) -> Tensor:

@@ -59,6 +59,25 @@ class TorchRound:
     def linear(self) -> bool:
         return bool(self._context.run.spec.optimizer["name"] == "sgd")
 
+    @property
+    def uneven(self) -> bool:
+        return self._context.draws.weighs_steps
+
+    def unweighted(self, grad: Tensor) -> Tensor:
+        grad = self._context.rows("the grad of r.unweighted", grad)
+        if not self.uneven:
+            return grad
+        self._own = False  # an optimiser has no weight to remove and restore
+        return self._combine([(1 / Rate(), grad)], self._context.draws.node_weight)
+
+    def weighted(self, x: Tensor, y: Tensor) -> Tensor:
+        x = self._context.rows("the x of r.weighted", x)
+        y = self._context.rows("the y of r.weighted", y)
+        if not self.uneven:
+            return y
+        movement = self._combine([(1, y), (-1, x)])
+        return self._combine([(1, x), (Rate(), movement)], self._context.draws.step_weight)
+
     def fetch(self, state: Fetched) -> Fetched:
         # tensors other than "x" lie in the rows of their tokens, wherever these are
         if not isinstance(state, dict):
@@ -247,10 +266,14 @@ class TorchRound:
                 "the result of the compressor", compressor.compress(x, key[:, None])
             )
 
-    def _combine(self, terms: list[tuple[float | Rate, Tensor]]) -> Tensor:
-        """The sum of the terms, from left to right."""
+    def _combine(
+        self, terms: list[tuple[float | Rate, Tensor]], factors: Tensor | None = None
+    ) -> Tensor:
+        """The sum of the terms, from left to right. factors: (BLOCK, rows), the values that a
+        `Rate` stands for, if not the step sizes."""
+        factors = self._context.draws.lr if factors is None else factors
         with self._context.phases("mix"):
-            first, *others = ((self._by_row(c), x) for c, x in terms)
+            first, *others = ((self._by_row(c, factors), x) for c, x in terms)
             out = first[0] * first[1]
             for c, x in others:
                 out = out + c * x
@@ -263,11 +286,11 @@ class TorchRound:
                 return draws.relay(along)
             return draws.mixing(self._t, self._i) if gossip else draws.identity
 
-    def _by_row(self, c: float | Rate) -> float | Tensor:
+    def _by_row(self, c: float | Rate, factors: Tensor) -> float | Tensor:
         """A coefficient as a number, or as (rows, 1) if it depends on the step size."""
         if not isinstance(c, Rate) or not c.power:
             return c.factor if isinstance(c, Rate) else c
-        lr = at(self._context.draws.lr, self._i).unsqueeze(1)
+        lr = at(factors, self._i).unsqueeze(1)
         factor = torch.full_like(lr, c.factor)
         return factor * lr if c.power > 0 else torch.where(lr == 0, 0.0, factor / lr)
 

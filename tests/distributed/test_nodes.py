@@ -66,6 +66,15 @@ def sent_as_simulated(together: Together, spec: tb.RunSpec, size: int, form: str
     return sum(together(rounds, size))
 
 
+@pytest.mark.parametrize("form", ["simple", "fused"])
+@pytest.mark.parametrize("name", ["fedavg", "local_sgd"])
+def test_local_steps_are_weighted_as_in_the_simulator(
+    name: str, form: str, together: Together
+) -> None:
+    problem = DIGITS | {"partition": {"name": "by_size", "shares": [1, 4]}}
+    sent_as_simulated(together, a_run(name, problem=problem), 2, form)
+
+
 @pytest.mark.parametrize("name", NAMES)
 def test_every_row_of_every_round_equals_the_simulator_s(name: str, together: Together) -> None:
     spec = a_run(name, momentum=0.9 * ALGORITHMS[name].component.momentum)
