@@ -72,7 +72,7 @@ def test_the_first_algorithm_passes_the_tests_of_algorithms(project: Path) -> No
 
 @pytest.mark.extended
 def test_the_kernel_of_the_recipe_works(project: Path) -> None:
-    assert (len(ADDED), len(ENTRIES)) == (2, 2)
+    assert (len(ADDED), len(ENTRIES)) == (3, 2)
     program = """
 import sys, torch, teleport_kernels as tk
 sys.path.append("tests/kernels")

@@ -6,12 +6,22 @@ To add a correction, append it to `CORRECTIONS` with the next number.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+import numpy as np
 
 from teleport_bench.record.records import has_one_scale
 from teleport_bench.record.schema import Record
+
+NEAR_MINIMUM = 1e-3
+"""A gap below which errors of rounding, which reached 1e-5, change a result by a percent or
+more."""
+
+MANY_ROWS = 10_000
+"""The number of rows from which a sum in float32 was off by about 1e-4 or more."""
 
 
 class Correction(NamedTuple):
@@ -55,10 +65,105 @@ def _reaches_target_early(record: Record) -> bool:
     return record.reached_at is not None and record.spec["stop"]["window"] > 1
 
 
+def _drifts(record: Record) -> bool:
+    name = record.spec["algorithm"]["name"]
+    if name in ("allreduce", "choco_sgd", "dcd"):  # their error only shows near a minimum
+        return min(record.curves.get("objective_gap") or [math.inf]) < NEAR_MINIMUM
+    return name in ("d2", "exact_diffusion", "gradient_tracking")
+
+
+def _sums_many_rows(record: Record) -> bool:
+    return bool(record.spec["active"] >= MANY_ROWS)
+
+
+def _measures_another_objective(record: Record) -> bool:
+    spec = record.spec
+    facts: dict[str, Any] = dict(record.problem)
+    is_sgd = spec.get("optimizer", {}).get("name", "sgd") == "sgd"
+    if "objective_gap" in record.curves:
+        return spec["problem"]["name"] == "quadratic" and spec["weight_decay"] > 0 and is_sgd
+    if "gradient_norm2" not in record.curves or "shard_size" not in facts:
+        return False
+    if spec["weight_decay"] > 0 and not is_sgd:
+        return True
+    partition = spec["problem"]["partition"]
+    if "shard_sizes" in facts:
+        return bool(partition.get("weights") == "nodes")
+    used = facts["shard_size"] * spec["nodes"]
+    return bool(partition["name"] == "overlapping" or used < facts["data"]["train"])
+
+
+def _averages_over_batches(record: Record) -> bool:
+    """Whether a loss or metric may not be a plain mean over the samples."""
+    problem = record.spec["problem"]
+    if problem["name"] != "supervised":
+        return False
+    if "own_metrics" in problem or problem["loss"]["name"] == "given":
+        return True
+    # a record does not say whether sequences of targets were padded
+    sequences = problem["loss"]["name"] != "mse" and "label_histogram" not in record.problem
+    return sequences and problem["data"]["name"] not in ("text", "kjv")
+
+
+def _diverges_by_a_metric(record: Record) -> bool:
+    problem = record.spec["problem"]
+    may_overflow = "perplexity" in problem.get("metrics", ())
+    is_plugin = problem["name"] not in ("quadratic", "classification", "supervised")
+    return record.status == "diverged" and (may_overflow or is_plugin)
+
+
+def _weights_local_gradients(record: Record) -> bool:
+    spec, method = record.spec, record.spec["algorithm"]
+    if not _has_unequal_weights(record):
+        return False
+    several_steps: bool = method.get("local_steps", 1) > 1
+    if method["name"] == "fedavg":
+        return several_steps or spec["active"] < spec["nodes"]
+    has_buffer = spec["momentum"] > 0 or "optimizer" in spec
+    buffer_travels = method.get("holders") == "uniform" and "momentum_buffer" not in method
+    return several_steps and not (has_buffer and buffer_travels)
+
+
+def _holds_out_whole_clients(record: Record) -> bool:
+    data = record.spec["problem"].get("data")
+    is_text = isinstance(data, dict) and data.get("name") == "text"
+    return is_text and bool(data.get("client")) and not data.get("label")
+
+
+def _has_periodic_graph(record: Record) -> bool:
+    """Whether the first connected draw of `equi_static`, which earlier code kept, is periodic."""
+    graph, n = record.spec["topology"], record.spec["active"]
+    if graph["name"] != "equi_static" or n <= 2:
+        return False
+    seed = record.spec["seed"] if graph.get("seed") is None else graph["seed"]
+    random = np.random.default_rng(seed)
+    shifts = [0] * (graph.get("degree") or (n - 1).bit_length())
+    while math.gcd(n, *shifts) != 1:
+        shifts = random.integers(1, n, size=len(shifts)).tolist()
+    return len(shifts) > 1 and math.gcd(n, *(shift - shifts[0] for shift in shifts)) != 1
+
+
 CORRECTIONS = (
     Correction(1, "the metrics included the models of Byzantine nodes", _counts_byzantine_models),
     Correction(1, "AdamW treated nodes of unequal weights differently", _weights_adamw_wrongly),
     Correction(1, "a target could count as reached before it was met", _reaches_target_early),
+    Correction(1, "rounding errors added up and moved the models off the minimum", _drifts),
+    Correction(1, "the mean of many models was summed in float32", _sums_many_rows),
+    Correction(
+        1, "gaps and gradient norms were not those of the objective", _measures_another_objective
+    ),
+    Correction(
+        1,
+        "losses and metrics were means over batches, which is wrong for padded targets and for "
+        "metrics such as F1",
+        _averages_over_batches,
+    ),
+    Correction(1, "any metric without a value counted as divergence", _diverges_by_a_metric),
+    Correction(
+        1, "clients of unequal size had other step sizes, not weights", _weights_local_gradients
+    ),
+    Correction(1, "the last clients of a text were never trained on", _holds_out_whole_clients),
+    Correction(1, "equi_static kept a periodic graph, which hardly mixes", _has_periodic_graph),
 )
 
 LATEST = max(correction.number for correction in CORRECTIONS)

@@ -4,6 +4,8 @@ import json
 import lzma
 
 import pytest
+import torch
+from torch import nn
 
 import teleport_bench as tb
 from teleport_bench.record.corrections import LATEST, faults_of
@@ -119,3 +121,47 @@ def test_byzantine_runs_are_affected_if_they_are_older_than_their_correction(mad
     assert bool(faults_of(record, record.id)) == affected
     honest = stored(**made)
     assert faults_of(honest, honest.id) == []
+
+
+DIGITS = {"name": "classification", "model": "logistic", "data": "digits"}
+UNEVEN = DIGITS | {"partition": {"name": "by_size", "alpha": 1}}
+BY_NODES = DIGITS | {"partition": {"name": "by_size", "alpha": 1, "weights": "nodes"}}
+EXACT = {"name": "quadratic", "dim": 2, "sigma2": 0.0}
+NORM = {"metrics": ["gradient_norm2"]}
+STOP = {"metric": "objective_gap", "value": 1e9}
+
+
+@pytest.mark.parametrize(
+    ("settings", "fault"),
+    [
+        ({}, None),
+        ({"stop": STOP | {"window": 2}}, "target"),
+        ({"stop": STOP | {"window": 1}}, None),
+        ({"algorithm": "d2"}, "rounding"),
+        ({"algorithm": "allreduce"}, None),
+        ({"algorithm": "allreduce", "problem": EXACT, "rounds": 200}, "rounding"),
+        ({"nodes": 10_000, "problem": EXACT | {"family": "paper"}, "lr": 0.0}, "float32"),
+        ({"weight_decay": 0.1}, "objective"),
+        ({"weight_decay": 0.1, "problem": DIGITS}, None),
+        ({"nodes": 17, "problem": DIGITS} | NORM, "objective"),
+        ({"nodes": 1, "problem": DIGITS} | NORM, None),
+        ({"problem": BY_NODES} | NORM, "objective"),
+        ({"problem": UNEVEN} | NORM, None),
+        ({"problem": UNEVEN, "algorithm": "fedavg", "active": 6}, "unequal size"),
+        ({"problem": DIGITS, "algorithm": "fedavg", "active": 6}, None),
+        ({"problem": DIGITS | {"name": "supervised"}}, None),
+        ({"nodes": 300, "topology": "equi_static", "problem": EXACT}, "periodic"),
+        ({"nodes": 300, "topology": "equi_static", "problem": EXACT, "seed": 1}, None),
+    ],
+)
+def test_each_correction_marks_the_runs_that_it_affects_and_no_others(settings, fault):
+    record = stored(**settings)
+    assert [fault in text for text in faults_of(record, record.id)] == ([True] if fault else [])
+
+
+def test_a_users_loss_and_padded_sequences_are_marked():
+    tokens = torch.tensor([[1, 2, 0]] * 8)
+    for options in ({"loss": "next_token"}, {"loss": lambda scores, _: scores.square().mean()}):
+        data = (tokens, tokens)
+        record = stored(nodes=2, problem=tb.from_module(nn.Embedding(3, 3), data, data, **options))
+        assert ["over batches" in text for text in faults_of(record, record.id)] == [True]

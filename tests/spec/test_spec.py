@@ -131,6 +131,7 @@ CHANGED = {
     "an option of the optimizer": {"optimizer": {"name": "adamw", "beta1": 0.8}},
     "rounds": {"rounds": 101},
     "eval_every": {"eval_every": 6},
+    "eval_at": {"eval_at": [7]},
     "stop": {"stop": {"metric": "gradient_norm2", "value": 0.1}},
     "value of stop": {"stop": {"metric": "gradient_norm2", "value": 0.2}},
     "window of stop": {"stop": {"metric": "gradient_norm2", "value": 0.1, "window": 2}},
