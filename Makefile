@@ -42,7 +42,7 @@ types: $(VENV)/test.stamp
 
 report-check: $(VENV)/run.stamp ## rebuild the committed tables and figures and compare byte for byte
 	$(BIN)/teleport-bench report demo --check
-	$(BIN)/teleport-bench report paper --scale small --check
+	$(BIN)/teleport-bench report paper --check
 
 kernels: $(VENV)/test.stamp ## time the mixing kernels next to plain copies: results/kernels/MACHINE
 	$(BIN)/teleport-bench kernels

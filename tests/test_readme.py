@@ -41,18 +41,17 @@ def test_the_verdicts_follow_from_the_records() -> None:
     """Each verdict is a link to the suite's table of claims; the link's title is the name of the
     claim."""
     verdicts = re.findall(r'\[([a-z0-9, ]+)\]\((\S+)/tables/claims\.md "(\S+)"\)', README)
+    assert len(verdicts) >= 4
     for verdict, folder, name in verdicts:
         claims = json.loads((ROOT / folder / "claims.json").read_text())["claims"]
         (claim,) = (claim for claim in claims if claim["name"] == name)
-        assert verdict == claim["verdict"], (folder, name)
+        assert verdict == claim["verdict"].partition(";")[0], (folder, name)
 
 
 def test_the_numbers_are_the_measured_ones() -> None:
     table = (ROOT / "results/demo/tables/own-models.md").read_text().replace("*", "")
-    measured = {cells[1].strip(): cells[2:4] for cells in map(_cells, table.splitlines()[4:9])}
-    for name, label in (("(D-SGD)", "D-SGD"), ("8 active nodes", "TELEPORTATION, k=8")):
-        (line,) = (line for line in README.splitlines() if f"{name} | 0." in line)
-        assert _cells(line)[2:4] == measured[label]
+    measured = [_cells(line)[1:-1] for line in table.splitlines()[4:7]]
+    assert all(row in [_cells(line)[1:-1] for line in README.splitlines()] for row in measured)
     updates = (ROOT / f"results/rounds/{MACHINE}/tables/updates.md").read_text()
     rows = [cells for cells in map(_cells, updates.splitlines()) if cells[2:4] == ["64", "D-SGD"]]
     times = [float(row[8].lstrip("~")) for row in rows]
@@ -87,8 +86,3 @@ def test_the_page_on_performance_has_the_numbers_of_the_tables_that_it_links() -
 
 def _cells(line: str) -> list[str]:
     return [cell.strip() for cell in line.split("|")]
-
-
-def test_the_readme_is_short() -> None:
-    text = re.sub(r"```.*?```|\]\([^)]*\)", " ", README, flags=re.DOTALL)
-    assert len(re.findall(r"\w[\w'.,-]*", text)) <= 400

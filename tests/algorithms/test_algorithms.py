@@ -285,6 +285,19 @@ def dcd(c: Case) -> list[Array]:
     return out
 
 
+@loop_of("client_sampling")
+def client_sampling(c: Case) -> list[Array]:
+    """Only sampled nodes step, and they only mix with sampled neighbours."""
+    x, out = c.x0.copy(), []
+    sampled = c.run.resolve().presence()
+    for t, eta in enumerate(c.eta):
+        sample, y, W = np.flatnonzero(sampled[t]), x - eta * c.g(t, 0, x), c.matrix(t)
+        for i in sample:
+            x[i] = y[i] + sum(W[i, j] * (y[j] - y[i]) for j in sample)
+        out.append(x.copy())
+    return out
+
+
 @loop_of("ad_psgd")
 def ad_psgd(c: Case) -> list[Array]:
     """AD-PSGD, pair by pair; one of the five nodes takes four rounds for a gradient."""

@@ -216,7 +216,7 @@ def test_the_search_takes_2t_rounds_and_separate_runs_take_m_plus_1_times_t(tune
     assert [by_n[n]["alone_rounds"] for n in (5, 9)] == [3 * 70, 4 * 70]
     assert [by_n[n]["most_active"] for n in (5, 9)] == [5, 9]
     for f in found:
-        assert set(f["alone"]) == set(f["scores"])
+        assert set(f["alone"]) >= set(f["scores"])  # with 5 nodes, k = 4 only runs alone
         largest = max(f["scores"], key=int)
         assert f["alone"][largest] == f["scores"][largest]  # it is alone in both
         assert f["alone"]["1"] != f["scores"]["1"]

@@ -327,7 +327,7 @@ def test_formulas_are_typeset_in_latex_and_plain_text_elsewhere(built: Built) ->
 def test_a_graph_without_a_closed_form_has_gaps_and_a_best_k() -> None:
     cubic = {"name": "random_regular", "degree": 4}
     tables, _ = report.build(TheorySpec(topologies=[cubic], nodes=[8], rounds=[10, 100]))
-    assert [table.name for table in tables] == ["spectral-gaps", "best-k", "theorem-2"]
+    assert [table.name for table in tables] == ["spectral-gaps", "best-k"]
     assert all(row[0] == "random_regular, degree = 4" for table in tables for row in table.rows)
 
 

@@ -201,15 +201,15 @@ def test_the_cost_of_tuning_counts_a_shared_network_once(texts, make_record):
     suite = Suite.from_source("hand", source)
     records = {r.spec.id: make_record(r.spec, objective_gap=1.0) for r in suite.tuning}
     found = costs(suite, records)
-    # 3 step sizes on 2 seeds, 8 rounds each; 1, 2 and 4 of 9 nodes share a network, then 8 have it
+    # 3 step sizes on 2 seeds, 8 rounds each; 1, 2 and 4 of 9 nodes share a network, then 9 have it
     assert found["D-SGD"] == cost(6, 48, 48 * 9)
-    assert found["TELEPORTATION, k searched"] == cost(24, 2 * 48, 48 * (1 + 2 + 4 + 8))
+    assert found["TELEPORTATION, k searched"] == cost(24, 2 * 48, 48 * (1 + 2 + 4 + 9))
     assert found["Local SGD"] == cost(6, 48, 48 * 9 * 3)
     markdown = build(suite, records)[1]["tables/tuning-cost.md"].decode()
     tried = build(suite, records)[1]["tables/step-sizes.md"].decode()
     assert "Of 1 choices of k, 0 are the largest that was tried (0 are k = n) and 1 the" in tried
     row = cells(markdown, "TELEPORTATION, k searched")
-    assert row == ["TELEPORTATION, k searched", "1", "24", "96", "720"]
+    assert row == ["TELEPORTATION, k searched", "1", "24", "96", "768"]
 
 
 def test_a_trial_that_ended_early_counts_with_its_actual_rounds(tuned):

@@ -72,7 +72,7 @@ def test_the_version_and_the_completions_of_a_shell_are_printed(bench, tmp_path)
     shell = subprocess.run(
         ["bash", "-c", command], cwd=tmp_path, capture_output=True, text=True, check=True
     )
-    assert shell.stdout.split() == ["paper/table1"]
+    assert shell.stdout.split() == ["paper/table1", "paper/table2"]
 
 
 def assert_anonymous(value):

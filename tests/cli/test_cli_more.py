@@ -26,8 +26,8 @@ def test_a_dry_run_prints_the_missing_runs_and_writes_no_file(
     assert not out.exists()
     done = bench("run", finished / "suite.toml", "--out", finished / "out", "--dry-run")
     assert "All runs are finished" in done.out
-    done = bench("run", "paper/table1", "--out", out, "--dry-run")
-    assert done.out.startswith("paper/table1 has only theory, and no runs")
+    done = bench("run", "paper/table2", "--out", out, "--dry-run")
+    assert done.out.startswith("paper/table2 has only theory, and no runs")
 
 
 def test_a_dry_run_of_a_finished_suite_only_counts_a_new_method(

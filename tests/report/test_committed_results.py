@@ -21,8 +21,8 @@ QUICK = {"compression"}
 """A suite with tables, figures, tuning and a claim, which is checked each time."""
 
 EXTENDED = {
-    *("byzantine", "conditions", "demo", "directed", "field2", "paper/table1"),
-    *("paper/best_k-small", "paper/cifar10-small", "paper/fashion_mnist-small", "scale/million"),
+    *("byzantine", "conditions", "demo", "directed", "field2", "paper/table2"),
+    *("paper/fig3_cifar10", "paper/fig3_fashion_mnist", "scale/million"),
 }
 """Suites with all other kinds of tables, figures and claims. The rest takes two minutes more."""
 

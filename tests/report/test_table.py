@@ -270,7 +270,7 @@ def test_an_answer_fits_a_screen_and_begins_with_the_title(seed):
     assert len(lines) <= 23
     assert max(map(len, lines)) <= 80
     if claims:
-        assert f"{verdict.capitalize()}: It is better (gap)." in " ".join(lines[1:4])
-        assert any(line.endswith("claim-0") for line in lines)
+        assert f"{verdict.capitalize()}: It is better (gap)." in lines
+        assert not any("claim-0" in line for line in lines)
     if rows:
         assert any(line.startswith("method 0") for line in lines)

@@ -90,3 +90,9 @@ def test_mistakes_of_runs_from_are_refused(tmp_path, text, message):
     (tmp_path / "second.toml").write_text(f'title = "Second"\n{text}\n')
     with pytest.raises(tb.UserError, match=message):
         tb.Suite.load(str(tmp_path / "second.toml"))
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("name", EARLIER_NAMES)
+def test_every_earlier_name_loads(name):
+    assert tb.Suite.load(name).planned()

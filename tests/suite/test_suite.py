@@ -202,10 +202,7 @@ def test_a_suite_comes_back_from_json_with_the_same_runs(texts):
         assert to_json(back) == to_json(suite)
 
 
-LARGE = (
-    *("evidence/best_k_mlp", "evidence/fig2_logistic", "evidence/fig2_spectrum"),
-    *("field", "field2", "paper/best_k", "paper/fig2", "scale/synthetic"),
-)
+LARGE = (*("field", "field2", "paper/fig2", "paper/table1", "scale/synthetic"),)
 """Suites of thousands of runs, which take up to seconds to plan."""
 
 

@@ -651,6 +651,8 @@ def test_weights_that_are_not_numbers_are_refused_by_the_matrix(register):
 def test_invalid_graphs_of_an_algorithm_are_refused(register, build, words):
     class Mine(Algorithm):
         label = "mine"
+        fixed = False
+        balanced = False
 
         def graphs(self, choice, n_tokens, seed):
             return build(n_tokens)
