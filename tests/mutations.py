@@ -327,7 +327,7 @@ MUTATIONS = [
     ),
     Mutation(
         "four seeds are enough",
-        CLAIMS,
+        "teleport_bench/suite/items.py",
         "MIN_SEEDS = 5",
         "MIN_SEEDS = 4",
         "report/test_claims.py",
