@@ -211,7 +211,7 @@ class Results:
         at, key = [round(t) for t in run.curves["rounds"]], (run.messages, canonical(network))
         if key not in self._simulated:
             costs = simulate(run.spec, Network.model_validate(network), at, run.parameters)
-            self._simulated[key] = (list(costs.time), list(costs.busiest_bytes))
+            self._simulated[key] = (costs.time.tolist(), costs.busiest_bytes.tolist())
         times, busiest = self._simulated[key]
         later = [time + compute * t for time, t in zip(times, at, strict=True)]
         added = dict(zip(COSTS, (later, busiest), strict=True))

@@ -143,6 +143,12 @@ def test_methods_are_equal_if_the_interval_is_within_the_margin(claim, factor, m
     assert verdict(*claim(gap(factor), kind="equal", margin=margin)).verdict == expected
 
 
+def test_a_claim_about_the_simulated_time_is_written(claim):
+    _, files = build(*claim(gap(0.5), metric="time", better="D-SGD", than="*k=2"))
+    (stored,) = json.loads(files["claims.json"])["claims"]
+    assert [case["wins"] for case in stored["cases"]] == [5, 5]
+
+
 def test_equality_needs_a_margin_and_a_method_that_does_not_fail(claim):
     with pytest.raises(UserError, match="a factor above 1"):
         claim(gap(1.0), kind="equal")
