@@ -11,7 +11,7 @@ help: ## list these commands
 bench: $(VENV)/run.stamp ## run the demo suite on the CPU: a table, figures and a page under out/demo
 	$(BIN)/teleport-bench run demo --device cpu --out out
 
-paper: $(VENV)/run.stamp ## every table and figure of the paper at small scale, and the verdicts on its claims
+paper: $(VENV)/run.stamp ## every table and figure of the paper, at a small scale
 	$(BIN)/teleport-bench run paper --scale small --device cpu --out out
 
 test: style ## lint, types and the quick tests: what CI runs first
