@@ -81,7 +81,7 @@ def _measures_another_objective(record: Record) -> bool:
     facts: dict[str, Any] = dict(record.problem)
     is_sgd = spec.get("optimizer", {}).get("name", "sgd") == "sgd"
     if "objective_gap" in record.curves:
-        return spec["problem"]["name"] == "quadratic" and spec["weight_decay"] > 0 and is_sgd
+        return bool(spec["problem"]["name"] == "quadratic" and spec["weight_decay"] and is_sgd)
     if "gradient_norm2" not in record.curves or "shard_size" not in facts:
         return False
     if spec["weight_decay"] > 0 and not is_sgd:

@@ -211,7 +211,7 @@ class Results:
         at, key = [round(t) for t in run.curves["rounds"]], (run.messages, canonical(network))
         if key not in self._simulated:
             costs = simulate(run.spec, Network.model_validate(network), at, run.parameters)
-            self._simulated[key] = (costs.time.tolist(), costs.busiest_bytes.tolist())
+            self._simulated[key] = ([*map(float, costs.time)], [*map(int, costs.busiest_bytes)])
         times, busiest = self._simulated[key]
         later = [time + compute * t for time, t in zip(times, at, strict=True)]
         added = dict(zip(COSTS, (later, busiest), strict=True))

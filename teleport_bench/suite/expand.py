@@ -24,6 +24,7 @@ from teleport_bench.spec.settings import (
     MAX_SEED,
     Stop,
     build_algorithm,
+    graphs_of,
     usual_eval_every,
 )
 from teleport_bench.suite.keys import (
@@ -220,6 +221,8 @@ class _MethodRuns:
         """The runs that choose the step size, and the k, of the run at that point of the grid."""
         tune = self.suite.tune
         assert tune
+        if self.method.search and not self._has_graph_on_all_nodes(run.spec):
+            candidates = "powers_of_two"
         only_at_the_end = {"eval_every": run.spec.rounds, "eval_at": ()}
         for k in candidate_settings(run.spec.nodes, self.method.search, candidates):
             first = self._spec(cell, lr=tune.lr[0], **only_at_the_end, **k)
@@ -227,6 +230,16 @@ class _MethodRuns:
                 first = first.varied(stop=None)  # the test set must not decide any choice
             for lr, seed in itertools.product(tune.lr, tune.seeds):
                 yield dataclasses.replace(run, spec=first.varied(lr=lr, seed=seed))
+
+    def _has_graph_on_all_nodes(self, spec: RunSpec) -> bool:
+        """Whether a tuned k can be n. If not, add a note."""
+        try:
+            graphs_of(spec.varied(active=spec.nodes), build_algorithm(spec.algorithm))
+        except UserError as error:
+            message = f"k = {spec.nodes} is not tried, and the largest power of two is: {error}"
+            self.where.note((*self.place, "active"), message)
+            return False
+        return True
 
     def _validated(self, raw: dict[str, Any]) -> Method:
         """The keys of [[method]]: its options and, under `run`, all others as settings of runs."""

@@ -79,6 +79,13 @@ def test_the_candidates_are_those_of_lemma_1_and_n():
         assert all(among == len(taken) <= n for *_, among in shares), n
 
 
+def test_a_graph_that_does_not_exist_on_n_nodes_ends_the_search_with_a_power_of_two():
+    cubic = {"name": "random_regular", "degree": 3}
+    suite = make(method=[{"algorithm": "teleportation", "active": "search", "topology": cubic}])
+    assert {run.spec.active for run in suite.tuning if run.spec.nodes == 9} == {1, 2, 4, 8}
+    assert any("k = 9 is not tried" in note for note in suite.notes())
+
+
 def test_the_candidates_can_end_with_a_power_of_two():
     *shared, largest = candidate_settings(25, "search", "powers_of_two")
     assert [c["share"] for c in shared] == [{"first": k - 1, "among": 15} for k in (1, 2, 4, 8)]
