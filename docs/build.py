@@ -88,12 +88,8 @@ def relinked(page: Path) -> tuple[str, list[Path]]:
 
 def typeset(text: str) -> str:
     """Turn formulas in GitHub's notation into MathML, which browsers show without a script."""
-    text = DISPLAYED.sub(
-        lambda formula: (
-            f'<div style="overflow-x: auto">{convert(formula[1], display="block")}</div>'
-        ),
-        text,
-    )
+    block = '<div style="overflow: auto hidden; padding: 0.4em 0">{}</div>'
+    text = DISPLAYED.sub(lambda formula: block.format(convert(formula[1], display="block")), text)
     return INLINE.sub(lambda formula: convert(formula[1]), text)
 
 
