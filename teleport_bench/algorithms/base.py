@@ -229,6 +229,10 @@ class Algorithm(ABC):
     """True if a token's next holder receives its parameters a round early, and computes a gradient
     while the last holder still does."""
 
+    captured: ClassVar[bool | None] = None
+    """True if CUDA graphs may replay `step`: it only depends on tensors on the device, not on
+    random numbers or counters of Python. None means True only for the classes of this package."""
+
     lossy: ClassVar[bool] = True
     """True if messages of the gossip may be lost or changed: by `message_loss`, `bursts`, `noise`,
     Byzantine nodes that lie, or a `mixing` rule. The weight of a lost message stays with the

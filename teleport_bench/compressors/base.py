@@ -26,6 +26,10 @@ class Compressor(ABC):
     random: ClassVar[bool] = False
     """Whether it needs keys."""
 
+    captured: ClassVar[bool | None] = None
+    """True if CUDA graphs may replay `compress`: it only depends on its arguments and on constant
+    options. None means True only for the classes of this package."""
+
     @abstractmethod
     def size(self, n_params: int) -> int:
         """Return the bytes of a message C(v) for a row of this length in float32."""

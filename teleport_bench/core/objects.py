@@ -13,6 +13,7 @@ import dis
 import functools
 import hashlib
 import os
+import re
 import sys
 import threading
 import uuid
@@ -310,6 +311,10 @@ def _has_name(value: Any) -> bool:
         return False
 
 
+INDUCTOR_FILE = re.compile(r"[/\\]c[a-z2-7]{51}\.[\w.]+$")
+"""torch.compile names its files by "c" and 51 letters of a hash."""
+
+
 def is_own(module: ModuleType) -> bool:
     """Whether a module belongs to the user: not to Python, this project or an installed package."""
     top = module.__name__.partition(".")[0]
@@ -318,7 +323,17 @@ def is_own(module: ModuleType) -> bool:
     if top in sys.stdlib_module_names or top in ("teleport_bench", "teleport_kernels"):
         return False
     file = vars(module).get("__file__")
-    return isinstance(file, str) and not _is_installed(os.path.dirname(file))  # noqa: PTH120 - fast
+    if not isinstance(file, str) or _is_generated(top, file):
+        return False
+    return not _is_installed(os.path.dirname(file))  # noqa: PTH120 - fast
+
+
+def _is_generated(name: str, file: str) -> bool:
+    """Whether Triton or torch.compile has built a module in its cache. Such modules appear while a
+    process runs, so they depend on what it has run before."""
+    if name in ("cuda_utils", "hip_utils", "__triton_launcher") and file.endswith(".so"):
+        return True
+    return INDUCTOR_FILE.search(file) is not None
 
 
 @functools.cache

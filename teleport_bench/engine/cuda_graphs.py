@@ -14,6 +14,7 @@ import teleport_kernels as tk
 from teleport_bench.algorithms import State
 from teleport_bench.core.ambient import on
 from teleport_bench.core.errors import UserError
+from teleport_bench.engine.capturable import can_capture
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.round import TorchEngine, TorchRound
 from teleport_bench.native import remembered
@@ -60,7 +61,7 @@ class GraphEngine(TorchEngine):
         self._graphs: dict[tuple[Any, ...], Captured] = {}
         self._seen: dict[tuple[Any, ...], int] = {}
         self._pool: Any = None
-        self._captures = context.stack.device.type == "cuda"
+        self._captures = context.stack.device.type == "cuda" and can_capture(context)
         self.steady = True
         """Whether rounds have only depended on tensors. A graph repeats all other values, so that
         none is captured if these may change."""

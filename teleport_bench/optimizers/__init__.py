@@ -20,6 +20,10 @@ class Optimizer(ABC):
     vectors: ClassVar[int]
     """Number of tensors, each as large as the parameters, that it keeps between steps."""
 
+    captured: ClassVar[bool | None] = None
+    """True if CUDA graphs may replay `direction`: it only depends on its arguments and on constant
+    options. None means True only for the classes of this package."""
+
     @abstractmethod
     def direction(self, grad: Tensor, kept: Sequence[Tensor], step: Tensor) -> Tensor:
         """Return d, (rows, P) of float32.

@@ -42,9 +42,9 @@ class FleetProblem(ABC):
     """True if a block of random choices depends on earlier ones, so that a run resumed from a
     checkpoint must draw them again."""
 
-    captured: bool = True
-    """Whether CUDA graphs may hold `gradient`: it only depends on tensors, and does not read them
-    on the host."""
+    captured: bool | None = None
+    """True if CUDA graphs may replay `gradient`: it only depends on tensors on the device, and does
+    not read them on the host. None means True only for the classes of this package."""
 
     weights: Tensor | None = None
     """(nodes of all worlds, 1): the factors of each node's gradients in `gradient`; None if all are

@@ -315,10 +315,7 @@ def test_a_missing_backend_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_cuda_without_triton_causes_one_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(backends.VARIABLE, raising=False)
     monkeypatch.setattr(backends, "_has_triton", lambda: False)
-    backends._default.cache_clear()
-    try:
-        with pytest.warns(RuntimeWarning, match="the package triton is missing"):
-            assert backends.choose(torch.device("cuda")) == "reference"
+    monkeypatch.setattr(backends, "_defaults", {})
+    with pytest.warns(RuntimeWarning, match="the package triton is missing"):
         assert backends.choose(torch.device("cuda")) == "reference"
-    finally:
-        backends._default.cache_clear()
+    assert backends.choose(torch.device("cuda")) == "reference"

@@ -98,3 +98,23 @@ def test_code_from_outside_is_identified_by_its_content(tmp_path, monkeypatch):
     assert provenance.loaded() != before
     del sys.modules["helper_of_a_test"]
     assert provenance.loaded() == before
+
+
+@pytest.mark.parametrize(
+    ("name", "file", "counts"),
+    [
+        ("cuda_utils", "cuda_utils.cpython-311-x86_64-linux-gnu.so", False),
+        ("__triton_launcher", "__triton_launcher.so", False),
+        ("torch._inductor.runtime.compile_tasks.c", f"c{'a2z' * 17}.py", False),
+        ("kernel", f"c{'a2z' * 17}.main.so", False),
+        ("cuda_utils", "cuda_utils.py", True),
+    ],
+)
+def test_modules_that_compilers_build_are_not_code_of_the_user(
+    name, file, counts, tmp_path, monkeypatch
+):
+    before = provenance.loaded()
+    module = type(sys)(name)
+    module.__file__ = str(tmp_path / file)
+    monkeypatch.setitem(sys.modules, name, module)
+    assert (provenance.loaded() != before) == counts

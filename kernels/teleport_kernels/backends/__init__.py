@@ -6,7 +6,8 @@ reference: the definition, on any device.
 
 The backend is chosen by the argument `backend`, or else by the context `backend(..)`, the
 environment variable TELEPORT_KERNELS_BACKEND, or the device ("triton" on CUDA, "cpu" on the CPU),
-in this order. If a backend has no function for an op, `reference` computes it.
+in this order. If a backend has no function for an op, `reference` computes it. A CUDA device only
+chooses Triton after it has passed a trial there (trial.py).
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ import torch
 from torch import Tensor
 
 from teleport_kernels import checks
-from teleport_kernels.backends import cpu, reference
+from teleport_kernels.backends import cpu, reference, trial
 from teleport_kernels.backends.reference import NO_STEP, Step
 from teleport_kernels.mixing import Mixing
 from teleport_kernels.tensors import is_plain
@@ -68,7 +69,7 @@ def choose(device: torch.device, argument: str | None = None) -> str:
     elif variable := os.environ.get(VARIABLE):
         name = known(variable, VARIABLE)
     else:
-        return _default(device.type)
+        return _default(device)
     if name == "cpu" and device.type != "cpu":
         raise ValueError(f'backend "cpu" is for CPU tensors, got tensors on {device}')
     if name == "triton":
@@ -87,6 +88,7 @@ def function(name: str, device: torch.device, backend: str | None) -> Any:
     return getattr(_module(choose(device, backend)), name, None) or getattr(reference, name)
 
 
+@functools.cache  # it is called for every mix
 def _module(name: str) -> Any:
     if name == "triton":
         from teleport_kernels.backends import triton  # imported here, as it may be missing
@@ -142,7 +144,7 @@ def gossip(x: Tensor, mixing: Mixing, out: Tensor | None) -> Tensor | None:
         return None
     if type(mixing) is not Mixing or not is_plain(x):
         return None
-    mix_plain = cpu.mix_plain if x.is_cpu else _mix_plain(x.device.type)
+    mix_plain = cpu.mix_plain if x.is_cpu else _mix_plain(x.device)
     first = x.data_ptr()
     if mix_plain is None or first % x.itemsize:
         return None
@@ -188,27 +190,36 @@ def consensus(x: Tensor, starts: Tensor, backend: str | None) -> tuple[Tensor, T
     return result
 
 
-@functools.cache
-def _default(device_type: str) -> str:
-    if device_type == "cpu":
-        return "cpu"
-    if device_type == "cuda":  # AMD's devices have this name too
-        if _has_triton():
-            return "triton"
+_defaults: dict[torch.device, str] = {}
+"""The backend of each CUDA device that has been used."""
+
+
+def _default(device: torch.device) -> str:
+    """Return the backend of a device. At its first use, warn if Triton does not work there."""
+    if name := _defaults.get(device):
+        return name
+    if device.type != "cuda":  # AMD's devices have this name too
+        return "cpu" if device.type == "cpu" else "reference"
+    if not _has_triton():
+        fault: str | None = "the package triton is missing. To speed it up, run pip install triton"
+    elif not torch.cuda.is_available() or torch.cuda.is_current_stream_capturing():
+        return "triton"  # no trial is possible now
+    else:
+        fault = trial.triton_fault(device)
+    _defaults[device] = "reference" if fault else "triton"
+    if fault:
         warnings.warn(
             "teleport_kernels: mixing on CUDA in plain torch, several times slower, with the "
-            "same results, since the package triton is missing. To speed it up, run pip install "
-            "triton.",
+            f"same results, since {fault}.",
             RuntimeWarning,
             stacklevel=2,
         )
-    return "reference"
+    return _defaults[device]
 
 
-@functools.cache
-def _mix_plain(device_type: str) -> Callable[[Tensor, Mixing, Tensor], bool] | None:
-    """Return the function of the backend for a type of device, if it has one."""
-    return getattr(_module(_default(device_type)), "mix_plain", None)
+def _mix_plain(device: torch.device) -> Callable[[Tensor, Mixing, Tensor], bool] | None:
+    """Return the function of the device's backend, if it has one."""
+    return getattr(_module(_default(device)), "mix_plain", None)
 
 
 @functools.cache
