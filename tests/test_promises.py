@@ -208,7 +208,7 @@ def test_a_run_is_the_same_alone_in_a_fleet_and_in_one_that_was_killed(
     """To the bit; in torch, whose sums depend on shapes, to rounding."""
     if compiled and not native.available():
         pytest.skip("no C++ compiler on this machine")
-    monkeypatch.setattr(checkpoint, "EVERY", 0)  # one after every block
+    monkeypatch.setattr(checkpoint, "EVERY", 0)  # one at every opportunity
     shared, *others = FLEETS[name]
     shared = {"algorithm": "dsgd", "nodes": 5, "lr": 0.1, "rounds": ROUNDS} | shared
     shared = {"problem": {"name": "quadratic", "dim": 7}, "eval_every": 18} | shared
@@ -223,7 +223,7 @@ def test_a_run_is_the_same_alone_in_a_fleet_and_in_one_that_was_killed(
     with pytest.raises(KilledError):
         advance(specs, compiled, tmp_path, 66)
     found, again, reached = advance(specs, compiled, tmp_path)
-    assert reached[0] in range(64, ROUNDS, 64)
+    assert reached[0] in range(64, ROUNDS)
     for one, other in zip(found, expected, strict=True):
         assert one.curves == other.curves
         assert (one.diverged_at, one.reached_at) == (other.diverged_at, other.reached_at)

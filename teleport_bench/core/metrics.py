@@ -185,6 +185,7 @@ SETTINGS = {
     "loss": Setting("share of messages lost", "lost"),
     "away.share": Setting("share of rounds away", "away"),
     "away.spell": Setting("rounds of a spell away", "spell"),
+    "clip": Setting("limit on the norm of a gradient", "clip"),
     "noise": Setting("noise on messages σ", "σ"),
     "byzantine.share": Setting("share of Byzantine nodes", "Byzantine"),
     "byzantine.attack": Setting("attack", "attack"),

@@ -102,10 +102,21 @@ def _starts(sizes: Iterable[int]) -> NDArray[np.int64]:
     return np.cumsum([0, *sizes], dtype=np.int64)[:-1]
 
 
-def _has_weights(problem: FleetProblem, stack: Stack) -> bool:
-    """Whether the problem weighs its nodes; a plugin may use `weights` for something else."""
+def node_weights(problem: FleetProblem, stack: Stack) -> Tensor | None:
+    """Find the factors that a problem puts on the gradients of its nodes.
+
+    Args:
+        problem: The problem of a fleet. A plugin may use its `weights` for something else.
+        stack: The rows of the fleet.
+
+    Returns:
+        (nodes of all worlds, 1), or None if the problem does not weigh its nodes.
+    """
+    weights = problem.weights
+    if not isinstance(weights, Tensor):
+        return None
     n_nodes = sum(nodes for _, nodes in worlds_of(stack.members))
-    return isinstance(problem.weights, Tensor) and problem.weights.shape == (n_nodes, 1)
+    return weights if weights.shape == (n_nodes, 1) else None
 
 
 Drawn = tuple[list[NDArray[np.int64]], dict[str, NDArray[Any]]]
@@ -170,9 +181,9 @@ class Draws:
         self._runs, self._stack, self._problem = runs, stack, problem
         self.local_steps = method.local_steps
         self._has_server = method.communication == "server"
-        if (method.local_steps > 1 or self._has_server) and _has_weights(problem, stack):
-            assert problem.weights is not None
-            self._node_weights = problem.weights[:, 0].float().cpu().numpy()
+        weights = node_weights(problem, stack)
+        if (method.local_steps > 1 or self._has_server) and weights is not None:
+            self._node_weights = weights[:, 0].float().cpu().numpy()
             self.weighs_steps = True
         self._n_blocks = math.ceil(spec.rounds / BLOCK)
         self._placements = [Placement(method.activation, m, spec.away) for m in stack.members]

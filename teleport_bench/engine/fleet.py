@@ -19,10 +19,13 @@ from teleport_bench.core.ambient import default_settings, on
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.objects import objects_of
 from teleport_bench.core.seeds import BLOCK
+from teleport_bench.engine.capturable import can_capture
 from teleport_bench.engine.context import Context, Exchange, Phases
 from teleport_bench.engine.cuda_graphs import GraphEngine
 from teleport_bench.engine.draws import Draws, Stack
+from teleport_bench.engine.evaluation_time import EvaluationWatch
 from teleport_bench.engine.native import NativeEngine, computes
+from teleport_bench.engine.pacing import Pacer
 from teleport_bench.engine.recorder import Evaluation, Outcome, Recorder
 from teleport_bench.engine.round import TorchEngine
 from teleport_bench.problems.base import FleetProblem, worlds_of
@@ -93,6 +96,9 @@ class Fleet:
         self.final: Tensor | None = None
         """(rows, P): the tokens when they were last evaluated."""
         self._due, self._checks = set(run.evaluations()), set(run.target_checks())
+        self._stops = self._due | self._checks
+        self._pacer = Pacer()
+        self._slow_evaluations = EvaluationWatch(run, sorted(self._stops))
 
     @functools.cached_property
     def recorder(self) -> Recorder:
@@ -128,33 +134,47 @@ class Fleet:
                 begin, state = 0, self.start()
                 self.evaluate(0, state["x"], on_tick)
             around.enter_context(draws.drawing(begin // BLOCK, busy=self.rounds.busy))
-            for start in range(begin, n_rounds, BLOCK):
-                if checkpoint and start > begin and checkpoint.due:
-                    saved = {"round": start, "state": state, "phases": self.phases}
-                    checkpoint.save(saved | {"recorder": recorder.keep()})
+            for start in range(begin // BLOCK * BLOCK, n_rounds, BLOCK):
                 with self.context.phases("data"):
                     recorder.count(start, draws.take())
-                end = min(start + BLOCK, n_rounds)
-                stops = (self._due | self._checks) & set(range(start + 1, end))
-                for first, last in itertools.pairwise(sorted({start, end} | stops)):
-                    state = self.rounds.advance(state, start, first, last)
+                resumed, end = max(start, begin), min(start + BLOCK, n_rounds)
+                stops = self._stops & set(range(resumed + 1, end))
+                for first, last in itertools.pairwise(sorted({resumed, end} | stops)):
+                    if checkpoint is None:
+                        state = self.rounds.advance(state, start, first, last)
+                    else:
+                        for stretch in self._pacer.stretches(first, last):
+                            state = self.rounds.advance(state, start, *stretch)
+                            if stretch[1] < last:
+                                self._save_if_due(checkpoint, stretch[1], state)
                     self.made = last
                     on_tick(Tick((last - first) * n_rows, last))
                     self.evaluate(last, state["x"], on_tick)
+                    self._slow_evaluations.check(last, self.phases)
                     if recorder.over.all():
                         on_tick(Tick((n_rounds - last) * n_rows, n_rounds))
                         return recorder.outcomes()
+                    if checkpoint and last < n_rounds:
+                        self._save_if_due(checkpoint, last, state)
         return recorder.outcomes()
+
+    def _save_if_due(self, checkpoint: Checkpoint, t: int, state: State) -> None:
+        """Save the state after t rounds, whose evaluation must be done, if it is time for that."""
+        if checkpoint.due:
+            saved = {"round": t, "state": state, "phases": self.phases}
+            checkpoint.save(saved | {"recorder": self.recorder.keep()})
 
     def models(self, *, rows: bool = False) -> list[list[dict[str, Any]]]:
         """Return the trained models of each run as state dicts, after `advance`: the mean model,
         then with `rows` the model of each row."""
         assert self.final is not None, "the fleet has not advanced"
         assert self.recorder.mean is not None
-        models = [[state] for state in self.problem.state_dicts(self.recorder.mean)]
+        mean, n_runs = self.recorder.mean, len(self.runs)
+        # in one call, so that all models share the tensors that are not trained
+        states = self.problem.state_dicts(torch.cat([mean, self.final]) if rows else mean)
+        models = [[state] for state in states[:n_runs]]
         if rows:
-            states = self.problem.state_dicts(self.final)
-            for run, state in zip(self.stack.run.tolist(), states, strict=True):
+            for run, state in zip(self.stack.run.tolist(), states[n_runs:], strict=True):
                 models[run].append(state)
         return models
 
@@ -201,12 +221,13 @@ def _engine(context: Context, *, compiled: bool, replay: bool) -> TorchEngine:
     """Return the fastest engine for the device and the problem, or torch if not compiled."""
     problem = context.problem
     if compiled and context.stack.device.type == "cuda":
-        if replay and not context.exchange and problem.captured:
+        if replay and can_capture(context):
             return GraphEngine(context)
     elif compiled and context.run.spec.precision != "bf16":
         rows = native.Rows(context.stack.member_row)
         if native.available() and computes(problem) and problem.compile(rows):
-            return NativeEngine(context, rows, replay=replay)
+            # torch clips the gradients, and a tape only holds calls of the library
+            return NativeEngine(context, rows, replay=replay and not context.run.spec.clip)
     return TorchEngine(context)
 
 

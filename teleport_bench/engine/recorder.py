@@ -130,6 +130,8 @@ class SentBytes:
 
     def add(self, start: int, holders: list[Ints]) -> None:
         """Add the block that begins with round `start`. holders: (BLOCK, k) by member."""
+        if start < self._start + len(self._bytes) - 1:
+            return  # the block of a checkpoint, which has its counts
         if not self._uncounted:
             self._first, self._before = start, self._before or [h[0] for h in holders]
         self._uncounted.append(holders)
@@ -177,13 +179,16 @@ class SentBytes:
         self._start, self._before = start, [h[-1] for h in holders]
 
     def keep(self) -> dict[str, Any]:
-        """Return the state for `restore`, between blocks."""
+        """Return the state for `restore`, in any round of the last block."""
         self._count()
-        return {"bytes": self._bytes[-1:], "last": self._before}
+        of_block = self._bytes[-(1 + BLOCK) :]
+        start = self._start + len(self._bytes) - len(of_block)
+        return {"bytes": of_block, "start": start, "last": self._before}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Continue from the state that `keep` returned, with tensors for its arrays."""
         self._bytes = saved["bytes"].numpy()
+        self._start = saved["start"]
         self._before = [holders.numpy() for holders in saved["last"]]
 
 
@@ -413,7 +418,7 @@ class Recorder:
             values[name] = value.double().cpu().numpy()
 
     def keep(self) -> dict[str, Any]:
-        """Return the state for `restore`, between blocks."""
+        """Return the state for `restore`."""
         return {
             "sent": self._sent.keep(),
             "over": self.over,

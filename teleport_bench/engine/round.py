@@ -19,8 +19,9 @@ from teleport_bench.compressors import Compressor
 from teleport_bench.core.ambient import multiplied
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.seeds import BLOCK
+from teleport_bench.engine.clipping import clip_rows
 from teleport_bench.engine.context import Context
-from teleport_bench.engine.draws import at
+from teleport_bench.engine.draws import at, node_weights
 
 unwatched = torch._C.DisableTorchFunction  # the fastest way, for about forty blocks in a round
 """Hides the operations of torch in a block from `native.Watch`, as they are the engine's own."""
@@ -99,7 +100,8 @@ class TorchRound:
         if not 0 <= step < steps:
             raise UserError(f"a round has batches for the local steps 0..{steps - 1}, got {step}")
         self._own = True
-        return self._gradient(x, step)
+        gradient = self._gradient(x, step)
+        return self._clipped(gradient) if context.run.spec.clip else gradient
 
     def sgd_step(self, x: Tensor, grad: Tensor, momentum: Tensor | None) -> Tensor:
         return self._sgd("sgd_step", x, grad, momentum, self._matrix(gossip=False))
@@ -154,6 +156,14 @@ class TorchRound:
         if not checked:
             raise UserError("r.combine needs at least one pair (coefficient, tensor), got none")
         return self._combine(checked)
+
+    def _clipped(self, gradient: Tensor) -> Tensor:
+        """Return the gradients with the run's limit on their norms."""
+        context = self._context
+        with context.phases("gradient"):
+            weights = node_weights(context.problem, context.stack)
+            of_rows = None if weights is None else weights[self._node]
+            return clip_rows(gradient, context.run.spec.clip, of_rows)
 
     def _sgd(
         self, name: str, x: Tensor, grad: Tensor, momentum: Tensor | None, mixing: tk.Mixing

@@ -235,6 +235,9 @@ def _advance(
                 on_tick(Tick(-fleet.made * fleet.stack.n_rows, 0))
             shortage = memory.shortage(runs, device, compiled=compiled)
             result.error = f"{result.error}: the run {shortage}"
+        if device.type == "cuda":  # "auto" chooses it without a word
+            remedy = 'to try the CPU, use --device cpu or device="cpu"'
+            result.error += f"; it ran on CUDA ({device}): {remedy}"
     if checkpoint:
         result.spent = checkpoint.spent
     return result

@@ -148,6 +148,10 @@ class Settings(StrictModel):
     normal noise on each parameter of a message. byzantine: nodes that lie; see `Byzantine`. mixing:
     the rule that combines the messages of neighbours; "average" is W x.
 
+    clip: limit on the norm of each stochastic gradient of a node; 0 for no limit. As with
+    `torch.nn.utils.clip_grad_norm_`, a longer gradient is scaled down before momentum and weight
+    decay are applied.
+
     Raises pydantic.ValidationError (a ValueError) that names each key and the expected value.
     """
 
@@ -175,6 +179,7 @@ class Settings(StrictModel):
     momentum: float = Field(default=0.0, ge=0, lt=1)
     nesterov: bool = False
     weight_decay: NonNegativeFloat = 0.0
+    clip: NonNegativeFloat = Field(default=0.0, exclude_if=_is_usual)
     optimizer: OPTIMIZERS.field() = Field(  # type: ignore[valid-type]
         default="sgd", exclude_if=_is_usual
     )

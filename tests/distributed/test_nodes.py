@@ -66,6 +66,13 @@ def sent_as_simulated(together: Together, spec: tb.RunSpec, size: int, form: str
     return sum(together(rounds, size))
 
 
+@pytest.mark.parametrize("name", ["dsgd", "teleportation", "diloco"])
+def test_nodes_clip_like_the_simulator(together: Together, name: str) -> None:
+    spec = a_run(name, problem=DIGITS, clip=0.5)
+    assert not torch.equal(simulated(spec, False)[-1], simulated(spec.varied(clip=0.0), False)[-1])
+    assert sent_as_simulated(together, spec, 2, "simple")
+
+
 @pytest.mark.parametrize("form", ["simple", "fused"])
 @pytest.mark.parametrize("name", ["fedavg", "local_sgd"])
 def test_local_steps_are_weighted_as_in_the_simulator(

@@ -11,6 +11,7 @@ import torch
 from killed import KilledError, advance
 
 from teleport_bench import RunSpec
+from teleport_bench.engine import pacing
 from teleport_bench.engine.fleet import Fleet, Tick
 from teleport_bench.execution import runs as executor
 from teleport_bench.execution.runs import execute_fleet
@@ -24,9 +25,15 @@ SPECS = [
 ]
 
 
+@pytest.fixture(autouse=True)
+def quick_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let rounds count as quick on any machine."""
+    monkeypatch.setattr(pacing, "STRETCH_SECONDS", 1e9)
+
+
 @pytest.fixture
 def always(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Save a checkpoint after every block."""
+    """Save a checkpoint at every opportunity."""
     monkeypatch.setattr(checkpoint, "EVERY", 0)
 
 
@@ -68,6 +75,44 @@ def test_a_checkpoint_is_not_larger_than_the_state(tmp_path: Path) -> None:
     rows, tensors = 10, 2  # parameters and momentum
     assert sizes[1] - sizes[0] == pytest.approx(4 * rows * tensors * 1000, rel=0.05)
     assert sizes[0] < 4 * rows * tensors * 1000 + 20_000
+
+
+@pytest.mark.usefixtures("always")
+@pytest.mark.parametrize("saved_at", [1, 5, 64, 67])
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"algorithm": {"name": "diloco", "local_steps": 2}, "optimizer": "adamw"},
+        {"algorithm": "teleportation", "active": 3, "message_loss": 0.2, "momentum": 0.5},
+        {"algorithm": "gradient_tracking", "topology": "one_peer_exponential"},
+    ],
+)
+def test_slow_rounds_resume_from_any_round_with_the_same_bits(
+    settings: dict[str, Any],
+    saved_at: int,
+    compiled: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    problem = {"name": "quadratic", "dim": 7}
+    specs = [RunSpec(nodes=4, problem=problem, lr=0.05, rounds=70, eval_every=67, **settings)]
+    (expected,), final, _ = advance(specs, compiled)
+    save = Checkpoint.save
+
+    def save_and_die(self: Checkpoint, state: dict[str, Any]) -> None:
+        if state["round"] == saved_at:
+            save(self, state)
+            raise KilledError
+
+    with monkeypatch.context() as patch:
+        patch.setattr(pacing, "STRETCH_SECONDS", 1e-9)  # every round is slow
+        patch.setattr(Checkpoint, "save", save_and_die)
+        with pytest.raises(KilledError):
+            advance(specs, compiled, tmp_path)
+    (outcome,), resumed, reached = advance(specs, compiled, tmp_path)
+    assert reached[0] == saved_at
+    assert outcome.curves == expected.curves
+    assert torch.equal(resumed, final)
 
 
 @pytest.mark.parametrize("at", [0, 100, -1])
