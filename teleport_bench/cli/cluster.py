@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import shlex
 import sys
 from collections import Counter
@@ -12,9 +13,9 @@ from pathlib import Path
 import torch
 from tqdm import tqdm
 
-from teleport_bench.analysis.outdated import without_outdated
+from teleport_bench.analysis.outdated import of_suite, without_outdated
 from teleport_bench.analysis.tune import choose, decided
-from teleport_bench.cli import OK, WAITING, report, warn
+from teleport_bench.cli import OK, WAITING, report, run_command, warn
 from teleport_bench.core.errors import UserError, counted, first_few
 from teleport_bench.execution import memory
 from teleport_bench.execution.executors.choice import Choice
@@ -120,10 +121,12 @@ def merge(options: argparse.Namespace) -> int:
             raise UserError(f"{first} has no results: choose the folder of a suite that was run")
         store.prepare()
         records = store.pack()
+        report.warn_of_faults(records)
         changed = set[Path]()
         for other in others:
             added = merge_records(store, records, other)
             print(f"{counted(added, 'record')} of {other}", file=sys.stderr)
+            report.warn_of_faults(records)
             changed.update(_added(at, store) for at in Store(other).reports())
         suite, records = folders.open_report(first)
         missing = sum(state.left for state in states(suite, records, {})[0])
@@ -156,8 +159,10 @@ def _added(at: Path, store: Store) -> Path:
 
 
 def status(options: argparse.Namespace) -> int:
-    """Print the progress of the runs in a folder, their processes, and the remaining time."""
+    """Print the progress of the runs in a folder, their processes, the remaining time, and the
+    runs that a later correction affects."""
     suite, records = folders.open_report(options.folder)
+    report.warn_of_faults(records)
     working = Store(options.folder).working()
     found, seconds = states(suite, records, working)
     for state in found:
@@ -172,6 +177,12 @@ def status(options: argparse.Namespace) -> int:
     if seconds:
         with_ = f"with {counted(max(1, len(working)), 'process')}"
         print(f"about {tqdm.format_interval(seconds)} left {with_}")
+    if outdated := of_suite(suite, records):
+        print(f"outdated {counted(len(outdated.faults), 'run')}, by a later correction")
+        name, origin = _origin(options.folder, suite, options)
+        if suite.file:
+            name = os.path.normpath(options.folder / suite.file)
+        report.warn_of_outdated(outdated, run_command(origin, name, origin.scale, suite.overrides))
     return OK if not any(state.left or state.running for state in found) else WAITING
 
 
@@ -187,6 +198,7 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
         return OK
     compiled = options.compile != "off"
     records = Records() if options.rerun else folders.load_records(suite, Store(folder))
+    report.warn_of_faults(records)
     if options.update:
         records = without_outdated(records)
     phases = {"tuning": suite.tuning}

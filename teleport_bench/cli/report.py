@@ -9,7 +9,7 @@ import textwrap
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path, PurePath
 
-from teleport_bench.analysis.outdated import of_suite
+from teleport_bench.analysis.outdated import Outdated, of_suite
 from teleport_bench.cli import OK, SOME_FAILED, run_command, warn
 from teleport_bench.cli.parser import suites_of
 from teleport_bench.core.errors import UserError, counted, first_few, nearest
@@ -139,7 +139,10 @@ def compare(options: argparse.Namespace) -> int:
     from teleport_bench.report.results import Results
 
     both = {name: getattr(options, name) for name in ("first", "second")}
-    first, second = (Results.of(*folders.open_report(folder)) for folder in both.values())
+    opened = [folders.open_report(folder) for folder in both.values()]
+    for _, records in opened:
+        warn_of_faults(records)
+    first, second = (Results.of(suite, records) for suite, records in opened)
     for (name, folder), results in zip(both.items(), (first, second), strict=True):
         made = Provenance(results)
         texts = [made.code(), *(environment["title"] for environment in made.environments())]
@@ -170,12 +173,10 @@ def finish(
         meter.stage("drawing")
         suite, records, files = _opened(folder, name, scale, _styles(options))
         tables, content = build(suite, records)
-    for lost in (False, True):
-        for text in records.faults.say(lost=lost):
-            warn(text)
+    warn_of_faults(records)
     if outdated := of_suite(suite, records):
         again = run_command(options, name, scale or options.scale, suite.overrides)
-        warn(f"{outdated.in_full}\nTo make them again:\n  {again} --update")
+        warn_of_outdated(outdated, again)
     # the other folder has no results
     write(to, content if to != folder else files | content, folders.earlier_files(to))
     if shown is None and not options.verbose:
@@ -196,6 +197,17 @@ def finish(
     return SOME_FAILED if failed else OK
 
 
+def warn_of_faults(records: Records) -> None:
+    """Name the damaged and changed files from which these records were read."""
+    for text in records.faults.messages():
+        warn(text)
+
+
+def warn_of_outdated(outdated: Outdated, command: str) -> None:
+    """Name the runs that a later correction affects. command: the one that runs their suite."""
+    warn(f"{outdated.in_full}\nTo make them again:\n  {command} --update")
+
+
 def _styles(options: argparse.Namespace) -> Styles:
     return users_style(), given_style(options.styles)
 
@@ -207,6 +219,7 @@ def _write_item(
     from teleport_bench.report.build import build
 
     suite, records, _ = _opened(folder, name, scale, _styles(options))
+    warn_of_faults(records)
     figures, only = suite.spec.figure, options.only
     own = suite.spec.model_copy(update={"figure": [of for of in figures if of.name == only]})
     _, files = build(dataclasses.replace(suite, spec=own), records)  # each figure takes a second

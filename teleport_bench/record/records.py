@@ -6,7 +6,6 @@ import contextlib
 import gzip
 import itertools
 import json
-import lzma
 import re
 import stat
 import zlib
@@ -16,20 +15,21 @@ from typing import Any, NamedTuple
 
 from pydantic_core import from_json
 
-from teleport_bench.core.errors import UserError, first_line
-from teleport_bench.core.files import replacing
+from teleport_bench.core.errors import UserError, counted, first_line
+from teleport_bench.core.files import write_atomically
 from teleport_bench.core.metrics import of_test_set
+from teleport_bench.record import xz_streams
 from teleport_bench.record.schema import SCHEMA, Made, RealNetwork, Record, digest_of, with_nan
 from teleport_bench.spec.run import RunSpec, id_of
 from teleport_bench.spec.settings import usual_eval_every
 
-PRESET = 3  # compression of xz: presets above take four times as long for a tenth less
 FIRST_DRAWS = (("period", 64), ("seed", 0))
 """Options of random graphs in the first releases, which drew 64 graphs for all seeds."""
 
 ONE_SCALE = re.compile(rb'"name":"qsgd","bits":\d+}')  # before it had buckets
-SEAL = lzma.CHECK_SHA256  # checksum by which xz detects a changed file
 MAX_RECORD_BYTES = 2**27  # limit for a line, since a few compressed bytes may become any number
+MAX_PACKED_BYTES = 2**32  # limit for a packed file, whose records would fill 80 GB of memory
+SETTINGS_BYTES = 2000  # the bytes of a record's settings that decide its place in a packed file
 
 MAX_SHOWN = 5  # number of faults that are listed; the others are only counted
 BEGIN = b'{"schema_version":1,"id":"'  # the first bytes of a line that `Record.to_line` wrote
@@ -38,7 +38,7 @@ EDITED = "was changed after it was written: its checksum is wrong"
 
 
 class Fault(NamedTuple):
-    """A fault of a file with records. lost: True if no record could be read from it."""
+    """A fault of a file with records. lost: True if records could not be read from it."""
 
     why: str
     lost: bool
@@ -60,6 +60,10 @@ class Faults(dict[str, Fault]):
         more = [f"and {len(new) - MAX_SHOWN:,} more files"] if len(new) > MAX_SHOWN else []
         return new[:MAX_SHOWN] + more
 
+    def messages(self) -> list[str]:
+        """Return the messages of `say` for both kinds of faults."""
+        return [*self.say(lost=False), *self.say(lost=True)]
+
 
 class Records(MutableMapping[str, Record]):
     """Records by run id. Each record is kept as a line of a few kB, and only parsed on request.
@@ -76,39 +80,72 @@ class Records(MutableMapping[str, Record]):
         self._old: set[str] = set()  # the records whose runs may have another id now
         self._renamed: dict[str, str] | None = None
 
-    def read(self, path: Path, name: str, *, trusted: bool = True) -> None:
-        """Add the records of a file, except for runs that already have one and did not fail. name:
-        the file's name in `faults`. trusted: do not check the lines of a file with an unbroken
-        seal. Raises UserError if a later release wrote the file."""
-        number, added = 0, []
+    def read(self, path: Path, name: str) -> None:
+        """Add the records of a file, except for runs that already have one and did not fail.
+
+        Args:
+            path: A file of any release. Of a damaged one, all intact records are added.
+            name: The file's name in `faults`.
+
+        Raises:
+            UserError: A later release wrote the file.
+        """
         try:
-            trusted = trusted and _is_sealed(path)
-            for number, line in enumerate(_lines(path), 1):
-                where = name if path.suffix == ".json" else f"{name}, line {number}"
-                key, line, why = _checked(line, path, trusted=trusted)
-                if why:
-                    self.faults[where] = Fault(why, lost=key is None)
-                if key and (key not in self._lines or (key in self.failed and not _failed(line))):
-                    self._put(key, line, edited=bool(why))
-                    added.append(key)
+            size = _size_of_regular(path)
+            if path.suffix == ".xz":
+                self._read_streams(path, name, size)
+            else:
+                self._read_lines(path, name, size)
         except FileNotFoundError:  # its records are in the file that is read next
             pass
-        except (OSError, EOFError, lzma.LZMAError, zlib.error) as error:
-            if trusted:
-                for key in added:
-                    del self[key]
-                return self.read(path, name, trusted=False)
-            why = str(getattr(error, "strerror", None) or error)
-            rest = f"cannot be read after line {number} ({why})" if number else why
-            self.faults[name] = Fault(rest, lost=True)
+        except OSError as error:
+            self.faults[name] = Fault(str(error.strerror or error), lost=True)
+
+    def _read_lines(self, path: Path, name: str, size: int) -> None:
+        """Add the records of a file that is not packed, or that an early release packed."""
+        if path.suffix == ".json":  # one record, on any number of lines
+            if size > MAX_RECORD_BYTES:
+                raise OSError(f"has more than {MAX_RECORD_BYTES:,} bytes, too many for a record")
+            self._add(path.read_bytes(), path, name)
+            return
+        number = 0
+        with gzip.open(path) if path.suffix == ".gz" else path.open("rb") as file:
+            try:
+                while line := file.readline(MAX_RECORD_BYTES):
+                    number += 1
+                    self._add(line, path, f"{name}, line {number}")
+            except (OSError, EOFError, zlib.error) as error:
+                raise OSError(f"cannot be read after line {number} ({error})") from error
+
+    def _read_streams(self, path: Path, name: str, size: int) -> None:
+        """Add the records of a packed file; of a damaged stream, those with a correct digest."""
+        if size > MAX_PACKED_BYTES:
+            raise OSError(f"has more than {MAX_PACKED_BYTES:,} bytes, too many for records")
+        numbers = itertools.count(1)
+        for stream in xz_streams.decompress(path.read_bytes()):
+            lines = stream.text.splitlines()
+            if not stream.whole:  # damage can change a digit, which is no edit by the user
+                lines = [line for line in lines if _has_correct_digest(line)]
+            if stream.damaged:
+                place = f"{name}, the part from byte {stream.start}"
+                self.faults[place] = _damage(stream, len(lines))
+            for line in lines:
+                self._add(line, path, f"{name}, line {next(numbers)}", trusted=stream.sealed)
+
+    def _add(self, line: bytes, path: Path, place: str, *, trusted: bool = False) -> None:
+        """Add the record of a line, or note its fault under the name `place`."""
+        key, line, why = _checked(line, path, trusted=trusted)
+        if why:
+            self.faults[place] = Fault(why, lost=key is None)
+        if key and (key not in self._lines or (key in self.failed and not _failed(line))):
+            self._put(key, line, edited=bool(why))
 
     def write(self, path: Path) -> None:
         """Write all records into one file, a line each; equal records have equal bytes. The file is
         sealed unless a record was changed by hand, so that this is reported again."""
-        check = lzma.CHECK_CRC64 if self._edited else SEAL
-        with replacing(path) as raw, lzma.open(raw, "wb", check=check, preset=PRESET) as file:
-            for key in sorted(self):
-                file.write(self._line(key) + b"\n")
+        lines = [self._line(key) for key in sorted(self)]
+        lines.sort(key=_settings_in)  # similar runs in one stream compress a third better
+        write_atomically(path, xz_streams.compress(lines, sealed=not self._edited))
 
     def of(self, ids: Iterable[str]) -> Records:
         """Return the records of the runs with these ids."""
@@ -229,33 +266,38 @@ def _ids_today(record: Mapping[str, Any]) -> Iterator[str]:
                 yield RunSpec.model_validate(today).id
 
 
-def _lines(path: Path) -> Iterator[bytes]:
-    """Yield the records of a file as lines; a .json has one record, on any number of lines. Raises
-    OSError for anything except a file."""
-    found = path.lstat()
-    if stat.S_ISLNK(found.st_mode):
+def _size_of_regular(path: Path) -> int:
+    """Return the size of a file. Raises OSError for anything except a regular file."""
+    status = path.lstat()
+    if stat.S_ISLNK(status.st_mode):
         raise OSError("is a link to another place, which is ignored")
-    if not stat.S_ISREG(found.st_mode):
-        kind = "a folder" if stat.S_ISDIR(found.st_mode) else "a pipe or a device"
+    if not stat.S_ISREG(status.st_mode):
+        kind = "a folder" if stat.S_ISDIR(status.st_mode) else "a pipe or a device"
         raise OSError(f"is {kind}, not a file")
-    if path.suffix == ".json":
-        if found.st_size > MAX_RECORD_BYTES:
-            raise OSError(f"has more than {MAX_RECORD_BYTES:,} bytes, too many for a record")
-        yield path.read_bytes()
-        return
-    opened: Any = {".xz": lzma.open, ".gz": gzip.open}.get(path.suffix, open)
-    with opened(path, "rb") as file:
-        while line := file.readline(MAX_RECORD_BYTES):
-            yield line
+    return status.st_size
 
 
-def _is_sealed(path: Path) -> bool:
-    """Whether `Records.write` made a file, and thus a checksum by SHA-256. By default xz uses CRC,
-    also for a file that was changed by hand."""
-    if path.suffix != ".xz" or not path.is_file():
+def _settings_in(line: bytes) -> bytes:
+    """Return the part of a stored line that begins with the settings of its run."""
+    start = line.find(b'"spec":')
+    return line[start : start + SETTINGS_BYTES]
+
+
+def _has_correct_digest(line: bytes) -> bool:
+    """Whether a line is a record exactly as it was written."""
+    try:
+        content = from_json(line)
+        return bool(content["digest"] == digest_of(content))
+    except (ValueError, TypeError, LookupError, RecursionError):
         return False
-    with path.open("rb") as file:
-        return file.read(8) == b"\xfd7zXZ\0\0" + bytes([SEAL])
+
+
+def _damage(stream: xz_streams.Stream, recovered: int) -> Fault:
+    """Describe a damaged stream, from which so many records were recovered."""
+    records = counted(recovered, "record")
+    if stream.whole:
+        return Fault(f"is damaged, but its {records} could be read", lost=False)
+    return Fault(f"is damaged: {records} of it could be read, any others are lost", lost=True)
 
 
 def _checked(line: bytes, path: Path, *, trusted: bool) -> tuple[str | None, bytes, str]:

@@ -16,18 +16,24 @@ from typing import Any
 from teleport_bench.core import files
 from teleport_bench.core.errors import FULL, UserError, first_few
 from teleport_bench.core.files import PART, Present, Worker, working, write_atomically, write_once
-from teleport_bench.record.records import Faults, Records
+from teleport_bench.record.records import EDITED, Fault, Faults, Records
 from teleport_bench.record.schema import Record, digest_of
 from teleport_bench.spec.run import RunSpec
 
 SUITE_FILE = "suite.json"  # the suite as it was run, overrides applied; the report is built from it
 RECORDS_FILE = "records.jsonl.xz"  # all records of the folder, one per line
+DAMAGED_FILE = "records.damaged-{}.jsonl.xz"  # keeps a RECORDS_FILE that could not be read whole
 LOCK_FILE = ".lock"  # locked by the process that has the folder, until it ends in any way
 
 OWNER_FILE = ".owner"  # names the process that has the folder, or executes a unit
 
 # records of earlier releases, the newest first: unfinished ones, one file for each, many in one
 EARLIER_FILES = ("unsaved.jsonl", "checkpoints/*/unsaved.jsonl", "runs/*.json", "runs/*.jsonl.gz")
+
+KEPT = (
+    f"is an earlier {RECORDS_FILE} that could not be read whole, and whose intact records were "
+    "taken over: remove it unless you want to repair it"
+)
 
 
 class Store:
@@ -45,6 +51,7 @@ class Store:
         self.checkpoints = folder / "checkpoints"
         self._owner = folder / OWNER_FILE
         self._held: contextlib.ExitStack | None = None
+        self._is_damaged = False  # whether RECORDS_FILE could not be read whole the last time
 
     def __enter__(self) -> Store:
         return self
@@ -209,6 +216,12 @@ class Store:
         for name, fault in [*self.faults.items()]:
             if fault.lost and name.endswith(".json") and name[-17:-5] in found:
                 del self.faults[name]  # the run was made again
+        self._is_damaged = any(
+            name.startswith(RECORDS_FILE) and fault.why != EDITED
+            for name, fault in self.faults.items()
+        )
+        for path in sorted(self.folder.glob(DAMAGED_FILE.format("*"))):
+            self.faults[path.name] = Fault(KEPT, lost=False)
         return found
 
     def _loose(self) -> Iterator[Path]:
@@ -227,7 +240,7 @@ class Store:
         records = self._read(loose)
         damaged = {name.partition(",")[0] for name, fault in self.faults.items() if fault.lost}
         done = [path for path in loose if self._name(path) not in damaged]
-        if done:
+        if done or self._is_damaged:
             self.write(records)
         with contextlib.suppress(OSError):  # it is a folder, or the folder has other files
             for path in done:
@@ -236,9 +249,24 @@ class Store:
         return records
 
     def write(self, records: Records) -> None:
-        """Replace all packed records by the given ones."""
+        """Replace all packed records by the given ones. A file that could not be read whole is
+        kept under another name."""
         with writing(self.folder):
+            if self._is_damaged:
+                self._keep_damaged()
             records.write(self.folder / RECORDS_FILE)
+        self._is_damaged = False
+
+    def _keep_damaged(self) -> None:
+        """Give the packed file a second name. It keeps its first until it is replaced, so that
+        neither a reader nor a crash finds the folder without records."""
+        packed = self.folder / RECORDS_FILE
+        paths = (self.folder / DAMAGED_FILE.format(number) for number in itertools.count(1))
+        kept = next(path for path in paths if not os.path.lexists(path))
+        try:
+            os.link(packed, kept)
+        except OSError:  # the file system has no links
+            write_atomically(kept, packed.read_bytes())
 
     def load(self, spec: RunSpec) -> Record | None:
         """Return the record of a run, or None; `read` is faster for many."""
@@ -284,7 +312,8 @@ def merge(store: Store, records: Records, folder: Path) -> int:
     if not own.is_file():
         with writing(store.folder):
             write_atomically(own, suite)
-    store.faults.update({f"{folder}/{name}": fault for name, fault in other.faults.items()})
+    origin = records_folder(folder).absolute()
+    store.faults.update({str(origin / name): fault for name, fault in other.faults.items()})
     return len(new)
 
 

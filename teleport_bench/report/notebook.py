@@ -179,9 +179,12 @@ def _named(what: str, name: str, known: dict[str, T]) -> T:
 def load_results(folder: str | Path) -> LoadedResults:
     """Load the results in a folder, such as `results/demo`.
 
-    Raises UserError if the folder has no readable results.
+    Damaged files and outdated runs are named on stderr. Raises UserError if the folder has no
+    readable results.
     """
     suite, records = open_report(Path(folder))
+    for text in records.faults.messages():
+        print(text, file=sys.stderr)
     if corrected := of_suite(suite, records):
         remedy = "`run_suite(.., update=True)` or `teleport-bench run --update` makes them again."
         print(f"{folder}: {corrected.in_full}\n{remedy}", file=sys.stderr)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import math
+import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -189,6 +190,8 @@ def leaderboard(folder: Path) -> str:
         if place.with_name(place.name.removesuffix("-small")) in {*found} - {place}:
             continue  # the same tasks are there at full scale
         suite, records = open_report(place)
+        for text in records.faults.messages():
+            print(text, file=sys.stderr)
         results = Results.of(suite, records)
         axes = {axis: list(tasks(results, axis)) for axis in SPENT}
         if not axes["rounds"]:
