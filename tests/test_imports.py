@@ -130,7 +130,10 @@ READ = {"mlxtend", "scikit-learn"}
 def test_the_dependencies_are_the_imported_packages() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
-    lists = [project["dependencies"], *(extras[name] for name in ("gpu", "dask", "ray"))]
+    lists = [
+        project["dependencies"],
+        *(extras[name] for name in ("gpu", "dask", "ray", "pretrained")),
+    ]
     listed = {re.split(r"[\[>]", name)[0] for names in lists for name in names}
     used = {name.partition(".")[0] for path in FILES.values() for name in imports(path)}
     packages = packages_distributions()

@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+import functools
+from collections.abc import Callable, Sequence
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 from pydantic import PositiveInt
 
 from teleport_bench.core.errors import UserError
+from teleport_bench.core.hub_models import ModelSource
 from teleport_bench.core.registry import DATA
+from teleport_bench.core.strict import ADDED
 from teleport_bench.data.dataset import Dataset
 from teleport_bench.data.frames import are_few, class_numbers, filled, frames, owners
 from teleport_bench.data.hub import Held, Id
 from teleport_bench.data.own import dataset_of
 from teleport_bench.data.samples import Samples
 from teleport_bench.data.source import Source
+from teleport_bench.data.tokenizer import Tokenizer
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -43,6 +47,8 @@ def text(
     revision: str | None = None,
     validation: Held = 0.1,
     limit: PositiveInt | None = None,
+    tokenizer: Annotated[ModelSource | None, ADDED] = None,
+    tokenizer_revision: Annotated[str | None, ADDED] = None,
 ) -> Dataset[Samples]:
     """Texts of the Hugging Face hub or of a folder (parquet, csv, json, txt), for next tokens.
 
@@ -54,13 +60,19 @@ def text(
     tokens: "bytes" of UTF-8, 0..255, or "characters" of the training texts, from 1, with 0 for
     others. test: a split; by default "test" if it exists, otherwise as many samples as for
     validation. Other options: see `hub`.
+
+    tokenizer: the id or folder of a pretrained model, whose tokens replace bytes; the model
+    `pretrained` sets it to its own source. tokenizer_revision: its commit, tag or branch.
     """
+    if tokenizer and tokens != "bytes":
+        raise UserError(f"tokens = '{tokens}' has no effect with a tokenizer: remove it")
+    subwords = Tokenizer(tokenizer, tokenizer_revision) if tokenizer else None
     named = {"column": column, "label": label, "client": client}
     splits, origin = frames(
         Source(source, subset, train=train, revision=revision),
         {k: v for k, v in named.items() if v},
         test=test,
-        undivided=tokens == "bytes" and not label and not client,
+        undivided=tokens == "bytes" and not (label or client or tokenizer),
     )
     texts = [_texts(rows, column) for rows in splits]
     alphabet = None if tokens == "bytes" else np.unique(_points("".join(texts[0])))
@@ -68,15 +80,20 @@ def text(
     classes = _classes([filled(rows[label]) for rows in splits], label) if label else []
     del splits
     if label:
-        inputs = [_filled(part, length, alphabet) for part in texts]
+        inputs = [
+            subwords.padded(part, length) if subwords else _filled(part, length, alphabet)
+            for part in texts
+        ]
         samples = [Samples.of_own(*pair) for pair in zip(inputs, classes, strict=True)]
     else:
-        joined = [_joined(*part, length, alphabet) for part in zip(texts, authors, strict=True)]
+        encode = subwords.joined if subwords else functools.partial(_lines, alphabet=alphabet)
+        joined = [_joined(*part, length, encode) for part in zip(texts, authors, strict=True)]
         samples = [Samples.of_own(cut) for cut, _ in joined]
         authors = [author for _, author in joined]
         del joined
     del texts
-    n_tokens = 256 if alphabet is None else len(alphabet) + 1
+    n_characters = 256 if alphabet is None else len(alphabet) + 1
+    n_tokens = subwords.n_classes if subwords else n_characters
     dataset = dataset_of(
         *samples,
         name=source,
@@ -145,18 +162,24 @@ def _filled(texts: list[str], length: int, alphabet: NDArray[Any] | None) -> Tok
     return rows
 
 
+def _lines(texts: list[Any], alphabet: NDArray[Any] | None) -> Tokens:
+    """Return the bytes or characters of texts, with a line break between them."""
+    separator = "\n" if isinstance(texts[0], str) else b"\n"
+    return encoded(texts[0] if len(texts) == 1 else separator.join(texts), alphabet)
+
+
 def _joined(
-    texts: list[str], owners: NDArray[Any] | None, length: int, alphabet: NDArray[Any] | None
+    texts: list[str],
+    owners: NDArray[Any] | None,
+    length: int,
+    encode: Callable[[list[Any]], Tokens],
 ) -> tuple[Tokens, NDArray[Any]]:
     """Join the texts of each owner, and cut them into rows, (N, length); return these, and the
     owner of each row."""
     by_owner: dict[str, list[Any]] = {}
     for text, owner in zip(texts, repeat("") if owners is None else owners, strict=False):
         by_owner.setdefault(owner, []).append(text)
-    cut = []
-    for own in by_owner.values():
-        joined = own[0] if len(own) == 1 else ("\n" if isinstance(own[0], str) else b"\n").join(own)
-        cut.append(stretches(encoded(joined, alphabet), length))
+    cut = [stretches(encode(own), length) for own in by_owner.values()]
     if not sum(map(len, cut)):
         raise UserError(f"no text has {length} tokens: set a smaller 'length'")
     return cut[0] if len(cut) == 1 else np.concatenate(cut), np.repeat(

@@ -1,0 +1,130 @@
+"""Loads models and tokenizers with transformers, from the Hugging Face hub or from a folder."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated, Any
+
+from pydantic import Field
+
+from teleport_bench.core.errors import UserError, first_line
+
+ModelSource = Annotated[str, Field(min_length=1, max_length=4096)]
+"""The id of a model on the hub, or the path of a folder that `save_pretrained` has written."""
+
+HUB_ID = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
+
+_downloaded: set[tuple[str, str, str | None]] = set()
+"""What this process has loaded: it is in the cache, so that the hub need not be asked again."""
+
+
+def require(package: str) -> None:
+    """Check that a package of the extra `pretrained` is installed.
+
+    Args:
+        package: Its name.
+
+    Raises:
+        UserError: If it is missing.
+    """
+    if importlib.util.find_spec(package) is None:
+        raise UserError(
+            f"pretrained models need the package {package}: pip install "
+            "'teleport-bench[pretrained]'"
+        )
+
+
+def load_pretrained(auto_class: str, source: str, revision: str | None, **options: Any) -> Any:
+    """Load a model or a tokenizer. Code in its repository is never executed.
+
+    Args:
+        auto_class: The name of a class of transformers, such as "AutoTokenizer".
+        source: A hub id or a folder. An existing folder is preferred.
+        revision: A commit, tag or branch on the hub; None for the main branch.
+        **options: Further arguments of `from_pretrained`.
+
+    Returns:
+        The result of `from_pretrained`.
+
+    Raises:
+        UserError: If transformers is missing, or cannot load the source.
+    """
+    require("transformers")
+    place = _place_of(source, revision)
+    import transformers
+
+    key = auto_class, place, revision
+    try:
+        with quietly():
+            loaded = getattr(transformers, auto_class).from_pretrained(
+                place,
+                revision=revision,
+                local_files_only=key in _downloaded,
+                trust_remote_code=False,
+                **options,
+            )
+    except MemoryError:
+        raise
+    except Exception as error:  # each format of files has its own errors
+        if Path(place).is_absolute():
+            remedy = "use a folder that save_pretrained has written"
+        else:
+            remedy = "check the id and the connection to the hub, or give the path of a folder"
+        raise UserError(
+            f"{auto_class} cannot load '{source}' ({type(error).__name__}: "
+            f"{first_line(error):.300}): {remedy}"
+        ) from error
+    _downloaded.add(key)
+    return loaded
+
+
+def _place_of(source: str, revision: str | None) -> str:
+    """Return the absolute path of a folder, or else a hub id."""
+    is_folder = False
+    with contextlib.suppress(OSError, RuntimeError):  # a name too long, or an unknown ~user
+        folder = Path(source).expanduser()
+        is_folder = folder.is_dir()
+    if is_folder and revision:
+        raise UserError(f"'{source}' is a folder, which has no revision: remove revision")
+    if is_folder:
+        return str(folder.absolute())
+    if not HUB_ID.fullmatch(source):
+        raise UserError(
+            f"'{source:.200}' is neither a folder nor an id on the Hugging Face hub: give the path "
+            'of a folder, or an id such as "distilbert/distilgpt2"'
+        )
+    return source
+
+
+@contextlib.contextmanager
+def quietly() -> Iterator[None]:
+    """Hide the progress bars and reports of transformers, since a run loads its model often."""
+    from transformers.utils import logging
+
+    verbosity = logging.get_verbosity()
+    had_bars = logging.is_progress_bar_enabled()
+    logging.set_verbosity_error()
+    logging.disable_progress_bar()
+    try:
+        yield
+    finally:
+        logging.set_verbosity(verbosity)
+        if had_bars:
+            logging.enable_progress_bar()
+
+
+def padding_of(tokenizer: Any) -> int:
+    """Choose the token that fills up short texts.
+
+    Args:
+        tokenizer: A tokenizer of transformers.
+
+    Returns:
+        Its token for padding, otherwise the one that ends a text, otherwise 0.
+    """
+    candidates = (tokenizer.pad_token_id, tokenizer.eos_token_id, 0)
+    return int(next(token for token in candidates if token is not None))

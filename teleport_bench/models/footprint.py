@@ -1,0 +1,150 @@
+"""The memory and arithmetic that a module needs for a sample, found without training it."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import weakref
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+from teleport_bench.models.module import Tree, arguments
+from teleport_bench.models.seeding import seeded
+
+LARGE = 10**7
+"""Number of parameters from which a module is traced with tensors that only have shapes. For a
+smaller one, computing two samples is quicker than setting that up."""
+
+aten = torch.ops.aten
+PRODUCTS = (aten.mm, aten.addmm, aten.bmm, aten.baddbmm)
+"""Products of matrices, whose last two arguments are the factors."""
+
+
+@dataclass(frozen=True)
+class Footprint:
+    """The costs of one sample in the forward pass of a module."""
+
+    saved: int
+    """Bytes that are kept for the backward pass."""
+    peak: int
+    """The most bytes that exist at a time if nothing is kept, as in an evaluation."""
+    outputs: int
+    """Bytes of the outputs."""
+    operations: int
+    """Floating-point operations of products and convolutions."""
+
+    @property
+    def evaluation(self) -> int:
+        """Bytes of an evaluation, whose loss makes another tensor like the outputs."""
+        return max(1, self.peak, 2 * self.outputs)
+
+    @property
+    def gradient(self) -> int:
+        """Bytes of a gradient. The loss keeps a tensor like the outputs, and the backward pass has
+        a gradient for each tensor of an evaluation."""
+        return self.saved + self.outputs + self.evaluation
+
+
+def footprint_of(module: nn.Module, inputs: Tree) -> Footprint:
+    """Follow one forward pass of a copy of a module, in training mode.
+
+    A large module computes nothing, unless its forward pass depends on the values of tensors.
+
+    Args:
+        module: The module, on the CPU.
+        inputs: A small batch.
+
+    Returns:
+        The costs for each sample of the batch.
+
+    Raises:
+        Exception: Whatever the module raises for these inputs.
+    """
+    parameters = list(module.parameters())
+    if sum(parameter.numel() for parameter in parameters) < LARGE:
+        return _traced(copy.deepcopy(module), inputs)
+    from torch._subclasses.fake_tensor import FakeTensorMode
+
+    with contextlib.suppress(Exception):  # such as .item() of a tensor without values
+        shapes_only = FakeTensorMode(allow_non_fake_inputs=True)
+        empty = copy.deepcopy(module, {id(p): shapes_only.from_tensor(p) for p in parameters})
+        empty_inputs = tree_map_only(Tensor, shapes_only.from_tensor, inputs)
+        with shapes_only:
+            return _traced(empty, empty_inputs)
+    return _traced(copy.deepcopy(module, {id(p): p for p in parameters}), inputs)
+
+
+def _traced(module: nn.Module, inputs: Tree) -> Footprint:
+    """Call a module, and count what it allocates, keeps and multiplies."""
+    args, named = arguments(inputs)
+    counter = _Counter([*module.parameters(), *module.buffers()])
+    with (
+        torch.enable_grad(),
+        sdpa_kernel(SDPBackend.MATH),  # needs the most memory, and `vmap` uses it
+        torch.autograd.graph.saved_tensors_hooks(counter.save, lambda nothing: nothing),
+        counter,
+    ):
+        outputs = seeded(lambda: module.train()(*args, **named), 0)
+    output_bytes = sum(leaf.nbytes for leaf in tree_leaves(outputs) if isinstance(leaf, Tensor))
+    input_bytes = sum(leaf.nbytes for leaf in tree_leaves(inputs))
+    n_samples = len(tree_leaves(inputs)[0])
+    return Footprint(
+        saved=counter.saved // n_samples,
+        peak=(counter.peak + input_bytes) // n_samples,
+        outputs=output_bytes // n_samples,
+        operations=counter.operations // n_samples,
+    )
+
+
+class _Counter(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """Counts bytes and operations of torch's calls. weights: tensors that do not count."""
+
+    def __init__(self, weights: Sequence[Tensor]) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.saved = 0
+        self.peak = 0
+        self.operations = 0
+        self._weights = _storages(weights)
+        self._alive = weakref.WeakSet[torch.UntypedStorage]()
+        self._saved = weakref.WeakSet[torch.UntypedStorage]()
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        """Keep torch from loading its compiler for this class, which takes two seconds."""
+        return False
+
+    def save(self, tensor: Tensor) -> None:
+        """Count a tensor of the backward pass instead of keeping it."""
+        for storage in _storages(tensor) - self._weights:
+            if storage not in self._saved:
+                self._saved.add(storage)
+                self.saved += storage.nbytes()
+
+    def __torch_dispatch__(
+        self,
+        func: Any,
+        types: Sequence[type],
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        self._alive.update(_storages(result) - self._weights)
+        self.peak = max(self.peak, sum(storage.nbytes() for storage in self._alive))
+        if func.overloadpacket in PRODUCTS:
+            self.operations += 2 * result.numel() * args[-2].shape[-1]
+        elif func.overloadpacket is aten.convolution:
+            self.operations += 2 * result.numel() * args[1].shape[1:].numel()
+        return result
+
+
+def _storages(tree: Any) -> set[torch.UntypedStorage]:
+    """Return the memory behind the dense tensors of a tree; views have that of their base."""
+    tensors = (leaf for leaf in tree_leaves(tree) if isinstance(leaf, Tensor))
+    return {tensor.untyped_storage() for tensor in tensors if tensor.layout is torch.strided}

@@ -1,0 +1,189 @@
+"""Pretrained language models of transformers, trained whole or with a LoRA adapter."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Any
+
+import torch
+from pydantic import Field, NonNegativeInt, PositiveFloat
+from torch import Tensor, nn
+
+from teleport_bench.core.errors import UserError, first_few, first_line
+from teleport_bench.core.hub_models import (
+    ModelSource,
+    load_pretrained,
+    padding_of,
+    quietly,
+    require,
+)
+from teleport_bench.core.registry import MODELS
+from teleport_bench.core.strict import StrictModel
+
+
+class Lora(StrictModel):
+    """A low-rank adapter (Hu et al. 2022): a frozen matrix W acts as W + (alpha / rank) B A.
+
+    rank: the inner size of B A. alpha: see the formula. dropout: its probability on the inputs of
+    A. targets: the names of the adapted modules, such as "q_proj"; by default peft's choice for the
+    architecture. layers: the numbers of the adapted blocks, from 0; by default all.
+    """
+
+    rank: Annotated[int, Field(gt=0, le=4096)] = 8
+    alpha: PositiveFloat = 8.0
+    dropout: Annotated[float, Field(ge=0, lt=1)] = 0.0
+    targets: list[str] = []
+    layers: list[NonNegativeInt] = []
+
+
+class Pretrained(nn.Module):
+    """A model of transformers or peft that returns only its logits.
+
+    Args:
+        model: A causal language model, or a classifier of sequences.
+    """
+
+    def __init__(self, model: Any) -> None:
+        super().__init__()
+        self.model = model
+
+    def forward(self, input_ids: Tensor, attention_mask: Tensor | None = None) -> Tensor:
+        logits: Tensor = self.model(input_ids=input_ids, attention_mask=attention_mask).logits
+        return logits
+
+    def save(self, state: Mapping[str, Tensor], folder: Path) -> None:
+        """Write trained values for `from_pretrained`: only the adapter, if the model has one.
+
+        Args:
+            state: A state dict of this module.
+            folder: The folder for the files.
+        """
+        of_model = {name.removeprefix("model."): tensor for name, tensor in state.items()}
+        # peft would ask the hub whether the embeddings were resized
+        options = {"save_embedding_layers": False} if hasattr(self.model, "peft_config") else {}
+        with quietly():
+            self.model.save_pretrained(str(folder), state_dict=of_model, **options)
+
+
+@MODELS.register("pretrained")
+def pretrained(
+    input_shape: Any,
+    n_classes: int,
+    *,
+    source: ModelSource,
+    revision: str | None = None,
+    lora: Lora | None = None,
+) -> nn.Module:
+    """A language model of the Hugging Face hub or of a folder, for next tokens or for classes.
+
+    source: its id, as in "distilbert/distilgpt2", or a folder that `save_pretrained` has written.
+    revision: a commit, tag or branch on the hub. lora: an adapter, as in `{ rank = 4 }`, with the
+    keys rank, alpha, dropout, targets and layers; without it, all parameters are trained. The data
+    sets `text` and `kjv` use the model's tokenizer. For texts with a `label`, the model gets a head
+    with a score for each class. Needs the extra `pretrained`.
+    """
+    classifies = isinstance(input_shape, dict) and "input_ids" in input_shape
+    shape = input_shape["input_ids"] if classifies else input_shape
+    if not isinstance(shape, tuple) or len(shape) != 1:
+        raise UserError(
+            f"pretrained needs sequences of tokens, got inputs of shape {input_shape}: use the "
+            "data set text or kjv"
+        )
+    if classifies:
+        model, new_layers = _classifier(source, revision, n_classes)
+    else:
+        model, new_layers = _language_model(source, revision, n_classes), []
+    length = shape[0] if classifies else shape[0] - 1  # the last token is only a target
+    positions = getattr(model.config, "max_position_embeddings", None)
+    if positions and 0 < positions < length:
+        raise UserError(
+            f"'{source}' reads at most {positions} tokens, got sequences of {length}: set a "
+            "smaller 'length' in the data"
+        )
+    model.config.use_cache = False
+    if lora is not None:
+        task = "SEQ_CLS" if classifies else "CAUSAL_LM"
+        model = _with_adapter(model, Lora.model_validate(lora), task, new_layers)
+    return Pretrained(model).train()
+
+
+def _language_model(source: str, revision: str | None, n_tokens: int) -> Any:
+    """Load a model that predicts each token from the ones before it."""
+    model, report = load_pretrained(
+        "AutoModelForCausalLM", source, revision, dtype=torch.float32, output_loading_info=True
+    )
+    # transformers also builds this class for encoders, which would read the token to predict
+    if not getattr(model.config, "is_decoder", True):
+        raise UserError(
+            f"'{source}' is an encoder, which cannot predict next tokens: use a causal language "
+            'model such as "distilbert/distilgpt2", or texts with a label'
+        )
+    _refuse_missing(source, sorted(report["missing_keys"]))
+    n_embeddings = model.get_input_embeddings().num_embeddings
+    if n_tokens > n_embeddings:
+        raise UserError(
+            f"'{source}' has {n_embeddings} tokens, but the data have {n_tokens}: use the model's "
+            "own tokenizer"
+        )
+    return model
+
+
+def _classifier(source: str, revision: str | None, n_classes: int) -> tuple[Any, list[str]]:
+    """Load a model with a head for these classes, and name the layers that start at random."""
+    model, report = load_pretrained(
+        "AutoModelForSequenceClassification",
+        source,
+        revision,
+        dtype=torch.float32,
+        num_labels=n_classes,
+        ignore_mismatched_sizes=True,
+        output_loading_info=True,
+    )
+    new = sorted({*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])})
+    in_base = [name for name in new if name.startswith(f"{model.base_model_prefix}.")]
+    _refuse_missing(source, [name for name in in_base if ".pooler." not in name])
+    if getattr(model.config, "pad_token_id", None) is None:  # a decoder finds the end by it
+        tokenizer = load_pretrained("AutoTokenizer", source, revision)
+        model.config.pad_token_id = padding_of(tokenizer)
+    return model, sorted({name.rpartition(".")[0] for name in new})
+
+
+def _refuse_missing(source: str, names: list[str]) -> None:
+    """Refuse a source without weights for some parameters, which would start at random."""
+    if names:
+        raise UserError(
+            f"'{source}' has no weights that fit {first_few(names)}: use a complete model, whose "
+            "config.json belongs to its weights"
+        )
+
+
+def _with_adapter(model: Any, lora: Lora, task: str, new_layers: list[str]) -> Any:
+    """Freeze a model, and add an adapter. The new layers of a classifier are trained, too."""
+    require("peft")
+    import peft
+
+    try:
+        config = peft.LoraConfig(
+            task_type=task,
+            r=lora.rank,
+            lora_alpha=lora.alpha,
+            lora_dropout=lora.dropout,
+            target_modules=lora.targets or None,
+            layers_to_transform=lora.layers or None,
+            modules_to_save=new_layers or None,
+        )
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft corrects it for each layer
+            return peft.get_peft_model(model, config)
+    except (ValueError, TypeError) as error:
+        linear = (
+            name.rpartition(".")[2]
+            for name, layer in model.named_modules()
+            if type(layer).__name__ in ("Linear", "Conv1D")
+        )
+        raise UserError(
+            f"lora does not fit the model ({first_line(error):.300}): check layers, or choose "
+            f"targets among {', '.join(dict.fromkeys(linear))}"
+        ) from error
