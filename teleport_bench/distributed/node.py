@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
-import io
-from collections.abc import Callable, Iterator, Sequence
+import math
+import warnings
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -15,11 +15,19 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 import teleport_kernels as tk
-from teleport_bench.core.errors import UserError
-from teleport_bench.core.files import write_atomically
+from teleport_bench.algorithms import State
+from teleport_bench.core.errors import UserError, counted
+from teleport_bench.distributed.collectives import UP, broadcast, receive
 from teleport_bench.distributed.earlier import upgrade_state
+from teleport_bench.distributed.node_checkpoints import NodeCheckpoints
 from teleport_bench.distributed.nodes import Nodes
-from teleport_bench.distributed.wire import PATIENCE, TorchWire, Wire, World, expect, send
+from teleport_bench.distributed.replica import (
+    Layout,
+    Replica,
+    copy_from_first,
+    warn_if_buffers_differ,
+)
+from teleport_bench.distributed.wire import PATIENCE, TorchWire, Wire, World, send
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.problems.base import FleetProblem
 from teleport_bench.spec.run import Run, RunSpec, id_of
@@ -27,64 +35,91 @@ from teleport_bench.spec.run import Run, RunSpec, id_of
 ENDLESS = 2**30
 """Number of rounds for a loop of unknown length."""
 
-KEPT = 2
-"""Checkpoints of a process: when one dies, some may have written a later one than others."""
 
-FORMAT = 2
-"""Number of the layout of a checkpoint. Those of version 0.2 have none."""
+class Stateful(Protocol):
+    """An object that can be saved in a checkpoint, such as a scheduler of torch."""
 
-UP, DOWN = 0, 1
-"""Tags of the messages between rounds, to process 0 and back."""
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state."""
+
+    def load_state_dict(self, state: dict[str, Any], /) -> None:
+        """Restore a result of `state_dict`."""
 
 
 class Node:
     """One node of a decentralized training: this process, with its module and its data.
 
+    Every process of `torchrun` runs the same script on its own data. All start from the parameters
+    of process 0, frozen ones included. Trained parameters are mixed, in float32 on the CPU.
+    Buffers, such as those of batch normalisation, stay at their node.
+
+    Each round starts from the module as it is then. Between rounds you may load weights, freeze or
+    unfreeze parameters, or change the optimiser; do so in all processes after the same round.
+
         node = tb.Node(module, torch.optim.Adam(module.parameters()), algorithm="dsgd")
         for x, y in batches:
             node.step(lambda: loss(module(x), y))
 
-    Every process of `torchrun` runs the same script on its own data. All start from the parameters
-    of process 0. The trained parameters are averaged, in float32 on the CPU; buffers, such as those
-    of batch normalisation, stay at their node.
+    Args:
+        module: The module to train.
+        optimizer: Any optimiser of torch, for algorithms that support one; its state stays at the
+            node. None, or the name of one of ours, uses the algorithm's own steps, with settings
+            such as `lr`.
+        scheduler: The optimiser's scheduler, or several, to save in checkpoints. Your loop still
+            calls their `step`, after `node.step`.
+        checkpoints: A folder in which each process saves its state. A restarted script resumes
+            from the last round that all have saved (`torchrun --max-restarts`).
+        every: The number of rounds between two checkpoints.
+        patience: Seconds to wait for missing processes.
+        wire: The connections to the other processes. By default, those that torchrun describes.
+        **settings: Keys of `tb.RunSpec`, except `nodes` and `problem`. `rounds` is only needed by
+            a schedule that depends on the length of the run.
 
-    optimizer: any optimiser of torch, for algorithms that support one; its state stays at the node.
-    None uses the algorithm's own steps, with settings such as `lr`. settings: keys of `tb.RunSpec`,
-    except nodes, problem and rounds. checkpoints: a folder. Each process saves its state there
-    every `every` rounds, and a restarted script resumes from the last round that all have saved
-    (`torchrun --max-restarts`). patience: seconds to wait for missing processes.
-
-    Raises UserError for invalid settings, and PeerError as soon as a neighbour is gone.
+    Raises:
+        UserError: If a setting is invalid, or the modules of the processes do not match.
+        PeerError: As soon as a neighbour is gone.
     """
 
     def __init__(
         self,
         module: nn.Module,
-        optimizer: torch.optim.Optimizer | None = None,
+        optimizer: torch.optim.Optimizer | str | dict[str, Any] | None = None,
         *,
+        scheduler: Stateful | Sequence[Stateful] = (),
         checkpoints: str | Path | None = None,
         every: int = 100,
         patience: float = PATIENCE,
         wire: Wire | None = None,
         **settings: Any,
     ) -> None:
-        self.module, self.optimizer = module, optimizer
-        self._params = [p for p in module.parameters() if p.requires_grad]
-        _check(self._params)
+        if not isinstance(every, int) or every < 1:
+            raise UserError(f"every must be a positive number of rounds, got {every!r}")
+        if isinstance(optimizer, str | dict):
+            settings["optimizer"] = optimizer
+            optimizer = None
+        self.module = module
+        self.optimizer = optimizer
+        self._replica = Replica(module, optimizer)
+        self._schedulers = _as_list(scheduler)
         self.wire = wire or _join(settings, patience)
         self.round = 0
         """Number of rounds made so far, including those before a restart."""
         self.loss: float | None = None
         """The loss of the last gradient at this node."""
-        run = _run(self.wire.size, optimizer, settings, _OwnLoss(self))
-        own = self._own_step if optimizer else None
-        self._nodes = Nodes(Fleet([run]).context, self.wire, own_step=own)
-        self._settings = id_of(run.spec.model_dump(mode="json"))
-        self._folder, self._every = Path(checkpoints) if checkpoints else None, every
-        self.start = self._from_first(self.flat())
-        state = self._restore() if self._folder else None
-        self._rounds = self._nodes.rounds(self.round, state)
-        self._take(*next(self._rounds)[1:])
+        self._run = _resolve(self.wire.size, self._replica, settings)
+
+        copy_from_first(module, self.wire, dict(module.named_parameters()))
+        warn_if_buffers_differ(module, self.wire)
+        self.start = self.flat()
+        """The trained parameters of process 0 before round 0, as one vector."""
+
+        self._every = every
+        self._is_checkpoint_due = False
+        self._checkpoints = None
+        if checkpoints:
+            digest = id_of(self._run.spec.model_dump(mode="json"))
+            self._checkpoints = NodeCheckpoints(Path(checkpoints), self.wire, digest)
+        self._begin(self._restore())
 
     @property
     def rank(self) -> int:
@@ -97,159 +132,230 @@ class Node:
         return self.wire.size
 
     def step(self, loss: Callable[[], Tensor]) -> bool:
-        """Compute a round, and return whether this node was active in it.
+        """Compute a round.
 
-        loss: computes the loss of the module on a batch of this node. It is called once for each
-        gradient: not at all in a round in which this node is inactive, and several times by
-        algorithms with local steps.
+        Args:
+            loss: Computes the loss of the module on a batch of this node. It is called once for
+                each gradient: not at all in a round in which this node is inactive, and several
+                times by algorithms with local steps.
+
+        Returns:
+            Whether this node was active in the round.
+
+        Raises:
+            UserError: If all `rounds` were made, or the algorithm cannot follow a change of the
+                module.
         """
+        if self.round >= self._run.spec.rounds:
+            raise UserError(
+                f"the node has made all of its {counted(self.round, 'round')}: end your loop "
+                "there, or pass more `rounds`"
+            )
+        self._read_module()
+        self._save_if_due()
         self._loss = loss
-        self.round, tokens, state = next(self._rounds)
-        self._take(tokens, state)
-        if self._folder and self.round % self._every == 0:
-            self._save(state)
-        return len(tokens) > 0
+        self.round, self._tokens, self._state = next(self._rounds)
+        if len(self._tokens):
+            self._replica.load(self._state["x"][0])
+        self._is_checkpoint_due = self.round % self._every == 0
+        if not self._schedulers:  # a scheduler has yet to take its step of this round
+            self._save_if_due()
+        return len(self._tokens) > 0
 
     def average(self) -> None:
-        """Set the parameters of every node's module to the mean over the active nodes. All
-        processes must call it after the same round."""
+        """Set the parameters of every node's module to the mean over the active nodes.
+
+        All processes must call it after the same round. Further rounds continue from the mean.
+        """
+        self._read_module()
+        self._save_if_due()
         processes = self._nodes.process[self._nodes.holders(max(self.round - 1, 0))]
-        if self.wire.rank and len(self._tokens):
-            send(self.wire, 0, UP, self._state["x"])
-        mean = torch.empty_like(self.start)
-        if not self.wire.rank:
-            rows = mean.repeat(len(processes), 1)
-            for process in np.unique(processes).tolist():
-                theirs = torch.from_numpy(processes == process)
-                like = rows[theirs]
-                rows[theirs] = self._received(process, like) if process else self._state["x"]
-            mean, _ = tk.consensus(rows)
-        self._load(self._from_first(mean))
+        mean = self.flat()
+        if self.rank == 0:
+            rows = [receive(self.wire, p, UP, mean) if p else mean for p in processes.tolist()]
+            mean = tk.consensus(torch.stack(rows))[0].view_as(mean)
+        elif len(self._tokens):
+            send(self.wire, 0, UP, mean)
+        mean = broadcast(self.wire, mean)
+        self._replica.load(mean)
+        if len(self._tokens):
+            # the neighbours' earlier messages are replaced by the mean, which all nodes know
+            self._replace_parameters(mean[None], restart=self._run.algorithm.fixed)
 
     def close(self) -> None:
         """Wait until all messages have arrived. Call it at the end of a script."""
+        self._save_if_due()
         self._rounds.close()
         if isinstance(self.wire, TorchWire):
             self.wire.drain()
 
     def flat(self) -> Tensor:
-        """Return the module's parameters as one vector, (P,)."""
-        return torch.cat([p.detach().reshape(-1) for p in self._params])
-
-    def _parts(self, x: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield each parameter with its part of a vector, (P,)."""
-        parts = torch.split(x, [p.numel() for p in self._params])
-        for p, part in zip(self._params, parts, strict=True):
-            yield p, part.view_as(p)
-
-    def _load(self, x: Tensor) -> None:
-        """Write a vector into the module's parameters."""
-        with torch.no_grad():
-            for p, part in self._parts(x):
-                p.copy_(part)
-
-    def _take(self, tokens: NDArray[np.int64], state: dict[str, Tensor]) -> None:
-        self._tokens, self._state = tokens, state
-        if len(tokens):
-            self._load(state["x"][0])
+        """Return the module's trained parameters as one vector, (P,)."""
+        return self._replica.flat()
 
     def gradient(self, x: Tensor) -> Tensor:
-        """Return the gradient of the loss at x. x: (1, P)."""
-        self._load(x[0])
-        self.module.zero_grad()
-        with torch.enable_grad():
-            loss = self._loss()
-            loss.backward()  # type: ignore[no-untyped-call]
-        self.loss = float(loss.detach())
-        parts = [torch.zeros_like(p) if p.grad is None else p.grad for p in self._params]
-        return torch.cat([g.reshape(-1) for g in parts])[None]
+        """Compute the gradient of the loss that `step` was given.
 
-    def _own_step(self, x: Tensor, gradient: Tensor) -> Tensor:
-        """Take a step of the user's optimiser."""
-        assert self.optimizer is not None
-        self._load(x[0])
-        for p, part in self._parts(gradient[0]):
-            p.grad = part.clone()
-        self.optimizer.step()
-        return self.flat()[None]
+        Args:
+            x: The trained parameters, (1, P).
 
-    def _received(self, source: int, like: Tensor, tag: int = UP) -> Tensor:
-        (received,) = expect(self.wire, source, tag, like)()
-        return received
+        Returns:
+            The gradient at x, (1, P).
+        """
+        self._replica.load(x[0])
+        self.loss = float(self._replica.backward(self._loss))
+        return self._replica.gradient()[None]
 
-    def _from_first(self, x: Tensor) -> Tensor:
-        """Return x of process 0 in every process; elsewhere only the dtype and shape of x count."""
-        if self.wire.rank:
-            return self._received(0, x, DOWN)
-        for other in range(1, self.wire.size):
-            send(self.wire, other, DOWN, x)
-        return x
+    def _step_optimizer(self, x: Tensor, gradient: Tensor) -> Tensor:
+        return self._replica.step(x[0], gradient[0], self._loss)[None]
+
+    def _begin(self, state: State | None) -> None:
+        """Prepare the rounds from `self.round` on, for the parameters that are mixed now."""
+        run = replace(self._run, problem=_ModuleLoss(self.flat(), self.gradient))
+        self._nodes = Nodes(
+            Fleet([run]).context,
+            self.wire,
+            own_step=self._step_optimizer if self.optimizer else None,
+            skipped=self._replica.skipped,
+        )
+        self._rounds = self._nodes.rounds(self.round, state)
+        _, self._tokens, self._state = next(self._rounds)
+
+    # Between the module and the state of the algorithm
+
+    def _read_module(self) -> None:
+        """Bring what the user has changed in the module into the state of the algorithm."""
+        layout = self._replica.current_layout()
+        if list(layout.items()) != list(self._replica.layout.items()):
+            self._change_layout(layout)
+        if not len(self._tokens):
+            return
+        x = self.flat()[None]
+        if torch.equal(x.view(torch.int32), self._state["x"].view(torch.int32)):  # NaN included
+            return
+        if self.round and self._run.algorithm.fixed:
+            raise UserError(
+                f"the parameters were changed after round {self.round}, but {self._label} keeps "
+                "copies of them at the neighbours: change them before the first step, or use "
+                "another algorithm, such as dsgd"
+            )
+        self._replace_parameters(x, restart=self.round == 0)
+
+    def _replace_parameters(self, x: Tensor, *, restart: bool) -> None:
+        """Put x into the state. restart: also reset the tensors that the algorithm starts with."""
+        # in place, since the generator of rounds holds this dict
+        self._state.update(self._run.algorithm.start(x, momentum=False) if restart else {"x": x})
+
+    def _change_layout(self, layout: Layout) -> None:
+        """Mix other parameters from now on. New ones start from their values in process 0."""
+        earlier = self._replica.layout
+        added = [name for name, shape in layout.items() if earlier.get(name) != shape]
+        copy_from_first(self.module, self.wire, added)
+        self._replica.layout = layout
+        x = self.flat().expand(len(self._tokens), -1)
+        initial = self._run.algorithm.start(x, momentum=False)
+        if self._run.algorithm.fixed and self._state.keys() - initial.keys() - {"momentum"}:
+            raise UserError(
+                f"other parameters are trained after round {self.round}, but {self._label} has "
+                "no earlier messages for them: unfreeze them before the first step, or use "
+                "another algorithm, such as dsgd"
+            )
+        state = {}
+        for name, tensor in self._state.items():
+            counts_steps = name == "momentum" and self._run.spec.optimizer["name"] != "sgd"
+            vectors = tensor[:, :-1] if counts_steps else tensor
+            steps = tensor[:, vectors.shape[1] :]
+            fill = initial.get(name, torch.zeros(1, x.shape[1]))
+            state[name] = torch.cat([_rearranged(vectors, earlier, layout, fill), steps], 1)
+        self._rounds.close()
+        self.wire.renew()  # the receives of the next round were posted for the earlier size
+        self._begin(state)
+
+    @property
+    def _label(self) -> str:
+        return self._run.algorithm.label
 
     # Checkpoints
 
-    def _paths(self) -> dict[int, Path]:
-        """Return the checkpoints of this process by round, the latest first."""
-        assert self._folder is not None
-        paths = self._folder.glob(f"node{self.wire.rank}-*.pt")
-        numbers = ((path.stem.partition("-")[2], path) for path in paths)
-        found = {int(number): path for number, path in numbers if number.isdecimal()}
-        return dict(sorted(found.items(), reverse=True))
-
-    def _save(self, state: dict[str, Tensor]) -> None:
-        assert self._folder is not None
-        content = io.BytesIO()
-        checkpoint = {
-            "format": FORMAT,
-            "settings": self._settings,
-            "state": state,
+    def _save_if_due(self) -> None:
+        if not self._is_checkpoint_due or self._checkpoints is None:
+            return
+        self._is_checkpoint_due = False
+        if self.round == self._every and not self._schedulers:
+            self._warn_of_unsaved_scheduler()
+        content = {
+            "state": self._state,
+            "layout": self._replica.layout,
             "module": self.module.state_dict(),
             "optimizer": self.optimizer.state_dict() if self.optimizer else None,
+            "schedulers": [scheduler.state_dict() for scheduler in self._schedulers],
         }
-        torch.save(checkpoint, content)
-        path = self._folder / f"node{self.wire.rank}-{self.round}.pt"
-        write_atomically(path, content.getvalue())
-        for old in list(self._paths().values())[KEPT:]:
-            with contextlib.suppress(OSError):
-                old.unlink()
+        self._checkpoints.save(self.round, content)
 
-    def _restore(self) -> dict[str, Tensor] | None:
-        """Restore and return the state of the last round that all processes have saved, if any."""
-        paths = self._paths()
-        mine = torch.tensor([*paths, *[0] * KEPT][:KEPT])
-        if self.wire.rank:
-            send(self.wire, 0, UP, mine)
-        else:
-            common = set(mine.tolist())
-            for other in range(1, self.wire.size):
-                common &= set(self._received(other, mine).tolist())
-            mine[0] = max(common, default=0)
-        self.round = int(self._from_first(mine)[0])
-        if not self.round:
+    def _restore(self) -> State | None:
+        """Restore the last round that all processes have saved, if any, and return its state."""
+        latest = self._checkpoints.latest() if self._checkpoints else None
+        if latest is None:
             return None
-        checkpoint = torch.load(paths[self.round], weights_only=True)
-        if checkpoint["settings"] != self._settings:
-            raise UserError(
-                f"{paths[self.round]} belongs to another algorithm, other settings or another "
-                "number of nodes: remove it, or choose another folder"
-            )
+        self.round, checkpoint = latest
         self.module.load_state_dict(checkpoint["module"])
+        self._replica.layout = checkpoint.get("layout", self._replica.layout)
         if self.optimizer:
             self.optimizer.load_state_dict(checkpoint["optimizer"])
-        state: dict[str, Tensor] = checkpoint["state"]
+        saved = checkpoint.get("schedulers", [])
+        if saved and len(saved) != len(self._schedulers):
+            raise UserError(
+                f"the checkpoint has {counted(len(saved), 'scheduler')}, got "
+                f"{len(self._schedulers)}: pass the same as `scheduler` as before"
+            )
+        if not saved:
+            self._warn_of_unsaved_scheduler()
+        for scheduler, scheduler_state in zip(self._schedulers, saved, strict=False):
+            scheduler.load_state_dict(scheduler_state)
+        state: State = checkpoint["state"]
         if "format" not in checkpoint:
-            return upgrade_state(self._nodes.spec.algorithm["name"], state)
+            return upgrade_state(self._run.spec.algorithm["name"], state)
         return state
 
-
-def _check(params: Sequence[Tensor]) -> None:
-    if not params:
-        raise UserError("the module has no parameters to train: set requires_grad for some")
-    for p in params:
-        if p.dtype != torch.float32 or p.device.type != "cpu":
-            raise UserError(
-                f"the parameters of a node must be float32 on the CPU, got {p.dtype} on "
-                f"{p.device}: convert the module first"
+    def _warn_of_unsaved_scheduler(self) -> None:
+        groups = self.optimizer.param_groups if self.optimizer else []
+        if self._schedulers or any("initial_lr" in group for group in groups):  # a scheduler's mark
+            warnings.warn(
+                f"teleport_bench: the checkpoint of round {self.round} lacks the optimiser's "
+                "scheduler, which begins again after a restart. To save it, pass it as "
+                "tb.Node(.., scheduler=scheduler).",
+                stacklevel=4,
             )
+
+
+def _rearranged(vectors: Tensor, earlier: Layout, layout: Layout, fill: Tensor) -> Tensor:
+    """Convert flat vectors, which lie side by side in each row, from one layout to another.
+
+    New parameters get their columns from `fill`. Other tensors than such vectors are kept.
+    """
+    earlier_sizes = [math.prod(shape) for shape in earlier.values()]
+    if vectors.shape[1] % sum(earlier_sizes):
+        return vectors
+    sizes = [math.prod(shape) for shape in layout.values()]
+    fills = fill.expand(len(vectors), -1).split(sizes, 1)
+    columns = []
+    for vector in vectors.split(sum(earlier_sizes), 1):
+        parts = dict(zip(earlier, vector.split(earlier_sizes, 1), strict=True))
+        for (name, shape), new_part in zip(layout.items(), fills, strict=True):
+            columns.append(parts[name] if earlier.get(name) == shape else new_part)
+    return torch.cat(columns, 1)
+
+
+def _as_list(scheduler: Stateful | Sequence[Stateful] | None) -> list[Stateful]:
+    if scheduler is None:
+        return []
+    schedulers = list(scheduler) if isinstance(scheduler, Sequence) else [scheduler]
+    if not all(hasattr(each, "load_state_dict") for each in schedulers):
+        raise UserError(
+            f"scheduler must be a scheduler of torch, or a list of them, got {scheduler!r:.80}; "
+            "the name of a schedule belongs into `schedule`"
+        )
+    return schedulers
 
 
 def _join(settings: dict[str, Any], patience: float) -> Wire:
@@ -263,38 +369,52 @@ def _join(settings: dict[str, Any], patience: float) -> Wire:
     return world.join(store, repr(sorted(settings.items())), patience)[0]
 
 
-def _run(
-    size: int, optimizer: torch.optim.Optimizer | None, settings: dict[str, Any], problem: Any
-) -> Run:
-    for key in ("nodes", "problem", "rounds"):
+def _resolve(size: int, replica: Replica, settings: dict[str, Any]) -> Run:
+    """Check the settings of a node, and build the components of its run."""
+    for key in ("nodes", "problem"):
         if key in settings:
             raise UserError(f"{key} follows from the processes and from your loop: remove it")
-    if optimizer is None and "lr" not in settings:
+    has_optimizer = replica.optimizer is not None
+    if not has_optimizer and "lr" not in settings:
         raise UserError(
             "a node needs an optimizer of torch, or lr for the algorithm's own steps: pass one "
             "of them"
         )
-    own = {"lr", "momentum", "optimizer", "schedule", "weight_decay"}
-    if optimizer is not None and (twice := settings.keys() & own):
+    optimizer_keys = {"lr", "momentum", "optimizer", "schedule", "weight_decay"}
+    if has_optimizer and (twice := settings.keys() & optimizer_keys):
         raise UserError(f"your optimizer already has {', '.join(sorted(twice))}: remove it")
     # the module takes the place of the problem, which the settings must name
-    named: dict[str, Any] = {"algorithm": "dsgd", "lr": 0.0, "problem": "quadratic"} | settings
-    run = RunSpec(nodes=size, rounds=ENDLESS, eval_every=ENDLESS, **named).resolve()
-    if optimizer is not None and not run.algorithm.optimizers:
+    defaults: dict[str, Any] = {"algorithm": "dsgd", "lr": 0.0, "problem": "quadratic"}
+    defaults |= {"nodes": size, "rounds": ENDLESS, "eval_every": ENDLESS}
+    run = RunSpec(**(defaults | settings)).resolve()
+    name = run.spec.algorithm["name"]
+    if has_optimizer and not run.algorithm.optimizers:
+        raise UserError(f"algorithm '{name}' makes its own steps: pass lr instead of an optimizer")
+    if replica.needs_closure and name == "allreduce":
         raise UserError(
-            f"algorithm '{run.spec.algorithm['name']}' makes its own steps: pass lr instead of an "
-            "optimizer"
+            f"{type(replica.optimizer).__name__} computes its own gradients, which 'allreduce' "
+            "cannot average: use algorithm='dsgd' with topology='complete'"
         )
-    return replace(run, problem=problem)
+    if "rounds" not in settings and "schedule" in settings:
+        shorter = RunSpec(**(defaults | settings | {"rounds": ENDLESS // 2})).resolve()
+        if shorter.schedule(ENDLESS // 4) != run.schedule(ENDLESS // 4):
+            warnings.warn(
+                f"teleport_bench: the schedule '{run.spec.schedule['name']}' needs the length of "
+                "your loop, and stays constant without it. Pass it as tb.Node(.., rounds=1000).",
+                stacklevel=3,
+            )
+    return run
 
 
-class _OwnLoss(FleetProblem):
+class _ModuleLoss(FleetProblem):
     """The loss of a node's module, in place of a problem and its functions."""
 
     in_order = False
 
-    def __init__(self, node: Node) -> None:
-        self._node, self.n_params = node, node.flat().numel()
+    def __init__(self, start: Tensor, gradient: Callable[[Tensor], Tensor]) -> None:
+        self._start = start
+        self._gradient = gradient
+        self.n_params = start.numel()
 
     def fleet(self, *_: object) -> FleetProblem:
         return self
@@ -303,13 +423,13 @@ class _OwnLoss(FleetProblem):
         return 0
 
     def initial(self, seed: int) -> Tensor:
-        return self._node.start
+        return self._start
 
     def draw(self, member: int, block: int, holders: NDArray[np.int64]) -> NDArray[np.int8]:
         return np.zeros((*holders.shape, 1), dtype=np.int8)
 
     def gradient(self, x: Tensor, node: Tensor, data: Tensor) -> Tensor:
-        return self._node.gradient(x)
+        return self._gradient(x)
 
     def evaluate(self, x: Tensor, mean: Tensor, run: Tensor, world: Tensor) -> dict[str, Tensor]:
         raise NotImplementedError("evaluate the module in your own loop")

@@ -25,6 +25,7 @@ from teleport_bench.distributed.tokens import (
     LocalNativeRound,
     LocalRound,
     OwnStep,
+    Skipped,
     carried_state,
     engine_of,
 )
@@ -65,8 +66,9 @@ class Nodes:
 
     context: the context of a fleet with only this run. compiled: whether its problem runs in C++.
     form: "fused" only affects algorithms whose tokens move. own_step: takes steps instead of the
-    run's optimiser. barrier: waits for all processes before and after each phase of messages, if
-    rounds are synchronous; otherwise a process only waits for its own messages.
+    run's optimiser. skipped: finds the parameters that a step must not move. barrier: waits for all
+    processes before and after each phase of messages, if rounds are synchronous; otherwise a
+    process only waits for its own messages.
     """
 
     def __init__(
@@ -77,6 +79,7 @@ class Nodes:
         compiled: bool = False,
         form: Form = "simple",
         own_step: OwnStep | None = None,
+        skipped: Skipped | None = None,
         barrier: Callable[[], object] = lambda: None,
     ) -> None:
         spec = context.run.spec
@@ -86,7 +89,9 @@ class Nodes:
                 f"since each needs one: use at most {spec.nodes}"
             )
         self.context, self.run, self.spec, self.wire = context, context.run, spec, wire
-        self._own_step, self._barrier = own_step, barrier
+        self._own_step = own_step
+        self._skipped = skipped
+        self._barrier = barrier
         if compiled:
             context.problem.compile(native.Rows(torch.zeros(1, dtype=torch.int64)))
         self.process = np.arange(spec.nodes) * wire.size // spec.nodes
@@ -196,7 +201,9 @@ class Nodes:
             round_: LocalRound = LocalNativeRound(engine, t, 0)
         else:
             round_ = LocalRound(engine.context, t, 0)
-        round_.gossip, round_.own_step = gossip, self._own_step
+        round_.gossip = gossip
+        round_.own_step = self._own_step
+        round_.skipped = self._skipped
         after: State = engine.step(state, round_)
         if made != mixes:
             raise UserError(

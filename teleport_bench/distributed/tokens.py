@@ -32,6 +32,10 @@ mixes differences -> rows."""
 OwnStep = Callable[[Tensor, Tensor], Tensor]
 """x and gradient, (1, P) each -> x after a step, by a caller's own optimiser."""
 
+Skipped = Callable[[Tensor], Tensor | None]
+"""The direction of a step, (1, P) -> a mask, (P,), of the parameters that stay as they are, since
+they are frozen or have no gradient; None if there are none."""
+
 
 class Here(Draws):
     """The random choices of one round for the tokens of this process."""
@@ -74,6 +78,9 @@ class LocalRound(TorchRound):
 
     gossip: Exchanged
     own_step: OwnStep | None = None
+    skipped: Skipped | None = None
+    _skip: Tensor | None = None
+    """The mask of the step that is being taken."""
 
     @property
     def linear(self) -> bool:
@@ -84,8 +91,35 @@ class LocalRound(TorchRound):
         if step and self.own_step:
             x = self.own_step(x, step["grad"])
         elif step:
-            x = super()._mix(x, own, **step)
+            x = self._step_alone(x, step)
         return x if mixing is own else self.gossip(x, x, mixing, False)
+
+    def _step_alone(self, x: Tensor, step: dict[str, Any]) -> Tensor:
+        """Take a step without a gossip. Skipped parameters keep their value and momentum."""
+        identity = self._context.draws.identity
+        if self._skip is None:
+            return super()._mix(x, identity, **step)
+        momentum = step.get("momentum")
+        earlier_momentum = None if momentum is None else momentum[:, self._skip]
+        stepped = super()._mix(x, identity, **step)
+        if momentum is not None:
+            momentum[:, self._skip] = earlier_momentum
+        return torch.where(self._skip, x, stepped)
+
+    def _sgd(
+        self, name: str, x: Tensor, grad: Tensor, momentum: Tensor | None, mixing: tk.Mixing
+    ) -> Tensor:
+        if self.skipped and self.own_step is None:
+            self._skip = self.skipped(self._context.rows(f"the gradient of r.{name}", grad))
+        try:
+            return super()._sgd(name, x, grad, momentum, mixing)
+        finally:
+            self._skip = None
+
+    def decayed(self, grad: Tensor, x: Tensor) -> Tensor:
+        decayed = super().decayed(grad, x)
+        skip = self.skipped(grad) if self.skipped else None
+        return decayed if skip is None else torch.where(skip, grad, decayed)
 
     def _differences(self, x: Tensor, mixing: tk.Mixing) -> Tensor:
         return self.gossip(x, x, mixing, True)

@@ -86,7 +86,9 @@ def test_mistakes_are_explained(monkeypatch: pytest.MonkeyPatch) -> None:
         "d2' makes its own steps: pass lr": {"optimizer": sgd, "algorithm": "d2"},
         "needs an optimizer of torch, or lr": {},
         "your optimizer already has lr": {"optimizer": sgd, "lr": 1.0},
-        "rounds follows from": {"lr": 0.1, "rounds": 3},
+        "nodes follows from": {"lr": 0.1, "nodes": 3},
+        "every must be a positive": {"lr": 0.1, "every": 0},
+        "belongs into `schedule`": {"optimizer": sgd, "scheduler": "cosine"},
     }.items():
         with pytest.raises(UserError, match=words):
             tb.Node(module, wire=wire, **arguments)
@@ -102,7 +104,7 @@ def test_the_average_is_summed_in_float64(together: Together) -> None:
         module = line()
         slopes = [2.0**24, 1.0, 1.0, -(2.0**24)]
         node = tb.Node(module, wire=wire, lr=0.0)
-        node._state["x"][0, 0] = slopes[wire.rank]
+        nn.init.constant_(module.weight, slopes[wire.rank])
         node.average()
         return module.weight.item()
 
@@ -130,7 +132,7 @@ def test_earlier_checkpoints_resume(name: str, together: Together, tmp_path: Pat
     expected = together(train, 5)
     for path in tmp_path.glob("*.pt"):
         checkpoint = torch.load(path, weights_only=True)
-        del checkpoint["format"]
+        del checkpoint["format"], checkpoint["layout"], checkpoint["schedulers"]
         checkpoint["state"] = EARLIER_STATES[name](**checkpoint["state"])
         torch.save(checkpoint, path)
     assert together(train, 5) == pytest.approx(expected, rel=1e-5)
