@@ -31,7 +31,9 @@ from teleport_bench.data.partition import (
     shard_sizes,
 )
 from teleport_bench.data.samples import mapped
+from teleport_bench.data.tokenizer import with_tokenizer_of
 from teleport_bench.models import Chain
+from teleport_bench.models.footprint import Footprint, footprint_of
 from teleport_bench.models.module import ModuleRows
 from teleport_bench.models.recognised import ChainModule, recognised
 from teleport_bench.models.seeding import seeded
@@ -77,7 +79,8 @@ class Learning(Problem):
     eval_samples: limits the cost of an evaluation to about this many predictions for each metric.
     The mean model is evaluated on every m-th sample of a larger set. The models of a run's rows
     divide the test samples among them: row i takes every m-th sample from the i-th on, so that the
-    mean over the rows still covers the test set. Metrics on request use whole sets.
+    mean over the rows still covers the test set. The statistics of BatchNorm come from the
+    evaluated training samples. Metrics on request use whole sets.
     """
 
     def __init__(
@@ -96,7 +99,7 @@ class Learning(Problem):
         eval_samples: Annotated[PositiveInt | None, ADDED] = None,
     ) -> None:
         self.model: Choice = model
-        self.data: Choice = data
+        self.data: Choice = with_tokenizer_of(model, data, loss["name"])
         self.partition: Choice = partition
         self.batch_size = batch_size
         self.batches = batches
@@ -126,11 +129,41 @@ class Learning(Problem):
 
     @property
     def n_params(self) -> int:
-        return self.network.n_params
+        return self.untried_network.n_params
 
     @functools.cached_property
     def network(self) -> Chain | ModuleRows:
         """The model. If it classifies images and C++ supports its layers, it is computed in C++."""
+        network = self.untried_network
+        if isinstance(network, Chain):
+            return network
+        _ = self._traced_footprint  # always before the trial, and before the module moves to a GPU
+        return self._settled(network)
+
+    @functools.cached_property
+    def footprint(self) -> Footprint:
+        """The costs of a sample, if the model is a module. Finding them rarely needs a trial."""
+        if self._traced_footprint:
+            return self._traced_footprint
+        network = self.network  # its trial explains a failure, or else measures the module
+        assert isinstance(network, ModuleRows)
+        saved, outputs = 4 * network.activations, 4 * network.output_size
+        return Footprint(saved, saved + outputs, outputs, operations=2 * network.n_params)
+
+    @functools.cached_property
+    def _traced_footprint(self) -> Footprint | None:
+        """The costs of a sample in one forward pass; None if a copy of the module fails in it."""
+        network = self.untried_network
+        assert isinstance(network, ModuleRows)
+        samples = Sets(self.dataset, self.loss["name"], torch.device("cpu"))
+        inputs, _ = samples.take("train", torch.arange(2) % len(self.dataset.train))
+        with contextlib.suppress(Exception):
+            return footprint_of(network.module, inputs)
+        return None
+
+    @functools.cached_property
+    def untried_network(self) -> Chain | ModuleRows:
+        """The model before its trial, which takes minutes for a large module. Estimates use it."""
         data = self.dataset
         shape = mapped(lambda array, _: tuple(array.shape[1:]), data.train.inputs)
         n_outputs = data.n_classes
@@ -155,8 +188,10 @@ class Learning(Problem):
                 self._check_outputs(chain.activations(self.input_shape)[-1])
                 return chain
         if isinstance(built, Chain):
-            return self._settled(ModuleRows(lambda: ChainModule(built)))
-        return self._settled(ModuleRows(make))
+            chain_of_layers = built
+            return ModuleRows(lambda: ChainModule(chain_of_layers))
+        del built  # a large module is not held twice
+        return ModuleRows(make)
 
     def _classifies_arrays(self) -> bool:
         """Whether chains of layers support the loss, the metrics and the samples of the problem:
