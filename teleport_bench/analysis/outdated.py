@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import cast
 
 from teleport_bench.analysis.tune import decided
 from teleport_bench.core.errors import counted, first_few
@@ -59,13 +60,30 @@ def of_suite(suite: Suite, records: Mapping[str, Record]) -> Outdated | None:
     Returns:
         These runs, or None if there are none.
     """
+    derived = getattr(records, "derived", {})  # cached, since this parses thousands of records
+    plan, n_records, outdated = derived.get("outdated", (None, 0, None))
+    if plan is not suite.plan or n_records != len(records):  # a subset inherits the cache
+        outdated = _find_outdated(suite, records)
+        derived["outdated"] = suite.plan, len(records), outdated
+    return cast(Outdated | None, outdated)
+
+
+def _cells_with_earlier_search(suite: Suite) -> set[str]:
+    """Return the cells whose search for k has other candidates than it would today."""
+    stored_ids = {run.spec.id for run in suite.tuning}
+    today = suite.with_candidates("paper")
+    return {run.cell for run in today.tuning if run.spec.id not in stored_ids}
+
+
+def _find_outdated(suite: Suite, records: Mapping[str, Record]) -> Outdated | None:
+    earlier_search = _cells_with_earlier_search(suite)
     faults: dict[str, list[str]] = {}
     methods: dict[str, None] = {}
     for run in (*decided(suite, records), *suite.tuning):
         if (record := records.get(run.spec.id)) is None:
             continue
         of_run = faults_of(record, run.spec.id)
-        if run.search and suite.candidates != "paper" and run.spec.nodes.bit_count() > 1:
+        if run.cell in earlier_search:
             of_run.append(EARLIER_SEARCH)
         if of_run:
             faults[run.spec.id] = of_run

@@ -1,0 +1,28 @@
+"""Which stored searches for k are outdated."""
+
+import pytest
+
+import teleport_bench as tb
+from teleport_bench.analysis.outdated import of_suite
+
+SUITE = """
+title = "A search"
+run = { nodes = 9, rounds = 3, problem = "quadratic" }
+tune = { lr = [0.1], seeds = [100], metric = "objective_gap" }
+
+[[method]]
+algorithm = "teleportation"
+active = "search"
+topology = %s
+"""
+
+
+@pytest.mark.parametrize(
+    ("topology", "is_outdated"),
+    [('"ring"', True), ('{ name = "random_regular", degree = 3 }', False)],  # none on 9 nodes
+)
+def test_only_a_search_with_other_candidates_than_today(topology, is_outdated, tmp_path):
+    (tmp_path / "s.toml").write_text(SUITE % topology)
+    earlier = tb.Suite.load(str(tmp_path / "s.toml")).with_candidates("powers_of_two")
+    records = {run.spec.id: tb.run(run.spec, "cpu") for run in earlier.tuning}
+    assert (of_suite(earlier, records) is not None) == is_outdated
