@@ -26,12 +26,12 @@ def compile_in(project: Path) -> list[Path]:
     return list(build.compile_all(libraries))
 
 
-def failure(error: Exception) -> str:
-    """Return a message with the reason why nothing was compiled, and the consequences."""
-    detail = str(getattr(error, "stderr", None) or error).strip()
+def failure(error: OSError | subprocess.CalledProcessError) -> str:
+    """Return a message with the reason why the C++ was not compiled, and the consequences."""
+    build = importlib.import_module("teleport_kernels.build")
     return (
-        f"the C++ was not compiled ({detail:.2000}): rounds run in torch, about ten times slower; "
-        "install g++ or clang++, then this package again"
+        "The C++ is missing, so rounds run in torch, about ten times slower. "
+        f"Reason: {build.describe_failure(error)}"
     )
 
 
@@ -39,7 +39,8 @@ if __name__ == "__main__":
     try:
         compile_in(KERNELS.parent)
     except (OSError, subprocess.CalledProcessError) as error:
-        sys.exit(failure(error))
+        remedy = importlib.import_module("teleport_kernels.build").remedy()
+        sys.exit(f"{failure(error)}\n{remedy}")
 else:
     from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
@@ -55,6 +56,6 @@ else:
                 compile_in(Path(self.root))
             except (OSError, subprocess.CalledProcessError) as error:
                 self.app.display_warning(failure(error))
-                return
+            # also after a failure: the wheel has its reason, and may have some of the libraries
             system = sysconfig.get_platform().replace("-", "_").replace(".", "_")
             build_data |= {"pure_python": False, "tag": f"py3-none-{system}"}

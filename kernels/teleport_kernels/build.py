@@ -2,13 +2,15 @@
 
 `kernels/hatch_build.py` compiles them for a wheel, and in place for an editable install; they are
 next to their sources. On x86-64 there is a library for each level of processors, and `load` chooses
-the right one, so that one environment works on different machines.
+the right one, so that one environment works on different machines. If a library cannot be compiled,
+the reason is kept in its place, since installers hide the output of a build.
 
 This module needs neither torch nor NumPy to compile.
 """
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import hashlib
 import os
@@ -17,6 +19,7 @@ import re
 import shlex
 import shutil
 import subprocess
+import sys
 import tempfile
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -25,6 +28,18 @@ from pathlib import Path
 from typing import Any
 
 FLAGS = ("-O3", "-pthread", "-std=c++17", "-shared", "-fPIC")
+
+WINDOWS = "win32"
+WINDOWS_FLAGS = (
+    "-static",  # users of a wheel do not have the libraries of MinGW
+    "-Wl,--export-all-symbols",
+    # GCC for Windows stores registers of 32 and 64 bytes on a stack that is only aligned to 16
+    "-Wa,-muse-unaligned-vector-move",
+)
+"""Further flags for MinGW-w64."""
+
+FAILED = ".failed"
+"""Suffix of the file that has the reason why a library could not be compiled."""
 
 CSRC = Path(__file__).with_name("csrc")
 HEADERS = (CSRC / "parallel.hpp", CSRC / "scratch.hpp", CSRC / "mixing.hpp")
@@ -57,23 +72,36 @@ class Library:
     includes: tuple[Path, ...] = ()
     optional: tuple[str, ...] = ()
 
-    def path(self, level: str) -> Path:
-        """Return the path of the library for a level; it changes with the sources."""
-        content = hashlib.sha256(repr((FLAGS, self.flags, self.optional)).encode())
+    def path(self, level: str, system: str = sys.platform) -> Path:
+        """Return the path of the library for a level and a system; it changes with the sources."""
+        content = hashlib.sha256(repr((_flags(system), self.flags, self.optional)).encode())
         for path in (self.source, *self.includes):
             content.update(path.read_bytes())
-        return self.source.with_name(f"{self.source.stem}-{level}-{content.hexdigest()[:12]}.so")
+        suffix = ".dll" if system == WINDOWS else ".so"
+        name = f"{self.source.stem}-{level}-{content.hexdigest()[:12]}{suffix}"
+        return self.source.with_name(name)
 
     def load(self) -> ctypes.CDLL:
-        """Load the library for this processor. Raises OSError if there is none."""
+        """Load the library for this processor.
+
+        Raises:
+            OSError: If there is none. The message has the reason and a remedy.
+        """
         path = self.path(level())
         if not path.is_file():
-            others = path.parent.glob(f"{self.source.stem}-{level()}-*.so")
-            reason = (
-                "its sources changed since" if any(others) else "no C++ compiler was found when"
-            )
-            raise FileNotFoundError(f"{path.name} is missing: {reason} it was installed")
+            raise FileNotFoundError(self._why_missing(path))
         return ctypes.CDLL(str(path))
+
+    def _why_missing(self, path: Path) -> str:
+        """Return why there is no library at this path, and what to do."""
+        if level() not in _levels():
+            return "the C++ needs a processor with AVX2, which torch does not find here"
+        if path.with_suffix(FAILED).is_file():
+            reason = path.with_suffix(FAILED).read_text("utf-8")
+            return f"{reason}\n{remedy()}"
+        if any(path.parent.glob(f"{self.source.stem}-{level()}-*{path.suffix}")):
+            return f"{self.source.name} has changed since it was compiled: run {_compile_command()}"
+        return f"{self.source.name} has not been compiled: run {_compile_command()}"
 
     def identity(self) -> str:
         """Return the name of the library that `load` returns, with a hash of its content."""
@@ -96,33 +124,55 @@ class Library:
             found[name] = type(name, (ctypes.Structure,), {"_fields_": fields})
         return [found[name] for name in names]
 
-    def compile(self, level: str) -> Path:
-        """Compile the library for a level, unless it exists, and remove libraries of other sources.
+    def compile(self, level: str, system: str = sys.platform) -> Path:
+        """Compile the library, unless it exists, and remove libraries of other sources.
 
-        Raises OSError or subprocess.CalledProcessError.
+        Args:
+            level: A value of `LEVELS`, or `ANY`.
+            system: The system that the compiler builds for, as in `sys.platform`.
+
+        Returns:
+            The path of the library.
+
+        Raises:
+            OSError: If there is no compiler, or the folder cannot be written.
+            subprocess.CalledProcessError: If the compiler fails.
         """
-        path = self.path(level)
+        path = self.path(level, system)
         if path.is_file():
             return path
-        folders = sorted({f"-I{include.parent}" for include in self.includes})
-        march = [] if level == ANY else [f"-march={level}"]
-        command = [*_compiler(), *FLAGS, *march, *self.flags, *folders, str(self.source)]
+        any_sources = f"{self.source.stem}-{level}-*"
+        for old in path.parent.glob(any_sources + FAILED):
+            old.unlink(missing_ok=True)
         with tempfile.TemporaryDirectory(dir=path.parent) as folder:
             built = Path(folder, path.name)
-            for optional in (self.optional, ()):
-                done = subprocess.run(
-                    [*command, *optional, "-o", str(built)],
-                    capture_output=True,
-                    text=True,
-                    check=False,
-                )
-                if not done.returncode:
-                    break
-            done.check_returncode()
-            for old in path.parent.glob(f"{self.source.stem}-{level}-*.so"):
-                old.unlink()
+            try:
+                self._run_compiler(level, system, built)
+            except (OSError, subprocess.CalledProcessError) as error:
+                path.with_suffix(FAILED).write_text(describe_failure(error), "utf-8")
+                raise
+            for old in path.parent.glob(any_sources + path.suffix):
+                with contextlib.suppress(OSError):  # Windows keeps a library that is in use
+                    old.unlink()
             built.replace(path)
         return path
+
+    def _run_compiler(self, level: str, system: str, output: Path) -> None:
+        """Compile with the optional flags, and without them if that fails."""
+        folders = sorted({f"-I{include.parent}" for include in self.includes})
+        march = [] if level == ANY else [f"-march={level}"]
+        command = [*_compiler(), *_flags(system), *march, *self.flags, *folders, str(self.source)]
+        for optional in (self.optional, ()):
+            process = subprocess.run(
+                [*command, *optional, "-o", str(output)],
+                capture_output=True,
+                text=True,
+                errors="replace",
+                check=False,
+            )
+            if not process.returncode:
+                return
+        process.check_returncode()
 
 
 MIX = Library(
@@ -136,23 +186,64 @@ MIX = Library(
 
 def compile_all(libraries: Iterable[Library]) -> list[Path]:
     """Compile libraries for all levels of this kind of machine, on all cores; return their
-    paths."""
-    x86 = platform.machine().lower() in ("x86_64", "amd64")
-    levels = tuple(LEVELS.values()) if x86 else (ANY,)
-    jobs = [(library, level) for library in libraries for level in levels]
+    paths. If one fails, the others are still compiled, and then its error is raised."""
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        return list(pool.map(lambda job: job[0].compile(job[1]), jobs))
+        jobs = [pool.submit(library.compile, level) for library in libraries for level in _levels()]
+    return [job.result() for job in jobs]
+
+
+def describe_failure(error: OSError | subprocess.CalledProcessError) -> str:
+    """Return the reason of a failed compilation, with the compiler's first errors."""
+    if isinstance(error, OSError):
+        return str(error)
+    lines = (error.stderr or "").strip().splitlines()
+    errors = [line for line in lines if "error" in line.lower()] or lines
+    details = "".join(f"\n  {line:.400}" for line in errors[:3])
+    return f"{error.cmd[0]} could not compile the C++ (exit code {error.returncode}){details}"
+
+
+def remedy() -> str:
+    """Return what to do after a failed compilation on this system."""
+    compiler = {
+        WINDOWS: "Install g++ of MinGW-w64 and add its folder to PATH",
+        "darwin": "Install Apple's compiler (xcode-select --install)",
+    }.get(sys.platform, "Install g++ 11 or newer, or clang++")
+    return f"{compiler}, or name a working compiler in CXX; then run {_compile_command()}"
+
+
+def _compile_command() -> str:
+    """Return the command that compiles in place. Installing again would not: installers take the
+    failed build from their cache."""
+    python = f'"{sys.executable}"' if " " in sys.executable else sys.executable
+    return f"{python} -m teleport_kernels.compile"
+
+
+def _flags(system: str) -> tuple[str, ...]:
+    return (*FLAGS, *WINDOWS_FLAGS) if system == WINDOWS else FLAGS
+
+
+def _levels() -> tuple[str, ...]:
+    """Return the levels that are compiled for this kind of machine."""
+    x86 = platform.machine().lower() in ("x86_64", "amd64")
+    return tuple(LEVELS.values()) if x86 else (ANY,)
 
 
 def _compiler() -> list[str]:
     """Return CXX with its arguments, g++ or clang++. Raises FileNotFoundError if no compiler is
     found."""
-    if named := shlex.split(os.environ.get("CXX", "")):
-        return named
+    setting = os.environ.get("CXX", "").strip()
+    if setting and shutil.which(setting):  # a path, which may have spaces
+        return [setting]
+    if os.name == "nt":  # backslashes separate folders
+        setting = setting.replace("\\", "/")
+    if command := shlex.split(setting):
+        if not shutil.which(command[0]):
+            raise FileNotFoundError(f"CXX names the compiler {command[0]}, which was not found")
+        return command
     for name in ("g++", "clang++"):
         if path := shutil.which(name):
             return [path]
-    raise FileNotFoundError("no g++ or clang++ was found, and CXX is not set")
+    raise FileNotFoundError("no C++ compiler was found: no g++ or clang++, and CXX is not set")
 
 
 def level() -> str:

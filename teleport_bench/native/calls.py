@@ -197,8 +197,8 @@ def library() -> ctypes.CDLL | None:
         loaded = ROUNDS.load()
     except OSError as error:
         warnings.warn(
-            f"teleport_bench: {error}, so rounds run in torch, about ten times slower. Install "
-            "g++, then this package again.",
+            "teleport_bench: the C++ is missing, so rounds run in torch, about ten times slower. "
+            f"Reason: {error}",
             RuntimeWarning,
             stacklevel=2,
         )

@@ -74,7 +74,7 @@ def test_a_failure_of_the_compiler_causes_one_warning(monkeypatch: pytest.Monkey
     monkeypatch.setattr(Library, "load", fails)
     native.calls.library.cache_clear()
     try:
-        with pytest.warns(RuntimeWarning, match=r"no g\+\+.*rounds run in torch"):
+        with pytest.warns(RuntimeWarning, match=r"rounds run in torch.*no g\+\+"):
             assert not native.available()
         assert not native.available()
     finally:

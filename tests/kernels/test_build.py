@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import os
+import platform
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from systems import needs_posix
 
 from teleport_bench.core.libraries import ROUNDS
 from teleport_kernels import build
+from teleport_kernels import compile as compile_command
 from teleport_kernels.build import Library
 
 ROOT = Path(__file__).parents[2]
@@ -26,8 +30,9 @@ def library(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Library:
     return Library(source, includes=(tmp_path / "answer.hpp",), optional=("--no-such-flag",))
 
 
+@needs_posix  # Windows keeps the library that was loaded
 def test_a_library_is_compiled_once_until_its_sources_change(library: Library) -> None:
-    with pytest.raises(OSError, match="is missing: no C\\+\\+ compiler was found"):
+    with pytest.raises(OSError, match=r"not been compiled: run .* -m teleport_kernels\.compile"):
         library.load()
     path = library.compile(build.level())
     written = path.stat().st_mtime_ns
@@ -36,14 +41,15 @@ def test_a_library_is_compiled_once_until_its_sources_change(library: Library) -
     before = library.identity()
 
     library.includes[0].write_text("#define ANSWER 43\n")
-    with pytest.raises(OSError, match="its sources changed since"):
+    with pytest.raises(OSError, match="has changed since it was compiled"):
         library.load()
     library.compile(build.level())
     assert library.load().answer() == 43
     assert library.identity() != before
-    assert [file.suffix for file in sorted(path.parent.iterdir())] == [".so", ".cpp", ".hpp"]
+    assert [file.suffix for file in sorted(path.parent.iterdir())] == [path.suffix, ".cpp", ".hpp"]
 
 
+@pytest.mark.skipif(platform.machine() not in ("x86_64", "AMD64"), reason="needs g++ for x86-64")
 def test_each_processor_loads_the_library_for_its_level(
     library: Library, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -54,18 +60,37 @@ def test_each_processor_loads_the_library_for_its_level(
         monkeypatch.setattr("torch.backends.cpu.get_cpu_capability", lambda name=capability: name)
         assert level in library.identity()
     monkeypatch.setattr("torch.backends.cpu.get_cpu_capability", lambda: "DEFAULT")
-    with pytest.raises(OSError, match="is missing"):
+    with pytest.raises(OSError, match="needs a processor with AVX2"):
         library.load()
 
 
 @pytest.mark.parametrize("command", ["no-such-compiler", "false"])
-def test_a_compiler_that_fails_leaves_nothing_behind(
+def test_a_compiler_that_fails_leaves_only_its_reason(
     command: str, library: Library, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CXX", command)
     with pytest.raises((OSError, subprocess.CalledProcessError)):
         library.compile(build.level())
-    assert not list(library.source.parent.glob("*.so"))
+    assert [file.suffix for file in library.source.parent.glob("answer-*")] == [build.FAILED]
+    with pytest.raises(OSError, match=command):
+        library.load()
+
+
+def test_the_error_of_the_compiler_is_shown_with_a_remedy_that_works(
+    library: Library, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(compile_command, "entry_points", lambda **_: [])
+    monkeypatch.setattr(build, "MIX", library)
+    monkeypatch.setenv("CXX", "g++ -Dint=no_such_type")
+    assert compile_command.main() == 1
+    assert "no_such_type" in capsys.readouterr().err
+    with pytest.raises(OSError, match=r"(?s)error: .*no_such_type.* -m teleport_kernels\.compile$"):
+        library.load()
+
+    monkeypatch.delenv("CXX")
+    assert compile_command.main() == 0
+    assert library.load().answer() == 42
+    assert not list(library.source.parent.glob(f"*{build.FAILED}"))
 
 
 def test_cxx_may_have_arguments(library: Library, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,18 +103,18 @@ def test_cxx_may_have_arguments(library: Library, monkeypatch: pytest.MonkeyPatc
 def test_an_installation_without_a_compiler_warns_of_slow_rounds(tmp_path: Path) -> None:
     """As in a checkout whose C++ cannot be compiled; pip runs `hatch_build.py`."""
     copy = tmp_path / "kernels"
-    shutil.copytree(ROOT / "kernels", copy, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
+    shutil.copytree(ROOT / "kernels", copy, ignore=shutil.ignore_patterns("*.so", "*.dll", "*.pyc"))
     shutil.copytree(ROOT / "teleport_bench/core", tmp_path / "teleport_bench/core")
     shutil.copytree(ROOT / "teleport_bench/native/csrc", tmp_path / "teleport_bench/native/csrc")
     done = subprocess.run(
         [sys.executable, "-I", "-S", copy / "hatch_build.py"],
-        env={"PATH": ""},
+        env=os.environ | {"PATH": "", "CXX": ""},
         capture_output=True,
         text=True,
         check=False,
     )
     assert done.returncode == 1
-    assert "no g++ or clang++ was found" in done.stderr
+    assert "no C++ compiler was found" in done.stderr
     assert "rounds run in torch" in done.stderr
 
 

@@ -218,7 +218,7 @@ def test_without_a_compiler_results_are_the_same_and_a_warning_is_given_once() -
     mixing = topology("star", 6).mixing(0)
     x, grad, m = inputs(6, 40, torch.float32)
     momentum = m.clone()
-    with pytest.warns(RuntimeWarning, match="no C\\+\\+ compiler .* Install g\\+\\+"):
+    with pytest.warns(RuntimeWarning, match="torch computes instead.* a processor with AVX2"):
         found = tk.sgd_mix(x, grad, mixing, lr=0.1, momentum=momentum, beta=0.9)
     y, after = reference.local_step(x, Step(grad, torch.full((6,), 0.1), m, 0.9))
     assert torch.equal(found, reference.gossip(y, mixing))

@@ -268,8 +268,8 @@ def _library() -> ctypes.CDLL | None:
         library = MIX.load()
     except OSError as error:
         warnings.warn(
-            f"teleport_kernels: {error}, so mixing runs in torch, several times slower, with the "
-            "same results. Install g++, then this package again.",
+            "teleport_kernels: the C++ is missing, so torch computes instead, up to ten times "
+            f"slower. Reason: {error}",
             RuntimeWarning,
             stacklevel=2,
         )

@@ -1,7 +1,9 @@
 // The library of mixing on a CPU: the choice among the ways of pass.hpp and narrow.hpp, and the
 // functions that Python calls.
 
+#ifndef _WIN32
 #include <dlfcn.h>
+#endif
 
 #include "consensus.hpp"
 #include "differences.hpp"
@@ -19,11 +21,15 @@ struct OpenMP {
     int (*threads)();
 
     static const OpenMP& instance() {
+#ifdef _WIN32  // torch's OpenMP has other functions there: loops run on the pool
+        static const OpenMP found{};
+#else
         static const OpenMP found{
             (decltype(parallel))dlsym(RTLD_DEFAULT, "GOMP_parallel"),
             (decltype(thread))dlsym(RTLD_DEFAULT, "omp_get_thread_num"),
             (decltype(threads))dlsym(RTLD_DEFAULT, "omp_get_num_threads"),
         };
+#endif
         return found;
     }
 };

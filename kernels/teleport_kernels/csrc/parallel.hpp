@@ -105,7 +105,9 @@ class Pool {
     // one: it has none of the threads, and locks may be held by them.
     static Pool& instance() {
         static Pool* pool = [] {
+#ifndef _WIN32
             pthread_atfork(nullptr, nullptr, [] { pool = new Pool; });
+#endif
             return new Pool;
         }();
         return *pool;

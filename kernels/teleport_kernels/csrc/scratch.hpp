@@ -5,6 +5,8 @@
 #include <cstddef>
 #include <new>
 
+#include <pthread.h>
+
 namespace teleport {
 
 // Return this thread's memory for one Use, which is any name. It begins at a line, and has any content.
@@ -12,16 +14,23 @@ namespace teleport {
 // No other function has a thread_local, and this one is never inline: Clang 14 keeps values in the
 // upper registers of AVX-512 across the access, and glibc may overwrite them at a thread's first.
 template <class Use> [[gnu::noinline]] static char* scratch(size_t bytes) {
-    constexpr std::align_val_t line{64};
+    static constexpr std::align_val_t line{64};
     static thread_local struct Kept {
         char* data = nullptr;
         size_t bytes = 0;
-        ~Kept() { ::operator delete(data, line); }
     } kept;
     if (kept.bytes < bytes) {
+        // A key frees the memory when the thread ends. A destructor of Kept would not do: MinGW
+        // calls it after it has freed the thread's variables.
+        static const pthread_key_t owner = [] {
+            pthread_key_t key;
+            pthread_key_create(&key, [](void* data) { ::operator delete(data, line); });
+            return key;
+        }();
         ::operator delete(kept.data, line);
         kept.data = (char*)::operator new(bytes, line);
         kept.bytes = bytes;
+        pthread_setspecific(owner, kept.data);
     }
     return kept.data;
 }

@@ -97,12 +97,21 @@ inline void put(float* to, Vector v, int64_t n) {
 #endif
 }
 
+// Return the lanes J of a and b, whose lanes are numbered one after the other.
+template <int... J> [[gnu::always_inline]] inline Vector shuffled(Vector a, Vector b) {
+#if defined(__clang__) || __GNUC__ >= 12
+    return __builtin_shufflevector(a, b, J...);
+#else
+    return __builtin_shuffle(a, b, Words{J...});
+#endif
+}
+
 template <int D, int... J> inline Vector low(Vector a, Vector b, std::integer_sequence<int, J...>) {
-    return __builtin_shufflevector(a, b, ((J & D) ? V + J - D : J)...);
+    return shuffled<((J & D) ? V + J - D : J)...>(a, b);
 }
 template <int D, int... J>
 inline Vector high(Vector a, Vector b, std::integer_sequence<int, J...>) {
-    return __builtin_shufflevector(a, b, ((J & D) ? V + J : J + D)...);
+    return shuffled<((J & D) ? V + J : J + D)...>(a, b);
 }
 template <int D> inline void swap_blocks(Vector (&v)[V]) {
     constexpr auto lanes = std::make_integer_sequence<int, V>();
@@ -118,7 +127,7 @@ template <int D> inline void swap_blocks(Vector (&v)[V]) {
 inline void transpose(Vector (&v)[V]) { swap_blocks<V / 2>(v); }
 
 template <int D, int... J> inline Vector folded(Vector v, std::integer_sequence<int, J...> lanes) {
-    v += __builtin_shufflevector(v, v, (J ^ D)...);
+    v += shuffled<(J ^ D)...>(v, v);
     if constexpr (D > 1) return folded<D / 2>(v, lanes);
     return v;
 }
