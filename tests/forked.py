@@ -6,6 +6,7 @@ from __future__ import annotations
 import functools
 import multiprocessing
 import os
+import sys
 from collections.abc import Callable
 from multiprocessing import forkserver
 from multiprocessing.process import BaseProcess
@@ -13,7 +14,9 @@ from pathlib import Path
 
 import pytest
 
-PROCESSES = multiprocessing.get_context("forkserver")
+FORKS = sys.platform == "linux"
+"""Other systems start a new interpreter, as the package does."""
+PROCESSES = multiprocessing.get_context("forkserver" if FORKS else "spawn")
 
 LIMIT = 300.0  # seconds after which a process counts as hanging
 
@@ -32,7 +35,8 @@ def _start_server() -> None:
 
 def start(function: Callable[..., None], *arguments: object) -> BaseProcess:
     """Call a function of a module in another process."""
-    _start_server()
+    if FORKS:
+        _start_server()
     process = PROCESSES.Process(target=function, args=arguments, name=function.__name__)
     process.start()
     return process

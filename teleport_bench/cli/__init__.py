@@ -11,7 +11,6 @@ import errno
 import importlib
 import io
 import os
-import shlex
 import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -19,6 +18,7 @@ from pathlib import Path
 from typing import Any, TextIO, cast
 
 from teleport_bench.cli.parser import build_parser
+from teleport_bench.core import shell
 from teleport_bench.core.errors import FULL, UserError
 
 OK = 0
@@ -46,7 +46,7 @@ def run_command(
         value = getattr(options, name, default)
         used += [(f"--{name}", value)] if value != default else []
     words = [str(word) for pair in used for word in pair]
-    return shlex.join(["teleport-bench", "run", suite, *words])
+    return shell.join(["teleport-bench", "run", suite, *words])
 
 
 class Stream:
@@ -56,8 +56,11 @@ class Stream:
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
         self._errors = getattr(stream, "errors", None)
+        self._encoding = getattr(stream, "encoding", None)
         self.error: Exception | None = None
-        self._show_unencodable_as("backslashreplace")
+        # Windows encodes redirected output in a code page, which lacks the symbols of tables
+        code_page = os.name == "nt" and not os.environ.get("PYTHONIOENCODING")
+        self._encode_as("utf-8" if code_page else self._encoding, "backslashreplace")
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
@@ -72,12 +75,13 @@ class Stream:
     def release(self) -> None:
         """Flush the wrapped stream, and restore its settings."""
         self.flush()
-        self._show_unencodable_as(self._errors)
+        self._encode_as(self._encoding, self._errors)
 
-    def _show_unencodable_as(self, errors: str | None) -> None:
+    def _encode_as(self, encoding: str | None, errors: str | None) -> None:
         stream = self._stream
         if isinstance(stream, io.TextIOWrapper):
-            self._attempt(lambda: stream.reconfigure(errors=errors))  # this flushes the stream
+            # this flushes the stream
+            self._attempt(lambda: stream.reconfigure(encoding=encoding, errors=errors))
 
     def _attempt(self, do: Callable[[], object]) -> None:
         if self.error:

@@ -23,6 +23,7 @@ from typing import Any
 from teleport_bench.cli import OK, SOME_FAILED, warn
 from teleport_bench.core import registry
 from teleport_bench.core.errors import UserError, nearest
+from teleport_bench.core.shell import install_extra
 from teleport_bench.suite.suite import built_in
 
 FIRST_STEPS = """\
@@ -222,7 +223,7 @@ def _measure(source: str, path: Path, device: str, scale: str) -> int:
             "pass a file that it wrote with --json"
         )
     if not util.find_spec("pytest_benchmark"):
-        raise UserError("pytest-benchmark is missing: run pip install -c constraints.txt '.[test]'")
+        raise UserError(f"pytest-benchmark is missing: {install_extra('test')}")
     options = ["-q", "-p", "no:cacheprovider", "--device", device, f"--benchmark-json={path}"]
     command = [sys.executable, "-m", "pytest", str(file), *options, "--scale", scale]
     # a test run that started this process has set variables for its own pytest
@@ -232,5 +233,5 @@ def _measure(source: str, path: Path, device: str, scale: str) -> int:
         warn(f"the benchmarks ended with exit code {code}")
     with contextlib.suppress(OSError, ValueError):  # the report refuses a missing or broken file
         # pytest-benchmark's indentation would be a third of what is committed
-        path.write_text(json.dumps(json.loads(path.read_bytes()), indent=1))
+        path.write_bytes(json.dumps(json.loads(path.read_bytes()), indent=1).encode())
     return code

@@ -8,13 +8,15 @@ import json
 import os
 import platform
 import stat
+import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
+import psutil
 from filelock import lock_descriptor
 
 from teleport_bench.core.errors import UserError
@@ -25,6 +27,10 @@ if TYPE_CHECKING:
 
 PART = ".part"  # suffix of an unfinished file
 ABANDONED_AFTER = 3600  # seconds since the last write to an unfinished file
+
+IN_USE_PATIENCE_S = 5.0
+"""Seconds to wait on Windows for another process, such as a reader or a virus scanner, to close a
+file: an open file can be neither renamed, replaced nor removed there."""
 
 WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
 
@@ -68,7 +74,7 @@ def _link(own: Path, path: Path) -> None:
     except OSError:  # the file system has no links
         if path.exists():
             raise FileExistsError(path) from None
-        own.replace(path)
+        rename(own, path)
 
 
 @contextlib.contextmanager
@@ -86,13 +92,51 @@ def replacing(
             file.flush()
             if sync:
                 os.fsync(file.fileno())
-            unfinished.chmod(mode)
-            if once:
-                _link(unfinished, path)
-            else:
-                unfinished.replace(path)
+        unfinished.chmod(mode)
+        if once:
+            _link(unfinished, path)
+        else:
+            rename(unfinished, path)
     finally:
-        unfinished.unlink(missing_ok=True)
+        with contextlib.suppress(PermissionError):  # it is in use: `remove_abandoned` gets it
+            remove(unfinished)
+
+
+def rename(source: Path, target: Path) -> None:
+    """Rename a file, and replace any at `target`. On Windows, wait until both are closed."""
+    _when_closed(lambda: source.replace(target))
+
+
+def remove(path: Path) -> None:
+    """Remove a file if it exists. On Windows, wait until it is closed."""
+    _when_closed(lambda: path.unlink(missing_ok=True))
+
+
+def _when_closed(change: Callable[[], object]) -> None:
+    """Change a file, and repeat that for a while if Windows refuses it."""
+    deadline = time.monotonic() + IN_USE_PATIENCE_S
+    while True:
+        try:
+            change()
+        except PermissionError as error:
+            if os.name != "nt":
+                raise
+            if time.monotonic() >= deadline:
+                name = Path(error.filename2 or error.filename or "the file").name
+                error.strerror = f"{name} is read-only, or open in a program that must close it"
+                raise
+            time.sleep(0.02)
+        else:
+            return
+
+
+def path_from(folder: Path, path: str | Path) -> str:
+    """Return the way from a folder to a path, with forward slashes, which every system reads. The
+    result is absolute if the two are on different drives of Windows."""
+    try:
+        return Path(os.path.relpath(path, folder)).as_posix()
+    except ValueError:
+        return Path(path).absolute().as_posix()
 
 
 def remove_abandoned(unfinished: Iterable[Path], age: float = ABANDONED_AFTER) -> None:
@@ -161,8 +205,8 @@ class Worker(NamedTuple):
 
 
 class Present:
-    """A file that exists while a `with` block runs, and names this process, which has a lock on it
-    and touches it every HEARTBEAT_S seconds. If the process is killed, `working` detects it.
+    """A file that exists while a `with` block runs, and names this process, which touches it every
+    HEARTBEAT_S seconds and, on POSIX, has a lock on it. `working` detects if the process is killed.
     exclusive: raise BlockingIOError if another process has the file. facts: for `read_worker`."""
 
     def __init__(self, path: Path, *, exclusive: bool = False, **facts: Any) -> None:
@@ -183,16 +227,17 @@ class Present:
         self._over.set()
         with contextlib.suppress(OSError):
             if read_worker(self._path) == self._me:
-                self._path.unlink()
+                remove(self._path)
         self._held.close()
 
     def _write(self) -> None:
         """Write the file, and keep its lock."""
         with contextlib.ExitStack() as held:
             with replacing(self._path, sync=False, once=self._exclusive) as file:
-                with contextlib.suppress(OSError):  # the file system has no locks
-                    lock_descriptor(file.fileno())
-                held.callback(os.close, os.dup(file.fileno()))
+                if os.name == "posix":  # Windows could not rename a file that stays open
+                    with contextlib.suppress(OSError):  # the file system has no locks
+                        lock_descriptor(file.fileno())
+                    held.callback(os.close, os.dup(file.fileno()))
                 file.write(json.dumps(self._me._asdict()).encode())
             self._held = held.pop_all()
 
@@ -204,7 +249,7 @@ class Present:
             except FileExistsError:
                 if other := working(self._path):
                     raise BlockingIOError(str(other)) from None
-                self._path.unlink(missing_ok=True)
+                remove(self._path)
             else:
                 if attempt:  # another machine may have removed the old file at the same time
                     time.sleep(0.1)
@@ -236,13 +281,9 @@ def working(path: Path) -> Worker | None:
     worker = read_worker(path)
     if worker is None:
         return None
-    if worker.machine == _machine() and os.name == "posix":
-        try:
-            os.kill(worker.process, 0)
-        except ProcessLookupError:
+    if worker.machine == _machine():
+        if not psutil.pid_exists(worker.process):
             return None
-        except OSError:  # the process belongs to another user
-            pass
         return worker if _process(worker.process).started == worker.started else None
     with contextlib.suppress(OSError):
         with path.open("r+") as file:
@@ -288,9 +329,18 @@ def _machine() -> str:
 
 def _process(number: int) -> Worker:
     """Describe the process with this number on this machine."""
-    started = ""
-    with contextlib.suppress(OSError, IndexError):
-        # the name of the program, in parentheses, may hold anything
-        state, *others = Path(f"/proc/{number}/stat").read_text().rpartition(")")[2].split()
-        started = "" if state in "ZX" else others[18]  # it was killed, but still has an entry
-    return Worker(platform.node(), number, started, _machine(), {})
+    return Worker(platform.node(), number, _start_of(number), _machine(), {})
+
+
+def _start_of(number: int) -> str:
+    """Return when a process started, or "" if it has ended."""
+    if sys.platform == "linux":  # ticks since the boot: psutil's time would follow the clock
+        with contextlib.suppress(OSError, IndexError):
+            # the name of the program, in parentheses, may hold anything
+            state, *others = Path(f"/proc/{number}/stat").read_text().rpartition(")")[2].split()
+            return "" if state in "ZX" else others[18]  # it was killed, but still has an entry
+    else:
+        with contextlib.suppress(psutil.Error):
+            process = psutil.Process(number)
+            return "" if process.status() == psutil.STATUS_ZOMBIE else str(process.create_time())
+    return ""

@@ -10,10 +10,12 @@ import os
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
+import psutil
+
 
 def free_memory() -> int:
     """Return the bytes that this process can still allocate under the tightest of its limits, or
-    2**63 if none is known, as on other systems than Linux."""
+    2**63 if none is known."""
     return max(0, min(_memory_limits(), default=2**63))
 
 
@@ -24,8 +26,8 @@ def cores() -> int:
 
 def _memory_limits() -> Iterator[int]:
     """Yield the bytes that each known limit leaves."""
-    with contextlib.suppress(OSError, KeyError, ValueError):
-        yield 1024 * _table(Path("/proc/meminfo"))["MemAvailable"]
+    with contextlib.suppress(OSError):
+        yield psutil.virtual_memory().available
     for group in _groups("memory"):
         for limit, used, prefix in (
             ("memory.max", "memory.current", ""),
@@ -36,20 +38,17 @@ def _memory_limits() -> Iterator[int]:
                 left = int((group / limit).read_text()) - int((group / used).read_text())
                 cached = _table(group / "memory.stat")  # cached files can be dropped
                 yield left + cached[f"{prefix}active_file"] + cached[f"{prefix}inactive_file"]
-    with contextlib.suppress(OSError, ImportError, ValueError):
+    with contextlib.suppress(OSError, ImportError, psutil.Error):
         import resource  # POSIX only: elsewhere a process has no such limit
 
-        size, resident = (
-            int(pages) * resource.getpagesize()
-            for pages in Path("/proc/self/statm").read_text().split()[:2]
-        )
+        used_memory = psutil.Process().memory_info()
         most = resource.getrlimit(resource.RLIMIT_AS)[0]
         if most != resource.RLIM_INFINITY:
-            yield most - size
+            yield most - used_memory.vms
         # Slurm counts in MiB; a job that requests 0 has all memory of its node
         slurm = _slurm("MEM_PER_NODE") or _slurm("MEM_PER_CPU") * _slurm("CPUS_ON_NODE")
         if slurm:
-            yield slurm * 2**20 - resident
+            yield slurm * 2**20 - used_memory.rss
 
 
 def _core_limits() -> Iterator[int]:

@@ -286,6 +286,8 @@ class World:
             options = {"is_master": True, "master_listen_fd": listening.detach()}
         else:
             self._find(patience)
+        if os.name == "nt":
+            options["use_libuv"] = False  # torch for Windows is built without it
         seconds = datetime.timedelta(seconds=patience)
         store = c10d.TCPStore(self.host, port, timeout=seconds, wait_for_workers=False, **options)
         return replace(self, port=port), c10d.PrefixStore("nodes", store)
@@ -293,7 +295,8 @@ class World:
     def _listen(self) -> socket.socket:
         """Return a socket for the store. Other machines can only reach it if the run needs them."""
         listening = socket.socket()
-        listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if os.name != "nt":  # where the option would allow a port that is in use
+            listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             listening.bind((LOOPBACK if self.host == LOOPBACK else "", self.port))
         except OSError as error:

@@ -17,6 +17,7 @@ from tqdm import tqdm
 
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.metrics import METRICS
+from teleport_bench.core.shell import install_extra
 from teleport_bench.engine.fleet import Tick
 from teleport_bench.record import Record
 from teleport_bench.spec.run import RunSpec
@@ -302,6 +303,4 @@ def needs(extra: str) -> Iterator[None]:
     try:
         yield
     except ImportError as error:
-        raise UserError(
-            f"a package is missing ({error}): pip install 'teleport-bench[{extra}]'"
-        ) from error
+        raise UserError(f"a package is missing ({error}): {install_extra(extra)}") from error

@@ -55,4 +55,4 @@ def test_a_write_creates_the_folder_and_a_readable_file(tmp_path):
     path = tmp_path / "a" / "b" / "file"
     write_atomically(path, b"\x00\xff")
     assert path.read_bytes() == b"\x00\xff"
-    assert path.stat().st_mode & 0o777 == 0o644
+    assert path.stat().st_mode & 0o777 == (0o644 if os.name == "posix" else 0o666)

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
+import psutil
 import pytest
+from systems import needs_posix
 
 from teleport_bench.core import machine
 
@@ -19,10 +22,15 @@ V1 = "".join(
 STAT = "anon 1\nactive_file 10000\ninactive_file 5000\n"
 
 
+def set_available(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(available=size))
+
+
 @pytest.fixture
 def files(monkeypatch: pytest.MonkeyPatch) -> Files:
     """The only files that exist, on a machine of 16 cores without other limits."""
-    files: Files = {"/proc/meminfo": "MemTotal: 900 kB\nMemAvailable:  700 kB\n"}
+    files: Files = {}
+    set_available(monkeypatch, 700 * 1024)
 
     def read(path: Path) -> str:
         try:
@@ -86,12 +94,13 @@ def test_a_container_sees_its_own_group_as_the_outermost(
     assert machine.cores() == 1
 
 
-def test_a_slurm_job_has_the_requested_memory_and_cores(
-    files: Files, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    files["/proc/meminfo"] = "MemAvailable: 99000000 kB\n"
-    files["/proc/self/statm"] = "3000 1000 9 9 0 9 0\n"
-    resident = 1000 * os.sysconf("SC_PAGESIZE")
+@needs_posix
+@pytest.mark.usefixtures("files")
+def test_a_slurm_job_has_the_requested_memory_and_cores(monkeypatch: pytest.MonkeyPatch) -> None:
+    set_available(monkeypatch, 99_000_000 * 1024)
+    resident = 4 * 2**20
+    used = SimpleNamespace(vms=3 * resident, rss=resident)
+    monkeypatch.setattr(psutil.Process, "memory_info", lambda _: used)
     assert machine.free_memory() == 99_000_000 * 1024
     monkeypatch.setenv("SLURM_CPUS_ON_NODE", "6")
     assert machine.cores() == 6
@@ -103,7 +112,12 @@ def test_a_slurm_job_has_the_requested_memory_and_cores(
     assert machine.cores() == 2
 
 
-def test_unknown_limits_refuse_nothing(files: Files) -> None:
-    files.clear()
-    assert machine.free_memory() > 2**50
+@pytest.mark.usefixtures("files")
+def test_without_proc_the_memory_of_the_machine_is_the_limit() -> None:
+    """As on macOS and Windows."""
+    assert machine.free_memory() == 700 * 1024
     assert machine.cores() == 16
+
+
+def test_no_more_is_free_than_the_machine_has() -> None:
+    assert 0 < machine.free_memory() < psutil.virtual_memory().total

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
 import time
+from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from teleport_bench.core import files
@@ -19,6 +22,11 @@ from teleport_bench.core.files import Present
 with Present(Path(sys.argv[1]), exclusive=True):
     print("there", flush=True)
     time.sleep(600)
+"""
+WITHOUT_PROC = """
+from types import SimpleNamespace
+from teleport_bench.core import files
+files.sys = SimpleNamespace(platform="darwin")
 """
 BOOT, _, SPACE = files._machine().partition(" ")
 
@@ -61,3 +69,24 @@ def test_a_process_killed_before_it_names_its_file_leaves_none(tmp_path, monkeyp
     assert not [*tmp_path.iterdir()]
     with Present(tmp_path / "mark", exclusive=True):
         assert working(tmp_path / "mark").process == os.getpid()
+
+
+def test_a_killed_process_is_detected_without_proc(tmp_path, monkeypatch):
+    """As on macOS and Windows, where psutil tells when a process started."""
+    mark = tmp_path / "mark"
+    monkeypatch.setattr(files, "sys", SimpleNamespace(platform="darwin"))
+    program = WITHOUT_PROC + HOLD
+    with subprocess.Popen([sys.executable, "-c", program, mark], stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout.readline().strip() == b"there"
+            worker = working(mark)
+            holder = psutil.Process(worker.process)  # on Windows, a child of `process`
+            assert float(worker.started) == holder.create_time()
+            holder.kill()
+        finally:
+            process.kill()
+    psutil.wait_procs([holder])
+    assert working(mark) is None
+    later = worker._replace(process=os.getpid())  # a later process has got the number
+    mark.write_text(json.dumps(later._asdict()))
+    assert working(mark) is None

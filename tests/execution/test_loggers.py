@@ -108,5 +108,5 @@ def test_wandb_has_runs_with_settings(
 
 def test_the_error_for_a_missing_package_names_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(__import__("sys").modules, "wandb", None)
-    with pytest.raises(tb.UserError, match=r"pip install 'teleport-bench\[wandb\]'"):
+    with pytest.raises(tb.UserError, match=r'pip install "\.\[wandb\]" in the checkout'):
         tb.WandB()

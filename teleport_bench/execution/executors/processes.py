@@ -144,12 +144,13 @@ class _Worker:
 
 
 def forking(*modules: str) -> Any:
-    """Return a context of multiprocessing that forks from a process without threads, in which these
-    modules are imported, if the system supports it. So starts are quick, and CUDA works."""
-    method = "forkserver" if "forkserver" in multiprocessing.get_all_start_methods() else None
-    context = multiprocessing.get_context(method)
-    if method:
-        context.set_forkserver_preload(list(modules))
+    """Return a context of multiprocessing. On Linux it forks from a process without threads, in
+    which these modules are imported: so starts are quick, and CUDA works. Other systems spawn, as
+    is their default: the libraries of macOS are not safe after a fork."""
+    if sys.platform != "linux":
+        return multiprocessing.get_context("spawn")
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(list(modules))
     return context
 
 
