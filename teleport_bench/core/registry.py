@@ -299,10 +299,30 @@ KINDS = (
 
 
 def load_plugin(path: str | Path) -> None:
-    """Execute a Python file, so that suites and specs can use its components.
+    """Execute a Python file, so that suites and specs can use the components that it registers.
 
-    The same file is executed only once. Raises UserError, and registers nothing, if the file cannot
-    be read, is not Python, raises an error, registers a name that is taken, or registers nothing.
+    Loading the same file again does nothing.
+
+    Args:
+        path: The Python file.
+
+    Raises:
+        UserError: If the file cannot be read, is not Python, raises an error, registers a name that
+            is taken, or registers nothing. None of its components are registered then.
+
+    Example:
+        >>> from pathlib import Path
+        >>> source = '''
+        ... import teleport_bench as tb
+        ...
+        ... @tb.SCHEDULES.register("halved")
+        ... def halved(rounds):
+        ...     return lambda t: 0.5
+        ... '''
+        >>> _ = Path("my_plugin.py").write_text(source)
+        >>> tb.load_plugin("my_plugin.py")
+        >>> "halved" in tb.SCHEDULES
+        True
     """
     plugins.load_file(Path(path), registering)
 
