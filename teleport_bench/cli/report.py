@@ -147,8 +147,8 @@ def compare(options: argparse.Namespace) -> int:
         made = Provenance(results)
         texts = [made.code(), *(environment["title"] for environment in made.environments())]
         _say(f"{name}: {folder}: {' '.join(texts)}")
-        if results.suite.warning:
-            warn(f"{folder}: {results.suite.warning}")
+        for text in filter(None, [results.suite.warning, results.suite.test_set_warning]):
+            warn(f"{folder}: {text}")
     if differ := folders.differences(first.suite.source, second.suite.source):
         _say(f"Their suites differ: {differ}")
     show(comparison(first, second))
@@ -177,6 +177,8 @@ def finish(
     if outdated := of_suite(suite, records):
         again = run_command(options, name, scale or options.scale, suite.overrides)
         warn_of_outdated(outdated, again)
+    if suite.test_set_warning:
+        warn(suite.test_set_warning)
     # the other folder has no results
     write(to, content if to != folder else files | content, folders.earlier_files(to))
     if shown is None and not options.verbose:

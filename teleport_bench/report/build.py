@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import csv
 import functools
-import io
 import json
 import math
 import textwrap
@@ -18,12 +16,20 @@ from markupsafe import Markup
 
 from teleport_bench.core.metrics import AXIS_LABELS, METRICS, setting
 from teleport_bench.record import Record
+from teleport_bench.report.csv_files import with_columns
 from teleport_bench.report.drawing import Drawing, Part
 from teleport_bench.report.folders import PAGE
 from teleport_bench.report.items import claim_tables, figures, profile, rates, search, tables
 from teleport_bench.report.items.claims import Verdict, judge_all
 from teleport_bench.report.origins import Provenance, problems, to_json
-from teleport_bench.report.results import OUTDATED, RUNS_FILE, Results, csv_of, grouped
+from teleport_bench.report.results import (
+    OUTDATED,
+    RUNS_FILE,
+    TUNED_ON_TEST,
+    Results,
+    csv_of,
+    grouped,
+)
 from teleport_bench.report.table import Stat, Table, clip, identifying
 from teleport_bench.suite.items import FigureSpec, Item
 from teleport_bench.suite.settings import order, show
@@ -44,16 +50,16 @@ def build(
     parts = parts_of(results, verdicts)
     shown = [part for part in parts if isinstance(part, Table)]
     drawings = [part for part in parts if isinstance(part, Drawing)]
-    files = {RUNS_FILE: csv_of(results).encode()} if suite.planned() else {}
+    files = {RUNS_FILE: csv_of(results)} if suite.planned() else {}
     for part in parts:
         if not isinstance(part, Table):
             files |= part if isinstance(part, dict) else part.files()
     for table in (*shown, *cases):
         table.notes.extend(filter(None, [suite.note]))
         files |= table.files(points=suite.style(table.item).points)
-    if suite.warning:
+    if warnings := _warnings(suite):
         data = [name for name in files if name.endswith(".csv") and name != RUNS_FILE]
-        files |= {name: _with_warning(files[name], suite.warning) for name in data}
+        files |= {name: with_columns(files[name], warnings) for name in data}
     own, summary = (shown[:-1], shown[-1]) if verdicts else (shown, None)
     page = template("page.html.j2").render(
         suite=suite,
@@ -75,13 +81,10 @@ def build(
     return shown, files | {PAGE: page.encode()}
 
 
-def _with_warning(content: bytes, warning: str) -> bytes:
-    """Add a last column with a warning to a CSV file, which has no place for notes."""
-    header, *rows = csv.reader(io.StringIO(content.decode()))
-    marked = io.StringIO()
-    writer = csv.writer(marked, lineterminator="\n")
-    writer.writerows([[*header, OUTDATED], *([*row, warning] for row in rows)])
-    return marked.getvalue().encode()
+def _warnings(suite: Suite) -> dict[str, str]:
+    """Return the warnings about a suite as columns, since CSV files have no place for notes."""
+    columns = {OUTDATED: suite.warning, TUNED_ON_TEST: suite.test_set_warning}
+    return {name: text for name, text in columns.items() if text}
 
 
 def parts_of(results: Results, verdicts: Sequence[Verdict]) -> list[Part]:

@@ -78,16 +78,11 @@ def with_current_items(stored: Suite, name: str, scale: Scale) -> tuple[Suite, s
             f"the file {path} does not exist: using the suite as it was when it was last reported"
         )
         return stored, gone if path.suffix == ".toml" else None
-    try:
-        source, _ = read_source(name, stored.overrides, scale)
-        # [small] does not show in a report of this scale
-        if stored.source | {"small": None} == source | {"small": None}:
-            return stored, None
-        today = Suite.load(name, stored.overrides, scale)
-    except UserError:
-        if stored.refused:  # the suite was valid when it was run
-            return stored, None
-        raise
+    source, _ = read_source(name, stored.overrides, scale)
+    # [small] does not show in a report of this scale
+    if stored.source | {"small": None} == source | {"small": None}:
+        return stored, None
+    today = Suite.load(name, stored.overrides, scale)
     today = today.with_candidates(stored.candidates)
     today.styles, today.file = stored.styles, stored.file
     ids = [{run.spec.id for run in suite.all_runs()} for suite in (stored, today)]

@@ -93,7 +93,10 @@ class LoadedResults:
         """All tables of the report by name."""
         plain = self._showing([])
         parts = parts_of(plain, claims.judge_all(plain))
-        return {part.name: part for part in parts if isinstance(part, Table)}
+        tables = {part.name: part for part in parts if isinstance(part, Table)}
+        for table in tables.values():
+            table.notes.extend(filter(None, [plain.suite.warning, plain.suite.test_set_warning]))
+        return tables
 
     def table(self, name: str) -> Table:
         """Return a table of the report: a notebook shows it, `to_frame()` has its numbers."""

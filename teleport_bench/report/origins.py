@@ -62,8 +62,8 @@ class Provenance:
             yield f"These runs were made by different code: commits {', '.join(commits)}."
         if dirty := sum(bool(code.get("dirty")) for code in codes):
             yield f"{dirty} of {len(codes)} runs were made by code with uncommitted changes."
-        for text in dict.fromkeys(results.suite.refused):
-            yield f"These runs were made by earlier rules: {text}."
+        if results.suite.test_set_warning:
+            yield results.suite.test_set_warning
         if results.outdated:
             yield from results.outdated.reasons
         plugins = {plugin for code in codes for plugin in code.get("plugins", {}).items()}

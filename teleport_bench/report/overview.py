@@ -199,7 +199,8 @@ def leaderboard(folder: Path) -> str:
         every += [dict(zip(axes, of, strict=True)) for of in zip(*axes.values(), strict=True)]
         link = address(place.relative_to(folder) / PAGE)
         labels = list(dict.fromkeys(label for task in axes["rounds"] for label in task.results))
-        suites.append({"title": suite.spec.title, "link": link, "labels": labels, "axes": axes})
+        section = {"title": suite.spec.title, "link": link, "labels": labels, "axes": axes}
+        suites.append(section | {"warning": suite.test_set_warning})
     if not suites:
         raise UserError(
             f"{folder} has no suite that compares two methods on at least {MIN_SEEDS} seeds: "

@@ -25,6 +25,7 @@ from teleport_bench.core.metrics import (
     TO_TARGET,
 )
 from teleport_bench.record import Record
+from teleport_bench.report.csv_files import frame_to_csv
 from teleport_bench.report.statistics import NO_STEP_SIZE, Result
 from teleport_bench.report.table import equation
 from teleport_bench.spec.run import RunSpec, canonical
@@ -263,6 +264,9 @@ def mixed_origins(results: Results) -> list[str]:
 OUTDATED = "outdated"
 """The column by which tables of data mark results that a later correction affects."""
 
+TUNED_ON_TEST = "tuned_on_test_set"
+"""The column by which they mark results whose settings were chosen on the test set."""
+
 RUNS_FILE = "runs.csv"
 """A line for each reported run, so that a diff shows which of them changed, and by how much."""
 
@@ -279,6 +283,8 @@ def run_table(results: Results) -> pd.DataFrame:
     if results.outdated:
         faults = results.outdated.faults
         table[OUTDATED] = ["; ".join(faults.get(run.spec.id, ())) for run in results.runs]
+    if methods := results.suite.tuned_on_test_set:
+        table[TUNED_ON_TEST] = [run.label in methods for run in results.runs]
     return table
 
 
@@ -295,10 +301,10 @@ def settings_table(runs: Sequence[AnyRun]) -> pd.DataFrame:
     return pd.DataFrame(rows, pd.Index([run.spec.id for run in runs], name="id"), columns)
 
 
-def csv_of(results: Results) -> str:
+def csv_of(results: Results) -> bytes:
     """Return the content of `RUNS_FILE`, without common settings and times."""
     runs = run_table(results).drop(columns=ROUND_TIME, errors="ignore")
     settings = runs.loc[:, :"status"].columns.drop(["method", "status"])
     equal = [name for name in settings if runs[name].nunique(dropna=False) < 2]
     runs = runs.drop(columns=equal).reset_index()
-    return runs[[*runs.columns[1:], "id"]].to_csv(index=False, float_format="%.6g")
+    return frame_to_csv(runs[[*runs.columns[1:], "id"]], float_format=".6g")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import html
 import io
 import itertools
@@ -11,13 +10,14 @@ import re
 import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import pandas as pd
 from tabulate import tabulate
 
 from teleport_bench.core.errors import visible
 from teleport_bench.core.metrics import METRICS, TO_TARGET, setting
+from teleport_bench.report.csv_files import to_csv
 from teleport_bench.report.latex import latex, split, tabular
 from teleport_bench.report.statistics import Summary
 from teleport_bench.suite.items import Item
@@ -110,7 +110,6 @@ class Stat:
         return numbers
 
 
-T = TypeVar("T")
 Cell = str | int | float | Stat
 
 
@@ -134,6 +133,8 @@ class Table:
     groups: Sequence[str] = ()
     """For each column, the common heading above its short heading and its neighbours' headings."""
     bold: frozenset[tuple[int, int]] = frozenset()  # (row, column) of the cells that are best
+    csv_only: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """Further columns by their key, which only the CSV file has."""
 
     @classmethod
     def of(
@@ -244,8 +245,6 @@ class Table:
 
     def csv(self) -> str:
         """Return the table as CSV with all digits; a `Stat` becomes several columns."""
-        out = io.StringIO()
-        writer = csv.writer(out, lineterminator="\n")
         header: list[str] = []
         widths = []
         for i, key in enumerate(self.keys):
@@ -253,13 +252,13 @@ class Table:
             names = [f"{key}_{name}" for name in next(stats, ())] or [key]
             header += names
             widths.append(len(names))
-        writer.writerow(header)
-        for row in self.rows:
+        lines = []
+        for number, row in enumerate(self.rows):
             line: list[str | int | float | None] = []
             for cell, width in zip(row, widths, strict=True):
                 line += cell.columns().values() if isinstance(cell, Stat) else [cell] * width
-            writer.writerow(["" if v is None else quote_formula(v) for v in line])
-        return out.getvalue()
+            lines.append([*line, *(cells[number] for cells in self.csv_only.values())])
+        return to_csv([*header, *self.csv_only], lines).decode()
 
     def _text(self) -> list[list[str]]:
         def text(cell: Cell) -> str:
@@ -300,15 +299,6 @@ def markdown(text: str, *, bold: bool = False) -> str:
     """Escape a text so that Markdown shows it unchanged, on one line; bold: between asterisks."""
     line = " ".join(line.strip() for line in text.splitlines() if line.strip())
     return (_MARKUP_IN_BOLD if bold else _MARKUP).sub(r"\\\g<0>", line)
-
-
-_FORMULA = re.compile(r"'*([=@\t\r\n＝＠]|[+＋-](?![\d., \[\]e∞+/=-]*$|inf$))")
-
-
-def quote_formula(value: T) -> T | str:
-    """Put an apostrophe before a text that a spreadsheet would read as a formula: one that begins
-    with =, @ or a tab, or with + or - without being a number."""
-    return f"'{value}" if isinstance(value, str) and _FORMULA.match(value) else value
 
 
 def equation(key: str, value: Scalar | None) -> str:

@@ -72,13 +72,7 @@ def with_free_names(suite: SuiteSpec, where: SourceMap) -> SuiteSpec:
 def check_report(suite: SuiteSpec, runs: Sequence[PlannedRun], where: SourceMap) -> None:
     """Refuse items with metrics, settings or methods that no planned run of the suite has."""
     tune = suite.tune
-    if tune and of_test_set(tune.metric):
-        message = (
-            f"[tune] would choose by '{tune.metric}', on the test set that is then reported: use "
-            "a metric of other data, such as validation_accuracy"
-        )
-        where.refuse(where.at(("tune", "metric"), message))
-    if where.refused is not None:
+    if where.stored:
         return  # its items were checked before it was run, which takes long for many runs
     items = [item for kind in ITEMS for item in getattr(suite, kind)]
     named = {key for item in items for key in (*item.where, *(k for _, k in item.named("setting")))}
@@ -261,6 +255,29 @@ class _Checker:
             raise UserError(self.where.at(place, message))
 
 
+def tuned_by_test_metric(suite: SuiteSpec, plan: Plan) -> dict[str, str]:
+    """Find the methods whose settings the test set chooses.
+
+    Args:
+        suite: The settings of a suite.
+        plan: Its runs.
+
+    Returns:
+        For the label of each such method, the metric of the test set: that of [tune], or that of
+        the target if [tune] compares the costs of reaching it.
+    """
+    metrics: dict[str, str] = {}
+    if suite.tune is None:
+        return metrics
+    for run in plan.reported:
+        metric = suite.tune.metric
+        if metric in TO_TARGET and run.spec.stop:
+            metric = run.spec.stop.metric
+        if of_test_set(metric):
+            metrics[run.label] = metric
+    return metrics
+
+
 def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[str]:
     """Return notes on settings without effect, which are not errors. source: the parsed file."""
     if suite.small and merge(source, suite.small) == source:
@@ -284,6 +301,12 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
                 "every = 10"
             )
     if tune := suite.tune:
+        if metrics := sorted({*tuned_by_test_metric(suite, plan).values()}):
+            yield (
+                f"[tune] chooses by {', '.join(metrics)}, on the test set that is then reported, "
+                "so the report is marked: to avoid that, use a metric of other data, such as "
+                "validation_accuracy"
+            )
         if len(plan.tuning) == len(tune.seeds) * len({run.cell for run in plan.tuning}):
             yield (
                 f"[tune] has only the step size {tune.lr[0]:g}, so there is nothing to choose: set "

@@ -193,12 +193,6 @@ class _MethodRuns:
                 "remove it"
             )
             raise UserError(self.where.best(self._places(("share",)), message))
-        if tune and tune.metric in TO_TARGET and spec.stop and of_test_set(spec.stop.metric):
-            message = (
-                f"stop: tuning would use '{spec.stop.metric}', on the test set that is then "
-                "reported: stop at a metric of other data, such as validation_accuracy"
-            )
-            self.where.refuse(self.where.best(self._places(("stop", "metric")), message))
         label = self.method.label or default_label(spec, search)
         unknown = chosen.keys() | ({"share"} if search else set())
         try:
@@ -226,8 +220,8 @@ class _MethodRuns:
         only_at_the_end = {"eval_every": run.spec.rounds, "eval_at": ()}
         for k in candidate_settings(run.spec.nodes, self.method.search, candidates):
             first = self._spec(cell, lr=tune.lr[0], **only_at_the_end, **k)
-            if first.stop and of_test_set(first.stop.metric):
-                first = first.varied(stop=None)  # the test set must not decide any choice
+            if first.stop and of_test_set(first.stop.metric) and tune.metric not in TO_TARGET:
+                first = first.varied(stop=None)  # the test set only decides where a suite says so
             for lr, seed in itertools.product(tune.lr, tune.seeds):
                 yield dataclasses.replace(run, spec=first.varied(lr=lr, seed=seed))
 

@@ -12,22 +12,26 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, get_args
 
-from teleport_bench.conditions.latencies import read_latencies
 from teleport_bench.core import html, objects, plugins
-from teleport_bench.core.errors import MAX_SHOWN, UserError, brief, counted, nearest
+from teleport_bench.core.errors import MAX_SHOWN, UserError, brief, counted, first_few, nearest
 from teleport_bench.core.registry import used_versions
 from teleport_bench.core.strict import python_values
 from teleport_bench.spec.run import RunSpec
 from teleport_bench.suite.catalog import EARLIER_NAMES, suite_files
 from teleport_bench.suite.catalog import built_in as built_in
-from teleport_bench.suite.checks import check_report, notes_on, with_free_names
+from teleport_bench.suite.checks import (
+    check_report,
+    notes_on,
+    tuned_by_test_metric,
+    with_free_names,
+)
 from teleport_bench.suite.expand import Plan, PlannedRun, expand
+from teleport_bench.suite.inputs import written_out
 from teleport_bench.suite.items import Item
 from teleport_bench.suite.keys import Candidates, Scale, SuiteSpec, at_small_scale, override
 from teleport_bench.suite.settings import check_name
 from teleport_bench.suite.styles import Styles, StyleSpec, checked
 from teleport_bench.suite.toml import SourceMap, check_plain, read
-from teleport_bench.topologies.graph import written_out
 
 
 def is_built_in(name: str) -> bool:
@@ -101,7 +105,7 @@ class Suite:
     file: str | None = None
     """The path from the results to a suite file of the user's own; None for a built-in one."""
     refused: Sequence[str] = ()
-    """The errors of a suite that was run with earlier rules, but is invalid today."""
+    """Always empty: earlier releases listed here why they would not run a stored suite again."""
     candidates: Candidates = "paper"
     """The values of k that tuning tries. Results of earlier releases may have others."""
     warning: str | None = None
@@ -164,8 +168,7 @@ class Suite:
         spec = with_free_names(where.validated(SuiteSpec, source), where)
         plan = expand(spec, where, candidates)
         check_report(spec, plan.reported, where)
-        refused = where.refused or ()
-        suite = cls(name, spec, source, plan, _notes=where.notes, refused=refused)
+        suite = cls(name, spec, source, plan, _notes=where.notes)
         if suite.depends_on_candidates:
             suite.candidates = candidates
         return suite
@@ -179,7 +182,7 @@ class Suite:
         """Return the suite with other values of k in its tuning runs."""
         if candidates == self.candidates or not self.depends_on_candidates:
             return self
-        plan = expand(self.spec, SourceMap(self.name, "", refused=[]), candidates)
+        plan = expand(self.spec, SourceMap(self.name, "", stored=True), candidates)
         return dataclasses.replace(self, plan=plan, candidates=candidates)
 
     def renewed(self) -> Suite:
@@ -195,12 +198,25 @@ class Suite:
         """The label of all results at small scale; None at full scale."""
         return self.spec.scale_note
 
+    @functools.cached_property
+    def tuned_on_test_set(self) -> list[str]:
+        """The labels of the methods whose step size or k is chosen on the test set."""
+        return list(tuned_by_test_metric(self.spec, self.plan))
+
+    @property
+    def test_set_warning(self) -> str | None:
+        """The warning on all results of a suite that tunes on the test set; None for others."""
+        if not self.tuned_on_test_set:
+            return None
+        methods = first_few(self.tuned_on_test_set)
+        return f"Tuned on the test set ({methods}), so results on that set are optimistic."
+
     @property
     def note(self) -> str | None:
-        """The note on tables, figures and page about changed settings and outdated runs."""
+        """The note on tables, figures and page about changed settings, and the warnings."""
         changed = f"Run with --set {' '.join(self.overrides)}, which the texts do not mention."
-        notes = [self.warning, self.scale_note, changed if self.overrides else ""]
-        return " ".join(filter(None, notes)) or None
+        notes = [self.scale_note, changed if self.overrides else ""]
+        return " ".join(filter(None, [self.warning, self.test_set_warning, *notes])) or None
 
     def style(self, item: Item | None = None) -> StyleSpec:
         """Return the style of a table or a figure; None for additional items of a report."""
@@ -270,7 +286,7 @@ def read_source(
         raise UserError(f"unknown scale '{scale}'{nearest(str(scale), get_args(Scale))}")
     path = find(name)
     source, where = read(path)
-    source = _with_latencies(written_out(source, path.parent), path.parent)
+    source = written_out(source, path.parent)
     if isinstance(other := source.get("runs_from"), str):
         source = _with_runs_of(other, source, path.parent, where)
     if scale == "small":
@@ -281,19 +297,6 @@ def read_source(
     if tuned and "tune" not in source:
         where.notes.append("--set lr leaves [tune] nothing to choose")
     return source, where
-
-
-def _with_latencies(content: Any, folder: Path) -> Any:
-    """Replace the names of files of latencies by their numbers, since files may change later."""
-    if isinstance(content, list):
-        return [_with_latencies(part, folder) for part in content]
-    if not isinstance(content, dict):
-        return content
-    content = {key: _with_latencies(value, folder) for key, value in content.items()}
-    network = content.get("network")
-    if isinstance(network, dict) and isinstance(path := network.get("latencies"), str):
-        network["latencies"] = read_latencies(folder / Path(path).expanduser())
-    return content
 
 
 OF_RUNS = ("run", "grid", "method", "set", "tune", "equal", "alone")
@@ -346,7 +349,7 @@ def from_json(text: str, path: str = "suite.json") -> Suite:
     try:
         content = json.loads(text)
         check_plain(content, SourceMap(path, ""))
-        where = SourceMap(path, "", refused=[])
+        where = SourceMap(path, "", stored=True)
         candidates: Candidates = "paper" if "candidates" in content else "powers_of_two"
         suite = Suite.from_source(content["name"], content["suite"], where, candidates=candidates)
         suite.overrides = [str(override) for override in content.get("overrides", [])]

@@ -38,16 +38,7 @@ class SourceMap:
     overridden: dict[Loc, str] = field(default_factory=dict)
     """Settings that are not in the file, each with its origin."""
     notes: list[str] = field(default_factory=list)  # notes on settings in the file without effect
-
-    refused: list[str] | None = None
-    """None refuses invalid suites. A list collects the errors instead, for suites that were run
-    when they were valid."""
-
-    def refuse(self, message: str) -> None:
-        """Raise UserError with a message that has its place, unless the suite was run already."""
-        if self.refused is None:
-            raise UserError(message)
-        self.refused.append(message.removeprefix(self.name).lstrip(",: "))
+    stored: bool = False  # whether the suite comes from a results folder, and was checked before
 
     def note(self, place: Loc, message: str) -> None:
         """Add a note on a setting without effect, with its line."""

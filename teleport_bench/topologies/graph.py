@@ -348,19 +348,6 @@ def _check_unambiguous(rows: Sequence[list[str]]) -> None:
         )
 
 
-def written_out(content: Any, folder: Path) -> Any:
-    """Replace the names of graph files in a suite's content by their links, since files may change
-    later. folder: the suite's folder, where paths begin."""
-    if isinstance(content, list):
-        return [written_out(part, folder) for part in content]
-    if not isinstance(content, dict):
-        return content
-    content = {key: written_out(value, folder) for key, value in content.items()}
-    if content.get("name") == "graph" and isinstance(path := content.get("edges"), str):
-        content["edges"] = [list(pair) for pair in links_of(folder / Path(path).expanduser())]
-    return content
-
-
 GivenLinks = Annotated[
     list[tuple[NonNegativeInt, NonNegativeInt]],
     Field(max_length=MAX_LINKS),

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from teleport_bench import Suite, UserError
+from teleport_bench import Suite
 from teleport_bench.analysis import tune
 from teleport_bench.analysis.tune import choose, costs, resamples, step_sizes
 from teleport_bench.core.metrics import METRICS
@@ -362,13 +362,15 @@ def test_a_table_of_a_suite_without_runs_is_empty(
 
 
 @pytest.mark.parametrize("metric", ["test_accuracy", "test_accuracy_rows"])
-def test_nothing_is_tuned_by_a_metric_of_the_test_set(texts, metric):
-    with pytest.raises(UserError, match=f"choose by '{metric}', on the test set.* use a metric"):
-        make_suite(texts, metric)
+def test_tuning_by_a_metric_of_the_test_set_gets_a_note(texts, metric):
+    suite = make_suite(texts, metric)
+    assert suite.tuned_on_test_set == ["D-SGD", "TELEPORTATION, k=1"]
+    assert f"[tune] chooses by {metric}, on the test set" in suite.notes()[0]
+    assert not make_suite(texts, HIGHER).tuned_on_test_set
 
 
 @pytest.mark.parametrize("place", ["run", "method", "together"])
-def test_no_tuning_run_stops_by_a_metric_of_the_test_set(texts, write, place):
+def test_tuning_runs_only_stop_by_the_test_set_if_their_costs_choose(texts, write, place):
     stop = 'stop = { metric = "test_accuracy", value = 0.5, every = 2 }\n'
     text = texts["digits"].replace("lr = 0.1\n", "")
     text += '[tune]\nlr = [0.1]\nseeds = [100]\nmetric = "rounds_to_target"\n'
@@ -380,25 +382,17 @@ def test_no_tuning_run_stops_by_a_metric_of_the_test_set(texts, write, place):
         text = text.replace("rounds = 8\n", "rounds = 8\n" + other)
     else:
         text = text.replace("[grid]\n", f'[grid]\n"*" = [{{ {stop.strip()} }}]\n')
-    with pytest.raises(UserError, match=r"line \d+: stop: tuning would use 'test_accuracy'"):
-        Suite.load(str(write(text)))
+    suite = Suite.load(str(write(text)))
+    stopping = {run.label for run in suite.tuning if run.spec.stop.metric == "test_accuracy"}
+    assert set(suite.tuned_on_test_set) == stopping
+    assert "D-SGD" in stopping
+    assert (len(stopping) == 1) == (place == "method")
     # chosen by another metric, trials run to their end, and the reported runs to the target
     suite = Suite.load(str(write(text.replace("rounds_to_target", "validation_accuracy"))))
     stops = {run.spec.stop and run.spec.stop.metric for run in suite.tuning}
     assert "test_accuracy" not in stops
     assert "test_accuracy" in {run.spec.stop.metric for run in suite.planned() if run.spec.stop}
-    fine = write(text.replace('"test_accuracy"', '"validation_accuracy"'))
-    with pytest.raises(UserError, match=r"--set .*stop: tuning would use 'test_accuracy'"):
-        Suite.load(str(fine), ["stop.metric=test_accuracy", "stop.value=0.5"])
-
-
-def test_a_k_is_not_searched_for_by_a_metric_of_the_test_set(texts):
-    source = tomllib.loads(texts["digits"])
-    del source["run"]["lr"]
-    source["method"] = [{"algorithm": "teleportation", "active": "search"}]
-    source["tune"] = {"lr": [0.1], "seeds": [100], "metric": "test_accuracy_rows"}
-    with pytest.raises(UserError, match="on the test set"):
-        Suite.from_source("hand", source)
+    assert not suite.tuned_on_test_set
 
 
 def test_a_run_that_is_not_tuned_may_stop_by_any_metric(texts, write):

@@ -10,19 +10,17 @@ import gzip
 import json
 import lzma
 import shutil
-import tomllib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from teleport_bench import Suite, UserError, load_results
+from teleport_bench import load_results
 from teleport_bench.record import Store
 from teleport_bench.record.schema import digest_of
 from teleport_bench.record.store import RECORDS_FILE, merge
 from teleport_bench.spec.run import id_of
-from teleport_bench.suite.suite import from_json
 
 EARLIER = Path(__file__).parent / "earlier"
 FORMS = sorted(path.name for path in EARLIER.iterdir() if path.is_dir())
@@ -118,13 +116,3 @@ algorithm = "dsgd"
     assert rule()
     assert bench("run", suite, "--out", out, "--rerun").code == 0
     assert not rule()
-
-
-def test_a_stored_suite_opens_even_if_it_is_invalid_today(texts: dict[str, str]) -> None:
-    tune = {"lr": [0.1], "seeds": [9], "metric": "test_accuracy"}
-    source = tomllib.loads(texts["digits"]) | {"tune": tune}
-    del source["run"]["lr"]
-    with pytest.raises(UserError, match="on the test set"):
-        Suite.from_source("x", source)
-    (why,) = from_json(json.dumps({"name": "x", "suite": source})).refused
-    assert "on the test set" in why

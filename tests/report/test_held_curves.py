@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import teleport_bench as tb
-from teleport_bench.report.items.figures import points
+from teleport_bench.report.items.figures import draw, points
 from teleport_bench.report.results import Results
 
 SUITE = {
@@ -33,3 +33,12 @@ def test_a_held_curve_goes_on_to_the_last_seed():
     assert held[: len(stopped)] == stopped
     last = np.mean([record.final("distance_rows") for record in records])
     assert held[-1]["mean"] == pytest.approx(last)
+
+
+def test_a_figure_names_a_method_whose_records_lack_its_metric():
+    suite = tb.Suite.from_source("held", SUITE)
+    records = {r.id: r for r in tb.run_fleet([run.spec for run in suite.planned()], "cpu")}
+    del next(iter(records.values())).curves["distance_rows"]
+    drawing = draw(Results.of(suite, records), suite.spec.figure[0])
+    assert not drawing.points
+    assert "D-SGD, n = 6: 1 of 3 stored without this metric" in drawing.forms["svg"].decode()

@@ -13,7 +13,8 @@ import pandas as pd
 
 from teleport_bench.core.errors import UserError
 from teleport_bench.record.schema import digest_of
-from teleport_bench.report.table import Table, quote_formula
+from teleport_bench.report.csv_files import frame_to_csv
+from teleport_bench.report.table import Table
 
 Figures = dict[str, dict[str, bytes]]  # the forms of each figure by its name
 
@@ -39,7 +40,7 @@ def report(benchmark: Any, paths: Sequence[Path]) -> tuple[list[Table], dict[str
             f"{names}: cannot read benchmarks ({type(error).__name__}: {error}); use files that "
             "the benchmarks of this version wrote"
         ) from None
-    files = {"benchmark.csv": data.map(quote_formula).to_csv(index=False).encode()}
+    files = {"benchmark.csv": frame_to_csv(data)}
     for each in tables:
         files |= each.files("md", "tex")
     for name, forms in figures.items():

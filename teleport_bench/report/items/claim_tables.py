@@ -81,7 +81,14 @@ def claims_table(verdicts: Sequence[Verdict]) -> Table:
         notes.append("Uncertain settings: other tuning seeds might have led to other settings.")
     notes += [f"{v.claim.name}: {v.tuning}." for v in verdicts if v.tuning]
     caption, heads = "Claims, each compared on common seeds", {"worst": "worst case"}
-    return Table.of("claims", caption, rows, heads, notes=notes, texts=(0, 1, 2, 3, 5))
+    holding = [sum(case.state == "holds" for case in v.cases) for v in verdicts]
+    csv_only = {  # for programs; readers have both in the sentence and the verdict
+        "metric": [v.measured.label for v in verdicts],
+        "holds": [f"{n} of {len(v.cases)}" for n, v in zip(holding, verdicts, strict=True)],
+    }
+    return Table.of(
+        "claims", caption, rows, heads, notes=notes, texts=(0, 1, 2, 3, 5), csv_only=csv_only
+    )
 
 
 CASE_HEADS = {

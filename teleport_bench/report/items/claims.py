@@ -84,6 +84,8 @@ class Verdict:
     """Whether the other settings that tuning might have chosen were run as well."""
     axis: str = ""
     """The label of the axis on which a claim of the kind "time_to" counts."""
+    tuned_on_test_set: bool = False
+    """Whether the test set chose the settings of a method that is compared."""
 
     @property
     def measured(self) -> Metric:
@@ -129,11 +131,16 @@ class Verdict:
 
     @property
     def caveat(self) -> str:
-        """The assumptions that decide the verdict, in words; empty if there are none."""
+        """The assumptions that decide the verdict, and tuning on the test set, in words; empty if
+        there is neither."""
+        caveats = []
         if self.claim.decided_by:
-            return f"decided by the assumed {self.claim.decided_by}"
-        states = in_words((case.state for case in self.cases), self.claim.cases)
-        return "some settings are assumed" if "not reproduced" in states else ""
+            caveats.append(f"decided by the assumed {self.claim.decided_by}")
+        elif "not reproduced" in in_words((case.state for case in self.cases), self.claim.cases):
+            caveats.append("some settings are assumed")
+        if self.tuned_on_test_set:
+            caveats.append("tuned on the test set")
+        return "; ".join(caveats)
 
     @property
     def reason(self) -> str:
@@ -218,12 +225,14 @@ def judge(results: Results, claim: ClaimSpec) -> Verdict:
                 settings = dict(key) | own | ({} if value is None else {"value": value})
                 here = functools.partial(measure, at=at, value=value)
                 cases += [_case(results, claim, settings, a, b, here) for a, b in pairs]
+    compared = {label for case in cases for label in (case.better, case.than)}
     return Verdict(
         claim,
         cases,
         tuning_seeds=len(tune.seeds) if tune else 0,
         runners_up=bool(tune and tune.runners_up),
         axis=_axis(results, claim),
+        tuned_on_test_set=not compared.isdisjoint(results.suite.tuned_on_test_set),
     )
 
 

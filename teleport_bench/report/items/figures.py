@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import math
 import re
 from collections import Counter
@@ -17,11 +15,12 @@ from matplotlib.transforms import ScaledTranslation
 
 from teleport_bench.conditions.network import is_in_seconds
 from teleport_bench.core.metrics import AXIS_LABELS, METRICS, TO_TARGET, setting
+from teleport_bench.report.csv_files import to_csv
 from teleport_bench.report.drawing import Drawing, Part, fixed_ticks, panels, render
 from teleport_bench.report.results import Outcome, Results, grouped
 from teleport_bench.report.statistics import Result, summarise, t_interval
 from teleport_bench.report.style import BLUE, Style, styles_of
-from teleport_bench.report.table import equation, quote_formula
+from teleport_bench.report.table import equation
 from teleport_bench.suite.items import FigureSpec
 from teleport_bench.suite.settings import order, show
 from teleport_bench.suite.styles import StyleSpec
@@ -127,10 +126,8 @@ def points(runs: Sequence[Outcome], spec: FigureSpec, spread: str = "range") -> 
         if all(run.status == "finished" for run in cell)  # a note in the panel names the others
     ]
     if spec.curve:
-        evaluations = _held_evaluations if spec.ended == "hold" else _evaluations
-        # records of earlier releases lack newer metrics
-        for cell in (cell for cell in sound if all(spec.y in run.curves for run in cell)):
-            for at, values in evaluations(cell, spec.y):
+        for cell in (cell for cell in sound if not any(_lacks(run, spec.y) for run in cell)):
+            for at, values in _evaluations(cell, spec.y, hold=spec.ended == "hold"):
                 _, results = found.setdefault((cell[0].label, at[spec.x]), (at, []))
                 results += map(Result, values)
     else:
@@ -147,29 +144,25 @@ def points(runs: Sequence[Outcome], spec: FigureSpec, spread: str = "range") -> 
     ]
 
 
+def _lacks(run: Outcome, metric: str) -> bool:
+    """Whether a run finished without a metric, as the record of an earlier release may."""
+    return run.status == "finished" and metric not in run.final
+
+
 def _evaluations(
-    cell: Sequence[Outcome], metric: str
+    cell: Sequence[Outcome], metric: str, *, hold: bool
 ) -> Iterator[tuple[dict[str, float], list[float]]]:
-    """Yield the evaluations that all seeds of a cell have, since a run ends at its target: the
-    value on each axis (a mean, since seeds may differ in bytes), and the metric of each seed."""
+    """Yield the evaluations that all seeds of a cell have: the value on each axis (a mean, since
+    seeds may differ in bytes), and the metric of each seed. They end when the first seed reaches
+    its target. With `hold` they go on: that seed keeps its last value, and leaves the axes."""
     axes = [name for name in AXIS_LABELS if name in cell[0].curves]
     index = [{t: i for i, t in enumerate(run.curves["rounds"])} for run in cell]
-    for t in index[0]:
-        if all(t in rounds for rounds in index):
-            seeds = [(run.curves, at[t]) for run, at in zip(cell, index, strict=True)]
-            means = {name: math.fsum(of[name][i] for of, i in seeds) / len(seeds) for name in axes}
-            yield means, [of[metric][i] for of, i in seeds]
-
-
-def _held_evaluations(
-    cell: Sequence[Outcome], metric: str
-) -> Iterator[tuple[dict[str, float], list[float]]]:
-    """Yield evaluations like `_evaluations`, up to the end of the last seed. A seed that has ended
-    keeps its last value, and does not count on the axes."""
-    axes = [name for name in AXIS_LABELS if name in cell[0].curves]
-    index = [{t: i for i, t in enumerate(run.curves["rounds"])} for run in cell]
+    ends = [max(rounds) for rounds in index]
     for t in sorted({t for rounds in index for t in rounds}):
-        if any(t not in rounds and t < max(rounds) for rounds in index):
+        present = (
+            t in rounds or (hold and t > end) for rounds, end in zip(index, ends, strict=True)
+        )
+        if not all(present):
             continue
         seeds = [(run.curves, rounds.get(t, -1)) for run, rounds in zip(cell, index, strict=True)]
         running = [(curves, i) for curves, i in seeds if i >= 0]
@@ -320,12 +313,8 @@ def _setting_axis(ax: Axes, spec: FigureSpec, values: Sequence[Any]) -> None:
 
 
 def _csv(points: Sequence[Point]) -> bytes:
-    out = io.StringIO()
-    names = dict.fromkeys(name for point in points for name in point if name != "axes")
-    writer = csv.DictWriter(out, list(names), extrasaction="ignore", lineterminator="\n")
-    writer.writeheader()
-    writer.writerows({k: quote_formula(v) for k, v in point.items()} for point in points)
-    return out.getvalue().encode()
+    names = list(dict.fromkeys(name for point in points for name in point if name != "axes"))
+    return to_csv(names, ([point.get(name) for name in names] for point in points))
 
 
 def _unfinished(runs: Sequence[Outcome], spec: FigureSpec) -> list[str]:
@@ -335,6 +324,7 @@ def _unfinished(runs: Sequence[Outcome], spec: FigureSpec) -> list[str]:
     for cell in grouped(runs, lambda run: run.cell).values():
         where = f"{cell[0].label}, {equation(key, cell[0].value(key))}"
         counts = Counter(run.status for run in cell if run.status != "finished")
+        counts.update("stored without this metric" for run in cell if _lacks(run, spec.y))
         lines += [f"{where}: {c} of {len(cell)} {s}" for s, c in counts.items()]
     more = len(lines) - MAX_NOTES
     return [*lines[:MAX_NOTES], f"and {more} more"] if more > 1 else lines
