@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import codecs
+import contextlib
+from collections.abc import Iterator
 from pathlib import Path
+from typing import IO
 
 from teleport_bench.core.errors import UserError
 
@@ -16,17 +19,50 @@ MARKS = {  # encodings by the byte-order mark that a file begins with
 }
 
 HEAD = 2**16  # bytes of a file in which its encoding is looked for
+STEP = 2**22  # bytes that are unpacked at a time to measure a file
+
+UNSEEN = r"[\x00-\x08\x0e-\x1f\x7f\u200b-\u200f\ufeff]|(?<=\s)\s+|\.$"
+"""What a reader does not notice in a text: control characters, more blanks than one, and a period
+at the end."""
+MAX_SYMBOL = 2  # length up to which texts that look alike may be different symbols, such as Aa, aa
 
 
-def unpacked(path: Path, most: int = -1) -> bytes:
-    """Return the content of a file, which may be compressed, or its first `most` bytes."""
+@contextlib.contextmanager
+def _opened(path: Path) -> Iterator[IO[bytes]]:
+    """Open a file that may be compressed, as the end of its name says."""
     from fsspec.compression import compr
     from fsspec.utils import infer_compression
 
     kind = infer_compression(str(path))
     with path.open("rb") as file:
-        content: bytes = (compr[kind](file, mode="r") if kind else file).read(most)
-    return content
+        yield compr[kind](file, mode="r") if kind else file
+
+
+def unpacked(path: Path, most: int = -1) -> bytes:
+    """Return the content of a file, which may be compressed, or its first `most` bytes."""
+    with _opened(path) as file:
+        return file.read(most)
+
+
+def unpacked_size(path: Path, most: int) -> int:
+    """Measure the content of a file without keeping it in memory.
+
+    Args:
+        path: The file, which may be compressed.
+        most: The size beyond which a compressed file is not read any further.
+
+    Returns:
+        The bytes of its content; any number above `most` if there are more than that.
+    """
+    from fsspec.utils import infer_compression
+
+    if not infer_compression(str(path)):
+        return path.stat().st_size
+    size = 0
+    with _opened(path) as file:
+        while size <= most and (piece := file.read(STEP)):
+            size += len(piece)
+    return size
 
 
 def encoding_of(head: bytes) -> str:

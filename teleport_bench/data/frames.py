@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -13,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.texts import in_utf8, unpacked
+from teleport_bench.core.texts import MAX_SYMBOL, UNSEEN, in_utf8, unpacked, unpacked_size
 from teleport_bench.data.decoding import Copy, check_columns, max_bytes, opened
 from teleport_bench.data.hub import of_first_copy
 from teleport_bench.data.reading import (
@@ -23,7 +24,14 @@ from teleport_bench.data.reading import (
     read_json,
     without_labels,
 )
-from teleport_bench.data.source import Source, check_split, class_names, data_files, names_in
+from teleport_bench.data.source import (
+    Source,
+    check_split,
+    class_names,
+    data_files,
+    names_in,
+    unlisted,
+)
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -54,11 +62,6 @@ DATE = (  # such as 2024-12-31 10:00, 31 Dec 2024 and December 31, 2024
 )
 
 
-UNSEEN = r"[\x00-\x08\x0e-\x1f\x7f\u200b-\u200f\ufeff]|(?<=\s)\s+|\.$"
-"""What a reader does not notice in a text: control characters, more blanks than one, and a period
-at the end."""
-
-
 def place(cells: pd.Series[Any], row: int) -> str:
     """Return the place of a cell, as in "row 8 of prices.csv"."""
     file, number = cells.index[row]
@@ -87,7 +90,7 @@ def texts(cells: pd.Series[Any]) -> pd.Series[Any]:
     found = _stripped(cells).str.normalize("NFC")
     found = found.mask(found == "")
     known = found.drop_duplicates().dropna()
-    known = known[known.str.len() > 2]  # shorter ones may be symbols, such as Aa and aa
+    known = known[known.str.len() > MAX_SYMBOL]
     alike = known.str.normalize("NFKC").str.casefold().str.replace(UNSEEN, "", regex=True)
     if (again := alike.duplicated()).any():
         second = int(again.to_numpy().argmax())
@@ -247,12 +250,17 @@ def frames(
             tables = _Tables(copy, named, others, undivided, source.subset)
             held = [test or "test"] if test or "test" in copy.splits else []
             own = "files" in origin  # the user's folder, not one of the hub
-            if own and not held and "validation" in copy.splits:
-                check_split("test", copy.splits, str(folder))
             rows = [tables.split(name) for name in (source.train, *held)]
             if own:
                 tables.check_others([str(column) for column in rows[0]], divided=bool(held))
-            return rows
+        if own and not held and "validation" in copy.splits and source.train != "validation":
+            warnings.warn(
+                f"teleport_bench: {folder} has no split 'test', so test rows are taken from the "
+                "training rows, and its split 'validation' is not read: set test = \"validation\" "
+                "to test on it",
+                stacklevel=2,
+            )
+        return rows
 
     return of_first_copy(source, read)
 
@@ -285,7 +293,9 @@ class _Tables:
                     f"{self.folder}: {name} and {other} seem to be for training and testing, but "
                     "train and test are not separate words there: rename them, as in my_test.csv"
                 )
-        for name, kind in data_files(self.copy.files).items():
+        for name, kind in data_files(
+            unlisted(self.copy.files, self.copy.card, self.subset)
+        ).items():
             same = kind == self.copy.kind
             if name in read or kind not in ("csv", "json", "parquet") or (divided and same):
                 continue
@@ -318,13 +328,15 @@ class _Tables:
 
         check_split(split, self.copy.splits, f"{self.folder}, {split}")
         names, most = self.copy.splits[split], max_bytes()
-        size = sum(self._size(name) for name in names)
-        if size > most:
-            raise UserError(
-                f"{self.folder}, {split} has {size / 2**20:,.0f} MiB, expected at most "
-                f"{most / 2**20:,.0f} MiB, a quarter of the free memory: use a smaller set, or "
-                "free memory"
-            )
+        size = 0
+        for name in names:
+            size += self._size(name, most - size)
+            if size > most:
+                raise UserError(
+                    f"{self.folder}, {split} has at least {size / 2**20:,.0f} MiB when it is "
+                    f"unpacked, expected at most {most / 2**20:,.0f} MiB, a quarter of the free "
+                    "memory: use a smaller set, or free memory"
+                )
         parts: dict[str, pd.DataFrame] = {}
         columns: list[str] = []
         for name in names:
@@ -356,15 +368,18 @@ class _Tables:
                 frame[column] = _named_classes(frame[column], self.classes[column])
         return frame
 
-    def _size(self, name: str) -> int:
-        """Return the bytes of a file, or of the content of a parquet file."""
+    def _size(self, name: str, most: int) -> int:
+        """Return the bytes of the content of a file; any number above `most` if there are more."""
         import pyarrow.parquet as pq
 
         path = self.copy.files[name]
         if self.copy.kind != "parquet":
-            return path.stat().st_size
+            return unpacked_size(path, most)
         groups = pq.read_metadata(path)
-        return sum(groups.row_group(i).total_byte_size for i in range(groups.num_row_groups))
+        encoded = sum(groups.row_group(i).total_byte_size for i in range(groups.num_row_groups))
+        columns = groups.num_columns if self.others is None else len(self.wanted)
+        # repeated values take almost no space in the file, but each becomes a float32 at least
+        return int(max(encoded, 4 * groups.num_rows * columns))
 
     def _read(self, name: str) -> pd.DataFrame:
         """Return the columns of a file."""

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import csv
+import functools
 import io
 import itertools
 import json
 import re
 import warnings
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -37,17 +38,52 @@ SEPARATORS = (",", ";", "\t", "|", BLANKS)
 def read_csv(path: Path, name: str, wanted: Collection[str]) -> pd.DataFrame:
     """Return the columns of a file of separated values: numbers, or unchanged texts. Its header is
     the first line with all `wanted` names."""
-    import pandas as pd
-
     content = in_utf8(unpacked(path), name)
     layout = _layout(content[:HEAD].decode(errors="ignore"), name, wanted)
-
-    def read(**options: Any) -> pd.DataFrame:
-        found: pd.DataFrame = pd.read_csv(
-            io.BytesIO(content), index_col=False, low_memory=False, **layout, **options
+    frame = _parse(content, layout, name)
+    n_columns = len(frame.columns)
+    blank = frame.apply(_are_blank)  # such as commas that spreadsheets write around a table
+    filled = ~blank.all(axis=1).to_numpy(bool)
+    if n_columns > 1 and not filled.all():
+        # an empty cell turns whole numbers and truth values into other types, so parse again
+        cells = _read(content, layout, dtype=str, keep_default_na=False)[filled]
+        content = cells.to_csv(index=False, quoting=csv.QUOTE_ALL).encode()
+        frame = _parse(content, {"sep": ","}, name).set_axis(cells.index)
+    frame.columns = frame.columns.str.strip()
+    used = ~frame.columns.str.startswith("Unnamed: ") | ~blank.all().to_numpy(bool)
+    table: pd.DataFrame = frame.loc[:, used]
+    _check_total(table, name)
+    header = table.eq(table.columns.to_numpy()).all(axis=1).to_numpy()
+    if n_columns > 1 and header.any():
+        raise UserError(
+            f"{name}: row {int(header.argmax()) + 1} repeats the names of the columns, as in files "
+            "that were joined: remove it"
         )
-        return found
+    return table
 
+
+def _are_blank(cells: pd.Series[Any]) -> pd.Series[bool]:
+    """Whether each cell of a column is missing, or has only blanks."""
+    if cells.dtype.kind in NUMERIC:
+        return cells.isna()
+    return cells.isna() | (cells == "") | cells.str.isspace()
+
+
+def _read(content: bytes, layout: Mapping[str, Any], **options: Any) -> pd.DataFrame:
+    """Call pandas on the content of a file with this `_layout`."""
+    import pandas as pd
+
+    frame: pd.DataFrame = pd.read_csv(
+        io.BytesIO(content), index_col=False, low_memory=False, **layout, **options
+    )
+    return frame
+
+
+def _parse(content: bytes, layout: Mapping[str, Any], name: str) -> pd.DataFrame:
+    """Return all rows and columns of separated values: numbers, or unchanged texts."""
+    import pandas as pd
+
+    read = functools.partial(_read, content, layout)
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("error", pd.errors.ParserWarning)
@@ -77,18 +113,7 @@ def read_csv(path: Path, name: str, wanted: Collection[str]) -> pd.DataFrame:
         raise UserError(
             f"{name}: {said[:1].lower()}{said[1:]}: put texts with a separator in quotes"
         ) from error
-    frame.columns = frame.columns.str.strip()
-    blank = frame.isna() | (frame == "")  # such as commas that spreadsheets write around a table
-    used = ~frame.columns.str.startswith("Unnamed: ") | ~blank.all().to_numpy()
-    table: pd.DataFrame = frame.loc[~blank.all(axis=1) | (len(kinds) == 1), used]
-    _check_total(table, name)
-    header = table.eq(table.columns.to_numpy()).all(axis=1).to_numpy()
-    if len(kinds) > 1 and header.any():
-        raise UserError(
-            f"{name}: row {int(header.argmax()) + 1} repeats the names of the columns, as in files "
-            "that were joined: remove it"
-        )
-    return table
+    return frame
 
 
 def _check_total(table: pd.DataFrame, name: str) -> None:

@@ -134,7 +134,7 @@ def divided(
     if not data_files(names):
         return "", {}
     config = _config(card, where, subset)
-    start = f"{posixpath.normpath(str(config['data_dir']))}/" if config.get("data_dir") else ""
+    start = _folder_of(config)
     inside = {name.removeprefix(start): name for name in names if name.startswith(start)}
     kinds = data_files(inside)
     if patterns := config.get("data_files"):
@@ -156,6 +156,28 @@ def divided(
         ]
         for split, found in splits.items()
     }
+
+
+def unlisted(names: Collection[str], card: Mapping[str, Any], subset: str | None) -> list[str]:
+    """Find the files of which only their names decide whether they are read.
+
+    Args:
+        names: The names of all files of a data set.
+        card: Its card, which `divided` has accepted.
+        subset: The chosen configuration.
+
+    Returns:
+        No files if the card lists those of the subset; otherwise all in the subset's folder.
+    """
+    config = _config(card, "the card", subset)
+    if config.get("data_files"):
+        return []
+    return [name for name in names if name.startswith(_folder_of(config))]
+
+
+def _folder_of(config: Mapping[str, Any]) -> str:
+    """Return the folder of a configuration with a slash at its end; empty if it has none."""
+    return f"{posixpath.normpath(str(config['data_dir']))}/" if config.get("data_dir") else ""
 
 
 def _usual(kinds: Iterable[str]) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import io
 import re
+import unicodedata
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -17,7 +18,7 @@ from pydantic import BeforeValidator, Field, NonNegativeInt
 
 from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.registry import TOPOLOGIES
-from teleport_bench.core.texts import encoding_of, in_utf8, unpacked
+from teleport_bench.core.texts import MAX_SYMBOL, UNSEEN, encoding_of, in_utf8, unpacked
 from teleport_bench.topologies.rounds import Topology, metropolis_hastings, static
 
 MAX_LINKS = 100_000
@@ -25,7 +26,7 @@ MAX_LINKS = 100_000
 
 MAX_BYTES = 2**27  # limit on a file: with long attributes, such a graph needs half of it
 
-Link = TypeVar("Link", bound=Sequence[str])
+Link = TypeVar("Link", bound=Sequence[Hashable])
 
 Found = tuple[Collection[Hashable], Iterable[Sequence[Hashable]]]
 """The nodes of a graph, empty if a format does not list them, and its links, which begin with two
@@ -72,13 +73,38 @@ def _too_many() -> UserError:
     return UserError(f"it has more than the maximum of {MAX_LINKS:,} links: use a part of it")
 
 
+class _Limit:
+    """Counts the parts of a graph while it is read, to refuse a large one before its end."""
+
+    def __init__(self) -> None:
+        self._nodes: set[Hashable] = set()
+        self._links: set[frozenset[Hashable]] = set()
+
+    def count(self, *nodes: Hashable) -> None:
+        """Count a node, or the link between two. Raises UserError if there are too many."""
+        self._nodes.update(nodes)
+        if len(link := frozenset(nodes)) == 2:
+            self._links.add(link)
+        # a heading may look like one more link
+        if len(self._links) > MAX_LINKS + 1 or len(self._nodes) > MAX_LINKS + 3:
+            raise _too_many()
+
+
+def _limited(links: Iterable[Link]) -> Iterator[Link]:
+    """Yield links. Raises UserError as soon as there are too many, before the rest is read."""
+    limit = _Limit()
+    for link in links:
+        limit.count(link[0], link[1])
+        yield link
+
+
 def numbered(nodes: Collection[Hashable], links: Iterable[Sequence[Hashable]]) -> Any:
     """Return the links of a graph as sorted pairs of numbers, each once and without directions.
 
     Nodes are sorted by their own numbers if all have one, and otherwise stay in their order. Raises
     UserError if a node has no link, since no pair would contain it.
     """
-    pairs = [(link[0], link[1]) for link in links]
+    pairs = [(link[0], link[1]) for link in _limited(links)]
     known = list(dict.fromkeys(chain(nodes, *pairs)))
     if not known:
         raise UserError("it has no links: write one on each line, as in `0 1`, or use GraphML")
@@ -115,9 +141,10 @@ def _read(path: Path) -> Found:
     start = content[:1000].decode(encoding, "ignore").lstrip()
     if start[:1] == "<" or ending in (".graphml", ".gexf"):
         # bytes name their encoding, but not if an editor has saved them in another one
-        return _xml(ET.fromstring(content if encoding == "utf-8" else content.decode(encoding)))
-    text = in_utf8(content, "it").decode()
-    every = (Line(i, line.strip()) for i, line in enumerate(io.StringIO(text), 1))
+        return _xml(content if encoding == "utf-8" else content.decode(encoding))
+    content = in_utf8(content, "it")
+    texts = (line.decode().strip() for line in io.BytesIO(content))
+    every = (Line(number, text) for number, text in enumerate(texts, 1))
     comment = re.compile(r"#|%(?!%MatrixMarket)|$")
     rest = (line for line in dropwhile(lambda line: comment.match(line.text), every) if line.text)
     top = [*islice(rest, 1)]
@@ -125,16 +152,48 @@ def _read(path: Path) -> Found:
     if ending == ".gml" or re.match(
         r"(?i)graph\s*(\[|$)|(creator|version|comment)\s+[\"\d]", first
     ):
-        return _gml(text)
+        return _gml(content.decode())
     if first.startswith("%%MatrixMarket"):
-        return _matrix_market(text)
+        return _matrix_market(content)
     if re.match(r"(?i)\*(vertices|network)\b", first):
         return _pajek(lines)
-    return _adjacency(lines) if ending == ".adjlist" else _list(lines)
+    links = _adjacency(lines) if ending == ".adjlist" else _list(lines)
+    _check_spelling(node for link in links for node in link[:2])
+    return (), links
 
 
-def _xml(root: ET.Element) -> Found:
+def _check_spelling(names: Iterable[str]) -> None:
+    """Raise UserError for two names that a reader takes for one, as for the texts of a table."""
+    first_spellings: dict[str, str] = {}
+    for name in dict.fromkeys(names):
+        plain = name
+        if _WHOLE.fullmatch(name):
+            plain = name.partition(".")[0]
+        elif len(name) > MAX_SYMBOL:
+            plain = re.sub(UNSEEN, "", unicodedata.normalize("NFKC", name).casefold())
+        if (first := first_spellings.setdefault(plain, name)) != name:
+            raise UserError(
+                f"it has both {brief(first)} and {brief(name)}: write them alike if they are one "
+                "node, or rename one of them"
+            )
+
+
+def _xml_root(document: bytes | str) -> ET.Element:
+    """Parse GraphML or GEXF, unless it has too many nodes or links."""
+    limit = _Limit()
+    file = io.BytesIO(document) if isinstance(document, bytes) else io.StringIO(document)
+    for _, element in ET.iterparse(file):
+        tag = element.tag.rpartition("}")[2]
+        if tag == "node":
+            limit.count(element.get("id"))
+        elif tag == "edge":
+            limit.count(element.get("source"), element.get("target"))
+    return element  # the root ends last
+
+
+def _xml(document: bytes | str) -> Found:
     """Return the nodes and links of GraphML or GEXF."""
+    root = _xml_root(document)
     parts: dict[str, list[ET.Element]] = {"graph": [], "node": [], "edge": [], "hyperedge": []}
     for part in root.iter():
         parts.setdefault(part.tag.rpartition("}")[2], []).append(part)
@@ -146,33 +205,43 @@ def _xml(root: ET.Element) -> Found:
 
 def _gml(text: str) -> Found:
     """Return the nodes and links of GML, which nests lists of keys and values."""
-    tokens = re.findall(r'"[^"]*"|#.*|[\[\]]|[^\s\[\]"]+', text)
-    rest = iter([*(token for token in tokens if token[0] != "#"), "]"])
+    matches = re.finditer(r'"[^"]*"|#.*|[\[\]]|[^\s\[\]"]+', text)
+    tokens = (match[0] for match in matches)
+    rest = chain((token for token in tokens if token[0] != "#"), ["]"])
     try:
-        graphs = [
-            part for key, part in _gml_list(rest) if key == "graph" and isinstance(part, list)
-        ]
+        top = _gml_list(rest, _Limit())
+        graphs = [part for key, part in top if key == "graph" and isinstance(part, list)]
     except StopIteration:  # the list has no end
         graphs = []
-    if len(graphs) != 1 or [*rest]:
+    if len(graphs) != 1 or next(rest, None):
         raise UserError(_MORE if len(graphs) > 1 else _LESS)
     parts = [(kind, dict(part)) for kind, part in graphs[0] if isinstance(part, list)]
     links = [(part.get("source"), part.get("target")) for kind, part in parts if kind == "edge"]
     return [part.get("id") for kind, part in parts if kind == "node"], links
 
 
-def _gml_list(tokens: Iterator[str]) -> list[tuple[str, Any]]:
+_GML_NODES = {"node": ("id",), "edge": ("source", "target")}
+"""The keys whose values are nodes, for each part of a graph."""
+
+
+def _gml_list(tokens: Iterator[str], limit: _Limit) -> list[tuple[str, Any]]:
     """Return keys and values up to the end of a list. Raises StopIteration if it has none."""
-    found = list[tuple[str, Any]]()
-    while (key := next(tokens)) != "]":
+    entries = list[tuple[str, Any]]()
+    while (key := next(tokens).lower()) != "]":
         value = next(tokens)
-        found.append((key.lower(), _gml_list(tokens) if value == "[" else value.strip('"')))
-    return found
+        if value != "[":
+            entries.append((key, value.strip('"')))
+            continue
+        inner = _gml_list(tokens, limit)
+        limit.count(*(str(node) for name, node in inner if name in _GML_NODES.get(key, ())))
+        entries.append((key, inner))
+    return entries
 
 
 def _pajek(lines: Iterable[Line]) -> Found:
     """Return the nodes and links of Pajek, whose nodes are numbered from 1."""
     section, nodes, links = "", range(0), list[tuple[str, str]]()
+    limit = _Limit()
     for line in lines:
         if line.text.startswith("*"):
             section, *rest = re.split(r"[\s:]+", line.text.lower())
@@ -186,38 +255,30 @@ def _pajek(lines: Iterable[Line]) -> Found:
             node, *others = line.text.split()
             if not others:
                 raise line.wrong("a link of two nodes", "correct or remove the line")
-            links += [(node, other) for other in others[: None if "list" in section else 1]]
+            for other in others[: None if "list" in section else 1]:
+                limit.count(node, other)
+                links.append((node, other))
     return [str(node) for node in nodes[: MAX_LINKS + 2]], links
 
 
-def _matrix_market(text: str) -> Found:
+def _matrix_market(content: bytes) -> Found:
     """Return the links of a sparse matrix, one for each of its entries."""
     from scipy.io import mmread
 
     try:
-        matrix = mmread(io.StringIO(text))
+        matrix = mmread(io.BytesIO(content))
     except ValueError as error:
         raise UserError(f"{error}: save the matrix again") from None
     if not hasattr(matrix, "row") or matrix.shape[0] != matrix.shape[1]:
         raise UserError("it has no sparse, square matrix: save the matrix of links of a graph")
     nodes = range(min(matrix.shape[0], MAX_LINKS + 2))
-    return nodes, zip(matrix.row.tolist(), matrix.col.tolist(), strict=True)
+    return nodes, zip(map(int, matrix.row), map(int, matrix.col), strict=True)
 
 
-def _limited(links: Iterable[Link]) -> Iterator[Link]:
-    """Yield links. Raises UserError as soon as there are too many, before the rest is read."""
-    pairs = set[tuple[str, str]]()
-    for link in links:
-        yield link
-        pairs.add((link[0], link[1]))
-        if len(pairs) > 3 * MAX_LINKS + 2:  # each may be there in both directions, and a loop
-            raise _too_many()
-
-
-def _adjacency(lines: Iterable[Line]) -> Found:
+def _adjacency(lines: Iterable[Line]) -> list[list[str]]:
     """Return the links of an adjacency list: a line for each node, followed by its neighbours."""
     rows = (re.split(r"[\s,;:]+", re.sub(r"#.*", "", line.text).strip(" ,;:")) for line in lines)
-    return (), _limited((row[0], other) for row in rows if row[0] for other in row)
+    return [*_limited([row[0], other] for row in rows if row[0] for other in row)]
 
 
 _LEFT_OUT = re.compile(r"^(%|//).*|(^|\s)#.*|(?<=\S)\s+\{(['\"].*)?\}$")
@@ -227,6 +288,7 @@ _ARROW = re.compile(
     r"\s+(<?[-=]+>|<?[-=]+|[→←↔])\s+|(?<=[\w\"])(<?[-=]+>|<[-=]+|--+|[→←↔])(?=[\w\"])"
 )
 _WHOLE = re.compile(r"[+-]?\d+(\.0*)?")
+_NODE_COUNT = re.compile(r"(\d{1,18})[\s,;]*(#.*)?")
 _DIMACS = re.compile(r"p\s+[a-z]+\s+\d+\s+\d+$")
 """The line before links that all begin with a letter."""
 
@@ -242,15 +304,21 @@ _ROW_NUMBERS = {"", "index", "edge", "link", "key", "nr", "no"}
 """Headings of a first column that has no nodes, written in the same way."""
 
 
-def _list(lines: Iterable[Line]) -> Found:
+def _list(lines: Iterator[Line]) -> list[list[str]]:
     """Return the links of a list, whose lines have anything after the two nodes, such as a weight.
+    The number of nodes may stand above them, as in the files of decentralizepy.
 
     Raises UserError if a line is not a link, or if the list may be something else.
     """
-    rows = [*_limited(_rows(lines))]
-    heading = rows.pop(0) if rows and _is_heading(*rows[:2]) else []
+    top = [*islice(lines, 1)]
+    count = _NODE_COUNT.fullmatch(top[0].text) if top else None
+    rows = [*_limited(_rows(lines if count else chain(top, lines)))]
+    heading = rows.pop(0) if rows and _is_heading(rows) else []
+    if count and int(count[1]) != (n_nodes := len({node for row in rows for node in row[:2]})):
+        expected = f"a link, or the number of nodes that have links, {n_nodes}"
+        raise top[0].wrong(expected, "add the missing links, or correct the line")
     if not heading:
-        _check_unambiguous(rows)
+        _check_unambiguous(rows, has_node_count=bool(count))
     elif _plain(heading[0]) in _ROW_NUMBERS or {*heading[:2]} & {
         n for row in rows for n in row[:2]
     }:
@@ -258,7 +326,7 @@ def _list(lines: Iterable[Line]) -> Found:
             f"{brief(' '.join(heading))} does not say which columns are the two nodes: name them "
             "source and target"
         )
-    return (), rows
+    return rows
 
 
 def _rows(lines: Iterable[Line]) -> Iterator[list[str]]:
@@ -289,11 +357,16 @@ def _rows(lines: Iterable[Line]) -> Iterator[list[str]]:
         yield cells
 
 
-def _is_heading(first: list[str], second: Sequence[str] = ()) -> bool:
-    """Whether the first row has headings: known words, or texts above numbers."""
-    known = _plain(first[0]) in _SOURCES and _plain(first[1]) in _TARGETS
-    texts = not any(map(_WHOLE.fullmatch, first[:2]))
-    return known or (texts and bool(second) and _are_numbers(second[:2]))
+def _is_heading(rows: Sequence[list[str]]) -> bool:
+    """Whether the first row has headings: known words, texts above numbers, or two names that no
+    other row has. As a link, these would not be connected to the rest."""
+    first, *later = rows
+    if _plain(first[0]) in _SOURCES and _plain(first[1]) in _TARGETS:
+        return True
+    if not later or any(map(_WHOLE.fullmatch, first[:2])):
+        return False
+    others = {node.casefold() for row in later for node in row[:2]}
+    return _are_numbers(later[0][:2]) or others.isdisjoint(map(str.casefold, first[:2]))
 
 
 def _cells(text: str, separator: str) -> list[str]:
@@ -306,7 +379,7 @@ def _cells(text: str, separator: str) -> list[str]:
         (cells,) = csv.reader([text], delimiter=separator, skipinitialspace=True)
     except csv.Error:
         return [text]
-    return [cell.strip() for cell in cells]
+    return [unicodedata.normalize("NFC", cell.strip()) for cell in cells]
 
 
 def _plain(heading: str) -> str:
@@ -317,7 +390,7 @@ def _are_numbers(cells: Sequence[str]) -> bool:
     return all(map(_WHOLE.fullmatch, cells))
 
 
-def _check_unambiguous(rows: Sequence[list[str]]) -> None:
+def _check_unambiguous(rows: Sequence[list[str]], *, has_node_count: bool) -> None:
     """Raise UserError if whole numbers may be anything else than links with weights, such as a
     matrix or an adjacency list, whose rows belong to different nodes."""
     count = len(rows)
@@ -332,7 +405,7 @@ def _check_unambiguous(rows: Sequence[list[str]]) -> None:
     nodes, number = map(float, first[:2])
     ends = {node for row in later for node in row[:2]}
     links = len({frozenset(row[:2]) for row in rows if row[0] != row[1]})
-    counts = nodes >= len(ends) and number in (count - 1, links, links - 1)
+    counts = not has_node_count and nodes >= len(ends) and number in (count - 1, links, links - 1)
     others = {cell for row in rows for cell in row[2:]}
     lists = others and (not even or others <= ends | {*first[:2]})
     distinct = all(len({*row}) == len(row) and _are_numbers(row) for row in rows)
@@ -361,8 +434,8 @@ def graph(n_nodes: int, *, edges: GivenLinks) -> Topology:
 
     edges: pairs of nodes, numbered from 0; a graph of networkx; or the path of a file: a list with
     one link per line (`0 1`), GML, GraphML, GEXF, Pajek, Matrix Market, or an adjacency list with a
-    name that ends in .adjlist. Directions and weights are ignored. A file is read once, and its
-    links become the setting.
+    name that ends in .adjlist. A list may begin with a heading, or with the number of nodes.
+    Directions and weights are ignored. A file is read once, and its links become the setting.
     """
     import networkx as nx  # takes half a second, and few runs need it
 

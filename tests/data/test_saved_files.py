@@ -424,7 +424,6 @@ def test_two_folders_of_images_with_the_same_name_are_refused(
         (("train.csv", "test.json"), r"training and test data in different kinds of files"),
         (("trainSet.csv", "test_data.csv"), None),
         (("train.csv", "holdout.csv"), r"holdout.csv has the same columns as train.csv"),
-        (("train.csv", "val.csv"), r"no split 'test'. Known: train, validation"),
     ],
 )
 def test_file_names_decide_which_rows_are_for_testing(
@@ -455,3 +454,50 @@ def test_a_text_needs_no_more_memory_than_its_file(place: Path) -> None:
     data = made("text", length=16)
     assert data.train.nbytes <= 9000
     assert bytes(data.train.inputs[0].tolist()) == b"A line of a book"
+
+
+def test_a_split_for_validation_is_not_read_unless_it_is_chosen(place: Path) -> None:
+    (place / "train.csv").write_text(text(FLATS[:16]), encoding="utf-8")
+    (place / "validation.csv").write_text(text(FLATS[16:]), encoding="utf-8")
+    with pytest.warns(UserWarning, match='split .validation. is not read: set test = "validation"'):
+        data = made()
+    assert (len(data.train), len(data.validation), len(data.test)) == (10, 3, 3)
+    assert sorted(made(test="validation").test.targets.ravel()) == [90.5 + i for i in range(16, N)]
+
+
+@pytest.mark.parametrize("files", ["data_files: {}/train.csv", "data_dir: {}"])
+def test_each_subset_of_a_card_has_its_own_rows(place: Path, files: str) -> None:
+    subsets = {"small": FLATS[:12], "large": FLATS[12:]}
+    for name, rows in subsets.items():
+        (place / name).mkdir()
+        (place / name / "train.csv").write_text(text(rows), encoding="utf-8")
+    configs = "".join(f"- config_name: {name}\n  {files.format(name)}\n" for name in subsets)
+    (place / "README.md").write_text(f"---\nconfigs:\n{configs}---\n")
+    for name, rows in subsets.items():
+        data = made(subset=name)
+        prices = [part.targets.ravel() for part in (data.train, data.validation, data.test)]
+        assert sorted(np.concatenate(prices)) == rows["price"].astype(float).tolist()
+
+
+@pytest.mark.parametrize("empty", [",,,\n", " , , , \n", '"","","",""\n'])
+def test_empty_rows_do_not_change_the_types_of_columns(place: Path, empty: str) -> None:
+    rows = [f"{i},{i / 7:.3f},{i % 2 == 0},{i % 3}\n" for i in range(N)]
+    (place / "train.csv").write_text("".join([",area,sold,price\n", *rows]))
+    expected = made()
+    (place / "train.csv").write_text("".join([",area,sold,price\n", empty, *rows, empty, empty]))
+    data = made(revision="other")
+    assert (data.n_classes, data.train.inputs.shape[1]) == (3, 2)
+    assert np.array_equal(data.train.inputs, expected.train.inputs)
+    assert np.array_equal(data.train.targets, expected.train.targets)
+
+
+@pytest.mark.parametrize("ending", ["csv.gz", "csv.bz2", "csv.xz", "csv.zip", "parquet"])
+def test_the_limit_on_the_size_is_for_the_unpacked_content(
+    place: Path, ending: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    frame, path = pd.DataFrame({"area": [1.5] * 20_000, "price": 2.5}), place / f"train.{ending}"
+    (frame.to_parquet if ending == "parquet" else frame.to_csv)(path, index=False)
+    monkeypatch.setattr("teleport_bench.data.frames.max_bytes", lambda: 100_000)
+    assert path.stat().st_size < 10_000
+    with pytest.raises(UserError, match="when it is unpacked, expected at most"):
+        made()

@@ -39,6 +39,11 @@ SAME = {
     "numbers from 1": "1 2\n1 3\n2 3\n3 4\n",
     "names": "New York,Köln\nNew York,Rome\nKöln,Rome\nRome,Oslo\n",
     "names in quotes": '"New York" Köln\n"New York" Rome\nKöln Rome\nRome Oslo\n',
+    "any heading above names": "city,neighbour\nA,B\nA,C\nB,C\nC,D\n",
+    "accents in two encodings": "A,K\u00f6ln\nA,C\nKo\u0308ln,C\nC,D\n",
+    "symbols in capitals": "a A\na b\nA b\nb B\n",
+    "the number of nodes": "4\n0 1\n0 2\n1 0\n1 2\n2 0\n2 1\n2 3\n3 2\n",
+    "the number of nodes and a link like counts": "4\n4 3\n1 2\n1 3\n2 3\n",
     "Windows": PLAIN.replace("\n", "\r\n"),
     "Pajek": '*Vertices 4\n1 "a"\n2 "a"\n*Edges\n1 2 5\n1 3\n*Arcslist\n3 2 4\n',
     "Pajek without names": "*Vertices 4\r\n*Arcs\r\n1 2\r\n1 3\r\n2 3\r\n3 4\r\n",
@@ -90,6 +95,12 @@ REFUSED = {
     "no complete graph": f"graph [\n{GML}",
     "lists node '0' twice": f"graph [\n{GML} node [ id 0 ]\n]",
     "more than one graph": f"graph [\n{GML}]\ngraph [ node [ id 7 ] ]",
+    "both 'Bonn' and 'BONN': write them alike": "Berlin,Bonn\nBONN,Kiel\nKiel,Berlin\n",
+    "both 'Kiel' and 'KIEL'": "Kiel,Bonn\nBONN1,KIEL\n",
+    "both 'St Paul' and 'St  Paul'": "Rome,St Paul\nSt  Paul,Rome\n",
+    "both '1' and '1.0'": "0 1\n1.0 2\n2 0\n",
+    "line 1: expected a link, or the number of nodes that have links, 4, got '5'": "5\n" + PLAIN,
+    "'id city neighbour' does not say which columns": "id,city,neighbour\n1,A,B\n2,B,C\n",
     "has no links": "\n# nothing\n",
 }
 
@@ -118,3 +129,31 @@ def test_too_many_links_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPa
             links_of(written(tmp_path, text))
     with pytest.raises(UserError, match="more than the maximum of 3 links"):
         links_of(nx.complete_graph(4))
+
+
+PATH = [(i, i + 1) for i in range(1, 20_000)]
+LARGE = {
+    "a list": "".join(f"{i} {j}\n" for i, j in PATH) + "not a link at all",
+    "Pajek": "*Vertices 9\n*Edges\n" + "".join(f"{i} {j}\n" for i, j in PATH) + "*Matrix",
+    "GML": "graph [" + "".join(f"edge [ source {i} target {j} ]" for i, j in PATH),
+    "nodes of GML": "graph [" + "".join(f"node [ id {i} ]" for i, _ in PATH),
+    "GraphML": "<graphml><graph>" + "".join(f"<edge source='{i}' target='{j}'/>" for i, j in PATH),
+}
+"""Files with a fault at their end."""
+
+
+@pytest.mark.parametrize("way", LARGE)
+def test_a_large_file_is_refused_before_its_end_is_parsed(
+    way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "MAX_LINKS", 10)
+    with pytest.raises(UserError, match="more than the maximum of 10 links"):
+        links_of(written(tmp_path, LARGE[way]))
+
+
+@pytest.mark.parametrize("way", SAME)
+def test_a_graph_at_the_limit_is_read(
+    way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "MAX_LINKS", len(LINKS))
+    assert links_of(written(tmp_path, SAME[way])) == LINKS
