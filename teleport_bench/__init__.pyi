@@ -19,6 +19,8 @@ from teleport_bench.core.registry import TOPOLOGIES as TOPOLOGIES
 from teleport_bench.core.registry import load_plugin as load_plugin
 from teleport_bench.data import Dataset as Dataset
 from teleport_bench.distributed.node import Node as Node
+from teleport_bench.execution.kept import load_state_dict as load_state_dict
+from teleport_bench.execution.kept import save_models as save_models
 from teleport_bench.execution.progress import Callback as Callback
 from teleport_bench.execution.progress import MLflow as MLflow
 from teleport_bench.execution.progress import TensorBoard as TensorBoard

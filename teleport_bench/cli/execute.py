@@ -15,14 +15,16 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from teleport_bench.analysis.tune import decided
 from teleport_bench.cli import BAD_INPUT, OK, warn
 from teleport_bench.cli.parser import suites_of
 from teleport_bench.core import trace
 from teleport_bench.core.errors import UserError, counted
-from teleport_bench.core.files import write_atomically
+from teleport_bench.core.files import path_from, write_atomically
 from teleport_bench.core.registry import outdated
 from teleport_bench.distributed.wire import World
 from teleport_bench.execution.executors.choice import Choice
+from teleport_bench.execution.kept import MODELS_FOLDER, count_unkept
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.runs import pick_device
 from teleport_bench.execution.suites import run_suite
@@ -107,6 +109,7 @@ def setup_of(options: argparse.Namespace) -> Setup:
         deterministic=options.deterministic,
         plugins=tuple(str(Path(path).absolute()) for path in options.plugins),
         data=data or None,
+        keep=options.keep,
     )
 
 
@@ -128,7 +131,7 @@ def _execute(
     if not (options.rerun or options.update):
         suite = with_stored_candidates(suite, folder)
     if not is_built_in(name):
-        suite.file = os.path.relpath(name, folder)
+        suite.file = path_from(folder, name)
     for note in suite.notes():
         warn(f"{suite.name}: {note}")
     choice, meter = Choice.parse(options.executor), Meter()
@@ -159,6 +162,13 @@ def _execute(
         made = (record.made.code.get("plugins", {}) for record in records.values())
         for text in outdated(made):
             warn(f"{text}; use --rerun to repeat all of them")
+        if setup.keep and not tuning_only:
+            reported = (records[run.spec.id] for run in decided(suite, records))
+            if unkept := count_unkept(reported, folder / MODELS_FOLDER, setup.keep):
+                warn(
+                    f"the models of {counted(unkept, 'run')} were not kept; use --rerun to repeat "
+                    "all of them"
+                )
         # suites of a folder have one table at its end
         shown = None if name == options.suite else ()
         tables = ("step-sizes", "tuning-cost", "search")

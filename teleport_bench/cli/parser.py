@@ -53,6 +53,8 @@ HELP = {
     "(default: $TELEPORT_BENCH_DATA); missing ones are downloaded from the hub",
     "--rerun": "also repeat finished runs",
     "--update": "also repeat the runs whose results a later correction of this package changes",
+    "--keep": "save the trained models of the reported runs in SUITE/models: the mean model, or "
+    "the models of all rows, too",
     "--dry-run": "execute nothing; print the missing runs, their time and memory",
     "--watch": "update the page every few seconds while the suite runs; a browser reloads it",
     "--executor": "where to execute the runs: local (default: this process), processes[:N], "
@@ -94,6 +96,7 @@ VALUES: dict[str, dict[str, Any]] = {
     "--style": REPEATABLE | {"dest": "styles", "metavar": "KEY=VALUE"},
     "--set": REPEATABLE | {"dest": "overrides", "metavar": "KEY=VALUE"},
     "--compile": {"default": "auto", "choices": ("auto", "on", "off")},
+    "--keep": {"choices": ("mean", "rows")},
     "--data": {"metavar": "DIR"},
     "--executor": {"metavar": "NAME", "default": "local"},
     "--slurm-option": REPEATABLE | {"dest": "slurm_options", "metavar": "KEY=VALUE"},
@@ -119,7 +122,7 @@ VALUES: dict[str, dict[str, Any]] = {
 """Arguments of `ArgumentParser.add_argument` for options with a value; the others are flags."""
 
 STYLE = ("--verbose", "--style")
-OF_RUNS = (*STYLE, "--set", "--compile", "--data", "--rerun", "--update")
+OF_RUNS = (*STYLE, "--set", "--compile", "--data", "--rerun", "--update", "--keep")
 EXECUTION = (
     *("--dry-run", "--watch", "--device", *OF_RUNS),
     *("--executor", "--slurm-option", "--shard", "--deterministic"),

@@ -12,6 +12,7 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from teleport_bench.core.errors import UserError, first_line
+from teleport_bench.core.shell import install_extra
 
 ModelSource = Annotated[str, Field(min_length=1, max_length=4096)]
 """The id of a model on the hub, or the path of a folder that `save_pretrained` has written."""
@@ -33,8 +34,7 @@ def require(package: str) -> None:
     """
     if importlib.util.find_spec(package) is None:
         raise UserError(
-            f"pretrained models need the package {package}: pip install "
-            "'teleport-bench[pretrained]'"
+            f"pretrained models need the package {package}: {install_extra('pretrained')}"
         )
 
 

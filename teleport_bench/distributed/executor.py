@@ -41,7 +41,7 @@ from teleport_bench.execution.executors.processes import follow_parent, forking
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.runs import FleetResult, records_of, with_place
 from teleport_bench.execution.units import Done, Setup, Unit
-from teleport_bench.record.schema import RealNetwork, Record
+from teleport_bench.record.schema import Keep, RealNetwork, Record
 from teleport_bench.spec.run import RunSpec
 
 ROWS, VERDICT = 0, 1
@@ -64,10 +64,12 @@ def execute(
     compiled: bool = False,
     form: Form = "simple",
     on_tick: Callable[[Tick], None] = lambda _: None,
+    keep: Keep | None = None,
 ) -> FleetResult:
     """Make a run together with the other processes, which call this with the same arguments.
 
-    Only process 0 has outcomes in the result. `RealNetwork.seconds` does not include evaluations.
+    Only process 0 has outcomes in the result, and the models of `keep` (see `run_fleet`).
+    `RealNetwork.seconds` does not include evaluations.
     """
     fleet, nodes = begin(spec, wire, compiled=compiled, form=form)
     evaluator = _Evaluator(fleet, nodes, on_tick) if wire.rank == 0 else None
@@ -84,7 +86,7 @@ def execute(
             since = time.perf_counter()
         if evaluator and t % BLOCK == 0 and t < spec.rounds:
             evaluator.recorder.count(t, [nodes.run.holders(t // BLOCK)])
-    return evaluator.result() if evaluator else FleetResult(engine="distributed")
+    return evaluator.result(keep) if evaluator else FleetResult(engine="distributed")
 
 
 def _report(wire: Wire, spent: Tensor, rows: Tensor) -> bool:
@@ -124,7 +126,7 @@ class _Evaluator:
             send(wire, other, VERDICT, torch.tensor([over]))
         return over
 
-    def result(self) -> FleetResult:
+    def result(self, keep: Keep | None) -> FleetResult:
         """Return the outcome of the run, which has ended."""
         (outcome,) = self.recorder.outcomes()
         phases = outcome.phases  # the rest of the time was spent on messages, and waiting for them
@@ -135,7 +137,9 @@ class _Evaluator:
             seconds=self._seconds,
             bytes_sent=int(self._sent),
         )
-        return FleetResult([(self._fleet.runs[0], outcome)], engine="distributed", network=network)
+        models = self._fleet.models(rows=keep == "rows") if keep else None
+        outcomes = [(self._fleet.runs[0], outcome)]
+        return FleetResult(outcomes, models, engine="distributed", network=network)
 
 
 LOST = 3
@@ -213,10 +217,11 @@ class NodesExecutor:
         on_tick: Callable[[Tick], None],
         compiled: bool,
         *_: object,
+        keep: Keep | None = None,
     ) -> list[Record]:
         """Compute a run with the other processes. An error ends all processes."""
         wire, (spec,), began = self._join(), specs, time.perf_counter()
-        options = {"compiled": compiled, "form": self._form}
+        options = {"compiled": compiled, "form": self._form, "keep": keep}
         self._tell({"spec": spec.model_dump(mode="json"), "options": options})
         self._running = True
         try:

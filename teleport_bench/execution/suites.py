@@ -15,6 +15,7 @@ from teleport_bench.core.ambient import default_settings
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.registry import refresh_versions
 from teleport_bench.engine.fleet import fleet_bytes
+from teleport_bench.execution.kept import MODELS_FOLDER
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.runs import pick_engine
 from teleport_bench.execution.units import Executor, Phase, Setup, Shard, Unit, assign, cut, units
@@ -188,6 +189,9 @@ class _Sweep:
     def execute(self, phase: Phase, units: Sequence[Unit]) -> None:
         """Execute these units, in any order, and load their records."""
         self.meter.phase(phase, len(units))
+        if phase == "reported" and self.setup.keep:
+            models = self.store.report.relative_to(self.store.folder) / MODELS_FOLDER
+            units = [dataclasses.replace(unit, models=models.as_posix()) for unit in units]
         if len(units) > 1:
             runs = [len(self.left([unit])) for unit in units]
             each = f"{min(runs)} to {max(runs)}" if min(runs) < max(runs) else f"{min(runs)}"

@@ -22,11 +22,13 @@ from teleport_bench.core.files import Worker
 from teleport_bench.core.registry import load_plugin
 from teleport_bench.data.source import DATA_VARIABLE
 from teleport_bench.engine.fleet import Tick, fleet_bytes, group
+from teleport_bench.execution.duration import core_seconds
+from teleport_bench.execution.kept import save_models
 from teleport_bench.execution.runs import be_deterministic, execute_fleet, failures, limit_threads
 from teleport_bench.record import Record
 from teleport_bench.record.records import Records
-from teleport_bench.record.schema import Status
-from teleport_bench.record.store import Store
+from teleport_bench.record.schema import Keep, Status
+from teleport_bench.record.store import Store, refuse_link
 from teleport_bench.spec.run import RunSpec
 from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.suite import Suite
@@ -40,13 +42,14 @@ MAX_KILLS = 3  # processes that a unit may kill, for lack of memory for instance
 class Setup:
     """How a process executes runs. compiled: see `pick_engine`. deterministic: see
     `be_deterministic`. plugins: Python files. data: the folder of data sets; None for the folder in
-    the environment."""
+    the environment. keep: the trained models of reported runs that are saved; see `run_fleet`."""
 
     device: str = "cpu"
     compiled: bool = False
     deterministic: bool = False
     plugins: tuple[str, ...] = ()
     data: str | None = None
+    keep: Keep | None = None
 
     def apply(self) -> None:
         """Set up this process, before it executes its first unit. Raises UserError for a plugin
@@ -63,11 +66,13 @@ class Setup:
 @dataclass(frozen=True)
 class Unit:
     """A fleet of a suite, and how to execute it; can be pickled, and written as JSON by pydantic.
-    done: the ids of runs that have records and are not executed again."""
+    done: the ids of runs that have records and are not executed again. models: the folder for the
+    models that the setup keeps, relative to the results folder; None for tuning runs."""
 
     specs: tuple[RunSpec, ...]
     setup: Setup
     done: frozenset[str] = frozenset()
+    models: str | None = None
 
     @functools.cached_property
     def id(self) -> str:
@@ -76,11 +81,8 @@ class Unit:
 
     @functools.cached_property
     def cost(self) -> float:
-        """Estimated seconds in torch on one core, the same on every machine: five operations take
-        a nanosecond, and a round a millisecond more."""
-        run = self.specs[0].resolve()  # all runs have the same problem, algorithm and rounds
-        steps = sum(spec.n_active for spec in self.specs) * run.algorithm.local_steps
-        return run.spec.rounds * (steps * run.problem.operations() / 5e9 + 1e-3)
+        """Estimated seconds in torch on one core, the same on every machine."""
+        return core_seconds(self.specs)
 
 
 Done = Callable[[Unit, dict[str, Status]], None]  # called with each result of `perform`
@@ -143,7 +145,13 @@ def perform(
             why = f"{kills} processes in a row were killed while they executed it"
             records = failures(left, f"{why}: it may need more memory than there is", device)
         else:
-            records = execute(left, device, on_tick, unit.setup.compiled, checkpoints, note)
+            options = {"keep": unit.setup.keep} if unit.models else {}
+            compiled = unit.setup.compiled
+            records = execute(left, device, on_tick, compiled, checkpoints, note, **options)
+        if unit.models:  # before the records, with which the runs would not be repeated
+            refuse_link(folder / unit.models)
+            for record in (record for record in records if record.models):
+                save_models(record, folder / unit.models)
         store.save(*records, unit=unit.id)
     return {record.id: record.status for record in records}
 

@@ -19,13 +19,21 @@ from teleport_bench.core.strict import ADDED
 from teleport_bench.data.partition import node_weights
 from teleport_bench.data.samples import Samples, mapped
 from teleport_bench.models import Chain
+from teleport_bench.models.module import PASS, ModuleRows
+from teleport_bench.models.states import state_dicts
 from teleport_bench.native.calls import Call, Rows
 from teleport_bench.native.chain import NativeNetwork
 from teleport_bench.problems.base import Member, worlds_of
 from teleport_bench.problems.evaluation import EvaluatedModels
 from teleport_bench.problems.learning import Learning
 from teleport_bench.problems.samplers import SCORED, VIEWS, Replacement, Sets, Shuffle
-from teleport_bench.problems.scorer import CHUNK, Scorer
+from teleport_bench.problems.scorer import (
+    CHUNK,
+    FEWEST_SAMPLES,
+    Scorer,
+    pass_bytes,
+    statistics_batch,
+)
 
 SEEDS = 2
 """Numbers of 31 random bits from which a row's gradient draws, as in dropout."""
@@ -45,32 +53,62 @@ class Supervised(Learning):
     on_request: tuple[str, ...] = ("gradient_norm2",)
 
     def operations(self) -> int:
-        """Return the operations of a chain; for a module, six for each parameter and sample."""
-        if isinstance(self.network, Chain):
-            return self.batch_size * self.network.operations(self.input_shape)
-        return 6 * self.batch_size * self.n_params
+        """Return the operations of a gradient. A module propagates it back through all layers, and
+        computes it for the share of its parameters that it trains."""
+        network = self.untried_network
+        if isinstance(network, Chain):
+            return self.batch_size * network.operations(self.input_shape)
+        trained = network.n_params / sum(p.numel() for p in network.module.parameters())
+        products = round((2 + trained) * self.footprint.operations)
+        return self.batch_size * max(products, 6 * network.n_params)  # fused layers hide products
+
+    def predictions(self, rows: int) -> int:
+        """Count the outputs for single samples that an evaluation of one run computes.
+
+        Args:
+            rows: The number of the run's models, each of which is tested besides their mean.
+
+        Returns:
+            The number, within the limit of `eval_samples`.
+        """
+        data = self.dataset
+        sizes = (len(data.train), len(data.validation), len(data.test), rows * len(data.test))
+        return sum(min(size, self.eval_samples or size) for size in sizes)
 
     def memory(
         self, members: Sequence[Member], rows: int, device: torch.device, *, compiled: bool
     ) -> int:
         """Count shards (on a GPU samples) and activations. In torch, these are the activations of
         every row, with the largest counted twice, or of one layer in a pass of `scores`; in C++,
-        the activations of one row for each thread."""
+        the activations of one row for each thread. For a module, see `_module_memory`."""
         data = self.dataset
         samples = sum(split.nbytes for split in (data.train, data.validation, data.test))
         shards = sum(8 * n * self._shard_size(n) for _, n in worlds_of(members))
         laid_out = shards if device.type == "cpu" else samples
-        if not isinstance(self.network, Chain):
-            activations = self.batch_size * self.network.activations
-            return laid_out + 4 * max(rows * (2 * activations + self.n_params), CHUNK)
-        numbers = self.network.activations(self.input_shape)
-        if compiled and device.type == "cpu" and NativeNetwork.supports(self.network):
+        network = self.untried_network
+        if not isinstance(network, Chain):
+            return laid_out + self._module_memory(network, rows, device)
+        numbers = network.activations(self.input_shape)
+        if compiled and device.type == "cpu" and NativeNetwork.supports(network):
             at_once = torch.get_num_threads()
             return laid_out + 4 * at_once * self.batch_size * 2 * sum(numbers)
         step = rows * (self.batch_size * (sum(numbers) + max(numbers)) + self.n_params)
         passes = min(rows, max(1, CHUNK // (SCORED * numbers[0])))
         score = passes * SCORED * max(a + b for a, b in itertools.pairwise(numbers))
         return laid_out + 4 * max(step, score)
+
+    def _module_memory(self, network: ModuleRows, rows: int, device: torch.device) -> int:
+        """Count a module's own tensors, and the larger of a gradient and an evaluation."""
+        module, footprint = network.module, self.footprint
+        weights = sum(t.nbytes for t in itertools.chain(module.parameters(), module.buffers()))
+        at_once = rows
+        if device.type == "cpu":  # see `ModuleRows.gradients`
+            at_once = min(rows, max(1, 4 * PASS // max(1, self.batch_size * footprint.saved)))
+        step = at_once * self.batch_size * footprint.gradient + 4 * rows * self.n_params
+        evaluation = max(pass_bytes(), FEWEST_SAMPLES * footprint.evaluation)
+        if network.norms:
+            evaluation = max(evaluation, statistics_batch(self) * footprint.evaluation)
+        return weights + max(step, evaluation)
 
     def fleet(self, members: Sequence[Member], device: torch.device) -> FleetLearning:
         return FleetLearning(self, members, device)
@@ -215,4 +253,4 @@ class FleetLearning(EvaluatedModels):
     def state_dicts(self, x: Tensor) -> list[dict[str, Any]]:
         if isinstance(self.network, Chain):
             return [self.network.state_dict(row) for row in x]
-        return self.network.state_dicts(x, self.scorer.statistics(x))
+        return state_dicts(self.network, x, self.scorer.statistics(x))

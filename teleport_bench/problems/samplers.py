@@ -108,7 +108,7 @@ def seen(images: Tensor, views: Tensor) -> Tensor:
 
 
 SCORED = 256
-"""Number of samples in one evaluation pass."""
+"""The most samples in one evaluation pass."""
 
 Tree = Any
 Pair = tuple[Tree, Tree]
@@ -168,11 +168,20 @@ class Sets:
         """
         return mapped(lambda t, at: _widened(t[ids], at), self.pairs[name][1])
 
-    def spread(self) -> Iterator[Tree]:
-        """Yield all training inputs in batches spread over the set, which may be sorted."""
-        n_batches = -(-self.size("train") // SCORED)
+    def spread(self, batch: int = SCORED, step: int = 1) -> Iterator[Tree]:
+        """Cut the training inputs into batches that are spread over the set, which may be sorted.
+
+        Args:
+            batch: The largest size of a batch. It is exceeded where a sample would be left alone.
+            step: m, to take only every m-th sample.
+
+        Yields:
+            The inputs of each batch.
+        """
+        n_samples = -(-self.size("train") // step)
+        n_batches = max(1, min(-(-n_samples // batch), n_samples // 2))
         for first in range(n_batches):
-            yield self.take("train", slice(first, None, n_batches))[0]
+            yield self.take("train", slice(first * step, None, n_batches * step))[0]
 
 
 def _pair(samples: Any, loss: str, device: torch.device) -> Pair:

@@ -27,6 +27,9 @@ from teleport_bench.problems.samplers import SCORED, Sets
 CHUNK = 2**24
 """Limit on the numbers that a pass of an evaluation holds, which bounds its memory."""
 
+FEWEST_SAMPLES = 2
+"""Samples of a pass even if they need more memory: many modules squeeze a batch of one away."""
+
 HELD = 2**24
 """Limit on the outputs that are kept for a user's function, unless it needs them all at once."""
 
@@ -39,6 +42,30 @@ FEWEST_PARTS = 16
 
 Statistics = Mapping[str, Tensor]
 """The running statistics of a module's layers, (rows, ..) by buffer."""
+
+
+def pass_bytes() -> int:
+    """Return the limit on the memory of a module's pass: `CHUNK` outputs, and their loss."""
+    return 2 * 4 * CHUNK
+
+
+def statistics_batch(problem: Learning) -> int:
+    """Choose the batch size with which the running statistics of a module are computed.
+
+    Args:
+        problem: A problem whose model is a module.
+
+    Returns:
+        `SCORED` if that takes at most the memory of two passes, otherwise fewer samples, but as
+        many as in training, since small batches give worse statistics.
+    """
+    fitting = 2 * pass_bytes() // problem.footprint.evaluation
+    return min(SCORED, max(FEWEST_SAMPLES, problem.batch_size, fitting))
+
+
+def _samples_of_a_pass(sample_bytes: int) -> int:
+    """Return how many samples of this size a pass computes."""
+    return max(FEWEST_SAMPLES, min(SCORED, pass_bytes() // sample_bytes))
 
 
 class Scorer:
@@ -66,8 +93,11 @@ class Scorer:
         self._remembered: tuple[Tensor, Statistics] | None = None
         self._pass = SCORED
         """The number of samples in a pass."""
+        self._backward_pass = SCORED
+        """The same for gradients, which keep their activations."""
         if isinstance(self._network, ModuleRows):
-            self._pass = max(2, min(SCORED, CHUNK // self._network.output_size))
+            self._pass = _samples_of_a_pass(problem.footprint.evaluation)
+            self._backward_pass = _samples_of_a_pass(problem.footprint.gradient)
 
     def compile(self) -> None:
         """Compute the model in C++ from now on."""
@@ -125,7 +155,7 @@ class Scorer:
             The weight of each sample, (N,) of float64.
         """
         if (name, count) not in self._counts:
-            parts = (self.sets.targets(name, ids) for ids in self._passes(self.ids(name)))
+            parts = (self.sets.targets(name, ids) for ids in self.ids(name).split(SCORED))
             self._counts[name, count] = torch.cat([count.of(targets) for targets in parts])
         return self._counts[name, count]
 
@@ -142,8 +172,16 @@ class Scorer:
             return {}
         if self._remembered and _same_bits(x, self._remembered[0]):
             return self._remembered[1]
-        with self._threads(1, SCORED):
-            return self._network.statistics(x, self.sets.spread)
+        batch = statistics_batch(self.problem)
+        batches = functools.partial(self.sets.spread, batch, self._train_step(batch))
+        with self._threads(1, batch):
+            return self._network.statistics(x, batches)
+
+    def _train_step(self, fewest: int) -> int:
+        """Return m, if `eval_samples` leaves every m-th training sample for a task that needs about
+        `fewest` of them."""
+        limit = self.problem.eval_samples
+        return 1 if limit is None else math.ceil(self.sets.size("train") / max(limit, fewest))
 
     def remember(self, x: Tensor) -> None:
         """Keep the statistics of models that are scored several times, in place of earlier ones.
@@ -166,7 +204,8 @@ class Scorer:
             # initial values may be zeros, for which all samples have the same loss
             noise = 0.05 * rng.standard_normal(initial.shape, dtype=initial.dtype)
             x = torch.from_numpy(initial + noise)[None].to(self.device)
-            loss, ids = self.problem.loss_of, self.ids("train")
+            loss = self.problem.loss_of
+            ids = self.ids("train")[:: self._train_step(4 * FEWEST_PARTS)]
             first, second, _ = self._divided(x, self.statistics(x), "train", [loss], ids)
             known[self.device] = agreeing(first[0], second[0])
         return known[self.device]
@@ -218,7 +257,7 @@ class Scorer:
         if (count := self.loss_count) is None:
             rows = self._parts(x, statistics, 1)
             return torch.cat([self._whole_gradient(*row, ids) for row in rows]).double()
-        passes = self._passes(ids)
+        passes = ids.split(self._backward_pass)
         gradients = (self._pass_gradient(x, statistics, part) for part in passes)
         return count.combine(gradients, self._weights("train", count, passes))
 
@@ -388,7 +427,7 @@ class Scorer:
     def _whole_gradient(self, row: Tensor, statistics: Statistics, ids: Tensor) -> Tensor:
         """Return the gradient of a loss that is no mean, (1, P): the gradient by all outputs at
         once, which is then propagated back pass by pass."""
-        if not self._module.batch_first or len(ids) <= self._pass:
+        if not self._module.batch_first or len(ids) <= self._backward_pass:
             return self._pass_gradient(row, statistics, ids)
         leaves, structure = tree_flatten(self._outputs(row, statistics, "train", ids)[0])
         floats = [leaf.requires_grad_() for leaf in leaves if leaf.is_floating_point()]
@@ -397,7 +436,7 @@ class Scorer:
             loss = self.problem.loss_of(tree_unflatten(leaves, structure), targets)
             slopes = torch.autograd.grad(loss, floats, materialize_grads=True)
         total = torch.zeros_like(row, dtype=torch.float64)
-        for part, *own in zip(*map(self._passes, (ids, *slopes)), strict=True):
+        for part, *own in zip(*(t.split(self._backward_pass) for t in (ids, *slopes)), strict=True):
             inputs, _ = self.sets.take("train", part)
             total += self._module.gradients(_linear, row, inputs, own, None, statistics)
         return total
@@ -419,6 +458,7 @@ class Scorer:
             numbers = math.prod(self.problem.input_shape)
         else:
             numbers = self._network.activations + self._network.output_size
+            numbers = max(numbers, self.problem.footprint.evaluation // 4)
         return max(1, CHUNK // (self._pass * numbers))
 
     @staticmethod

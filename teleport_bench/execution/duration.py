@@ -1,0 +1,59 @@
+"""Estimates of the time of a fleet, the same on every machine."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from teleport_bench.models import Chain
+from teleport_bench.problems.classification import Supervised
+from teleport_bench.spec.run import RunSpec
+
+# The rates are those of one core of an AMD EPYC, from the phases of the committed records.
+COMPILED_RATE = 40e9
+"""Floating-point operations in a second, in C++."""
+
+TORCH_RATE = 10e9
+"""The same in torch, for small models."""
+
+MODULE_RATE = 60e9
+"""The same for the products of a module. Its other operations count by their bytes."""
+
+BYTE_RATE = 1e9
+"""Bytes of activations that a module computes in a second."""
+
+PARAMETER_SECONDS = 2e-9
+"""Time to update and mix one parameter of a row."""
+
+TORCH_ROUND_SECONDS = 1e-3
+"""Time of Python in a round that torch computes."""
+
+
+def core_seconds(specs: Sequence[RunSpec], *, compiled: bool = False) -> float:
+    """Estimate the time of a fleet's rounds and evaluations on one core.
+
+    Args:
+        specs: The runs of the fleet. All their rounds count, also if they have a target.
+        compiled: Whether C++ computes the problems that it supports.
+
+    Returns:
+        Seconds.
+    """
+    run = specs[0].resolve()  # all runs have the same problem, algorithm and rounds
+    problem = run.problem
+    has_module = isinstance(problem, Supervised) and not isinstance(problem.untried_network, Chain)
+    in_cpp = compiled and not has_module
+    gradient = problem.operations() / (COMPILED_RATE if in_cpp else TORCH_RATE)
+    evaluation = 0.0
+    if isinstance(problem, Supervised):
+        prediction = gradient / (3 * problem.batch_size)  # a backward pass takes twice as long
+        if has_module:
+            footprint = problem.footprint
+            computing = problem.batch_size * footprint.gradient / BYTE_RATE
+            gradient = problem.operations() / MODULE_RATE + computing
+            prediction = footprint.operations / MODULE_RATE + footprint.evaluation / BYTE_RATE
+        evaluation = prediction * sum(problem.predictions(spec.n_active) for spec in specs)
+    steps = sum(spec.n_active for spec in specs) * run.algorithm.local_steps
+    round_ = steps * (gradient + problem.n_params * PARAMETER_SECONDS)
+    if not in_cpp:
+        round_ += TORCH_ROUND_SECONDS
+    return run.spec.rounds * round_ + len(run.evaluations()) * evaluation

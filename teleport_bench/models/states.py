@@ -1,0 +1,53 @@
+"""The state dicts of a module for rows of its trained parameters."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor, nn
+
+from teleport_bench.models.module import ModuleRows
+
+
+def state_dicts(
+    network: ModuleRows, x: Tensor, statistics: Mapping[str, Tensor]
+) -> list[dict[str, Any]]:
+    """Build a complete state dict for each row, on the CPU.
+
+    All of them share one copy of the frozen parameters and constant buffers.
+
+    Args:
+        network: The module.
+        x: Trained parameters, (rows, P).
+        statistics: The running statistics of the rows, (rows, ..) by buffer.
+
+    Returns:
+        The result of the module's own `state_dict` for each row.
+    """
+    module = copy.deepcopy(network.module).cpu()
+    states = []
+    for i, row in enumerate(x.cpu()):
+        # `data` is replaced and not written to, since earlier states refer to it
+        for (name, shape), part in zip(
+            network.shapes.items(), row.split(network.sizes), strict=True
+        ):
+            module.get_parameter(name).data = part.view(shape).clone()
+        for name, values in statistics.items():
+            module.get_buffer(name).data = values[i].to("cpu", copy=True)
+        states.append(module.state_dict())
+    return states
+
+
+def frozen_names(module: nn.Module) -> set[str]:
+    """Name the parameters that are not trained.
+
+    Args:
+        module: Any module.
+
+    Returns:
+        Their keys in a state dict; a tied parameter has several.
+    """
+    parameters = module.named_parameters(remove_duplicate=False)
+    return {name for name, parameter in parameters if not parameter.requires_grad}

@@ -1,0 +1,111 @@
+"""Kept models: one copy of the frozen parameters, in memory and on disk, with every executor."""
+
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+import teleport_bench as tb
+
+INPUTS = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
+DATA = INPUTS, (INPUTS[:, 0] > 0).long()
+
+SUITE = """
+title = "Kept"
+run = { nodes = 3, rounds = 4, problem = { name = "quadratic", dim = 3 } }
+tune = { lr = [0.1, 0.2], seeds = [100], metric = "objective_gap" }
+method = [{ algorithm = "dsgd" }, { algorithm = "teleportation", active = 2 }]
+"""
+
+
+def on_frozen_base():
+    return nn.Sequential(
+        nn.Linear(4, 50).requires_grad_(False), nn.BatchNorm1d(50), nn.Linear(50, 2)
+    )
+
+
+@pytest.fixture(scope="module")
+def records():
+    problem = tb.from_module(on_frozen_base, DATA, DATA, batch_size=8, metrics="loss")
+    settings = {"algorithm": "dsgd", "nodes": 4, "problem": problem, "rounds": 3}
+    return tb.run_fleet([tb.RunSpec(lr=lr, **settings) for lr in (0.3, 0.1)], "cpu", keep="rows")
+
+
+def loss_of(state):
+    module = on_frozen_base().eval()
+    module.load_state_dict(state)
+    return nn.functional.cross_entropy(module(INPUTS), DATA[1]).item()
+
+
+def test_all_models_are_complete_and_share_their_frozen_parameters(records):
+    states = [state for record in records for state in record.models]
+    assert len({state["0.weight"].data_ptr() for state in states}) == 1
+    for record in records:
+        mean, *rows = map(loss_of, record.models)
+        assert mean == pytest.approx(record.final("test_loss"), rel=1e-5)
+        assert sum(rows) / 4 == pytest.approx(record.final("test_loss_rows"), rel=1e-5)
+
+
+def test_files_have_the_trained_tensors_and_one_file_the_frozen_ones(records, tmp_path):
+    paths = [path for record in records for path in tb.save_models(record, tmp_path)]
+    (frozen,) = set(tmp_path.iterdir()) - set(paths)
+    assert set(torch.load(frozen)) == {"0.weight", "0.bias"}
+    states = [state for record in records for state in record.models]
+    for path, state in zip(paths, states, strict=True):
+        missing, unexpected = on_frozen_base().load_state_dict(torch.load(path), strict=False)
+        assert (missing, unexpected) == (["0.weight", "0.bias"], [])
+        assert loss_of(tb.load_state_dict(path)) == loss_of(state)
+
+    frozen.write_bytes(frozen.read_bytes()[:100])
+    with pytest.raises(tb.UserError, match=f"cannot read .*{frozen.name}.*copy it next to"):
+        tb.load_state_dict(paths[0])
+    with pytest.raises(tb.UserError, match="is a folder"):
+        tb.load_state_dict(tmp_path)
+
+
+def check_models(folder: Path) -> None:
+    """Compare the files of a suite with the models of its reported runs, made again."""
+    results = tb.load_results(folder)
+    expected = {}
+    for run in results.runs.index:
+        spec = tb.RunSpec.model_validate(results.records[run].spec)
+        mean, *rows = tb.run(spec, "cpu", keep="rows").models
+        expected |= {f"{run}.pt": mean} | {f"{run}-{i}.pt": row for i, row in enumerate(rows)}
+    saved = {path.name: torch.load(path) for path in (folder / "models").iterdir()}
+    assert len(saved) == (1 + 3) + (1 + 2)
+    torch.testing.assert_close(saved, expected)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("run",),
+        pytest.param(("run", "--executor", "processes:2"), marks=pytest.mark.extended),
+        pytest.param(("run", "--executor", "dask"), marks=pytest.mark.extended),
+        pytest.param(("launch", "--processes", 2), marks=pytest.mark.extended),
+    ],
+    ids=lambda command: "-".join(map(str, command)),
+)
+def test_every_executor_keeps_the_models_of_reported_runs(command, bench, write, tmp_path):
+    if "dask" in command:
+        pytest.importorskip("distributed")
+    done = bench(*command, write(SUITE), "--keep", "rows", "--out", tmp_path / "out")
+    assert done.code == 0, done.err
+    assert "not kept" not in done.err
+    check_models(tmp_path / "out" / "tiny")
+
+
+@pytest.mark.extended
+def test_shards_keep_their_models_and_merge_collects_them(bench, run, write, tmp_path):
+    suite = write(SUITE.replace("tune =", "# tune =").replace("rounds = 4", "rounds = 4, lr = 0.1"))
+    for shard in "12":
+        assert run(suite, "--shard", f"{shard}/2", "--keep", "rows", out=tmp_path / shard).code == 0
+    assert bench("merge", tmp_path / "1" / "tiny", tmp_path / "2" / "tiny").code == 0
+    check_models(tmp_path / "1" / "tiny")
+
+
+@pytest.mark.extended
+def test_the_command_says_which_models_are_missing(run, write):
+    assert run(write(SUITE), "--keep", "mean").code == 0
+    assert "models of 2 runs were not kept; use --rerun" in run(write(SUITE), "--keep", "rows").err
