@@ -12,6 +12,7 @@ import copy
 import dis
 import functools
 import hashlib
+import io
 import os
 import re
 import sys
@@ -30,8 +31,10 @@ import numpy as np
 import torch
 from pydantic import WrapValidator
 from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
 
 from teleport_bench.core.errors import UserError
+from teleport_bench.core.parameter_hooks import hooks_of, register_hooks
 
 NAME = "given"  # the name of the component for the user's own Python objects, for each kind
 DIGITS = 16  # length of a reference as a text
@@ -77,7 +80,26 @@ class Reference(str):
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the object, too, even if only cloudpickle can."""
-        return _arrived, (str(self), cloudpickle.dumps((self.object, self._content, self._fixed)))
+        pickled = io.BytesIO()
+        _KeepingHooks(pickled).dump((self.object, self._content, self._fixed))
+        return _arrived, (str(self), pickled.getvalue())
+
+
+class _KeepingHooks(cloudpickle.Pickler):  # type: ignore[misc]
+    """Pickles parameters with their gradient hooks."""
+
+    def reducer_override(self, value: Any) -> Any:
+        """Register the hooks after the parameter exists, since they may refer to it."""
+        if isinstance(value, nn.Parameter) and (hooks := hooks_of(value)):
+            return (
+                nn.Parameter,
+                (value.data, value.requires_grad),
+                hooks,
+                None,
+                None,
+                register_hooks,
+            )
+        return super().reducer_override(value)
 
 
 def _arrived(text: str, pickled: bytes) -> Reference:
@@ -255,7 +277,8 @@ def _content(value: Any) -> Any:
         case Tensor():
             numbers = value.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
             kind = str(value.dtype), tuple(value.shape), value.requires_grad
-            return [kind, PickleBuffer(numbers.data)]
+            content = [kind, PickleBuffer(numbers.data)]
+            return [*content, hooks] if (hooks := hooks_of(value)) else content
         case np.ndarray() if type(value) is np.ndarray and not value.dtype.hasobject:
             numbers = np.ascontiguousarray(value).reshape(-1).view(np.uint8)
             return [str(value.dtype), value.shape, PickleBuffer(numbers.data)]
@@ -268,7 +291,7 @@ def _content(value: Any) -> Any:
 
 def _attributes(value: Any) -> Any:
     """Return the attributes of an object without cached properties, which follow from the rest. For
-    a module, the training mode and the numbers of its hooks are omitted, too."""
+    a module, the numbers of its hooks are omitted, too, and its mode if runs do not keep it."""
     kind, attributes = type(value), vars(value)
     cached = [
         name
@@ -283,11 +306,25 @@ def _attributes(value: Any) -> Any:
     if isinstance(value, nn.Module):
         hooks = {k: v for k, v in attributes.items() if "_hooks" in k}
         numbers = sorted({number for table in hooks.values() for number in table})
-        vars(other)["training"] = True
+        vars(other)["training"] = not is_frozen_norm(value)
         vars(other).update(
             {k: {numbers.index(n): hook for n, hook in v.items()} for k, v in hooks.items()}
         )
     return other.__reduce_ex__(5)
+
+
+def is_frozen_norm(layer: nn.Module) -> bool:
+    """Tell whether a layer stays in evaluation mode when a run trains its module.
+
+    Args:
+        layer: A layer as the user passed it.
+
+    Returns:
+        True for a BatchNorm in evaluation mode whose parameters are frozen.
+    """
+    if not isinstance(layer, _BatchNorm) or layer.training or not layer.affine:
+        return False
+    return not any(parameter.requires_grad for parameter in layer.parameters())
 
 
 @functools.lru_cache(maxsize=4096)

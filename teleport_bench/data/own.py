@@ -12,12 +12,15 @@ import numpy as np
 from teleport_bench.core.errors import ComponentError, UserError, first_line
 from teleport_bench.core.objects import Digest, held
 from teleport_bench.core.registry import DATA, Choice, remember
+from teleport_bench.data.conventions import are_signs
 from teleport_bench.data.dataset import PARTS, Dataset, Split, check_facts, chosen, hold_out
+from teleport_bench.data.hugging_face import arrays_of, is_hugging_face
+from teleport_bench.data.random_items import warn_if_random
 from teleport_bench.data.samples import Samples, check_order, kind_of, leaves
 
 EXPECTED = (
-    "expected Samples, a pair (inputs, targets) of arrays or tensors, or a data set of torch that "
-    "has a length"
+    "expected Samples, a pair (inputs, targets) of arrays or tensors, a datasets.Dataset, or a "
+    "data set of torch that has a length"
 )
 
 
@@ -26,18 +29,23 @@ def samples_of(value: Any) -> Samples:
 
     value: a pair (inputs, targets) of arrays, tensors or trees of them; only inputs; a
     `torch.utils.data.Dataset` whose items are (input, .., target), or only inputs, each of which is
-    read once; or `Samples`, which stay. Images of uint8, (N, channels, height, width), or of Pillow
-    become a `Split` if each has a whole number.
+    read once; a `datasets.Dataset`, whose column "labels" or "label" has the targets; or `Samples`,
+    which stay. Images of uint8, (N, channels, height, width), or of Pillow become a `Split` if each
+    has a class.
     """
     if isinstance(value, Samples):
         return value
-    if _is_torch_dataset(value):
+    if is_hugging_face(value):
+        transforms = value.format["type"] == "custom" and len(value)
+        value = arrays_of(value, _transformed(value) if transforms else None)
+    elif _is_torch_dataset(value):
         value = _collated(value)
     pair = value if isinstance(value, tuple | list) and len(value) == 2 else (value, None)
     if value is None or isinstance(value, str | type):
         raise UserError(f"got {kind_of(value)}, {EXPECTED}")
     images, labels = (_plain(part) for part in pair)
-    if _is_array(images, 4, "u") and images.dtype == np.uint8 and _is_array(labels, 1, "iu"):
+    has_classes = _is_array(labels, 1, "iu") and not are_signs([labels])
+    if has_classes and _is_array(images, 4, "u") and images.dtype == np.uint8:
         return Split(images, labels)
     return Samples(*pair)
 
@@ -84,7 +92,10 @@ def dataset_of(
         _, ids = hold_out(first, limit, known.get(client), to_train=True)
         first, known = chosen(first, ids), {name: v[ids] for name, v in known.items()}
     targets = [part.targets for part in (first, *parts.values())]
-    if n_classes is None and all(_is_array(values, 1, "iu") for values in targets):
+    if n_classes is None and are_signs(targets):  # the loss decides whether they are classes
+        first = _with_float_targets(first)
+        parts = {part: _with_float_targets(samples) for part, samples in parts.items()}
+    elif n_classes is None and all(_is_array(values, 1, "iu") for values in targets):
         n_classes = int(max(values.max(initial=0) for values in targets)) + 1
         if len(unknown := np.setdiff1d(parts["test"].targets, trained)):
             warnings.warn(
@@ -94,6 +105,11 @@ def dataset_of(
                 stacklevel=2,
             )
     return Dataset(name, first, parts["validation"], parts["test"], n_classes, columns=known)
+
+
+def _with_float_targets(samples: Samples) -> Samples:
+    inputs = samples.inputs.astype(np.int64) if isinstance(samples, Split) else samples.inputs
+    return Samples.of_own(inputs, samples.targets.astype(np.float32))
 
 
 def _check_frames(train: Any, others: Mapping[str, Any]) -> None:
@@ -145,7 +161,7 @@ def _made(name: str, value: Any) -> Dataset[Any]:
 def _is_set(value: Any) -> bool:
     """Whether a part of a tuple is a whole data set, as opposed to inputs or targets."""
     pair = isinstance(value, tuple) and len(value) == 2
-    return pair or isinstance(value, Samples) or _is_torch_dataset(value)
+    return pair or isinstance(value, Samples) or _is_torch_dataset(value) or is_hugging_face(value)
 
 
 def _is_torch_dataset(value: Any) -> bool:
@@ -166,24 +182,45 @@ def _collated(dataset: Any) -> Any:
     if isinstance(dataset, TensorDataset):
         items: Any = dataset.tensors
     else:
+
+        def read(index: int) -> Any:
+            return _without_pillow(dataset[index])
+
         try:
-            items = default_collate([_without_pillow(dataset[i]) for i in range(len(dataset))])
+            every = [read(index) for index in range(len(dataset))]
+            items = default_collate(every)
         except (RuntimeError, TypeError) as error:
             said = first_line(error)
             raise UserError(
                 f"the items of {kind_of(dataset)} cannot be stacked into arrays ({said}), "
                 "expected numbers of one shape: pad or cut them, and remove everything else"
             ) from error
+        warn_if_random(type(dataset).__name__, read, every)
     if not isinstance(items, tuple | list):
         return items
     *inputs, targets = items if len(items) > 1 else (*items, None)
     return (inputs[0] if len(inputs) == 1 else tuple(inputs)), targets
 
 
+def _transformed(dataset: Any) -> dict[str, Any]:
+    """Read a `datasets.Dataset` that has a transform, item by item, and return its columns."""
+    # torch stacks lists of numbers the other way round: a tensor for each place
+    return {
+        name: np.stack(column, 1) if isinstance(column, list) and _is_tensor(column[0]) else column
+        for name, column in _collated(dataset).items()
+    }
+
+
+def _is_tensor(value: Any) -> bool:
+    return hasattr(value, "detach")
+
+
 def _without_pillow(item: Any) -> Any:
     """Return an item with an image of Pillow as (channels, height, width) of uint8."""
     if isinstance(item, tuple | list):
         return tuple(_without_pillow(part) for part in item)
+    if type(item) is dict:
+        return {key: _without_pillow(part) for key, part in item.items()}
     if not hasattr(item, "getbands"):
         return item
     if item.mode.startswith(("I", "F")):

@@ -282,6 +282,8 @@ def _record(
     """Return the record of one run. made: the common fields of `Made` for the run's fleet."""
     settings = spec.model_dump(mode="json")
     by = code() | ({"plugins": used} if (used := used_versions(settings)) else {})
+    if ended:
+        by |= ended[0].problem.model_origin()
     common = {
         "id": spec.id,
         "spec": settings,
@@ -313,6 +315,7 @@ def _made_by(fleet: Fleet, device: torch.device) -> dict[str, Any]:
         "code": code(),
         "loaded": loaded(),
         "plugins": [used_versions(run.spec.model_dump(mode="json")) for run in fleet.runs],
+        "model": fleet.runs[0].problem.model_origin(),
         "environment": machine,
         "engine": fleet.engine,
         "libraries": native.identity() if fleet.engine == "compiled" else None,
@@ -329,6 +332,11 @@ def pick_device(device: str | torch.device) -> torch.device:
     name = str(device)
     if name == "auto":
         return torch.device("cuda" if torch.cuda.is_available() else "cpu")
+    if name.partition(":")[0] == "mps":
+        raise UserError(
+            "the device 'mps', the GPU of a Mac, is not supported, since it has no float64, in "
+            "which metrics are summed: use --device cpu"
+        )
     match = re.fullmatch(r"cpu|cuda(?::([0-9]+))?", name)
     if not match:
         raise UserError(
@@ -366,7 +374,7 @@ def pick_engine(mode: str, device: torch.device) -> bool:
         raise UserError(f"unknown compile mode '{mode}'{nearest(str(mode), COMPILE_MODES)}")
     if mode == "on" and device.type == "cpu" and not native.available():
         raise UserError(
-            "--compile on needs the compiled C++, which is missing: install g++, then this "
-            "package again, or use --compile auto"
+            "--compile on needs the compiled C++, which is missing: run python -m "
+            "teleport_kernels.compile, or use --compile auto"
         )
     return mode != "off"

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import copy
 import math
 import operator
-import traceback
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
 import numpy as np
@@ -19,14 +17,20 @@ from torch.func import functional_call, grad, vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.modules.conv import _ConvNd
-from torch.nn.utils import vector_to_parameters
 from torch.utils._pytree import tree_leaves, tree_map
 
 from teleport_bench.core.errors import UserError, first_line
-from teleport_bench.core.objects import Digest, held
+from teleport_bench.core.objects import Digest, held, is_frozen_norm
 from teleport_bench.core.registry import MODELS
-from teleport_bench.models.batching import RECURRENT, Forms, Replacing, forms_for
-from teleport_bench.models.seeding import RowByRow, seeded, seeding
+from teleport_bench.models.batching import Forms, Replacing
+from teleport_bench.models.comparison import coarseness, first_difference, moved
+from teleport_bench.models.copying import copy_of, move, unshared
+from teleport_bench.models.plain import Head as Head
+from teleport_bench.models.plain import PlainModule, without_caches
+from teleport_bench.models.plain import Tree as Tree
+from teleport_bench.models.plain import arguments as arguments
+from teleport_bench.models.plain import trained as trained
+from teleport_bench.models.seeding import RowByRow, seeded, seeding, seeding_all
 
 GROUPED = 2**21
 """Numbers that a row keeps for the backward pass, from which the CPU computes convolutions row by
@@ -36,28 +40,17 @@ PASS = 3 * 2**22
 """Limit on these numbers for all rows of a call on the CPU. Larger tensors leave the cache, and
 the system clears new pages for them in every round."""
 
-Tree = Any
-"""A tensor, or a dict, tuple or list of trees."""
-
-Head = Callable[[Any, Tree], Tensor]
-"""Computes metrics from a module's outputs and the targets."""
-
-
-def trained(module: nn.Module) -> dict[str, nn.Parameter]:
-    """Return the parameters that require gradients, tied ones only once."""
-    return {name: p for name, p in module.named_parameters() if p.requires_grad}
-
 
 class ModuleRows:
     """A module as a function of rows of its parameters, (rows, P).
 
     P counts the parameters that require gradients, in the order of `named_parameters`. Frozen
     parameters and constant buffers belong to the problem: all rows and seeds share the values of
-    the first module that `make` returns. `torch.func.vmap` computes all rows in one call. If it
-    cannot, as with `.item()`, rows are computed one by one, with the same results to
-    rounding.
+    the first module that `make` returns. `torch.func.vmap` computes all rows in one call, if
+    `trial.settle` has found that it agrees with plain torch. Otherwise rows are computed one by
+    one, as in a plain loop.
 
-    Raises UserError for a module that has nothing to train, or parameters of another dtype.
+    Raises UserError for a module that has nothing to train, or trains parameters of another dtype.
     """
 
     def __init__(self, make: Callable[[], nn.Module]) -> None:
@@ -69,11 +62,11 @@ class ModuleRows:
                 f"the module {type(self.module).__name__} has no parameters to train: set "
                 "requires_grad for some"
             )
-        for name, p in self.module.named_parameters():
+        for name, p in parameters.items():
             if p.dtype != torch.float32:
                 raise UserError(
                     f"parameter {name} of the module is {p.dtype}, expected torch.float32: use "
-                    "module.float()"
+                    "module.float(); only frozen parameters may have another dtype"
                 )
         self.shapes = {name: tuple(p.shape) for name, p in parameters.items()}
         self.sizes = [math.prod(shape) for shape in self.shapes.values()]
@@ -86,28 +79,30 @@ class ModuleRows:
         }
         """The name in `shapes` of each parameter, by its name in every layer that has it. torch can
         tie them itself, but not if a module has one layer under two names."""
-        self.norms = [
-            (f"{name}.".lstrip("."), m)
-            for name, m in self.module.named_modules()
-            if isinstance(m, _BatchNorm) and m.track_running_stats
-        ]
-        """Layers with running statistics, after the prefix of their names. In training they
-        normalise by the batch and track nothing: `statistics` finds what evaluations need."""
-        for _, norm in self.norms:
-            norm.track_running_stats = False
-            norm.momentum = None  # if it tracks statistics, they are plain means over batches
-        self.at_once = True
+        self.norms = _tracking(self.module)
+        """Layers whose running statistics follow the training, after the prefix of their names. In
+        training they normalise by the batch and track nothing: `statistics` finds what evaluations
+        need. A BatchNorm that trains in evaluation mode is not among them, and keeps its own."""
+        self.plain = PlainModule(self.module)
+        """Computes one row at a time."""
+        self.initial = torch.empty(0)
+        """The module's own initial parameters, (P,), once it is prepared."""
+        self.at_once = False
         """Whether `vmap` computes all rows in one call."""
-        self._forms: Forms = {}
+        self.forms: Forms = {}
         """The functions of torch that are replaced inside of `vmap`."""
         self.recurrent = False
         """Whether it has recurrent layers, which `vmap` only supports with these replacements."""
-        self._fewest: float = 1
+        self.fewest_rows: float = 1
         """Number of rows from which the CPU uses `vmap`. Infinite if the trial was too large for
         it, since nothing has checked it for the few batches that are smaller."""
         self.convolves = any(isinstance(m, _ConvNd) for m in self.module.modules())
         self.draws = False
         """Whether a call takes random numbers, as dropout does."""
+        self.draws_on_host = False
+        """Whether it takes some from another generator than torch's for its device."""
+        self._is_shared = False
+        """Whether `make` returns layers or tensors that the user holds."""
         self._programs: dict[tuple[Head, str], Callable[..., Tensor]] = {}
         self.activations = 1
         """About how many numbers a sample keeps for the backward pass."""
@@ -121,16 +116,60 @@ class ModuleRows:
     def n_params(self) -> int:
         return sum(self.sizes)
 
+    def prepare(self, device: torch.device) -> None:
+        """Move the module to a device, after separating it from the objects of the user.
+
+        Nothing changes the module before the first call of this method.
+
+        Args:
+            device: The device of the rows from now on.
+        """
+        if not len(self.initial):
+            module = unshared(self.module, seeded(self._make, 1))
+            self._is_shared = module is not self.module
+            self.module = module
+            self.initial = torch.from_numpy(_row_of(module))
+            self.plain = PlainModule(module)
+            self.plain.set_mode(training=True)
+            self.norms = [(prefix, norm) for prefix, norm in _tracking(module) if norm.training]
+            for _, norm in self.norms:
+                norm.track_running_stats = False
+                norm.momentum = None  # if it tracks statistics, they are plain means over batches
+        move(self.module, device)
+
+    def twin(self, device: torch.device) -> PlainModule:
+        """Make another module as the user wrote it, which shares the frozen parameters.
+
+        Args:
+            device: The device of the prepared module.
+
+        Returns:
+            The module, with the same buffers as the prepared one.
+        """
+        module = seeded(self._make, 0)
+        if self._is_shared:
+            module = copy_of(module, share_frozen=True)
+        for name, parameter in module.named_parameters():
+            prepared = self.module.get_parameter(name).data
+            parameter.data = prepared.clone() if parameter.requires_grad else prepared
+        buffers = dict(self.module.named_buffers())
+        for name, buffer in module.named_buffers():
+            buffer.data = buffers.get(name, buffer).clone()
+        move(module, device)
+        twin = PlainModule(module)
+        twin.uses_other_leaves = self.plain.uses_other_leaves
+        return twin
+
     def init(self, rng: np.random.Generator) -> NDArray[np.float32]:
         """Return the parameters of a new module, (P,), which draws them from a seed of `rng`."""
-        parameters = trained(seeded(self._make, int(rng.integers(2**63))))
-        if (shapes := {name: tuple(p.shape) for name, p in parameters.items()}) != self.shapes:
+        module = seeded(self._make, int(rng.integers(2**63)))
+        shapes = {name: tuple(p.shape) for name, p in trained(module).items()}
+        if shapes != self.shapes:
             raise UserError(
                 f"the module has parameters {shapes}, but had {self.shapes} before: pass a "
                 "function that always returns the same module, except for its initial values"
             )
-        values = [p.detach().cpu().numpy().ravel() for p in parameters.values()]
-        return np.concatenate(values, dtype=np.float32)
+        return _row_of(module)
 
     def values(
         self,
@@ -144,9 +183,14 @@ class ModuleRows:
 
         inputs, targets: (batch, ..), the same for all rows. statistics: the method's result.
         """
-        self.module.eval()
         with torch.no_grad():
-            return self._each_row(self._function(head), x, statistics, inputs, targets)
+            if self._together(x, inputs, own=False):
+                return self._vmapped(head, x, statistics, inputs, targets)
+            values = []
+            for row in range(len(x)):
+                with self._loaded(x, row, statistics):
+                    values.append(head(self.plain(inputs), targets))
+        return torch.stack(values)
 
     def outputs(self, x: Tensor, inputs: Tree, statistics: Mapping[str, Tensor]) -> Iterator[Any]:
         """Compute the outputs of every row in evaluation mode.
@@ -159,18 +203,22 @@ class ModuleRows:
         Yields:
             The module's outputs for one row after the other.
         """
-        self.module.eval()
-        function = self._function(lambda outputs, _: outputs)
         if self.batch_first and self._together(x, inputs, own=False):
             with torch.no_grad():
-                every = self._each_row(function, x, statistics, inputs, ())
-            for a in range(len(x)):
-                yield tree_map(operator.itemgetter(a), every)
+                every = self._vmapped(lambda outputs, _: outputs, x, statistics, inputs, ())
+            for row in range(len(x)):
+                yield tree_map(operator.itemgetter(row), every)
             return
-        for a, row in enumerate(x):
-            buffers = {name: buffer[a] for name, buffer in statistics.items()}
-            with torch.no_grad(), seeding(x.device, 0) if self.draws else nullcontext():
-                outputs = function(row, buffers, inputs, ())
+        parameters = {p.untyped_storage().data_ptr() for p in trained(self.module).values()}
+
+        def lasting(leaf: Any) -> Any:
+            """Copy an output that is a parameter, which the next row overwrites."""
+            is_view = isinstance(leaf, Tensor) and leaf.untyped_storage().data_ptr() in parameters
+            return leaf.detach().clone() if is_view else leaf
+
+        for row in range(len(x)):
+            with torch.no_grad(), self._loaded(x, row, statistics):
+                outputs = tree_map(lasting, self.plain(inputs))
             yield outputs
 
     def gradients(
@@ -190,205 +238,138 @@ class ModuleRows:
         batch, ..), else (batch, ..), and the module is in evaluation mode. compiled: use
         `torch.compile` in training, if all rows are computed at once.
         """
-        self.module.train(seeds is not None)
-        function, data = self._function(loss), (statistics, inputs, targets, seeds)
+        if compiled and seeds is not None and self._together(x, inputs, own=True):
+            self.plain.set_mode(training=True)
+            return self._compiled(loss, x, inputs, targets)(x, inputs, targets)
+        return self.losses_and_gradients(loss, x, inputs, targets, seeds, statistics)[1]
 
-        def alone(row: Tensor, *arguments: Any) -> Tensor:
-            leaf = row.detach().requires_grad_()
-            return torch.autograd.grad(function(leaf, *arguments), leaf)[0]
+    def losses_and_gradients(
+        self,
+        loss: Head,
+        x: Tensor,
+        inputs: Tree,
+        targets: Tree,
+        seeds: Sequence[int] | None = None,
+        statistics: Mapping[str, Tensor] | None = None,
+    ) -> tuple[Tensor, Tensor]:
+        """Compute the loss of every row, and its gradient.
 
+        Args:
+            loss: The loss function.
+            x: Parameters, (rows, P). If the module changes its parameters in training, as an
+                embedding with `max_norm` does, these change as in plain torch.
+            inputs: (rows, batch, ..) in training, else (batch, ..), the same for all rows.
+            targets: As the inputs.
+            seeds: The seeds of each row's random numbers in training; None in evaluation mode.
+            statistics: The result of the method `statistics`, in evaluation mode.
+
+        Returns:
+            The losses, (rows,), and the gradients, (rows, P).
+        """
         if not self._together(x, inputs, own=seeds is not None):
-            return self._each_row(alone, x, *data)
-        if compiled and seeds is not None:
-            return self._compiled(loss, x.device.type)(x, inputs, targets)
+            return self._one_by_one(loss, x, inputs, targets, seeds, statistics)
 
-        def at_once(x: Tensor, *data: Any) -> Tensor:
+        def at_once(x: Tensor, *data: Any) -> tuple[Tensor, Tensor]:
             leaf = x.detach().requires_grad_()
-            return torch.autograd.grad(self._each_row(function, leaf, *data).sum(), leaf)[0]
+            losses = self._vmapped(loss, leaf, *data)
+            return losses.detach(), torch.autograd.grad(losses.sum(), leaf)[0]
 
-        if seeds is None or x.device.type != "cpu":
-            return at_once(x, *data)
-        numbers = len(x) * tree_leaves(inputs)[0].shape[1] * self.activations
-        if numbers <= PASS:
-            return at_once(x, *data)
-        rows, found = math.ceil(len(x) / math.ceil(numbers / PASS)), torch.empty_like(x)
+        numbers = 0
+        if seeds is not None and x.device.type == "cpu":
+            numbers = len(x) * tree_leaves(inputs)[0].shape[1] * self.activations
+        if seeds is None or numbers <= PASS:
+            return at_once(x, statistics, inputs, targets, seeds)
+        rows = math.ceil(len(x) / math.ceil(numbers / PASS))
+        losses, gradients = x.new_empty(len(x)), torch.empty_like(x)
         for part in (slice(a, a + rows) for a in range(0, len(x), rows)):
-            own = tree_map(operator.itemgetter(part), (statistics or {}, inputs, targets))
-            found[part] = at_once(x[part], *own, seeds[part])
-        return found
+            data = tree_map(operator.itemgetter(part), (statistics or {}, inputs, targets))
+            losses[part], gradients[part] = at_once(x[part], *data, seeds[part])
+        return losses, gradients
+
+    def _one_by_one(
+        self,
+        loss: Head,
+        x: Tensor,
+        inputs: Tree,
+        targets: Tree,
+        seeds: Sequence[int] | None,
+        statistics: Mapping[str, Tensor] | None,
+    ) -> tuple[Tensor, Tensor]:
+        """Return `losses_and_gradients` as a plain loop computes them."""
+        losses, gradients = [], x.new_empty(x.shape)
+        for row in range(len(x)):
+            batch = inputs, targets
+            if seeds is not None:
+                batch = tree_map(operator.itemgetter(row), batch)
+            with self._loaded(x, row, statistics, None if seeds is None else seeds[row]):
+                losses.append(self.plain.differentiate(loss, *batch, gradients[row]))
+            if seeds is not None:
+                self.plain.store(x[row])
+        return torch.stack(losses), gradients
+
+    def _loaded(
+        self, x: Tensor, row: int, statistics: Mapping[str, Tensor] | None, seed: int | None = None
+    ) -> AbstractContextManager[object]:
+        """Load a row into the module, and return the block in which to call it. seed: that of the
+        row in training; None for evaluation mode."""
+        buffers = {name: buffer[row] for name, buffer in (statistics or {}).items()}
+        self.plain.load(x[row], buffers, training=seed is not None)
+        if self.draws_on_host:
+            return seeding_all(x.device, seed or 0)
+        return seeding(x.device, seed or 0) if self.draws else nullcontext()
 
     def state_dicts(self, x: Tensor, statistics: Mapping[str, Tensor]) -> list[dict[str, Any]]:
         """Return the module's `state_dict` for each row of parameters, on the CPU.
 
         statistics: the result of the method `statistics`.
         """
-        module, found = copy.deepcopy(self.module).cpu(), []
-        for i, row in enumerate(x.cpu()):
-            vector_to_parameters(row.clone(), trained(module).values())
-            module.load_state_dict({n: b[i] for n, b in statistics.items()}, strict=False)
-            found.append(copy.deepcopy(module.state_dict()))
-        return found
-
-    def settle(
-        self,
-        loss: Head,
-        inputs: Tree,
-        targets: Tree,
-        check: Callable[[Any, Tree], None] = lambda outputs, targets: None,  # noqa: ARG005
-    ) -> str | None:
-        """Try the module on a few samples, which decides how rows are computed from now on.
-
-        inputs, targets: (2, batch, ..). check: raises UserError for outputs that do not fit the
-        targets. Returns the reason why rows are computed one after the other, with a remedy, or
-        None if torch computes them at once. Raises UserError if the module or the loss fails on the
-        samples, or if a buffer changes in training that no evaluation could reproduce.
-        """
-
-        def checked(outputs: Any, targets: Tree) -> Tensor:
-            check(outputs, targets)
-            return loss(outputs, targets)
-
-        device = next(self.module.parameters()).device
-        rows = [self.init(np.random.default_rng(seed)) for seed in (0, 1)]
-        x = torch.from_numpy(np.stack(rows)).to(device)
-        trial = x, inputs, targets, [0, 1]
-        self.at_once, self.draws, self._fewest = False, False, 1
-        buffers = {name: buffer.clone() for name, buffer in self.module.named_buffers()}
-        with seeding(device, 0) as generator:
-            before = generator.get_state()
-            try:
-                with (calls := Replacing({})):
-                    self.activations = self._saved(tree_map(lambda t: t[0], inputs))
-                alone = self.gradients(checked, *trial)
-            except UserError:
-                raise
-            except Exception as error:
-                mixed = "dtype" in str(error)  # for example, bytes of pixels times weights
-                whole = mixed and any(t.dtype == torch.int64 for t in tree_leaves(inputs))
-                remedy = "; whole numbers are not converted: use floats for quantities"
-                raise UserError(
-                    f"the module {type(self.module).__name__} fails on samples of the data "
-                    f"({type(error).__name__}: {first_line(error)}): inputs are "
-                    f"{outline(inputs)}, targets {outline(targets)}{remedy if whole else ''}"
-                ) from error
-            self.draws = not torch.equal(before, generator.get_state())
-        if changed := [n for n, b in self.module.named_buffers() if not b.equal(buffers[n])]:
-            raise UserError(
-                f"buffer {changed[0]} of the module changes in training, which only the "
-                "statistics of BatchNorm may do: make it a parameter, or compute it in forward"
-            )
-        self._measure_outputs(x, inputs)
-        if self.draws:
-            alone = self.gradients(loss, *trial)
-        self.at_once, self.recurrent = True, bool(calls.called & RECURRENT)
-        self._forms, tried = forms_for(calls.called), self._together(x, inputs, own=True)
-        reason = self._obstacle(loss, alone, *trial)
-        if reason and self._forms and not self.recurrent:
-            self._forms = {}
-            reason = self._obstacle(loss, alone, *trial)
-        self.at_once = reason is None
-        self._fewest = math.inf if not tried else 4 if self.recurrent or self.convolves else 1
-        return reason
-
-    def _measure_outputs(self, x: Tensor, inputs: Tree) -> None:
-        """Find `output_size` and `batch_first`. inputs: (2, batch, ..)."""
-        batch = tree_map(lambda t: t[0], inputs)
-        size = len(tree_leaves(batch)[0])
-
-        def shapes(batch: Tree) -> list[tuple[int, ...]]:
-            (outputs,) = self.outputs(x[:1], batch, {})
-            return [tuple(t.shape) if isinstance(t, Tensor) else () for t in tree_leaves(outputs)]
-
-        self.batch_first = False
-        with suppress(Exception):  # an evaluation reports what fails in evaluation mode
-            once = shapes(batch)
-            self.output_size = max(1, sum(map(math.prod, once)) // size)
-            twice = shapes(tree_map(lambda t: t.flatten(0, 1), inputs))
-            by_sample = all(shape[:1] == (size,) for shape in once)
-            self.batch_first = by_sample and twice == [(2 * size, *shape[1:]) for shape in once]
-
-    def _obstacle(
-        self, loss: Head, alone: Tensor, x: Tensor, inputs: Tree, targets: Tree, seeds: list[int]
-    ) -> str | None:
-        """Return why `vmap` fails to compute these gradients, or None if it succeeds."""
-        try:
-            together = self.gradients(loss, x, inputs, targets, seeds)
-            self.values(loss, x, *tree_map(lambda t: t[0], (inputs, targets)))
-        except Exception as error:
-            return _advice(self.module, error)
-        if torch.allclose(alone, together, 1e-3, 1e-5, equal_nan=True):
-            return None
-        return (
-            "torch.func.vmap computes other gradients than the module alone; to train faster, "
-            "remove everything from forward that depends on earlier calls"
-        )
-
-    def _saved(self, inputs: Tree) -> int:
-        """Count the numbers that the module stores for the backward pass of each of these
-        samples."""
-        own, saved = {p.data_ptr() for p in self.module.parameters()}, 0
-
-        def count(tensor: Tensor) -> Tensor:
-            nonlocal saved
-            saved += 0 if tensor.data_ptr() in own else tensor.numel()
-            return tensor
-
-        args, named = arguments(inputs)
-        with torch.autograd.graph.saved_tensors_hooks(count, lambda tensor: tensor):
-            self._warn_of_others(self.module(*args, **named))
-        first = next(iter(tree_leaves(inputs)))
-        return max(1, saved // len(first))
-
-    def _warn_of_others(self, outputs: Tree) -> None:
-        """Warn if outputs depend on tensors that require gradients, but are not parameters."""
-        own, done = set(map(id, self.module.parameters())), set[Any]()
-        ahead = [t.grad_fn for t in tree_leaves(outputs) if isinstance(t, Tensor)]
-        while ahead:
-            node = ahead.pop()
-            if node is None or node in done:
-                continue
-            done.add(node)
-            ahead += [before for before, _ in node.next_functions]
-            leaf = getattr(node, "variable", None)
-            if leaf is not None and id(leaf) not in own:
-                warnings.warn(
-                    f"teleport_bench: the module {type(self.module).__name__} uses a tensor of "
-                    f"shape {tuple(leaf.shape)} that is not trained, since it is none of its "
-                    "parameters: use nn.Parameter, and nn.ModuleList for a list of layers",
-                    RuntimeWarning,
-                    stacklevel=2,
-                )
-                return
+        states = []
+        for row in range(len(x)):
+            self._loaded(x, row, statistics, seed=0)
+            states.append(copy_of(self.module).cpu().state_dict())
+        return states
 
     def together(self, device: torch.device, rows: int, samples: int) -> bool:
         """Whether one call computes all rows, with so many samples each; see `GROUPED`."""
         if not self.at_once or (self.recurrent and not _replaces(device)):
             return False
         large = self.convolves and samples * self.activations >= GROUPED
-        return device.type != "cpu" or (rows >= self._fewest and not large)
+        return device.type != "cpu" or (rows >= self.fewest_rows and not large)
 
     def _together(self, x: Tensor, inputs: Tree, *, own: bool) -> bool:
         return self.together(x.device, len(x), tree_leaves(inputs)[0].shape[int(own)])
 
-    def _compiled(self, loss: Head, device: str) -> Callable[..., Tensor]:
-        """Return a compiled function of rows, inputs and targets: the gradient of each row."""
-        if (loss, device) not in self._programs:
-            each = vmap(grad(self._function(loss)), (0, None, 0, 0))
-            program = torch.compile(lambda *data: each(data[0], {}, *data[1:]), fullgraph=True)
+    def _compiled(
+        self, loss: Head, x: Tensor, inputs: Tree, targets: Tree
+    ) -> Callable[..., Tensor]:
+        """Return a compiled function of rows, inputs and targets: the gradient of each row. A new
+        one is compared with plain torch on these samples, since other shapes would compile anew."""
+        if (loss, x.device.type) in self._programs:
+            return self._programs[loss, x.device.type]
+        each = vmap(grad(self._function(loss)), (0, None, 0, 0))
+        program = torch.compile(lambda *data: each(data[0], {}, *data[1:]), fullgraph=True)
 
-            def gradients(*arguments: Any) -> Tensor:
-                with sdpa_kernel(SDPBackend.MATH) if device == "cpu" else nullcontext():
-                    try:
-                        found: Tensor = program(*arguments)
-                    except torch._dynamo.exc.TorchDynamoException as error:
-                        reason = first_line(error)
-                        raise UserError(
-                            f"torch.compile fails on the module ({reason}): remove compile"
-                        ) from error
-                return found
+        def gradients(*arguments: Any) -> Tensor:
+            with _batchable():
+                try:
+                    result: Tensor = program(*arguments)
+                except torch._dynamo.exc.TorchDynamoException as error:
+                    raise UserError(
+                        f"torch.compile fails on the module ({first_line(error)}): remove compile"
+                    ) from error
+            return result
 
-            self._programs[loss, device] = gradients
-        return self._programs[loss, device]
+        if not torch.is_autocast_enabled(x.device.type):  # in bfloat16 they round at other places
+            rows = moved(x)
+            actual = gradients(rows, inputs, targets)[:1]
+            _, expected = self._one_by_one(loss, rows[:1], inputs, targets, [0], None)
+            if name := first_difference(actual, expected, self.shapes, coarseness(self.module)):
+                raise UserError(
+                    f"torch.compile computes another gradient of {name} than plain torch: remove "
+                    "compile"
+                )
+        self._programs[loss, x.device.type] = gradients
+        return gradients
 
     def _function(self, head: Head) -> Callable[..., Tensor]:
         """The head as a function of a row of parameters, buffers, inputs and targets."""
@@ -399,41 +380,39 @@ class ModuleRows:
             values = {name: parameters[first] for name, first in self.tied.items()} | buffers
             args, named = arguments(inputs)
             outputs = functional_call(self.module, values, args, named, tie_weights=False)
-            return head(outputs, targets)
+            return head(without_caches(outputs), targets)
 
         return value
 
-    def _each_row(
+    def _vmapped(
         self,
-        function: Callable[..., Tensor],
+        head: Head,
         x: Tensor,
         statistics: Mapping[str, Tensor] | None,
         inputs: Tree,
         targets: Tree,
         seeds: Sequence[int] | None = None,
     ) -> Tensor:
-        """Stack the results of the function for each row. seeds: the seeds of rows with separate
-        data; None if all rows have the same data."""
-        data, buffers, own = (inputs, targets), dict(statistics or {}), seeds is not None
-        seeds = [0] * len(x) if seeds is None else seeds
-        if self._together(x, inputs, own=own):
-            with ExitStack() as stack, warnings.catch_warnings():
-                warnings.simplefilter("ignore")  # "there is a performance drop", row by row
-                if x.device.type == "cpu":  # vmap has no rule for the fused kernel
-                    stack.enter_context(sdpa_kernel(SDPBackend.MATH))
-                if self._forms and _replaces(x.device):
-                    stack.enter_context(Replacing(self._forms))
-                if self.draws:
-                    stack.enter_context(RowByRow(seeds, x.device))
-                at = 0 if own else None
-                every = vmap(function, (0, 0, at, at), randomness="different")
-                return every(x, buffers, *data)
-        rows = []
-        for a, seed in enumerate(seeds):
-            with seeding(x.device, seed) if self.draws else nullcontext():
-                mine = tree_map(lambda t, a=a: t[a], data) if own else data
-                rows.append(function(x[a], {name: b[a] for name, b in buffers.items()}, *mine))
-        return torch.stack(rows)
+        """Return the head of all rows from one call. seeds: the seeds of rows with separate data,
+        in training; None if all rows have the same data, in evaluation mode."""
+        self.plain.set_mode(training=seeds is not None)
+        with ExitStack() as stack, warnings.catch_warnings(), _batchable():
+            warnings.simplefilter("ignore")  # "there is a performance drop", row by row
+            if self.forms and _replaces(x.device):
+                stack.enter_context(Replacing(self.forms))
+            if self.draws:
+                stack.enter_context(RowByRow([0] * len(x) if seeds is None else seeds, x.device))
+            at = None if seeds is None else 0
+            every = vmap(self._function(head), (0, 0, at, at), randomness="different")
+            return every(x, dict(statistics or {}), inputs, targets)
+
+    def present_statistics(self) -> dict[str, Tensor]:
+        """Return the buffers of `norms` by name, with the values that the module has now."""
+        return {
+            prefix + name: buffer
+            for prefix, norm in self.norms
+            for name, buffer in norm.named_buffers()
+        }
 
     def statistics(self, x: Tensor, batches: Callable[[], Any]) -> dict[str, Tensor]:
         """Return the running statistics of every row on the whole training set, by buffer.
@@ -445,24 +424,55 @@ class ModuleRows:
         """
         if not self.norms:
             return {}
-        self.module.eval()
-        for _, norm in self.norms:
-            norm.train()
-            norm.track_running_stats = True
         rows = []
-        try:
-            for row in x:
-                for _, norm in self.norms:
-                    norm.reset_running_stats()
+        for row in range(len(x)):
+            with torch.no_grad(), self._loaded(x, row, None), self._tracking_anew():
                 for inputs in batches():
-                    with torch.no_grad():
-                        self._function(lambda outputs, _: outputs)(row, {}, inputs, None)
-                named = ((prefix, norm.named_buffers()) for prefix, norm in self.norms)
-                rows.append({prefix + n: b.clone() for prefix, found in named for n, b in found})
+                    self.plain(inputs)
+            rows.append({name: b.clone() for name, b in self.present_statistics().items()})
+        return {name: torch.stack([row[name] for row in rows]) for name in rows[0]}
+
+    @contextmanager
+    def _tracking_anew(self) -> Iterator[None]:
+        """Let `norms` find new statistics in this block, inside of a module in evaluation mode."""
+        try:
+            for _, norm in self.norms:
+                norm.track_running_stats = True
+                norm.reset_running_stats()
+                norm.train()
+            yield
         finally:
             for _, norm in self.norms:
                 norm.track_running_stats = False
-        return {name: torch.stack([row[name] for row in rows]) for name in rows[0]}
+                norm.eval()
+
+
+def _tracking(module: nn.Module) -> list[tuple[str, _BatchNorm]]:
+    """Return the layers with running statistics that are not frozen, after their prefixes."""
+    return [
+        (f"{name}.".lstrip("."), layer)
+        for name, layer in module.named_modules()
+        if isinstance(layer, _BatchNorm) and layer.track_running_stats and not is_frozen_norm(layer)
+    ]
+
+
+def _row_of(module: nn.Module) -> NDArray[np.float32]:
+    """Return a module's trained parameters side by side, (P,)."""
+    values = [p.detach().cpu().numpy().ravel() for p in trained(module).values()]
+    return np.concatenate(values, dtype=np.float32)
+
+
+@contextmanager
+def _batchable() -> Iterator[None]:
+    """Keep torch from its fused kernels of attention. Under `vmap`, tensors do not show that they
+    need gradients, so these kernels would not prepare a backward pass."""
+    fused = torch.backends.mha.get_fastpath_enabled()
+    torch.backends.mha.set_fastpath_enabled(fused and not torch.is_grad_enabled())
+    try:
+        with sdpa_kernel(SDPBackend.MATH):
+            yield
+    finally:
+        torch.backends.mha.set_fastpath_enabled(fused)
 
 
 def _replaces(device: torch.device) -> bool:
@@ -476,34 +486,9 @@ def outline(tree: Tree) -> str:
     return str(named).replace("'", "")
 
 
-def arguments(inputs: Tree) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return the arguments of a module's call: a dict of inputs goes by keyword, and a tuple or
-    list by position."""
-    if isinstance(inputs, dict):
-        return (), inputs
-    return (tuple(inputs) if isinstance(inputs, tuple | list) else (inputs,)), {}
-
-
-def _advice(module: nn.Module, error: Exception) -> str:
-    """Return a warning about the layer that failed for several nodes at once, with a remedy."""
-    names = {layer: name for name, layer in module.named_modules()}
-    frames = (frame.f_locals for frame, _ in traceback.walk_tb(error.__traceback__))
-    running = [layer for f in frames if isinstance(layer := f.get("self"), nn.Module)]
-    layer = next((layer for layer in reversed(running) if layer in names), None)
-    name = names[layer] if layer else ""
-    place = f"layer {name} ({type(layer).__name__})" if name else "the module or its loss"
-    if layer and type(layer).__module__.startswith("torch."):
-        return f"torch cannot compute {place} for all nodes at once; replace it to train faster"
-    said = str(error).partition("\n")[0].removeprefix("vmap: ").partition(". ")[0].rstrip(".")
-    return (
-        f"torch cannot compute {place} for all nodes at once ({said}); use only operations that "
-        "torch.func.vmap supports to train faster"
-    )
-
-
 @MODELS.register("given")
 def own_module(input_shape: Any, n_classes: int, *, of: str, sha256: Digest) -> nn.Module:  # noqa: ARG001
     """The module from a script's call of `tb.from_module`."""
     make = held("model", of, sha256)
-    module: nn.Module = copy.deepcopy(make) if isinstance(make, nn.Module) else make()
+    module: nn.Module = copy_of(make, share_frozen=True) if isinstance(make, nn.Module) else make()
     return module

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -11,6 +10,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from teleport_bench.core.parameter_hooks import hooks_of
+from teleport_bench.models.copying import copy_of
 from teleport_bench.models.layers import (
     Chain,
     Conv2d,
@@ -56,24 +57,26 @@ def recognised(make: Callable[[], nn.Module], input_shape: Shape) -> Chain | Non
         return None
     if not all(p.requires_grad and p.dtype == torch.float32 for p in parameters):
         return None
+    if any(map(hooks_of, parameters)):
+        return None
     vector = input_shape[1:] == (1, 1)  # it is passed as an image of one pixel
 
     def start(rng: np.random.Generator) -> NDArray[np.float32]:
         return _row(seeded(make, int(rng.integers(2**63))))
 
     def load(values: Sequence[Tensor]) -> dict[str, Any]:
-        made = seeded(make, 0)
-        parameters = (p for part in _parts(made) for p in part.parameters())
+        loaded = copy_of(seeded(make, 0)).cpu()  # `make` may return layers that the user holds
+        parameters = (p for part in _parts(loaded) for p in part.parameters())
         for p, value in zip(parameters, values, strict=True):
             p.data = value
-        state: dict[str, Any] = made.state_dict()
+        state: dict[str, Any] = loaded.state_dict()
         return state
 
     layers = [SAME[type(part)](part) for part in parts]
     chain = Chain([Flatten(), *layers] if vector else layers, start, load)
     rng = np.random.default_rng(0)
     samples = torch.from_numpy(rng.standard_normal((1, 2, *input_shape)))
-    moved = copy.deepcopy(module).double()
+    moved = copy_of(module).cpu().double()
     with torch.no_grad():
         for p in moved.parameters():  # which may begin with zeros, that hide what is before them
             p += torch.from_numpy(rng.normal(scale=0.1, size=tuple(p.shape)))
@@ -91,7 +94,7 @@ def recognised(make: Callable[[], nn.Module], input_shape: Shape) -> Chain | Non
 def _parts(module: nn.Module) -> Iterator[nn.Module]:
     """Yield the layers of nested sequences in order, except those without effect."""
     hooks = module._forward_hooks or module._forward_pre_hooks or module._backward_hooks
-    if hooks or "forward" in vars(module):
+    if hooks or module._backward_pre_hooks or "forward" in vars(module):
         yield nn.Module()  # an unknown module, which no layer here can replace
     elif type(module) is nn.Sequential:
         for part in module:
@@ -108,7 +111,7 @@ def _side(size: Any) -> Any:
 def _row(module: nn.Module) -> NDArray[Any]:
     """Return a module's parameters as a row; here, the shape of linear layers is (inputs,
     outputs)."""
-    values = (p.detach().numpy() for part in _parts(module) for p in part.parameters())
+    values = (p.detach().cpu().numpy() for part in _parts(module) for p in part.parameters())
     return np.concatenate(
         [value.T.ravel() if value.ndim == 2 else value.ravel() for value in values]
     )

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import pickle
 import random
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import numpy as np
@@ -16,23 +17,59 @@ from torch.utils._python_dispatch import TorchDispatchMode
 def seeded(make: Callable[[], Any], seed: int) -> Any:
     """Call a function with the global generators of torch, NumPy and Python set to this seed, and
     restore them afterwards."""
+    generators = torch.cuda.default_generators  # empty until CUDA is first used
+    with ExitStack() as stack:
+        stack.enter_context(seeding_all(torch.device("cpu"), seed))
+        for index in range(len(generators)):
+            stack.enter_context(seeding(torch.device("cuda", index), seed))
+        result = make()
+    if len(torch.cuda.default_generators) > len(generators):  # it may have drawn on a GPU
+        return seeded(make, seed)
+    return result
+
+
+@contextmanager
+def seeding_all(device: torch.device, seed: int) -> Iterator[None]:
+    """Seed the global generators in a block, and restore their states after it.
+
+    Args:
+        device: The device whose generator is seeded, besides those of the CPU, NumPy and Python.
+        seed: The seed of each.
+    """
     states = random.getstate(), np.random.get_state()  # noqa: NPY002 - a user's function may
     random.seed(seed)
     np.random.seed(seed % 2**32)  # noqa: NPY002
     try:
-        with torch.random.fork_rng(devices=[]):
-            torch.default_generator.manual_seed(seed)
-            return make()
+        with seeding(torch.device("cpu"), seed), seeding(device, seed):
+            yield
     finally:
         random.setstate(states[0])
         np.random.set_state(states[1])  # noqa: NPY002
+
+
+def generator_states(device: torch.device) -> dict[str, object]:
+    """Read the global generators, to find out later which have been used.
+
+    Args:
+        device: As for `seeding_all`.
+
+    Returns:
+        Comparable states, by "python", "numpy" and the type of a device.
+    """
+    devices = (torch.device("cpu"), device)
+    return {
+        "python": random.getstate(),
+        "numpy": pickle.dumps(np.random.get_state()),  # noqa: NPY002
+        **{each.type: generator_of(each).get_state().numpy().tobytes() for each in devices},
+    }
 
 
 def generator_of(device: torch.device) -> torch.Generator:
     """Return torch's own generator for a device."""
     if device.type == "cpu":
         return torch.default_generator
-    return torch.cuda.default_generators[device.index or 0]
+    index = torch.cuda.current_device() if device.index is None else device.index
+    return torch.cuda.default_generators[index]
 
 
 @contextmanager
@@ -81,6 +118,8 @@ class RowByRow(TorchDispatchMode):  # type: ignore[no-untyped-call]
             parts.append(func(*self._part(func, args, row), **kwargs))
             self._states[row] = self._generator.get_state()
         self._generator.set_state(before)
+        if isinstance(parts[0], tuple):  # dropout on CUDA also returns its mask
+            return tuple(map(torch.stack, zip(*parts, strict=True)))
         return args[0] if func._schema.is_mutable else torch.stack(parts)
 
     def _part(self, func: Any, args: tuple[Any, ...], row: int) -> tuple[Any, ...]:

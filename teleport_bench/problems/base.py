@@ -211,6 +211,10 @@ class Problem(ABC):
     def describe(self, seed: int, n_nodes: int) -> dict[str, Any]:
         """Describe the problem for a record: data and partition, or constants."""
 
+    def model_origin(self) -> dict[str, Any]:
+        """Return the `weights` and `libraries` of the last fleet's model, for its records."""
+        return {}
+
     @abstractmethod
     def epochs(self, n_nodes: int, gradients: int) -> float:
         """Convert a number of gradients into epochs."""

@@ -153,12 +153,10 @@ class FleetLearning(EvaluatedModels):
 
     def __init__(self, problem: Learning, members: Sequence[Member], device: torch.device) -> None:
         self.members, self.device = members, device
-        self.network = problem.network
+        self.network = problem.network_on(device)
         self.captured, shape = isinstance(self.network, Chain), None  # a module may use the host
         if isinstance(self.network, Chain):
             shape = problem.input_shape
-        else:
-            self.network.module.to(device)
         sets = Sets(problem.dataset, problem.loss["name"], device, shape)
         shards = {world: problem.shards(*world) for world in worlds_of(members)}
         super().__init__(problem, Scorer(problem, sets, device), list(shards.values()))

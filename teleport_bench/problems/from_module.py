@@ -14,6 +14,7 @@ from teleport_bench.core import objects
 from teleport_bench.core.errors import UserError, type_in_words
 from teleport_bench.core.registry import PROBLEMS, Choice, of_this_package
 from teleport_bench.data import Samples
+from teleport_bench.data.conventions import split_labels
 from teleport_bench.data.own import dataset_of
 from teleport_bench.models.seeding import seeded
 from teleport_bench.problems.losses import MEASURES, Measure
@@ -37,8 +38,9 @@ def from_module(
     Pass it wherever a problem's name is accepted, as in `RunSpec(problem=from_module(..), ..)`.
     make: a module, with whose parameters all runs begin, or a function that returns a new module;
     then the initial parameters depend on the seed of a run. train, test, validation: tensors or
-    arrays (inputs, targets), a `torch.utils.data.Dataset`, or `Samples`. Without `validation`, a
-    tenth of `train` is held out for it. Images of uint8 are normalised as for the built-in models.
+    arrays (inputs, targets), a dict of them with "labels", a `torch.utils.data.Dataset`, a
+    `datasets.Dataset`, or `Samples`. Without `validation`, a tenth of `train` is held out for it.
+    Images of uint8 are normalised as for the built-in models.
     The module receives other inputs unchanged: a dict as keyword arguments, a tuple as positional
     ones. loss: "cross_entropy", "mse", "next_token" or a function of (outputs, targets). metrics:
     names or functions that `teleport_bench.metric` has registered. partition_by: the partition of
@@ -65,6 +67,8 @@ def from_module(
         name_of(make) if name_of(make).isidentifier() else name_of(module)
     )  # the name of a lambda
     client = partition_by.get("column") if isinstance(partition_by, Mapping) else None
+    if isinstance(loss, str | nn.CrossEntropyLoss):  # another may expect forward to take labels
+        train, test, validation = map(split_labels, (train, test, validation))
     data = dataset_of(train, test, validation, name=name or "given", columns=columns, client=client)
     copied = not any(isinstance(part, Samples) for part in (train, test, validation))
     names = _names([metrics] if isinstance(metrics, str) or callable(metrics) else metrics)

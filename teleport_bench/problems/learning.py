@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import itertools
 import math
@@ -15,13 +16,16 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from pydantic import Field, PositiveInt
-from torch import Tensor
+from torch import Tensor, nn
+from torch.nn import functional as F
 
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.objects import Digest, held
-from teleport_bench.core.registry import DATA, LOSSES, MODELS, PARTITIONS, Choice
+from teleport_bench.core.objects import NAME, Digest, held
+from teleport_bench.core.registry import DATA, LOSSES, MODELS, PARTITIONS, Choice, of_this_package
 from teleport_bench.core.strict import ADDED
 from teleport_bench.data import Dataset, load
+from teleport_bench.data.conventions import lacks_channels, signs_as_classes, with_channel
+from teleport_bench.data.next_tokens import has_unshifted_labels
 from teleport_bench.data.partition import (
     Shards,
     check_split,
@@ -32,11 +36,14 @@ from teleport_bench.data.partition import (
 )
 from teleport_bench.data.samples import mapped
 from teleport_bench.data.tokenizer import with_tokenizer_of
-from teleport_bench.models import Chain
-from teleport_bench.models.footprint import Footprint, footprint_of
+from teleport_bench.models import Chain, trial
+from teleport_bench.models.copying import copy_of
+from teleport_bench.models.footprint import LARGE, Footprint, footprint_of
 from teleport_bench.models.module import ModuleRows
+from teleport_bench.models.origin import Origin, libraries_of, origin_of
 from teleport_bench.models.recognised import ChainModule, recognised
 from teleport_bench.models.seeding import seeded
+from teleport_bench.problems.adapted import adapted, logits_of
 from teleport_bench.problems.base import Problem
 from teleport_bench.problems.counts import Count
 from teleport_bench.problems.losses import Measure, check_shapes, measure
@@ -47,6 +54,11 @@ USUAL = {"cross_entropy": ("accuracy",), "next_token": ("loss", "accuracy")}
 
 USUAL_LOSS = ("cross_entropy", ("accuracy",))
 """Loss and metrics that chains of layers support, also in C++."""
+
+LOSSES_OF_CLASSES = (nn.CrossEntropyLoss, nn.NLLLoss)
+"""Losses of torch for which the labels -1 and +1 are the classes 0 and 1."""
+
+CPU = torch.device("cpu")
 
 TRIED = 8
 """Limit on the samples of the batch with which a module is tried."""
@@ -112,6 +124,9 @@ class Learning(Problem):
         self._own_metrics = own_metrics
         self.loss_counts: dict[torch.device, Count | None] = {}
         """How a user's loss averages over training samples, once a fleet has found that out."""
+        self.origin: Origin | None = None
+        """The weights and libraries of the model, once a run has started."""
+        self._settled_on: torch.device | None = None
 
     @property
     def metrics(self) -> tuple[str, ...]:
@@ -120,12 +135,43 @@ class Learning(Problem):
 
     @functools.cached_property
     def dataset(self) -> Dataset:
-        found = load(self.data)
-        left_open = self.data.get("classes", False) is None and found.n_classes is not None
+        """The data, in the form that the loss and the model need."""
+        dataset = load(self.data)
+        left_open = self.data.get("classes", False) is None and dataset.n_classes is not None
         if self.loss["name"] == "mse" and left_open:
             with contextlib.suppress(UserError):  # texts stay classes for any loss
-                return load(Choice(self.data | {"classes": False}))
-        return found
+                dataset = load(Choice(self.data | {"classes": False}))
+        if self._loss_takes_classes():
+            dataset = signs_as_classes(dataset)
+        if lacks_channels(dataset) and not self._accepts(dataset):
+            images = with_channel(dataset)
+            return images if self._accepts(images) else dataset
+        return dataset
+
+    def _loss_takes_classes(self) -> bool:
+        if self.loss["name"] != NAME:
+            return bool(self.loss["name"] == "cross_entropy")
+        function = held("loss", self.loss["of"], self.loss["sha256"])
+        return isinstance(function, LOSSES_OF_CLASSES) or function in (F.cross_entropy, F.nll_loss)
+
+    def _accepts(self, dataset: Dataset) -> bool:
+        """Whether the model computes outputs for a few samples, whose inputs are one array."""
+        # a convolution would take as many samples as it has channels for one image
+        inputs, _ = Sets(dataset, self.loss["name"], CPU).take("train", torch.zeros(2).long())
+
+        def call() -> None:
+            model = self._built(dataset)
+            module = ChainModule(model) if isinstance(model, Chain) else model
+            with contextlib.suppress(UserError):  # a module that cannot be copied is a new one
+                module = copy_of(module, share_frozen=True)
+            device = next(module.parameters()).device
+            with torch.no_grad():
+                module.eval()(inputs.to(device))
+
+        with contextlib.suppress(Exception):  # the trial explains the failure
+            seeded(call, 0)
+            return True
+        return False
 
     @property
     def n_params(self) -> int:
@@ -137,8 +183,54 @@ class Learning(Problem):
         network = self.untried_network
         if isinstance(network, Chain):
             return network
-        _ = self._traced_footprint  # always before the trial, and before the module moves to a GPU
-        return self._settled(network)
+        traced = self._traced_footprint  # always before the module moves to a GPU
+        if not torch.cuda.is_available():
+            self._settle(network, CPU)
+        elif not traced or sum(p.numel() for p in network.module.parameters()) < LARGE:
+            self._examine(network)
+        return network
+
+    def network_on(self, device: torch.device) -> Chain | ModuleRows:
+        """Prepare the model for a fleet: a module is compared with plain torch on its device.
+
+        Args:
+            device: The device of the fleet.
+
+        Returns:
+            `network`, with the weights that the model loads now.
+
+        Raises:
+            UserError: If a module fails on the device, or cannot be trained as in plain torch.
+        """
+        self.refresh_origin()
+        network = self.network
+        if isinstance(network, ModuleRows) and device != self._settled_on:
+            self._settle(network, device)
+        return network
+
+    def refresh_origin(self) -> Origin:
+        """Read the model's weights again, and forget the built model if they have changed.
+
+        Returns:
+            The new `origin`. A module of `tb.from_module` has its weights in the run's id instead.
+        """
+        if self.model["name"] == NAME:
+            network = self.untried_network
+            libraries = libraries_of(network.module) if isinstance(network, ModuleRows) else {}
+            origin = Origin(libraries=libraries)
+        else:
+            origin = origin_of(lambda: self._built(self.dataset), self.origin)
+        if self.origin not in (None, origin):
+            for name in ("untried_network", "network", "footprint", "_traced_footprint"):
+                vars(self).pop(name, None)
+            self._settled_on = None
+        self.origin = origin
+        return origin
+
+    def model_origin(self) -> dict[str, Any]:
+        origin = self.origin or Origin()
+        facts = {"weights": origin.weights, "libraries": origin.libraries}
+        return {name: fact for name, fact in facts.items() if fact}
 
     @functools.cached_property
     def footprint(self) -> Footprint:
@@ -155,7 +247,7 @@ class Learning(Problem):
         """The costs of a sample in one forward pass; None if a copy of the module fails in it."""
         network = self.untried_network
         assert isinstance(network, ModuleRows)
-        samples = Sets(self.dataset, self.loss["name"], torch.device("cpu"))
+        samples = Sets(self.dataset, self.loss["name"], CPU)
         inputs, _ = samples.take("train", torch.arange(2) % len(self.dataset.train))
         with contextlib.suppress(Exception):
             return footprint_of(network.module, inputs)
@@ -164,23 +256,7 @@ class Learning(Problem):
     @functools.cached_property
     def untried_network(self) -> Chain | ModuleRows:
         """The model before its trial, which takes minutes for a large module. Estimates use it."""
-        data = self.dataset
-        shape = mapped(lambda array, _: tuple(array.shape[1:]), data.train.inputs)
-        n_outputs = data.n_classes
-        if n_outputs is None:  # one for each number to predict
-            n_outputs = math.prod(getattr(data.train.targets, "shape", ())[1:])
-
-        def make() -> Any:
-            try:
-                return MODELS.build(self.model, shape, n_outputs)
-            except UserError:
-                raise
-            except ValueError as error:  # raised by a model for images, if the data are not images
-                raise UserError(
-                    f"model '{self.model['name']}' does not accept the inputs of {data.name}, of "
-                    f"shape {shape}: choose another model"
-                ) from error
-
+        make = functools.partial(self._built, self.dataset)
         built = seeded(make, 0)
         if self._classifies_arrays():
             chain = built if isinstance(built, Chain) else recognised(make, self.input_shape)
@@ -192,6 +268,22 @@ class Learning(Problem):
             return ModuleRows(lambda: ChainModule(chain_of_layers))
         del built  # a large module is not held twice
         return ModuleRows(make)
+
+    def _built(self, data: Dataset) -> Any:
+        """Return a new model for these data."""
+        shape = mapped(lambda array, _: tuple(array.shape[1:]), data.train.inputs)
+        n_outputs = data.n_classes
+        if n_outputs is None:  # one for each number to predict
+            n_outputs = math.prod(getattr(data.train.targets, "shape", ())[1:])
+        try:
+            return MODELS.build(self.model, shape, n_outputs)
+        except UserError:
+            raise
+        except ValueError as error:  # raised by a model for images, if the data are not images
+            raise UserError(
+                f"model '{self.model['name']}' does not accept the inputs of {data.name}, of "
+                f"shape {shape}: choose another model"
+            ) from error
 
     def _classifies_arrays(self) -> bool:
         """Whether chains of layers support the loss, the metrics and the samples of the problem:
@@ -207,26 +299,44 @@ class Learning(Problem):
         shape = self.dataset.input_shape
         return shape if len(shape) == 3 else (*shape, 1, 1)
 
-    def _settled(self, network: ModuleRows) -> ModuleRows:
+    def _trial_batches(self, device: torch.device) -> tuple[Any, Any]:
+        """Return the inputs and targets of two small training batches, (2, batch, ..)."""
+        size = min(self.batch_size, TRIED)
+        ids = torch.arange(2 * size).view(2, size) % len(self.dataset.train)
+        batches = Sets(self.dataset, self.loss["name"], CPU).take("train", ids)
+        inputs, targets = (mapped(lambda tensor, _: tensor.to(device), tree) for tree in batches)
+        return inputs, targets
+
+    def _examine(self, network: ModuleRows) -> None:
+        """Report mistakes before the run's device is known: those that a GPU would show, too."""
+        try:
+            trial.examine(network, self.loss_of, *self._trial_batches(CPU), self._check_fit)
+        except UserError:
+            batches = self._trial_batches(torch.device("cuda"))
+            trial.examine(network, self.loss_of, *batches, self._check_fit)
+
+    def _settle(self, network: ModuleRows, device: torch.device) -> None:
         """Try a module on a few training samples, and warn if its rows are computed one by one."""
-        size, n = min(self.batch_size, TRIED), len(self.dataset.train)
-        samples = Sets(self.dataset, self.loss["name"], torch.device("cpu"))
-        trial = samples.take("train", torch.arange(2 * size).view(2, size) % n)
-        if reason := network.settle(self.loss_of, *trial, self._check_fit):
+        self._settled_on = None
+        batches = self._trial_batches(device)
+        if reason := trial.settle(network, self.loss_of, *batches, self._check_fit):
             warnings.warn(
                 "teleport_bench: computing the models of the nodes "
                 f"({type(network.module).__name__}) one after the other, which is slower: {reason}",
                 RuntimeWarning,
                 stacklevel=2,
             )
-        return network
+        if self.compile:
+            self._check_compile(network)
+        self._settled_on = device
 
     def _check_fit(self, outputs: Any, targets: Any) -> None:
         """Raise UserError if classes have no output, or if the loss or a metric does not fit the
         outputs of a module for a few samples."""
-        scores = isinstance(outputs, Tensor) and outputs.ndim > 1
+        logits = logits_of(outputs)
+        scores = isinstance(logits, Tensor) and logits.ndim > 1
         if self.loss["name"] == "cross_entropy" and self.has_classes and scores:
-            self._check_outputs(outputs.shape[1])
+            self._check_outputs(logits.shape[1])
         check_shapes(
             f"the loss {self.loss.get('of', self.loss['name'])}", self.loss_of, outputs, targets
         )
@@ -251,7 +361,10 @@ class Learning(Problem):
         own: dict[str, Measure] = {}
         if self._own_metrics is not None:
             own = held("metric", name, self._own_metrics)
-        return own[name] if name in own else measure(name)
+        chosen = own[name] if name in own else measure(name)
+        if of_this_package(chosen.function):
+            return chosen
+        return dataclasses.replace(chosen, function=adapted(chosen.function))
 
     @functools.cached_property
     def loss_of(self) -> Callable[[Any, Any], Tensor]:
@@ -259,9 +372,12 @@ class Learning(Problem):
         options = {key: value for key, value in self.loss.items() if key != "name"}
         own = self.loss["name"] == "given"  # a lookup in every call could not be compiled
         component = held("loss", **options) if own else LOSSES[self.loss["name"]].component
+        function = functools.partial(component, **options) if options and not own else component
+        if not of_this_package(component):
+            function = adapted(function)
 
         def loss_of(outputs: Any, targets: Any) -> Tensor:
-            loss: Tensor = component(outputs, targets, **({} if own else options))
+            loss: Tensor = function(outputs, targets)
             return loss.mean()
 
         return loss_of
@@ -271,9 +387,17 @@ class Learning(Problem):
             self.measure(name)  # raises where there is none of that name
         if self.augment != "none" and not self.dataset.has_images:
             raise UserError(f"augment = '{self.augment}' only works for images of uint8: remove it")
-        reason = self._not_compiled()  # raises if the model does not fit the samples
-        if self.compile and reason:
-            raise UserError(f"compile = true has no effect, since {reason}: remove it")
+        unshifted = self.loss["name"] != "next_token" and "perplexity" in self.measures
+        if unshifted and has_unshifted_labels(self.dataset.train):
+            warnings.warn(
+                "teleport_bench: the targets equal the inputs, so perplexity measures how well the "
+                'model copies them: use loss="next_token", which shifts them, or your own metric',
+                RuntimeWarning,
+                stacklevel=2,
+            )
+        network = self.network  # raises if the model does not fit the samples
+        if self.compile and isinstance(network, Chain):
+            self._check_compile(network)
         shard_size = self._shard_size(n_nodes)
         if self.labels.dtype.kind not in "iu" or self.partition.keys() & {"pieces", "weights"}:
             self.shards(0, n_nodes)  # raises where the partition does not fit the samples
@@ -284,16 +408,20 @@ class Learning(Problem):
                 'larger shards, or batches = "replacement"'
             )
 
-    def _not_compiled(self) -> str | None:
-        """Return the reason why `torch.compile` cannot compute the gradients of the model, or
-        None."""
-        if isinstance(self.network, Chain):
-            return "the layers of the model are built in"
-        if not self.network.at_once:
-            return "the models of the nodes are computed one after the other"
-        if self.network.recurrent:
-            return "torch does not compile recurrent layers"
-        return "the module draws random numbers" if self.network.draws else None
+    @staticmethod
+    def _check_compile(network: Chain | ModuleRows) -> None:
+        """Raise UserError if `torch.compile` cannot compute the gradients of the model."""
+        if isinstance(network, Chain):
+            reason = "the layers of the model are built in"
+        elif not network.at_once:
+            reason = "the models of the nodes are computed one after the other"
+        elif network.recurrent:
+            reason = "torch does not compile recurrent layers"
+        elif network.draws:
+            reason = "the module draws random numbers"
+        else:
+            return
+        raise UserError(f"compile = true has no effect, since {reason}: remove it")
 
     def _shard_size(self, n_nodes: int) -> int:
         return check_split(self.partition, len(self.dataset.train), n_nodes)

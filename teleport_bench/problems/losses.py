@@ -24,12 +24,11 @@ from teleport_bench.core.errors import UserError, first_line, nearest
 from teleport_bench.core.metrics import METRICS, Metric
 from teleport_bench.core.objects import Digest, held
 from teleport_bench.core.registry import LOSSES
+from teleport_bench.data.next_tokens import IGNORED as IGNORED
+from teleport_bench.problems.adapted import logits_of
 
 OF_CLASSES = (F.cross_entropy, F.nll_loss)
 """Functions that take the scores of classes, which are in the second dimension, and the classes."""
-
-IGNORED = -100
-"""The target that losses of classes leave out, as in torch: it marks padding."""
 
 CHOICES = (torch.take_along_dim, Tensor.take_along_dim)
 """Operations whose second argument is an index into the first."""
@@ -49,8 +48,8 @@ def check_shapes(name: str, function: Callable[..., Any], outputs: Any, targets:
         try:
             function(outputs, targets)
         except Exception as error:
-            if _fit(outputs, targets):
-                raise UserError(f"{name}: {_of_two_shapes(outputs, targets)}") from error
+            if _fit(logits := logits_of(outputs), targets):
+                raise UserError(f"{name}: {_of_two_shapes(logits, targets)}") from error
             said = first_line(error)
             with contextlib.suppress(Exception):
                 function(outputs, tree_map(Tensor.float, targets))
@@ -78,7 +77,12 @@ def _is_sum(function: Callable[..., Any], *batch: Any) -> bool:
 
 
 def _shapes(tree: Any) -> str:
-    return str(tree_map(lambda tensor: tuple(tensor.shape), tree))
+    """Describe the shapes of tensors; other parts are named by their types."""
+
+    def shape(leaf: Any) -> object:
+        return tuple(leaf.shape) if isinstance(leaf, Tensor) else type(leaf).__name__
+
+    return str(tree_map(shape, dict(tree) if isinstance(tree, dict) else tree))
 
 
 def _marked(tree: Any, side: str) -> Any:
@@ -245,6 +249,7 @@ def measure(name: str) -> Measure:
 @LOSSES.register("cross_entropy")
 def cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
     """Cross-entropy of class scores, (batch, classes) or (batch, classes, ..) as in torch."""
+    outputs = _scores(outputs)
     if targets.is_floating_point() and targets.shape != outputs.shape:
         raise UserError(
             "cross_entropy needs classes, but targets are quantities: use whole numbers (for a "
@@ -255,8 +260,11 @@ def cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
 
 @LOSSES.register("next_token")
 def next_token(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Cross-entropy of scores (batch, length, tokens) of the token that follows each place."""
-    return F.cross_entropy(outputs.flatten(0, -2), targets.flatten())
+    """Cross-entropy of scores (batch, length, tokens) of the token that follows each place.
+
+    Targets that equal the inputs, except for -100, are shifted by one place, as in transformers.
+    """
+    return F.cross_entropy(_scores(outputs).flatten(0, -2), targets.flatten())
 
 
 @LOSSES.register("mse")
@@ -277,6 +285,7 @@ def accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
     """Share of samples whose target class has the highest score. Scores of classes are in the last
     dimension, or in the second as in torch. If targets are probabilities, the most probable class
     counts. Targets of -100 are left out, as in the loss."""
+    outputs = _scores(outputs)
     if targets.is_floating_point():
         if outputs.shape != targets.shape or outputs.ndim < 2:
             raise UserError("accuracy needs classes, but targets are quantities: use 'mae'")
@@ -298,6 +307,17 @@ metric(better="lower", name="rmse", label="root mean squared error", final=torch
 metric(better="lower", name="perplexity", final=torch.exp)(next_token)
 
 
+def _scores(outputs: Any) -> Tensor:
+    """Return the tensor that a built-in function compares with targets, at least in float32."""
+    scores = logits_of(outputs)
+    if not isinstance(scores, Tensor):
+        raise UserError(
+            f"outputs are {_shapes(outputs)}, expected a tensor or an object with .logits: return "
+            "that from forward, or use your own function"
+        )
+    return scores.float() if scores.dtype in (torch.float16, torch.bfloat16) else scores
+
+
 def _check_scores(outputs: Tensor, dim: int) -> None:
     if outputs.ndim < 2 or outputs.shape[dim] == 1:
         raise UserError(
@@ -307,6 +327,7 @@ def _check_scores(outputs: Tensor, dim: int) -> None:
 
 def _alike(outputs: Tensor, targets: Tensor) -> Tensor:
     """Return outputs in the shape of the targets: (batch, 1) minus (batch,) would be a matrix."""
+    outputs = _scores(outputs)
     if outputs.numel() != targets.numel():
         raise UserError(
             f"outputs are {tuple(outputs.shape)} and targets {tuple(targets.shape)}, expected "

@@ -14,6 +14,7 @@ from torch.utils._pytree import tree_leaves
 
 from teleport_bench.core.seeds import BLOCK, by_step, generator
 from teleport_bench.data import Dataset
+from teleport_bench.data.next_tokens import has_unshifted_labels, with_next_tokens
 from teleport_bench.data.partition import Shards, shard_sizes
 from teleport_bench.data.samples import mapped
 from teleport_bench.native.random import Ids, batches
@@ -129,6 +130,7 @@ class Sets:
     ) -> None:
         self._loss, self._device, self._shape = loss, device, shape
         self._has_images = dataset.has_images
+        self._shifts = loss == "next_token" and has_unshifted_labels(dataset.train)
         self.scale, self.shift = (
             torch.from_numpy(each)[:, None, None].to(device) for each in normalisation(dataset)
         )
@@ -139,7 +141,7 @@ class Sets:
 
     def add(self, name: str, samples: Any) -> None:
         """Copy another set of samples to the device."""
-        inputs, targets = _pair(samples, self._loss, self._device)
+        inputs, targets = _pair(samples, self._loss, self._device, shift=self._shifts)
         if self._shape:
             inputs = inputs.reshape(-1, *self._shape).contiguous()
         self.pairs[name] = inputs, targets
@@ -184,11 +186,11 @@ class Sets:
             yield self.take("train", slice(first * step, None, n_batches * step))[0]
 
 
-def _pair(samples: Any, loss: str, device: torch.device) -> Pair:
+def _pair(samples: Any, loss: str, device: torch.device, *, shift: bool) -> Pair:
     """Move samples to a device. Without targets, these are the inputs, or the next tokens."""
     inputs, targets = samples.inputs, samples.targets
-    if targets is None and loss == "next_token":
-        inputs, targets = inputs[:, :-1], inputs[:, 1:]
+    if loss == "next_token":
+        inputs, targets = with_next_tokens(samples, shift=shift)
     elif targets is None:
         targets = inputs
 

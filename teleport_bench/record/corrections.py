@@ -23,6 +23,9 @@ more."""
 MANY_ROWS = 10_000
 """The number of rows from which a sum in float32 was off by about 1e-4 or more."""
 
+EARLIER_MODELS = ("logistic", "mlp", "lenet", "resnet20", "vgg11", "gpt")
+"""The built-in models before correction 2, none of which it affects."""
+
 
 class Correction(NamedTuple):
     """A correction of results.
@@ -143,6 +146,28 @@ def _has_periodic_graph(record: Record) -> bool:
     return len(shifts) > 1 and math.gcd(n, *(shift - shifts[0] for shift in shifts)) != 1
 
 
+def _trains_a_users_module(record: Record) -> bool:
+    """Whether torch computed a user's module. A record does not say which layers that had."""
+    model = record.spec["problem"].get("model")
+    if record.spec["problem"]["name"] not in ("classification", "supervised"):
+        return False
+    return model["name"] not in EARLIER_MODELS and record.made.engine != "compiled"
+
+
+def _may_predict_its_inputs(record: Record) -> bool:
+    """Whether a user's data may have labels that equal the inputs of a language model."""
+    problem = record.spec["problem"]
+    is_language = problem["name"] == "supervised" and problem["loss"]["name"] == "next_token"
+    return is_language and problem["data"]["name"] not in ("text", "kjv")
+
+
+def _replays_a_component_of_the_user(record: Record) -> bool:
+    """Whether CUDA graphs held a component that may have depended on more than tensors."""
+    settings = record.spec["algorithm"], record.spec.get("optimizer", {}), record.spec["problem"]
+    is_given = any(setting.get("name") == "given" for setting in settings)
+    return record.made.engine == "graph" and (is_given or bool(record.made.code.get("plugins")))
+
+
 CORRECTIONS = (
     Correction(1, "the metrics included the models of Byzantine nodes", _counts_byzantine_models),
     Correction(1, "AdamW treated nodes of unequal weights differently", _weights_adamw_wrongly),
@@ -164,6 +189,18 @@ CORRECTIONS = (
     ),
     Correction(1, "the last clients of a text were never trained on", _holds_out_whole_clients),
     Correction(1, "equi_static kept a periodic graph, which hardly mixes", _has_periodic_graph),
+    Correction(
+        2,
+        "a module was trained wrongly if it had activation checkpointing, gradient hooks, or a "
+        "BatchNorm that trains in evaluation mode",
+        _trains_a_users_module,
+    ),
+    Correction(2, "next_token did not shift labels that equal the inputs", _may_predict_its_inputs),
+    Correction(
+        2,
+        "CUDA graphs froze the random numbers and counters of plugins",
+        _replays_a_component_of_the_user,
+    ),
 )
 
 LATEST = max(correction.number for correction in CORRECTIONS)

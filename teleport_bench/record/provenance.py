@@ -84,7 +84,7 @@ def loaded() -> str:
     files = set()
     for name, module in list(sys.modules.items()):
         file = str(getattr(module, "__file__", None))
-        is_code = isinstance(module, ModuleType) and file.endswith((".py", ".so"))
+        is_code = isinstance(module, ModuleType) and file.endswith((".py", ".so", ".pyd"))
         if is_code and (name.partition(".")[0] in offered or is_own(module)):
             files.add(Path(file))
     return _digest(files)
@@ -120,7 +120,7 @@ def _git(root: Path, *arguments: str) -> str:
         env=environment | {"LC_ALL": "C"},
         stdin=subprocess.DEVNULL,
         capture_output=True,
-        text=True,
+        encoding="utf-8",
         errors="replace",
         check=True,
         timeout=GIT_TIMEOUT,

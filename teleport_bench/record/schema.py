@@ -80,7 +80,8 @@ class Code(TypedDict, total=False):
 
     sources: a hash of the package's files, C++ included. plugins: the version of each plugin that
     the run used. corrections: the number of the last correction of results that the code had; see
-    `record.corrections`.
+    `record.corrections`. weights: a digest of the weights that a registered model loaded.
+    libraries: the version of each package, except torch, that layers of the model come from.
     """
 
     version: str | None
@@ -89,6 +90,8 @@ class Code(TypedDict, total=False):
     sources: str
     plugins: dict[str, str]
     corrections: int
+    weights: str
+    libraries: dict[str, str]
 
 
 @with_config(ConfigDict(extra="allow"))

@@ -30,6 +30,7 @@ from teleport_bench.models import Chain
 from teleport_bench.models.module import ModuleRows
 from teleport_bench.models.recognised import recognised
 from teleport_bench.models.seeding import seeded
+from teleport_bench.models.trial import settle
 from teleport_bench.problems.losses import MEASURES, check_shapes
 from teleport_bench.record import Record
 from teleport_bench.spec.run import build_problem
@@ -272,7 +273,7 @@ def test_nodes_draw_the_same_numbers_together_and_separately(name: str) -> None:
 
     rows = ModuleRows(lambda: Random(6, 2))
     inputs, targets = (torch.from_numpy(each).view(5, 8, *each.shape[1:]) for each in TRAIN)
-    assert rows.settle(F.cross_entropy, inputs[:2], targets[:2]) is None
+    assert settle(rows, F.cross_entropy, inputs[:2], targets[:2]) is None
     assert rows.draws
     x = torch.from_numpy(np.stack([rows.init(generator(i, "init")) for i in range(5)]))
     together = rows.gradients(F.cross_entropy, x, inputs, targets, range(5))

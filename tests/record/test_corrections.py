@@ -164,4 +164,7 @@ def test_a_users_loss_and_padded_sequences_are_marked():
     for options in ({"loss": "next_token"}, {"loss": lambda scores, _: scores.square().mean()}):
         data = (tokens, tokens)
         record = stored(nodes=2, problem=tb.from_module(nn.Embedding(3, 3), data, data, **options))
-        assert ["over batches" in text for text in faults_of(record, record.id)] == [True]
+        faults = " ".join(faults_of(record, record.id))
+        assert "over batches" in faults
+        assert "activation checkpointing" in faults
+        assert ("did not shift" in faults) == (options["loss"] == "next_token")

@@ -1,0 +1,111 @@
+"""Other conventions for labels and images, converted to ours."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import numpy as np
+
+from teleport_bench.data.dataset import PARTS, Dataset, Split
+from teleport_bench.data.samples import Samples
+
+LABELS = ("labels", "label")
+"""The names that transformers gives to targets, the preferred one first."""
+
+
+def split_labels(columns: Any) -> Any:
+    """Take the targets out of a dict that has them among its inputs.
+
+    Args:
+        columns: Any data.
+
+    Returns:
+        (inputs, targets) if they are a dict with a key of `LABELS`, else the data themselves.
+    """
+    if not isinstance(columns, Mapping) or len(columns) < 2:
+        return columns
+    for name in LABELS:
+        if name in columns:
+            return {key: value for key, value in columns.items() if key != name}, columns[name]
+    return columns
+
+
+def are_signs(targets: Iterable[Any]) -> bool:
+    """Tell whether labels are -1 and +1.
+
+    Args:
+        targets: The targets of each set.
+
+    Returns:
+        True if each sample has one of the two, and -1 occurs.
+    """
+    arrays = list(targets)
+    if not all(isinstance(array, np.ndarray) and array.ndim == 1 for array in arrays):
+        return False
+    return any(-1 in array for array in arrays) and all((abs(a) == 1).all() for a in arrays)
+
+
+def signs_as_classes(dataset: Dataset[Any]) -> Dataset[Any]:
+    """Turn the labels -1 and +1 into the classes 0 and 1.
+
+    Args:
+        dataset: Any data set.
+
+    Returns:
+        The converted data set, or the same one if it has other targets.
+    """
+    if not are_signs(getattr(dataset, part).targets for part in PARTS):
+        return dataset
+
+    def converted(samples: Samples) -> Samples:
+        return Samples.of_own(samples.inputs, (samples.targets > 0).astype(np.int64))
+
+    return _as_pixels(_changed(dataset, converted, n_classes=2))
+
+
+def lacks_channels(dataset: Dataset[Any]) -> bool:
+    """Tell whether samples may be images of shape (height, width), each with one target.
+
+    Args:
+        dataset: Any data set.
+
+    Returns:
+        True if they have this shape. They may also be sequences of vectors.
+    """
+    inputs, targets = dataset.train.inputs, dataset.train.targets
+    one_target = isinstance(targets, np.ndarray) and targets.ndim == 1
+    return one_target and isinstance(inputs, np.ndarray) and inputs.ndim == 3
+
+
+def with_channel(dataset: Dataset[Any]) -> Dataset[Any]:
+    """Give images one channel.
+
+    Args:
+        dataset: A data set that `lacks_channels`.
+
+    Returns:
+        Images (N, 1, height, width). Integers from 0 to 255 are pixels, and are normalised.
+    """
+    return _as_pixels(_changed(dataset, lambda s: Samples.of_own(s.inputs[:, None], s.targets)))
+
+
+def _as_pixels(dataset: Dataset[Any]) -> Dataset[Any]:
+    """Return a data set of `Split`s if samples are images of bytes with a class each."""
+    for part in PARTS:
+        inputs = getattr(dataset, part).inputs
+        is_integer = isinstance(inputs, np.ndarray) and inputs.dtype.kind in "iu"
+        if not is_integer or inputs.ndim != 4 or inputs.min() < 0 or inputs.max() > 255:
+            return dataset
+    if dataset.n_classes is None:
+        return dataset
+    return _changed(dataset, lambda s: Split.of_own(s.inputs.astype(np.uint8), s.targets))
+
+
+def _changed(
+    dataset: Dataset[Any], change: Callable[[Samples], Samples], **fields: Any
+) -> Dataset[Any]:
+    """Apply a function to the three sets."""
+    parts = {part: change(getattr(dataset, part)) for part in PARTS}
+    return dataclasses.replace(dataset, **parts, **fields)

@@ -1,0 +1,75 @@
+"""The targets of a language model: at each place, the token that follows."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from teleport_bench.core.errors import UserError
+from teleport_bench.data.samples import Samples, Tree, leaves, outline
+
+IGNORED = -100
+"""The target that losses of classes leave out, as in torch: it marks padding."""
+
+
+def has_unshifted_labels(samples: Samples) -> bool:
+    """Tell whether targets follow the convention of transformers, whose models shift them.
+
+    Args:
+        samples: A training set.
+
+    Returns:
+        True if every target equals the input token at its own place, or is -100.
+    """
+    labels = samples.targets
+    if not _is_tokens(labels):
+        return False
+    inputs = samples.inputs
+    if isinstance(inputs, dict):  # the labels of an encoder with a decoder belong to the latter
+        inputs = inputs.get("decoder_input_ids", inputs.get("input_ids", inputs))
+    candidates = (t for _, t in leaves(inputs) if _is_tokens(t) and t.shape == labels.shape)
+    return any(((tokens == labels) | (labels == IGNORED)).all() for tokens in candidates)
+
+
+def with_next_tokens(samples: Samples, *, shift: bool) -> tuple[Tree, Tree]:
+    """Pair inputs with the tokens to predict.
+
+    Args:
+        samples: Sequences of tokens, or a dict with `input_ids`, with or without targets.
+        shift: The result of `has_unshifted_labels` for the training set.
+
+    Returns:
+        Inputs and targets. Without targets, they are made of the inputs, without the places that
+        an `attention_mask` hides.
+
+    Raises:
+        UserError: If there are no targets, and the inputs are not such sequences.
+    """
+    inputs, targets = samples.inputs, samples.targets
+    if targets is not None:
+        return inputs, _shifted(targets) if shift else targets
+    if isinstance(inputs, np.ndarray) and inputs.ndim > 1:
+        return inputs[:, :-1], inputs[:, 1:]
+    if not isinstance(inputs, dict) or not _is_tokens(inputs.get("input_ids")):
+        raise UserError(
+            f"next_token finds no tokens to predict in {outline(samples)}: pass integers (N, "
+            "length), a dict with input_ids, or targets"
+        )
+    labels = inputs["input_ids"].astype(np.int64)
+    mask = inputs.get("attention_mask")
+    if isinstance(mask, np.ndarray) and mask.shape == labels.shape:
+        labels[mask == 0] = IGNORED
+    return inputs, _shifted(labels)
+
+
+def _is_tokens(value: Any) -> bool:
+    return isinstance(value, np.ndarray) and value.ndim == 2 and value.dtype.kind in "iu"
+
+
+def _shifted(labels: NDArray[np.integer]) -> NDArray[np.int64]:
+    """Move labels one place to the left. The inputs stay whole, since any of them may be a mask."""
+    targets = np.full(labels.shape, IGNORED, np.int64)
+    targets[:, :-1] = labels[:, 1:]
+    return targets

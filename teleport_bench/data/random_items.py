@@ -1,0 +1,55 @@
+"""A warning for data sets of torch whose items are random, since they are only read once."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+
+from teleport_bench.data.samples import leaves
+from teleport_bench.models.seeding import generator_states, seeding_all
+
+READ_AGAIN = 32
+"""Number of items that are read a second time."""
+
+
+def warn_if_random(name: str, read: Callable[[int], Any], items: Sequence[Any]) -> None:
+    """Read some items again, and warn if that draws random numbers or gives other values.
+
+    Args:
+        name: The name of the data set's class.
+        read: Returns the item with an index.
+        items: All items, as they were read first.
+    """
+    cpu = torch.device("cpu")
+    indices = range(0, len(items), -(-len(items) // READ_AGAIN))
+    with seeding_all(cpu, 0):  # which leaves the user's generators as the first reading left them
+        before = generator_states(cpu)
+        repeats = all(_equal(read(index), items[index]) for index in indices)
+        if repeats and generator_states(cpu) == before:
+            return
+    warnings.warn(
+        f"teleport_bench: the items of {name} are random, but each is read only once, so every "
+        "sample keeps one view for the whole run, and each call makes a new data set. For fresh "
+        'views, remove the random transforms, and use augment="crop_flip" (for images of uint8 or '
+        "Pillow), or draw them in the module's forward if self.training",
+        RuntimeWarning,
+        stacklevel=2,
+    )
+
+
+def _equal(first: Any, second: Any) -> bool:
+    """Whether two items have the same values."""
+    one, other = ([_values(leaf) for _, leaf in leaves(item)] for item in (first, second))
+    return one == other
+
+
+def _values(leaf: Any) -> object:
+    """Return a part of an item in a form that `==` compares as a whole."""
+    if isinstance(leaf, torch.Tensor):
+        return leaf.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
+    array = np.asarray(leaf)
+    return None if array.dtype.hasobject else array.tobytes()

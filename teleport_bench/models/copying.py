@@ -1,0 +1,165 @@
+"""Copies of a user's module, which a run may change."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import itertools
+from collections.abc import Iterator
+from types import CellType, FunctionType
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from teleport_bench.core.errors import UserError, first_line
+from teleport_bench.core.parameter_hooks import hooks_of, register_hooks
+
+
+def copy_of(module: nn.Module, *, share_frozen: bool = False) -> nn.Module:
+    """Copy a module with what `copy.deepcopy` loses or refuses.
+
+    Parameters keep their hooks. Hooks and other functions that refer to parts of the module refer
+    to the parts of the copy. Tensors that were computed from parameters, as by pruning, are
+    detached.
+
+    Args:
+        module: Any module.
+        share_frozen: Whether frozen parameters use the memory of the original.
+
+    Returns:
+        The copy, on the same device.
+
+    Raises:
+        UserError: If an attribute cannot be copied.
+    """
+    copies: dict[int, Any] = {}
+    for parameter in module.parameters():
+        if share_frozen and type(parameter) is nn.Parameter and not parameter.requires_grad:
+            shared = nn.Parameter(parameter.data, requires_grad=False)
+            copies[id(parameter)] = shared
+    for _, _, tensor in _tensor_attributes(module):
+        if not tensor.is_leaf:
+            copies[id(tensor)] = tensor.detach().clone()
+    parts = {id(part) for part in (*module.modules(), *_tensors(module))}
+    functions = [function for function in _functions(module) if _refers_to(function, parts)]
+    for function in functions:  # before the module, which contains them
+        copies[id(function)] = _with_new_cells(function, parts)
+    try:
+        result = copy.deepcopy(module, copies)
+    except Exception as error:  # a class may raise any error when it is copied
+        raise UserError(
+            f"the module {type(module).__name__} cannot be copied ({first_line(error)}): pass a "
+            "function that creates a new module, with new layers"
+        ) from error
+    for function in functions:
+        _redirect(copies[id(function)], {part: copies[part] for part in parts & copies.keys()})
+    for original, parameter in zip(module.parameters(), result.parameters(), strict=True):
+        if hooks := hooks_of(original):
+            register_hooks(parameter, copy.deepcopy(hooks, copies))
+    return result
+
+
+def unshared(module: nn.Module, other: nn.Module) -> nn.Module:
+    """Separate a module from the objects that outlive the call which made it.
+
+    Args:
+        module: The result of a user's function.
+        other: The result of another call. What both have belongs to the user, such as a backbone.
+
+    Returns:
+        A copy if they have layers or tensors in common, otherwise the module, with new memory for
+        the tensors whose memory they have in common.
+    """
+    parts = {id(part) for part in (*other.modules(), *_tensors(other))}
+    if any(id(part) in parts for part in (*module.modules(), *_tensors(module))):
+        return copy_of(module)
+    addresses = {_address(tensor) for tensor in _tensors(other)} - {0}
+    for tensor in _tensors(module):
+        if _address(tensor) in addresses:
+            tensor.data = tensor.data.clone()
+    return module
+
+
+def move(module: nn.Module, device: torch.device) -> None:
+    """Move a module to a device, including tensors that are plain attributes of its layers.
+
+    Args:
+        module: The module, which is changed.
+        device: The device.
+    """
+    module.to(device)
+    target = torch.empty(0, device=device).device  # with its index
+    for layer, name, tensor in list(_tensor_attributes(module)):
+        if tensor.device != target:
+            vars(layer)[name] = tensor.detach().to(target)
+
+
+def _tensors(module: nn.Module) -> Iterator[Tensor]:
+    return itertools.chain(module.parameters(), module.buffers())
+
+
+def _address(tensor: Tensor) -> int:
+    """Return the address of a tensor's memory, or 0 if it has none, as a sparse one."""
+    with contextlib.suppress(RuntimeError):
+        return tensor.untyped_storage().data_ptr()
+    return 0
+
+
+def _tensor_attributes(module: nn.Module) -> Iterator[tuple[nn.Module, str, Tensor]]:
+    """Yield the tensors that are neither parameters nor buffers, after their layers and names."""
+    for layer in module.modules():
+        for name, value in vars(layer).items():
+            if type(value) is Tensor:
+                yield layer, name, value
+
+
+def _functions(module: nn.Module) -> set[FunctionType]:
+    """Return the functions among the attributes and hooks of a module's layers and parameters."""
+    values: list[Any] = [hooks_of(parameter) for parameter in module.parameters()]
+    values += [vars(layer) for layer in module.modules()]
+    for _ in range(2):  # hooks are in dicts or lists inside of these
+        members = (value.values() if isinstance(value, dict) else [value] for value in values)
+        values = list(itertools.chain.from_iterable(members))
+    values += [member for value in values if isinstance(value, list) for member in value]
+    return {value for value in values if isinstance(value, FunctionType)}
+
+
+def _content(cell: CellType) -> Any:
+    """Return the value of a closure's variable, or None if it has not been assigned."""
+    with contextlib.suppress(ValueError):
+        return cell.cell_contents
+    return None
+
+
+def _refers_to(function: FunctionType, parts: set[int]) -> bool:
+    """Whether a function's closure, defaults or global variables have one of these objects."""
+    variables = [function.__globals__.get(name) for name in function.__code__.co_names]
+    variables += map(_content, function.__closure__ or ())
+    variables += function.__defaults__ or ()
+    return any(id(value) in parts for value in variables)
+
+
+def _with_new_cells(function: FunctionType, parts: set[int]) -> FunctionType:
+    """Copy a function, so that its references to these objects can be changed."""
+    cells = tuple(
+        CellType(cell.cell_contents) if id(_content(cell)) in parts else cell
+        for cell in function.__closure__ or ()
+    )
+    variables = dict(function.__globals__)
+    result = FunctionType(function.__code__, variables, None, function.__defaults__, cells)
+    result.__kwdefaults__ = function.__kwdefaults__
+    vars(result).update(vars(function))
+    return result
+
+
+def _redirect(function: FunctionType, copies: dict[int, Any]) -> None:
+    """Replace the objects to which a function refers by their copies."""
+    for cell in function.__closure__ or ():
+        if id(_content(cell)) in copies:
+            cell.cell_contents = copies[id(cell.cell_contents)]
+    for name in function.__code__.co_names:
+        if id(function.__globals__.get(name)) in copies:
+            function.__globals__[name] = copies[id(function.__globals__[name])]
+    if function.__defaults__:
+        function.__defaults__ = tuple(copies.get(id(d), d) for d in function.__defaults__)

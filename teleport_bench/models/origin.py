@@ -1,0 +1,89 @@
+"""What a module depends on besides its settings: the weights that it loads, and libraries."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from importlib.metadata import PackageNotFoundError, version
+from typing import Any
+
+from torch import Tensor, nn
+
+from teleport_bench.core.objects import DIGITS, digest_of, is_own
+from teleport_bench.models.seeding import seeded
+
+RECORDED = {"torch", "teleport_bench"}
+"""Packages whose versions every record has."""
+
+
+@dataclass(frozen=True)
+class Origin:
+    """The origin of a model."""
+
+    weights: str | None = None
+    """A digest of the tensors that do not depend on the seed; None if there are none. Processors
+    round random initial values differently, so these are left out."""
+    libraries: dict[str, str] = field(default_factory=dict)
+    """The version of each package that defines some of its layers."""
+    tensors: dict[str, str | None] = field(default_factory=dict, compare=False, repr=False)
+    """The digest of each tensor for the seed 0, which shows quickly that nothing has changed."""
+
+
+def origin_of(make: Callable[[], Any], earlier: Origin | None = None) -> Origin:
+    """Build a model, and find its origin.
+
+    Args:
+        make: Returns a new module or chain of layers.
+        earlier: An earlier result for the same function, which saves time if it still holds.
+
+    Returns:
+        The origin; an empty one for a chain.
+    """
+    module = seeded(make, 0)
+    if not isinstance(module, nn.Module):
+        return Origin()
+    libraries, tensors = libraries_of(module), _digests(module)
+    del module  # a large module is not held twice
+    if earlier and earlier.tensors == tensors:
+        return earlier
+    others = _digests(seeded(make, 1))
+    loaded = [[name, digest] for name, digest in tensors.items() if others.get(name) == digest]
+    weights = str(digest_of(loaded))[:DIGITS] if loaded else None
+    return Origin(weights, libraries, tensors)
+
+
+def libraries_of(module: nn.Module) -> dict[str, str]:
+    """Find the installed packages that a module's layers come from, except torch.
+
+    Args:
+        module: Any module.
+
+    Returns:
+        The version of each, by the name under which it is imported.
+    """
+    kinds = {kind for layer in module.modules() for kind in type(layer).__mro__}
+    names = {kind.__module__.partition(".")[0] for kind in kinds}
+    versions = {name: _version(name) for name in sorted(names - RECORDED - sys.stdlib_module_names)}
+    return {name: text for name, text in versions.items() if text}
+
+
+def _digests(module: nn.Module) -> dict[str, str | None]:
+    """Return the digest of each tensor of a module's state; a tied one is there once."""
+    state = nn.Module.state_dict(module, keep_vars=True)
+    names = {id(value): name for name, value in state.items() if isinstance(value, Tensor)}
+    return {name: digest_of(state[name].detach()) for name in names.values()}
+
+
+@functools.cache
+def _version(name: str) -> str | None:
+    """Return the version of an imported package; None for the user's own code."""
+    package = sys.modules.get(name)
+    if package is None or is_own(package):
+        return None
+    with contextlib.suppress(PackageNotFoundError, ValueError):
+        return version(name)
+    text = getattr(package, "__version__", None)  # it is installed under another name
+    return None if text is None else str(text)

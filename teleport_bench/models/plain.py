@@ -1,0 +1,155 @@
+"""A module as a plain loop of torch uses it: with one set of parameters at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_map
+
+from teleport_bench.core.objects import is_frozen_norm
+
+Tree = Any
+"""A tensor, or a dict, tuple or list of trees."""
+
+Head = Callable[[Any, Tree], Tensor]
+"""Computes metrics from a module's outputs and the targets."""
+
+
+def trained(module: nn.Module) -> dict[str, nn.Parameter]:
+    """Return the parameters that require gradients, tied ones only once."""
+    return {name: p for name, p in module.named_parameters() if p.requires_grad}
+
+
+def arguments(inputs: Tree) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the arguments of a module's call: a dict of inputs goes by keyword, and a tuple or
+    list by position."""
+    if isinstance(inputs, dict):
+        return (), inputs
+    return (tuple(inputs) if isinstance(inputs, tuple | list) else (inputs,)), {}
+
+
+def without_caches(outputs: Any) -> Any:
+    """Drop what is no tensor from the outputs of a model of transformers, such as its cache.
+
+    Args:
+        outputs: The outputs of any module.
+
+    Returns:
+        Outputs of the same type; those of other modules are unchanged.
+    """
+    if isinstance(outputs, dict) and hasattr(outputs, "to_tuple"):
+        return tree_map(lambda leaf: leaf if isinstance(leaf, Tensor) else None, outputs)
+    return outputs
+
+
+class PlainModule:
+    """Copies a row of parameters into a module, calls it, and calls `backward`.
+
+    Hooks, activation checkpointing and whatever else torch supports therefore work.
+
+    Args:
+        module: The module, which this object changes.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self.module = module
+        self.uses_other_leaves = False
+        """Whether the loss depends on further tensors that require gradients. They are the user's,
+        so `backward` must not give them any."""
+        self._parameters: list[Tensor] = list(trained(module).values())
+        self._sizes = [parameter.numel() for parameter in self._parameters]
+        self._frozen_norms = [layer for layer in module.modules() if is_frozen_norm(layer)]
+        self._recurrent = [layer for layer in module.modules() if isinstance(layer, nn.RNNBase)]
+        self._training: bool | None = None
+
+    def set_mode(self, *, training: bool) -> None:
+        """Call the module's `train`, but keep a BatchNorm that came frozen in evaluation mode.
+
+        Args:
+            training: False for evaluation mode.
+        """
+        if training != self._training:
+            self.module.train(training)
+            for norm in self._frozen_norms:
+                norm.eval()
+            self._training = training
+
+    def load(self, row: Tensor, buffers: Mapping[str, Tensor], *, training: bool) -> None:
+        """Prepare the module for calls with these values.
+
+        Args:
+            row: The trained parameters, (P,).
+            buffers: Values of some buffers, by name.
+            training: False for evaluation mode.
+        """
+        # parameters only change in training mode: `eval` may merge them, or begin a cache
+        self.set_mode(training=True)
+        with torch.no_grad():
+            torch._foreach_copy_(self._parameters, self._views(row))
+            for name, value in buffers.items():
+                self.module.get_buffer(name).copy_(value)
+        self.set_mode(training=training)
+
+    def store(self, row: Tensor) -> None:
+        """Copy the parameters back, since a module may clamp or mask them in place.
+
+        Args:
+            row: Receives the trained parameters, (P,).
+        """
+        with torch.no_grad():
+            torch._foreach_copy_(self._views(row), self._parameters)
+
+    def __call__(self, inputs: Tree) -> Any:
+        """Return the module's outputs for a batch."""
+        args, named = arguments(inputs)
+        return without_caches(self.module(*args, **named))
+
+    def differentiate(self, loss: Head, inputs: Tree, targets: Tree, gradient: Tensor) -> Tensor:
+        """Compute `loss(module(inputs), targets).backward()`.
+
+        Args:
+            loss: The loss function.
+            inputs: A batch.
+            targets: Its targets.
+            gradient: Receives the gradient, (P,), which is 0 for unused parameters.
+
+        Returns:
+            The value of the loss.
+        """
+        try:
+            with self._differentiable():
+                value = loss(self(inputs), targets)
+                # reentrant checkpointing refuses `inputs`, so they are only named if necessary
+                leaves = self._parameters if self.uses_other_leaves else None
+                torch.autograd.backward(value, inputs=leaves)
+            for part, parameter in zip(self._views(gradient), self._parameters, strict=True):
+                if parameter.grad is None:
+                    part.zero_()
+                else:
+                    part.copy_(parameter.grad.detach().to_dense())
+        finally:
+            for parameter in self._parameters:
+                parameter.grad = None
+        return value.detach()
+
+    def _views(self, row: Tensor) -> list[Tensor]:
+        """Cut a row into tensors with the shapes of the parameters."""
+        parts: Sequence[Tensor] = torch.split(row, self._sizes)
+        return [part.view(p.shape) for part, p in zip(parts, self._parameters, strict=True)]
+
+    @contextmanager
+    def _differentiable(self) -> Iterator[None]:
+        """Do without cuDNN if a recurrent layer is in evaluation mode, which has no gradient."""
+        enabled = torch.backends.cudnn.enabled
+        if all(layer.training for layer in self._recurrent):
+            yield
+            return
+        torch.backends.cudnn.enabled = False
+        try:
+            yield
+        finally:
+            torch.backends.cudnn.enabled = enabled

@@ -1,0 +1,372 @@
+"""The trial of a module before it trains, which compares our ways to compute it with torch's."""
+
+from __future__ import annotations
+
+import math
+import operator
+import traceback
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.utils._pytree import tree_leaves, tree_map
+
+from teleport_bench.core.errors import UserError, first_line
+from teleport_bench.core.parameter_hooks import hooks_of
+from teleport_bench.models.batching import RECURRENT, Function, Replacing, forms_for
+from teleport_bench.models.comparison import coarseness, first_difference, moved
+from teleport_bench.models.module import ModuleRows, outline
+from teleport_bench.models.plain import Head, Tree, trained
+from teleport_bench.models.seeding import generator_states, seeding_all
+
+Check = Callable[[Any, Tree], None]
+"""Raises UserError for outputs that do not fit the targets."""
+
+SEEDS = (0, 1)
+"""The seeds of the two rows of a trial."""
+
+
+def examine(
+    network: ModuleRows, loss: Head, inputs: Tree, targets: Tree, check: Check | None = None
+) -> set[Function]:
+    """Move a module to the device of some samples, call it, and note its sizes and habits.
+
+    Args:
+        network: The module.
+        loss: The loss function.
+        inputs: Two batches, (2, batch, ..).
+        targets: Their targets.
+        check: Checks the outputs.
+
+    Returns:
+        The functions of torch that the module calls.
+
+    Raises:
+        UserError: If the module or the loss fails on the samples, or if a buffer changes in
+            training that no evaluation could reproduce.
+    """
+    device = tree_leaves(inputs)[0].device
+    network.prepare(device)
+    batch = tree_map(operator.itemgetter(0), (inputs, targets))
+    network.plain.set_mode(training=True)
+    buffers = {name: buffer.clone() for name, buffer in network.module.named_buffers()}
+    with seeding_all(device, 0):
+        before = generator_states(device)
+        with _explained(network, inputs, targets):
+            try:
+                called = _call_once(network, loss, *batch, check)
+            except RuntimeError as error:
+                if not _widen_frozen(network.module, error):
+                    raise
+                called = _call_once(network, loss, *batch, check)
+        _refuse_changed_buffers(network.module, buffers)
+        _measure_outputs(network, inputs)
+        after = generator_states(device)
+    used = {name for name in before if before[name] != after[name]}
+    network.draws = bool(used)
+    network.draws_on_host = bool(used - {device.type})
+    network.recurrent = bool(called & RECURRENT)
+    return called
+
+
+def settle(
+    network: ModuleRows, loss: Head, inputs: Tree, targets: Tree, check: Check | None = None
+) -> str | None:
+    """Choose the fastest way to compute a module that agrees with plain torch on a device.
+
+    The reference is `loss(module(x), y).backward()` on a separate module, at parameters that have
+    moved, and its loss in evaluation mode.
+
+    Args:
+        network: The module, whose rows are computed that way from now on.
+        loss: The loss function.
+        inputs: Two batches, (2, batch, ..), on the device of the run.
+        targets: Their targets.
+        check: Checks the outputs.
+
+    Returns:
+        Why rows are computed one after the other, with a remedy; None if they are computed at once.
+
+    Raises:
+        UserError: As `examine` does, and if no way agrees with plain torch.
+    """
+    called = examine(network, loss, inputs, targets, check)
+    x = moved(network.initial.to(tree_leaves(inputs)[0].device).expand(len(SEEDS), -1))
+    trial = _Trial(network, loss, x, inputs, targets)
+    network.at_once = False
+    with _explained(network, inputs, targets):
+        expected = trial.of_plain_torch()
+        difference = trial.difference(expected, rows=1)
+    if difference:
+        raise UserError(
+            f"the module {type(network.module).__name__} does not repeat its results: {difference} "
+            "differs between two calls with the same parameters, samples and seed, so nodes and "
+            "evaluations would influence each other. Remove what forward keeps from earlier calls, "
+            "such as counters, hidden states and its own generators"
+        )
+    if reason := _needs_plain_calls(network, called):
+        return reason
+    if network.draws and F.scaled_dot_product_attention in called and x.is_cuda:
+        with sdpa_kernel(SDPBackend.MATH):  # the fused kernels draw other masks for dropout
+            expected = trial.of_network(len(x))
+    return _try_vmap(trial, expected, called)
+
+
+class _Results(NamedTuple):
+    """What a way to compute a module gives for each row."""
+
+    losses: Tensor
+    """(rows,), in training mode."""
+    gradients: Tensor
+    """(rows, P)"""
+    evaluated: Tensor | None
+    """(rows,): the loss on the first batch in evaluation mode; None if the module fails in it."""
+
+
+@dataclass(frozen=True)
+class _Trial:
+    """Two rows of parameters with a batch each."""
+
+    network: ModuleRows
+    loss: Head
+    x: Tensor
+    inputs: Tree
+    targets: Tree
+
+    def batch(self, row: int | slice) -> tuple[Tree, Tree]:
+        """Return the inputs and targets of some rows."""
+        inputs, targets = tree_map(operator.itemgetter(row), (self.inputs, self.targets))
+        return inputs, targets
+
+    def of_plain_torch(self) -> _Results:
+        """Compute the reference on a separate module, which has never been called."""
+        device = self.x.device
+        twin = self.network.twin(device)
+        losses, gradients = [], torch.empty_like(self.x)
+        for row, seed in enumerate(SEEDS):
+            twin.load(self.x[row], {}, training=True)
+            with seeding_all(device, seed):
+                losses.append(twin.differentiate(self.loss, *self.batch(row), gradients[row]))
+        inputs, targets = self.batch(0)
+        evaluated = []
+        with suppress(Exception), torch.no_grad():  # an evaluation reports what fails here
+            for parameters in self.x:
+                twin.load(parameters, self.network.present_statistics(), training=False)
+                with seeding_all(device, 0):
+                    evaluated.append(self.loss(twin(inputs), targets))
+        twin.set_mode(training=True)  # `eval` may have merged an adapter into the frozen weights
+        complete = len(evaluated) == len(self.x)
+        return _Results(
+            torch.stack(losses), gradients, torch.stack(evaluated) if complete else None
+        )
+
+    def of_network(self, rows: int, *, evaluate: bool = True) -> _Results:
+        """Compute the first rows the way that the network does now, after an evaluation."""
+        x = self.x[:rows].clone()
+        evaluated = self.network.values(self.loss, x, *self.batch(0)) if evaluate else None
+        batches = self.batch(slice(rows))
+        losses, gradients = self.network.losses_and_gradients(self.loss, x, *batches, SEEDS[:rows])
+        return _Results(losses, gradients, evaluated)
+
+    def difference(self, expected: _Results, rows: int) -> str | None:
+        """Name the first of the network's results that is not the expected one."""
+        actual = self.of_network(rows, evaluate=expected.evaluated is not None)
+        factor = coarseness(self.network.module)
+        name = first_difference(
+            actual.gradients, expected.gradients[:rows], self.network.shapes, factor
+        )
+        if name:
+            return f"the gradient of {name}"
+        losses = {
+            "the loss": (actual.losses, expected.losses),
+            "the loss in evaluation mode": (actual.evaluated, expected.evaluated),
+        }
+        for name, (ours, theirs) in losses.items():
+            if ours is None or theirs is None:
+                continue
+            if not torch.allclose(ours, theirs[:rows], 1e-3 * factor, 1e-6, equal_nan=True):
+                return name
+        return None
+
+
+def _needs_plain_calls(network: ModuleRows, called: set[Function]) -> str | None:
+    """Name what `vmap` would skip. A comparison may miss it, like a clamp that is not reached."""
+    module = network.module
+    hooked = [name for name, parameter in trained(module).items() if hooks_of(parameter)]
+    for name, layer in module.named_modules():
+        if layer._backward_hooks or layer._backward_pre_hooks:
+            hooked.append(name or type(layer).__name__)
+    if Tensor.register_hook in called:
+        hooked.append("a tensor in forward")
+    if hooked:
+        return f"{hooked[0]} has a gradient hook, which needs separate calls"
+    if network.draws_on_host:
+        return "it draws from a generator on the host; use torch's, on the device of the inputs"
+    return None
+
+
+def _try_vmap(trial: _Trial, expected: _Results, called: set[Function]) -> str | None:
+    """Let the network use `vmap` if that gives the expected results; else return the obstacle."""
+    network = trial.network
+    network.at_once = True
+    network.fewest_rows = 1
+    network.forms = forms_for(called)
+    batch_size = tree_leaves(trial.inputs)[0].shape[1]
+    if not network.together(trial.x.device, len(trial.x), batch_size):
+        network.fewest_rows = math.inf
+        return None
+    obstacle = _obstacle(trial, expected)
+    if obstacle and network.forms and not network.recurrent and not trial.x.is_cuda:
+        network.forms = {}
+        obstacle = _obstacle(trial, expected)
+    network.at_once = obstacle is None
+    network.fewest_rows = 4 if network.recurrent or network.convolves else 1
+    return obstacle
+
+
+def _obstacle(trial: _Trial, expected: _Results) -> str | None:
+    """Return why `vmap` fails to compute the expected results, or None if it succeeds."""
+    try:
+        difference = trial.difference(expected, len(trial.x))
+    except Exception as error:  # the module is the user's
+        return _advice(trial.network.module, error)
+    if difference:
+        return f"under torch.func.vmap, {difference} is not that of plain torch"
+    return None
+
+
+def _advice(module: nn.Module, error: Exception) -> str:
+    """Return a warning about the layer that failed for several nodes at once, with a remedy."""
+    names = {layer: name for name, layer in module.named_modules()}
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    if any(frame.f_globals.get("__name__") == "torch.utils.checkpoint" for frame in frames):
+        return "activation checkpointing needs separate calls; turn it off to train faster"
+    owners = (frame.f_locals.get("self") for frame in reversed(frames))
+    layer = next((o for o in owners if isinstance(o, nn.Module) and o in names), None)
+    name = "" if layer is None else names[layer]
+    place = f"layer {name} ({type(layer).__name__})" if name else "the module or its loss"
+    if layer is not None and type(layer).__module__.startswith("torch."):
+        return f"torch cannot compute {place} for all nodes at once; replace it to train faster"
+    cause = first_line(error).removeprefix("vmap: ").partition(". ")[0].rstrip(".")
+    return (
+        f"torch cannot compute {place} for all nodes at once ({cause}); use only operations that "
+        "torch.func.vmap supports to train faster"
+    )
+
+
+@contextmanager
+def _explained(network: ModuleRows, inputs: Tree, targets: Tree) -> Iterator[None]:
+    """Turn an error of the module or its loss into a UserError that describes the samples."""
+    try:
+        yield
+    except (UserError, MemoryError, torch.OutOfMemoryError):
+        raise
+    except Exception as error:
+        mixed = "dtype" in str(error)  # for example, bytes of pixels times weights
+        has_integers = mixed and any(t.dtype == torch.int64 for t in tree_leaves(inputs))
+        remedy = "; whole numbers are not converted: use floats for quantities"
+        raise UserError(
+            f"the module {type(network.module).__name__} fails on samples of the data "
+            f"({type(error).__name__}: {first_line(error)}): inputs are "
+            f"{outline(inputs)}, targets {outline(targets)}{remedy if has_integers else ''}"
+        ) from error
+
+
+def _call_once(
+    network: ModuleRows, loss: Head, inputs: Tree, targets: Tree, check: Check | None
+) -> set[Function]:
+    """Compute a loss, count the activations, and return the functions that the module calls."""
+    weights = {parameter.data_ptr() for parameter in network.module.parameters()}
+    saved = 0
+
+    def count(tensor: Tensor) -> Tensor:
+        nonlocal saved
+        is_weight = tensor.layout is torch.strided and tensor.data_ptr() in weights
+        saved += 0 if is_weight else tensor.numel()
+        return tensor.detach()
+
+    calls = Replacing({})
+    with torch.autograd.graph.saved_tensors_hooks(count, lambda tensor: tensor), calls:
+        outputs = network.plain(inputs)
+    network.activations = max(1, saved // len(tree_leaves(inputs)[0]))
+    if check:
+        check(outputs, targets)
+    leaves = _other_leaves(network.module, loss(outputs, targets))
+    del outputs
+    if leaves:  # a call may also make its own, as transformers does for checkpointing
+        again = _other_leaves(network.module, loss(network.plain(inputs), targets))
+        leaves = [leaf for leaf in leaves if any(leaf is other for other in again)]
+    network.plain.uses_other_leaves = bool(leaves)
+    if leaves:
+        warnings.warn(
+            f"teleport_bench: the module {type(network.module).__name__} or its loss uses a "
+            f"tensor of shape {tuple(leaves[0].shape)} that is not trained, since it is none of "
+            "the module's parameters: use nn.Parameter, and nn.ModuleList for a list of layers",
+            RuntimeWarning,
+            stacklevel=2,
+        )
+    return calls.called
+
+
+def _other_leaves(module: nn.Module, value: Tensor) -> list[Tensor]:
+    """Return the tensors that a value's backward pass would reach, except the parameters."""
+    parameters = set(map(id, module.parameters()))
+    visited: set[Any] = set()
+    ahead: list[Any] = [value.grad_fn]
+    leaves = []
+    while ahead:
+        node = ahead.pop()
+        if node is None or node in visited:
+            continue
+        visited.add(node)
+        ahead += [before for before, _ in node.next_functions]
+        leaf = getattr(node, "variable", None)
+        if leaf is not None and id(leaf) not in parameters:
+            leaves.append(leaf)
+    return leaves
+
+
+def _widen_frozen(module: nn.Module, error: Exception) -> bool:
+    """Convert frozen parameters to float32 after an error about types, and tell whether there were
+    any. Samples are float32 whatever they were before, so a module may not expect that."""
+    floats = {p.dtype for p in module.parameters() if p.is_floating_point()}
+    if floats == {torch.float32} or "type" not in str(error):
+        return False
+    module.float()
+    return True
+
+
+def _refuse_changed_buffers(module: nn.Module, before: dict[str, Tensor]) -> None:
+    """Raise UserError if a buffer no longer has its earlier values."""
+    for name, buffer in module.named_buffers():
+        if name in before and not buffer.to_dense().equal(before[name].to(buffer).to_dense()):
+            raise UserError(
+                f"buffer {name} of the module changes in training, which only the statistics of "
+                "BatchNorm may do: make it a parameter, or compute it in forward"
+            )
+
+
+def _measure_outputs(network: ModuleRows, inputs: Tree) -> None:
+    """Find `output_size` and `batch_first`. inputs: (2, batch, ..)."""
+    size = tree_leaves(inputs)[0].shape[1]
+
+    def shapes(batch: Tree) -> list[tuple[int, ...]]:
+        leaves = tree_leaves(network.plain(batch))
+        return [tuple(t.shape) if isinstance(t, Tensor) else () for t in leaves]
+
+    network.batch_first = False
+    network.plain.set_mode(training=False)
+    with suppress(Exception), torch.no_grad():  # an evaluation reports what fails in this mode
+        once = shapes(tree_map(operator.itemgetter(0), inputs))
+        network.output_size = max(1, sum(map(math.prod, once)) // size)
+        # one more sample shows which dimension counts them
+        longer = shapes(tree_map(lambda t: t.flatten(0, 1)[: size + 1], inputs))
+        by_sample = all(shape[:1] == (size,) for shape in once)
+        network.batch_first = by_sample and longer == [(size + 1, *shape[1:]) for shape in once]
+    network.plain.set_mode(training=True)
