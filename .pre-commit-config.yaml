@@ -4,7 +4,7 @@ repos:
     hooks:
       - id: lint
         name: style and types
-        entry: make lint
-        language: system
+        entry: python make.py lint
+        language: python
         types_or: [python, pyi, toml]
         pass_filenames: false

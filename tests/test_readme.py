@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import runpy
 from pathlib import Path
 
 import pytest
@@ -31,10 +32,9 @@ def test_the_python_example_runs_and_is_short(capsys: pytest.CaptureFixture[str]
 
 
 def test_make_has_the_commands_in_the_readme() -> None:
-    makefile = (ROOT / "Makefile").read_text()
-    commands = re.findall(r"^make ([a-z-]+)", README, re.MULTILINE)
+    commands = re.findall(r"^python make\.py ([a-z-]+)", README, re.MULTILINE)
     assert commands == ["bench", "test"]
-    assert all(re.search(rf"^{command}:.*##", makefile, re.MULTILINE) for command in commands)
+    assert set(commands) <= runpy.run_path(str(ROOT / "make.py"))["COMMANDS"].keys()
 
 
 def test_the_verdicts_follow_from_the_records() -> None:
