@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 from pydantic import ValidationError
+from systems import make_pipe
 
 from teleport_bench import RunSpec, UserError, load_plugin, topology
 from teleport_bench.conditions.network import Network
@@ -19,7 +19,7 @@ from teleport_bench.data.partition import deal
 
 
 def test_a_plugin_that_is_a_pipe_or_too_long_is_not_read(tmp_path: Path) -> None:
-    os.mkfifo(tmp_path / "pipe.py")
+    make_pipe(tmp_path / "pipe.py")
     with (tmp_path / "huge.py").open("wb") as file:
         file.truncate(2**30)
     with pytest.raises(UserError, match="not a regular file"):

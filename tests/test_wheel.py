@@ -45,7 +45,7 @@ def test_both_wheels_have_the_same_kernels_in_separate_places(wheel: Path, tmp_p
     kernels = package(alone, "teleport_kernels/")
     assert kernels == package(wheel, "teleport_bench/bundled/teleport_kernels/")
     assert not package(wheel, "teleport_kernels/")
-    assert any(name.endswith(".so") for name in kernels) == cpu.available()
+    assert any(name.endswith((".so", ".dll")) for name in kernels) == cpu.available()
     assert alone.name.split("-")[1] == wheel.name.split("-")[1]
     assert (KERNELS / "LICENSE").read_text() == (ROOT / "LICENSE").read_text()
 

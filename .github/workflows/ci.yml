@@ -4,38 +4,63 @@ on:
   pull_request:
   schedule: [{ cron: "0 3 * * 1" }] # what takes minutes: once a week
 permissions: { contents: read }
-concurrency: { group: "ci-${{ github.ref }}", cancel-in-progress: true }
+# the event is part of the group, so that a push does not cancel the weekly run
+concurrency: { group: "ci-${{ github.event_name }}-${{ github.ref }}", cancel-in-progress: true }
 
 jobs:
   test:
-    name: make test, Python ${{ matrix.python }}, torch ${{ matrix.torch || 'of constraints.txt' }}
-    runs-on: ubuntu-latest
-    timeout-minutes: 40
+    name: ${{ matrix.system }}, Python ${{ matrix.python }}, torch ${{ matrix.torch }}
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
+        system: [ubuntu-latest]
         python: ["3.11", "3.12", "3.13"]
-        include:
-          - { python: "3.11", torch: "2.10.0" } # the oldest that pyproject.toml allows
+        torch: [pinned]
+        include: # each differs from the jobs above in one of their keys, so it is added to them
+          - { system: ubuntu-latest, python: "3.11", torch: "2.10.0" } # the oldest that is allowed
+          - { system: ubuntu-24.04-arm, python: "3.13", torch: pinned }
+          - { system: macos-latest, python: "3.13", torch: pinned }
+          - { system: windows-latest, python: "3.13", torch: pinned }
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with: { python-version: "${{ matrix.python }}" }
-      - uses: astral-sh/setup-uv@v6
-      - if: matrix.torch
-        run: sed -i "s/^torch==.*/torch==${{ matrix.torch }}/; /^triton==/d" constraints.txt
-      - run: make test
+      - uses: astral-sh/setup-uv@v9.0.0
+      - if: matrix.torch != 'pinned'
+        run: sed -i "s/^torch==.*/torch==${{ matrix.torch }}/" constraints.txt
+      # the demo in short, which fails if the C++ was not compiled
+      - run: >-
+          python make.py --pinned bench --compile on --set rounds=20 --set lr=0.1 --set nodes=8
+          --set "grid.seed=[0]" --set "grid.nodes=[8]"
+      - run: python make.py --pinned test
 
   extended:
     name: other backends, installations, terminals and pages
     runs-on: ubuntu-latest
     timeout-minutes: 40
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with: { python-version: "3.12" }
-      - uses: astral-sh/setup-uv@v6
-      - run: make extended
+      - uses: astral-sh/setup-uv@v9.0.0
+      - run: python make.py --pinned extended
+
+  platforms:
+    name: g++ 11, ARM64 under qemu, MinGW under Wine, and wheels for other platforms
+    runs-on: ubuntu-24.04
+    timeout-minutes: 40
+    steps:
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
+        with: { python-version: "3.12" }
+      - uses: astral-sh/setup-uv@v9.0.0
+      - run: |
+          sudo apt-get update
+          sudo apt-get install -y --no-install-recommends g++-11 g++-aarch64-linux-gnu qemu-user \
+            g++-mingw-w64-x86-64-posix wine wine64
+      - run: python make.py --pinned platforms
 
   weekly:
     name: tests that take minutes
@@ -43,21 +68,21 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 300
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with: { python-version: "3.12" }
-      - uses: astral-sh/setup-uv@v6
-      - run: make slow
+      - uses: astral-sh/setup-uv@v9.0.0
+      - run: python make.py --pinned slow
 
   lowest:
     name: the lowest versions that pyproject.toml allows
     runs-on: ubuntu-latest
     timeout-minutes: 40
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with: { python-version: "3.11" }
-      - uses: astral-sh/setup-uv@v6
+      - uses: astral-sh/setup-uv@v9.0.0
       - run: |
           uv venv --seed
           uv pip install --torch-backend cpu --resolution lowest-direct '.[test,tensorboard,mlflow]'
@@ -71,13 +96,13 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 40
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with: { python-version: "3.12" }
-      - uses: astral-sh/setup-uv@v6
+      - uses: astral-sh/setup-uv@v9.0.0
       - run: make dist docs report-check
       - run: python tests/release.py dist
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with: { name: packages, path: dist }
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with: { name: site, path: out/site }

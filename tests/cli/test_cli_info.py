@@ -11,6 +11,7 @@ from importlib.metadata import version
 
 import pytest
 import torch
+from systems import needs_posix
 from written import records
 
 from teleport_bench.core import registry
@@ -63,6 +64,7 @@ def test_list_finds_entries_with_all_of_the_words(bench):
     assert "did you mean 'dsgd'?" in done.err
 
 
+@needs_posix
 def test_the_version_and_the_completions_of_a_shell_are_printed(bench, tmp_path):
     done = bench("--version")
     assert (done.code, done.out) == (0, f"teleport-bench {version('teleport-bench')}\n")

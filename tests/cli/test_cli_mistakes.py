@@ -64,6 +64,7 @@ COMMANDS: dict[str, tuple[list[str], Words]] = {
     "no suite": (["run"], ["SUITE"]),
     "data of a name too long": (["run", "demo", "--data", "x" * 300], ["x" * 300]),
     "results of a name too long": (["report", "demo", "--out", "x" * 300], ["x" * 300]),
+    "the GPU of a Mac": (["run", "{suite}", "--device", "mps"], ["not supported", "--device cpu"]),
     "the device of another machine": (["env", "--device", "gpu"], ["unknown device 'gpu'"]),
     **{
         f"the device {device!r}": (

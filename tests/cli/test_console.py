@@ -11,12 +11,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from systems import needs_posix
 from written import records
 
 from teleport_bench.cli import main
 
 
 @pytest.mark.extended
+@needs_posix
 def test_a_closed_pipe_is_not_an_error() -> None:
     with subprocess.Popen(
         [sys.executable, "-m", "teleport_bench", "list"],
@@ -48,6 +50,7 @@ ENCODINGS = ("ascii", "latin-1", "cp1252", "utf-16", "ascii:strict")
     "encoding",
     [pytest.param(e, marks=[] if e == "ascii" else pytest.mark.slow) for e in ENCODINGS],
 )
+@needs_posix
 def test_output_works_in_every_encoding(
     finished_tables: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoding: str
 ) -> None:
@@ -87,6 +90,7 @@ def in_shell(command: str, folder: Path, **more: str) -> subprocess.CompletedPro
 
 
 @pytest.mark.extended
+@needs_posix
 def test_files_are_utf_8_and_never_receive_the_output_of_closed_streams(
     finished: Path, tmp_path: Path
 ) -> None:
@@ -121,6 +125,7 @@ def test_a_full_disk_behind_a_pipe_stops_no_run(finished: Path, tmp_path: Path) 
 
 
 @pytest.mark.slow
+@needs_posix
 def test_a_closed_pipe_stops_no_run(finished: Path, tmp_path: Path) -> None:
     shutil.copy(finished / "suite.toml", tmp_path)
     run = "teleport-bench run suite.toml --out out --device cpu --compile off"
@@ -141,6 +146,7 @@ def test_a_folder_without_write_access_is_refused_with_a_message(monkeypatch, ca
 
 
 @pytest.mark.extended
+@needs_posix
 def test_ctrl_c_during_the_clean_up_ends_a_command_silently():
     script = """if True:
         import os, signal, sys, time

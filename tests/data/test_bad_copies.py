@@ -33,6 +33,7 @@ from hub_copies import (
     write_parquet,
 )
 from PIL import Image
+from systems import needs_posix
 
 from teleport_bench.core.errors import UserError
 from teleport_bench.data import decoding, hub
@@ -244,6 +245,7 @@ def test_names_in_a_metadata_file_refer_to_its_folder(root: Path) -> None:
     gc.collect()  # warns if the metadata file was left open
 
 
+@needs_posix
 def test_the_fingerprint_includes_the_targets_of_links(
     make: Make, tmp_path: Path, decodes: list[Path]
 ) -> None:
@@ -258,6 +260,7 @@ def test_the_fingerprint_includes_the_targets_of_links(
     assert tiny().checksum != first.checksum
 
 
+@needs_posix
 def test_errors_name_broken_and_circular_links(make: Make) -> None:
     folder = make()
     link = folder / "train-1.parquet"

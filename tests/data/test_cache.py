@@ -14,6 +14,7 @@ import datasets
 import numpy as np
 import pytest
 from hub_copies import Make, cached_files, columns, pictures, save, tiny
+from systems import needs_posix
 
 from teleport_bench.core import files
 from teleport_bench.data import decoding
@@ -150,6 +151,7 @@ def test_files_of_a_killed_process_are_neither_read_nor_kept(
     assert cached_files(tmp_path) == [sound]
 
 
+@needs_posix
 def test_only_its_user_can_write_a_cache(make: Make, tmp_path: Path) -> None:
     before = os.umask(0)
     try:
@@ -164,6 +166,7 @@ def test_only_its_user_can_write_a_cache(make: Make, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("rights", "what"), [(0o620, "file"), (0o602, "folder")])
+@needs_posix
 def test_a_cache_that_others_can_write_is_not_read(
     make: Make, tmp_path: Path, decodes: list[Path], rights: int, what: str
 ) -> None:
@@ -178,6 +181,7 @@ def test_a_cache_that_others_can_write_is_not_read(
     assert len(decodes) == 2
 
 
+@needs_posix
 def test_a_cache_of_another_user_is_neither_read_nor_written(
     make: Make, tmp_path: Path, decodes: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from systems import needs_linux, needs_posix
 
 import teleport_bench as tb
 from teleport_bench.core.registry import ALGORITHMS
@@ -92,6 +93,7 @@ def test_all_algorithms_have_the_same_records_over_sockets_as_simulated(
 
 
 @pytest.mark.slow
+@needs_linux
 def test_torchrun_restarts_the_example_after_a_node_is_killed(tmp_path: Path) -> None:
     command = [
         "-m",
@@ -115,6 +117,7 @@ def test_torchrun_restarts_the_example_after_a_node_is_killed(tmp_path: Path) ->
     assert len(re.findall(r"accuracy 0\.9", out)) == 4
 
 
+@needs_posix
 def test_a_killed_process_ends_the_run_at_once_and_finished_runs_are_kept(
     bench: Callable[..., Any], write: Callable[..., Path], tmp_path: Path
 ) -> None:

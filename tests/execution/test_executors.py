@@ -8,7 +8,6 @@ import json
 import os
 import re
 import shlex
-import signal
 import subprocess
 import sys
 import threading
@@ -19,6 +18,7 @@ from typing import Any
 
 import pytest
 import torch
+from systems import KILLED, needs_posix
 from test_faults import Sweep, before_fleet, die
 
 from teleport_bench import UserError
@@ -104,7 +104,7 @@ def test_shards_make_the_results_of_one_process(go, bench, tmp_path, serial) -> 
 
 def test_other_shards_make_the_remaining_runs_of_a_killed_one(go, suite, tmp_path, serial) -> None:
     killed = Sweep(tmp_path, suite, "--compile", "off", "--shard", "2/3")
-    assert killed.run(before_fleet, 2, die) == -signal.SIGKILL
+    assert killed.run(before_fleet, 2, die) == KILLED
     assert len([*killed.folder.glob("runs/*.jsonl")]) == 1
     assert [go("run", "--shard", f"{i}/3").code for i in (1, 3, 2)] == [3, 3, 0]
     assert go("run").code == 0  # what is left of the others
@@ -158,6 +158,7 @@ def test_folders_of_several_machines_are_merged(go, bench, tmp_path, serial) -> 
     assert f"different results of 1 runs ({record.id})" in refused.err
 
 
+@needs_posix
 def test_a_process_that_is_killed_is_replaced(go, tmp_path, serial, monkeypatch) -> None:
     hear, heard = ProcessesExecutor._receive, []
 
@@ -240,6 +241,7 @@ CODES = {
         for name in CODES
     ],
 )
+@needs_posix
 def test_the_commands_of_the_page_on_clusters_work(
     section, bench, suite, tmp_path, serial, monkeypatch
 ) -> None:
@@ -290,6 +292,7 @@ wc -l < submitted
 """Executes a script at once, once for each task of its array."""
 
 
+@needs_posix
 def test_slurm_gets_a_chain_of_shards(go, bench, tmp_path, serial, monkeypatch) -> None:
     for name, text in (("sbatch", SBATCH), ("python", '#!/bin/sh\necho "$@" >> made\n')):
         (tmp_path / name).write_text(text)

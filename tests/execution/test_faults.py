@@ -13,7 +13,6 @@ import itertools
 import multiprocessing.connection
 import os
 import random
-import resource
 import shutil
 import signal
 import subprocess
@@ -25,8 +24,10 @@ from collections.abc import Callable, Iterator
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
+import psutil
 import pytest
 from forked import LIMIT, end, start
+from systems import KILLED, needs_posix
 
 from teleport_bench import UserError
 from teleport_bench.cli import main
@@ -127,16 +128,18 @@ def before_fleet(number: int, happens: Callable[[], None]) -> None:
 
 
 def die() -> None:
-    os.kill(os.getpid(), signal.SIGKILL)
+    psutil.Process().kill()
 
 
 def interrupt() -> None:
     """Interrupt the process like Ctrl-C."""
-    os.kill(os.getpid(), signal.SIGINT)
+    signal.raise_signal(signal.SIGINT)
 
 
 def fill() -> None:
     """Let all further writes fail, as on a full disk."""
+    import resource
+
     resource.setrlimit(resource.RLIMIT_FSIZE, (1200, 1200))
 
 
@@ -150,7 +153,7 @@ def refuse_files(code: int) -> None:
 
 
 def test_a_killed_sweep_leaves_complete_fleets_and_an_unlocked_folder(sweep: Sweep) -> None:
-    assert sweep.run(before_fleet, 2, die) == -signal.SIGKILL
+    assert sweep.run(before_fleet, 2, die) == KILLED
     assert len(sweep.records) == sum({r.made.fleet["runs"] for r in sweep.records}) > 0
     with Store(sweep.folder) as opened:
         opened.prepare()
@@ -174,7 +177,7 @@ def die_while_packing(replaced: int) -> None:
 def test_a_process_killed_while_it_packs_records_loses_nothing(
     sweep: Sweep, undisturbed: Sweep, replaced: int
 ) -> None:
-    assert sweep.run(die_while_packing, replaced) == -signal.SIGKILL
+    assert sweep.run(die_while_packing, replaced) == KILLED
     assert {r.id for r in sweep.records} == {r.id for r in undisturbed.records}
 
 
@@ -191,7 +194,7 @@ def test_ctrl_c_reports_finished_and_missing_runs(sweep: Sweep) -> None:
 @pytest.mark.parametrize(
     ("number", "happens", "words"),
     [
-        (1, fill, ["File too large", "free some space"]),
+        pytest.param(1, fill, ["File too large", "free some space"], marks=needs_posix),
         pytest.param(
             *(2, functools.partial(refuse_files, errno.EROFS), ["Read-only", "--out"]),
             marks=pytest.mark.extended,
@@ -287,6 +290,7 @@ def test_unfinished_files_are_only_removed_by_the_next_exclusive_process(tmp_pat
 
 
 @pytest.mark.parametrize("name", [".lock", RECORDS_FILE, "checkpoints"])
+@needs_posix
 def test_a_link_to_another_place_is_not_followed(tmp_path: Path, name: str) -> None:
     (tmp_path / "out").mkdir()
     (tmp_path / "out" / name).symlink_to(tmp_path / "elsewhere")
@@ -335,9 +339,9 @@ def die_at_checkpoint(number: int) -> None:
 
 
 def test_a_fleet_resumes_from_its_checkpoint(sweep: Sweep) -> None:
-    assert sweep.run(die_at_checkpoint, 3) == -signal.SIGKILL
+    assert sweep.run(die_at_checkpoint, 3) == KILLED
     (path,) = sweep.folder.glob("checkpoints/*/*.pt")
-    assert sweep.run(die_at_checkpoint, 1) == -signal.SIGKILL
+    assert sweep.run(die_at_checkpoint, 1) == KILLED
     assert [path] == list(sweep.folder.glob("checkpoints/*/*.pt"))  # of the same fleet
 
 
@@ -354,6 +358,7 @@ def often() -> None:
         ("demo", ("--compile", "on", "--set", "rounds=130"), 8.0),
     ],
 )
+@needs_posix
 def test_fifty_kills_do_not_change_the_results(
     tmp_path: Path, suite: Path, name: str, options: tuple[str, ...], longest: float
 ) -> None:
@@ -373,7 +378,7 @@ def test_fifty_kills_do_not_change_the_results(
             process.join(rng.uniform(0, longest))
             process.kill()
             end(process)
-            if process.exitcode != -signal.SIGKILL:
+            if process.exitcode != KILLED:
                 code = process.exitcode
                 continue
             kills += 1

@@ -6,7 +6,6 @@ from __future__ import annotations
 import itertools
 import multiprocessing
 import re
-import resource
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,7 @@ from typing import Any
 import pytest
 import torch
 from forked import call_in_a_process
+from systems import needs_linux
 
 from teleport_bench import RunSpec
 from teleport_bench.algorithms import State
@@ -285,6 +285,7 @@ OFTEN = ("random choices", True)
         for case in itertools.product(FLEETS, (True, False))
     ],
 )
+@needs_linux
 def test_the_memory_of_a_fleet_is_between_half_and_twice_the_estimate(
     tmp_path: Path, name: str, compiled: bool
 ) -> None:
@@ -297,6 +298,8 @@ def test_the_memory_of_a_fleet_is_between_half_and_twice_the_estimate(
 
 def limited(log: Path) -> None:
     """Run fleets in a process that may allocate 600 MB more than it has."""
+    import resource
+
     pages = int(Path("/proc/self/statm").read_text().split()[0])
     limit = pages * resource.getpagesize() + 600 * 10**6
     resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
@@ -308,6 +311,7 @@ def limited(log: Path) -> None:
 
 
 @pytest.mark.extended
+@needs_linux
 def test_under_a_memory_limit_fleets_are_split_and_large_runs_refused(tmp_path: Path) -> None:
     log = tmp_path / "records"
     process = multiprocessing.get_context("spawn").Process(target=limited, args=(log,))

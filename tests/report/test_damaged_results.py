@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+from systems import make_pipe
 
 from teleport_bench import UserError
 from teleport_bench.report.items.claim_tables import summary
@@ -70,7 +70,7 @@ REFUSED: dict[str, tuple[Damage, str]] = {
     ),
     "tables that are elsewhere": (lambda f: link(f / "tables", f.parent), "is a link to another"),
     "a suite that is a pipe": (
-        lambda f: ((f / "suite.json").unlink(), os.mkfifo(f / "suite.json")),
+        lambda f: ((f / "suite.json").unlink(), make_pipe(f / "suite.json")),
         "has no results",
     ),
     "a page that is a folder": (
@@ -113,7 +113,7 @@ UNREAD: dict[str, Damage] = {
     "links to records": lambda f: [
         (p.rename(f / p.name), p.symlink_to(f / p.name)) for p in list((f / "runs").iterdir())
     ],
-    "pipes": lambda f: [(p.unlink(), os.mkfifo(p)) for p in list((f / "runs").iterdir())],
+    "pipes": lambda f: [(p.unlink(), make_pipe(p)) for p in list((f / "runs").iterdir())],
     "deep lists": lambda f: [p.write_text("[" * 10**5) for p in (f / "runs").iterdir()],
     "settings of another run": of_records(lambda r: r | {"spec": r["spec"] | {"lr": 7.0}}),
     "a histogram of words": of_records(lambda r: r | {"problem": {"label_histogram": [["x"]]}}),

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from systems import make_pipe
 
 from teleport_bench import Suite, UserError
 from teleport_bench.suite.expand import MAX_RUNS
@@ -116,7 +116,7 @@ def test_settings_without_effect_only_at_small_scale_are_accepted(
 
 
 def pipe(path: Path) -> None:
-    os.mkfifo(path)
+    make_pipe(path)
 
 
 def huge(path: Path) -> None:

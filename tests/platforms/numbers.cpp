@@ -1,0 +1,145 @@
+// Calls both libraries without Python, so that it also runs under an emulator. Prints a line
+// "mix DTYPE ROWS HASH" for each mix, and then the inputs and gradients of a small network.
+
+#include <cstdio>
+#include <cstring>
+#include <numeric>
+#include <vector>
+
+#include "layer.hpp"
+#include "mixing.hpp"
+#include "network.hpp"
+#include "rows.hpp"
+
+using namespace teleport;
+
+// As in learning.hpp, which cannot be included: it defines the functions under test.
+struct Gradient {
+    Rows rows;
+    const Network* net;
+    const Images* set;
+    const int32_t* ids;
+    int64_t batch, views;
+    const int64_t* node;
+    const float* weights;
+    char* memory;
+    int64_t space;
+};
+
+extern "C" {
+int teleport_kernels_mix(const Mix*);
+const Mixer* teleport_kernels_mixer();
+void teleport_use(const Mixer*);
+const int64_t* teleport_sizes();
+int64_t teleport_space(const Network*, int64_t features, int64_t batch);
+void teleport_gradient(const Gradient*);
+}
+
+constexpr int THREADS = 2;
+
+// Return the next of a fixed sequence of 24-bit numbers.
+uint32_t draw() {
+    static uint32_t state = 1;
+    state = state * 1664525u + 1013904223u;
+    return state >> 8;
+}
+
+// Return n numbers in [-0.5, 0.5), which every processor computes exactly.
+template <class T> std::vector<T> values(int64_t n) {
+    std::vector<T> numbers(n);
+    for (T& number : numbers) number = T(int32_t(draw()) - (1 << 23)) / (1 << 24);
+    return numbers;
+}
+
+// The bits of bfloat16 and float16: numbers of either sign, between 2^-15 and 2.
+template <> std::vector<uint16_t> values(int64_t n) {
+    std::vector<uint16_t> numbers(n);
+    for (uint16_t& number : numbers) number = (draw() & 0x87ff) | 0x3800;
+    return numbers;
+}
+
+template <class T> void add_to_hash(uint64_t& hash, const std::vector<T>& numbers) {
+    const auto* bytes = (const unsigned char*)numbers.data();
+    for (size_t i = 0; i < numbers.size() * sizeof(T); ++i) hash = (hash ^ bytes[i]) * 1099511628211u;
+}
+
+// Mix on a directed graph, without and with a step of SGD. T is stored, and A is summed.
+template <class T, class A> void mix(int64_t dtype, int64_t k, int64_t width) {
+    std::vector<int64_t> indptr{0}, indices, runs(k + 1), blocks{0, k};
+    for (int64_t i = 0; i < k; ++i) {
+        for (int64_t j = 0; j < k; ++j)
+            if (i == j || draw() % k < 3) indices.push_back(j);
+        indptr.push_back(indices.size());
+    }
+    std::iota(runs.begin(), runs.end(), 0);
+    const auto weights = values<A>(indices.size()), lr = values<A>(k);
+    const auto x = values<T>(k * width), grad = values<T>(k * width);
+    auto momentum = values<T>(k * width), out = x;
+
+    Mix a{};
+    a.dtype = dtype, a.k = k, a.width = width;
+    a.indptr = indptr.data(), a.indices = indices.data(), a.weights = weights.data();
+    a.n_runs = k, a.runs = runs.data(), a.n_blocks = 1, a.blocks = blocks.data();
+    a.x = x.data(), a.out = out.data(), a.x_stride = a.out_stride = width;
+    a.tile = 128, a.rows = k, a.threads = THREADS, a.pool = 1;
+    uint64_t hash = 0;
+    if (teleport_kernels_mix(&a)) return;  // the compiler lacks this dtype
+    add_to_hash(hash, out);
+
+    a.grad = grad.data(), a.momentum = momentum.data(), a.grad_stride = a.momentum_stride = width;
+    a.lr = lr.data(), a.beta = 0.9, a.decay = 0.01, a.nesterov = 1;
+    teleport_kernels_mix(&a);
+    add_to_hash(hash, out);
+    add_to_hash(hash, momentum);
+    std::printf("mix %d %d %08x%08x\n", int(dtype), int(k), unsigned(hash >> 32), unsigned(hash));
+}
+
+template <class T> void print(const char* name, const T* numbers, int64_t n) {
+    std::printf("%s", name);
+    for (int64_t i = 0; i < n; ++i) std::printf(" %.9g", double(numbers[i]));
+    std::printf("\n");
+}
+
+// Print the inputs and gradients of the network that test_toolchains.py has in torch.
+void gradients() {
+    constexpr int64_t ROWS = 3, BATCH = 19, FEATURES = 64, CLASSES = 5;
+    const Layer layers[] = {
+        {CONV, 1, 8, 8, 4, 8, 8, 3, 1, 0, 0},     {RELU, 4, 8, 8, 4, 8, 8, 0, 0, 0, 40},
+        {POOL, 4, 8, 8, 4, 4, 4, 2, 0, 0, 40},    {FLATTEN, 4, 4, 4, 64, 1, 1, 0, 0, 0, 40},
+        {LINEAR, 64, 1, 1, CLASSES, 1, 1, 0, 0, 0, 40},
+    };
+    const Network net{5, layers, 40 + 65 * CLASSES, CLASSES};
+    std::vector<uint8_t> pixels(BATCH * FEATURES);
+    std::vector<int64_t> labels(BATCH), order(ROWS), member(ROWS);
+    std::vector<int32_t> ids(BATCH);
+    for (uint8_t& pixel : pixels) pixel = draw() >> 16;
+    for (int64_t& label : labels) label = draw() % CLASSES;
+    std::iota(order.begin(), order.end(), 0);
+    std::iota(ids.begin(), ids.end(), 0);
+    const std::vector<float> scale(FEATURES, 1.0f / 256), shift(FEATURES);
+    const Images set{1, 8, 8, pixels.data(), nullptr, labels.data(), scale.data(), shift.data()};
+    const auto x = values<float>(ROWS * net.n_params);
+    auto grad = x;
+
+    teleport_use(teleport_kernels_mixer());
+    Gradient a{};
+    a.rows = {ROWS, order.data(), member.data(), x.data(), net.n_params, grad.data(), net.n_params, THREADS};
+    a.net = &net, a.set = &set, a.ids = ids.data(), a.batch = BATCH;
+    a.space = teleport_space(&net, FEATURES, BATCH);
+    a.memory = (char*)::operator new(THREADS * a.space, std::align_val_t{64});
+    teleport_gradient(&a);
+    print("pixels", pixels.data(), pixels.size());
+    print("labels", labels.data(), BATCH);
+    print("parameters", x.data(), x.size());
+    print("gradients", grad.data(), grad.size());
+}
+
+int main() {
+    if (teleport_sizes()[4] != sizeof(Gradient)) return std::puts("Gradient has changed"), 1;
+    const int64_t shapes[][2] = {{1, 1}, {5, 7}, {16, 65}, {33, 1031}, {130, 520}};
+    for (const auto& [k, width] : shapes) mix<float, float>(0, k, width);
+    for (const auto& [k, width] : shapes) mix<double, double>(1, k, width);
+    for (const auto& [k, width] : shapes) mix<uint16_t, float>(2, k, width);
+    for (const auto& [k, width] : shapes) mix<uint16_t, float>(3, k, width);
+    gradients();
+}
