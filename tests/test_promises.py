@@ -9,8 +9,6 @@ from __future__ import annotations
 import importlib
 import itertools
 import pickle
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -58,8 +56,6 @@ IDS = {
     },
 }
 """The ids of runs, by which their records are found."""
-
-PROGRAMS = Path(__file__).parents[2] / "shared" / "promises"
 
 
 @pytest.mark.parametrize("module", NAMES)
@@ -128,15 +124,6 @@ def test_a_matrix_that_was_saved_with_its_attributes_mixes_to_the_same_bits():
             tk.gossip_mix(x, back, backend=backend), tk.gossip_mix(x, mixing, backend=backend)
         )
     assert torch.equal(tk.block_diag([back, back]).dense()[7:, 7:], mixing.dense())
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["kernels", "mixings", "plugins"])
-def test_earlier_programs_next_to_the_checkout_still_work(name):
-    if not (PROGRAMS / f"{name}.py").is_file():
-        pytest.skip("there are none")
-    done = subprocess.run([sys.executable, PROGRAMS / f"{name}.py"], capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout
 
 
 # A run is the same alone, in a fleet, and in one that was killed

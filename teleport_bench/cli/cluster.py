@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import shlex
 import sys
 from collections import Counter
 from contextlib import closing
@@ -16,6 +15,7 @@ from tqdm import tqdm
 from teleport_bench.analysis.outdated import of_suite, without_outdated
 from teleport_bench.analysis.tune import choose, decided
 from teleport_bench.cli import OK, WAITING, report, run_command, warn
+from teleport_bench.core import shell
 from teleport_bench.core.errors import UserError, counted, first_few
 from teleport_bench.execution import memory
 from teleport_bench.execution.executors.choice import Choice
@@ -57,7 +57,7 @@ def shard(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path)
         )
         return WAITING
     if not options.tuning_only:
-        place = shlex.quote(str(folder))
+        place = shell.quote(str(folder))
         print(f"when all shards have finished, run: teleport-bench merge {place}", file=sys.stderr)
     return OK
 
@@ -70,7 +70,7 @@ def submit(options: argparse.Namespace, suite: Suite, folder: Path) -> int:
         store.keep(to_json(suite))
     ids = jobs.submit()
     print(f"submitted as jobs {', '.join(ids)}; scripts and logs: {jobs.folder}")
-    place = shlex.quote(str(folder))
+    place = shell.quote(str(folder))
     print(f"follow them:  teleport-bench status {place}\nstop them:    scancel {' '.join(ids)}")
     return OK
 

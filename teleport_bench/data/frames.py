@@ -51,8 +51,8 @@ SPELLED = (  # such as $5, 12 % and 80 km/h; but not 12a
     rf"(?P<after>(?:\s*{SIGN}[^\W\d_]*|{UNIT})?)$"
 )
 
-WITH_POINT = r"\d{1,3}(?:,\d{3})+(?:\.\d*)?|\d*\.?\d*"
-WITH_COMMA = r"\d{1,3}(?:\.\d{3})+(?:,\d*)?|\d*,?\d*"
+WITH_POINT = r"[1-9]\d{0,2}(?:,\d{3})+(?:\.\d*)?|\d*\.?\d*"
+WITH_COMMA = r"[1-9]\d{0,2}(?:\.\d{3})+(?:,\d*)?|\d*,?\d*"
 """Numbers with a decimal point or comma; the other one may separate thousands."""
 
 MONTH = r"(?:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*\.?"

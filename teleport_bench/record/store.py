@@ -63,7 +63,7 @@ class Store:
                 # a unit did not kill its worker if this process stopped it
                 for mark in self.checkpoints.glob(f"*/{OWNER_FILE}"):
                     if not working(mark):
-                        mark.unlink(missing_ok=True)
+                        files.remove(mark)
             self._held.close()
             self._held = None
 
@@ -84,7 +84,7 @@ class Store:
                 raise self._taken(other)
             files.remove_abandoned(self.folder.rglob(f".*{PART}"))
             for path in self.checkpoints.glob("*/unsaved.jsonl"):  # a unit's process removes it
-                path.replace(self.runs / f"{path.parent.name}.0.jsonl")
+                files.rename(path, self.runs / f"{path.parent.name}.0.jsonl")
                 with contextlib.suppress(OSError):  # it is not empty: there are checkpoints
                     path.parent.rmdir()
 
@@ -244,7 +244,7 @@ class Store:
             self.write(records)
         with contextlib.suppress(OSError):  # it is a folder, or the folder has other files
             for path in done:
-                path.unlink(missing_ok=True)
+                files.remove(path)
             self.runs.rmdir()
         return records
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from teleport_bench.analysis.tune import decided
 from teleport_bench.core.errors import UserError, brief, first_few
-from teleport_bench.core.files import write_atomically
+from teleport_bench.core.files import remove, write_atomically
 from teleport_bench.record import Records, Store
 from teleport_bench.record.store import SUITE_FILE, refuse_link, writing
 from teleport_bench.spec.run import RunSpec, flat
@@ -212,7 +212,7 @@ def write(folder: Path, files: Mapping[str, bytes], old: Iterable[str] = ()) -> 
             path = folder / name
             refuse_link(path.parent)
             if path.is_file() and not path.is_symlink():
-                path.unlink()
+                remove(path)
                 removed.append(name)
         # the old page lists the files to be removed, so it is replaced last
         for name in sorted(files, key=lambda name: name == PAGE):

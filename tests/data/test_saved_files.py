@@ -501,3 +501,11 @@ def test_the_limit_on_the_size_is_for_the_unpacked_content(
     assert path.stat().st_size < 10_000
     with pytest.raises(UserError, match="when it is unpacked, expected at most"):
         made()
+
+
+def test_thousands_do_not_begin_with_zero(place: Path) -> None:
+    frame = FLATS.assign(area=[f"{i / 7:.3f}" for i in range(N)])
+    (place / "train.csv").write_text(text(frame), encoding="utf-8")
+    expected = made().train.inputs
+    (place / "train.csv").write_text(text(commas(frame), sep=";"), encoding="utf-8")
+    assert np.array_equal(made(revision="other").train.inputs, expected)

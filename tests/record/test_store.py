@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from systems import needs_posix
 
 from teleport_bench import Record, RunSpec, UserError
 from teleport_bench.core import files
@@ -165,6 +166,7 @@ def test_faults_of_a_line_are_described(make_record, tmp_path, damage, words, le
     assert bool(store.faults) == bool(words)
 
 
+@needs_posix
 def test_a_file_system_without_locks_works(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     def fail(*_: object) -> None:
         raise OSError(errno.ENOLCK, "no locks")
@@ -240,7 +242,16 @@ WRONG = {
 }
 
 
-@pytest.mark.parametrize(("damage", "words"), WRONG.values(), ids=WRONG)
+OF_POSIX = ("a pipe", "a link", "far too large")  # elsewhere a large empty file fills the disk
+
+
+@pytest.mark.parametrize(
+    ("damage", "words"),
+    [
+        pytest.param(*WRONG[kind], id=kind, marks=[needs_posix] * (kind in OF_POSIX))
+        for kind in WRONG
+    ],
+)
 def test_other_things_in_place_of_a_record_are_reported_and_kept(
     record, loose, tmp_path, damage, words
 ):
