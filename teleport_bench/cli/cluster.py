@@ -18,8 +18,10 @@ from teleport_bench.cli import OK, WAITING, report, run_command, warn
 from teleport_bench.core import shell
 from teleport_bench.core.errors import UserError, counted, first_few
 from teleport_bench.execution import memory
+from teleport_bench.execution.duration import core_seconds
 from teleport_bench.execution.executors.choice import Choice
 from teleport_bench.execution.executors.slurm import Chain, Job
+from teleport_bench.execution.kept import copy_models
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.suites import run_shard
 from teleport_bench.execution.units import Setup, Shard, cut, states
@@ -114,7 +116,7 @@ def _origin(
 
 
 def merge(options: argparse.Namespace) -> int:
-    """Merge the records of folders into the first one, and write its report."""
+    """Merge the records and kept models of folders into the first one, and write its report."""
     first, *others = options.folders
     with Store(first) as store:
         if not others and not (first / SUITE_FILE).is_file():
@@ -127,7 +129,10 @@ def merge(options: argparse.Namespace) -> int:
             added = merge_records(store, records, other)
             print(f"{counted(added, 'record')} of {other}", file=sys.stderr)
             report.warn_of_faults(records)
-            changed.update(_added(at, store) for at in Store(other).reports())
+            for at in Store(other).reports():
+                merged = _added(at, store)
+                copy_models(at, merged)
+                changed.add(merged)
         suite, records = folders.open_report(first)
         missing = sum(state.left for state in states(suite, records, {})[0])
         if not missing:
@@ -186,11 +191,6 @@ def status(options: argparse.Namespace) -> int:
     return OK if not any(state.left or state.running for state in found) else WAITING
 
 
-COMPILED = 0.5
-"""Time of compiled rounds relative to the estimate for torch: 0.4 to 0.6 in the committed results
-of small models, on two cores."""
-
-
 def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) -> int:
     """Print the runs without a record, their time and memory, and the folder of the report."""
     if not suite.all_runs():
@@ -222,7 +222,7 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
         return OK
     units = [unit for runs in left.values() for unit in cut(runs, setup, alone=suite.spec.alone)]
     device = torch.device(setup.device)
-    seconds = sum(unit.cost for unit in units) * (COMPILED if compiled else 1)
+    seconds = sum(core_seconds(unit.specs, compiled=compiled) for unit in units) / 2
     unlike = {(len(unit.specs), unit.cost): unit.specs for unit in units}.values()
     most = max(memory.needed(specs, device, compiled=compiled) for specs in unlike)
     size, free = (tqdm.format_sizeof(number, "iB", 1024) for number in (most, memory.free(device)))

@@ -7,26 +7,25 @@ import functools
 import math
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
 import pandas as pd
-import torch
 
 from teleport_bench.analysis.outdated import of_suite
+from teleport_bench.analysis.tune import decided
 from teleport_bench.core import html
 from teleport_bench.core.errors import UserError, counted, nearest
-from teleport_bench.core.files import replacing
 from teleport_bench.core.registry import outdated
 from teleport_bench.execution.executors.choice import LocalExecutor
+from teleport_bench.execution.kept import MODELS_FOLDER, count_unkept
 from teleport_bench.execution.progress import Callback, Meter
-from teleport_bench.execution.runs import execute_fleet, pick_device
+from teleport_bench.execution.runs import pick_device
 from teleport_bench.execution.suites import run_suite as execute
 from teleport_bench.execution.units import Setup
-from teleport_bench.record import Record, Records, Store
+from teleport_bench.record import Records, Store
 from teleport_bench.record.schema import Keep, check_keep
-from teleport_bench.record.store import refuse_link, writing
 from teleport_bench.report import folders
 from teleport_bench.report.build import build, parts_of
 from teleport_bench.report.drawing import Drawing
@@ -34,7 +33,6 @@ from teleport_bench.report.folders import open_report, place_of
 from teleport_bench.report.items import claims, figures
 from teleport_bench.report.results import Results, run_table, settings_table
 from teleport_bench.report.table import Table
-from teleport_bench.spec.run import RunSpec
 from teleport_bench.suite.keys import Scale
 from teleport_bench.suite.styles import checked
 from teleport_bench.suite.suite import Suite
@@ -194,25 +192,6 @@ def load_results(folder: str | Path) -> LoadedResults:
     return LoadedResults(suite, records, Path(folder))
 
 
-def _saving(suite: Suite, folder: Path, keep: Keep) -> Callable[..., list[Record]]:
-    """Return an `execute_fleet` that saves the trained models of the reported runs in a folder."""
-    tuning = {run.spec.id for run in suite.tuning}
-
-    def execute(specs: Sequence[RunSpec], *options: Any) -> list[Record]:
-        if specs[0].id in tuning:
-            return execute_fleet(specs, *options)
-        records = execute_fleet(specs, *options, keep=keep)
-        with writing(folder.parent):
-            refuse_link(folder)
-            for record in records:
-                for i, state in enumerate(record.models):
-                    with replacing(folder / f"{record.id}{f'-{i - 1}' if i else ''}.pt") as file:
-                        torch.save(state, file)
-        return records
-
-    return execute
-
-
 def run_suite(
     suite: str | Path | Suite,
     out: str | Path = "results",
@@ -230,9 +209,8 @@ def run_suite(
     `teleport-bench run`.
 
     suite: a built-in name, the path of a file, or a `Suite`. out: results are in `out/NAME`. keep:
-    also save the trained models of the reported runs, as in `run_fleet`: `torch.load` returns the
-    state dict of the mean model from `models/RUN.pt`, and the state dicts of its rows from
-    `models/RUN-0.pt`, `models/RUN-1.pt`, .. Other options work as in the command and in
+    also save the trained models of the reported runs, as in `run_fleet`: they are in the folder
+    `models`, as `save_models` writes them. Other options work as in the command and in
     `run_fleet`. After an interrupt, the results so far are returned without a new report; the same
     call resumes.
     """
@@ -245,10 +223,9 @@ def run_suite(
         print(f"{suite.name}: {note}", file=sys.stderr)
     if not (rerun or update):
         suite = folders.with_stored_candidates(suite, folder)
-    setup = Setup(device=str(pick_device(device)))
+    setup = Setup(device=str(pick_device(device)), keep=keep)
     with Store(folder) as store, Meter(show=progress, callbacks=callbacks) as meter:
-        saving = _saving(suite, folder / "models", keep) if keep else execute_fleet
-        executor = LocalExecutor(meter, saving)
+        executor = LocalExecutor(meter)
         try:
             records = execute(
                 suite, store, executor, meter, setup, compile=compile, rerun=rerun, update=update
@@ -259,9 +236,8 @@ def run_suite(
         for text in outdated(each.made.code.get("plugins", {}) for each in records.values()):
             print(f"{suite.name}: {text}; use rerun=True to repeat all of them", file=sys.stderr)
         results = load_results(folder)
-        finished = results.runs.index[results.runs["status"] == "finished"]
-        models = (folder / "models" / f"{run}.pt" for run in finished)
-        if keep and (left := sum(not path.exists() for path in models)):
+        reported = (records[run.spec.id] for run in decided(suite, records))
+        if keep and (left := count_unkept(reported, folder / MODELS_FOLDER, keep)):
             print(
                 f"{suite.name}: the models of {counted(left, 'run')} were not kept; use rerun=True "
                 "to repeat all of them",
