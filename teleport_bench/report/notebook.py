@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 import pandas as pd
 
+from teleport_bench.analysis.changed_weights import changed_weights
 from teleport_bench.analysis.outdated import of_suite
 from teleport_bench.analysis.tune import decided
 from teleport_bench.core import html
@@ -233,7 +234,8 @@ def run_suite(
         except KeyboardInterrupt:
             print("interrupted: repeat the call to resume", file=sys.stderr)
             return load_results(folder)
-        for text in outdated(each.made.code.get("plugins", {}) for each in records.values()):
+        plugins = (each.made.code.get("plugins", {}) for each in records.values())
+        for text in (*outdated(plugins), *changed_weights(records.values())):
             print(f"{suite.name}: {text}; use rerun=True to repeat all of them", file=sys.stderr)
         results = load_results(folder)
         reported = (records[run.spec.id] for run in decided(suite, records))

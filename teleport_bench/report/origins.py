@@ -70,6 +70,13 @@ class Provenance:
         for name, n in sorted(Counter(name for name, _ in plugins).items()):
             if n > 1:
                 yield f"These runs were made by different versions of {name}."
+        loaded = {
+            (to_json(record.spec["problem"]), weights)
+            for record in self._records.values()
+            if (weights := record.made.code.get("weights"))
+        }
+        if len(loaded) > len({problem for problem, _ in loaded}):
+            yield "These runs loaded different weights for the same model."
         read = [data for record in self._records.values() if (data := record.problem.get("data"))]
         versions = {(to_json(data.get("name")), to_json(data.get("sha256"))) for data in read}
         if len(versions) > len({name for name, _ in versions}):
@@ -116,6 +123,7 @@ class Provenance:
             + (f", commit {str(code['commit'])[:12]}" if code.get("commit") else "")
             + (" with uncommitted changes" if code.get("dirty") else "")
             + "".join(f", plugin {name} {v[:12]}" for name, v in code.get("plugins", {}).items())
+            + "".join(f", {name} {v}" for name, v in code.get("libraries", {}).items())
             for code in (made.code for made in self._made)
         )
         text = "; ".join(f"{name} ({counted(n, 'run')})" for name, n in sorted(versions.items()))
