@@ -1,17 +1,16 @@
-"""Tests and benchmarks on a CUDA device, most important first, in four minutes: `make gpu`.
+"""Tests and benchmarks on a CUDA device, most important first: `make gpu`.
 
-    python3 suites/gpu.py OUT [--rehearse]
+    python3 suites/gpu.py OUT [--seconds LIMIT] [--small]
 
-Call it twice. Each call resumes where the last one stopped, and finally repeats the tests that have
-not passed. OUT/results.jsonl gets a line for each test and benchmark as soon as it ends, and
-OUT/log.txt their output. Nothing is installed: the tests use the packages of this Python, and the
-code of the checkout. Tests of kernels need torch, Triton and pytest. If other tests lack packages,
-the output has their names, and commands that install them without a network.
-
---rehearse: run the tests of kernels on small CPU tensors in Triton's interpreter, without a device.
+One call runs all steps, repeats the tests that have not passed, and prints a summary to paste into
+an issue, which is also in OUT/summary.md. After Ctrl-C or the time limit, the same command resumes.
+OUT/results.jsonl gets a line for each test and benchmark as soon as it ends, and OUT/log.txt their
+output. Nothing is installed: the tests use the packages of this Python, and the code of the
+checkout. Tests of kernels need torch, Triton and pytest. If other tests lack packages, the output
+has their names, and commands that install them without a network.
 
 Exit code 0: all tests have passed; 1: some have failed, or are left for another call; 2: there is
-no CUDA device, a package is missing, or Triton's interpreter needs other versions (--rehearse).
+no CUDA device, a package is missing, or OUT has results of the other size.
 """
 
 from __future__ import annotations
@@ -34,9 +33,8 @@ sys.path.insert(0, str(ROOT / "suites" / "bench"))
 
 with contextlib.suppress(ModuleNotFoundError):  # without pytest, `main` names what is missing
     import ledger
+    import summary
 
-SECONDS = 230
-"""Time limit of a call."""
 TOGETHER = 8
 """Number of processes of a step that times nothing: it mostly compiles."""
 
@@ -53,11 +51,12 @@ class Step(NamedTuple):
     file: str
     chosen: str = ""
     """An expression for pytest's -k; empty for all tests."""
+    small: str = ""
+    """The same with --small."""
     untimed: bool = False
     """Whether nothing is timed, so that processes may share the tests."""
     kernels: bool = True
     """Whether torch, Triton and pytest are enough."""
-    rehearsed: bool = True
     counted: bool = False
     """Whether Nsight Compute reads the device's counters."""
 
@@ -73,19 +72,27 @@ FIVE = (
 )
 THEIRS = "(compiled or CSR or dense) and (64x1048576 or 1024x65536)"
 SWEPT = " or ".join(f"ring-64x{4096 * 4**i}-" for i in (0, 1, 2, 3, 5))  # the fourth is above
+ONE_SMALL = "sgd_mix-ring-8x1000-float32-teleport_kernels"
+SMALL_SIZE = "THREADS-64 and gossip_mix"
 STEPS = [
     Step("bits", "tests/kernels/test_gpu.py", untimed=True),
     # several processes compile and check the kernels first, so that the next step only times them
-    Step("kernels, checked", KERNELS, OURS, untimed=True, rehearsed=False),
-    Step("kernels", KERNELS, OURS),
-    Step("captured rounds", "tests/engine/test_graphs.py", "captured_rounds", kernels=False),
-    Step("sizes, checked", SIZES, untimed=True, rehearsed=False),
-    Step("sizes", SIZES),
-    Step("models", ROUNDS, "test_models", kernels=False),
-    Step("counters", KERNELS, FIVE, untimed=True, rehearsed=False, counted=True),
-    Step("rivals", KERNELS, THEIRS, rehearsed=False),
-    Step("bandwidth", KERNELS, SWEPT, rehearsed=False),
-    Step("rounds", ROUNDS, "not test_models and not test_modules", kernels=False),
+    Step("kernels, checked", KERNELS, OURS, ONE_SMALL, untimed=True),
+    Step("kernels", KERNELS, OURS, ONE_SMALL),
+    Step("captured rounds", "tests/engine/test_graphs.py", *["captured_rounds"] * 2, kernels=False),
+    Step("sizes, checked", SIZES, "", SMALL_SIZE, untimed=True),
+    Step("sizes", SIZES, "", SMALL_SIZE),
+    Step("models", ROUNDS, "test_models", "test_models and lenet-graph", kernels=False),
+    Step("counters", KERNELS, FIVE, ONE_SMALL, untimed=True, counted=True),
+    Step("rivals", KERNELS, THEIRS, "ring-8x1000-float32-dense"),
+    Step("bandwidth", KERNELS, SWEPT, "ring-64x4096-float32-teleport_kernels"),
+    Step(
+        "rounds",
+        ROUNDS,
+        "not test_models and not test_modules",
+        "logistic-16-teleportation-compiled or logistic-16-dsgd-vmap or curvature and choco_sgd",
+        kernels=False,
+    ),
 ]
 COUNTERS = (
     *("gpu__time_duration.sum", "dram__bytes_read.sum", "dram__bytes_write.sum"),
@@ -99,11 +106,15 @@ class Call(NamedTuple):
 
     out: Path
     deadline: float
-    rehearses: bool
+    small: bool = False
 
     @property
     def results(self) -> Path:
         return self.out / "results.jsonl"
+
+    @property
+    def scale(self) -> str:
+        return "small" if self.small else "full"
 
     def verdicts(self) -> dict[str, str]:
         """Return the last verdict of each step that has ended."""
@@ -112,7 +123,8 @@ class Call(NamedTuple):
 
     def command(self, step: Step, part: str, *, again: bool) -> list[str]:
         """Return the call of pytest for a part, "I/N", of a step's tests."""
-        folder, chosen, program = Path(step.file).parent, step.chosen, [sys.executable]
+        folder, program = Path(step.file).parent, [sys.executable]
+        chosen = step.small if self.small else step.chosen
         if step.counted:
             program = [
                 *("ncu", "--clock-control=none", "--target-processes=all", "--csv"),
@@ -121,10 +133,8 @@ class Call(NamedTuple):
             ]
         options = [f"--ledger={self.results}", f"--step={step.name}", f"--part={part}"]
         if folder.name == "bench":
-            options += ["--device=cpu", "--scale=small"] if self.rehearses else ["--device=cuda"]
+            options += ["--device=cuda", f"--scale={self.scale}"]
             options += ["--untimed"] * step.untimed
-            if self.rehearses:  # the interpreter cuts bfloat16 off where devices round
-                chosen = " and ".join([*[f"({chosen})"] * bool(chosen), "not bfloat16"])
         usual = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "-W", "default", "-p", "ledger"]
         # the tests of the kernels need no package of the benchmark suite
         usual += [f"--confcutdir={folder}", step.file, "-k", chosen]
@@ -137,10 +147,8 @@ class Call(NamedTuple):
             ROOT / "suites" / "bench",
             os.environ.get("PYTHONPATH", ""),
         ]
-        own = {"PYTHONPATH": os.pathsep.join(map(str, paths)), "PYTHONUNBUFFERED": "1"}
-        if self.rehearses:
-            own |= {"TRITON_INTERPRET": "1", "TELEPORT_KERNELS_BACKEND": "triton"}
-        return os.environ | own
+        variables = {"PYTHONPATH": os.pathsep.join(map(str, paths)), "TEST_SCALE": self.scale}
+        return os.environ | variables | {"PYTHONUNBUFFERED": "1"}
 
     def execute(self, step: Step, *, again: bool) -> str | None:
         """Run the remaining tests of a step, and return its verdict; None if the time is over."""
@@ -157,7 +165,7 @@ class Call(NamedTuple):
 
     def _processes(self, step: Step, *, again: bool) -> set[int] | None:
         """Run a step's tests, and return the exit codes; None if the time is over."""
-        parts = TOGETHER if step.untimed and not (self.rehearses or step.counted) else 1
+        parts = TOGETHER if step.untimed and not (self.small or step.counted) else 1
         with (self.out / "log.txt").open("a") as log:
             print(f"==== {step.name}", file=log, flush=True)
             programs = [
@@ -171,13 +179,16 @@ class Call(NamedTuple):
                 for part in range(parts)
             ]
             try:
-                return {p.wait(max(0, self.deadline - time.monotonic())) for p in programs}
+                return {program.wait(self._seconds_left()) for program in programs}
             except subprocess.TimeoutExpired:
                 return None
             finally:
                 for program in programs:
                     program.kill()
                     program.wait()
+
+    def _seconds_left(self) -> float | None:
+        return None if self.deadline == math.inf else max(0, self.deadline - time.monotonic())
 
 
 def lacking() -> list[str]:
@@ -197,26 +208,13 @@ def how_to_bring(names: list[str]) -> str:
     )
 
 
-def interpreter_fault(triton: str, numpy: str) -> str | None:
-    """Return the versions to use if Triton's interpreter fails with these two, else None."""
-    old, new = ([int(n) for n in re.findall(r"\d+", v)[:2]] for v in (triton, numpy))
-    if old >= [3, 7] or new < [2, 4]:
-        return None
-    return (
-        f"the interpreter of Triton {triton} fails with NumPy {numpy}: "
-        "use Triton 3.7 or newer, or NumPy before 2.4"
-    )
-
-
 def has_device() -> bool:
     probe = "import torch, sys; sys.exit(not torch.cuda.is_available())"
     return not subprocess.run([sys.executable, "-c", probe], check=False).returncode
 
 
-def possible(*, rehearses: bool) -> list[Step]:
+def possible() -> list[Step]:
     """Return the steps that this machine can make, and print the reason for each omission."""
-    if rehearses:
-        return [step for step in STEPS if step.kernels and step.rehearsed]
     missing, counts = lacking(), shutil.which("ncu")
     if missing:
         print(f"only kernels are tested, no rounds: {how_to_bring(missing)}", flush=True)
@@ -225,41 +223,76 @@ def possible(*, rehearses: bool) -> list[Step]:
     return [s for s in STEPS if (s.kernels or not missing) and (counts or not s.counted)]
 
 
+def commit() -> str:
+    """Return the commit of the checkout, with "-dirty" if files have been changed."""
+    command = ["git", "describe", "--always", "--dirty"]
+    try:
+        return subprocess.check_output(command, cwd=ROOT, text=True, stderr=subprocess.PIPE).strip()
+    except (OSError, subprocess.CalledProcessError):
+        return "an unknown commit"
+
+
+def execute_steps(call: Call, steps: list[Step]) -> None:
+    """Run the steps that have not ended, then those that have failed, until the time is over."""
+    for again in (False, True):
+        for step in steps:
+            earlier = call.verdicts().get(step.name)
+            if earlier == "passed" or (earlier and not again):
+                continue
+            began = time.monotonic()
+            verdict = call.execute(step, again=again)
+            if verdict is None:
+                return
+            print(f"{step.name}: {verdict}, {time.monotonic() - began:.0f} s", flush=True)
+            ledger.write(call.results, step=step.name, verdict=verdict)
+
+
+def positive_seconds(text: str) -> float:
+    if not float(text) > 0:
+        raise argparse.ArgumentTypeError(f"expected a positive number of seconds, got {text}")
+    return float(text)
+
+
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="gpu.py", description="See the head of this file.")
     parser.add_argument("out", type=Path, help="folder for results and a log")
-    parser.add_argument("--rehearse", action="store_true", help="only kernels, without a device")
+    parser.add_argument(
+        "--seconds", type=positive_seconds, default=math.inf, help="time limit; none by default"
+    )
+    parser.add_argument(
+        "--small",
+        action="store_true",
+        help="a few tiny cases of each step, whose times mean little",
+    )
     options = parser.parse_args(arguments)
     if missing := [name for name in KERNELS_NEED if util.find_spec(name) is None]:
         print(how_to_bring(missing), file=sys.stderr)
         return 2
-    seconds = math.inf if options.rehearse else SECONDS
-    call = Call(options.out.resolve(), time.monotonic() + seconds, options.rehearse)
-    if call.rehearses and (fault := interpreter_fault(*map(metadata.version, ("triton", "numpy")))):
-        print(fault, file=sys.stderr)
+    call = Call(options.out.resolve(), time.monotonic() + options.seconds, options.small)
+    machines = [line for line in ledger.read(call.results) if "machine" in line]
+    if machines and (scale := machines[0].get("scale", "full")) != call.scale:
+        print(f"{call.out} has results at the {scale} size: use another folder", file=sys.stderr)
         return 2
-    if not (call.rehearses or has_device()):
+    if not has_device():
         print("no CUDA device: torch.cuda.is_available() is False", file=sys.stderr)
         return 2
     call.out.mkdir(parents=True, exist_ok=True)
-    if not call.results.exists():
-        probe = [sys.executable, ledger.__file__, str(call.results)]
+    if not machines:
+        probe = [sys.executable, ledger.__file__, str(call.results), call.scale]
         subprocess.run(probe, env=call.environment(), check=True)
-    steps = possible(rehearses=call.rehearses)
-    for again in (False, True):
-        for step in steps:
-            known = call.verdicts().get(step.name)
-            if known == "passed" or (known and not again):
-                continue
-            began, verdict = time.monotonic(), call.execute(step, again=again)
-            said = verdict or "not finished: run the same command again to resume"
-            print(f"{step.name}: {said}, {time.monotonic() - began:.0f} s", flush=True)
-            if verdict is None:
-                return 1
-            ledger.write(call.results, step=step.name, verdict=verdict)
-    bad = [name for name, verdict in call.verdicts().items() if verdict != "passed"]
-    print(f"{call.out}: results.jsonl, log.txt" + (f"; not passed: {', '.join(bad)}" * bool(bad)))
-    return bool(bad)
+    steps = possible()
+    with contextlib.suppress(KeyboardInterrupt):
+        execute_steps(call, steps)
+    names = [step.name for step in steps]
+    text = summary.summarise(call.results, names, commit() + " (--small)" * call.small)
+    (call.out / "summary.md").write_text(text, encoding="utf-8")
+    verdicts = call.verdicts()
+    if not verdicts.keys() >= set(names):
+        print("not finished: run the same command again to resume")
+    print(
+        f"{call.out} has results.jsonl, log.txt and this summary to paste into an issue:\n\n{text}"
+    )
+    return int(any(verdicts.get(name) != "passed" for name in names))
 
 
 if __name__ == "__main__":

@@ -69,6 +69,23 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
                 item.add_marker("slow")
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
+    """Hide a GPU from tests without the mark `gpu`, and from their fixtures and processes: they
+    expect "auto" to be the CPU. With TEST_DEVICE=cuda, all tests see it."""
+    import torch
+
+    # CUDA reads its variable only once, so this process must ask before the variable is changed
+    has_gpu = torch.cuda.is_available()
+    wants_gpu = item.get_closest_marker("gpu") or os.environ.get("TEST_DEVICE") == "cuda"
+    with pytest.MonkeyPatch.context() as patch:
+        if has_gpu and not wants_gpu:
+            patch.setenv("CUDA_VISIBLE_DEVICES", "")
+            patch.setattr(torch.cuda, "is_available", lambda: False)
+            patch.setattr(torch.cuda, "device_count", lambda: 0)
+        return (yield)
+
+
 TINY = """\
 title = "A tiny suite"
 

@@ -15,6 +15,8 @@ import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
+from emulated_cuda import process
+
 HERE = Path(__file__).parent
 ROOT = HERE.parent
 COMPILE = """
@@ -29,7 +31,7 @@ for library in (build.MIX, ROUNDS):
 class Mutation(NamedTuple):
     """A bug: `right`, which occurs once in the file, is replaced by `wrong`.
 
-    `test` finds it. Bugs in Triton are found by a few mixes in its interpreter.
+    `test` finds it. Bugs in Triton are found in its PTX, on the emulated CUDA device.
     """
 
     name: str
@@ -44,24 +46,55 @@ TRITON, CPU = f"{KERNELS}/backends/triton.py", f"{KERNELS}/csrc/pass.hpp"
 CSRC, REPORT = "teleport_bench/native/csrc", "teleport_bench/report"
 LEARNING, OPERATIONS, STAGES = (f"{CSRC}/{n}.hpp" for n in ("learning", "operations", "stages"))
 STATISTICS, CLAIMS = f"{REPORT}/statistics.py", f"{REPORT}/items/claims.py"
+EMULATED = "emulated_cuda/checks/test_ops.py::"
+GOSSIP, TELEPORT, STEP, CONSENSUS, DIFFERENCES = (
+    f"{EMULATED}test_op[{op}-float32]"
+    for op in ("gossip", "teleport", "step", "consensus", "differences")
+)
+IRREGULAR = f"{EMULATED}test_irregular_graph"
+SCRATCH = f"{EMULATED}test_ranges_that_share_a_scratch"
 MUTATIONS = [
+    Mutation(
+        "no barrier between staging and mixing",
+        TRITON,
+        "            tl.debug_barrier()\n",
+        "",
+        SCRATCH,
+    ),
+    Mutation(
+        "no barrier before the next range",
+        TRITON,
+        "tl.debug_barrier()  # before",
+        "pass  # before",
+        SCRATCH,
+    ),
+    Mutation(
+        "all programs share one scratch",
+        TRITON,
+        "scratch + program.to(tl.int64) * k * BLOCK + column",
+        "scratch + column",
+        SCRATCH,
+    ),
     Mutation(
         "neighbours in descending order",
         TRITON,
         "total = total + factors[u][:, None] * values[u].to(ACC)",
         "total = total + factors[UNROLL - 1 - u][:, None] * values[UNROLL - 1 - u].to(ACC)",
+        GOSSIP,
     ),
     Mutation(
         "32-bit offsets of rows",
         TRITON,
         "return (row.to(tl.int64) * stride)[:, None] * ALIGN",
         "return (row.to(tl.int32) * stride).to(tl.int64)[:, None] * ALIGN",
+        f"{EMULATED}test_rows_beyond_32_bits[gossip]",
     ),
     Mutation(
         "no mask on the last columns",
         TRITON,
         "inside = column < end - first",
         "inside = column >= 0",
+        GOSSIP,
     ),
     Mutation(
         "rows are summed as they lie also where they are overwritten",
@@ -76,36 +109,42 @@ MUTATIONS = [
         "            mixing.indices if target is None else target,",
         "mixing.indices if target is None else target,\n"
         "            mixing.indices if source is None else source,",
+        TELEPORT,
     ),
     Mutation(
         "the step takes the momentum of the round before",
         TRITON,
         "d = d + beta * m if NESTEROV else m",
         "d = d + beta * m if NESTEROV else tl.load(m_at, mask=here).to(ACC) * 0 + (m - d) / beta",
+        STEP,
     ),
     Mutation(
         "momentum is not written",
         TRITON,
         "tl.store(m_at, m.to(momentum.dtype.element_ty), mask=here, eviction_policy=ONCE)",
         "pass",
+        STEP,
     ),
     Mutation(
         "rows without entries keep the start of the sum",
         TRITON,
         "total = tl.where((degree == 0)[:, None], 0.0, total)",
         "total = tl.where((degree == 0)[:, None], 1.0, total)",
+        IRREGULAR,
     ),
     Mutation(
         "a run of equal rows is written once",
         TRITON,
         "for i in range(0, tl.max(next_row - row, 0)):",
         "for i in range(0, 1):",
+        IRREGULAR,
     ),
     Mutation(
         "the mean by another number of rows",
         TRITON,
         "(end - begin).to(ACC)",
         "(end - begin + 1).to(ACC)",
+        CONSENSUS,
     ),
     Mutation(
         "neighbours in descending order",
@@ -205,6 +244,7 @@ MUTATIONS = [
         TRITON,
         "total + w * (v - own)",
         "total + (w * v - w * own)",
+        DIFFERENCES,
     ),
     Mutation(
         "the correction of D^2 adds up the rounding of W",
@@ -362,16 +402,16 @@ def planted(mutation: Mutation | None, folder: Path) -> None:
     subprocess.run(command, cwd=folder, env=os.environ | {"PYTHONPATH": str(folder)}, check=True)
 
 
-def fails(folder: Path, test: str, *, interpreted: bool) -> bool:
+def fails(folder: Path, test: str) -> bool:
+    """Return whether a test fails with the packages in a folder."""
     environment = os.environ | {"PYTHONPATH": str(folder)}
-    if interpreted:
-        environment |= {"TRITON_INTERPRET": "1"}
-        command = ["-W", "ignore", HERE / "kernels" / "handful.py", "triton"]
-    else:
-        # fail at the first example, without looking for a smaller one
-        profile = ["--hypothesis-profile=first"] if test.startswith("kernels/") else []
-        command = ["-m", "pytest", "-xq", "-W", "ignore", "-p", "no:cacheprovider"]
-        command += ["-p", "no:xdist", *profile, HERE / test]
+    # fail at the first example, without looking for a smaller one
+    options = ["--hypothesis-profile=first"] if test.startswith("kernels/") else []
+    if test.startswith(EMULATED):
+        environment = process.environment(PYTHONPATH=str(folder))
+        options = [f"--confcutdir={process.HERE}"]  # which saves importing teleport_bench
+    command = ["-m", "pytest", "-xq", "-W", "ignore", "-p", "no:cacheprovider"]
+    command += ["-p", "no:xdist", *options, HERE / test]
     try:
         done = subprocess.run(
             [sys.executable, *command],
@@ -388,17 +428,20 @@ def fails(folder: Path, test: str, *, interpreted: bool) -> bool:
 
 def main(words: list[str]) -> int:
     chosen = [m for m in MUTATIONS if not words or any(w in m.file + m.name for w in words)]
+    if reason := process.missing_requirement():
+        print(f"no bugs are planted in Triton: {reason}")
+        chosen = [m for m in chosen if m.file != TRITON]
     wrong = 0
-    for test, interpreted in sorted({(m.test, m.file == TRITON) for m in chosen}):
+    for test in sorted({m.test for m in chosen}):
         with tempfile.TemporaryDirectory() as folder:
             planted(None, Path(folder))
-            found = fails(Path(folder), test, interpreted=interpreted)
+            found = fails(Path(folder), test)
         wrong += found
         print("FAILS" if found else "passes", "without a bug:", test, flush=True)
     for mutation in chosen:
         with tempfile.TemporaryDirectory() as folder:
             planted(mutation, Path(folder))
-            found = fails(Path(folder), mutation.test, interpreted=mutation.file == TRITON)
+            found = fails(Path(folder), mutation.test)
         wrong += not found
         print("caught" if found else "MISSED", mutation.file, mutation.name, flush=True)
     print(f"{len(chosen)} bugs: {'all are caught' if not wrong else f'{wrong} mistakes'}")

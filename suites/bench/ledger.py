@@ -67,14 +67,13 @@ def machine(*, cuda: bool = True) -> dict[str, Any]:
     }
 
 
-def copied() -> float:
-    """Measure a copy of 1 GiB on a device, or of 64 MiB on the CPU, in GB/s read and written."""
+def copied(size: int) -> float:
+    """Measure a copy of so many bytes on the CUDA device, in GB/s read and written."""
     import torch
 
     from teleport_kernels.roofline import seconds
 
-    device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
-    size = 2**30 if device.type == "cuda" else 2**26
+    device = torch.device("cuda")
     to, source = (torch.ones(size, dtype=torch.uint8, device=device) for _ in range(2))
     return 2 * size / min(seconds(lambda: to.copy_(source), device, 5) for _ in range(5)) / 1e9
 
@@ -114,4 +113,6 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Iterator[None]:
 if __name__ == "__main__":
     versions = {name: version(name) for name in ("triton", "numpy")}
     versions |= {"machine": platform.machine(), "python_version": platform.python_version()}
-    write(Path(sys.argv[1]), machine=versions | machine(), copy_gb_per_s=round(copied(), 1))
+    file, scale = sys.argv[1:]
+    rate = round(copied(2**30 if scale == "full" else 2**20), 1)
+    write(Path(file), machine=versions | machine(), scale=scale, copy_gb_per_s=rate)

@@ -285,7 +285,9 @@ def test_kernel(benchmark: Any, case: Any, device: torch.device, scale: str, unt
     copied = bytes_moved("gossip_mix", k, width, dtype.itemsize)
     pairs = list(zip(taken, copies, strict=True))[1:] or [(taken[0], copies[0])]
     if device.type == "cuda":
-        benchmark.extra_info["host_seconds"] = enqueued(lambda: call(next(at)), device)
+        benchmark.extra_info["host_seconds"] = enqueued(
+            lambda: call(next(at)), device, 50 if scale == "full" else 1
+        )
     benchmark.extra_info |= {
         "op": op,
         "who": who,
@@ -353,7 +355,7 @@ def together(
     return graph.replay, True
 
 
-def enqueued(call: Callable[[], object], device: torch.device, repeat: int = 50) -> float:
+def enqueued(call: Callable[[], object], device: torch.device, repeat: int) -> float:
     """Measure the mean time of a call on the host, without the device's work."""
     torch.cuda.synchronize(device)
     began = time.perf_counter()

@@ -50,6 +50,8 @@ MOST = 2**14
 """Limit on the rounds of a timed run."""
 CHECKED = 2
 """Number of rounds after which the results are compared."""
+PRODUCTS = {"cpu": ((256, 9), (1024, 1)), "cuda": ((1024, 9), (4096, 3))}
+"""Sizes of the products that measure a device's rate, and how often each is timed."""
 
 
 class Program(Protocol):
@@ -77,6 +79,12 @@ def _same_precision() -> Iterator[None]:
     """Use the precision of runs for plain torch, whose convolutions round to TF32 on CUDA."""
     with default_settings():
         yield
+
+
+@pytest.fixture(autouse=True)
+def _small_products(scale: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if scale == "small":
+        monkeypatch.setitem(PRODUCTS, "cuda", ((256, 1),))
 
 
 @pytest.mark.parametrize(("model", "n", "method", "who"), list(cases()))
@@ -535,7 +543,7 @@ def products(device: torch.device) -> list[tuple[int, int, Callable[[], object]]
     MKL, which has half of its rate on AMD's processors with AVX-512.
     """
     found = []
-    for size, repeat in ((256, 9), (1024, 1)) if device.type == "cpu" else ((1024, 9), (4096, 3)):
+    for size, repeat in PRODUCTS[device.type]:
         a, b = torch.randn(2, size, size, device=device)
         found.append((size, repeat, functools.partial(torch.mm, a, b)))
         if device.type == "cpu" and torch.backends.mkldnn.is_available():

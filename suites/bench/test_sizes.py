@@ -34,7 +34,7 @@ OTHERS: dict[str, tuple[Any, Any]] = {
     "STREAMED": (4, 16),
     "ONCE": ("", "evict_last"),
 }
-SHAPES = {"cuda": [(64, 1_048_576), (1024, 65_536)], "cpu": [(8, 40)]}
+SHAPES = {"full": [(64, 1_048_576), (1024, 65_536)], "small": [(8, 40)]}
 
 
 @pytest.mark.parametrize("op", ["gossip_mix", "sgd_mix"])
@@ -47,19 +47,20 @@ def test_size(
     place: int,
     op: str,
     device: torch.device,
+    scale: str,
     untimed: bool,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    if choose(device) != "triton" or place >= len(SHAPES[device.type]):
+    if choose(device) != "triton" or place >= len(SHAPES[scale]):
         pytest.skip("only the Triton kernels have sizes")
     from teleport_kernels.backends import triton  # imported here, as it may be missing
 
-    shape = SHAPES[device.type][place]
-    rotated = ROTATED if device.type == "cuda" else 1
+    shape = SHAPES[scale][place]
+    rotated = ROTATED if scale == "full" else 1
     sets = inputs(*shape, "ring", torch.float32, device, rotated)
     mixing = copy.copy(sets[0].mixing)  # a matrix keeps the sizes of its first call
     others = [each._replace(mixing=mixing) for each in sets]
-    repeat = 20 if device.type == "cuda" else 1
+    repeat = 20 if scale == "full" else 1
 
     @contextlib.contextmanager
     def changed() -> Iterator[None]:

@@ -1,12 +1,7 @@
-"""A handful of mixes, compared bit by bit: they find the typical bugs of such kernels.
-
-Run as a program, with a backend as its argument, it prints the checks that fail. `mutations.py` has
-the bugs.
-"""
+"""A handful of mixes, compared bit by bit: they find the typical bugs of such kernels."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 
 import torch
@@ -85,7 +80,3 @@ def wrong(backend: str) -> Iterator[str]:
     for name, mixing in graphs().items():
         if not all(map(torch.equal, mixed(mixing, backend), mixed(mixing, "reference"))):
             yield name
-
-
-if __name__ == "__main__":
-    sys.exit(", ".join(wrong(sys.argv[1])) or None)

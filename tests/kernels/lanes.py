@@ -2,6 +2,7 @@
 
 TELEPORT_KERNELS_BACKEND chooses the backend, as for users; TRITON_INTERPRET=1 runs Triton's kernels
 on CPU tensors; TEST_DEVICE=cuda moves every argument there and every result back.
+TEST_SCALE=small shrinks the tests of a device.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
 DEVICE = os.environ.get("TEST_DEVICE", "cpu")
 INTERPRETED = os.environ.get("TRITON_INTERPRET") == "1"
+SMALL = os.environ.get("TEST_SCALE") == "small"
 
 DTYPES = [torch.float32, torch.float64, torch.float16, torch.bfloat16]
 if INTERPRETED:  # which cuts bfloat16 off where devices round: see test_triton.py

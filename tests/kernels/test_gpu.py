@@ -1,6 +1,6 @@
 """Tests that need a CUDA device; test_lanes.py runs those of test_ops.py there too.
 
-In Triton's interpreter they run on small CPU tensors, as far as it supports them.
+With TEST_SCALE=small they have sizes for the emulated device (tests/emulated_cuda).
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import itertools
 
 import pytest
 import torch
-from lanes import INTERPRETED
+from lanes import SMALL
 from torch import Tensor
 
 import teleport_kernels as tk
@@ -17,10 +17,9 @@ from teleport_kernels.backends import reference
 
 pytestmark = [
     pytest.mark.gpu,
-    pytest.mark.skipif(not INTERPRETED and not torch.cuda.is_available(), reason="no CUDA device"),
+    pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device"),
 ]
-needs_cuda = pytest.mark.skipif(INTERPRETED, reason="a rehearsal has no CUDA device")
-DEVICE = "cpu" if INTERPRETED else "cuda"
+DEVICE = "cuda"
 SHAPES = [
     (k, width, gap) for k, width in ((8, 100_003), (64, 20_003), (1024, 699)) for gap in (5, 0)
 ]
@@ -30,15 +29,10 @@ CASES = [
     *itertools.product(("ring", "complete"), SHAPES, (torch.float32, torch.bfloat16)),
     *itertools.product(("exponential", "star"), SHAPES[2:3], (torch.float16, torch.float64)),
 ]
-LAUNCHES = 3 if INTERPRETED else 200
-if INTERPRETED:  # which cuts bfloat16 off where devices round
-    CASES = [
-        *itertools.product(
-            ("ring", "exponential", "star", "complete"), [(8, 75, 5)], [torch.float32]
-        ),
-        *itertools.product(["ring"], [(8, 75, 5)], (torch.float16, torch.float64)),
-    ]
-GROUPS = 70 if INTERPRETED else 70_000
+if SMALL:
+    CASES = [("complete", (8, 75, 5), torch.bfloat16)]
+LAUNCHES = 3 if SMALL else 200
+GROUPS = 70 if SMALL else 70_000
 """More than a grid's second dimension counts."""
 
 
@@ -62,6 +56,11 @@ def normal(*shape: int, dtype: torch.dtype, seed: int = 0) -> Tensor:
 
 def same(a: Tensor, b: Tensor) -> bool:
     return torch.equal(*(t.cpu().flatten().view(torch.uint8) for t in (a, b)))
+
+
+def test_triton_passes_its_trial() -> None:
+    """Otherwise the tests below would pass in plain torch."""
+    assert tk.backends.choose(torch.device("cuda", torch.cuda.current_device())) == "triton"
 
 
 @pytest.mark.parametrize(("name", "shape", "dtype"), CASES, ids=str)
@@ -88,7 +87,7 @@ def test_a_device_has_the_bits_of_the_cpu(
 
 
 def test_every_launch_has_the_same_bits() -> None:
-    k, width = (8, 75) if INTERPRETED else (64, 100_000)
+    k, width = (8, 76) if SMALL else (64, 100_000)
     x, grad, start = (normal(k, width, dtype=torch.float32, seed=s).to(DEVICE) for s in range(3))
     mixing, wanted = graph("exponential", k).to(DEVICE), None
     for _ in range(LAUNCHES):
@@ -105,7 +104,7 @@ def test_more_groups_than_the_second_dimension_of_a_grid_work() -> None:
     assert all(map(same, found, tk.consensus(x, groups, backend="cpu")))
 
 
-@needs_cuda
+@pytest.mark.skipif(SMALL, reason="it has no small size")
 def test_more_elements_than_32_bits_can_count_work() -> None:
     k, width = 5, 2**29 + 1000
     x = torch.empty(k, width, dtype=torch.bfloat16, device="cuda").normal_()
@@ -117,9 +116,8 @@ def test_more_elements_than_32_bits_can_count_work() -> None:
         assert torch.equal(out[:, cut], reference.gossip(x[:, cut], mixing).bfloat16())
 
 
-@needs_cuda
 def test_a_cuda_graph_replays_the_bits_of_eager_calls() -> None:
-    k, width = 8, 10_000
+    k, width = 8, 76 if SMALL else 10_000
     x, grad, momentum = (normal(k, width, dtype=torch.float32, seed=s).cuda() for s in range(3))
     mixing, lr = graph("exponential", k).to("cuda"), torch.full((k,), 0.1, device="cuda")
     source = torch.randperm(k).cuda()
@@ -145,15 +143,16 @@ def test_a_cuda_graph_replays_the_bits_of_eager_calls() -> None:
     assert same(m, expected_momentum)
 
 
-@needs_cuda
 def test_switching_matrices_neither_waits_for_the_device_nor_compiles_again() -> None:
     from teleport_kernels.backends import triton
 
-    x = normal(16, 5000, dtype=torch.float32).cuda()
-    mixings = [graph("exponential", 16).to("cuda"), graph("ring", 16).to("cuda")]
+    x = normal(16, 76 if SMALL else 5000, dtype=torch.float32).cuda()
+    # the number of neighbours is compiled in, so the other matrix is a ring in another order
+    ring, order = graph("ring", 16), torch.arange(16) * 5 % 16
+    mixings = [ring.to("cuda"), tk.Mixing.from_dense(ring.dense()[order][:, order]).to("cuda")]
     source = torch.randperm(16).cuda()
     tk.teleport_mix(x, mixings[0], source=source)
-    (cache, *_), *_ = triton.mix_kernel.device_caches.values()
+    cache, *_ = triton.mix_kernel.device_caches[torch.cuda.current_device()]
     before = len(cache)
     torch.cuda.synchronize()
     torch.cuda.set_sync_debug_mode("error")

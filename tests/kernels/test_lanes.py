@@ -68,29 +68,6 @@ def test_every_property_holds_in_the_lane(lane: str) -> None:
     assert done.returncode == 0, done.stdout[-5000:] + done.stderr
 
 
-@pytest.mark.extended
-@needs_triton
-@needs_interpreter
-def test_tests_for_devices_are_rehearsed_on_the_cpu() -> None:
-    """The tests for devices, and a few cases of each benchmark of kernels."""
-    bench = HERE.parents[1] / "suites" / "bench"
-    files = HERE / "test_gpu.py", bench / "test_kernels.py", bench / "test_sizes.py"
-    some = "test_gpu or ring-8x1000-float32-teleport_kernels or THREADS"
-    quiet = ("-W", "ignore", "-p", "no:cacheprovider", "-p", "no:xdist")
-    how = ("--device=cpu", "--scale=small", "-k", some)
-    done = in_a_process("-m", "pytest", "-q", *quiet, *files, *how, lane="interpreter")
-    assert done.returncode == 0, done.stdout[-5000:] + done.stderr
-
-
-@pytest.mark.slow
-@needs_triton
-@needs_interpreter
-def test_make_gpu_passes_in_the_interpreter(tmp_path: Path) -> None:
-    program = HERE.parents[1] / "suites" / "gpu.py"
-    done = in_a_process(program, tmp_path, "--rehearse", timeout=3600)
-    assert done.returncode == 0, (tmp_path / "log.txt").read_text()[-5000:] + done.stdout
-
-
 def test_a_handful_of_mixes_has_the_reference_s_bits_in_cpp(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -234,13 +234,11 @@ def gpu() -> ModuleType:
 
 
 def test_the_files_of_all_steps_exist(gpu: ModuleType) -> None:
-    assert gpu.SECONDS <= 4 * 60
     assert len({step.name for step in gpu.STEPS}) == len(gpu.STEPS)
     assert all((ROOT / step.file).is_file() for step in gpu.STEPS)
 
 
 @pytest.mark.extended
-@pytest.mark.skipif(torch.cuda.is_available(), reason="there is a CUDA device")
 def test_a_missing_device_is_reported(
     gpu: ModuleType, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -269,7 +267,7 @@ def test_no_test_runs_twice_for_any_end_of_its_process(gpu: ModuleType, tmp_path
     def call(seconds: float, *, again: bool = False) -> tuple[str | None, list[str]]:
         """Return the verdict, and the tests that have begun."""
         before = len(gpu.ledger.read(out / "results.jsonl"))
-        limited = gpu.Call(out, time.monotonic() + seconds, rehearses=False)
+        limited = gpu.Call(out, time.monotonic() + seconds)
         verdict = limited.execute(step, again=again)
         new = gpu.ledger.read(out / "results.jsonl")[before:]
         begun = [line["test"].partition("::test_")[2] for line in new if line["outcome"] == "begun"]
@@ -285,6 +283,35 @@ def test_no_test_runs_twice_for_any_end_of_its_process(gpu: ModuleType, tmp_path
     (tmp_path / "mended").touch()
     assert call(60, again=True) == ("passed", ["fails", process, "hangs"])
     assert {p.name for p in out.iterdir()} == {"results.jsonl", "log.txt"}
+
+
+MACHINE = {"gpu": "A Device", "capability": [9, 0], "cuda": "13.0", "torch": "2.13.0"}
+MACHINE |= {"triton": "3.9.0", "python_version": "3.11.7"}
+
+
+def test_a_call_with_a_limit_ends_with_a_summary_of_what_is_known(
+    gpu: ModuleType,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    results, timed = tmp_path / "results.jsonl", {"op": "sgd_mix", "share": 0.8}
+    gpu.ledger.write(results, machine=MACHINE, copy_gb_per_s=3000.0)
+    for test, outcome in (("a", "failed"), ("a", "passed"), ("b", "failed"), ("c", "begun")):
+        gpu.ledger.write(results, step="kernels", test=test, outcome=outcome, extra_info=timed)
+    gpu.ledger.write(results, step="kernels", verdict="failed")
+    monkeypatch.setattr(gpu, "has_device", lambda: True)
+    assert gpu.main([str(tmp_path), "--seconds", "1e-6"]) == 1
+    summary, out = (tmp_path / "summary.md").read_text(), capsys.readouterr().out
+    assert summary in out
+    assert "run the same command again" in out
+    assert "A Device (sm_90), CUDA 13.0" in summary
+    assert "| bits | not finished | 0 | 0 | 0 |\n" in summary
+    assert "| kernels | failed | 1 | 2 | 0 |\n" in summary
+    assert "`sgd_mix` reaches 80% of a copy's bandwidth" in summary
+    assert summary.count("**failed**") == 2
+    assert gpu.main([str(tmp_path), "--small"]) == 2
+    assert "has results at the full size" in capsys.readouterr().err
 
 
 def test_lines_of_a_device_are_drawn(tmp_path: Path, bench: Callable[..., Any]) -> None:
@@ -323,7 +350,7 @@ def test_missing_torch_or_triton_is_reported(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.setattr(gpu, "KERNELS_NEED", ("pytest", "triton_of_nobody"))
-    assert gpu.main([str(tmp_path / "out"), "--rehearse"]) == 2
+    assert gpu.main([str(tmp_path / "out")]) == 2
     assert "this Python lacks triton_of_nobody:" in capsys.readouterr().err
     assert not (tmp_path / "out").exists()
 

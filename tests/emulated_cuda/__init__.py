@@ -1,0 +1,1 @@
+"""An emulated CUDA device for tests on machines without a GPU: see README.md."""

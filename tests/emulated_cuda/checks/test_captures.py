@@ -1,0 +1,146 @@
+"""CUDA graphs only hold what they can repeat, and a capture that fails loses nothing."""
+
+from __future__ import annotations
+
+import runpy
+from typing import Any
+
+import pytest
+import torch
+
+import teleport_bench as tb
+from emulated_cuda.checks.comparison import assert_like_the_cpu, small_run
+from emulated_cuda.device import graphs
+from emulated_cuda.process import ROOT
+from teleport_bench.compressors.base import Sign
+
+pytestmark = [pytest.mark.gpu, pytest.mark.usefixtures("restored")]
+
+
+class Plain(tb.Algorithm):
+    """D-SGD."""
+
+    label = "Plain"
+
+    def step(self, state: Any, r: Any) -> Any:
+        return state | {"x": r.sgd_mix(state["x"], r.gradient(state["x"]), None)}
+
+
+def run_of(algorithm: type[Plain], **settings: Any) -> tb.RunSpec:
+    tb.ALGORITHMS.register("mine")(algorithm)
+    return small_run("mine", **settings)
+
+
+def test_a_step_keeps_drawing_from_the_generator_of_the_host() -> None:
+    class Coin(Plain):
+        """Gossips with probability 1/2."""
+
+        def step(self, state: Any, r: Any) -> Any:
+            x = state["x"]
+            return super().step(state, r) if torch.rand(()) < 0.5 else {"x": x - r.gradient(x) / 20}
+
+    assert_like_the_cpu(run_of(Coin), engine="torch")
+
+
+def test_an_optimiser_keeps_counting_in_python() -> None:
+    @tb.OPTIMIZERS.register("counting")
+    class Counting(tb.Optimizer):
+        """SGD with a warm-up."""
+
+        vectors, steps = 1, 0
+
+        def direction(self, grad: Any, kept: Any, step: Any) -> Any:
+            self.steps += 1
+            return grad * min(1.0, self.steps / 10)
+
+    assert_like_the_cpu(small_run(optimizer="counting"), engine="torch")
+
+
+@pytest.mark.extended
+def test_a_subclass_of_a_built_in_compressor_is_not_captured() -> None:
+    @tb.COMPRESSORS.register("noisy")
+    class Noisy(Sign):
+        """Signs with a random scale."""
+
+        def compress(self, x: Any, key: Any) -> Any:
+            return super().compress(x, key) * torch.rand(())
+
+    assert_like_the_cpu(small_run({"name": "choco_sgd", "compressor": "noisy"}), engine="torch")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("declared", "engine"), [(None, "torch"), (True, "graph")])
+def test_a_problem_is_captured_if_it_declares_it(declared: bool | None, engine: str) -> None:
+    runpy.run_path(str(ROOT / "examples" / "my_problem.py"))["FleetRobustMean"].captured = declared
+    assert_like_the_cpu(small_run(problem={"name": "robust_mean", "dim": 12}), engine=engine)
+
+
+def test_a_step_is_captured_if_it_declares_it() -> None:
+    class Declared(Plain):
+        """D-SGD."""
+
+        captured = True
+
+    assert_like_the_cpu(run_of(Declared), engine="graph")
+
+
+def test_rounds_that_cannot_be_captured_run_one_by_one() -> None:
+    class Waiting(Plain):
+        """Reads a value on the host."""
+
+        captured = True
+
+        def step(self, state: Any, r: Any) -> Any:
+            assert state["x"].isfinite().all()
+            return super().step(state, r)
+
+    stream, captures = torch.cuda.current_stream(), graphs.counts["captures"]
+    with pytest.warns(
+        RuntimeWarning, match="one by one, .* not permitted when stream is capturing"
+    ):
+        assert_like_the_cpu(run_of(Waiting), engine=None)
+    assert graphs.counts["captures"] == captures + 1
+    assert torch.cuda.current_stream() is stream, "where a later capture can begin"
+
+
+@pytest.mark.extended
+def test_a_fleet_whose_capture_lacks_memory_advances_by_halves() -> None:
+    class Large(Plain):
+        """Only fits into a graph with one run."""
+
+        captured = True
+
+        def step(self, state: Any, r: Any) -> Any:
+            if len(state["x"]) > 4 and torch.cuda.is_current_stream_capturing():
+                raise torch.OutOfMemoryError("CUDA out of memory")
+            return super().step(state, r)
+
+    spec = run_of(Large, nodes=4)
+    records = assert_like_the_cpu(spec, spec.varied(seed=1))
+    assert [record.made.fleet["runs"] for record in records] == [1, 1]
+
+
+def test_a_state_that_changes_its_shape_is_refused_with_a_remedy() -> None:
+    class Growing(Plain):
+        """Keeps more in each round."""
+
+        captured = True
+
+        def step(self, state: Any, r: Any) -> Any:
+            return state | {"kept": torch.cat([state.get("kept", state["x"]), state["x"]])}
+
+    assert "keep the tensors of a state on CUDA" in tb.run(run_of(Growing)).error
+
+
+def test_a_run_that_fails_names_cuda_and_suggests_the_cpu() -> None:
+    class OnTheHost(Plain):
+        """Forgets the device."""
+
+        def step(self, state: Any, r: Any) -> Any:
+            return {"x": state["x"] + torch.ones(state["x"].shape)}
+
+    spec = run_of(OnTheHost)
+    error = tb.run(spec).error
+    assert "it ran on CUDA" in error
+    assert "--device cpu" in error
+    assert tb.run(spec, "cpu").status == "finished"

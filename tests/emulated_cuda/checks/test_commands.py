@@ -1,0 +1,57 @@
+"""The command line uses the device by default, also with plugins and in several processes."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from emulated_cuda.device.runtime import NAME
+from emulated_cuda.process import ROOT
+from teleport_bench.core import plugins
+from teleport_bench.record import Record, Store
+
+pytestmark = [pytest.mark.gpu, pytest.mark.extended]
+
+PAGE = (ROOT / "docs" / "extend.md").read_text()
+RUNS = re.findall(r"^teleport-bench (run .*)$", PAGE, re.MULTILINE)
+
+
+def finished_on_the_device(folder: Path) -> dict[str, Record]:
+    records = Store(folder).read()
+    outcomes = {(record.status, record.made.environment["device"]) for record in records.values()}
+    assert outcomes == {("finished", NAME)}
+    return records
+
+
+@pytest.mark.usefixtures("restored", "undrawn")
+@pytest.mark.parametrize("command", RUNS)
+def test_the_plugins_of_the_docs(
+    command: str, bench: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(plugins, "LOADED", {})
+    monkeypatch.chdir(tmp_path)
+    shutil.copy(ROOT / "examples" / "my_problem.py", tmp_path)
+    for block, name in re.findall(r"```\w+\n(# (\w+\.(?:py|toml))\n.*?)```", PAGE, re.DOTALL):
+        (tmp_path / name).write_text(block)
+    done = bench(*shlex.split(command), "--set", "rounds=4")
+    assert done.code == 0, done.err
+    finished_on_the_device(tmp_path / "results" / "clipping")
+
+
+def test_a_process_for_each_device_gives_the_records_of_one_process(
+    bench: Callable[..., Any], write: Callable[..., Path], texts: dict[str, str], tmp_path: Path
+) -> None:
+    suite, curves = write(texts["tiny"]), []
+    for executor in ("local", "processes"):
+        done = bench("run", suite, "--out", tmp_path / executor, "--executor", executor)
+        assert done.code == 0, done.err
+        records = finished_on_the_device(tmp_path / executor / "tiny")
+        curves.append({run: record.curves for run, record in records.items()})
+    assert "2 processes" in done.out + done.err
+    assert curves[0] == curves[1]

@@ -1,0 +1,150 @@
+"""The executed PTX of every op has the bits of the reference. These tests find the bugs that
+tests/mutations.py plants in the Triton kernels."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor
+
+import teleport_kernels as tk
+from teleport_kernels.backends import sizes
+
+pytestmark = pytest.mark.gpu
+
+DTYPES = [torch.float32, torch.bfloat16, torch.float16, torch.float64]
+STEP = {"lr": 0.1, "beta": 0.9, "weight_decay": 0.1}
+Op = Callable[..., Any]
+
+
+def _teleport(W: tk.Mixing, x: Tensor, out: Tensor, *_: Tensor) -> Tensor:
+    rows = torch.arange(len(x), device=x.device)
+    return tk.teleport_mix(x, W, source=rows.roll(1), target=rows.flip(0), out=out)
+
+
+OPS: dict[str, Op] = {
+    "gossip": lambda W, x, out, *_: tk.gossip_mix(x, W, out=out),
+    "differences": lambda W, x, out, *_: tk.gossip_mix(x, W, out=out, differences=True),
+    "teleport": _teleport,
+    "step": lambda W, x, out, grad, m: tk.sgd_mix(x, grad, W, momentum=m, out=out, **STEP),
+    "consensus": lambda _, x, *__: tk.consensus(x, torch.arange(len(x), device=x.device) // 4),
+}
+"""Each takes the matrix, x, out, a gradient and a momentum."""
+
+
+def circulant(k: int, hops: list[int]) -> Tensor:
+    """Return a directed graph with random weights."""
+    return sum(torch.eye(k).roll(hop, 1) for hop in hops) * (torch.rand(k, k) + 0.1)
+
+
+def irregular(k: int) -> Tensor:
+    """Return a graph that has no table: a hub, an empty row, and three equal rows."""
+    W = torch.eye(k) * torch.rand(k)
+    W[0] = torch.rand(k)
+    W[1] = 0
+    W[3:5] = W[2]
+    return W
+
+
+def assert_reference_bits(
+    op: Op,
+    W: Tensor,
+    width: int,
+    dtype: torch.dtype = torch.float32,
+    *,
+    stride: int | None = None,
+    offset: int = 0,
+    in_place: bool = False,
+) -> None:
+    """Compare the result and all arguments after a call. offset: elements before the first row."""
+    k, stride = len(W), stride or width
+    mixing = tk.Mixing.from_dense(W)
+    on_the_cpu = [torch.randn(k, width).to(dtype) for _ in range(4)]
+    on_device = []
+    for tensor in on_the_cpu:  # the memory ends with the last row, so a longer access is a fault
+        memory = torch.empty(offset + (k - 1) * stride + width, dtype=dtype, device="cuda")
+        on_device.append(memory.as_strided((k, width), (stride, 1), offset).copy_(tensor))
+    if in_place:
+        on_the_cpu[1], on_device[1] = on_the_cpu[0], on_device[0]
+    with tk.backend("reference"):
+        expected = op(mixing, *on_the_cpu)
+    with tk.backend("triton"):
+        result = op(mixing.to("cuda"), *on_device)
+    assert torch.equal(_bits(result), _bits(expected))
+    assert torch.equal(_bits(on_device), _bits(on_the_cpu))
+
+
+def _bits(tensors: Tensor | Sequence[Tensor]) -> Tensor:
+    if not isinstance(tensors, Tensor):
+        return torch.cat([_bits(tensor) for tensor in tensors])
+    return (
+        torch.empty(tensors.shape, dtype=tensors.dtype).copy_(tensors).flatten().view(torch.uint8)
+    )
+
+
+@pytest.fixture(autouse=True)
+def _seeded() -> None:
+    torch.manual_seed(0)
+
+
+@pytest.mark.parametrize("dtype", DTYPES, ids=lambda dtype: str(dtype).removeprefix("torch."))
+@pytest.mark.parametrize("op", OPS)
+def test_op(op: str, dtype: torch.dtype) -> None:
+    assert_reference_bits(OPS[op], circulant(6, [0, 1, 3]), 72, dtype)
+
+
+def test_irregular_graph() -> None:
+    assert_reference_bits(OPS["gossip"], irregular(24), 75)
+
+
+def test_ranges_that_share_a_scratch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With many rows, a thread reads what other warps have staged. On one multiprocessor, each
+    program takes several ranges. So both barriers are needed."""
+    monkeypatch.setattr(sizes, "multiprocessors", lambda _: 1)
+    assert_reference_bits(OPS["gossip"], circulant(128, [0, 1, -1]), 600, in_place=True)
+
+
+@pytest.mark.parametrize(
+    "op", ["gossip", *(pytest.param(op, marks=pytest.mark.extended) for op in list(OPS)[1:])]
+)
+def test_rows_beyond_32_bits(op: str) -> None:
+    """The memory between the rows is reserved, but never touched."""
+    assert_reference_bits(OPS[op], circulant(3, [0, 1]), 70, torch.float16, stride=2**30 + 1)
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(seed, marks=pytest.mark.extended if seed < 4 else pytest.mark.slow)
+        for seed in range(150)
+    ],
+)
+def test_random_case(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    choose = random.Random(seed).choice
+    torch.manual_seed(seed)
+    k = choose([5, 8, 13, 33, 64, 130])
+    graphs = [
+        circulant(k, [0, 1, -1]),
+        circulant(k, [0, *(2**bit for bit in range((k - 1).bit_length()))]),
+        irregular(k),
+        torch.eye(k),
+        torch.full((k, k), 1 / k),
+        torch.block_diag(*(torch.full((n, n), 1 / n) for n in (3, 4, 4, 5))),
+        torch.rand(k, k) * (torch.rand(k, k) < 4 / k),
+    ]
+    multiprocessors = choose([1, 132])
+    monkeypatch.setattr(sizes, "multiprocessors", lambda _: multiprocessors)
+    width = choose([1, 7, 64, 203, 1032])
+    assert_reference_bits(
+        OPS[choose([*OPS, "step"])],
+        choose(graphs),
+        width,
+        choose(DTYPES),
+        stride=width + choose([0, -width % 8]),
+        offset=choose([0, 0, 0, 1]),
+        in_place=choose([False, True]),
+    )

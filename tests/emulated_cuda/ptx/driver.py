@@ -1,0 +1,62 @@
+"""Connects Triton's real compiler and launcher, through driver.c, with the machine."""
+
+from __future__ import annotations
+
+import ctypes
+from typing import Any
+
+from emulated_cuda import build
+from emulated_cuda.device import memory
+from emulated_cuda.ptx.machine import Kernel, error_message
+
+LAUNCH_FAILED = 719
+"""CUDA's error code."""
+
+kernels: dict[int, Kernel] = {}
+"""The kernels that Triton has loaded, by the number that it knows as their handle."""
+
+
+def install() -> None:
+    """Translate each kernel when Triton loads it, and receive its launches."""
+    from triton.compiler import CompiledKernel
+
+    library = build.driver_library()
+    load = CompiledKernel._init_handles
+
+    def translate_and_load(compiled: CompiledKernel) -> None:
+        if compiled.module is None:  # the driver itself only sees the assembled code
+            handle = len(kernels) + 1
+            kernels[handle] = Kernel(compiled.asm["ptx"])
+            ctypes.c_uint64.in_dll(library, "loading_kernel").value = handle
+        load(compiled)
+
+    CompiledKernel._init_handles = translate_and_load
+    for name, callback in (("launch_kernel", _launch), ("is_device_memory", _is_device_memory)):
+        ctypes.c_void_p.in_dll(library, name).value = ctypes.cast(callback, ctypes.c_void_p).value
+
+
+@ctypes.CFUNCTYPE(
+    ctypes.c_int, ctypes.POINTER(ctypes.c_uint), ctypes.c_uint64, ctypes.POINTER(ctypes.c_void_p)
+)
+def _launch(configuration: Any, handle: int, pointers: Any) -> int:
+    """Stand for cuLaunchKernelEx, whose configuration begins with seven integers."""
+    kernel = kernels[handle]
+    grid, block, shared_bytes = configuration[:3], configuration[3:6], configuration[6]
+    sizes = kernel.entry.parameters.values()
+    parameters = [
+        int.from_bytes(ctypes.string_at(pointers[i], size), "little")
+        for i, size in enumerate(sizes)
+    ]
+    try:
+        assert grid[1:] == [1, 1], "only grids of one dimension are emulated"
+        assert block == [kernel.entry.threads, 1, 1], "the kernel requires other threads"
+        kernel.launch(parameters, grid[0], shared_bytes)
+    except Exception as error:  # an exception cannot pass through C
+        error_message().value = str(error).encode()[: len(error_message()) - 1]
+        return LAUNCH_FAILED
+    return 0
+
+
+@ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_uint64)
+def _is_device_memory(address: int) -> bool:
+    return memory.find_block(address) is not None

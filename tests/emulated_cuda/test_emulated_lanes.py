@@ -1,0 +1,70 @@
+"""Runs tests on the emulated device, each lane in a process of its own."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from emulated_cuda import process
+
+MISSING = process.missing_requirement()
+pytestmark = pytest.mark.skipif(MISSING is not None, reason=MISSING or "")
+
+CHECKS = "tests/emulated_cuda/checks"
+EXAMPLES = (
+    "tests/test_readme.py::test_the_python_example_runs_and_is_short",
+    "tests/test_pages.py",
+    "tests/test_examples.py",
+    "tests/test_notebooks.py::test_the_page_on_python_runs_from_top_to_bottom",
+    "tests/core/test_extend.py::test_the_scripts_of_the_page_on_modules_work",
+    "tests/data/test_given.py::test_the_page_on_data_lists_the_accepted_types",
+)
+"""Tests of examples that choose no device. checks/test_commands.py has those of extend.md."""
+
+
+def assert_tests_pass(*arguments: str, **variables: str) -> None:
+    """Run pytest on the emulated device."""
+    options = "-q", "-p", "no:cacheprovider", "-p", "no:xdist"
+    output = process.run("-m", "pytest", *options, *arguments, **variables)
+    assert re.search(r"\d+ passed", output), output
+
+
+def test_ops_and_a_few_runs() -> None:
+    assert_tests_pass(CHECKS)
+
+
+@pytest.mark.extended
+def test_every_algorithm_and_model() -> None:
+    assert_tests_pass(CHECKS, "-m", "extended and not slow")
+
+
+@pytest.mark.extended
+def test_the_examples_of_the_docs() -> None:
+    assert_tests_pass(*EXAMPLES, "-m", "not slow", TEST_DEVICE="cuda")
+
+
+@pytest.mark.extended
+def test_make_gpu_runs_to_its_end(tmp_path: Path) -> None:
+    """Its first steps are the tests marked `gpu`, at small sizes."""
+    output = process.run("suites/gpu.py", tmp_path, "--small")
+    lines = [json.loads(line) for line in (tmp_path / "results.jsonl").read_text().splitlines()]
+    steps = {line["step"] for line in lines if "verdict" in line}
+    assert steps == {line["step"] for line in lines if line.get("outcome") == "passed"}
+    assert len(steps) >= 10
+    summary = (tmp_path / "summary.md").read_text()
+    assert summary in output
+    assert "Emulated CUDA device" in summary
+
+
+@pytest.mark.slow
+def test_many_random_cases() -> None:
+    assert_tests_pass(CHECKS, "-m", "slow")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("capability", ["80", "100"])
+def test_ops_for_other_gpus(capability: str) -> None:
+    assert_tests_pass(f"{CHECKS}/test_ops.py", EMULATED_CUDA_SM=capability)
