@@ -69,10 +69,12 @@ def test_a_subclass_of_a_built_in_compressor_is_not_captured() -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("declared", "engine"), [(None, "torch"), (True, "graph")])
-def test_a_problem_is_captured_if_it_declares_it(declared: bool | None, engine: str) -> None:
-    runpy.run_path(str(ROOT / "examples" / "my_problem.py"))["FleetRobustMean"].captured = declared
-    assert_like_the_cpu(small_run(problem={"name": "robust_mean", "dim": 12}), engine=engine)
+def test_a_problem_is_captured_if_it_declares_it() -> None:
+    example = runpy.run_path(str(ROOT / "examples" / "my_problem.py"))
+    spec = small_run(problem={"name": "robust_mean", "dim": 12})
+    assert_like_the_cpu(spec, engine="torch")
+    example["FleetRobustMean"].captured = True
+    assert_like_the_cpu(spec, engine="graph")
 
 
 def test_a_step_is_captured_if_it_declares_it() -> None:
