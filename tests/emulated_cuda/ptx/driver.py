@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ctypes
+import os
+from pathlib import Path
 from typing import Any
 
 from emulated_cuda import build
@@ -20,6 +22,7 @@ def install() -> None:
     """Translate each kernel when Triton loads it, and receive its launches."""
     from triton.compiler import CompiledKernel
 
+    _remember_hash_of_triton()
     library = build.driver_library()
     load = CompiledKernel._init_handles
 
@@ -33,6 +36,20 @@ def install() -> None:
     CompiledKernel._init_handles = translate_and_load
     for name, callback in (("launch_kernel", _launch), ("is_device_memory", _is_device_memory)):
         ctypes.c_void_p.in_dll(library, name).value = ctypes.cast(callback, ctypes.c_void_p).value
+
+
+def _remember_hash_of_triton() -> None:
+    """Save each process the seconds in which Triton hashes its own files for its cache."""
+    import triton
+    from triton.runtime import cache
+
+    installed_at = Path(triton.__file__).stat().st_mtime_ns
+    file = build.CACHE / f"hash-of-triton-{triton.__version__}-{installed_at}.txt"
+    if not file.exists():
+        unfinished = file.with_suffix(f".{os.getpid()}")
+        unfinished.write_text(cache.triton_key())
+        unfinished.replace(file)
+    cache.triton_key = file.read_text
 
 
 @ctypes.CFUNCTYPE(
