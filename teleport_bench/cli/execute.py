@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from teleport_bench.analysis.changed_weights import changed_weights
 from teleport_bench.analysis.tune import decided
 from teleport_bench.cli import BAD_INPUT, OK, warn
 from teleport_bench.cli.parser import suites_of
@@ -160,7 +161,7 @@ def _execute(
             meter.close()
         print(f"{counted(len(records), 'run')}, {meter.executed} of them new", file=sys.stderr)
         made = (record.made.code.get("plugins", {}) for record in records.values())
-        for text in outdated(made):
+        for text in (*outdated(made), *changed_weights(records.values())):
             warn(f"{text}; use --rerun to repeat all of them")
         if setup.keep and not tuning_only:
             reported = (records[run.spec.id] for run in decided(suite, records))

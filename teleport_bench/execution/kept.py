@@ -138,6 +138,8 @@ def _save_pretrained(module: Pretrained, state: Mapping[str, Tensor], path: Path
     with tempfile.TemporaryDirectory(prefix=f".{path.name}.", dir=path.parent) as scratch:
         unfinished = Path(scratch, path.name)
         module.save(state, unfinished)
+        for file in unfinished.iterdir():
+            file.chmod(0o644)  # as other results: safetensors only lets the owner read
         shutil.rmtree(path, ignore_errors=True)
         unfinished.rename(path)
 

@@ -15,6 +15,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from teleport_bench.models.copying import copy_of
 from teleport_bench.models.module import Tree, arguments
 from teleport_bench.models.seeding import seeded
 
@@ -67,18 +68,21 @@ def footprint_of(module: nn.Module, inputs: Tree) -> Footprint:
     Raises:
         Exception: Whatever the module raises for these inputs.
     """
-    parameters = list(module.parameters())
-    if sum(parameter.numel() for parameter in parameters) < LARGE:
-        return _traced(copy.deepcopy(module), inputs)
+    if sum(parameter.numel() for parameter in module.parameters()) >= LARGE:
+        with contextlib.suppress(Exception):  # such as .item() of a tensor without values
+            return _traced_by_shapes(module, inputs)
+    return _traced(copy_of(module), inputs)
+
+
+def _traced_by_shapes(module: nn.Module, inputs: Tree) -> Footprint:
+    """Trace a module with tensors that have no memory."""
     from torch._subclasses.fake_tensor import FakeTensorMode
 
-    with contextlib.suppress(Exception):  # such as .item() of a tensor without values
-        shapes_only = FakeTensorMode(allow_non_fake_inputs=True)
-        empty = copy.deepcopy(module, {id(p): shapes_only.from_tensor(p) for p in parameters})
-        empty_inputs = tree_map_only(Tensor, shapes_only.from_tensor, inputs)
-        with shapes_only:
-            return _traced(empty, empty_inputs)
-    return _traced(copy.deepcopy(module, {id(p): p for p in parameters}), inputs)
+    shapes_only = FakeTensorMode(allow_non_fake_inputs=True)
+    empty = copy.deepcopy(module, {id(p): shapes_only.from_tensor(p) for p in module.parameters()})
+    empty_inputs = tree_map_only(Tensor, shapes_only.from_tensor, inputs)
+    with shapes_only:
+        return _traced(empty, empty_inputs)
 
 
 def _traced(module: nn.Module, inputs: Tree) -> Footprint:

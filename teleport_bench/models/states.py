@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor, nn
 
+from teleport_bench.models.copying import copy_of
 from teleport_bench.models.module import ModuleRows
 
 
@@ -26,7 +26,8 @@ def state_dicts(
     Returns:
         The result of the module's own `state_dict` for each row.
     """
-    module = copy.deepcopy(network.module).cpu()
+    network.plain.set_mode(training=True)  # `eval` may have merged an adapter into frozen weights
+    module = copy_of(network.module).cpu()
     states = []
     for i, row in enumerate(x.cpu()):
         # `data` is replaced and not written to, since earlier states refer to it

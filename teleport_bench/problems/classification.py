@@ -106,7 +106,7 @@ class Supervised(Learning):
             at_once = min(rows, max(1, 4 * PASS // max(1, self.batch_size * footprint.saved)))
         step = at_once * self.batch_size * footprint.gradient + 4 * rows * self.n_params
         evaluation = max(pass_bytes(), FEWEST_SAMPLES * footprint.evaluation)
-        if network.norms:
+        if any(getattr(layer, "running_mean", None) is not None for layer in module.modules()):
             evaluation = max(evaluation, statistics_batch(self) * footprint.evaluation)
         return weights + max(step, evaluation)
 

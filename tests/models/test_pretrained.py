@@ -113,6 +113,18 @@ def test_texts_have_the_tokens_of_the_model(folder):
 
 
 @pytest.mark.extended
+def test_records_tell_when_the_weights_in_a_folder_have_changed(transformers, folder, tmp_path):
+    source = shutil.copytree(folder / "decoder", tmp_path / "source")
+    before = tb.run(spec_of(source), "cpu")
+    other = transformers.GPT2LMHeadModel(transformers.AutoConfig.from_pretrained(source))
+    other.save_pretrained(tmp_path / "other")
+    (tmp_path / "other" / "model.safetensors").replace(source / "model.safetensors")
+    after = tb.run(spec_of(source), "cpu")
+    assert before.made.code["weights"] != after.made.code["weights"]
+    assert before.curves["test_loss"][0] != after.curves["test_loss"][0]
+
+
+@pytest.mark.extended
 def test_without_lora_the_whole_model_is_trained_and_saved(transformers, folder, tmp_path):
     record, test, saved = trained(spec_of(folder / "decoder", None), tmp_path)
     model = transformers.AutoModelForCausalLM.from_pretrained(saved)

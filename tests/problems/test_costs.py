@@ -116,7 +116,7 @@ def test_a_limit_also_holds_for_an_own_loss(monkeypatch):
 
 
 def test_estimates_need_no_trial_of_the_module(monkeypatch):
-    monkeypatch.setattr(ModuleRows, "settle", None)
+    monkeypatch.setattr(ModuleRows, "prepare", None)
     monkeypatch.setattr(ModuleRows, "gradients", None)
     whole, limited = spec_of(Wide, name="whole"), spec_of(Wide, eval_samples=10)
     assert memory.needed([whole]) > scorer.pass_bytes()
