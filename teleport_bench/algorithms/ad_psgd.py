@@ -1,4 +1,4 @@
-"""AD-PSGD."""
+"""AD-PSGD: asynchronous decentralized SGD, on a simulated clock."""
 
 from __future__ import annotations
 
@@ -24,20 +24,30 @@ Finishes = NDArray[np.bool_]
 class ADPSGD(Algorithm):
     """AD-PSGD: each node works at its own pace, and averages with one random peer after a gradient.
 
-      x_i, x_j <- (x_i + x_j) / 2          i has finished in this round, j is its peer
-      x_i      <- x_i - eta g_i            g_i = grad F_i(z_i), z_i = x_i when i began with it
-      z_i      <- x_i
+        x_i, x_j <- (x_i + x_j) / 2      i has finished in this round, j is its peer
+        x_i      <- x_i - eta g_i        g_i = grad F_i(z_i), z_i = x_i when i began this gradient
+        z_i      <- x_i
 
-    Meanwhile peers may have changed x_i, so that g_i is stale. The clock is simulated (assumed): a
-    round takes as long as a gradient of most nodes; a fraction `slow` of the nodes, drawn from the
-    run's seed, takes `slow_by` rounds for each gradient. Nobody waits for them. `random_pairs`
-    draws the peers; a pair sends nothing if neither node has finished. Weight decay is computed at
-    z_i. Source: Lian, Zhang, Zhang and Liu 2018.
+    Peers may change x_i while node i computes, so g_i is stale. Weight decay is also computed at
+    z_i. The topology `random_pairs` draws the peers, and a pair sends nothing if neither node has
+    finished.
+
+    The model of time is our assumption, not the paper's. Most nodes compute one gradient in each
+    round. The others are slow, and nobody waits for them.
+
+    Source: Lian, Zhang, Zhang and Liu 2018, "Asynchronous decentralized parallel stochastic
+    gradient descent", https://arxiv.org/abs/1710.06952.
+
+    Args:
+        slow: The fraction of nodes that are slow. They are drawn from the run's seed.
+        slow_by: The number of rounds that a slow node needs for one gradient.
     """
 
     label = "AD-PSGD"
-    graph = "random_pairs"
-    momentum = nesterov = at_nodes = False
+    graph = "random_pairs"  # a node averages with one random peer
+    momentum = False  # the paper's update is plain SGD
+    nesterov = False  # there is no momentum
+    at_nodes = False  # the state has z, and the gossip comes before the step
 
     def __init__(
         self,
@@ -45,14 +55,15 @@ class ADPSGD(Algorithm):
         slow: Annotated[float, Field(ge=0, le=1)] = 0.25,
         slow_by: Annotated[int, Field(ge=1, le=64)] = 4,
     ) -> None:
-        self.slow, self.slow_by = slow, slow_by
+        self.slow = slow
+        self.slow_by = slow_by
 
     def finishes(self, n_nodes: int, seed: int) -> Finishes:
-        return _finishes(n_nodes, seed, round(self.slow * n_nodes), self.slow_by)
+        return _draw_finishes(n_nodes, seed, round(self.slow * n_nodes), self.slow_by)
 
     def graphs(self, choice: Choice, n_tokens: int, seed: int) -> AnyTopology:
         pairs = super().graphs(choice, n_tokens, seed)
-        return _met(pairs, self.slow, self.slow_by, seed) if n_tokens > 1 else pairs
+        return _without_idle_pairs(pairs, self.slow, self.slow_by, seed) if n_tokens > 1 else pairs
 
     def start(self, x: Tensor, *, momentum: bool) -> State:
         return {"x": x, "z": x}
@@ -60,37 +71,43 @@ class ADPSGD(Algorithm):
     def step(self, state: State, r: Round) -> State:
         z = state["z"]
         x = r.combine((1, r.mix(state["x"])), (-r.lr, r.decayed(r.gradient(z), z)))
-        # for a node that has not finished, eta and 1 / eta are 0, and z stays
-        moved = r.combine((1 / r.lr, x), (-1 / r.lr, z))
-        return {"x": x, "z": r.combine((1, z), (r.lr, moved))}
+        # z <- z + eta (x - z) / eta. That is x at a node that has finished. At the others, eta and
+        # 1 / eta are both 0, so z stays.
+        velocity = r.combine((1 / r.lr, x), (-1 / r.lr, z))
+        return {"x": x, "z": r.combine((1, z), (r.lr, velocity))}
 
 
 @functools.lru_cache(maxsize=64)
-def _finishes(n: int, seed: int, n_slow: int, slow_by: int) -> Finishes:
-    """Draw which nodes are slow, and when they begin: (period, n), as `Algorithm.finishes`."""
+def _draw_finishes(n: int, seed: int, n_slow: int, slow_by: int) -> Finishes:
+    """Draw the slow nodes and their phases, and return who finishes when, (period, n)."""
     random = generator(seed, "ad_psgd", nodes=n)
-    takes = np.ones(n, dtype=np.int64)
-    takes[random.permutation(n)[:n_slow]] = slow_by
+    duration = np.ones(n, dtype=np.int64)
+    duration[random.permutation(n)[:n_slow]] = slow_by
     rounds = np.arange(math.lcm(BLOCK, slow_by))[:, None] + random.integers(64, size=n)
-    done: Finishes = rounds % takes == 0
-    return done
+    finishes: Finishes = rounds % duration == 0
+    return finishes
 
 
 @functools.lru_cache(maxsize=64)
-def _met(pairs: RandomTopology, slow: float, slow_by: int, seed: int) -> RandomTopology:
+def _without_idle_pairs(
+    pairs: RandomTopology, slow: float, slow_by: int, seed: int
+) -> RandomTopology:
     """Remove the pairs in which neither node has finished."""
     n = pairs.size
-    finishes = _finishes(n, seed, round(slow * n), slow_by)
+    finishes = _draw_finishes(n, seed, round(slow * n), slow_by)
 
     def draw(number: int) -> Block:
-        block, every = pairs.draw(number), np.arange(BLOCK)[:, None]
-        mask, rows = block.is_entry, block.rows
-        done = finishes[(number * BLOCK + every) % len(finishes), np.where(mask, block.indices, 0)]
-        flat = every * n + rows
-        some = np.bincount(flat[mask], done[mask], minlength=BLOCK * n).astype(bool)
-        met = mask & some[np.where(mask, flat, 0)]
-        keep = met | (mask & (rows == block.indices))
-        degrees = np.bincount(flat[keep], minlength=BLOCK * n).reshape(BLOCK, n)
-        return packed(keep, degrees, block.indices, np.where(met, block.weights, 1.0))
+        block = pairs.draw(number)
+        rounds = np.arange(BLOCK)[:, None]
+        is_entry = block.is_entry
+        rows = block.rows
+        senders = np.where(is_entry, block.indices, 0)
+        sender_finished = finishes[(number * BLOCK + rounds) % len(finishes), senders]
+        receiver = rounds * n + rows  # one number for each round and row
+        n_finished = np.bincount(receiver[is_entry], sender_finished[is_entry], minlength=BLOCK * n)
+        averages = is_entry & n_finished.astype(bool)[np.where(is_entry, receiver, 0)]
+        keep = averages | (is_entry & (rows == block.indices))
+        degrees = np.bincount(receiver[keep], minlength=BLOCK * n).reshape(BLOCK, n)
+        return packed(keep, degrees, block.indices, np.where(averages, block.weights, 1.0))
 
     return RandomTopology(n, pairs.most, draw)

@@ -1,4 +1,4 @@
-"""All-reduce SGD."""
+"""All-reduce SGD, the centralized baseline."""
 
 from teleport_bench.algorithms.base import Algorithm, Round, State
 from teleport_bench.core.registry import ALGORITHMS
@@ -6,21 +6,26 @@ from teleport_bench.core.registry import ALGORITHMS
 
 @ALGORITHMS.register("allreduce")
 class AllReduce(Algorithm):
-    """All-reduce SGD: x <- x - eta (1/n) sum_i grad F_i(x), the same x at every node.
+    """All-reduce SGD: every node steps along the mean of all gradients.
 
-    Parallel SGD with n batches, the centralized baseline of decentralized methods. Momentum
+        x <- x - eta (1/n) sum_i grad F_i(x)      the same x at every node
+
+    This is parallel SGD with n batches, the centralized baseline of decentralized methods. Momentum
     accumulates the mean gradient. With SGD, the iterates are those of D-SGD on the complete graph,
     up to rounding. The gradients are averaged, not the models: the rounding error of an average of
     models grows with n, and would act like a gradient of that size divided by eta.
 
-    Messages are counted as in a ring all-reduce: 2 (n-1)/n of a vector for each node and round; see
-    `analysis.traffic.sent`.
+    Messages are counted as in a ring all-reduce: each node sends 2 (n - 1) / n vectors in a round.
+
+    Source: for the ring all-reduce, Patarasuk and Yuan 2009, "Bandwidth optimal all-reduce
+    algorithms for clusters of workstations", https://doi.org/10.1016/j.jpdc.2008.09.002.
     """
 
     label = "All-reduce SGD"
-    graph = "complete"
-    communication = "all_reduce"
-    exact = optimizers = True
+    graph = "complete"  # a mix on this graph is the mean over all nodes
+    communication = "all_reduce"  # counted as a ring all-reduce, not as n (n - 1) messages
+    exact = True  # every node follows the gradient of the global objective
+    optimizers = True  # the mean gradient goes through sgd_step once
 
     def step(self, state: State, r: Round) -> State:
         x = r.fetch(state["x"])

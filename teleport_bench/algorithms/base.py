@@ -1,4 +1,9 @@
-"""Algorithm, a decentralized optimization method, and Round, which its steps work with."""
+"""The base class of decentralized optimization methods, and the operations of a round.
+
+A *token* is a model with its optimiser state, and is stored as one row of a tensor (rows, P), where
+P is the number of parameters. The node at which a token is in a round is its *holder*. In most
+methods token a always stays at node a. In TELEPORTATION, k tokens move among n nodes.
+"""
 
 from __future__ import annotations
 
@@ -20,39 +25,58 @@ from teleport_bench.topologies import AnyTopology, of_seed, topology
 from teleport_kernels import Mixing
 
 State = dict[str, Tensor]
-"""Flat tensors that an algorithm keeps between rounds, by name; "x" holds the parameters."""
+"""The tensors (rows, P) that an algorithm keeps between rounds, by name. "x" is the parameters."""
 
 Fetched = TypeVar("Fetched", State, Tensor)
 
 LocalSteps = Annotated[int, Field(gt=0, le=10_000)]
-"""Number of gradients in a round. The limit bounds the batches that a block of rounds draws."""
+"""Number of gradients in a round. It is limited because batches are drawn 64 rounds ahead."""
 
 BYTES_PER_PARAMETER = 4
 """Size of a parameter without compression."""
 
 Activation = Literal["all", "uniform"]
-"""Active nodes: all, token a at node a; or k distinct ones, drawn afresh each round."""
+"""Which nodes are active in a round.
+
+"all": token a stays at node a. "uniform": k distinct nodes are drawn in each round.
+"""
 
 MomentumBuffer = Literal["travels", "stays", "reset"]
-"""What happens to the momentum of a token that moves to another node. "travels": it moves too.
-"stays": it stays, and the token continues with the one at its new node. "reset": it begins at zero.
+"""What happens to the momentum of a token that moves to another node.
+
+"travels": it moves with the token. "stays": it stays at the old node, and the token continues with
+the buffer of its new node. "reset": it starts from zero.
 """
 
 Communication = Literal["gossip", "all_reduce", "periodic", "server"]
-"""How vectors are sent in a round; `analysis.traffic.sent` counts them. "periodic" is a gossip with
-an all-reduce in the rounds that `Topology.reduced` names."""
+"""How vectors are sent in a round, which decides how `analysis.traffic.sent` counts them.
+
+"periodic" is a gossip, replaced by an all-reduce in the rounds of `Topology.reduced`.
+"""
 
 
 @dataclass(frozen=True)
 class Rate:
-    """A multiple of a power of the step size, factor eta^power, where each row has its own eta.
+    """A coefficient that depends on the step size: `factor * eta ** power`.
 
-    `Round.lr` is a `Rate`, for coefficients of `Round.combine`: -r.lr, 0.5 * r.lr, 0.1 / r.lr. For
-    eta = 0 the inverse 1 / eta is 0.
+    Runs with different step sizes advance together, so each row has its own eta. `Round.lr` is
+    therefore a `Rate` and not a float. Negate it, multiply it by a number or divide a number by it,
+    and pass the result to `Round.combine`. Where eta is 0, 1 / eta counts as 0.
+
+    Example:
+        >>> from teleport_bench.algorithms import Rate
+        >>> lr = Rate()
+        >>> -0.5 * lr
+        Rate(factor=-0.5, power=1)
+        >>> 2 / lr
+        Rate(factor=2.0, power=-1)
     """
 
     factor: float = 1.0
+    """The constant factor."""
+
     power: int = 1
+    """The power of the step size: 1 or -1."""
 
     def __neg__(self) -> Rate:
         return -1.0 * self
@@ -72,20 +96,34 @@ class Rate:
 
 
 class Round(Protocol):
-    """One round over stacked rows: row a is token a, at the node that holds it in this round.
+    """The operations with which an algorithm's `step` carries out one round.
 
-    Its methods take float32 tensors (rows, P) on the run's device, whose rows are contiguous;
-    anything else is a UserError on every engine.
+    All tensors are stacked rows: row a belongs to token a, at the node that holds it in this round.
+    An engine implements the operations in C++, in PyTorch, in a CUDA graph or over sockets, so one
+    `step` serves all of them.
+
+    The methods take float32 tensors (rows, P) with contiguous rows, on the run's device. Every
+    engine raises a `UserError` for any other tensor.
+
+    Example:
+        A step of D-SGD, written with separate operations:
+
+        >>> def step(state, r):
+        ...     x = r.fetch(state["x"])
+        ...     y = r.combine((1, x), (-r.lr, r.gradient(x)))
+        ...     return {"x": r.mix(y)}
     """
 
     @property
     def t(self) -> int:
-        """Number of the round, from 0. An algorithm that reads it is called in every round, since
-        its calls cannot be replayed."""
+        """The number of this round, from 0.
+
+        A step that reads it cannot be recorded and replayed, so Python calls it in every round.
+        """
 
     @property
     def lr(self) -> Rate:
-        """eta, the step size of this round; each row has its own."""
+        """The step size eta of this round, for `combine`. Each row has its own."""
 
     @property
     def beta(self) -> float:
@@ -97,9 +135,12 @@ class Round(Protocol):
 
     @property
     def uneven(self) -> bool:
-        """Whether nodes have different weights w_i, and either take several local steps or report
-        to a server. `unweighted` and `weighted` then move the weight from the gradients to the
-        result of the steps; otherwise they change nothing."""
+        """Whether node weights must multiply the result of local steps, not each gradient.
+
+        This is the case if nodes have different weights w_i in the objective, and either take
+        several local steps or report to a server. Otherwise `unweighted` and `weighted` change
+        nothing.
+        """
 
     def unweighted(self, grad: Tensor) -> Tensor:
         """Remove the weight of the holder from a gradient.
@@ -123,36 +164,68 @@ class Round(Protocol):
         """
 
     def fetch(self, state: Fetched) -> Fetched:
-        """Fetch the state of token a from the node that held it in the last round.
+        """Move each token from its holder in the last round to its holder in this round.
 
-        Takes the whole state, or only state["x"] if an algorithm needs no other tensor.
         `Algorithm.momentum_buffer` decides whether the momentum moves too.
+
+        Args:
+            state: The whole state, or only `state["x"]` if no other tensor has to move.
+
+        Returns:
+            The same kind of value, as the new holders have it.
         """
 
     def gradient(self, x: Tensor, step: int = 0) -> Tensor:
-        """Compute the stochastic gradient at x_a on the data of the holder of token a, (rows, P).
+        """Compute a stochastic gradient for each token, on the data of its holder.
 
-        step: the number of the local step, which has its own batch (or noise).
+        Args:
+            x: The parameters at which the gradients are taken, (rows, P).
+            step: The number of the local step within the round. Each has its own batch or noise.
+
+        Returns:
+            The gradients, (rows, P).
         """
 
     def sgd_step(self, x: Tensor, grad: Tensor, momentum: Tensor | None) -> Tensor:
-        """Return x_a - eta u_a, with u as in `tk.sgd_mix`: weight decay, momentum (updated in
-        place), Nesterov."""
+        """Take a step of the run's optimiser, without communication.
+
+        Args:
+            x: The parameters, (rows, P).
+            grad: The gradients, (rows, P).
+            momentum: `state.get("momentum")`, the optimiser's state. It is updated in place.
+
+        Returns:
+            x_a - eta u_a, where u is the gradient after weight decay, momentum and Nesterov's
+            correction, as in `tk.sgd_mix`.
+        """
 
     def sgd_mix(
         self, x: Tensor, grad: Tensor, momentum: Tensor | None, *, along: str | None = None
     ) -> Tensor:
-        """Return sum_b W[a, b] (x_b - eta u_b), as in `tk.sgd_mix`.
+        """Take a step of the run's optimiser and gossip the result, in one pass over memory.
 
-        along: as in `mix`.
+        Args:
+            x: The parameters, (rows, P).
+            grad: The gradients, (rows, P).
+            momentum: `state.get("momentum")`, the optimiser's state. It is updated in place.
+            along: The name of a matrix in `Algorithm.relays` to use instead of W.
+
+        Returns:
+            sum_b W[a, b] (x_b - eta u_b), with u as in `sgd_step`.
         """
 
     def mix(
         self, x: Tensor, direction: Tensor | None = None, *, along: str | None = None
     ) -> Tensor:
-        """Return sum_b W[a, b] x_b, or sum_b W[a, b] (x_b - eta d_b) with a direction d.
+        """Gossip: replace each row by the weighted sum of its neighbours' rows and its own.
 
-        along: the name of one of `Algorithm.relays`, to use instead of W.
+        Args:
+            x: The rows that are sent, (rows, P).
+            direction: A direction d, (rows, P), along which each row steps before it is sent.
+            along: The name of a matrix in `Algorithm.relays` to use instead of W.
+
+        Returns:
+            sum_b W[a, b] x_b, or with a direction sum_b W[a, b] (x_b - eta d_b).
         """
 
     def differences(self, x: Tensor, *, along: str | None = None) -> Tensor:
@@ -164,38 +237,79 @@ class Round(Protocol):
 
         Args:
             x: The rows that are sent, (rows, P).
-            along: As in `mix`.
+            along: The name of a matrix in `Algorithm.relays` to use instead of W.
 
         Returns:
             The differences, (rows, P). With a mixing rule, the rule's result minus x.
         """
 
     def compress(self, x: Tensor) -> Tensor:
-        """Return C(x_a), each row compressed by the algorithm's `compressor`. Call it once in a
-        round, since another call would make the same random choices."""
+        """Compress each row with the algorithm's `compressor`.
+
+        Call it at most once in a round: a second call would repeat the random choices of the first.
+
+        Args:
+            x: The rows, (rows, P).
+
+        Returns:
+            C(x_a) as dense rows, (rows, P). A gossip of this tensor is counted at its compressed
+            size.
+        """
 
     def decayed(self, grad: Tensor, x: Tensor) -> Tensor:
-        """Return grad + weight_decay x, for gradients that do not go through `sgd_step` or
-        `sgd_mix`."""
+        """Add the run's weight decay to a gradient. `sgd_step` and `sgd_mix` do so themselves.
+
+        Args:
+            grad: The gradients, (rows, P).
+            x: The parameters, (rows, P).
+
+        Returns:
+            grad + weight_decay * x.
+        """
 
     def combine(self, *terms: tuple[float | Rate, Tensor]) -> Tensor:
-        """Return c_1 x_1 + c_2 x_2 + .. for terms (c, x), in fp32: coefficient, product and sum are
-        each rounded, and sums go from left to right."""
+        """Compute a linear combination of tensors, with the same bits on every engine.
+
+        Each coefficient, product and sum is rounded to float32, and the terms are added from left
+        to right.
+
+        Args:
+            *terms: Pairs (c, x) of a coefficient and a tensor (rows, P). A coefficient is a number
+                or a `Rate`, such as `-r.lr`.
+
+        Returns:
+            c_1 x_1 + c_2 x_2 + ..., (rows, P).
+        """
 
 
 class Algorithm(ABC):
-    """A decentralized optimization method on rows.
+    """The base class of decentralized optimization methods.
 
-    Its attributes say what it needs and supports; docs/extend.md has a table of them. A subclass
-    outside of this package should set `lossy`, `fixed`, `balanced` and `at_nodes`: a run warns if
-    it relies on the default of one of them.
+    A subclass sets `label` and implements `step`. The keyword-only arguments of its constructor are
+    its options in a suite. The other attributes declare what the method needs and supports, and
+    runs with other settings are refused. A subclass outside this package should set `lossy`,
+    `fixed`, `balanced` and `at_nodes`: a run warns if it relies on the default of one of them.
+
+    Example:
+        >>> class TwoGossips(tb.Algorithm):
+        ...     label = "Two gossips"
+        ...     at_nodes = False  # the step does not end with sgd_mix
+        ...
+        ...     def step(self, state, r):
+        ...         x = state["x"]
+        ...         y = r.sgd_mix(x, r.gradient(x), state.get("momentum"))
+        ...         return state | {"x": r.mix(y)}
+        >>> TwoGossips().tensors(momentum=True)
+        ('x', 'momentum')
+
+        To name it in runs and suites, decorate it with `@tb.ALGORITHMS.register("two_gossips")`.
     """
 
     label: ClassVar[str]
     """Name in tables and figures."""
 
     partial: ClassVar[bool] = False
-    """True if runs set the number of active nodes (`active = k`)."""
+    """Whether only k of the n nodes are active in a round. Runs then set `active = k`."""
 
     activation: Activation = "all"
     """Where tokens are: "all" keeps token a at node a, "uniform" draws nodes in each round."""
@@ -204,66 +318,113 @@ class Algorithm(ABC):
     """Number of gradients that a row takes in a round."""
 
     momentum_buffer: MomentumBuffer = "travels"
-    """The momentum of a token that moves; "stays" keeps a row for each node."""
+    """What happens to the momentum of a token that moves: it "travels", "stays" or is "reset"."""
 
     momentum: ClassVar[bool] = True
-    """True if the method uses the run's `momentum`."""
+    """Whether the step uses the run's `momentum`. If not, that setting is refused."""
 
     optimizers: ClassVar[bool] = False
-    """True if runs may choose another `optimizer` than SGD: then each gradient goes through
-    `Round.sgd_step` or `sgd_mix` once, together with state["momentum"], which then has the
-    optimiser's state."""
+    """Whether runs may choose an `optimizer` other than SGD.
+
+    The step must then pass each gradient to `Round.sgd_step` or `Round.sgd_mix` exactly once,
+    together with `state["momentum"]`, which holds the optimiser's state.
+    """
 
     nesterov: ClassVar[bool] = True
     """Whether the algorithm supports Nesterov's momentum."""
 
     at_nodes: ClassVar[bool] = True
-    """True if nodes may be away: steps begin with `fetch` and end with `sgd_mix`, and the state
-    consists of parameters and momentum."""
+    """Whether nodes may be `away`, and real nodes may fuse a gossip with the next teleport.
+
+    Both need a step that begins with `Round.fetch` and ends with `Round.sgd_mix`, and a state of
+    only parameters and momentum.
+    """
 
     exact: ClassVar[bool] = False
-    """True if all rows converge to the minimum even if the minima of the nodes differ, with a
-    constant step size and exact gradients; otherwise a bias remains."""
+    """Whether heterogeneous data cause no bias.
+
+    If True, all rows converge to the global minimum with a constant step size and exact gradients,
+    even if the minima of the nodes differ.
+    """
 
     ahead: ClassVar[bool] = False
-    """True if a token's next holder receives its parameters a round early, and computes a gradient
-    while the last holder still does."""
+    """Whether a token's next holder receives its parameters a round early.
+
+    It can then compute its gradient while the previous holder is still working. This only affects
+    simulated time and the count of messages.
+    """
 
     captured: ClassVar[bool | None] = None
-    """True if CUDA graphs may replay `step`: it only depends on tensors on the device, not on
-    random numbers or counters of Python. None means True only for the classes of this package."""
+    """Whether CUDA graphs may replay `step`.
+
+    The step must then depend only on tensors on the device, not on random numbers or counters in
+    Python. None means True for the classes of this package, and False for others.
+    """
 
     lossy: ClassVar[bool] = True
-    """True if messages of the gossip may be lost or changed: by `message_loss`, `bursts`, `noise`,
-    Byzantine nodes that lie, or a `mixing` rule. The weight of a lost message stays with the
-    receiver's own value, which is only valid if a method mixes one kind of values."""
+    """Whether messages of the gossip may be lost or changed.
+
+    That happens with `message_loss`, `bursts`, `noise`, Byzantine nodes that send wrong values, and
+    `mixing` rules. A receiver replaces a lost message by its own value, so set False if nodes keep
+    copies or sums of their neighbours' messages.
+    """
 
     balanced: ClassVar[bool] = False
-    """True if the columns of W must sum to 1, as its rows do."""
+    """Whether W must be doubly stochastic, so that a gossip preserves the mean of the rows."""
 
     graph: ClassVar[str | None] = None
-    """Topology of all its runs; None if runs choose one."""
+    """The name of the topology that all its runs use, or None if each run chooses one."""
 
     communication: ClassVar[Communication] = "gossip"
     """How vectors are sent; see `analysis.traffic.sent`."""
 
     vectors: ClassVar[int] = 1
-    """Number of gossips in a round. It is only used if a step fails on zeros; otherwise its calls
-    are counted in a dry run (`analysis.traffic`)."""
+    """The number of gossips in a round, as a fallback.
+
+    Gossips are normally counted in a dry run of `step` on zeros. This is used if that fails.
+    """
 
     compressor: Compressor | None = None
     """The compressor that `Round.compress` applies to rows, if any."""
 
+    fixed: ClassVar[bool] = False
+    """Whether W must be the same in every round, as it must if nodes keep earlier messages."""
+
     def message(self, n_params: int) -> int:
-        """Return the bytes of this number of rows, compressed if there is a compressor."""
+        """Return the size of the `vectors` rows that a node sends to one neighbour in a round.
+
+        Args:
+            n_params: The number of parameters of the model.
+
+        Returns:
+            The size in bytes, after compression if there is a compressor.
+
+        Example:
+            >>> tb.ALGORITHMS["dsgd"].component().message(1000)
+            4000
+        """
         vector = BYTES_PER_PARAMETER * n_params
         return self.vectors * (self.compressor.size(n_params) if self.compressor else vector)
 
-    fixed: ClassVar[bool] = False
-    """True if W must be the same in every round, since nodes keep earlier messages."""
-
     def graphs(self, choice: Choice, n_tokens: int, seed: int) -> AnyTopology:
-        """Return the graphs with which a run mixes, for this topology and seed."""
+        """Build the mixing matrices of a run. Override it to change the topology's weights.
+
+        Args:
+            choice: The run's topology, as a name with options.
+            n_tokens: The number of rows that gossip.
+            seed: The run's seed, from which random graphs are drawn.
+
+        Returns:
+            The matrix W of each round.
+
+        Raises:
+            UserError: If the method is `fixed` and the graph changes between rounds.
+
+        Example:
+            >>> dsgd = tb.ALGORITHMS["dsgd"].component()
+            >>> dsgd.graphs(tb.TOPOLOGIES.resolve("one_peer_exponential"), 8, seed=0).period
+            3
+        """
         graphs = topology(of_seed(choice, seed), n_tokens)
         if self.fixed and graphs.period != 1:
             raise UserError(
@@ -273,40 +434,116 @@ class Algorithm(ABC):
         return graphs
 
     def relays(self, graphs: AnyTopology) -> Mapping[str, Mixing]:
-        """Return further matrices for the mixes of a step, by the names that `Round.mix` accepts;
-        they are the same in every round. graphs: the result of `graphs`."""
+        """Return matrices other than W along which a step sends rows. By default there are none.
+
+        Args:
+            graphs: The result of `graphs`.
+
+        Returns:
+            The matrices, by the names that `along` of `Round.mix` accepts. They are the same in
+            every round.
+
+        Example:
+            >>> relaysgd = tb.ALGORITHMS["relaysgd"].component()
+            >>> "from_parent" in relaysgd.relays(tb.topology("ring", 4))
+            True
+        """
         return {}
 
     def finishes(self, n_nodes: int, seed: int) -> NDArray[np.bool_] | None:
-        """Return whether each node finishes a gradient in each round, (period, n), the period a
-        multiple of BLOCK; None if all do in every round. `Round.lr` is 0 for the others."""
+        """Say which nodes finish a gradient in each round. `Round.lr` is 0 for the others.
+
+        Args:
+            n_nodes: The number of nodes.
+            seed: The run's seed.
+
+        Returns:
+            A boolean array (period, n_nodes) that repeats, where the period is a multiple of 64
+            rounds (`core.seeds.BLOCK`). None, the default, if every node finishes in every round.
+
+        Example:
+            >>> sampling = tb.ALGORITHMS["client_sampling"].component(sampled=2)
+            >>> int(sampling.finishes(8, seed=0)[0].sum())
+            2
+        """
         return None
 
     def tensors(self, *, momentum: bool) -> tuple[str, ...]:
-        """Name the tensors that move with a token: its whole state, except a momentum that does not
-        travel."""
+        """Name the tensors that move with a token.
+
+        Args:
+            momentum: Whether the run has a momentum buffer or other optimiser state.
+
+        Returns:
+            The keys of the state, without "momentum" if that does not travel.
+
+        Example:
+            >>> teleportation = tb.ALGORITHMS["teleportation"].component
+            >>> teleportation(momentum_buffer="stays").tensors(momentum=True)
+            ('x',)
+        """
         names = self.start(torch.zeros(1, 1), momentum=momentum)
-        left = () if self.momentum_buffer == "travels" else ("momentum",)
-        return tuple(name for name in names if name not in left)
+        left_behind = () if self.momentum_buffer == "travels" else ("momentum",)
+        return tuple(name for name in names if name not in left_behind)
 
     def carried(self, *, momentum: bool) -> int:
-        """Return the number of parameter vectors that move with a token."""
+        """Count the tensors that move with a token.
+
+        Args:
+            momentum: Whether the run has a momentum buffer or other optimiser state.
+
+        Returns:
+            The length of `tensors`.
+
+        Example:
+            >>> tb.ALGORITHMS["teleportation"].component().carried(momentum=True)
+            2
+        """
         return len(self.tensors(momentum=momentum))
 
     def start(self, x: Tensor, *, momentum: bool) -> State:
-        """Return the state before round 0. x: (rows, P), every token's initial parameters."""
+        """Create the state before round 0. Override it to keep further tensors.
+
+        Args:
+            x: The initial parameters of every token, (rows, P).
+            momentum: Whether the run has a momentum buffer or other optimiser state.
+
+        Returns:
+            The tensors by name: "x", and a "momentum" of zeros if the run has one.
+
+        Example:
+            >>> tb.ALGORITHMS["dsgd"].component().start(torch.ones(1, 2), momentum=True)
+            {'x': tensor([[1., 1.]]), 'momentum': tensor([[0., 0.]])}
+        """
         return {"x": x, "momentum": torch.zeros_like(x)} if momentum else {"x": x}
 
     def descend(self, x: Tensor, momentum: Tensor | None, r: Round) -> Tensor:
-        """Take the round's `local_steps` steps from x, each on a fresh batch, and mix after the
-        last one.
+        """Take `local_steps` steps, each on a fresh batch, and gossip after the last one.
 
-        The weight of a node multiplies its whole movement: on each gradient, it would only change
-        the step size with which the node approaches its own minimum. But a momentum that travels
-        has gradients of several nodes, so these keep their weights.
+        If nodes have different weights in the objective, a node's weight multiplies its whole
+        movement. Applied to each gradient, it would only change how fast the node approaches its
+        own minimum. The exception is a momentum that travels: it sums gradients of several nodes,
+        so each gradient keeps its weight.
+
+        Args:
+            x: The parameters, (rows, P).
+            momentum: `state.get("momentum")`, the optimiser's state. It is updated in place.
+            r: The operations of this round.
+
+        Returns:
+            The parameters after the gossip, (rows, P).
+
+        Example:
+            >>> class ThreeLocalSteps(tb.Algorithm):
+            ...     label = "Three local steps"
+            ...     local_steps = 3
+            ...
+            ...     def step(self, state, r):
+            ...         x = r.fetch(state["x"])
+            ...         return state | {"x": self.descend(x, state.get("momentum"), r)}
         """
-        moves = self.activation != "all" and self.momentum_buffer == "travels"
-        if r.uneven and (momentum is None or not moves):
+        momentum_travels = self.activation != "all" and self.momentum_buffer == "travels"
+        if r.uneven and (momentum is None or not momentum_travels):
             y = x
             for h in range(self.local_steps):
                 y = r.sgd_step(y, r.unweighted(r.gradient(y, h)), momentum)
@@ -318,11 +555,21 @@ class Algorithm(ABC):
 
     @abstractmethod
     def step(self, state: State, r: Round) -> State:
-        """Make one round, and return the new state.
+        """Carry out one round.
 
-        Calls of `r` may be recorded in one round and replayed in later ones. Which calls are made
-        may therefore depend on the tensors that the state has (the first round may lack some), and
-        on nothing else that changes from round to round. Some code prevents a replay, which is
-        detected and costs time: operations of torch, `r.t`, attributes of the algorithm that
-        change, and random numbers from the global generators of Python and NumPy. Other changing
-        values are not detected, such as a variable of the module, a closure, or a clock."""
+        The calls of `r` may be recorded in one round and replayed in later ones without Python.
+        Which calls are made may therefore depend on the keys of the state (the first round may lack
+        some), but on nothing else that changes between rounds.
+
+        Some code is detected and turns the replay off, which only costs time: operations of torch,
+        reading `r.t`, changing attributes of the algorithm, and random numbers from the global
+        generators of Python and NumPy. Other changing values are not detected, and a replay would
+        freeze them: a global variable, a closure or a clock.
+
+        Args:
+            state: The tensors that `start` or the previous step returned.
+            r: The operations of this round.
+
+        Returns:
+            The new state. Its "x" is the parameters that are evaluated.
+        """

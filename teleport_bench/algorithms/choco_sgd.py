@@ -1,4 +1,4 @@
-"""CHOCO-SGD."""
+"""CHOCO-SGD: decentralized SGD with compressed messages and error feedback."""
 
 from typing import Annotated
 
@@ -14,23 +14,35 @@ from teleport_bench.core.registry import ALGORITHMS, COMPRESSORS
 class ChocoSGD(Algorithm):
     """CHOCO-SGD: D-SGD that sends compressed changes, which neighbours add to their copies.
 
-      y_i  = x_i - eta grad F_i(x_i)
-      q_i  = C(y_i - h_i)                                   sent to the neighbours of i
-      h_i <- h_i + q_i                                      their copy of y_i
-      x_i <- y_i + gamma sum_j W_ij (h_j - h_i)             gamma = `consensus_lr`
+        y_i  = x_i - eta grad F_i(x_i)
+        q_i  = C(y_i - h_i)                            sent to the neighbours of i
+        h_i <- h_i + q_i                               their copy of y_i
+        x_i <- y_i + gamma sum_j W_ij (h_j - h_i)
 
-    The numbers that C omits stay in y_i - h_i and are sent later: error feedback. In place of all
-    h_j, a node keeps its pull, sum_j W_ij (h_j - h_i), and adds the differences of q to it; W must
-    be the same in every round. In place of h_i it keeps its lead, x_i - h_i. Both are small, so
-    that float32 loses none of the small q, and the nodes do not drift.
-    All nodes start from the same x, which is h_i as well (the paper starts from 0). Without
-    compression (top_k with share = 1) and with gamma = 1 it is D-SGD. With momentum the buffer
-    stays at its node. Source: Koloskova, Stich and Jaggi 2019, in the form of their Algorithm 6.
+    What the compressor C omits stays in y_i - h_i and is sent later (error feedback). All nodes
+    start from the same x, and so does h_i, whereas the paper starts it from 0. Without compression
+    (`top_k` with share = 1) and with gamma = 1, the method is D-SGD. A momentum buffer stays at its
+    node.
+
+    The copies h are not stored. A node keeps `pull` = sum_j W_ij (h_j - h_i) and `lead` = x_i - h_i
+    instead. Both are small, so adding a small q to them loses no digits in float32, and the nodes
+    do not drift.
+
+    Source: Koloskova, Stich and Jaggi 2019, "Decentralized stochastic optimization and gossip
+    algorithms with compressed communication", in the form of Algorithm 6,
+    https://arxiv.org/abs/1902.00340.
+
+    Args:
+        compressor: The compressor C.
+        consensus_lr: The step size gamma of the gossip. Stronger compression needs a smaller one.
     """
 
     label = "CHOCO-SGD"
-    optimizers = fixed = balanced = True
-    at_nodes = lossy = False
+    optimizers = True  # the gradient goes through sgd_step once
+    fixed = True  # pull is a sum over all earlier rounds with the same W
+    balanced = True  # the pulls must sum to 0, or they would move the mean
+    at_nodes = False  # the state has lead and pull
+    lossy = False  # a lost message would desynchronise the neighbours' copies of h
 
     def __init__(
         self,
@@ -38,7 +50,8 @@ class ChocoSGD(Algorithm):
         compressor: COMPRESSORS.field() = "top_k",  # type: ignore[valid-type]
         consensus_lr: Annotated[float, Field(gt=0, le=1)] = 0.3,
     ) -> None:
-        self.compressor, self.gamma = COMPRESSORS.build(compressor), consensus_lr
+        self.compressor = COMPRESSORS.build(compressor)
+        self.gamma = consensus_lr
 
     def start(self, x: Tensor, *, momentum: bool) -> State:
         zeros = {"lead": torch.zeros_like(x), "pull": torch.zeros_like(x)}
@@ -50,6 +63,6 @@ class ChocoSGD(Algorithm):
         unsent = r.combine((1, y), (-1, x), (1, state["lead"]))  # y - h
         q = r.compress(unsent)
         pull = r.combine((1, state["pull"]), (1, r.differences(q)))
-        new = r.combine((1, y), (self.gamma, pull))
-        lead = r.combine((1, new), (-1, y), (1, unsent), (-1, q))
-        return state | {"x": new, "lead": lead, "pull": pull}
+        new_x = r.combine((1, y), (self.gamma, pull))
+        lead = r.combine((1, new_x), (-1, y), (1, unsent), (-1, q))
+        return state | {"x": new_x, "lead": lead, "pull": pull}

@@ -22,31 +22,37 @@ PERIOD = 4096
 class ClientSampling(Algorithm):
     """Client sampling: D-SGD on the graph of all n nodes, of which k take part in a round.
 
-      S    = k = `sampled` distinct nodes (at most n), drawn uniformly in each round
-      y_i  = x_i - eta grad F_i(x_i)                     for i in S
-      x_i <- y_i + sum_(j in S) W_ij (y_j - y_i)         for i in S
+        S    = k distinct nodes, drawn uniformly in each round
+        y_i  = x_i - eta grad F_i(x_i)                     for i in S
+        x_i <- y_i + sum_(j in S) W_ij (y_j - y_i)         for i in S
 
     Other nodes keep their models. Two nodes only exchange if they are neighbours and drawn
     together, so the models agree more slowly as n grows. TELEPORTATION also activates k nodes, but
-    moves the models to them. The draws repeat after 4,096 rounds, and sooner with more than 32,768
-    nodes. Source: Takezawa and Stich 2025, Section 3.1, after Liu et al. 2022. That the weight of
-    an absent neighbour stays with the node itself is assumed.
+    moves the models to them. We assume that a node keeps the weight of a neighbour that is not
+    drawn for its own model. The draws repeat after 4,096 rounds, and sooner with more than 32,768
+    nodes.
+
+    Source: Takezawa and Stich 2025, Section 3.1, after Liu et al. 2022,
+    https://arxiv.org/abs/2501.15259.
+
+    Args:
+        sampled: The number k of nodes that take part in a round. If it exceeds n, all do.
     """
 
     label = "Client sampling"
     momentum = False  # the momentum of a node that is not sampled would change
-    nesterov = False
+    nesterov = False  # there is no momentum
     at_nodes = False  # nodes that are away would have to be left out of the sample
 
     def __init__(self, *, sampled: PositiveInt = 4) -> None:
         self.sampled = sampled
 
     def finishes(self, n_nodes: int, seed: int) -> NDArray[np.bool_]:
-        return _samples(n_nodes, min(self.sampled, n_nodes), seed)
+        return _draw_samples(n_nodes, min(self.sampled, n_nodes), seed)
 
     def graphs(self, choice: Choice, n_tokens: int, seed: int) -> AnyTopology:
-        whole = super().graphs(choice, n_tokens, seed)
-        return _among_sampled(whole, min(self.sampled, n_tokens), seed)
+        all_nodes = super().graphs(choice, n_tokens, seed)
+        return _restrict_to_samples(all_nodes, min(self.sampled, n_tokens), seed)
 
     def step(self, state: State, r: Round) -> State:
         x = state["x"]
@@ -54,7 +60,7 @@ class ClientSampling(Algorithm):
 
 
 @functools.lru_cache(maxsize=64)
-def _samples(n: int, k: int, seed: int) -> NDArray[np.bool_]:
+def _draw_samples(n: int, k: int, seed: int) -> NDArray[np.bool_]:
     """Draw whether each node is sampled in each round of the period, (period, n)."""
     period = BLOCK * max(1, min(PERIOD, MAX_ENTRIES // n) // BLOCK)
     drawn = sample_distinct(generator(seed, "client_sampling", nodes=n, sampled=k), n, k, period)
@@ -64,23 +70,25 @@ def _samples(n: int, k: int, seed: int) -> NDArray[np.bool_]:
 
 
 @functools.lru_cache(maxsize=64)
-def _among_sampled(graphs: AnyTopology, k: int, seed: int) -> RandomTopology:
+def _restrict_to_samples(graphs: AnyTopology, k: int, seed: int) -> RandomTopology:
     """Keep the links between sampled nodes, and move the other weights to the diagonal."""
     n = graphs.size
 
     def restrict(block: Block, number: int) -> Block:
-        samples = _samples(n, k, seed)
+        samples = _draw_samples(n, k, seed)
         rounds = np.arange(BLOCK)[:, None]
         sampled = samples[(number * BLOCK + rounds[:, 0]) % len(samples)]
         rows = np.where(block.is_entry, block.rows, 0)
-        diagonal = block.is_entry & (rows == block.indices)
-        link = block.is_entry & ~diagonal & sampled[rounds, rows] & sampled[rounds, block.indices]
+        is_diagonal = block.is_entry & (rows == block.indices)
+        is_link = (
+            block.is_entry & ~is_diagonal & sampled[rounds, rows] & sampled[rounds, block.indices]
+        )
         receiver = rounds * n + rows
-        received = np.bincount(receiver[link], block.weights[link], minlength=BLOCK * n)
+        received = np.bincount(receiver[is_link], block.weights[is_link], minlength=BLOCK * n)
         weights = block.weights.copy()
-        weights[diagonal] = np.maximum(1 - received, 0)
-        kept = diagonal | link
-        degrees = np.bincount(receiver[kept], minlength=BLOCK * n).reshape(BLOCK, n)
-        return packed(kept, degrees, block.indices, weights)
+        weights[is_diagonal] = np.maximum(1 - received, 0)
+        keep = is_diagonal | is_link
+        degrees = np.bincount(receiver[keep], minlength=BLOCK * n).reshape(BLOCK, n)
+        return packed(keep, degrees, block.indices, weights)
 
     return changed(graphs, restrict)

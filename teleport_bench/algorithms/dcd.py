@@ -1,4 +1,4 @@
-"""DCD-PSGD."""
+"""DCD-PSGD: decentralized SGD with compressed differences."""
 
 import torch
 from torch import Tensor
@@ -11,17 +11,27 @@ from teleport_bench.core.registry import ALGORITHMS, COMPRESSORS
 class DCD(Algorithm):
     """DCD-PSGD: nodes send the compressed change of their x, and apply the same change.
 
-      x_i <- x_i + C(sum_j W_ij x_j - eta grad F_i(x_i) - x_i)
+        x_i <- x_i + C(sum_j W_ij x_j - eta grad F_i(x_i) - x_i)
 
-    So all neighbours have the exact x_i. A node keeps its pull, sum_j W_ij (x_j - x_i), and adds
-    the differences of C(..) to it; W must be the same in every round. There is no error feedback:
-    if C is not precise enough, the method diverges. Without compression (top_k with share = 1) it
-    is D-SGD that combines first and then adapts. Source: Tang, Gan, Zhang, Zhang and Liu 2018.
+    So all neighbours know x_i exactly. Instead of their copies, a node keeps `pull` = sum_j W_ij
+    (x_j - x_i), and updates it with the compressed changes. There is no error feedback: if C is not
+    precise enough, the method diverges. Without compression (`top_k` with share = 1) it is the
+    variant of D-SGD that gossips first and then steps.
+
+    Source: Tang, Gan, Zhang, Zhang and Liu 2018, "Communication compression for decentralized
+    training", https://arxiv.org/abs/1803.06443.
+
+    Args:
+        compressor: The compressor C.
     """
 
     label = "DCD-PSGD"
-    fixed = balanced = True
-    momentum = nesterov = at_nodes = lossy = False
+    fixed = True  # pull is a sum over all earlier rounds with the same W
+    balanced = True  # the pulls must sum to 0, or they would move the mean
+    momentum = False  # the paper's update is plain SGD
+    nesterov = False  # there is no momentum
+    at_nodes = False  # the state has pull
+    lossy = False  # a lost message would desynchronise the neighbours' copies of x
 
     def __init__(
         self,
@@ -34,7 +44,8 @@ class DCD(Algorithm):
         return {"x": x, "pull": torch.zeros_like(x)}
 
     def step(self, state: State, r: Round) -> State:
-        x, pull = state["x"], state["pull"]
+        x = state["x"]
+        pull = state["pull"]
         g = r.decayed(r.gradient(x), x)
         q = r.compress(r.combine((1, pull), (-r.lr, g)))
         pull = r.combine((1, pull), (1, r.differences(q)))

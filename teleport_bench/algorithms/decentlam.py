@@ -1,4 +1,4 @@
-"""DecentLaM."""
+"""DecentLaM: decentralized momentum SGD for large batches."""
 
 import torch
 from torch import Tensor
@@ -9,22 +9,30 @@ from teleport_bench.core.registry import ALGORITHMS
 
 @ALGORITHMS.register("decentlam")
 class DecentLaM(Algorithm):
-    """DecentLaM: h = (x - W (x - eta g)) / eta, m <- beta m + h, x <- x - eta m.
+    """DecentLaM: momentum SGD whose momentum includes the movement by gossip.
 
-    The momentum, beta = `momentum`, includes the movement by gossip, so that it does not enlarge
-    the bias of D-SGD by 1/(1-beta)^2. Without momentum it is D-SGD. eta = 0 makes m zero. Source:
-    Yuan et al. 2021.
+        h  = (x - W (x - eta g)) / eta
+        m <- beta m + h                      beta = the run's momentum
+        x <- x - eta m
+
+    A momentum of local gradients enlarges the bias of D-SGD by 1 / (1 - beta)^2; this one does not.
+    Without momentum the method is D-SGD. A round with eta = 0 sets m to zero.
+
+    Source: Yuan et al. 2021, "DecentLaM: Decentralized momentum SGD for large-batch deep training",
+    https://arxiv.org/abs/2104.11981.
     """
 
     label = "DecentLaM"
-    balanced = True
-    nesterov = at_nodes = False
+    balanced = True  # the mean of h is the mean gradient only if a gossip preserves the mean
+    nesterov = False  # the method defines its own momentum step
+    at_nodes = False  # the momentum step follows the gossip
 
     def start(self, x: Tensor, *, momentum: bool) -> State:
         return {"x": x, "m": torch.zeros_like(x)}
 
     def step(self, state: State, r: Round) -> State:
-        x, m = state["x"], state["m"]
+        x = state["x"]
+        m = state["m"]
         z = r.sgd_mix(x, r.gradient(x), None)
-        new = r.combine((1, z), (-r.beta * r.lr, m))  # since x - eta h = z
-        return {"x": new, "m": r.combine((1 / r.lr, x), (-1 / r.lr, new))}
+        new_x = r.combine((1, z), (-r.beta * r.lr, m))  # since x - eta h = z
+        return {"x": new_x, "m": r.combine((1 / r.lr, x), (-1 / r.lr, new_x))}

@@ -1,4 +1,4 @@
-"""DeepSqueeze."""
+"""DeepSqueeze: decentralized SGD with error-compensated compression."""
 
 from typing import Annotated
 
@@ -14,19 +14,27 @@ from teleport_bench.core.registry import ALGORITHMS, COMPRESSORS
 class DeepSqueeze(Algorithm):
     """DeepSqueeze: D-SGD that sends compressed parameters plus the error of the last compression.
 
-      y_i  = x_i - eta grad F_i(x_i)
-      c_i  = C(y_i + e_i)                             sent to the neighbours of i
-      e_i <- y_i + e_i - c_i                          error feedback
-      x_i <- y_i + gamma sum_j W_ij (c_j - c_i)       gamma = `consensus_lr`
+        y_i  = x_i - eta grad F_i(x_i)
+        c_i  = C(y_i + e_i)                             sent to the neighbours of i
+        e_i <- y_i + e_i - c_i                          error feedback
+        x_i <- y_i + gamma sum_j W_ij (c_j - c_i)
 
-    W may change from round to round. Without compression (top_k with share = 1) and with gamma = 1
-    it is D-SGD. With momentum the buffer stays at its node.
-    Source: Tang, Lian, Qiu, Yuan, Zhang, Zhang and Liu 2019.
+    W may change from round to round. Without compression (`top_k` with share = 1) and with gamma =
+    1, the method is D-SGD. A momentum buffer stays at its node.
+
+    Source: Tang, Lian, Qiu, Yuan, Zhang, Zhang and Liu 2019, "DeepSqueeze: Decentralization meets
+    error-compensated compression", https://arxiv.org/abs/1907.07346.
+
+    Args:
+        compressor: The compressor C.
+        consensus_lr: The step size gamma of the gossip. Stronger compression needs a smaller one.
     """
 
     label = "DeepSqueeze"
-    optimizers = balanced = True
-    at_nodes = lossy = False
+    optimizers = True  # the gradient goes through sgd_step once
+    balanced = True  # the compression errors must cancel in the mean over the nodes
+    at_nodes = False  # the state has the error e
+    lossy = False  # the error feedback assumes that every neighbour received c
 
     def __init__(
         self,
@@ -34,13 +42,15 @@ class DeepSqueeze(Algorithm):
         compressor: COMPRESSORS.field() = "qsgd",  # type: ignore[valid-type]
         consensus_lr: Annotated[float, Field(gt=0, le=1)] = 0.3,
     ) -> None:
-        self.compressor, self.gamma = COMPRESSORS.build(compressor), consensus_lr
+        self.compressor = COMPRESSORS.build(compressor)
+        self.gamma = consensus_lr
 
     def start(self, x: Tensor, *, momentum: bool) -> State:
         return super().start(x, momentum=momentum) | {"e": torch.zeros_like(x)}
 
     def step(self, state: State, r: Round) -> State:
-        x, gamma = state["x"], self.gamma
+        x = state["x"]
+        gamma = self.gamma
         y = r.sgd_step(x, r.gradient(x), state.get("momentum"))
         v = r.combine((1, y), (1, state["e"]))
         c = r.compress(v)

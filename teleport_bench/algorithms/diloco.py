@@ -1,4 +1,4 @@
-"""DiLoCo."""
+"""DiLoCo: distributed training with rare communication."""
 
 from typing import Annotated
 
@@ -14,22 +14,30 @@ from teleport_bench.core.registry import ALGORITHMS
 class DiLoCo(Algorithm):
     """DiLoCo: many local steps, then a Nesterov step along their mean movement.
 
-      y_i  = x after H = local_steps steps of the run's optimiser at node i
-      d    = x - mean(y)                  (all-reduce; weighted for shards of several sizes)
-      u   <- mu u + d
-      x   <- x - outer_lr (d + mu u)      mu = outer_momentum
+        y_i  = x after H steps of the run's optimiser at node i
+        d    = x - mean(y)                  all-reduce; weighted if shards differ in size
+        u   <- mu u + d
+        x   <- x - outer_lr (d + mu u)
 
     The paper uses `optimizer = "adamw"` with moments that stay at their node, hundreds of local
-    steps, and these defaults for the outer step. The default of `local_steps` is small for small
-    problems (assumed). With one step of SGD, outer_lr = 1 and outer_momentum = 0 it is all-reduce
-    SGD. Source: Douillard et al. 2023; Nesterov's step as in torch.optim.SGD.
+    steps, and our defaults for the outer step. That step is Nesterov's, as in torch.optim.SGD. With
+    one step of SGD, outer_lr = 1 and mu = 0, the method is all-reduce SGD.
+
+    Source: Douillard et al. 2023, "DiLoCo: Distributed low-communication training of language
+    models", https://arxiv.org/abs/2311.08105.
+
+    Args:
+        local_steps: The number H of steps between two all-reduces. The default is our choice for
+            small problems.
+        outer_lr: The step size of the outer step.
+        outer_momentum: The momentum mu of the outer step.
     """
 
     label = "DiLoCo"
-    optimizers = True
-    at_nodes = False
-    graph = "complete"
-    communication = "all_reduce"
+    optimizers = True  # the local steps are those of the run's optimiser
+    at_nodes = False  # the outer step follows the average, and has a state u
+    graph = "complete"  # a mix on this graph is the mean over all nodes
+    communication = "all_reduce"  # counted as a ring all-reduce, not as n (n - 1) messages
 
     def __init__(
         self,
@@ -38,13 +46,17 @@ class DiLoCo(Algorithm):
         outer_lr: PositiveFloat = 0.7,
         outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9,
     ) -> None:
-        self.local_steps, self.outer_lr, self.mu = local_steps, outer_lr, outer_momentum
+        self.local_steps = local_steps
+        self.outer_lr = outer_lr
+        self.mu = outer_momentum
 
     def start(self, x: Tensor, *, momentum: bool) -> State:
         return super().start(x, momentum=momentum) | {"u": torch.zeros_like(x)}
 
     def step(self, state: State, r: Round) -> State:
-        x, lr, mu = state["x"], self.outer_lr, self.mu
+        x = state["x"]
+        lr = self.outer_lr
+        mu = self.mu
         mean = self.descend(x, state.get("momentum"), r)
         u = r.combine((mu, state["u"]), (1, x), (-1, mean))
         # x - lr (x - mean + mu u), written so that exactly the mean remains for lr = 1 and mu = 0

@@ -1,4 +1,4 @@
-"""Epidemic Learning."""
+"""Epidemic Learning: decentralized SGD with random receivers in each round."""
 
 import functools
 
@@ -17,57 +17,66 @@ from teleport_bench.topologies.rounds import Block, Period, check_size, packed
 class Epidemic(DSGD):
     """Epidemic Learning: after its step, every node sends to s random others, then averages.
 
-      y_i  = x_i - eta grad F_i(x_i)
-      x_i <- the mean of y_i and all y_j that were sent to i in this round
+        y_i  = x_i - eta grad F_i(x_i)
+        x_i <- the mean of y_i and all y_j that were sent to i in this round
 
-    Every node draws s = `out_degree` distinct others uniformly (at most n - 1): EL-Local. Rows of W
-    sum to 1, columns only in expectation, so the mean over the nodes drifts. The others are drawn
-    afresh in every round, from the run's seed. With `period = p`, p rounds are drawn and then
-    repeated: after them, the error that heterogeneous data cause in the mean stops falling. With
-    momentum the buffer stays at its node.
-    Source: de Vos et al. 2023.
+    Every node draws its receivers uniformly and on its own, from the run's seed; the paper calls
+    this EL-Local. The rows of W sum to 1, but the columns do so only in expectation, so the mean
+    over the nodes drifts. A momentum buffer stays at its node.
+
+    Source: de Vos et al. 2023, "Epidemic Learning: Boosting decentralized learning with randomized
+    communication", https://arxiv.org/abs/2310.01972.
+
+    Args:
+        out_degree: The number s of distinct nodes to which each node sends. At most n - 1 are used.
+        period: Draw only this many rounds, and repeat them. The error that heterogeneous data cause
+            in the mean then stops falling after one period. By default every round is drawn afresh.
     """
 
     label = "Epidemic Learning"
-    graph = "complete"
+    graph = "complete"  # any node may be drawn as a receiver
 
     def __init__(self, *, out_degree: PositiveInt = 2, period: Period | None = None) -> None:
-        self.out_degree, self.period = out_degree, period
+        self.out_degree = out_degree
+        self.period = period
 
     def graphs(self, choice: Choice, n_tokens: int, seed: int) -> AnyTopology:
-        return _drawn(n_tokens, min(self.out_degree, n_tokens - 1), self.period, seed)
+        return _draw_graphs(n_tokens, min(self.out_degree, n_tokens - 1), self.period, seed)
 
 
 @functools.lru_cache(maxsize=256)
-def _drawn(n: int, out_degree: int, period: int | None, seed: int) -> AnyTopology:
-    most, names = n * (1 + out_degree), {"nodes": n, "out_degree": out_degree}
-    check_size(n, most * (period or 1))
+def _draw_graphs(n: int, out_degree: int, period: int | None, seed: int) -> AnyTopology:
+    """Draw the receivers of every node in every round, and return the mixing matrices."""
+    n_entries = n * (1 + out_degree)
+    stream_keys = {"nodes": n, "out_degree": out_degree}
+    check_size(n, n_entries * (period or 1))
     if period:
-        random = generator(seed, "epidemic", **names)
+        random = generator(seed, "epidemic", **stream_keys)
         others = [sample_distinct(random, n - 1, out_degree, n) for _ in range(period)]
-        return _sent(np.stack(others)).repeated()
+        return _averaging_matrices(np.stack(others)).repeated()
 
     def draw(block: int) -> Block:
-        random = generator(seed, "epidemic", **names, block=block)
+        random = generator(seed, "epidemic", **stream_keys, block=block)
         others = sample_distinct(random, n - 1, out_degree, BLOCK * n)
-        return _sent(others.reshape(BLOCK, n, out_degree))
+        return _averaging_matrices(others.reshape(BLOCK, n, out_degree))
 
-    return RandomTopology(n, most, draw)
+    return RandomTopology(n, n_entries, draw)
 
 
-def _sent(others: NDArray[np.int64]) -> Block:
-    """Return the matrices of some rounds: W[i, j] = 1 / (1 + number of nodes that send to i) if i =
-    j or j sends to i.
+def _averaging_matrices(others: NDArray[np.int64]) -> Block:
+    """Return matrices in which each node averages its own row and those that it receives.
 
-    others: (rounds, n, out_degree), the nodes to which each sends, numbered without the sender.
+    `others` is (rounds, n, out_degree): the receivers of each node, numbered from 0 to n - 2 by
+    skipping the sender.
     """
     rounds, n, _ = others.shape
     sender = np.arange(n)[:, None]
     receiver = others + (others >= sender)
-    home = np.tile(np.arange(n) * (n + 1), (rounds, 1))
-    entries = np.concatenate([(receiver * n + sender).reshape(rounds, -1), home], axis=1)
+    # entry (i, j) is the number i n + j, so that sorting orders entries by row, then by column
+    diagonal = np.tile(np.arange(n) * (n + 1), (rounds, 1))
+    entries = np.concatenate([(receiver * n + sender).reshape(rounds, -1), diagonal], axis=1)
     row, column = np.divmod(np.sort(entries, axis=1), n)
-    flat = np.arange(rounds)[:, None] * n + row
-    degrees = np.bincount(flat.ravel(), minlength=rounds * n)
-    every = np.ones_like(row, dtype=bool)
-    return packed(every, degrees.reshape(rounds, n), column, 1 / degrees[flat])
+    round_and_row = np.arange(rounds)[:, None] * n + row
+    degrees = np.bincount(round_and_row.ravel(), minlength=rounds * n)
+    keep_all = np.ones_like(row, dtype=bool)
+    return packed(keep_all, degrees.reshape(rounds, n), column, 1 / degrees[round_and_row])

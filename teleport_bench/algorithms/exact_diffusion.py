@@ -1,4 +1,4 @@
-"""Exact diffusion."""
+"""Exact diffusion: a correction for heterogeneous data that works with every symmetric W."""
 
 import functools
 
@@ -10,31 +10,34 @@ from teleport_bench.topologies.rounds import Block, changed, stacked, with_diago
 
 @ALGORITHMS.register("exact_diffusion")
 class ExactDiffusion(D2):
-    """Exact diffusion: D^2 with (W + I)/2, whose eigenvalues are never too small.
+    """Exact diffusion: D^2 with (W + I)/2, which has no negative eigenvalues.
 
-      psi = x - eta g                        (adapt)
-      x  <- (W + I)/2 (psi + x - psi_old)    (correct and combine), psi_old = x in round 0
+        psi = x - eta g                        adapt
+        x  <- (W + I)/2 (psi + x - psi_old)    correct and combine; psi_old = x in round 0
 
-    It converges as if the graph had half its spectral gap. With exact gradients all nodes converge
-    to the minimum for any data, with every symmetric W that is the same in every round. Source:
-    Yuan, Ying, Zhao and Sayed 2019.
+    With exact gradients all nodes converge to the minimum for any data, with every symmetric W that
+    is the same in every round. The price is that it converges as if the graph had half its spectral
+    gap.
+
+    Source: Yuan, Ying, Zhao and Sayed 2019, "Exact diffusion for distributed optimization and
+    learning, Part I", https://arxiv.org/abs/1702.05122.
     """
 
     label = "Exact diffusion"
 
     def graphs(self, choice: Choice, n_tokens: int, seed: int) -> AnyTopology:
-        return _lazy(super().graphs(choice, n_tokens, seed))
+        return _make_lazy(super().graphs(choice, n_tokens, seed))
 
 
 @functools.lru_cache(maxsize=256)
-def _lazy(graphs: AnyTopology) -> AnyTopology:
+def _make_lazy(graphs: AnyTopology) -> AnyTopology:
     """Replace every W^(t) by (W^(t) + I)/2."""
 
-    def halved(block: Block, _: int = 0) -> Block:
+    def average_with_identity(block: Block, _: int = 0) -> Block:
         weights = block.weights / 2
         weights[block.is_entry & (block.rows == block.indices)] += 0.5
         return block._replace(weights=weights)
 
     if isinstance(graphs, RandomTopology):
-        return changed(graphs, halved)
-    return halved(with_diagonal(stacked(graphs.mixings))).repeated()
+        return changed(graphs, average_with_identity)
+    return average_with_identity(with_diagonal(stacked(graphs.mixings))).repeated()

@@ -6,24 +6,30 @@ from teleport_bench.core.registry import ALGORITHMS
 
 @ALGORITHMS.register("fedavg")
 class FedAvg(Algorithm):
-    """FedAvg: the server's model goes to k sampled nodes, which take E local steps; their mean.
+    """FedAvg: k sampled nodes take local steps from the server's model, and the server averages.
 
-      x_a <- x                           for k = active distinct nodes, drawn afresh each round
-      x_a <- x_a - eta grad F_a(x_a)     E = local_steps times, each on a fresh batch
-      x   <- sum_a w_a x_a / sum_a w_a   w_a = the weight of the node in the objective
+        x_a <- x                           for k = active distinct nodes, drawn in each round
+        x_a <- x_a - eta grad F_a(x_a)     E times, each on a fresh batch
+        x   <- sum_a w_a x_a / sum_a w_a   w_a = the weight of the node in the objective
 
-    For shards of several sizes, w_a is by default the node's number of samples. There is no
-    momentum, since nodes keep nothing between rounds. A round sends k vectors down and k up; see
-    `analysis.traffic.sent`. With k = n and one step it is all-reduce SGD; with equal weights its
-    iterates equal those of TELEPORTATION on the complete graph. Source: McMahan et al. 2017.
+    If shards differ in size, w_a is by default the node's number of samples. A round sends k
+    vectors to the nodes and k back. With k = n and one step, the method is all-reduce SGD. With
+    equal weights, its iterates are those of TELEPORTATION on the complete graph.
+
+    Source: McMahan et al. 2017, "Communication-efficient learning of deep networks from
+    decentralized data", https://arxiv.org/abs/1602.05629.
+
+    Args:
+        local_steps: The number E of steps that a node takes in a round.
     """
 
     label = "FedAvg"
-    partial = True
-    activation = "uniform"
-    graph = "complete"
-    communication = "server"
-    momentum = nesterov = False
+    partial = True  # the run's `active` is the number of sampled nodes
+    activation = "uniform"  # the server draws new nodes in each round
+    graph = "complete"  # a mix on this graph is the server's average
+    communication = "server"  # counted as k vectors down and k up
+    momentum = False  # nodes keep nothing between rounds
+    nesterov = False  # there is no momentum
 
     def __init__(self, *, local_steps: LocalSteps = 4) -> None:
         self.local_steps = local_steps

@@ -1,4 +1,4 @@
-"""Gossip-PGA."""
+"""Gossip-PGA: decentralized SGD with periodic global averaging."""
 
 import functools
 import math
@@ -15,32 +15,39 @@ from teleport_bench.topologies import AnyTopology, RandomTopology, Topology, top
 class GossipPGA(DSGD):
     """Gossip SGD with periodic global averaging: D-SGD with an all-reduce in every H-th round.
 
-      y_i  = x_i - eta grad F_i(x_i)
-      x_i <- (1/n) sum_j y_j     in rounds H - 1, 2 H - 1, ..; H = `every`
-      x_i <- sum_j W_ij y_j      in the others
+        y_i  = x_i - eta grad F_i(x_i)
+        x_i <- (1/n) sum_j y_j     in rounds H - 1, 2 H - 1, ...
+        x_i <- sum_j W_ij y_j      in the others
 
-    With momentum the buffer stays at its node. For H = 1 it is all-reduce SGD, for H > T D-SGD.
-    Source: Chen, Yuan, Zhang, Pan, Xu and Yin 2021.
+    With H = 1 the method is all-reduce SGD, and if H exceeds the number of rounds it is D-SGD. A
+    momentum buffer stays at its node.
+
+    Source: Chen, Yuan, Zhang, Pan, Xu and Yin 2021, "Accelerating gossip SGD with periodic global
+    averaging", https://arxiv.org/abs/2105.09080.
+
+    Args:
+        every: The number H of rounds from one all-reduce to the next.
     """
 
     label = "Gossip-PGA"
-    communication = "periodic"
+    communication = "periodic"  # every H-th round is counted as a ring all-reduce
 
     def __init__(self, *, every: PositiveInt = 6) -> None:
         self.every = every
 
     def graphs(self, choice: Choice, n_tokens: int, seed: int) -> AnyTopology:
-        return _averaging(super().graphs(choice, n_tokens, seed), self.every)
+        return _insert_averages(super().graphs(choice, n_tokens, seed), self.every)
 
 
 @functools.lru_cache(maxsize=256)
-def _averaging(graphs: AnyTopology, every: int) -> Topology:
-    """Replace every H-th matrix by J."""
+def _insert_averages(graphs: AnyTopology, every: int) -> Topology:
+    """Replace every H-th matrix by J, the matrix that averages all nodes."""
     if isinstance(graphs, RandomTopology):
         raise UserError(
             "gossip_pga needs a topology that repeats, got one that is drawn in every round: set "
             "a period, as in { name = .., period = 12 }"
         )
-    J, rounds = topology("complete", graphs.size).mixing(0), math.lcm(graphs.period, every)
+    J = topology("complete", graphs.size).mixing(0)
+    rounds = math.lcm(graphs.period, every)
     reduced = frozenset(range(every - 1, rounds, every))
     return Topology([J if t in reduced else graphs.mixing(t) for t in range(rounds)], reduced)

@@ -1,4 +1,4 @@
-"""Gradient tracking."""
+"""Gradient tracking: nodes step along an estimate of the global gradient."""
 
 from torch import Tensor
 
@@ -8,38 +8,49 @@ from teleport_bench.core.registry import ALGORITHMS
 
 @ALGORITHMS.register("gradient_tracking")
 class GradientTracking(Algorithm):
-    """Gradient tracking: x <- W (x - eta y), y <- W y + g_new - g_old, with y = g in round 0.
+    """Gradient tracking: nodes gossip an estimate y of the mean gradient, and step along it.
 
-    y_i tracks the mean gradient, (1/n) sum y_i = (1/n) sum g_i, so that with exact gradients all
-    nodes converge to the minimum for any data. Two tensors are mixed and sent. W may be any doubly
-    stochastic matrix, directed or not. Weight decay is added to y, not tracked.
+        x <- W (x - eta y)
+        y <- W y + g_new - g_old      y = g in round 0
 
-    Both mixes are computed as differences, since the tracker would keep every rounding error of W.
-    On large graphs the method needs steps so small that float32 would drop them near the minimum,
-    so each node carries what the rounding of x leaves over to its next step (Kahan 1965).
-    Source: DIGing of Nedic, Olshevsky and Shi 2017, adapt then combine; with noise: Pu and Nedic
-    2021.
+    The mean of the trackers y_i always equals the mean of the gradients g_i. So with exact
+    gradients all nodes converge to the minimum for any data. W may be any doubly stochastic matrix,
+    directed or not. Weight decay is added to y in the step, and is not tracked.
+
+    Both gossips are computed as differences, since the tracker would accumulate every rounding
+    error of W. On large graphs the method needs steps so small that float32 would drop them near
+    the minimum. Each node therefore carries the rounding error of x over to its next step, as in
+    Kahan's summation.
+
+    Source: DIGing, in the order "adapt then combine", of Nedic, Olshevsky and Shi 2017, "Achieving
+    geometric convergence for distributed optimization over time-varying graphs",
+    https://arxiv.org/abs/1607.03218. With stochastic gradients: Pu and Nedic 2021, "Distributed
+    stochastic gradient tracking methods", https://arxiv.org/abs/1805.11454.
     """
 
     label = "Gradient tracking"
-    momentum = nesterov = at_nodes = False
-    exact = balanced = True
+    momentum = False  # the step follows the tracker y itself
+    nesterov = False  # there is no momentum
+    at_nodes = False  # the state has the tracker, and a round has two gossips
+    exact = True  # every tracker converges to the gradient of the global objective
+    balanced = True  # a gossip must preserve the mean of the trackers
 
     def step(self, state: State, r: Round) -> State:
         x = state["x"]
-        g = y = r.gradient(x)
+        g = r.gradient(x)
+        y = g  # in round 0
         if "mixed_y" in state:
             # the gradients come first: their difference is small, and rounds no digits of y away
             y = r.combine((1, g), (-1, state["g"]), (1, state["mixed_y"]))
-        move = _move(state, r.decayed(y, x), r)
+        move = _compute_move(state, r.decayed(y, x), r)
         mixed_y = r.combine((1, y), (1, r.differences(y)))
-        new = r.combine((1, x), (1, move))
-        remainder = r.combine((1, x), (-1, new), (1, move))
-        return {"x": new, "remainder": remainder, "mixed_y": mixed_y, "g": g}
+        new_x = r.combine((1, x), (1, move))
+        remainder = r.combine((1, x), (-1, new_x), (1, move))
+        return {"x": new_x, "remainder": remainder, "mixed_y": mixed_y, "g": g}
 
 
-def _move(state: State, direction: Tensor, r: Round) -> Tensor:
-    """Return W (x - eta direction) - x, plus the part of the last move that x could not hold."""
+def _compute_move(state: State, direction: Tensor, r: Round) -> Tensor:
+    """Return W (x - eta direction) - x, plus what rounding dropped from the last move."""
     pull = r.differences(r.combine((1, state["x"]), (-r.lr, direction)))
     carried = [(1, state["remainder"])] if "remainder" in state else []
     return r.combine((-r.lr, direction), (1, pull), *carried)

@@ -1,4 +1,4 @@
-"""NoLoCo."""
+"""NoLoCo: training with rare communication and no all-reduce."""
 
 from typing import Annotated
 
@@ -14,20 +14,28 @@ from teleport_bench.core.registry import ALGORITHMS
 class NoLoCo(Algorithm):
     """NoLoCo: DiLoCo without an all-reduce: a node averages with one random peer in each round.
 
-      y_i  = x_i after H = local_steps steps of the run's optimiser at node i
-      d_i <- mu d_i + outer_lr ((y_i + y_j) / 2 - x_i)      j the peer of i in this round
-      x_i <- x_i + d_i                                      mu = outer_momentum
+        y_i  = x_i after H steps of the run's optimiser at node i
+        d_i <- mu d_i + outer_lr ((y_i + y_j) / 2 - x_i)      j is the peer of i in this round
+        x_i <- x_i + d_i
 
-    The paper's step is mu d_i + beta (mean movement of i and j) - gamma (x_i - the mean of x_i and
-    x_j). With gamma = beta, as in the authors' code, this is the second line above, and one vector
-    is sent instead of two. `random_pairs` draws the peers. The default of `local_steps` is small
-    for small problems (assumed). Source: Kolehmainen, Blagoev, Donaghy, Ersoy and Nies 2025.
+    The paper's outer step is mu d_i + beta (the mean movement of i and j) - gamma (x_i - the mean
+    of x_i and x_j). With gamma = beta, as in the authors' code, this is the second line above, and
+    one vector is sent instead of two. The topology `random_pairs` draws the peers.
+
+    Source: Kolehmainen, Blagoev, Donaghy, Ersoy and Nies 2025, "NoLoCo: No-all-reduce low
+    communication training method for large models", https://arxiv.org/abs/2506.10911.
+
+    Args:
+        local_steps: The number H of steps between two exchanges. The default is our choice for
+            small problems.
+        outer_lr: The step size of the outer step, beta in the paper.
+        outer_momentum: The momentum mu of the outer step.
     """
 
     label = "NoLoCo"
-    optimizers = True
-    at_nodes = False
-    graph = "random_pairs"
+    optimizers = True  # the local steps are those of the run's optimiser
+    at_nodes = False  # the outer step follows the gossip, and has a state d
+    graph = "random_pairs"  # a node averages with one random peer
 
     def __init__(
         self,
@@ -36,13 +44,18 @@ class NoLoCo(Algorithm):
         outer_lr: PositiveFloat = 0.7,
         outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.5,
     ) -> None:
-        self.local_steps, self.outer_lr, self.mu = local_steps, outer_lr, outer_momentum
+        self.local_steps = local_steps
+        self.outer_lr = outer_lr
+        self.mu = outer_momentum
 
     def start(self, x: Tensor, *, momentum: bool) -> State:
         return super().start(x, momentum=momentum) | {"d": torch.zeros_like(x)}
 
     def step(self, state: State, r: Round) -> State:
-        x, d, lr, mu = state["x"], state["d"], self.outer_lr, self.mu
+        x = state["x"]
+        d = state["d"]
+        lr = self.outer_lr
+        mu = self.mu
         y = self.descend(x, state.get("momentum"), r)
-        new = r.combine((1 - lr, x), (lr, y), (mu, d))
-        return state | {"x": new, "d": r.combine((mu, d), (lr, y), (-lr, x))}
+        new_x = r.combine((1 - lr, x), (lr, y), (mu, d))
+        return state | {"x": new_x, "d": r.combine((mu, d), (lr, y), (-lr, x))}

@@ -9,22 +9,31 @@ from teleport_bench.core.registry import ALGORITHMS
 
 @ALGORITHMS.register("qg_dsgdm")
 class QGDSGDm(Algorithm):
-    """QG-DSGDm: h = W (x - eta (beta m + g)), m <- beta m + (1-beta) (x - h)/eta, x <- h.
+    """QG-DSGDm: D-SGD with a quasi-global momentum, which follows the mixed parameters.
 
-    The momentum, beta = `momentum`, follows the movement of the mixed parameters, not the local
-    gradients, so that nodes with heterogeneous data do not drift apart. Without momentum it is
-    D-SGD. eta = 0 adds nothing to m. Source: Lin, Karimireddy, Stich and Jaggi 2021.
+        h  = W (x - eta (beta m + g))               beta = the run's momentum
+        m <- beta m + (1 - beta) (x - h) / eta
+        x <- h
+
+    The momentum accumulates the movement of the parameters after the gossip, not the local
+    gradients, so nodes with heterogeneous data do not drift apart. Without momentum the method is
+    D-SGD. A round with eta = 0 adds nothing to m.
+
+    Source: Lin, Karimireddy, Stich and Jaggi 2021, "Quasi-global momentum: Accelerating
+    decentralized deep learning on heterogeneous data", https://arxiv.org/abs/2102.04761.
     """
 
     label = "QG-DSGDm"
-    balanced = True
-    nesterov = at_nodes = False
+    balanced = True  # m estimates the global direction only if a gossip preserves the mean
+    nesterov = False  # only the paper's heavy-ball variant is implemented
+    at_nodes = False  # m is updated after the gossip
 
     def start(self, x: Tensor, *, momentum: bool) -> State:
         return {"x": x, "m": torch.zeros_like(x)}
 
     def step(self, state: State, r: Round) -> State:
-        x, m = state["x"], state["m"]
+        x = state["x"]
+        m = state["m"]
         h = r.sgd_mix(x, r.combine((r.beta, m), (1, r.gradient(x))), None)
         rate = (1 - r.beta) / r.lr
         return {"x": h, "m": r.combine((r.beta, m), (rate, x), (-rate, h))}

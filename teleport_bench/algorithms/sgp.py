@@ -20,26 +20,29 @@ Floats = NDArray[np.float64]
 class SGP(Algorithm):
     """Stochastic gradient push: push-sum on directed graphs; only the columns of P sum to 1.
 
-      x <- P (x - eta g),  g_j = grad F_j(z_j)
-      w <- P w,            w = 1 in round 0
-      z  = x / w           row by row: the parameters of the nodes
+        x <- P (x - eta g)     g_j = grad F_j(z_j)
+        w <- P w               w = 1 in round 0
+        z  = x / w             row by row: the parameters of the nodes
 
-    P_ij is the fraction of j that i receives: 1 / (number of nodes that j sends to, itself
-    included). If the columns of the topology's W sum to 1, P = W and w = 1, and the method is D-SGD
-    to the bit. The mean of x moves by the mean gradient on every graph, and all z converge to this
-    mean.
+    P_ij is the fraction of node j's values that node i receives: 1 / (the number of nodes that j
+    sends to, itself included). The mean of x moves by the mean gradient on every graph, and all z
+    converge to this mean. If the columns of the topology's W sum to 1, then P = W and w = 1, and
+    the method gives the same bits as D-SGD. A momentum buffer stays at its node.
 
-    Rounds are made on z: z <- R (z - (eta / w) g) with R_ij = P_ij w_j / w_i^new, whose rows sum to
-    1. w only depends on the graph. All nodes have the graph here, so that w is not sent. With
-    momentum the buffer stays at its node. Source: Assran, Loizou, Ballas and Rabbat 2019.
+    The code stores z, not x: z <- R (z - (eta / w) g) with R_ij = P_ij w_j / w_i^new, whose rows
+    sum to 1. The weights w depend only on the graph, which all nodes know here, so w is not sent.
+
+    Source: Assran, Loizou, Ballas and Rabbat 2019, "Stochastic gradient push for distributed deep
+    learning", https://arxiv.org/abs/1811.10792.
     """
 
     label = "SGP"
-    optimizers = True
-    at_nodes = lossy = False
+    optimizers = True  # the gradient goes through sgd_mix once
+    at_nodes = False  # w is computed in advance, for a graph with all nodes
+    lossy = False  # a lost message would remove mass from x, but not from w
 
     def graphs(self, choice: Choice, n_tokens: int, seed: int) -> AnyTopology:
-        return _pushed(super().graphs(choice, n_tokens, seed))
+        return _push_sum_graphs(super().graphs(choice, n_tokens, seed))
 
     def step(self, state: State, r: Round) -> State:
         z = state["x"]
@@ -47,32 +50,36 @@ class SGP(Algorithm):
 
 
 @functools.lru_cache(maxsize=256)
-def _pushed(graphs: AnyTopology) -> AnyTopology:
+def _push_sum_graphs(graphs: AnyTopology) -> AnyTopology:
     """Return the matrices R, with 1 / w as the factors on the step sizes."""
     if getattr(graphs, "balanced", True):
         return graphs
     n = graphs.size
-    before = {0: np.ones(n)}  # w before some blocks, by their number
+    w_before_block = {0: np.ones(n)}  # by the number of a block of rounds
 
     @functools.lru_cache(maxsize=8)
-    def push(number: int) -> tuple[Block, Floats]:
+    def matrices_of(number: int) -> tuple[Block, Floats]:
         """Return the matrices R of a block of rounds, and 1 / w before each round."""
-        for earlier in range(max(b for b in list(before) if b <= number), number):
-            follow(earlier)
-        return follow(number)
+        nearest = max(b for b in list(w_before_block) if b <= number)
+        for earlier in range(nearest, number):
+            advance(earlier)
+        return advance(number)
 
-    def follow(number: int) -> tuple[Block, Floats]:
-        """Return the result of `push` for a block, given w before it in `before`, and append w
-        after it."""
-        block, w = graphs.draw(number), np.empty((BLOCK + 1, n))
-        w[0] = before[number]
+    def advance(number: int) -> tuple[Block, Floats]:
+        """Compute `matrices_of` for a block whose first w is stored, and store the next block's."""
+        block = graphs.draw(number)
+        w = np.empty((BLOCK + 1, n))
+        w[0] = w_before_block[number]
         weights = np.zeros_like(block.weights)
-        for i, (rows, ends) in enumerate(zip(block.rows, block.indptr[:, -1], strict=True)):
-            rows, senders = rows[:ends], block.indices[i, :ends]
+        for i, (rows, n_entries) in enumerate(zip(block.rows, block.indptr[:, -1], strict=True)):
+            rows = rows[:n_entries]
+            senders = block.indices[i, :n_entries]
             pushed = w[i, senders] / np.bincount(senders, minlength=n)[senders]
             w[i + 1] = np.bincount(rows, pushed, minlength=n)
-            weights[i, :ends] = pushed / w[i + 1, rows]
-        before[number + 1] = w[-1]
+            weights[i, :n_entries] = pushed / w[i + 1, rows]
+        w_before_block[number + 1] = w[-1]
         return block._replace(weights=weights), 1 / w[:-1]
 
-    return RandomTopology(n, graphs.most, lambda b: push(b)[0], scale=lambda b: push(b)[1])
+    return RandomTopology(
+        n, graphs.most, lambda b: matrices_of(b)[0], scale=lambda b: matrices_of(b)[1]
+    )

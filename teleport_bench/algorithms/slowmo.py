@@ -1,4 +1,4 @@
-"""SlowMo."""
+"""SlowMo: local SGD with a slow outer momentum."""
 
 from typing import Annotated
 
@@ -14,22 +14,29 @@ from teleport_bench.core.registry import ALGORITHMS
 class SlowMo(Algorithm):
     """SlowMo: local SGD, an all-reduce, and a slow momentum over the movement of the mean.
 
-      y_i  = x after H = local_steps steps of SGD at node i
-      u   <- beta u + (x - mean(y)) / eta
-      x   <- x - alpha eta u
+        y_i  = x after H steps of SGD at node i
+        u   <- beta u + (x - mean(y)) / eta
+        x   <- x - alpha eta u
 
-    alpha = `slow_lr` and beta = `slow_momentum`; the paper has alpha = 1 and beta of 0.4 to 0.8.
-    For alpha = 1 and beta = 0 it is local SGD on the complete graph. eta = 0 adds nothing to u. The
-    run's `momentum` belongs to the steps of SGD; its buffer stays at its node between rounds, which
-    is one of three variants in the paper. Local SGD is one of the methods that the paper builds on.
-    Source: Wang, Tantia, Ballas and Rabbat 2020.
+    The paper builds on several base methods; this is its variant with local SGD. With alpha = 1 and
+    beta = 0 it is local SGD on the complete graph. A round with eta = 0 adds nothing to u. The
+    run's `momentum` applies to the local steps. Its buffer stays at its node between rounds, which
+    is one of three variants in the paper.
+
+    Source: Wang, Tantia, Ballas and Rabbat 2020, "SlowMo: Improving communication-efficient
+    distributed SGD with slow momentum", https://arxiv.org/abs/1910.00643.
+
+    Args:
+        local_steps: The number H of steps between two all-reduces.
+        slow_lr: The factor alpha on the outer step. The paper uses 1.
+        slow_momentum: The momentum beta of the outer step. The paper uses 0.4 to 0.8.
     """
 
     label = "SlowMo"
-    optimizers = True
-    at_nodes = False
-    graph = "complete"
-    communication = "all_reduce"
+    optimizers = True  # the local steps are those of the run's optimiser
+    at_nodes = False  # the outer step follows the average, and has a state u
+    graph = "complete"  # a mix on this graph is the mean over all nodes
+    communication = "all_reduce"  # counted as a ring all-reduce, not as n (n - 1) messages
 
     def __init__(
         self,
@@ -38,15 +45,20 @@ class SlowMo(Algorithm):
         slow_lr: PositiveFloat = 1.0,
         slow_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.7,
     ) -> None:
-        self.local_steps, self.alpha, self.beta = local_steps, slow_lr, slow_momentum
+        self.local_steps = local_steps
+        self.alpha = slow_lr
+        self.beta = slow_momentum
 
     def start(self, x: Tensor, *, momentum: bool) -> State:
         return super().start(x, momentum=momentum) | {"u": torch.zeros_like(x)}
 
     def step(self, state: State, r: Round) -> State:
-        x, u, alpha, beta = state["x"], state["u"], self.alpha, self.beta
+        x = state["x"]
+        u = state["u"]
+        alpha = self.alpha
+        beta = self.beta
         mean = self.descend(x, state.get("momentum"), r)
         # x - alpha eta u, written so that exactly the mean remains for alpha = 1 and beta = 0
-        new = r.combine((1 - alpha, x), (alpha, mean), (-alpha * beta * r.lr, u))
+        new_x = r.combine((1 - alpha, x), (alpha, mean), (-alpha * beta * r.lr, u))
         u = r.combine((beta, u), (1 / r.lr, x), (-1 / r.lr, mean))
-        return state | {"x": new, "u": u}
+        return state | {"x": new_x, "u": u}

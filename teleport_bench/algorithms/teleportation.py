@@ -1,4 +1,4 @@
-"""TELEPORTATION."""
+"""TELEPORTATION: decentralized SGD on k tokens that move among n nodes."""
 
 from typing import Annotated, Literal
 
@@ -13,31 +13,40 @@ from teleport_bench.core.registry import ALGORITHMS
 class Teleportation(Algorithm):
     """TELEPORTATION: k of n nodes fetch parameters from the last active ones, step, and gossip.
 
-    In each round k distinct nodes are drawn; the a-th drawn holds token a, and then
-      x_a <- the parameters of the node that held token a in the last round   (teleport)
-      y_a  = x_a - eta grad F_holder(a)(x_a)                                  (local step)
-      x_a <- sum_b W_ab y_b, W on the k tokens                                (gossip)
+    In each round k distinct nodes are drawn, and the a-th of them holds token a. Then:
 
-    With momentum the buffer belongs to the token and travels with it, as in Section 5.2 of the
-    paper: a second vector in each teleport. Source: Takezawa and Stich 2025, Algorithm 1.
+        x_a <- the parameters of the node that held token a in the last round   teleport
+        y_a  = x_a - eta grad F_holder(a)(x_a)                                  local step
+        x_a <- sum_b W_ab y_b, with W on the k tokens                           gossip
 
-    The options are ours. `momentum_buffer = "stays"` leaves a buffer at each node, which continues
-    when the node is active again; "reset" begins every round with a buffer of zero, so that
-    momentum only acts within the local steps of one round. With a single local step, "reset" is SGD
-    without momentum; with Nesterov's, the step size is (1 + beta) eta. `holders = "fixed"` leaves
-    token a at node a, the same method without teleports. `local_steps` = H takes H local steps
-    before the gossip.
+    A momentum buffer belongs to the token and travels with it, as in Section 5.2 of the paper, so
+    each teleport sends a second vector. The options are ours; their defaults give the paper's
+    method.
+
+    Source: Takezawa and Stich 2025, "Scalable decentralized learning with teleportation",
+    Algorithm 1, https://arxiv.org/abs/2501.15259.
+
+    Args:
+        holders: "uniform" draws the active nodes in each round. "fixed" leaves token a at node a,
+            which is the same method without teleports.
+        local_steps: The number of steps that a node takes before the gossip.
+        momentum_buffer: "travels" moves the buffer with its token. "stays" leaves a buffer at each
+            node, which continues when the node is active again. "reset" begins every round with a
+            buffer of zero, so that momentum only acts within the local steps of one round. With a
+            single local step, "reset" is SGD without momentum; with Nesterov's, its step size is (1
+            + beta) eta.
     """
 
     label = "TELEPORTATION"
-    optimizers = True
-    partial = True
+    optimizers = True  # the local steps are those of the run's optimiser
+    partial = True  # the run's `active` is the number of tokens
 
     def __init__(
         self,
         *,
         holders: Literal["uniform", "fixed"] = "uniform",
-        # later options are left out of the settings at their default: their hash is a run's id
+        # A run's id is a hash of its settings. These two options are left out of them at their
+        # defaults, so that runs which were stored before the options existed keep their ids.
         local_steps: Annotated[LocalSteps, Field(exclude_if=lambda steps: steps == 1)] = 1,
         momentum_buffer: Annotated[
             MomentumBuffer, Field(exclude_if=lambda buffer: buffer == "travels")
@@ -49,7 +58,8 @@ class Teleportation(Algorithm):
                 "since tokens do not move: remove one of them"
             )
         self.activation = "uniform" if holders == "uniform" else "all"
-        self.local_steps, self.momentum_buffer = local_steps, momentum_buffer
+        self.local_steps = local_steps
+        self.momentum_buffer = momentum_buffer
 
     def step(self, state: State, r: Round) -> State:
         state = r.fetch(state)

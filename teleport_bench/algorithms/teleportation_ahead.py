@@ -8,29 +8,35 @@ from teleport_bench.core.registry import ALGORITHMS
 
 @ALGORITHMS.register("teleportation_ahead")
 class TeleportationAhead(Algorithm):
-    """TELEPORTATION that fetches one round ahead, and computes during the other messages.
+    """TELEPORTATION that fetches one round ahead, and computes while other messages are sent.
 
-      z_a  = the x_a with which the last round began                     (fetched ahead)
-      y_a  = x_a - eta grad F_holder(a)(z_a)
-      x_a <- sum_b W_ab y_b
+        z_a  = the x_a with which the last round began     fetched ahead; x_a in round 0
+        y_a  = x_a - eta grad F_holder(a)(z_a)
+        x_a <- sum_b W_ab y_b
 
-    Holders are drawn in advance, so that the next holder can receive x_a as soon as the last one
-    has it, and compute its gradient at x_a while the last one still computes and mixes. So
-    gradients are one round old, and a token that moves is sent twice: z_a, and then x_a. If
-    computing takes longer than messages, a round takes half the time (`analysis.simulate`). In
-    round 0, z_a = x_a. Not the paper's: derived from Takezawa and Stich 2025; the delay is the same
-    as in a pipeline.
+    Holders are drawn in advance. So the next holder can receive x_a as soon as the current one has
+    it, and compute a gradient there while the current one still computes and gossips. As in a
+    pipeline, gradients are one round old. A token that moves is sent twice: first z_a, then x_a. If
+    computing takes longer than the messages, a round takes half the simulated time.
+
+    Source: this variant is ours, derived from Takezawa and Stich 2025,
+    https://arxiv.org/abs/2501.15259.
     """
 
     label = "TELEPORTATION, ahead"
-    partial = ahead = True
-    momentum = nesterov = at_nodes = lossy = False
-    activation = "uniform"
+    partial = True  # the run's `active` is the number of tokens
+    activation = "uniform"  # new holders are drawn in each round
+    ahead = True  # simulated time overlaps the gradients of two consecutive holders
+    momentum = False  # the step follows the delayed gradient itself
+    nesterov = False  # there is no momentum
+    at_nodes = False  # the state has z, and the step does not end with sgd_mix
+    lossy = False  # lost or changed messages are not modelled for overlapping rounds
 
     def start(self, x: Tensor, *, momentum: bool) -> State:
         return {"x": x, "z": x}
 
     def step(self, state: State, r: Round) -> State:
         state = r.fetch(state)
-        x, z = state["x"], state["z"]
+        x = state["x"]
+        z = state["z"]
         return {"x": r.mix(x, r.decayed(r.gradient(z), z)), "z": x}

@@ -8,21 +8,30 @@ from teleport_bench.core.registry import ALGORITHMS, COMPRESSORS
 class TeleportationCompressed(Algorithm):
     """TELEPORTATION whose gossip is compressed; a token that moves is sent whole.
 
-      x_a <- the parameters of the node that held token a in the last round
-      y_a  = x_a - eta grad F_holder(a)(x_a)
-      x_a <- y_a + sum_b W_ab (C(y_b) - C(y_a))
+        x_a <- the parameters of the node that held token a in the last round
+        y_a  = x_a - eta grad F_holder(a)(x_a)
+        x_a <- y_a + sum_b W_ab (C(y_b) - C(y_a))
 
-    The error of C cancels in the mean over the tokens, as W is doubly stochastic: it only keeps the
-    tokens slightly apart. There is no error feedback, since the next holders did not receive the
-    earlier messages; so C should be unbiased, as `qsgd` is. Without compression (top_k with share =
-    1) it is TELEPORTATION. Momentum works as there. Not the paper's: derived from Takezawa and
-    Stich 2025 and the difference form of Koloskova, Stich and Jaggi 2019.
+    W is doubly stochastic, so the error of C cancels in the mean over the tokens, and only keeps
+    them slightly apart. There is no error feedback, since the next holders did not receive the
+    earlier messages. Without compression (`top_k` with share = 1) the method is TELEPORTATION. A
+    momentum buffer travels with its token.
+
+    Source: this variant is ours, derived from Takezawa and Stich 2025,
+    https://arxiv.org/abs/2501.15259, and the gossip of differences in Koloskova, Stich and Jaggi
+    2019, https://arxiv.org/abs/1902.00340.
+
+    Args:
+        compressor: The compressor C. Without error feedback it should be unbiased, as `qsgd` is.
     """
 
     label = "TELEPORTATION, compressed"
-    optimizers = partial = balanced = True
-    at_nodes = lossy = False
-    activation = "uniform"
+    optimizers = True  # the gradient goes through sgd_step once
+    partial = True  # the run's `active` is the number of tokens
+    activation = "uniform"  # new holders are drawn in each round
+    balanced = True  # the compression errors must cancel in the mean over the tokens
+    at_nodes = False  # the gossip needs the holder's uncompressed y, so it cannot be fused
+    lossy = False  # the compression errors only cancel if every message arrives unchanged
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Compressor, which shortens a row before it is sent, and all compressors."""
+"""The base class of compressors, which shorten messages, and the built-in compressors."""
 
 from __future__ import annotations
 
@@ -17,67 +17,138 @@ Share = Annotated[float, Field(gt=0, le=1)]
 
 
 class Compressor(ABC):
-    """Turns a row v into C(v), which takes fewer bytes, independently of other rows.
+    """The base class of compressors, which turn a row v into a C(v) that takes fewer bytes.
 
-    Random choices are functions of a key, which is drawn for each token and round from the run's
-    seed, and of the place in the row. So they are the same in every fleet and on every device.
+    A simulation only needs `compress` and `size`. Real nodes also use `pack` and `unpack`.
+
+    Each row is compressed on its own. Random choices must be functions of the position in the row
+    and of a key, which is drawn from the run's seed for each token and round. They are then the
+    same whichever runs advance together, and on every device.
+
+    Example:
+        >>> class Half(tb.Compressor):
+        ...     def size(self, n_params):
+        ...         return 2 * n_params
+        ...
+        ...     def compress(self, x, key):
+        ...         return x.half().float()
+        >>> Half().compress(torch.tensor([[2049.0]]), key=torch.zeros(1, 1, dtype=torch.int64))
+        tensor([[2048.]])
     """
 
     random: ClassVar[bool] = False
-    """Whether it needs keys."""
+    """Whether it makes random choices, and so needs keys."""
 
     captured: ClassVar[bool | None] = None
-    """True if CUDA graphs may replay `compress`: it only depends on its arguments and on constant
-    options. None means True only for the classes of this package."""
+    """Whether CUDA graphs may replay `compress`.
+
+    It must then depend only on its arguments and on constant options. None means True for the
+    classes of this package, and False for others.
+    """
 
     @abstractmethod
     def size(self, n_params: int) -> int:
-        """Return the bytes of a message C(v) for a row of this length in float32."""
+        """Return the size of one message.
+
+        Args:
+            n_params: The length of the row, which is float32 before compression.
+
+        Returns:
+            The size of C(v) in bytes.
+
+        Example:
+            >>> tb.COMPRESSORS["top_k"].component(share=0.1).size(1000)
+            800
+        """
 
     @abstractmethod
     def compress(self, x: Tensor, key: Tensor) -> Tensor:
-        """Return C(v) for each row v, as (rows, P) of float32.
+        """Compress each row, and return it as the receiver reconstructs it.
 
-        x: (rows, P). key: (rows, 1) of int64, from 0 to 2^32 - 1; zeros unless `random`.
+        Args:
+            x: The rows, (rows, P) of float32.
+            key: A random integer below 2^32 for each row, (rows, 1) of int64. Zeros unless `random`
+                is True.
+
+        Returns:
+            C(v) for each row v, (rows, P) of float32.
+
+        Example:
+            >>> top_k = tb.COMPRESSORS["top_k"].component(share=0.5)
+            >>> top_k.compress(torch.tensor([[1.0, -4.0, 3.0, 2.0]]), torch.tensor([[0]]))
+            tensor([[ 0., -4.,  3.,  0.]])
         """
 
     def pack(self, row: Tensor, key: Tensor) -> Tensor:
-        """Return the message for C(v): `size` bytes, (bytes,) of uint8.
+        """Encode a compressed row as the bytes that a real node sends.
 
-        row: C(v), (P,). key: (1, 1), as for `compress`.
+        The default sends the dense row. Override it, and `unpack`, to send only `size` bytes.
+
+        Args:
+            row: C(v), one row of the result of `compress`, (P,).
+            key: The key with which it was compressed, (1, 1).
+
+        Returns:
+            The message, a vector of uint8.
+
+        Example:
+            >>> sign = tb.COMPRESSORS["sign"].component()
+            >>> len(sign.pack(torch.ones(64), torch.tensor([[0]])))
+            12
         """
         return row.view(torch.uint8)
 
     def unpack(self, message: Tensor, n_params: int, key: Tensor) -> Tensor:
-        """Return C(v), (P,), from the message of `pack`, to the bit."""
+        """Decode a message of `pack`.
+
+        Args:
+            message: The bytes, a vector of uint8.
+            n_params: The length P of the row.
+            key: The key with which the row was compressed, (1, 1).
+
+        Returns:
+            C(v), (P,), with the same bits as the row that was packed.
+
+        Example:
+            >>> sign = tb.COMPRESSORS["sign"].component()
+            >>> key = torch.tensor([[0]])
+            >>> sign.unpack(sign.pack(torch.tensor([2.0, -2.0]), key), 2, key)
+            tensor([ 2., -2.])
+        """
         return message.view(torch.float32)
 
 
 def kept_of(share: float, n_params: int) -> int:
-    """Return the number of parameters that are kept: at least one."""
+    """Return how many entries a fraction `share` of a row is: rounded up, and at least one."""
     return max(1, math.ceil(share * n_params))
 
 
 def largest(scores: Tensor, k: int) -> Tensor:
-    """Return the places of the k largest scores of each row, (rows, k); the first ones of equal
-    scores."""
+    """Return the indices of each row's k largest scores, (rows, k). Ties go to the first."""
     return scores.sort(dim=1, descending=True, stable=True).indices[:, :k]
 
 
 def only(x: Tensor, place: Tensor) -> Tensor:
-    """Set each row to 0 except at these places. place: (rows, k)."""
+    """Return x with zeros everywhere except at the column indices `place`, (rows, k)."""
     return torch.zeros_like(x).scatter_(1, place, x.gather(1, place))
 
 
 def hashed(key: Tensor, n_params: int) -> Tensor:
-    """Return 32 random bits for each place of each row, (rows, P) of int64.
+    """Compute 32 pseudo-random bits for each entry of each row.
 
-    Source of the mixing function: Wellons 2018, "Prospecting for hash functions" (lowbias32).
+    The hash function is lowbias32 of Wellons 2018, "Prospecting for hash functions".
+
+    Args:
+        key: The key of each row, (rows, 1) of int64.
+        n_params: The length P of a row.
+
+    Returns:
+        Integers below 2^32, (rows, P) of int64.
     """
-    low = 2**32 - 1
-    h = (key + torch.arange(n_params, device=key.device) * 0x9E3779B9) & low
+    low_32_bits = 2**32 - 1
+    h = (key + torch.arange(n_params, device=key.device) * 0x9E3779B9) & low_32_bits
     for shift, factor in ((16, 0x7FEB352D), (15, 0x846CA68B)):
-        h = ((h ^ (h >> shift)) * factor) & low
+        h = ((h ^ (h >> shift)) * factor) & low_32_bits
     return h ^ (h >> 16)
 
 
@@ -95,8 +166,9 @@ def unbits(packed: Tensor, n: int) -> Tensor:
 class Sign(Compressor):
     """The sign of each entry, times the mean magnitude of the row: C(v) = sign(v) |v|_1 / P.
 
-    A message has a bit for each entry, and the mean; the sign of 0 is +. Source: Karimireddy,
-    Rebjock, Stich and Jaggi 2019.
+    A message has one bit for each entry, and the mean magnitude. Zero counts as positive.
+
+    Source: Karimireddy, Rebjock, Stich and Jaggi 2019.
     """
 
     def size(self, n_params: int) -> int:
@@ -110,16 +182,21 @@ class Sign(Compressor):
         return torch.cat([row[:1].abs().view(torch.uint8), bits(row.signbit())])
 
     def unpack(self, message: Tensor, n_params: int, key: Tensor) -> Tensor:
-        mean, below = message[:4].clone().view(torch.float32), unbits(message[4:], n_params)
-        return torch.where(below.bool(), -mean, mean)
+        mean = message[:4].clone().view(torch.float32)
+        is_negative = unbits(message[4:], n_params)
+        return torch.where(is_negative.bool(), -mean, mean)
 
 
 @COMPRESSORS.register("top_k")
 class TopK(Compressor):
     """The largest entries of each row by magnitude: a fraction `share`, rounded up.
 
-    A message has their values and places, 8 bytes for each. With share = 1 the row is sent
-    unchanged. Source: Stich, Cordonnier and Jaggi 2018.
+    A message has their values and indices, 8 bytes for each, or the dense row if that is shorter.
+
+    Source: Stich, Cordonnier and Jaggi 2018.
+
+    Args:
+        share: The fraction of entries that are sent. With 1 the row is sent unchanged.
     """
 
     def __init__(self, *, share: Share = 0.1) -> None:
@@ -134,15 +211,15 @@ class TopK(Compressor):
     def pack(self, row: Tensor, key: Tensor) -> Tensor:
         if self.size(len(row)) == 4 * len(row):
             return super().pack(row, key)
-        place = largest(row.abs()[None], kept_of(self.share, len(row)))[0]
-        return torch.cat([place.int().view(torch.uint8), row[place].view(torch.uint8)])
+        indices = largest(row.abs()[None], kept_of(self.share, len(row)))[0]
+        return torch.cat([indices.int().view(torch.uint8), row[indices].view(torch.uint8)])
 
     def unpack(self, message: Tensor, n_params: int, key: Tensor) -> Tensor:
         if len(message) == 4 * n_params:
             return super().unpack(message, n_params, key)
-        place, values = message.view(2, -1)
+        indices, values = message.view(2, -1)
         row = torch.zeros(n_params)
-        row[place.view(torch.int32).long()] = values.view(torch.float32)
+        row[indices.view(torch.int32).long()] = values.view(torch.float32)
         return row
 
 
@@ -150,8 +227,13 @@ class TopK(Compressor):
 class RandomK(Compressor):
     """Random entries of each row: a fraction `share`, rounded up, drawn anew in each round.
 
-    They are not scaled up. A message has only their values, 4 bytes for each, since both ends
-    derive the places from a common key. Source: Stich, Cordonnier and Jaggi 2018.
+    They are not scaled up, so the compressor is biased. A message has only their values, 4 bytes
+    for each, since sender and receiver derive the indices from a common key.
+
+    Source: Stich, Cordonnier and Jaggi 2018.
+
+    Args:
+        share: The fraction of entries that are sent.
     """
 
     random = True
@@ -163,17 +245,18 @@ class RandomK(Compressor):
         return 4 * kept_of(self.share, n_params)
 
     def compress(self, x: Tensor, key: Tensor) -> Tensor:
-        return only(x, self._places(key, x.shape[1]))
+        return only(x, self._draw_indices(key, x.shape[1]))
 
-    def _places(self, key: Tensor, n_params: int) -> Tensor:
+    def _draw_indices(self, key: Tensor, n_params: int) -> Tensor:
+        """Return the indices of the entries that are sent, (rows, k)."""
         return largest(hashed(key, n_params), kept_of(self.share, n_params))
 
     def pack(self, row: Tensor, key: Tensor) -> Tensor:
-        return row[self._places(key, len(row))[0]].view(torch.uint8)
+        return row[self._draw_indices(key, len(row))[0]].view(torch.uint8)
 
     def unpack(self, message: Tensor, n_params: int, key: Tensor) -> Tensor:
         row = torch.zeros(n_params)
-        row[self._places(key, n_params)[0]] = message.view(torch.float32)
+        row[self._draw_indices(key, n_params)[0]] = message.view(torch.float32)
         return row
 
 
@@ -181,11 +264,17 @@ class RandomK(Compressor):
 class QSGD(Compressor):
     """QSGD: each entry is rounded at random to one of the levels -m, .., -m/s, 0, m/s, .., m.
 
-    m is the largest magnitude among `bucket` numbers in a row (0: among all), and s = 2^(bits - 1)
-    - 1; the expectation is v, and no entry is off by more than m/s. A message has `bits` bits for
-    each entry, and m for each bucket. With 2 bits the error of a bucket is larger than the bucket,
-    and error feedback does not converge. Source: Alistarh et al. 2017, with the buckets and the
-    scale of their experiments, and numbers of a fixed length.
+    Here m is the largest magnitude in the entry's bucket, and s = 2^(bits - 1) - 1. The compressor
+    is unbiased, and no entry is off by more than m/s. A message has `bits` bits for each entry, and
+    m for each bucket.
+
+    Source: Alistarh et al. 2017, with the buckets and the scale of their experiments, and codes of
+    a fixed length.
+
+    Args:
+        bits: The number of bits for each entry, including its sign. With 2, the error of a bucket
+            has a larger norm than the bucket itself, and error feedback does not converge.
+        bucket: The number of consecutive entries that share a scale m, or 0 for the whole row.
     """
 
     random = True
@@ -196,50 +285,52 @@ class QSGD(Compressor):
         bits: Annotated[int, Field(ge=2, le=16)] = 4,
         bucket: Annotated[int, Field(ge=0, le=2**31 - 1)] = 512,
     ) -> None:
-        self.bits, self.levels, self.bucket = bits, 2 ** (bits - 1) - 1, bucket
+        self.bits = bits
+        self.levels = 2 ** (bits - 1) - 1
+        self.bucket = bucket
 
-    def _share(self, n_params: int) -> int:
+    def _bucket_size(self, n_params: int) -> int:
         """Return how many entries of a row share a scale."""
         return min(self.bucket or n_params, n_params)
 
-    def _scales(self, n_params: int) -> int:
+    def _count_buckets(self, n_params: int) -> int:
         """Return the number of buckets in a row."""
-        return -(-n_params // self._share(n_params))
+        return -(-n_params // self._bucket_size(n_params))
 
-    def _spread(self, scales: Tensor, n_params: int) -> Tensor:
+    def _expand_scales(self, scales: Tensor, n_params: int) -> Tensor:
         """Return the scale of each entry, (rows, P), from the scales of the buckets."""
-        return scales.repeat_interleave(self._share(n_params), 1)[:, :n_params]
+        return scales.repeat_interleave(self._bucket_size(n_params), 1)[:, :n_params]
 
-    def _most(self, x: Tensor) -> Tensor:
+    def _bucket_maxima(self, x: Tensor) -> Tensor:
         """Return the largest magnitude in each bucket, (rows, buckets)."""
-        share = self._share(x.shape[1])
-        whole = torch.nn.functional.pad(x.abs(), [0, -x.shape[1] % share])
-        return whole.reshape(len(x), -1, share).amax(2)
+        bucket_size = self._bucket_size(x.shape[1])
+        padded = torch.nn.functional.pad(x.abs(), [0, -x.shape[1] % bucket_size])
+        return padded.reshape(len(x), -1, bucket_size).amax(2)
 
     def size(self, n_params: int) -> int:
-        return 4 * self._scales(n_params) + -(-n_params * self.bits // 8)
+        return 4 * self._count_buckets(n_params) + -(-n_params * self.bits // 8)
 
     def compress(self, x: Tensor, key: Tensor) -> Tensor:
-        most = self._spread(self._most(x).double(), x.shape[1])
-        unit = most / self.levels
-        steps = x.abs() / unit.masked_fill(most == 0, 1)  # computed in float64
+        maxima = self._expand_scales(self._bucket_maxima(x).double(), x.shape[1])
+        unit = maxima / self.levels
+        steps = x.abs() / unit.masked_fill(maxima == 0, 1)  # computed in float64
         level = (steps + hashed(key, x.shape[1]) * 2.0**-32).floor().clamp(max=self.levels)
         rounded: Tensor = (level * unit).float()
         return rounded.copysign(x)
 
     def pack(self, row: Tensor, key: Tensor) -> Tensor:
-        most = self._most(row[None])
-        unit = self._spread(most.double(), len(row))[0] / self.levels
+        maxima = self._bucket_maxima(row[None])
+        unit = self._expand_scales(maxima.double(), len(row))[0] / self.levels
         level = (row.abs().double() / unit).nan_to_num(0).round().long()
         digits = level[:, None] >> torch.arange(self.bits - 1) & 1
         signed = torch.cat([row.signbit()[:, None], digits], 1)
-        return torch.cat([most[0].view(torch.uint8), bits(signed.flatten())])
+        return torch.cat([maxima[0].view(torch.uint8), bits(signed.flatten())])
 
     def unpack(self, message: Tensor, n_params: int, key: Tensor) -> Tensor:
-        head = 4 * self._scales(n_params)
-        most = message[:head].clone().view(torch.float32).double()
-        unit = self._spread(most[None], n_params)[0] / self.levels
-        signed = unbits(message[head:], n_params * self.bits).view(n_params, self.bits)
+        header_size = 4 * self._count_buckets(n_params)
+        maxima = message[:header_size].clone().view(torch.float32).double()
+        unit = self._expand_scales(maxima[None], n_params)[0] / self.levels
+        signed = unbits(message[header_size:], n_params * self.bits).view(n_params, self.bits)
         level = (signed[:, 1:].long() << torch.arange(self.bits - 1)).sum(1)
         row: Tensor = (level * unit).float()
         return row.copysign(0.5 - signed[:, 0].float())

@@ -20,31 +20,56 @@ have more."""
 
 
 class MixingRule(ABC):
-    """Combines the values that a node has after a gossip: its neighbours' messages and its own."""
+    """The base class of rules by which a node aggregates its neighbours' messages and its own row.
+
+    The usual gossip takes their weighted mean. Robust rules, such as the median, limit the
+    influence of Byzantine nodes. A run chooses a rule with its `mixing` setting.
+
+    Example:
+        >>> class Midrange(tb.MixingRule):
+        ...     def combine(self, own, values, weights):
+        ...         return (values.amin(1) + values.amax(1)) / 2
+        >>> values = torch.tensor([[[0.0], [1.0], [4.0]]])
+        >>> Midrange().combine(values[:, 0], values, torch.full((1, 3), 1 / 3))
+        tensor([[2.]])
+    """
 
     least: int = 1
-    """Number of values, the node's own included, that the rule needs. A node that has fewer, since
-    messages were lost, keeps its own."""
+    """The number of vectors that the rule needs, including the node's own.
+
+    A node that has fewer, because messages were lost, keeps its own row.
+    """
 
     @abstractmethod
     def combine(self, own: Tensor, values: Tensor, weights: Tensor) -> Tensor:
-        """Return the combination for each row, (rows, P).
+        """Aggregate the vectors of several nodes, each of which has m >= `least` of them.
 
-        own: (rows, P), before the gossip. values: (rows, m, P), of m >= `least` nodes, by ascending
-        number. weights: (rows, m), their entries of W, all positive. A node's own values are among
-        them if its W[a, a] > 0.
+        Args:
+            own: The rows of these nodes before the gossip, (rows, P).
+            values: The vectors that each node has, (rows, m, P), ordered by the number of their
+                sender. Its own row is among them if W[a, a] > 0.
+            weights: Their entries of W, (rows, m), all positive.
+
+        Returns:
+            The new rows, (rows, P).
+
+        Example:
+            >>> median = tb.MIXINGS["median"].component()
+            >>> values = torch.tensor([[[0.0], [1.0], [100.0]]])
+            >>> median.combine(values[:, 0], values, torch.full((1, 3), 1 / 3))
+            tensor([[1.]])
         """
 
 
 def mixed(
     rule: MixingRule, own: Tensor, sent: Tensor, W: Mixing, *, differences: bool = False
 ) -> Tensor:
-    """Return the new rows if row a receives sent[b] from each b != a with W[a, b] > 0.
+    """Gossip with a rule: row a aggregates its own row and sent[b] of each b with W[a, b] > 0.
 
     Args:
         rule: Combines the values that a row has.
         own: The rows before the gossip, (rows, P).
-        sent: Their messages, (rows, P).
+        sent: What their neighbours receive, (rows, P). Noise or an attack may have changed it.
         W: The weights. A row without entries does not change.
         differences: Return how far each row moves instead.
 
@@ -52,25 +77,28 @@ def mixed(
         The new rows or their changes, (rows, P).
     """
     out = torch.zeros_like(own) if differences else own.clone()
-    combine = functools.partial(_change, rule) if differences else rule.combine
+    combine = functools.partial(_compute_change, rule) if differences else rule.combine
     received = W.weights > 0  # lost messages have weight 0
-    row, col, weight = W.rows[received], W.indices[received], W.weights[received].to(own.dtype)
+    row = W.rows[received]
+    col = W.indices[received]
+    weight = W.weights[received].to(own.dtype)
     degrees = torch.bincount(row, minlength=W.n_rows)
-    first = degrees.cumsum(0) - degrees
+    first_entry = degrees.cumsum(0) - degrees
+    # rows with the same number m of vectors are stacked, and aggregated in one call
     for m in sorted(set(degrees.tolist())):
         if m < max(rule.least, 1):
             continue
-        alike = (degrees == m).nonzero().squeeze(1)
-        for rows in alike.split(max(1, CHUNK // (m * own.shape[1]))):
-            entry = first[rows, None] + torch.arange(m, device=own.device)
+        same_degree = (degrees == m).nonzero().squeeze(1)
+        for rows in same_degree.split(max(1, CHUNK // (m * own.shape[1]))):
+            entry = first_entry[rows, None] + torch.arange(m, device=own.device)
             values = sent[col[entry]]
-            home = col[entry] == rows[:, None]
-            values[home] = own[rows[home.any(1)]]
+            is_self = col[entry] == rows[:, None]
+            values[is_self] = own[rows[is_self.any(1)]]
             out[rows] = combine(own[rows], values, weight[entry])
     return out
 
 
-def _change(rule: MixingRule, own: Tensor, values: Tensor, weights: Tensor) -> Tensor:
+def _compute_change(rule: MixingRule, own: Tensor, values: Tensor, weights: Tensor) -> Tensor:
     """Return `rule.combine` minus the rows' own values.
 
     The built-in rules commute with a shift of all values. So they combine the differences, and
@@ -82,9 +110,14 @@ def _change(rule: MixingRule, own: Tensor, values: Tensor, weights: Tensor) -> T
 
 
 def weighted_sum(values: Tensor, weights: Tensor) -> Tensor:
-    """Return sum_m w_m v_m, (rows, P), added up in the order of the kernels.
+    """Add up weighted vectors one after the other, so that the bits are those of the kernels.
 
-    values: (rows, m, P); weights: (rows, m), or (rows, m, P).
+    Args:
+        values: The vectors, (rows, m, P).
+        weights: A weight for each vector, (rows, m), or for each entry, (rows, m, P).
+
+    Returns:
+        sum_m w_m v_m, (rows, P).
     """
     weights = weights if weights.ndim == 3 else weights[:, :, None]
     total = weights[:, 0] * values[:, 0]
@@ -94,17 +127,35 @@ def weighted_sum(values: Tensor, weights: Tensor) -> Tensor:
 
 
 def trimmed(values: Tensor, trim: int) -> Tensor:
-    """Return the values between the `trim` smallest and largest, (rows, m - 2 trim, P), by moving
-    all others to the ends. This is four times as fast as torch's sort of a middle axis."""
-    v, first, last = list(values.unbind(1)), 0, values.shape[1] - 1
+    """Drop the `trim` smallest and the `trim` largest values of each parameter.
+
+    Passes of a bubble sort move them to the ends. This is four times as fast as torch's sort along
+    a middle axis.
+
+    Args:
+        values: The vectors, (rows, m, P).
+        trim: How many values to drop at each end.
+
+    Returns:
+        The remaining values in no particular order, (rows, m - 2 trim, P).
+    """
+    vectors = list(values.unbind(1))
+
+    def order_pair(i: int) -> None:
+        smaller = torch.minimum(vectors[i], vectors[i + 1])
+        vectors[i + 1] = torch.maximum(vectors[i], vectors[i + 1])
+        vectors[i] = smaller
+
+    first = 0
+    last = values.shape[1] - 1
     for _ in range(trim):
-        for i in range(first, last):
-            v[i], v[i + 1] = torch.minimum(v[i], v[i + 1]), torch.maximum(v[i], v[i + 1])
+        for i in range(first, last):  # the largest value moves to the end
+            order_pair(i)
         last -= 1
-        for i in range(last, first, -1):
-            v[i - 1], v[i] = torch.minimum(v[i - 1], v[i]), torch.maximum(v[i - 1], v[i])
+        for i in reversed(range(first, last)):  # the smallest moves to the front
+            order_pair(i)
         first += 1
-    return torch.stack(v[first : last + 1], 1)
+    return torch.stack(vectors[first : last + 1], 1)
 
 
 @MIXINGS.register("average")
@@ -122,8 +173,10 @@ class Average(MixingRule):
 class Median(MixingRule):
     """Median of each parameter; for an even number of values, the mean of the middle two.
 
-    Weights do not count. It works if fewer than half of the values are lies. Source: Yin et al.
-    2018; on graphs BRIDGE-M of Fang et al. 2022.
+    The weights of W are ignored. It works if fewer than half of the values come from Byzantine
+    nodes.
+
+    Source: Yin et al. 2018; on graphs, BRIDGE-M of Fang et al. 2022.
     """
 
     def combine(self, own: Tensor, values: Tensor, weights: Tensor) -> Tensor:
@@ -134,58 +187,78 @@ class Median(MixingRule):
 class TrimmedMean(MixingRule):
     """Mean of each parameter without its `trim` largest and `trim` smallest values.
 
-    The remaining values keep their weights W_ab, divided by their sum, so that with trim = 0 it is
-    the usual gossip, to rounding. It withstands `trim` liars among the neighbours. Source: Yin et
-    al. 2018; on graphs BRIDGE-T of Fang et al. 2022, whose weights are equal.
+    The remaining values keep their weights W_ab, divided by their sum. So with trim = 0 it is the
+    usual gossip, up to rounding.
+
+    Source: Yin et al. 2018; on graphs, BRIDGE-T of Fang et al. 2022, whose weights are equal.
+
+    Args:
+        trim: The number of values dropped at each end, which is the number of Byzantine neighbours
+            that the rule withstands.
     """
 
     def __init__(self, *, trim: NonNegativeInt = 1) -> None:
-        self.trim, self.least = trim, 2 * trim + 1
+        self.trim = trim
+        self.least = 2 * trim + 1
 
     def combine(self, own: Tensor, values: Tensor, weights: Tensor) -> Tensor:
         if torch.equal(weights, weights[:, :1].expand_as(weights)):
             return trimmed(values, self.trim).mean(1)
         middle = slice(self.trim, values.shape[1] - self.trim)
         ordered, order = values.sort(dim=1, stable=True)
-        light = weights[:, :, None].expand_as(values).gather(1, order)[:, middle]
-        return weighted_sum(ordered[:, middle], light / light.sum(1, keepdim=True))
+        remaining = weights[:, :, None].expand_as(values).gather(1, order)[:, middle]
+        return weighted_sum(ordered[:, middle], remaining / remaining.sum(1, keepdim=True))
 
 
 @MIXINGS.register("krum")
 class Krum(MixingRule):
-    """The vector that is closest to most others, which has the lowest score.
+    """Krum: a node adopts the one vector that is closest to most others.
 
-      score_b = sum of ||y_b - y_c||^2 over the m - f - 2 others c that are closest to b
+    Of m >= 2 f + 3 vectors, it takes the one with the lowest score:
 
-    of m vectors, where f = `byzantine` may be lies; m >= 2 f + 3. Weights do not count, and nothing
-    is averaged, so that noise is not reduced. Source: Blanchard et al. 2017; on graphs BRIDGE-K of
-    Fang et al. 2022.
+        score_b = sum of ||y_b - y_c||^2 over the m - f - 2 others c that are closest to b
+
+    The weights of W are ignored. Nothing is averaged, so the noise of gradients is not reduced.
+
+    Source: Blanchard et al. 2017; on graphs, BRIDGE-K of Fang et al. 2022.
+
+    Args:
+        byzantine: The number f of Byzantine neighbours that the rule withstands.
     """
 
     def __init__(self, *, byzantine: NonNegativeInt = 1) -> None:
-        self.byzantine, self.least = byzantine, 2 * byzantine + 3
+        self.byzantine = byzantine
+        self.least = 2 * byzantine + 3
 
     def combine(self, own: Tensor, values: Tensor, weights: Tensor) -> Tensor:
         m = values.shape[1]
-        apart = values.new_full((len(values), m, m), torch.inf, dtype=torch.float64)  # to itself
+        # the diagonal stays infinite, so that no vector counts among its own nearest ones
+        distances = values.new_full((len(values), m, m), torch.inf, dtype=torch.float64)
         for b, c in combinations(range(m), 2):
-            square = (values[:, b] - values[:, c]).square().sum(1, dtype=torch.float64)
-            apart[:, b, c] = apart[:, c, b] = square
-        chosen = apart.sort(2).values[:, :, : m - self.byzantine - 2].sum(2).argmin(1)
-        return values[torch.arange(len(values), device=values.device), chosen]
+            squared = (values[:, b] - values[:, c]).square().sum(1, dtype=torch.float64)
+            distances[:, b, c] = squared
+            distances[:, c, b] = squared
+        nearest = distances.sort(2).values[:, :, : m - self.byzantine - 2]
+        best = nearest.sum(2).argmin(1)
+        return values[torch.arange(len(values), device=values.device), best]
 
 
 @MIXINGS.register("clipped_gossip")
 class ClippedGossip(MixingRule):
     """Each node moves towards its neighbours, towards each by at most a radius tau.
 
-      x_a <- y_a + sum_b W_ab min(1, tau_a / ||y_b - y_a||) (y_b - y_a)
+        x_a <- y_a + sum_b W_ab min(1, tau_a / ||y_b - y_a||) (y_b - y_a)
 
-    radius: tau of all nodes and rounds. Without it tau_a^2 = sum_c W_ac ||y_c - y_a||^2 / delta,
-    over all neighbours c except the f = `byzantine` farthest, whose weights add up to delta.
-    Source: He et al. 2022, "Byzantine-robust decentralized learning via self-centered clipping",
-    where the sum is over the honest neighbours; no node can identify them, so the nearest ones are
-    used here.
+    Without a fixed radius, tau_a^2 = sum_c W_ac ||y_c - y_a||^2 / delta. The sum is over all
+    neighbours c except the f farthest, and delta is the total weight of those f. The paper sums
+    over the honest neighbours. No node can identify them, so the nearest ones are used here.
+
+    Source: He et al. 2022, "Byzantine-robust decentralized learning via self-centered clipping".
+
+    Args:
+        radius: A fixed tau for all nodes and rounds.
+        byzantine: The number f of Byzantine neighbours for which tau is computed; 1 by default. It
+            cannot be combined with `radius`.
     """
 
     def __init__(
@@ -195,18 +268,20 @@ class ClippedGossip(MixingRule):
             raise UserError(
                 "clipped_gossip needs a radius, or byzantine to compute one: set one of them"
             )
-        self.radius, self.byzantine = radius, byzantine or 1
+        self.radius = radius
+        self.byzantine = byzantine or 1
         self.least = 1 if radius else self.byzantine + 2
 
     def combine(self, own: Tensor, values: Tensor, weights: Tensor) -> Tensor:
-        apart = values - own[:, None]
-        distance = apart.square().sum(2, dtype=torch.float64).sqrt()
+        offsets = values - own[:, None]
+        distance = offsets.square().sum(2, dtype=torch.float64).sqrt()
         if self.radius:
             radius = distance.new_full((len(own), 1), self.radius)
         else:
-            far, order = distance.sort(dim=1, stable=True)
-            weight, near = weights.double().gather(1, order), far.shape[1] - self.byzantine
-            moved = (weight * far**2)[:, :near].sum(1, keepdim=True)
-            radius = (moved / weight[:, near:].sum(1, keepdim=True)).sqrt()
+            sorted_distance, order = distance.sort(dim=1, stable=True)
+            weight = weights.double().gather(1, order)
+            n_near = sorted_distance.shape[1] - self.byzantine
+            spread = (weight * sorted_distance**2)[:, :n_near].sum(1, keepdim=True)
+            radius = (spread / weight[:, n_near:].sum(1, keepdim=True)).sqrt()
         factor = (radius / distance.clamp(min=1e-300)).clamp(max=1)
-        return own + weighted_sum(apart, weights * factor.to(weights.dtype))
+        return own + weighted_sum(offsets, weights * factor.to(weights.dtype))

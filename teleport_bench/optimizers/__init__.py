@@ -1,4 +1,4 @@
-"""Optimisers, one file each, and their base class: how a row steps along its gradient."""
+"""The base class of optimisers, which turn a gradient into the direction of a step."""
 
 from __future__ import annotations
 
@@ -10,24 +10,50 @@ from torch import Tensor
 
 
 class Optimizer(ABC):
-    """Turns a gradient g into a direction d, for the step x <- x - eta (d + lambda x).
+    """The base class of optimisers, which turn a gradient g into a direction d.
 
-    lambda is the run's `weight_decay`, decoupled from the gradient. Each row has its own state
-    between steps, which is never mixed. It moves as a momentum does: with its token, unless the
-    algorithm decides otherwise.
+    The step is x <- x - eta (d + lambda x), where lambda is the run's `weight_decay`, decoupled
+    from the gradient. Each row has its own optimiser state, which is never mixed. Like a momentum
+    buffer, it moves with its token unless the algorithm decides otherwise.
+
+    Example:
+        >>> class Adagrad(tb.Optimizer):
+        ...     vectors = 1
+        ...
+        ...     def direction(self, grad, kept, step):
+        ...         (squares,) = kept
+        ...         squares += grad**2
+        ...         return grad / (squares.sqrt() + 1e-10)
+        >>> Adagrad().direction(torch.tensor([[3.0, -4.0]]), [torch.zeros(1, 2)], torch.ones(1, 1))
+        tensor([[ 1., -1.]])
     """
 
     vectors: ClassVar[int]
     """Number of tensors, each as large as the parameters, that it keeps between steps."""
 
     captured: ClassVar[bool | None] = None
-    """True if CUDA graphs may replay `direction`: it only depends on its arguments and on constant
-    options. None means True only for the classes of this package."""
+    """Whether CUDA graphs may replay `direction`.
+
+    It must then depend only on its arguments and on constant options. None means True for the
+    classes of this package, and False for others.
+    """
 
     @abstractmethod
     def direction(self, grad: Tensor, kept: Sequence[Tensor], step: Tensor) -> Tensor:
-        """Return d, (rows, P) of float32.
+        """Update the optimiser's state, and return the direction of the step.
 
-        grad: g, (rows, P). kept: `vectors` tensors (rows, P), which are zero before a row's first
-        step; update them in place. step: (rows, 1), the number of each row's step, from 1.
+        Args:
+            grad: The gradients g, (rows, P).
+            kept: The state: `vectors` tensors (rows, P), which are zero before a row's first step.
+                Update them in place.
+            step: The number of each row's step, from 1, (rows, 1).
+
+        Returns:
+            The directions d, (rows, P) of float32.
+
+        Example:
+            >>> adamw = tb.OPTIMIZERS["adamw"].component()
+            >>> moments = [torch.zeros(1, 2), torch.zeros(1, 2)]
+            >>> adamw.direction(torch.tensor([[3.0, -4.0]]), moments, torch.ones(1, 1)).round()
+            tensor([[ 1., -1.]])
         """

@@ -1,4 +1,4 @@
-"""SGD."""
+"""Stochastic gradient descent, the default optimiser."""
 
 from collections.abc import Sequence
 
@@ -12,8 +12,8 @@ from teleport_bench.optimizers import Optimizer
 class SGD(Optimizer):
     """Stochastic gradient descent, with the run's `momentum`, `nesterov` and `weight_decay`.
 
-    These are part of `tk.sgd_mix`, which makes the step and the gossip in one pass; weight decay is
-    added to the gradient, as in torch.optim.SGD.
+    The kernel `tk.sgd_mix` applies all three while it gossips, so this class only passes the
+    gradient on. Weight decay is added to the gradient, as in torch.optim.SGD.
     """
 
     vectors = 0
