@@ -18,14 +18,13 @@ EARLIER_SEARCH = "the search for k ended with a power of two, and not with k = n
 
 @dataclass(frozen=True)
 class Outdated:
-    """The runs of a suite that corrections affect.
-
-    faults: What is wrong with each of these runs, by its id.
-    methods: The labels of their methods.
-    """
+    """The runs of a suite whose results a later correction of the code affects."""
 
     faults: Mapping[str, list[str]]
+    """What is wrong with each of these runs, by its id."""
+
     methods: list[str]
+    """The labels of their methods."""
 
     @property
     def in_short(self) -> str:
@@ -80,21 +79,22 @@ def _find_outdated(suite: Suite, records: Mapping[str, Record]) -> Outdated | No
     faults: dict[str, list[str]] = {}
     methods: dict[str, None] = {}
     for run in (*decided(suite, records), *suite.tuning):
-        if (record := records.get(run.spec.id)) is None:
+        record = records.get(run.spec.id)
+        if record is None:
             continue
-        of_run = faults_of(record, run.spec.id)
+        run_faults = faults_of(record, run.spec.id)
         if run.cell in earlier_search:
-            of_run.append(EARLIER_SEARCH)
-        if of_run:
-            faults[run.spec.id] = of_run
+            run_faults.append(EARLIER_SEARCH)
+        if run_faults:
+            faults[run.spec.id] = run_faults
             methods[run.label] = None
     return Outdated(faults, [*methods]) if faults else None
 
 
 def without_outdated(records: Records) -> Records:
     """Return a copy of a folder's records without those that a later correction affects."""
-    today = {stored: now for now, stored in records.renamed().items()}
+    current_ids = {stored: current for current, stored in records.renamed().items()}
     outdated = [
-        key for key, record in records.items() if faults_of(record, today.get(key, record.id))
+        key for key, record in records.items() if faults_of(record, current_ids.get(key, record.id))
     ]
     return records.without(outdated)

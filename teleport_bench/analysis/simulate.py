@@ -1,6 +1,6 @@
 """Time and bytes of a run on a simulated network.
 
-The time model is an assumption; `conditions.network.Network` states it.
+The model of time is our assumption. `conditions.network.Network` describes it.
 """
 
 from __future__ import annotations
@@ -34,30 +34,48 @@ Ints = NDArray[np.int64]
 
 
 @remember(maxsize=4)
-def _links(preferred: Choice, n_nodes: int) -> Ints:
-    """Return source * n + target of edges in both directions, ascending, then n * n."""
+def _preferred_links(preferred: Choice, n_nodes: int) -> Ints:
+    """Return the preferred links in both directions, as sorted numbers source * n + target.
+
+    The last number is n * n, so that a binary search for any link stays within the array.
+    """
     graph = topology(preferred, n_nodes)
-    # if graphs are drawn anew, the first block counts
+    # of a graph that is drawn in every round, the links of the first block count
     pairs = [links_of(graph.mixing(t))[:2] for t in range(graph.period or BLOCK)]
     keys = [i * n_nodes + j for u, v in pairs for i, j in ((u, v), (v, u))]
     return np.unique(np.concatenate([*keys, [n_nodes * n_nodes]]))
 
 
 def all_reduce(n: int, vector: int, times: int = 1) -> Links:
-    """Return the messages of ring all-reduces, 2 (n-1) vectors each, from each node to the next."""
-    every = np.arange(n)
+    """Return the messages of ring all-reduces, in which each node sends to the next.
+
+    Args:
+        n: The number of nodes.
+        vector: The size of the vector that is averaged.
+        times: The number of all-reduces.
+
+    Returns:
+        The links of the ring. Each all-reduce sends 2 (n-1) vectors, spread evenly over them.
+    """
+    nodes = np.arange(n)
     sizes = times * np.diff(np.arange(n + 1) * 2 * (n - 1) * vector // n)
-    return Links(every, (every - 1) % n, every, sizes, together=True)
+    return Links(nodes, (nodes - 1) % n, nodes, sizes, together=True)
 
 
 class _Clock:
-    """Simulates the messages of a run on a network; all sizes are in bytes."""
+    """Simulates the messages of a run on a network.
+
+    All sizes are in bytes. The methods for costs take `at`, some numbers of rounds. For each they
+    return the time, the bytes sent by all nodes, and the bytes sent by the busiest node.
+    """
 
     def __init__(self, run: Run, network: Network, n_params: int) -> None:
-        self.run, self.network, self.n_nodes = run, network, run.spec.nodes
+        self.run = run
+        self.network = network
+        self.n_nodes = run.spec.nodes
         self.vector = BYTES_PER_PARAMETER * n_params
         self.compute = run.algorithm.local_steps * network.compute
-        self.links = _links(network.preferred, self.n_nodes) if network.tau > 1 else None
+        self.links = _preferred_links(network.preferred, self.n_nodes) if network.tau > 1 else None
         self.calls = Calls(run, n_params)
         self.link_times = LinkTimes(network, self.n_nodes) if network.in_seconds else None
         self.transmission = network.transmission
@@ -67,24 +85,36 @@ class _Clock:
 
     def costs(self, at: Ints) -> tuple[Floats, Ints, Ints]:
         """Return time, bytes, and bytes of the busiest node after each number of rounds."""
-        run, method, slow = self.run, self.run.algorithm, self.network.stragglers
+        method = self.run.algorithm
+        stragglers = self.network.stragglers
         if method.communication in ("all_reduce", "server"):
-            costs = self._all_reduced if method.communication == "all_reduce" else self._served
-            time, total, busiest = costs(at, self.calls.made_until(at))
-            return time + self._late(at) if slow else time, total, busiest
-        traffic = self._traffic()
-        stay = method.activation == "all" and not slow and run.presence() is None
-        return (self._fixed if stay and traffic.period else self._moving)(at, traffic)
+            mixes = self.calls.made_until(at)
+            if method.communication == "all_reduce":
+                time, total, busiest = self._all_reduce_costs(at, mixes)
+            else:
+                time, total, busiest = self._server_costs(at, mixes)
+            if stragglers:
+                time = time + self._straggler_delay(at)
+            return time, total, busiest
+        traffic = self._build_traffic()
+        same_nodes = method.activation == "all" and self.run.presence() is None
+        if same_nodes and not stragglers and traffic.period:
+            return self._periodic_costs(at, traffic)
+        return self._costs_round_by_round(at, traffic)
 
-    def _rounds(self, at: Ints) -> Iterator[tuple[Ints, Floats, Ints]]:
+    def _iterate_rounds(self, at: Ints) -> Iterator[tuple[Ints, Floats, Ints]]:
         return by_round(self.run, self.network.stragglers, int(at.max(initial=0)))
 
-    def _traffic(self) -> Traffic:
+    def _build_traffic(self) -> Traffic:
         """Return the messages of a run that gossips."""
-        run, method, calls, vector = self.run, self.run.algorithm, self.calls, self.vector
-        graphs, relays = run.graphs_before_losses, method.relays(run.graphs_before_faults)
+        run = self.run
+        method = self.run.algorithm
+        calls = self.calls
+        vector = self.vector
+        graphs = run.graphs_before_losses
+        relays = method.relays(run.graphs_before_faults)
 
-        def sent(t: int) -> Links:
+        def links_in_round(t: int) -> Links:
             """Return the messages of all gossips of round t."""
             gossips = calls.of(t)
             if gossips and graphs.period and t % graphs.period in getattr(graphs, "reduced", ()):
@@ -93,152 +123,201 @@ class _Clock:
             parts += [(relays[g.along], g.size) for g in gossips if g.along]
             return join([part for part in parts if part[1]], graphs.size, vector)
 
-        size = calls.always(along_w)
-        other = calls.always(lambda gossips: relayed(gossips, relays))
-        steady = size is not None and other is not None
-        plain = steady and not other and method.communication == "gossip"
-        # half of it is fetched ahead, and sent a round earlier
+        bytes_along_w = calls.always(along_w)
+        bytes_relayed = calls.always(lambda gossips: relayed(gossips, relays))
+        same_calls = bytes_along_w is not None and bytes_relayed is not None
+        only_along_w = same_calls and not bytes_relayed and method.communication == "gossip"
+        # a token that is fetched ahead moves in two halves, of which one is sent a round earlier
         carried = run.carried * vector // (2 if method.ahead else 1)
         return Traffic(
-            gossips_of(graphs, size or 0) if plain else sent,
-            graphs.period if steady else None,
+            gossips_of(graphs, bytes_along_w or 0) if only_along_w else links_in_round,
+            graphs.period if same_calls else None,
             graphs.size,
             carried,
             vector,
             fused=self.network.form == "fused",
         )
 
-    def _all_reduced(self, at: Ints, mixes: Ints) -> tuple[Floats, Ints, Ints]:
-        """Return the costs of ring all-reduces; mixes: the number of all-reduces by then."""
-        each = self._all_reduce_time()
-        time: Floats = at.astype(float) * (self.compute + each) + (mixes - at) * each
+    def _all_reduce_costs(self, at: Ints, mixes: Ints) -> tuple[Floats, Ints, Ints]:
+        """Return the costs of ring all-reduces, of which there are `mixes` after `at` rounds."""
+        duration = self._all_reduce_time()
+        time: Floats = at.astype(float) * (self.compute + duration) + (mixes - at) * duration
         total = mixes * 2 * (self.n_nodes - 1) * self.vector
         return time, total, -(-total // self.n_nodes)
 
-    def _late(self, at: Ints) -> Floats:
+    def _straggler_delay(self, at: Ints) -> Floats:
         """Return the time that stragglers add if all nodes wait for each other."""
-        slowest = (pace.max() - 1 for _, pace, _ in self._rounds(at))
-        added: Floats = self.compute * np.cumsum([0.0, *slowest])[at]
-        return added
+        extra_pace = (pace.max() - 1 for _, pace, _ in self._iterate_rounds(at))
+        delay: Floats = self.compute * np.cumsum([0.0, *extra_pace])[at]
+        return delay
 
-    def _served(self, at: Ints, mixes: Ints) -> tuple[Floats, Ints, Ints]:
-        """Return the costs of exchanges with a server; mixes: the number of exchanges by then."""
-        sent, busiest, k = np.zeros(self.n_nodes, np.int64), {0: 0}, self.run.spec.n_active
-        for t, (holder, *_) in enumerate(self._rounds(at), start=1):
-            sent[holder] += self.vector
+    def _server_costs(self, at: Ints, mixes: Ints) -> tuple[Floats, Ints, Ints]:
+        """Return the costs of exchanges with a server, of which there are `mixes` after `at`
+        rounds.
+        """
+        k = self.run.spec.n_active
+        bytes_by_node = np.zeros(self.n_nodes, np.int64)
+        busiest_after = {0: 0}
+        for t, (holders, *_) in enumerate(self._iterate_rounds(at), start=1):
+            bytes_by_node[holders] += self.vector
             if t in at:
-                busiest[t] = sent.max()
-        down = np.maximum(at - 1, 0)
-        sending = self.transmission or 0.0  # the server sends k vectors, nodes one each
+                busiest_after[t] = bytes_by_node.max()
+        busiest_node = np.array([busiest_after[t] for t in at.tolist()], np.int64)
+
+        n_downloads = np.maximum(at - 1, 0)  # in round 0 the nodes already have the model
+        n_extra = mixes - at  # exchanges beyond one in each round
+        sending = self.transmission or 0.0
         link = self.link_times.slowest() if self.link_times else self.network.tau
-        up, down_time = link + sending, link + k * sending
-        more = mixes - at
-        time: Floats = at * (self.compute + up) + down * down_time + more * (up + down_time)
+        upload = link + sending
+        download = link + k * sending  # the server sends k vectors, one after the other
+        time: Floats = (
+            at * (self.compute + upload) + n_downloads * download + n_extra * (upload + download)
+        )
+
         size = k * self.vector
-        total = size * np.maximum(at + down + 2 * more, 0)
-        until = np.array([busiest[t] for t in at.tolist()], np.int64)
-        return time, total, np.maximum(size * np.maximum(down + more, 0), until)
+        total = size * np.maximum(at + n_downloads + 2 * n_extra, 0)
+        from_server = size * np.maximum(n_downloads + n_extra, 0)
+        return time, total, np.maximum(from_server, busiest_node)
 
-    def _fixed(self, at: Ints, traffic: Traffic) -> tuple[Floats, Ints, Ints]:
-        """Return the costs of graphs that repeat, if token a stays at node a."""
-        assert traffic.period is not None
-        nodes, period = np.arange(traffic.tokens), traffic.period
+    def _periodic_costs(self, at: Ints, traffic: Traffic) -> tuple[Floats, Ints, Ints]:
+        """Return the costs of repeating graphs with token a at node a, by extrapolation."""
+        period = traffic.period
+        assert period is not None
+        nodes = np.arange(traffic.tokens)
         graphs = [traffic.gossip(t) for t in range(period)]
-        x, times, step = np.zeros(len(nodes)), [0.0], 0.0
-        while len(times) <= at.max(initial=0):
-            begin = x
-            for links in graphs:
-                x, *_ = self._send(x + self.compute, Phase(links, nodes, nodes))
-                times.append(x.max())
-            step = (x - begin).max()
-            if step - (x - begin).min() <= 1e-12 * x.max():
-                break  # equally late everywhere: every later period is the last one again
-        again = -(-np.maximum(at + 1 - len(times), 0) // period)
-        time = np.array(times)[at - again * period] + again * step
 
-        sent = [
+        clocks = np.zeros(len(nodes))  # when each node has finished its last gossip
+        times = [0.0]
+        period_time = 0.0
+        while len(times) <= at.max(initial=0):
+            start = clocks
+            for links in graphs:
+                clocks, *_ = self._send(clocks + self.compute, Phase(links, nodes, nodes))
+                times.append(clocks.max())
+            period_time = (clocks - start).max()
+            if period_time - (clocks - start).min() <= 1e-12 * clocks.max():
+                break  # all nodes advanced equally, so every later period repeats this one
+        skipped_periods = -(-np.maximum(at + 1 - len(times), 0) // period)
+        time = np.array(times)[at - skipped_periods * period] + skipped_periods * period_time
+
+        bytes_in_round = [
             np.bincount(g.cols, g.vectors * (g.cols != g.rows), len(nodes)).astype(np.int64)
             for g in graphs
         ]
-        begun = np.cumsum([np.zeros_like(nodes), *sent], axis=0)
-        until = (t // period * begun[-1] + begun[t % period] for t in at.tolist())
-        total, busiest = np.array([(u.sum(), u.max()) for u in until], np.int64).reshape(-1, 2).T
+        cumulative = np.cumsum([np.zeros_like(nodes), *bytes_in_round], axis=0)
+        by_node = (t // period * cumulative[-1] + cumulative[t % period] for t in at.tolist())
+        totals = np.array([(sent.sum(), sent.max()) for sent in by_node], np.int64)
+        total, busiest = totals.reshape(-1, 2).T
         return time, total, busiest
 
-    def _moving(self, at: Ints, traffic: Traffic) -> tuple[Floats, Ints, Ints]:
+    def _costs_round_by_round(self, at: Ints, traffic: Traffic) -> tuple[Floats, Ints, Ints]:
         """Return the costs of tokens that move, or of rounds that differ."""
-        fused, ahead, last = traffic.fused, self.run.algorithm.ahead, int(at.max(initial=0))
-        time, total, busiest = np.zeros(last + 1), *np.zeros((2, last + 1), dtype=np.int64)
-        due, sent = set(at.tolist()), np.zeros(self.n_nodes, np.int64)  # bytes by sender
-        before = np.arange(traffic.tokens)
-        x = y = ready = np.zeros(len(before))
-        for t, (holder, pace, attempts) in enumerate(self._rounds(at)):
-            begins, earlier, ready = x, ready, y if fused else x
-            if t:  # all nodes start from the same parameters
-                x, *messages = self._send(ready, traffic.fetch(t, before, holder), attempts)
-                begins = earlier + (x - ready) if ahead else x
-                for _ in range(1 + ahead):
-                    np.add.at(sent, *messages)
-            y, before = np.maximum(x, begins + self.compute * pace), holder
-            if fused and t + 1 not in due:
+        fused = traffic.fused
+        ahead = self.run.algorithm.ahead
+        last = int(at.max(initial=0))
+        time = np.zeros(last + 1)
+        total = np.zeros(last + 1, dtype=np.int64)
+        busiest = np.zeros(last + 1, dtype=np.int64)
+        requested = set(at.tolist())
+        bytes_by_node = np.zeros(self.n_nodes, np.int64)
+        previous_holders = np.arange(traffic.tokens)
+
+        # Three times for each token; the arrays are replaced, never changed in place.
+        has_x = np.zeros(traffic.tokens)  # its holder has the parameters
+        has_y = has_x  # its holder has taken the local steps
+        leaves = has_x  # it is ready to be sent to the next holder
+        for t, (holders, pace, attempts) in enumerate(self._iterate_rounds(at)):
+            gradient_starts = has_x
+            left_before = leaves
+            leaves = has_y if fused else has_x
+            if t:  # in round 0 all nodes have the same parameters
+                teleport = traffic.fetch(t, previous_holders, holders)
+                has_x, senders, sizes = self._send(leaves, teleport, attempts)
+                np.add.at(bytes_by_node, senders, sizes)
+                gradient_starts = has_x
+                if ahead:  # the other half of the token took as long, but left a round earlier
+                    gradient_starts = left_before + (has_x - leaves)
+                    np.add.at(bytes_by_node, senders, sizes)
+            has_y = np.maximum(has_x, gradient_starts + self.compute * pace)
+            previous_holders = holders
+            if fused and t + 1 not in requested:
                 continue
-            gossiped, *messages = self._send(y, Phase(traffic.gossip(t), holder, holder))
-            until = sent.copy() if fused else sent  # the fused gossip of a run that ends here
-            np.add.at(until, *messages)
-            if t + 1 in due:
-                time[t + 1], total[t + 1], busiest[t + 1] = gossiped.max(), until.sum(), until.max()
+
+            # In the fused form only a run that ends here has this gossip, so it is not kept.
+            gossip = Phase(traffic.gossip(t), holders, holders)
+            has_gossiped, senders, sizes = self._send(has_y, gossip)
+            bytes_so_far = bytes_by_node.copy() if fused else bytes_by_node
+            np.add.at(bytes_so_far, senders, sizes)
+            if t + 1 in requested:
+                time[t + 1] = has_gossiped.max()
+                total[t + 1] = bytes_so_far.sum()
+                busiest[t + 1] = bytes_so_far.max()
             if not fused:
-                x = gossiped
+                has_x = has_gossiped
         return time[at], total[at], busiest[at]
 
     def _send(
-        self, done: Floats, phase: Phase, attempts: Ints | None = None
+        self, ready: Floats, phase: Phase, attempts: Ints | None = None
     ) -> tuple[Floats, Ints, Ints]:
         """Send the messages of a phase.
 
-        done: (k,), the time at which each source is ready. attempts: (k,), the number of times that
-        the message from source[a] to target[a] is sent. Returns the time at which each target has
-        all its messages, (k,), and the sender and size of each message.
+        Args:
+            ready: The time at which each source is ready, (k,).
+            phase: The messages.
+            attempts: How often the message from source[a] to target[a] is sent, (k,).
+
+        Returns:
+            The time at which each target has all its messages, (k,), and the sender and the size of
+            each message between two nodes.
         """
-        links, senders, receivers = phase.links, phase.senders, phase.receivers
-        vectors = links.vectors
+        links = phase.links
+        senders = phase.senders
+        receivers = phase.receivers
+        sizes = links.vectors
         if attempts is not None:
-            vectors = vectors * np.where(links.rows == links.cols, attempts[links.rows], 1)
-        cost = self._cost(senders, receivers, vectors / self.vector)
+            sizes = sizes * np.where(links.rows == links.cols, attempts[links.rows], 1)
+        duration = self._message_times(senders, receivers, sizes / self.vector)
         if links.together and self.transmission is not None:
-            cost = np.array([self._all_reduce_time()])
+            duration = np.array([self._all_reduce_time()])
         if self.network.mode == "synchronous" or links.together:
-            arrival = np.full_like(done, done.max() + cost.max())
+            arrival = np.full_like(ready, ready.max() + duration.max())
         else:
-            arrival = np.maximum.reduceat(done[links.cols] + cost, links.first)
-        moved = senders != receivers
-        return arrival, senders[moved], vectors[moved]
+            arrival = np.maximum.reduceat(ready[links.cols] + duration, links.first)
+        is_sent = senders != receivers
+        return arrival, senders[is_sent], sizes[is_sent]
 
     def _all_reduce_time(self) -> float:
-        """Return the time of a ring all-reduce of a vector: 2 (n-1) steps, each with 1/n of the
-        vector."""
-        every, n = np.arange(self.n_nodes), self.n_nodes
-        slowest, each = float(self._link(every, (every + 1) % n).max()), 2 * (n - 1) / n
+        """Return the time of a ring all-reduce: 2 (n-1) steps, each with 1/n of a vector."""
+        nodes = np.arange(self.n_nodes)
+        n = self.n_nodes
+        slowest = float(self._link_time(nodes, (nodes + 1) % n).max())
+        vectors_per_node = 2 * (n - 1) / n
         sending = self.transmission
-        return each * slowest if sending is None else each * (n * slowest + sending)
+        if sending is None:
+            return vectors_per_node * slowest
+        return vectors_per_node * (n * slowest + sending)
 
-    def _cost(self, senders: Ints, receivers: Ints, vectors: Floats) -> Floats:
+    def _message_times(self, senders: Ints, receivers: Ints, vectors: Floats) -> Floats:
         """Return the time of each message, from when the sender is ready until it arrives."""
-        link, sending = self._link(senders, receivers), self.transmission
+        link = self._link_time(senders, receivers)
+        sending = self.transmission
         if sending is None:
             return link * vectors
         if not sending:
             return link
+        # a message waits for those that its sender sends to lower receivers
         order = np.lexsort((receivers, senders))
         sizes = np.where(senders == receivers, 0, vectors)[order]
         first = np.flatnonzero(np.diff(senders[order], prepend=-1))
-        until = np.cumsum(sizes)
-        before = np.repeat((until - sizes)[first], np.diff(first, append=len(order)))
-        queued = np.empty_like(until)
-        queued[order] = until - before
+        cumulative = np.cumsum(sizes)
+        of_earlier_senders = np.repeat(
+            (cumulative - sizes)[first], np.diff(first, append=len(order))
+        )
+        queued = np.empty_like(cumulative)
+        queued[order] = cumulative - of_earlier_senders
         return np.where(senders == receivers, 0, link + sending * queued)
 
-    def _link(self, senders: Ints, receivers: Ints) -> Floats:
+    def _link_time(self, senders: Ints, receivers: Ints) -> Floats:
         """Return the time of the link from each sender to its receiver: seconds, or 0, 1 or tau."""
         if self.link_times:
             return self.link_times.between(senders, receivers)
@@ -246,7 +325,8 @@ class _Clock:
         time: Floats = moved.astype(float)
         if self.links is not None:
             key = senders * self.n_nodes + receivers
-            time[moved & (self.links[np.searchsorted(self.links, key)] != key)] = self.network.tau
+            is_preferred = self.links[np.searchsorted(self.links, key)] == key
+            time[moved & ~is_preferred] = self.network.tau
         return time
 
 
@@ -255,6 +335,8 @@ class Costs:
     """The costs of a run after certain numbers of rounds; all arrays are (points,)."""
 
     rounds: Ints
+    """The numbers of rounds."""
+
     time: Floats
     """Time until the last token has its parameters."""
     total_bytes: Ints
@@ -266,12 +348,32 @@ class Costs:
 def simulate(
     spec: RunSpec, network: Network, at: Sequence[int] | None = None, n_params: int | None = None
 ) -> Costs:
-    """Compute time and bytes of a run on a network after each number of rounds in `at`.
+    """Compute the time and the bytes that a run takes on a simulated network, without training.
 
-    No gradient is computed. at: by default the run's evaluations. n_params: P if it is known, for
-    example from a record; otherwise the problem is built, which may read its data. Raises UserError
-    if the preferred graph does not exist on n nodes, and ValueError for a negative number of
-    rounds.
+    Args:
+        spec: The run.
+        network: The times of links and gradients.
+        at: The numbers of rounds after which to report the costs. By default those of the run's
+            evaluations.
+        n_params: The number of parameters, if it is known, for example from a record. Otherwise the
+            problem is built, which may read its data.
+
+    Returns:
+        The arrays `rounds`, `time`, `total_bytes` and `busiest_bytes`, with one entry for each
+        number of rounds.
+
+    Raises:
+        UserError: If the preferred graph does not exist on the run's nodes, or the measured
+            latencies cover too few.
+        ValueError: If a number of rounds is negative.
+
+    Example:
+        >>> spec = tb.RunSpec(algorithm="dsgd", nodes=8, problem="quadratic", lr=0.1, rounds=10)
+        >>> costs = tb.simulate(spec, tb.Network(compute=2), at=[1, 10], n_params=100)
+        >>> costs.time.tolist()
+        [3.0, 30.0]
+        >>> costs.total_bytes.tolist()
+        [6400, 64000]
     """
     run = spec.resolve()
     rounds = np.array(run.evaluations() if at is None else at, dtype=np.int64)
@@ -282,14 +384,24 @@ def simulate(
 
 
 def by_round(run: Run, slow: Stragglers | None, rounds: int) -> Iterator[tuple[Ints, Floats, Ints]]:
-    """Yield the holders of each of the first rounds of a run, factors on the time of their
-    gradients, and their numbers of attempts to send, (k,) each."""
-    presence, names = run.presence(), {"nodes": run.spec.nodes, "active": run.spec.n_active}
+    """Draw what the simulation needs to know about each round.
+
+    Args:
+        run: The run.
+        slow: The stragglers, if there are any.
+        rounds: The number of rounds, from round 0.
+
+    Yields:
+        Three arrays (k,): the holder of each token, the factor on the time of its gradients (0 if
+        it is away), and the number of attempts to send the token.
+    """
+    presence = run.presence()
+    stream_keys = {"nodes": run.spec.nodes, "active": run.spec.n_active}
     for block in range(-(-rounds // BLOCK)):
         holders = run.holders(block)
         pace = np.ones(holders.shape)
         if slow:
-            random = generator(run.spec.seed, "stragglers", block=block, **names)
+            random = generator(run.spec.seed, "stragglers", block=block, **stream_keys)
             pace[random.random(pace.shape) < slow.share] = slow.factor
         if presence is not None:
             start = block * BLOCK % len(presence)

@@ -1,5 +1,8 @@
-"""The messages of a run: the gossips of its rounds, from a dry run of the algorithm's steps, and
-the links on which they send vectors."""
+"""Counts the messages of a run, without training anything.
+
+A dry run of the algorithm's steps on zeros shows which gossips each round has. The topology and the
+holders of the tokens then give the links on which they send.
+"""
 
 from __future__ import annotations
 
@@ -28,29 +31,43 @@ from teleport_kernels import Mixing
 Ints = NDArray[np.int64]
 
 SOON = 3
-"""The first round after which nearly all algorithms make the same calls."""
+"""The round from which nearly all algorithms make the same calls in every round."""
 
 
 class Gossip(NamedTuple):
-    """A mix, which sends rows to neighbours. along: one of `Algorithm.relays`, or W if None. size:
-    the bytes of a row. compressed: whether `Round.compress` returned the rows. differences: whether
-    it is a call of `Round.differences`."""
+    """One call of `Round.mix`, `sgd_mix` or `differences`, which sends rows to neighbours."""
 
     along: str | None
+    """The name of its matrix in `Algorithm.relays`, or None for W."""
+
     size: int
+    """The bytes of one row."""
+
     compressed: bool
+    """Whether the rows are a result of `Round.compress`."""
+
     differences: bool = False
+    """Whether it is a call of `Round.differences`."""
 
 
 Gossips = Sequence[Gossip]  # the gossips of one round
 
 
 class Outline:
-    """A `Round` for dry runs: its results are zeros, (rows, width).
+    """A `Round` for dry runs, which records the gossips and returns zeros.
 
-    It lists the gossips of the present round, and the addresses of all tensors so far. Addresses
-    are reused, so that their number is the largest number of tensors at a time. sizes: the bytes of
-    a plain row, and of a compressed one. linear: as in `algorithms.base.Round`.
+    Args:
+        beta: The run's momentum.
+        rows: The number of rows of each tensor that it returns.
+        width: The number of their columns.
+        sizes: The bytes of a plain row and of a compressed one.
+        linear: The value of `Round.linear`.
+
+    Attributes:
+        gossips: The gossips of the current round.
+        asked: Whether the step has read `t` in the current round.
+        places: The addresses of all tensors so far. Freed ones are reused, so their number is the
+            largest number of tensors that were alive at once.
     """
 
     lr = Rate()
@@ -65,13 +82,16 @@ class Outline:
         *,
         linear: bool = False,
     ) -> None:
-        self.beta, self.linear, self._sizes = beta, linear, sizes
+        self.beta = beta
+        self.linear = linear
+        self._sizes = sizes
         self._buffers = Buffers(rows, width)
         self.places: set[int] = set()
 
     def begin(self, t: int) -> None:
         """Begin round t."""
-        self._t, self.asked = t, False
+        self._t = t
+        self.asked = False
         self.gossips: list[Gossip] = []
 
     @property
@@ -80,16 +100,18 @@ class Outline:
         return self._t
 
     def gradient(self, *_: object, **__: object) -> Tensor:
-        taken = self._buffers.take()
-        self.places.add(taken.data_ptr())
-        return taken.zero_()
+        buffer = self._buffers.take()
+        self.places.add(buffer.data_ptr())
+        return buffer.zero_()
 
-    sgd_step = combine = gradient
+    # these also send nothing, and return a new tensor
+    sgd_step = gradient
+    combine = gradient
 
     def own(self, x: Tensor) -> Tensor:
-        """Return a copy whose address is counted, or the tensor itself if it has another form."""
-        alike = self.gradient()
-        return alike.copy_(x) if (x.shape, x.dtype) == (alike.shape, alike.dtype) else x
+        """Copy x into a counted buffer; return x itself if it has another shape or dtype."""
+        buffer = self.gradient()
+        return buffer.copy_(x) if (x.shape, x.dtype) == (buffer.shape, buffer.dtype) else x
 
     def compress(self, *_: object, **__: object) -> Tensor:
         compressed = self.gradient()
@@ -127,12 +149,19 @@ class Outline:
 
 
 def dry_run(run: Run, r: Outline) -> Iterator[tuple[Algorithm, State]]:
-    """Yield the algorithm and its state before round 0, 1, .., computed with r.
+    """Step a run's algorithm on zeros, without end.
 
-    The algorithm is a new object, since the run's may keep values from round to round.
+    It uses a new instance of the algorithm, since an instance may keep values between rounds.
+
+    Args:
+        run: The run whose algorithm is stepped.
+        r: Stands in for the engine, and records each round.
+
+    Yields:
+        The algorithm and its state before round 0, 1, and so on.
     """
     algorithm = build_algorithm(run.spec.algorithm)
-    guarded = nullcontext if is_built_in(algorithm) else _same_random_numbers
+    guarded = nullcontext if is_built_in(algorithm) else _preserve_random_state
     with guarded():
         state = algorithm.start(r.gradient(), momentum=run.spec.remembers)
     state = {name: r.own(x) for name, x in state.items()}
@@ -144,68 +173,93 @@ def dry_run(run: Run, r: Outline) -> Iterator[tuple[Algorithm, State]]:
 
 
 class Calls:
-    """The gossips of each round of a run. n_params: None for the problem's. linear: as in
-    `algorithms.base.Round`."""
+    """The gossips of each round of a run, from a dry run that advances on demand.
+
+    Args:
+        run: The run.
+        n_params: The number of parameters. By default that of the run's problem, which is then
+            built.
+        linear: The value of `Round.linear` if the optimiser is SGD. For others it is False.
+    """
 
     def __init__(self, run: Run, n_params: int | None = None, *, linear: bool = True) -> None:
         n_params = run.problem.n_params if n_params is None else n_params
-        self._later = _gossips(run, n_params, linear and run.spec.optimizer["name"] == "sgd")
-        self._made: list[Gossips] = []
-        self._settled = False
+        self._next_rounds = _trace_gossips(
+            run, n_params, linear and run.spec.optimizer["name"] == "sgd"
+        )
+        self._rounds: list[Gossips] = []
+        self._settled = False  # whether all later rounds repeat the last of `_rounds`
 
     def of(self, t: int) -> Gossips:
         """Return the gossips of round t, in their order."""
-        while len(self._made) <= t and not self._settled:
-            made = next(self._later, None)
-            self._settled = made is None
-            self._made += [made] if made is not None else []
-        return self._made[min(t, len(self._made) - 1)]
+        while len(self._rounds) <= t and not self._settled:
+            gossips = next(self._next_rounds, None)
+            if gossips is None:
+                self._settled = True
+            else:
+                self._rounds.append(gossips)
+        return self._rounds[min(t, len(self._rounds) - 1)]
 
     def each(self, start: int, n: int, count: Callable[[Gossips], int]) -> Ints:
-        """Return a count for each of the rounds start .. start + n - 1, (n,)."""
+        """Apply a function to the gossips of consecutive rounds.
+
+        Args:
+            start: The first round.
+            n: The number of rounds.
+            count: Maps the gossips of a round to an integer, as `len` or `along_w` do.
+
+        Returns:
+            Its value for each round, (n,).
+        """
         last = self.of(start + n - 1)
-        found = [count(gossips) for gossips in self._made[start : start + n]]
-        return np.array(found + [count(last)] * (n - len(found)), dtype=np.int64)
+        counts = [count(gossips) for gossips in self._rounds[start : start + n]]
+        return np.array(counts + [count(last)] * (n - len(counts)), dtype=np.int64)
 
     def always(self, count: Callable[[Gossips], int]) -> int | None:
-        """Return a count if it is the same in all rounds, else None."""
+        """Return what `count` gives for the gossips of a round, or None if rounds may differ."""
         self.of(SOON + 1)
-        found = {count(gossips) for gossips in self._made}
-        return found.pop() if self._settled and len(found) == 1 else None
+        counts = {count(gossips) for gossips in self._rounds}
+        return counts.pop() if self._settled and len(counts) == 1 else None
 
     def made_until(self, at: Ints) -> Ints:
-        """Return the number of gossips in the first rounds, up to the given round."""
-        if (each := self.always(len)) is not None:
-            return each * at
-        made: Ints = np.cumsum([0, *self.each(0, max(1, int(at.max(initial=0))), len)])[at]
-        return made
+        """Return the total number of gossips after each number of rounds in `at`."""
+        per_round = self.always(len)
+        if per_round is not None:
+            return per_round * at
+        n_rounds = max(1, int(at.max(initial=0)))
+        totals: Ints = np.cumsum([0, *self.each(0, n_rounds, len)])[at]
+        return totals
 
 
-def _gossips(run: Run, n_params: int, linear: bool) -> Iterator[Gossips]:
-    """Yield the gossips of rounds, until all later rounds have the same ones.
+def _trace_gossips(run: Run, n_params: int, linear: bool) -> Iterator[Gossips]:
+    """Yield the gossips of each round, and stop when all later rounds repeat the last one.
 
-    The calls of a step may depend on the round, the tensors in the state and attributes of the
-    algorithm: steps are repeated until none of these changes. If a step fails on zeros,
-    `Algorithm.vectors` gossips are assumed.
+    The calls of a step may depend on the round, the keys of the state and attributes of the
+    algorithm, so steps are repeated until none of these matters or changes. If a step fails on
+    zeros, `Algorithm.vectors` gossips are assumed.
     """
-    spec, vector, compressor = run.spec, BYTES_PER_PARAMETER * n_params, run.algorithm.compressor
-    sizes = vector, compressor.size(n_params) if compressor else vector
-    made = False
+    spec = run.spec
+    compressor = run.algorithm.compressor
+    plain_size = BYTES_PER_PARAMETER * n_params
+    compressed_size = compressor.size(n_params) if compressor else plain_size
+    has_yielded = False
     for shape in ((1, 1), (spec.n_active, n_params)):  # some steps need more than one row
-        r, before = Outline(spec.momentum, *shape, sizes, linear=linear), None
+        r = Outline(spec.momentum, *shape, (plain_size, compressed_size), linear=linear)
+        previous = None
         try:
             for t, (algorithm, state) in enumerate(dry_run(run, r)):
-                known = remembered(algorithm, built_in=is_built_in(algorithm)), [*state]
+                attributes = remembered(algorithm, built_in=is_built_in(algorithm))
+                current = (attributes, list(state))
                 if t:
-                    made = True
+                    has_yielded = True
                     yield r.gossips
-                    if known == before and known[0] is not None and not r.asked:
+                    if current == previous and attributes is not None and not r.asked:
                         return
-                before = known
+                previous = current
         except Exception:  # the user's own algorithm may raise anything
-            if made:
+            if has_yielded:
                 break
-    yield [Gossip(None, sizes[1], compressor is not None)] * run.algorithm.vectors
+    yield [Gossip(None, compressed_size, compressor is not None)] * run.algorithm.vectors
 
 
 def along_w(gossips: Gossips) -> int:
@@ -229,114 +283,137 @@ def entries_between(W: Mixing) -> int:
 
 
 @contextmanager
-def _same_random_numbers() -> Iterator[None]:
-    """Restore the global generators of Python and NumPy after this block."""
-    of_python, of_numpy = random.getstate(), np.random.get_state()  # noqa: NPY002
+def _preserve_random_state() -> Iterator[None]:
+    """Restore the global generators of Python, NumPy and torch after this block."""
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()  # noqa: NPY002
     try:
         with torch.random.fork_rng(devices=[]):
             yield
     finally:
-        random.setstate(of_python)
-        np.random.set_state(of_numpy)  # noqa: NPY002
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)  # noqa: NPY002
 
 
 class Links(NamedTuple):
-    """Links between tokens: an entry (a, b) of a sparse matrix means that token a needs vectors of
-    b.
-
-    rows, cols: (entries,), ascending. first: (k,), the first entry of each row. vectors:
-    (entries,), the size of each message.
-    """
+    """Messages between k tokens, as a sparse matrix: entry (a, b) is a message from b to a."""
 
     rows: Ints
+    """The receiving token of each entry, ascending, (entries,)."""
+
     cols: Ints
+    """The sending token of each entry, ascending within a row, (entries,)."""
+
     first: Ints
+    """The index of the first entry of each row, (k,)."""
+
     vectors: Ints
+    """The size of each message in the caller's unit, vectors or bytes, (entries,)."""
+
     together: bool = False
     """Whether every token waits for all others, as in an all-reduce."""
 
 
 class Phase(NamedTuple):
-    """Simultaneous messages: for each entry (a, b), one from source[b] to target[a], if they
-    differ."""
+    """Simultaneous messages between nodes.
+
+    Entry (a, b) of the links is sent from node source[b] to node target[a], unless they are equal.
+    """
 
     links: Links
+    """The messages, between tokens."""
+
     source: Ints
-    """(k,): the node that sends the messages of token b."""
+    """The node that sends the messages of each token, (k,)."""
+
     target: Ints
-    """(k,): the node that receives messages for token a."""
+    """The node that receives the messages for each token, (k,)."""
 
     @property
     def senders(self) -> Ints:
+        """The sending node of each entry."""
         return self.source[self.links.cols]
 
     @property
     def receivers(self) -> Ints:
+        """The receiving node of each entry."""
         return self.target[self.links.rows]
 
 
 def links_of(mixing: Mixing, vectors: int = 1) -> Links:
     """Return the links of a matrix, whose messages all have the same size."""
-    rows, cols = mixing.rows.numpy(), mixing.indices.numpy()
+    rows = mixing.rows.numpy()
+    cols = mixing.indices.numpy()
     return Links(rows, cols, mixing.indptr[:-1].numpy(), np.full_like(rows, vectors))
 
 
 def with_carried(links: Links, more: int) -> Links:
-    """Add to the diagonal: the messages of node b to the next holder of its own token."""
+    """Enlarge the message from each token's old holder to its new one, the diagonal, by `more`."""
     if not more:
         return links
     return _sum_entries(links.rows, links.cols, links.vectors, len(links.first), more)
 
 
 def join(parts: Sequence[tuple[Mixing, int]], n: int, vector: int) -> Links:
-    """Join matrices on n tokens with these sizes of messages; each entry of the diagonal has one
-    vector."""
-    rows = [W.rows.numpy() for W, _ in parts]
-    cols = [W.indices.numpy() for W, _ in parts]
-    sizes = [(a != b) * size for a, b, (_, size) in zip(rows, cols, parts, strict=True)]
-    none = np.zeros(0, dtype=np.int64)
-    a, b, vectors = (np.concatenate([none, *each]) for each in (rows, cols, sizes))
-    return _sum_entries(a, b, vectors, n, vector)
+    """Merge the messages of several gossips into one phase.
+
+    Args:
+        parts: The matrix of each gossip, with the size of its messages.
+        n: The number of tokens.
+        vector: The size of a parameter vector, which is the size of each diagonal entry.
+
+    Returns:
+        One link for each pair of tokens, with the total size of its messages.
+    """
+    empty = np.zeros(0, dtype=np.int64)  # there may be no parts
+    rows = np.concatenate([empty, *(W.rows.numpy() for W, _ in parts)])
+    cols = np.concatenate([empty, *(W.indices.numpy() for W, _ in parts)])
+    sizes = np.concatenate([empty, *(np.full(W.nnz, size) for W, size in parts)])
+    return _sum_entries(rows, cols, (rows != cols) * sizes, n, vector)
 
 
-def _sum_entries(rows: Ints, cols: Ints, vectors: Ints, n: int, own: int) -> Links:
-    """Return distinct entries with the sums of their vectors; `own` is added to the diagonal."""
-    every = np.arange(n)
-    entries, place = np.unique(
-        np.concatenate([rows * n + cols, every * (n + 1)]), return_inverse=True
+def _sum_entries(rows: Ints, cols: Ints, vectors: Ints, n: int, diagonal: int) -> Links:
+    """Merge equal entries by adding their sizes, and add `diagonal` to each diagonal entry."""
+    tokens = np.arange(n)
+    entries, position = np.unique(
+        np.concatenate([rows * n + cols, tokens * (n + 1)]), return_inverse=True
     )
     total = np.zeros_like(entries)
-    np.add.at(total, place, np.concatenate([vectors, np.full(n, own)]))
+    np.add.at(total, position, np.concatenate([vectors, np.full(n, diagonal)]))
     rows, cols = np.divmod(entries, n)
-    return Links(rows, cols, np.searchsorted(rows, every), total)
+    return Links(rows, cols, np.searchsorted(rows, tokens), total)
 
 
 def gossips_of(graphs: AnyTopology, vectors: int = 1) -> Callable[[int], Links]:
-    """Return a function of t that lists the gossip of a round: a message of `vectors` for each
-    entry of W."""
+    """Return a function from a round t to the links of W^(t), each with the size `vectors`."""
     if not isinstance(graphs, RandomTopology):
         return lambda t: links_of(graphs.mixing(t), vectors)
 
     @functools.lru_cache(maxsize=2)  # the next block's first fetch needs the last round of this one
-    def drawn(number: int) -> tuple[Block, Ints]:
+    def draw_block(number: int) -> tuple[Block, Ints]:
         block = graphs.draw(number)
         return block, block.rows
 
     def gossip(t: int) -> Links:
-        (block, rows), i = drawn(t // BLOCK), t % BLOCK
+        block, rows = draw_block(t // BLOCK)
+        i = t % BLOCK
         size = int(block.indptr[i, -1])
-        parts = rows[i, :size], block.indices[i, :size], block.indptr[i, :-1]
-        return Links(*parts, np.full(size, vectors))
+        cols = block.indices[i, :size]
+        return Links(rows[i, :size], cols, block.indptr[i, :-1], np.full(size, vectors))
 
     return gossip
 
 
 class Traffic:
-    """The messages of a run's rounds on a number of tokens.
+    """The phases of messages in each round of a run: its gossip and its teleport.
 
-    gossip: returns the links of the gossip of a round; they repeat after `period` rounds, if it is
-    given. carried: size of a token that moves, including `vector` for its parameters. fused: as in
-    `conditions.network.Network`.
+    Args:
+        gossip: Returns the links of the gossip of a round, given its number.
+        period: The number of rounds after which these links repeat, or None.
+        tokens: The number of tokens.
+        carried: The size of a token that moves, including its parameters.
+        vector: The size of the parameters alone.
+        fused: Whether a teleport also carries the previous round's gossip; see `Network.form`.
     """
 
     def __init__(
@@ -349,11 +426,13 @@ class Traffic:
         *,
         fused: bool,
     ) -> None:
-        self.period, self.tokens, self.fused = period, tokens, fused
-        every = np.arange(tokens)
-        self._alone = Links(every, every, every, np.full_like(every, carried))
+        self.period = period
+        self.tokens = tokens
+        self.fused = fused
+        diagonal = np.arange(tokens)
+        self._teleport_links = Links(diagonal, diagonal, diagonal, np.full_like(diagonal, carried))
         self._gossips = functools.lru_cache(maxsize=period or 2)(gossip)
-        self._fetched = functools.lru_cache(maxsize=period or 1)(
+        self._fused_links = functools.lru_cache(maxsize=period or 1)(
             lambda t: with_carried(self._gossips(t), carried - vector)
         )
 
@@ -362,11 +441,20 @@ class Traffic:
         return self._gossips(t % self.period if self.period else t)
 
     def fetch(self, t: int, before: Ints, holders: Ints) -> Phase:
-        """Return the messages that move tokens; in the fused form they replace the last gossip."""
+        """Return the messages that move the tokens to their new holders.
+
+        Args:
+            t: The number of the round.
+            before: The holder of each token in round t - 1, (k,).
+            holders: The holder of each token in round t, (k,).
+
+        Returns:
+            The teleports. In the fused form they include the gossip of round t - 1.
+        """
         if not self.fused:
-            return Phase(self._alone, before, holders)
+            return Phase(self._teleport_links, before, holders)
         earlier = (t - 1) % self.period if self.period else t - 1
-        return Phase(self._fetched(earlier), before, holders)
+        return Phase(self._fused_links(earlier), before, holders)
 
 
 def sent(
@@ -383,34 +471,52 @@ def sent(
     gossips: Ints | int = 1,
     relayed: Ints | int = 0,
 ) -> Ints:
-    """Count the messages between nodes in rounds start, start + 1, .., (rounds,).
+    """Add up the sizes of the messages between nodes, in each of some consecutive rounds.
 
-    holders: (rounds, k); before: (k,), the holders of round start - 1. attempts: (rounds, k), how
-    often a token is sent until it arrives. vector: size of a parameter vector. gossips: number of
-    mixes in each round. relayed: size of each round's messages along `Algorithm.relays`.
+    What a round sends depends on `communication`:
 
-    "gossip": each token that moves sends `carried`, except in round 0, and each entry W[a, b],
-    a != b, `vectors`, which may be given by round.
-    "all_reduce": a ring all-reduce, 2 (n-1)/n vectors for each node, the least that any all-reduce
-    sends (Patarasuk and Yuan 2009).
-    "periodic": an all-reduce in the rounds that the topology names, a gossip in the others.
-    "server": k vectors to the holders, except in round 0, and k back.
+    - "gossip": each token that moves is sent, except in round 0, and so is each entry W[a, b] with
+    a != b.
+    - "all_reduce": a ring all-reduce sends 2 (n-1)/n vectors for each node, the least that any
+    all-reduce sends (Patarasuk and Yuan 2009).
+    - "periodic": an all-reduce in the rounds of `Topology.reduced`, and a gossip in the others.
+    - "server": k vectors go to the holders, except in round 0, and k come back.
+
+    All sizes have one unit: vectors by default, or bytes if the caller passes bytes.
+
+    Args:
+        communication: How the algorithm sends vectors.
+        topology: The mixing matrices.
+        holders: The node that holds each token in each round, (rounds, k).
+        before: The holders in round start - 1, (k,).
+        start: The number of the first round.
+        vectors: The size that is sent for each entry of W, for all rounds or for each.
+        carried: The size of a token that moves.
+        attempts: How often each token is sent until it arrives, for all or as (rounds, k).
+        vector: The size of a parameter vector.
+        gossips: The number of mixes, for all rounds or for each.
+        relayed: The size of all messages along `Algorithm.relays`, for all rounds or for each.
+
+    Returns:
+        The total size of each round's messages, (rounds,).
     """
-    k, rounds = topology.size, np.arange(start, start + len(holders))
-    reduced = 2 * (k - 1) * vector * np.broadcast_to(gossips, len(holders))
+    k = topology.size
+    rounds = np.arange(start, start + len(holders))
+    all_reduce = 2 * (k - 1) * vector * np.broadcast_to(gossips, len(holders))
     if communication == "all_reduce":
-        return reduced
+        return all_reduce
     if communication == "server":
-        return np.maximum(np.where(rounds > 0, 0, -k) + 2 * k * gossips, 0) * vector
+        not_sent = np.where(rounds > 0, 0, k)  # in round 0 the nodes already have the model
+        return np.maximum(2 * k * gossips - not_sent, 0) * vector
     moves = holders != np.concatenate([before[None], holders[:-1]])
-    teleport = np.where(rounds > 0, (attempts * moves).sum(1), 0)
+    n_teleports = np.where(rounds > 0, (attempts * moves).sum(1), 0)
     if isinstance(topology, RandomTopology):
         blocks = (topology.draw(b) for b in range(start // BLOCK, rounds[-1] // BLOCK + 1))
         counts = [(block.is_entry & (block.rows != block.indices)).sum(1) for block in blocks]
         entries = np.concatenate(counts)[start % BLOCK :][: len(holders)]
     else:
         entries = np.array([entries_between(W) for W in topology.mixings])[rounds % topology.period]
-    gossip: Ints = relayed + carried * teleport + vectors * entries
+    gossip: Ints = relayed + carried * n_teleports + vectors * entries
     if communication == "gossip" or isinstance(topology, RandomTopology):
         return gossip
-    return np.where(np.isin(rounds % topology.period, [*topology.reduced]), reduced, gossip)
+    return np.where(np.isin(rounds % topology.period, [*topology.reduced]), all_reduce, gossip)

@@ -1,4 +1,8 @@
-"""The choice of step sizes, and of k, from the records of the tuning runs."""
+"""Chooses step sizes, and numbers of active nodes k, from the records of tuning runs.
+
+A *cell* is one method with one combination of the suite's other settings, and is tuned on its own.
+To show how certain a choice is, it is repeated on bootstrap resamples of the tuning seeds.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.suite import Suite
 
 CENSORED = 2
-"""Factor on the rounds of a run that missed its target, as in PAR2 of algorithm configuration."""
+"""A run that misses its target counts as this many times its rounds (the PAR2 score)."""
 
 MAX_RESAMPLES = 2000
 """Limit on the resamples of the tuning seeds; if there are more, this many are drawn."""
@@ -30,38 +34,48 @@ RUNNER_UP = 0.05
 """Minimum frequency among resamples at which a setting counts as a runner-up."""
 
 Candidate = tuple[int, float]
-"""k and a step size, among which tuning chooses."""
+"""A setting among which tuning chooses: k and a step size."""
 
 Trial = tuple[float, float]
-"""The metric of a run, and its distance to a target that it missed, for equal means."""
+"""The metric of a run, and a tie-breaker: higher if the run came closer to a missed target."""
 
 
 @dataclass(frozen=True)
 class Tuned:
-    """Result of tuning one cell: the best step size, or None if no value has a score.
-
-    scores: mean over the tuning seeds for each step size, with the best k; None if a run diverged
-    or failed. lost: the status of the runs for each None. active, by_active: the best k, and the
-    scores of each k, if k is tuned too. resampled: the setting that each of the `resamples` of the
-    seeds would choose.
-    """
+    """The result of tuning one cell."""
 
     scores: dict[float, float | None]
+    """For each step size, the mean metric over the seeds with its best k.
+
+    None if a run diverged or failed with every k.
+    """
+
     lr: float | None
+    """The best step size, or None if none has a score."""
+
     lost: dict[float, str]
+    """For each step size without a score, "failed" or "diverged"."""
+
     active: int | None = None
+    """The best k, or None if k is not tuned."""
+
     by_active: dict[int, dict[float, float | None]] | None = None
+    """The scores by k and step size, or None if k is not tuned."""
+
     resampled: tuple[Candidate | None, ...] = ()
+    """The candidate that each of the `resamples` of the seeds would choose."""
+
     n_seeds: int = 0
+    """The number of tuning seeds."""
 
     @property
     def frequencies(self) -> dict[Candidate, float]:
         """Frequency with which resamples choose each setting, the most frequent first."""
-        found: dict[Candidate, float] = defaultdict(float)
+        frequencies: dict[Candidate, float] = defaultdict(float)
         for setting, weight in zip(self.resampled, resamples(self.n_seeds)[1], strict=True):
             if setting is not None:
-                found[setting] += weight
-        return dict(sorted(found.items(), key=lambda item: (-item[1], item[0])))
+                frequencies[setting] += weight
+        return dict(sorted(frequencies.items(), key=lambda item: (-item[1], item[0])))
 
     def settings(self, lr: float, active: int | None) -> dict[str, Any]:
         """Return a choice as settings of a run, with k only if it is tuned."""
@@ -69,114 +83,142 @@ class Tuned:
 
     @property
     def at_edge(self) -> bool:
-        """Whether the best value is at an end of the grid, so that a wider grid might have a better
-        one."""
+        """Whether the best step size is at an end of the grid, which may thus be too narrow."""
         return self.lr is not None and self.lr in (min(self.scores), max(self.scores))
 
 
 def choose(suite: Suite, records: Mapping[str, Record]) -> dict[str, Tuned]:
-    """Choose the best step size of every cell whose tuning runs all have records.
+    """Choose the best step size, and k if it is searched, of each cell of a suite.
 
-    records: by run id."""
+    Args:
+        suite: The suite.
+        records: Its records, by run id.
+
+    Returns:
+        The result of each cell whose tuning runs all have records.
+    """
     tune = suite.spec.tune
     if tune is None:
         return {}
     derived = getattr(records, "derived", {})  # cached, since a choice reads thousands of records
-    plan, known = derived.get("choices", (None, {}))
+    plan, cached = derived.get("choices", (None, {}))
     if plan is suite.plan:
-        return dict(known)
-    trials: dict[str, list[PlannedRun]] = defaultdict(list)
+        return dict(cached)
+    runs_by_cell: dict[str, list[PlannedRun]] = defaultdict(list)
     for run in suite.tuning:
-        trials[run.cell].append(run)
-    found = {
-        cell: _tuned(runs, [records[run.spec.id] for run in runs], tune.metric)
-        for cell, runs in trials.items()
+        runs_by_cell[run.cell].append(run)
+    choices = {
+        cell: _tune_cell(runs, [records[run.spec.id] for run in runs], tune.metric)
+        for cell, runs in runs_by_cell.items()
         if all(run.spec.id in records for run in runs)
     }
-    derived["choices"] = suite.plan, found
-    return found
+    derived["choices"] = suite.plan, choices
+    return choices
 
 
-def _tuned(runs: Sequence[PlannedRun], records: Sequence[Record], metric: str) -> Tuned:
+def _tune_cell(runs: Sequence[PlannedRun], records: Sequence[Record], metric: str) -> Tuned:
     """Choose among all trials of one cell."""
-    tried: dict[tuple[int, float], list[Record]] = defaultdict(list)
+    records_of: dict[Candidate, list[Record]] = defaultdict(list)
     for run, record in zip(runs, records, strict=True):
-        tried[run.spec.n_active, run.spec.lr].append(record)
-    trials = {s: [_trial(record, metric) for record in tried[s]] for s in sorted(tried)}
-    sound = {s: _score(found) for s, found in trials.items() if None not in found}
+        records_of[run.spec.n_active, run.spec.lr].append(record)
+    trials = {
+        candidate: [_read_trial(record, metric) for record in records_of[candidate]]
+        for candidate in sorted(records_of)
+    }
+    # only a candidate that finished with every seed has a score
+    scored = {
+        candidate: _mean_score(by_seed)
+        for candidate, by_seed in trials.items()
+        if None not in by_seed
+    }
     sign = METRICS[metric].sign
-    # the smallest k and the smallest step size among the best: settings ascend
-    best = max(sound, key=lambda s: (sign * sound[s][0], sound[s][1]), default=None)
+    # candidates ascend, so a tie goes to the smallest k, and then to the smallest step size
+    best = max(scored, key=lambda c: (sign * scored[c][0], scored[c][1]), default=None)
+
     by_active: dict[int, dict[float, float | None]] = defaultdict(dict)
+    for k, lr in trials:
+        by_active[k][lr] = scored[k, lr][0] if (k, lr) in scored else None
+
     scores: dict[float, float | None] = dict.fromkeys(sorted({lr for _, lr in trials}))
     lost = {}
-    for k, lr in trials:
-        by_active[k][lr] = sound[k, lr][0] if (k, lr) in sound else None
     for lr in scores:
-        found = [score for (_, other), (score, _) in sound.items() if other == lr]
-        if found:
-            scores[lr] = sign * max(sign * score for score in found)
+        means = [mean for (_, other_lr), (mean, _) in scored.items() if other_lr == lr]
+        if means:
+            scores[lr] = sign * max(sign * mean for mean in means)
         else:
-            failed = any(record.status == "failed" for k in by_active for record in tried[k, lr])
-            lost[lr] = "failed" if failed else "diverged"
-    searched = runs[0].search is not None
+            statuses = {record.status for k in by_active for record in records_of[k, lr]}
+            lost[lr] = "failed" if "failed" in statuses else "diverged"
+
+    k_is_tuned = runs[0].search is not None
     return Tuned(
-        scores,
-        best[1] if best else None,
-        lost,
-        best[0] if best and searched else None,
-        dict(by_active) if searched else None,
-        _resampled(trials, sign),
-        len(next(iter(tried.values()))),
+        scores=scores,
+        lr=best[1] if best else None,
+        lost=lost,
+        active=best[0] if best and k_is_tuned else None,
+        by_active=dict(by_active) if k_is_tuned else None,
+        resampled=_resampled(trials, sign),
+        n_seeds=len(next(iter(records_of.values()))),
     )
 
 
 @functools.lru_cache(maxsize=32)
 def resamples(n_seeds: int) -> tuple[NDArray[np.float64], tuple[float, ...]]:
-    """Return the count of each seed in each resample, (resamples, n_seeds), and its probability.
+    """List the bootstrap resamples of the tuning seeds, each of n_seeds drawn with replacement.
 
-    A resample draws n_seeds seeds with replacement. All resamples are listed if they are few (up to
-    7 seeds), so that frequencies are exact. Otherwise some are drawn, which are the same for every
-    report.
+    With up to 7 seeds all distinct resamples are listed, so that frequencies are exact. With more,
+    a fixed random selection is, which is the same in every report.
+
+    Args:
+        n_seeds: The number of tuning seeds.
+
+    Returns:
+        How often each seed occurs in each resample, (resamples, n_seeds), and the probability of
+        each resample.
     """
     if math.comb(2 * n_seeds - 1, n_seeds) > MAX_RESAMPLES:
         drawn = generator(0, "resamples", seeds=n_seeds).multinomial(
             n_seeds, np.full(n_seeds, 1 / n_seeds), size=MAX_RESAMPLES
         )
         return drawn.astype(float), (1 / MAX_RESAMPLES,) * MAX_RESAMPLES
-    every = [
+    all_counts = [
         np.bincount(picked, minlength=n_seeds)
         for picked in itertools.combinations_with_replacement(range(n_seeds), n_seeds)
     ]
-    ways = [
+    orderings = [
         math.factorial(n_seeds) / math.prod(math.factorial(int(c)) for c in counts)
-        for counts in every
+        for counts in all_counts
     ]
-    return np.array(every, dtype=float), tuple(way / n_seeds**n_seeds for way in ways)
+    return np.array(all_counts, dtype=float), tuple(
+        n_orderings / n_seeds**n_seeds for n_orderings in orderings
+    )
 
 
 def _resampled(
     trials: Mapping[Candidate, Sequence[Trial | None]], sign: int
 ) -> tuple[Candidate | None, ...]:
-    """Return the setting that each resample chooses. trials: by setting and seed, ascending."""
-    counts, _ = resamples(len(next(iter(trials.values()))))
-    settings = list(trials)
-    out = np.array([[trial is None for trial in tried] for tried in trials.values()], dtype=float)
-    found = np.array([[trial or (0.0, 0.0) for trial in tried] for tried in trials.values()])
-    values, close = found[:, :, 0], found[:, :, 1]
-    sums = np.where(counts @ out.T > 0, -np.inf, sign * (counts @ values.T))
-    # among equal values the one closest to the target, and among these the smallest
-    near = np.where(_best(sums), counts @ close.T, -np.inf)
-    first = _best(near).argmax(1).tolist()
-    sound = np.isfinite(sums).max(1).tolist()
-    return tuple(settings[i] if any_ else None for i, any_ in zip(first, sound, strict=True))
+    """Return the candidate that each resample chooses, given trials by ascending candidate."""
+    n_seeds = len(next(iter(trials.values())))
+    counts, _ = resamples(n_seeds)
+    candidates = list(trials)
+    by_candidate = trials.values()
+    unfinished = np.array([[trial is None for trial in row] for row in by_candidate], dtype=float)
+    table = np.array([[trial or (0.0, 0.0) for trial in row] for row in by_candidate])
+    values = table[:, :, 0]
+    closeness = table[:, :, 1]
+    # (resamples, candidates); a candidate is out if the resample has a seed that did not finish
+    sums = np.where(counts @ unfinished.T > 0, -np.inf, sign * (counts @ values.T))
+    # among equal values the one closest to the target wins, and among these the smallest
+    tie_breaker = np.where(_is_largest(sums), counts @ closeness.T, -np.inf)
+    winners = _is_largest(tie_breaker).argmax(1).tolist()
+    has_winner = np.isfinite(sums).max(1).tolist()
+    return tuple(candidates[i] if ok else None for i, ok in zip(winners, has_winner, strict=True))
 
 
-def _best(values: NDArray[np.float64]) -> NDArray[np.bool_]:
+def _is_largest(values: NDArray[np.float64]) -> NDArray[np.bool_]:
     """Mark the largest values of each row, up to the rounding of sums."""
-    most = values.max(1, keepdims=True)
-    best: NDArray[np.bool_] = values >= most - 1e-12 * np.abs(most)
-    return best
+    maximum = values.max(1, keepdims=True)
+    is_largest: NDArray[np.bool_] = values >= maximum - 1e-12 * np.abs(maximum)
+    return is_largest
 
 
 def step_sizes(choices: Mapping[str, Tuned]) -> dict[str, dict[str, Any]]:
@@ -189,10 +231,19 @@ def step_sizes(choices: Mapping[str, Tuned]) -> dict[str, dict[str, Any]]:
 
 
 def runners_up(suite: Suite, choices: Mapping[str, Tuned]) -> list[dict[str, dict[str, Any]]]:
-    """Return the other settings that resamples choose often, by cell: the second, the third, .."""
+    """List the settings that lost the tuning, but that resamples of the seeds often choose.
+
+    Args:
+        suite: The suite. Without `runners_up` in its `[tune]` the list is empty.
+        choices: The result of `choose`.
+
+    Returns:
+        The settings by cell, in one dict for each cell's first runner-up, one for its second, and
+        so on.
+    """
     if not suite.spec.tune or not suite.spec.tune.runners_up:
         return []
-    found: list[dict[str, dict[str, Any]]] = []
+    by_rank: list[dict[str, dict[str, Any]]] = []
     for cell, choice in choices.items():
         if choice.lr is None:
             continue
@@ -201,27 +252,27 @@ def runners_up(suite: Suite, choices: Mapping[str, Tuned]) -> list[dict[str, dic
             for (k, lr), share in choice.frequencies.items()
             if share >= RUNNER_UP and (lr, k) != (choice.lr, choice.active or k)
         ]
-        found += [{} for _ in others[len(found) :]]
-        for settings, other in zip(found, others, strict=False):
-            settings[cell] = other
-    return found
+        for rank, settings in enumerate(others):
+            if rank == len(by_rank):
+                by_rank.append({})
+            by_rank[rank][cell] = settings
+    return by_rank
 
 
 def decided(suite: Suite, records: Mapping[str, Record]) -> list[PlannedRun]:
-    """Return the reported runs at the settings that tuning chose, and at the settings of
-    `runners_up`."""
+    """Return the suite's reported runs, with the tuned settings and with their `runners_up`."""
     choices = choose(suite, records)
-    every = [step_sizes(choices), *runners_up(suite, choices)]
-    return [run for settings in every for run in suite.reported(settings)]
+    alternatives = [step_sizes(choices), *runners_up(suite, choices)]
+    return [run for settings in alternatives for run in suite.reported(settings)]
 
 
-def _score(trials: Sequence[Trial | None]) -> Trial:
-    """Return the mean of the metric, and the sum of the distances to missed targets."""
-    values, close = zip(*filter(None, trials), strict=True)
-    return math.fsum(values) / len(trials), math.fsum(close)
+def _mean_score(trials: Sequence[Trial | None]) -> Trial:
+    """Return the mean of the metric over the seeds, and the sum of their tie-breakers."""
+    values, closeness = zip(*filter(None, trials), strict=True)
+    return math.fsum(values) / len(trials), math.fsum(closeness)
 
 
-def _trial(record: Record, metric: str) -> Trial | None:
+def _read_trial(record: Record, metric: str) -> Trial | None:
     """Return the value of one run; None unless it finished and the metric has a value."""
     if record.status != "finished":
         return None
@@ -230,30 +281,41 @@ def _trial(record: Record, metric: str) -> Trial | None:
         return None if math.isnan(value) else (value, 0.0)
     if record.reached_at is not None:
         return record.reached_at, 0.0
-    by = record.spec["stop"]["metric"]
-    last = record.final(by)
-    return None if math.isnan(last) else (CENSORED * record.spec["rounds"], METRICS[by].sign * last)
+    stop_metric = record.spec["stop"]["metric"]
+    last = record.final(stop_metric)
+    if math.isnan(last):
+        return None
+    return CENSORED * record.spec["rounds"], METRICS[stop_metric].sign * last
 
 
 def costs(suite: Suite, records: Mapping[str, Record]) -> dict[str, Counter[str]]:
-    """Return the trials, rounds of the network and gradients of tuning by the label of the method,
-    over the trials that have records.
+    """Add up what the tuning of each method cost.
 
-    Candidates of a search that share the network run in the same rounds, which count once. A run
-    that ended early, at its target or by divergence, counts with its actual rounds.
+    Candidates for k that share the network run in the same rounds, which count once. A run that
+    ended early, at its target or by divergence, counts with the rounds that it ran.
+
+    Args:
+        suite: The suite.
+        records: Its records, by run id. Runs without one, and failed runs, do not count.
+
+    Returns:
+        The numbers of "trials", "rounds" and "gradients", by the label of the method.
     """
-    found = {run.label: Counter(trials=0, rounds=0, gradients=0) for run in suite.tuning}
-    together: Counter[tuple[Any, ...]] = Counter()
+    totals = {run.label: Counter(trials=0, rounds=0, gradients=0) for run in suite.tuning}
+    shared_rounds: Counter[tuple[Any, ...]] = Counter()
     for run in suite.tuning:
         record = records.get(run.spec.id)
         if record is None or record.status == "failed":
             continue
-        spec, rounds = run.spec, record.diverged_at
+        spec = run.spec
+        rounds = record.diverged_at
         if rounds is None:
             rounds = int(record.curves["rounds"][-1])
         gradients = rounds * spec.n_active * build_algorithm(spec.algorithm).local_steps
         if spec.share:
-            at = (run.cell, spec.lr, spec.seed)
-            rounds, together[at] = max(0, rounds - together[at]), max(rounds, together[at])
-        found[run.label].update(trials=1, rounds=rounds, gradients=gradients)
-    return found
+            search = (run.cell, spec.lr, spec.seed)
+            already_counted = shared_rounds[search]
+            shared_rounds[search] = max(rounds, already_counted)
+            rounds = max(0, rounds - already_counted)
+        totals[run.label].update(trials=1, rounds=rounds, gradients=gradients)
+    return totals

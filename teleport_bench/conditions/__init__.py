@@ -1,4 +1,4 @@
-"""Conditions of a run: nodes that are away, lost messages, lies, and the cost of links."""
+"""Conditions of a run: absent nodes, lost messages, Byzantine nodes, and the cost of links."""
 
 from teleport_bench.core.moved import earlier
 

@@ -1,7 +1,7 @@
-"""Random faults of a run: lost messages, nodes that are away, noise, and lies of Byzantine nodes.
+"""Random faults of a run: lost messages, absent nodes, noise, and Byzantine nodes.
 
-All are drawn from the run's seed: losses in every block of rounds, absences for a period, which
-then repeats.
+All are drawn from the run's seed. Losses are drawn anew for every block of rounds. Outages are
+drawn for one period, which then repeats.
 """
 
 from __future__ import annotations
@@ -24,25 +24,27 @@ from teleport_bench.topologies.rounds import Block, changed, packed
 Ints = NDArray[np.int64]
 
 SPELLS = 8
-"""Least length of a period in mean spells: its end then affects its beginning by less than e^-8."""
+"""The shortest period, in mean outages. Its ends are then correlated by less than e^-8."""
 
 
 class Spells(StrictModel):
-    """Spells of rounds: a stationary Markov chain with two states.
+    """Outages that last several rounds: a stationary Markov chain with two states.
 
-    share: mean fraction of the rounds that are in a spell. spell: mean length of a spell in rounds;
-    lengths are geometric. A spell begins with probability share / (1 - share) / spell, which must
-    be at most 1.
+    An outage begins with probability share / (1 - share) / spell, which must be at most 1.
     """
 
     share: float = Field(ge=0, lt=1)
+    """The mean fraction of the rounds that are in an outage."""
+
     spell: Annotated[float, Field(ge=1, le=10_000), ROUNDS]
+    """The mean length of an outage in rounds. Lengths are geometrically distributed."""
 
     @model_validator(mode="after")
-    def _possible(self) -> Self:
-        if self.share > (most := self.spell / (1 + self.spell)):
+    def _check_share(self) -> Self:
+        max_share = self.spell / (1 + self.spell)
+        if self.share > max_share:
             message = (
-                f"share = {self.share:g} is more than spell / (1 + spell) = {most:.3g}, which "
+                f"share = {self.share:g} is more than spell / (1 + spell) = {max_share:.3g}, which "
                 "leaves less than a round between spells: set longer spells"
             )
             raise error_at(("share", message))
@@ -50,98 +52,130 @@ class Spells(StrictModel):
 
     @property
     def begins(self) -> float:
-        """Probability that a spell begins in a round that is not in a spell."""
+        """The probability that an outage begins after a round without one."""
         return self.share / (1 - self.share) * (1 / self.spell)
 
     @property
     def period(self) -> int:
-        """Number of rounds that are drawn, after which the spells repeat."""
+        """The number of rounds that are drawn, after which the outages repeat."""
         return BLOCK * math.ceil(SPELLS * self.spell / BLOCK)
 
     def draw(self, random: np.random.Generator, count: int) -> NDArray[np.bool_]:
-        """Draw independent chains: (period, count), whether each is in a spell.
+        """Draw independent chains that are cyclic: their first round follows their last.
 
-        They are drawn under the condition that the first round follows the last. With l = 1 -
-        1/spell - share/(1-share)/spell, the second eigenvalue of the chain, and pi its
-        distribution, (A^m)_ij = pi_j + (1_ij - pi_j) l^m.
+        Each round is drawn given the previous round and the first. That needs the m-step transition
+        matrix, (A^m)_ij = pi_j + (1_ij - pi_j) l^m, where pi is the stationary distribution and l =
+        1 - 1/spell - `begins` is the second eigenvalue of A.
+
+        Args:
+            random: The source of random numbers.
+            count: The number of chains.
+
+        Returns:
+            Whether each chain is in an outage in each round, (period, count).
         """
-        share, back, leave = self.share, 1 / self.spell, self.begins
-        ahead = (1 - leave - back) ** np.arange(self.period + 1.0)
-        absent = np.empty((self.period, count), dtype=bool)
-        absent[0] = random.random(count) < (share + (1 - share) * ahead[-1]) / (1 + ahead[-1])
+        share = self.share
+        p_end = 1 / self.spell
+        p_begin = self.begins
+        powers = (1 - p_begin - p_end) ** np.arange(self.period + 1.0)
+        down = np.empty((self.period, count), dtype=bool)
+        down[0] = random.random(count) < (share + (1 - share) * powers[-1]) / (1 + powers[-1])
         for t in range(1, self.period):
-            power = ahead[self.period - t]  # from here to the first round again
-            from_spell = np.where(absent[0], share + (1 - share) * power, (1 - share) * (1 - power))
-            from_none = np.where(absent[0], share * (1 - power), 1 - share + share * power)
-            stays = np.where(absent[t - 1], 1 - back, leave)
-            likely, unlikely = stays * from_spell, (1 - stays) * from_none
-            absent[t] = random.random(count) * (likely + unlikely) < likely
-        return absent
+            # the probability of returning to the state of round 0, if round t is down or up
+            power = powers[self.period - t]
+            return_if_down = np.where(
+                down[0], share + (1 - share) * power, (1 - share) * (1 - power)
+            )
+            return_if_up = np.where(down[0], share * (1 - power), 1 - share + share * power)
+            p_down = np.where(down[t - 1], 1 - p_end, p_begin)
+            odds_down = p_down * return_if_down
+            odds_up = (1 - p_down) * return_if_up
+            down[t] = random.random(count) * (odds_down + odds_up) < odds_down
+        return down
 
 
 class Bursts(Spells):
-    """Losses that come in bursts: the channel of Gilbert and Elliott, for each direction of a link.
+    """Losses that come in bursts: a Gilbert-Elliott channel for each direction of a link.
 
-    share, spell: as in `Spells`.
-    loss: probability that a message is lost in a burst; outside of bursts it is the run's
-    `message_loss`.
+    `share` and `spell` describe the outages of a link, which are its bursts. Links connect nodes,
+    so a burst does not depend on which tokens these hold. A lost teleport is sent again until it
+    arrives. Its attempts follow a chain of their own, which takes one step for each attempt.
 
-    Links are between nodes, so that a burst does not depend on the tokens at the ends of a link. A
-    lost teleport is sent again until it arrives: its attempts have their own chain, with one step
-    for each. Sources: Gilbert 1960, Elliott 1963.
+    Sources: Gilbert 1960, Elliott 1963.
     """
 
     loss: float = Field(default=1.0, gt=0, le=1)
+    """The probability that a message is lost in a burst. At other times it is `message_loss`."""
 
 
 class Away(Spells):
-    """Every node is away for spells, independently; `share` is the mean fraction of the rounds.
+    """Outages of nodes, independent of each other. An absent node neither computes nor sends.
 
-    A node that is away neither computes nor communicates. If all nodes are active, an absent node i
-    has the row e_i in W and the step size 0, and the others keep the weight of its messages; a
-    symmetric W stays doubly stochastic. Active nodes are drawn among the present ones; if there are
-    too few, the nodes that would return first are back early. A node hands its token on before it
+    If all nodes are active, an absent node keeps its model, and its neighbours replace its messages
+    by their own values. A symmetric W thus stays doubly stochastic.
+
+    If the algorithm draws its active nodes, it draws among the present ones. When there are too
+    few, the nodes that would return first come back early. A node hands its token on before it
     leaves.
     """
 
 
 @functools.lru_cache(maxsize=32)
 def absence(away: Away, seed: int, n_nodes: int) -> NDArray[np.int32]:
-    """Draw the number of rounds until each node is back, (period, n); 0 if it is present."""
+    """Draw the outages of all nodes.
+
+    Args:
+        away: The frequency and length of outages.
+        seed: The run's seed.
+        n_nodes: The number of nodes.
+
+    Returns:
+        The number of rounds until each node is back, or 0 if it is present, (period, n).
+    """
     absent = away.draw(generator(seed, "away", nodes=n_nodes), n_nodes)
-    left = np.zeros_like(absent, dtype=np.int32)
+    remaining = np.zeros_like(absent, dtype=np.int32)
+    # two passes, because an outage may wrap around the end of the period
     for t in reversed(range(-away.period, away.period)):
-        following = left[(t + 1) % away.period]
-        left[t] = np.where(absent[t], np.minimum(following + 1, away.period), 0)
-    return left
+        following = remaining[(t + 1) % away.period]
+        remaining[t] = np.where(absent[t], np.minimum(following + 1, away.period), 0)
+    return remaining
 
 
 @functools.lru_cache(maxsize=8)
-def _in_burst(bursts: Bursts, seed: int, n_nodes: int) -> NDArray[np.bool_]:
+def _draw_bursts(bursts: Bursts, seed: int, n_nodes: int) -> NDArray[np.bool_]:
     """Draw which links are in a burst, (period, n n): column i n + j is from node j to node i."""
     return bursts.draw(generator(seed, "bursts", nodes=n_nodes), n_nodes**2)
 
 
 class Placement(NamedTuple):
-    """The settings by which tokens are placed. activation: "all" for token a at node a, "uniform"
-    for nodes that are drawn in each round, among the present ones."""
+    """The settings that decide which node holds each token."""
 
     activation: Literal["all", "uniform"]
+    """With "all", token a stays at node a. With "uniform", present nodes are drawn in each round.
+    """
+
     member: Member
+    """The run's seed, and its numbers of nodes and of active nodes."""
+
     away: Away | None = None
+    """The outages of nodes, if there are any."""
 
     def holders(self, block: int) -> Ints:
         """Draw the node that holds each token in each round of a block, (BLOCK, k)."""
-        member, away = self.member, self.away
+        member = self.member
+        away = self.away
         absent = absence(away, member.seed, member.nodes) if away else None
         return draw_holders(self.activation, *member[:3], block, member.share, absent)
 
 
 class Losses(NamedTuple):
-    """Losses of messages: the usual probability, and bursts with a higher one."""
+    """How the messages of a run are lost. It is false as a boolean if none are."""
 
     usual: float
+    """The probability that a message is lost outside of bursts."""
+
     bursts: Bursts | None = None
+    """Bursts with another probability, if there are any."""
 
     def __bool__(self) -> bool:
         return self.usual > 0 or self.bursts is not None
@@ -149,135 +183,174 @@ class Losses(NamedTuple):
 
 @functools.lru_cache(maxsize=64)
 def conditioned(graphs: AnyTopology, losses: Losses, placement: Placement) -> AnyTopology:
-    """Move the weight of each message that a row does not receive to its own value.
+    """Apply lost messages and absent nodes to a topology.
 
-    losses.usual = q: every message W[i, j], j != i, is lost with probability q, drawn anew in every
-    round. Its entry stays in the matrix with weight 0, and W'_ii = W_ii + sum of the lost W_ij, so
-    that rows sum to 1 and E[W'] = (1 - q) W + q diag(W 1). Columns sum to 1 only in expectation:
-    the mean over the rows drifts, and methods whose theory needs a doubly stochastic W (gradient
-    tracking, D^2, exact diffusion) do not converge to the minimum. A larger q loses the messages of
-    a smaller one, and more.
+    A node replaces each message that it does not receive by its own value. With q = `losses.usual`,
+    every message W[i, j], j != i, is lost with probability q, independently in every round. Its
+    entry stays in the matrix with weight 0, since it was sent, and its weight moves to W[i, i]. So
+    rows still sum to 1, and E[W'] = (1 - q) W + q diag(W 1). For the same seed, a larger q loses
+    the same messages as a smaller one, and more.
 
-    If all nodes are active, messages of a node that is away have no entry.
+    Columns sum to 1 only in expectation. The mean over the rows therefore drifts, and methods that
+    need a doubly stochastic W (gradient tracking, D^2, exact diffusion) miss the minimum.
 
-    Three other rules were rejected. To divide the remaining weights by their sum changes E[W'] to a
-    matrix that is no longer a mixture of W and the identity. To lose both directions of a link
-    together keeps W' doubly stochastic, but the sender would have to know that its message was
-    lost. Push-sum, which corrects the mean, is another algorithm.
+    Three other rules were rejected. Renormalizing the remaining weights makes E[W'] no longer a
+    mixture of W and the identity. Losing both directions of a link together keeps W' doubly
+    stochastic, but the sender would have to know that its message was lost. Push-sum corrects the
+    mean, but is another algorithm.
+
+    Args:
+        graphs: The topology without faults.
+        losses: How messages are lost.
+        placement: Where the tokens are. If all nodes are active, messages from and to an absent
+            node are not sent, and have no entry.
+
+    Returns:
+        The matrices W' with which the run mixes; `graphs` itself if no fault affects them.
     """
-    absent, (activation, member, away) = None, placement
+    activation, member, away = placement
+    absent = None
     if away and activation == "all":
         absent = absence(away, member.seed, member.nodes)[:, : graphs.size] > 0
     elif not losses:
         return graphs
 
     def change(block: Block, number: int) -> Block:
-        mask, rows, columns, n = block.is_entry, block.rows, block.indices, graphs.size
-        home, off = mask & (rows == columns), mask & (rows != columns)
-        chance = _chances(losses, placement, block, number)
-        unreceived = np.zeros_like(mask)
-        if chance.any():
+        n = graphs.size
+        is_entry = block.is_entry
+        rows = block.rows
+        columns = block.indices
+        is_diagonal = is_entry & (rows == columns)
+        is_message = is_entry & (rows != columns)
+
+        probability = _loss_probabilities(losses, placement, block, number)
+        unreceived = np.zeros_like(is_entry)
+        if probability.any():
             random = generator(member.seed, "loss", nodes=n, block=number)
-            unreceived[mask] = random.random(int(mask.sum())) < chance[mask]
-            unreceived &= off
-        sent = mask
+            unreceived[is_entry] = random.random(int(is_entry.sum())) < probability[is_entry]
+            unreceived &= is_message
+
+        sent = is_entry
         if absent is not None:
-            apart = absent[np.arange(number * BLOCK, (number + 1) * BLOCK) % len(absent)]
-            ends = [np.take_along_axis(apart, np.where(off, x, 0), 1) for x in (rows, columns)]
-            sent = mask & ~(off & (ends[0] | ends[1]))
-            unreceived |= mask & ~sent
-        flat = np.arange(BLOCK)[:, None] * n + rows
+            is_away = absent[np.arange(number * BLOCK, (number + 1) * BLOCK) % len(absent)]
+            receiver_away = np.take_along_axis(is_away, np.where(is_message, rows, 0), 1)
+            sender_away = np.take_along_axis(is_away, np.where(is_message, columns, 0), 1)
+            sent = is_entry & ~(is_message & (receiver_away | sender_away))
+            unreceived |= is_entry & ~sent
+
+        receiver = np.arange(BLOCK)[:, None] * n + rows  # one number for each round and row
         weights = np.where(unreceived, 0.0, block.weights)
-        moved = block.weights[unreceived]
-        weights[home] += np.bincount(flat[unreceived], moved, minlength=BLOCK * n)
+        lost_weights = block.weights[unreceived]
+        weights[is_diagonal] += np.bincount(receiver[unreceived], lost_weights, minlength=BLOCK * n)
         if absent is None:
             return block._replace(weights=weights)
-        degrees = np.bincount(flat[sent], minlength=BLOCK * n).reshape(BLOCK, n)
+        degrees = np.bincount(receiver[sent], minlength=BLOCK * n).reshape(BLOCK, n)
         return packed(sent, degrees, columns, weights)
 
     return changed(graphs, change)
 
 
-def _chances(
+def _loss_probabilities(
     losses: Losses, placement: Placement, block: Block, number: int
 ) -> NDArray[np.float64]:
-    """Return the probability that the message of each entry is lost, (BLOCK, most)."""
-    (usual, bursts), mask = losses, block.is_entry
+    """Return the probability that the message of each entry is lost, (BLOCK, width)."""
+    usual, bursts = losses
+    is_entry = block.is_entry
     if not bursts:
-        return np.full(mask.shape, usual)
-    holder, member = placement.holders(number), placement.member
-    receiver, sender = (
-        np.take_along_axis(holder, np.where(mask, token, 0), 1)
-        for token in (block.rows, block.indices)
-    )
-    bad = _in_burst(bursts, member.seed, member.nodes)
-    rounds = np.arange(number * BLOCK, (number + 1) * BLOCK) % len(bad)
-    inside = bad[rounds[:, None], receiver * member.nodes + sender]
-    return np.where(inside, bursts.loss, usual)
+        return np.full(is_entry.shape, usual)
+    holders = placement.holders(number)
+    member = placement.member
+    receiver = np.take_along_axis(holders, np.where(is_entry, block.rows, 0), 1)
+    sender = np.take_along_axis(holders, np.where(is_entry, block.indices, 0), 1)
+    link_in_burst = _draw_bursts(bursts, member.seed, member.nodes)
+    rounds = np.arange(number * BLOCK, (number + 1) * BLOCK) % len(link_in_burst)
+    in_burst = link_in_burst[rounds[:, None], receiver * member.nodes + sender]
+    return np.where(in_burst, bursts.loss, usual)
 
 
 def attempts(losses: Losses, member: Member, block: int) -> Ints:
-    """Draw the number of times that token a is sent in each round until it arrives, (BLOCK, k).
+    """Draw how often each token has to be sent to its next holder until it arrives.
 
-    Only tokens that move in a round have attempts. Without bursts the numbers are geometric with
-    mean 1 / (1 - losses.usual), and a higher probability never reduces them.
+    Without bursts the numbers are geometric with mean 1 / (1 - `losses.usual`), and for the same
+    seed a higher probability never reduces them.
+
+    Args:
+        losses: How messages are lost. Some must be.
+        member: The run's seed, and its numbers of nodes and of active nodes.
+        block: The number of the block of rounds.
+
+    Returns:
+        The number of attempts in each round, (BLOCK, k). It only applies to tokens that move.
     """
     first, among = member.share or (0, member.active)
-    names = {"nodes": member.nodes, "active": among, "block": block}
-    random = generator(member.seed, "tries", **names)
+    stream_keys = {"nodes": member.nodes, "active": among, "block": block}
+    random = generator(member.seed, "tries", **stream_keys)
     if losses.bursts:
-        return _attempts_in_bursts(losses, random, (BLOCK, among))[:, first : first + member.active]
+        return _draw_attempts_in_bursts(losses, random, (BLOCK, among))[
+            :, first : first + member.active
+        ]
     uniform = random.random((BLOCK, among))
-    # 1 - u is in (0, 1]
+    # the inverse of the geometric distribution function; 1 - uniform is in (0, 1]
     count: Ints = 1 + np.floor(np.log1p(-uniform) / np.log(losses.usual)).astype(np.int64)
     return count[:, first : first + member.active]
 
 
-def _attempts_in_bursts(
+def _draw_attempts_in_bursts(
     losses: Losses, random: np.random.Generator, shape: tuple[int, int]
 ) -> Ints:
-    """Draw numbers of attempts in bursts: for each further attempt, the chain of the link is one
-    step later."""
+    """Draw numbers of attempts on links whose chain of bursts takes a step after each attempt."""
     usual, bursts = losses
     assert bursts is not None
     count = np.ones(math.prod(shape), dtype=np.int64)
-    left, inside = np.arange(len(count)), random.random(len(count)) < bursts.share
-    while len(left):
-        lost = random.random(len(left)) < np.where(inside, bursts.loss, usual)
-        left, inside = left[lost], inside[lost]
-        count[left] += 1
-        inside = random.random(len(left)) < np.where(inside, 1 - 1 / bursts.spell, bursts.begins)
+    pending = np.arange(len(count))
+    in_burst = random.random(len(count)) < bursts.share
+    while len(pending):
+        lost = random.random(len(pending)) < np.where(in_burst, bursts.loss, usual)
+        pending = pending[lost]
+        in_burst = in_burst[lost]
+        count[pending] += 1
+        in_burst = random.random(len(pending)) < np.where(
+            in_burst, 1 - 1 / bursts.spell, bursts.begins
+        )
     return count.reshape(shape)
 
 
 Attack = Literal["sign_flip", "large_value", "label_flip"]
 
 USUAL_SCALE = {"sign_flip": 1.0, "large_value": 100.0, "label_flip": None}
+"""The default `scale` of each attack; None if it has none."""
 
 
 class Byzantine(StrictModel):
-    """A share of the nodes that lie in every message, or learn from wrong labels.
+    """Byzantine nodes, which corrupt every message that they send, or train on wrong labels.
 
-    share: round(share n) nodes are Byzantine, drawn from the run's seed; a larger share includes
-    the nodes of a smaller one. attack: "sign_flip" sends -scale x instead of x (scale 1 unless
-    given), "large_value" scale x (100). "label_flip" sends its true values, but trains with label C
-    - 1 - c for each class c of C (Fang et al. 2020). scale: the factor of an attack.
-
-    Byzantine nodes continue from their true values. Metrics omit their models (in TELEPORTATION the
-    tokens that they hold), except the accuracy on a node's own classes. A token that moves from a
-    Byzantine node to its next holder is a message, too, and therefore a lie.
+    They continue from their true values themselves. A token that moves from a Byzantine node to its
+    next holder is a message too, and is corrupted. Metrics omit the models of these nodes (in
+    TELEPORTATION the tokens that they hold), except for the accuracy on a node's own classes.
     """
 
     share: float = Field(ge=0, lt=1)
+    """The fraction of the nodes that are Byzantine: round(share n), drawn from the run's seed.
+
+    A larger share includes the nodes of a smaller one.
+    """
+
     attack: Attack = "sign_flip"
+    """What these nodes do.
+
+    "sign_flip" sends -scale x instead of x, and "large_value" sends scale x. "label_flip" sends
+    true values, but trains with label C - 1 - c for class c of C classes (Fang et al. 2020).
+    """
+
     scale: PositiveFloat | None = None
+    """The factor of the attack: by default 1 for "sign_flip" and 100 for "large_value"."""
 
     @model_validator(mode="after")
-    def _scaled(self) -> Byzantine:
-        usual = USUAL_SCALE[self.attack]
-        if usual is None and self.scale is not None:
+    def _fill_in_scale(self) -> Byzantine:
+        default_scale = USUAL_SCALE[self.attack]
+        if default_scale is None and self.scale is not None:
             raise error_at(("scale", f"scale has no effect on {self.attack}: remove it"))
-        object.__setattr__(self, "scale", self.scale or usual)
+        object.__setattr__(self, "scale", self.scale or default_scale)
         return self
 
     def nodes(self, seed: int, n_nodes: int) -> NDArray[np.bool_]:
@@ -286,7 +359,7 @@ class Byzantine(StrictModel):
         return order < round(self.share * n_nodes)
 
     def lie(self, x: Tensor) -> Tensor:
-        """Return the lie that a Byzantine node sends instead of x."""
+        """Return what a Byzantine node sends instead of x."""
         if self.attack == "label_flip":
             return x
         assert self.scale is not None
@@ -294,10 +367,17 @@ class Byzantine(StrictModel):
 
 
 def message_noise(seed: int, token: int, t: int, number: int, size: int) -> NDArray[np.float32]:
-    """Draw standard normal noise, (size,), for a message of a token's holder.
+    """Draw the noise on one message. All its receivers get the same.
 
-    number: the message in round t; 0 is the token that moves to its next holder, and 1, 2, .. are
-    the mixes of the algorithm. All receivers get the same noise.
+    Args:
+        seed: The run's seed.
+        token: The token whose holder sends the message.
+        t: The number of the round.
+        number: The message within the round: 0 for the teleport, and 1, 2, ... for the gossips.
+        size: The number of parameters.
+
+    Returns:
+        Standard normal numbers, (size,).
     """
     random = generator(seed, "noise", token=token, round=t, message=number)
     return random.standard_normal(size, dtype=np.float32)

@@ -16,9 +16,10 @@ from teleport_bench.core.registry import TOPOLOGIES
 from teleport_bench.core.strict import StrictModel, error_at
 
 IN_SECONDS = ("latency", "delay", "latencies")
-"""The settings of which each makes the second the unit of time."""
+"""If one of these settings is given, the unit of time is the second."""
 
 SECONDS = {"s": 1.0, "ms": 1e-3, "us": 1e-6}
+"""The length of each `latencies_unit` in seconds."""
 
 
 def is_in_seconds(settings: Mapping[str, Any]) -> bool:
@@ -34,76 +35,106 @@ Latencies = Annotated[list[list[NonNegativeFloat]], BeforeValidator(_read_if_pat
 
 
 class Stragglers(StrictModel):
-    """Slow gradients: with probability `share`, the gradients of an active node take `factor` times
-    as long in a round, independently of other nodes and rounds.
-
-    share: probability that a node is slow in a round. factor: how many times as long it takes.
-    """
+    """Nodes that are slow in a round, independently of other nodes and rounds."""
 
     share: float = Field(ge=0, le=1)
+    """The probability that an active node is slow in a round."""
+
     factor: float = Field(ge=1)
+    """How many times as long its gradients then take."""
 
 
 class Network(StrictModel):
-    """A simulated network in which some links are faster than others.
+    """A simulated network, which gives the rounds of a run a duration.
 
-    preferred: the physical graph on the n nodes, with options as in a suite. Between neighbours of
-    this graph a message takes time 1 for each parameter vector in it, in either direction; this is
-    the unit of time. Between other nodes it takes tau. A token that stays at its node takes no
-    time. Messages do not delay each other. tau: time of a message between other nodes. compute:
-    time of a gradient; a node that is away takes none (`conditions.faults.Away`). stragglers:
-    active nodes that take longer; drawn from the run's seed, n and k.
+    Time has one of two units. By default, sending one parameter vector takes time 1 between
+    neighbours of the `preferred` graph, and `tau` between other nodes. With `latency`, `delay` or
+    `latencies`, all times are seconds instead: a link takes the sum of the three, once for a
+    message of any size. Either way, a token that stays at its node takes no time, and messages do
+    not delay each other unless `transmission` is set.
 
-    With `latency`, `delay` or `latencies`, each link has its own time, all times are seconds, and
-    `preferred` and `tau` do not apply. The time of a link is the sum of the three, and a message of
-    any size takes it once. latency: seconds that every link takes. delay: further seconds for each
-    unit of distance. distance: the distance of nodes i and j: |i - j| on a "line", the shorter way
-    around a "ring", or |i - j| mod (n - 1) as in Section 5.3 of the "paper". latencies: measured
-    one-way times, from the node of a row to the node of a column: a list of rows, or the path of a
-    table; a run on n nodes uses the first n. latencies_unit: the unit of these numbers.
+    A round consists of phases of simultaneous messages, such as the teleport and the gossip. If
+    messages are lost, a teleport is sent again when it should have arrived, and its phase lasts
+    until the last one has arrived.
 
-    transmission: time in which a node sends a parameter vector; if it is given, latency and
-    bandwidth are separate. A message of any size then takes the time of its link once, after it has
-    left its node, which sends one vector of a phase after the other, in the order of the receivers.
-    With 0 there is only latency. results/network compares this with real rounds.
+    An all-reduce takes 2 (n-1) steps on the ring 0, 1, .., n - 1. Each sends 1/n of a vector, and
+    waits for the slowest link of that ring. A link to a server takes `tau`, or as many seconds as
+    the slowest link, and the server can be the node that sends most. With an all-reduce or a
+    server, all nodes wait for the slowest one in either `mode`.
 
-    mode: "synchronous": a phase starts when the last one has ended everywhere, and takes as long as
-    its slowest link. "barrier_free": token a starts as soon as its own messages are there; a node
-    whose tokens overlap in time serves them at once. If messages are lost (`RunSpec.message_loss`),
-    a teleport is sent again when it should have arrived, and a phase lasts until the last one has
-    arrived.
-
-    form: how token a moves from one holder to the next (D-SGD is the same in both). "simple":
-    gossip between the last holders, then the next holder of token a fetches x_a: two phases of
-    messages. "fused": the next holder fetches y_b from the last holders of all b with W[a, b] != 0
-    and sums them itself: one phase. Token a's momentum comes from its own last holder, together
-    with y_a, which is sent again if it is lost; the weight of another lost y_b stays with y_a.
-    After the last round the holders gossip in place, in both forms, so that the costs after r
-    rounds equal the costs of a run with r rounds.
-
-    All-reduce takes 2 (n-1) times 1/n of the slowest link of the ring 0, 1, .., n - 1. Links to a
-    server cost tau, or as much as the slowest link, and the server can be the busiest node. With
-    all-reduce or a server, all nodes wait for the slowest one in either mode.
-
-    Derived: the fused form never sends more, and is never slower while tau <= 2. For a larger tau
-    two preferred links in a row can be faster than the direct link.
+    Example:
+        >>> spec = tb.RunSpec(algorithm="dsgd", nodes=8, problem="quadratic", lr=0.1, rounds=10)
+        >>> network = tb.Network(latency=0.02, compute=0.005)
+        >>> tb.simulate(spec, network, at=[10]).time.round(3).tolist()
+        [0.25]
     """
 
     preferred: TOPOLOGIES.field() = "ring"  # type: ignore[valid-type]
+    """The physical graph on the n nodes, whose links take time 1 in either direction."""
+
     tau: float = Field(default=1.0, ge=1)
+    """The time to send a vector between nodes that are not neighbours in `preferred`."""
+
     transmission: NonNegativeFloat | None = None
+    """The time in which a node sends one parameter vector, which separates bandwidth from latency.
+
+    A node then sends the vectors of a phase one after the other, in the order of the receivers.
+    After it has left, a message of any size takes the time of its link once. With 0 there is only
+    latency. results/network compares this model with real rounds.
+    """
+
     compute: NonNegativeFloat = 1.0
+    """The time of one gradient. A node that is away takes none. Required if times are seconds."""
+
     stragglers: Stragglers | None = None
+    """Active nodes that take longer for their gradients, drawn from the run's seed."""
+
     mode: Literal["synchronous", "barrier_free"] = "synchronous"
+    """When a phase of messages starts.
+
+    "synchronous": when the previous phase has ended everywhere, so that each takes as long as its
+    slowest link. "barrier_free": each token continues as soon as its own messages have arrived, and
+    a node can serve several tokens at once.
+    """
+
     form: Literal["simple", "fused"] = "simple"
+    """How a token moves from one holder to the next. It makes no difference to D-SGD.
+
+    "simple" has two phases: the old holders gossip, and then each new holder fetches its token.
+    "fused" has one: the new holder of token a fetches y_b from the old holders of all b with W[a,
+    b] != 0, and sums them itself. The momentum comes together with y_a, which is sent again if it
+    is lost; another lost y_b is replaced by y_a. In both forms the holders gossip in place after
+    the last round, so that the costs after r rounds are those of a run with r rounds.
+
+    The fused form never sends more, and is never slower while tau <= 2. With a larger tau, two
+    preferred links in a row can be faster than the direct link.
+    """
+
     latency: NonNegativeFloat | None = None
+    """The seconds that every link takes."""
+
     delay: NonNegativeFloat | None = None
+    """Further seconds for each unit of `distance` between two nodes."""
+
     distance: Literal["line", "ring", "paper"] = "ring"
+    """The distance of nodes i and j, for `delay`.
+
+    "line": |i - j|. "ring": the shorter way around a ring. "paper": |i - j| mod (n - 1), as in
+    Section 5.3 of the TELEPORTATION paper.
+    """
+
     latencies: Latencies | None = None
+    """Measured one-way times from the node of each row to the node of each column.
+
+    Give a list of rows, or the path of a text file with the matrix. A run on n nodes uses the first
+    n rows and columns.
+    """
+
     latencies_unit: Literal["s", "ms", "us"] | None = None
+    """The unit of `latencies`."""
 
     @model_validator(mode="after")
-    def _consistent(self) -> Self:
+    def _check_combination(self) -> Self:
         if self.in_seconds and (self.tau != 1 or self.preferred["name"] != "ring"):
             key = "tau" if self.tau != 1 else "preferred"
             message = f"{key} has no effect with {' or '.join(IN_SECONDS)}: remove it"
@@ -117,9 +148,10 @@ class Network(StrictModel):
             message = 'latencies and latencies_unit ("s", "ms" or "us") go together: set both'
             raise error_at(("latencies" if self.latencies else "latencies_unit", message))
         rows = self.latencies or []
-        if wrong := [len(row) for row in rows if len(row) != len(rows)]:
-            message = f"expected a square matrix, got {len(rows)} rows and one of length {wrong[0]}"
-            raise error_at(("latencies", message))
+        for row in rows:
+            if len(row) != len(rows):
+                shape = f"{len(rows)} rows and one of length {len(row)}"
+                raise error_at(("latencies", f"expected a square matrix, got {shape}"))
         return self
 
     @property
@@ -128,7 +160,18 @@ class Network(StrictModel):
         return is_in_seconds(vars(self))
 
     def check(self, n_nodes: int) -> None:
-        """Raise UserError if the measured latencies do not cover this number of nodes."""
+        """Check that the network has enough nodes for a run.
+
+        Args:
+            n_nodes: The run's number of nodes.
+
+        Raises:
+            UserError: If `latencies` has fewer rows.
+
+        Example:
+            >>> network = tb.Network(latencies=[[0, 5], [5, 0]], latencies_unit="ms", compute=0.01)
+            >>> network.check(2)
+        """
         if self.latencies is not None and len(self.latencies) < n_nodes:
             raise UserError(
                 f"the latencies are of {len(self.latencies)} nodes, but a run has {n_nodes}: use "
@@ -137,7 +180,15 @@ class Network(StrictModel):
 
 
 class LinkTimes:
-    """The seconds of each link of a network that is `in_seconds`."""
+    """The seconds that each link takes, in a network whose times are seconds.
+
+    Args:
+        network: The settings of the network.
+        n_nodes: The run's number of nodes.
+
+    Raises:
+        UserError: If the network's `latencies` cover fewer nodes.
+    """
 
     def __init__(self, network: Network, n_nodes: int) -> None:
         network.check(n_nodes)
@@ -152,7 +203,8 @@ class LinkTimes:
         self, senders: NDArray[np.int64], receivers: NDArray[np.int64]
     ) -> NDArray[np.float64]:
         """Return the seconds from each sender to its receiver; 0 from a node to itself."""
-        network, n = self._network, self._n_nodes
+        network = self._network
+        n = self._n_nodes
         distance = np.abs(senders - receivers)
         if network.distance == "ring":
             distance = np.minimum(distance, n - distance)

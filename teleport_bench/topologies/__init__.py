@@ -1,8 +1,8 @@
-"""Communication graphs: sequences of doubly stochastic mixing matrices, one file per family.
+"""Communication graphs, as sequences of mixing matrices: lookup by name, and validation.
 
-A topology is a registered function of the number of nodes that returns a `Topology`, or a
-`RandomTopology` if the graph is drawn anew in every round. `seed = None` uses the seed of the run,
-so that every seed has another graph.
+A topology is a registered function of the number of nodes. It returns a `Topology`, or a
+`RandomTopology` if the graph is drawn anew in every round. The other files of this folder each hold
+a family of them.
 """
 
 from __future__ import annotations
@@ -32,22 +32,36 @@ from teleport_kernels import Mixing
 
 
 def topology(name: str | Mapping[str, Any], n_nodes: int, **options: Any) -> AnyTopology:
-    """Return the topology with this name on n nodes: `topology("random_regular", 24, degree=4)`.
+    """Build a registered topology on a number of nodes.
 
-    `topology("equi_dyn", n)` has 64 graphs that repeat; pass `period=None` to draw them anew in
+    `topology("equi_dyn", n)` has 64 graphs that repeat. Pass `period=None` to draw a new one in
     every round, as runs do.
 
-    Raises UserError for an unknown name or n < 1, ValidationError for an invalid option, UserError
-    if no such graph exists, and ComponentError if the graph is not doubly stochastic.
+    Args:
+        name: The name of the topology, or a dict with its "name" and options, as in a suite.
+        n_nodes: The number of nodes.
+        **options: The options of the topology, if `name` is a string.
+
+    Returns:
+        The mixing matrices of all rounds. Results are cached, so do not change them.
+
+    Raises:
+        UserError: If the name is unknown, `n_nodes` is below 1, or no such graph exists.
+        pydantic.ValidationError: If an option is invalid.
+        ComponentError: If a user's topology returns matrices that are not doubly stochastic.
+
+    Example:
+        >>> tb.topology("random_regular", 24, degree=4)
+        <Topology: 24 nodes, static>
+        >>> tb.topology("one_peer_exponential", 8).period
+        3
     """
     if isinstance(name, Mapping) and options:
-        raise UserError(f"pass options in the table {name!r} or as keywords, not both")
+        raise UserError(f"pass options in the dict {name!r} or as keywords, not both")
     choice = name if isinstance(name, Mapping) else {"name": name, **options}
     n_nodes = python_values(n_nodes)
     if not isinstance(n_nodes, Integral) or isinstance(n_nodes, bool) or n_nodes < 1:
-        raise UserError(
-            f"the number of nodes must be a whole number of at least 1, got {n_nodes!r}"
-        )
+        raise UserError(f"the number of nodes must be an integer of at least 1, got {n_nodes!r}")
     check_size(n_nodes, n_nodes)
     if not isinstance(choice, Choice):
         earlier_default = {"period": 64} if choice.get("name") == "equi_dyn" else {}
@@ -58,12 +72,13 @@ def topology(name: str | Mapping[str, Any], n_nodes: int, **options: Any) -> Any
 @remember(maxsize=256)
 @default_settings()
 def _build(choice: Choice, n_nodes: int) -> AnyTopology:
+    """Build and validate a topology, once for each choice and size."""
     built = TOPOLOGIES.build(choice, n_nodes)
     return checked(built, f"topology '{choice['name']}'", n_nodes)
 
 
 def of_seed(choice: Choice, seed: int) -> Choice:
-    """Set the seed of a random graph to the run's seed, unless it has its own."""
+    """Give a random topology the run's seed, unless its `seed` option is set."""
     if "seed" in choice and choice["seed"] is None:
         return Choice(choice | {"seed": seed})
     return choice
@@ -73,15 +88,26 @@ TOLERANCE = 1e-6
 """Tolerance for the sum of a row or column: float32 weights have errors of about 1e-7."""
 
 _CHECKED: weakref.WeakKeyDictionary[AnyTopology, bool] = weakref.WeakKeyDictionary()
-"""Topologies that were checked; True if their columns were checked, too."""
+"""The topologies that passed `checked`, and whether their columns were checked too."""
 
 
 def checked(topology: Any, what: str, n: int, *, columns: bool = True) -> AnyTopology:
-    """Return the topology if its matrices are nonnegative, on n nodes, with rows that sum to 1.
+    """Validate a topology: its matrices are n x n and nonnegative, with rows that sum to 1.
 
-    columns: whether columns must sum to 1 as well, unless the topology is declared as unbalanced.
-    Raises ComponentError with round, row or column, and sum. what: the topology's name in messages.
-    Each topology is checked once, and if its matrices are drawn anew, only the first of them.
+    Each topology is checked only once. Of a `RandomTopology`, only the first matrix is checked.
+
+    Args:
+        topology: What a registered function or `Algorithm.graphs` returned.
+        what: How error messages name it, such as "topology 'ring'".
+        n: The expected number of nodes.
+        columns: Whether columns must sum to 1 as well. Ignored if the topology declares
+            `balanced=False`.
+
+    Returns:
+        The same topology.
+
+    Raises:
+        ComponentError: If it is invalid. The message names the round, and the row or column.
     """
     what = f"{what} on {n} nodes"
     if not isinstance(topology, AnyTopology):
@@ -100,28 +126,36 @@ def checked(topology: Any, what: str, n: int, *, columns: bool = True) -> AnyTop
     if not mixings:
         raise ComponentError(f"{what} has no mixing matrix: pass Topology one for each round")
     for t, W in enumerate(mixings):
-        if fault := _fault_of(W, n, columns=columns):
+        if fault := _describe_fault(W, n, columns=columns):
             where = what if len(mixings) == 1 else f"{what}, round {t}"
             raise ComponentError(f"{where}: {fault}")
     _CHECKED[topology] = columns
     return topology
 
 
-def _fault_of(W: Any, n: int, *, columns: bool) -> str:
-    """Return the fault of a mixing matrix, or an empty text. columns: check their sums, too."""
+def _describe_fault(W: Any, n: int, *, columns: bool) -> str:
+    """Say what is wrong with a mixing matrix, or return "" if nothing is."""
     if not isinstance(W, Mixing):
         return f"W is {type_in_words(W)}, expected a Mixing: create one with Mixing.from_dense(W)"
     if W.n_rows != n:
         return f"W is {W.n_rows} x {W.n_rows}, expected {n} x {n}: make a row for each node"
     if W.device.type != "cpu":
         return f"W is on {W.device}, expected the CPU: use W.to('cpu')"
-    for at in (~(W.weights >= 0)).nonzero():  # NaN too
-        i, j, w = int(W.rows[at]), int(W.indices[at]), float(W.weights[at])
-        return f"W[{i}, {j}] = {w:.9g}, expected a weight of 0 or more"
-    for name, index in (("row", W.rows), ("column", W.indices))[: 1 + columns]:
+    invalid = (~(W.weights >= 0)).nonzero()  # negated, so that NaN is invalid too
+    if len(invalid):
+        entry = invalid[0]
+        i = int(W.rows[entry])
+        j = int(W.indices[entry])
+        return f"W[{i}, {j}] = {float(W.weights[entry]):.9g}, expected a weight of 0 or more"
+    axes = {"row": W.rows}
+    if columns:
+        axes["column"] = W.indices
+    for axis, index in axes.items():
         sums = torch.zeros(n, dtype=torch.float64).index_add_(0, index, W.weights.double())
-        for i in (~((sums - 1).abs() <= TOLERANCE)).nonzero():
-            return f"{name} {int(i)} of W sums to {float(sums[i]):.9g}, expected 1"
+        invalid = (~((sums - 1).abs() <= TOLERANCE)).nonzero()
+        if len(invalid):
+            i = int(invalid[0])
+            return f"{axis} {i} of W sums to {float(sums[i]):.9g}, expected 1"
     return ""
 
 

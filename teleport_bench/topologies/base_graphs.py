@@ -1,8 +1,8 @@
-"""Graphs with exact consensus in finitely many rounds (Takezawa et al. 2023): hyper-hypercube,
-simple base-(k+1) and base-(k+1) graph.
+"""Sequences of graphs that reach exact consensus in finitely many rounds.
 
-Nodes are in arrays of equal groups, (groups, nodes of a group), and all groups are built at once. A
-round is a list of entries of W, in parts that together have all nodes.
+These are the hyper-hypercube, the simple base-(k+1) graph and the base-(k+1) graph of Takezawa et
+al. 2023. The constructions are applied to several equally large groups of nodes at once, given as
+an array (groups, nodes of a group). A round is a list of `Entries`, which together cover all nodes.
 """
 
 from __future__ import annotations
@@ -22,18 +22,24 @@ from teleport_kernels import Mixing
 
 Nodes: TypeAlias = NDArray[np.int64]
 Entries: TypeAlias = tuple[Nodes, Nodes, NDArray[np.float64]]
-"""Rows, columns and weights."""
+"""Some entries of W: their rows, columns and weights."""
 
 
 @TOPOLOGIES.register("hyper_hypercube")
 def hyper_hypercube(n_nodes: int, *, degree: PositiveInt = 1) -> Topology:
     """Exact consensus after a period; only for n without a prime factor above degree + 1.
 
-    n = n_1 .. n_L by factors of at most degree + 1: in round l, those n_l nodes average whose
-    numbers agree in all mixed-radix digits except the l-th. With degree 1 it is a hypercube with
-    one dimension in each round. Source: Takezawa et al. 2023, Algorithm 1.
+    Write n = n_1 .. n_L with factors of at most degree + 1, and number the nodes in this mixed
+    radix. In round l, each n_l nodes that differ only in digit l average their values. With degree
+    1 this is a hypercube that uses one dimension in each round.
+
+    Source: Takezawa et al. 2023, Algorithm 1.
+
+    Args:
+        n_nodes: The number of nodes.
+        degree: The largest number of neighbours of a node in a round.
     """
-    factors, rest = _factors(n_nodes, degree)
+    factors, rest = _factorize(n_nodes, degree)
     if rest > 1:
         prime = next(p for p in itertools.count(2) if rest % p == 0)
         raise UserError(
@@ -41,35 +47,47 @@ def hyper_hypercube(n_nodes: int, *, degree: PositiveInt = 1) -> Topology:
             f"above {degree + 1}, got {n_nodes}, a multiple of {prime}: use the topology 'base', "
             "which works for any number"
         )
-    return _topology(_hypercube(np.arange(n_nodes)[None], factors))
+    return _build_topology(_hypercube_rounds(np.arange(n_nodes)[None], factors))
 
 
 @TOPOLOGIES.register("simple_base")
 def simple_base(n_nodes: int, *, degree: PositiveInt = 1) -> Topology:
-    """Exact consensus after a period, for every n; undirected, up to `degree` neighbours in a
-    round.
+    """Exact consensus after a period, for every n, on undirected graphs of a small degree.
 
-    n is cut into blocks by its digits in base degree + 1; each block averages by itself, then sends
-    its average to the later blocks. Source: Takezawa et al. 2023, Algorithm 2.
+    The nodes are cut into blocks by the digits of n in base degree + 1. Each block first averages
+    within itself, and then passes its average on to the later blocks.
+
+    Source: Takezawa et al. 2023, Algorithm 2.
+
+    Args:
+        n_nodes: The number of nodes.
+        degree: The largest number of neighbours of a node in a round.
     """
-    return _topology(_simple(np.arange(n_nodes)[None], degree))
+    return _build_topology(_simple_base_rounds(np.arange(n_nodes)[None], degree))
 
 
 @TOPOLOGIES.register("base")
 def base(n_nodes: int, *, degree: PositiveInt = 1) -> Topology:
     """Exact consensus after a period, for every n, often sooner than `simple_base`.
 
-    n = P Q with all prime factors of P at most degree + 1 and none of Q's: simple base graphs on P
-    groups of Q nodes, then hyper-hypercubes across the groups; the simple base graph if that is
-    shorter. Source: Takezawa et al. 2023, Algorithm 3.
+    Write n = P Q, where P has the prime factors up to degree + 1 and Q has the others. Each of P
+    groups of Q nodes runs a simple base graph, and then hyper-hypercubes average across the groups.
+    If the simple base graph on all n nodes has a shorter period, it is used instead.
+
+    Source: Takezawa et al. 2023, Algorithm 3.
+
+    Args:
+        n_nodes: The number of nodes.
+        degree: The largest number of neighbours of a node in a round.
     """
-    factors, rest = _factors(n_nodes, degree)
+    factors, rest = _factorize(n_nodes, degree)
     groups = np.arange(n_nodes).reshape(-1, rest)
-    across = _simple(groups, degree) + _hypercube(groups.T, factors)
-    return _topology(min(across, _simple(groups.reshape(1, -1), degree), key=len))
+    in_groups = _simple_base_rounds(groups, degree) + _hypercube_rounds(groups.T, factors)
+    as_one_group = _simple_base_rounds(groups.reshape(1, -1), degree)
+    return _build_topology(min(in_groups, as_one_group, key=len))
 
 
-def _topology(rounds: Sequence[Sequence[Entries]]) -> Topology:
+def _build_topology(rounds: Sequence[Sequence[Entries]]) -> Topology:
     """Make one matrix for each round; a single node has no rounds and keeps its value."""
     mixings = []
     for parts in rounds:
@@ -78,8 +96,8 @@ def _topology(rounds: Sequence[Sequence[Entries]]) -> Topology:
     return Topology(mixings or [Mixing.identity(1)])
 
 
-def _factors(n: int, degree: int) -> tuple[list[int], int]:
-    """Divide n by degree + 1, .., 2 as often as possible: the factors, ascending, and the rest."""
+def _factorize(n: int, degree: int) -> tuple[list[int], int]:
+    """Return the factors of n from 2 to degree + 1, as large as possible, and the rest of n."""
     factors = []
     for m in range(min(degree + 1, n), 1, -1):
         while n % m == 0:
@@ -88,54 +106,65 @@ def _factors(n: int, degree: int) -> tuple[list[int], int]:
     return factors[::-1], n
 
 
-def _cliques(groups: Nodes) -> Entries:
-    """Let every group average; a group of one keeps its value."""
+def _average_groups(groups: Nodes) -> Entries:
+    """Return the entries with which every group averages; a group of one keeps its value."""
     size = groups.shape[1]
     check_size(groups.size, groups.size * size)
     col = np.repeat(groups, size, axis=0).ravel()
     return np.repeat(groups, size), col, np.full(col.size, 1 / size)
 
 
-def _hypercube(groups: Nodes, factors: Sequence[int]) -> list[list[Entries]]:
-    """Return the rounds of a hyper-hypercube on each group; factors: the factors of the group
-    size."""
-    strides = itertools.accumulate(factors, lambda s, m: s * m, initial=1)
-    digits = [groups.reshape(-1, m, s) for m, s in zip(factors, strides, strict=False)]
-    return [[_cliques(d.swapaxes(1, 2).reshape(-1, d.shape[1]))] for d in digits]
-
-
-def _simple(groups: Nodes, degree: int) -> list[list[Entries]]:
-    """Return the rounds of the simple base graph on every group."""
-    factors, rest = _factors(groups.shape[1], degree)
-    if rest == 1:
-        return _hypercube(groups, factors)
-    blocks = _blocks(groups, degree + 1)
-    last = len(blocks) - 1
-    # Each block separately, and each of its parts separately once it has been a source; blocks of
-    # parts of one node as a whole.
-    whole = [_hypercube(b, _factors(b[0].size, degree)[0]) for b in blocks]
-    finish = [_hypercube(b, _factors(max(b.shape[2], len(b[0])), degree)[0]) for b in blocks]
+def _hypercube_rounds(groups: Nodes, factors: Sequence[int]) -> list[list[Entries]]:
+    """Return the rounds of a hyper-hypercube on each group, given the factors of its size."""
     rounds = []
-    for t in range(len(whole[0]) + 1 + len(finish[0])):
-        source = t - len(whole[0])
+    stride = 1
+    for factor in factors:
+        # each row has the nodes that differ only in this digit
+        cliques = groups.reshape(-1, factor, stride).swapaxes(1, 2).reshape(-1, factor)
+        rounds.append([_average_groups(cliques)])
+        stride *= factor
+    return rounds
+
+
+def _simple_base_rounds(groups: Nodes, degree: int) -> list[list[Entries]]:
+    """Return the rounds of the simple base graph on every group."""
+    factors, rest = _factorize(groups.shape[1], degree)
+    if rest == 1:
+        return _hypercube_rounds(groups, factors)
+    blocks = _cut_into_blocks(groups, degree + 1)
+    last = len(blocks) - 1
+    # First each block averages as a whole. Then the blocks take turns as the source, which passes
+    # its average on to all later ones. After its turn, each part of a block averages on its own,
+    # except that a block whose parts are single nodes averages as a whole.
+    before_turn = [_hypercube_rounds(b, _factorize(b[0].size, degree)[0]) for b in blocks]
+    after_turn = [
+        _hypercube_rounds(b, _factorize(max(b.shape[2], len(b[0])), degree)[0]) for b in blocks
+    ]
+    rounds = []
+    for t in range(len(before_turn[0]) + 1 + len(after_turn[0])):
+        source = t - len(before_turn[0])
         parts: list[Entries] = []
         for i, block in enumerate(blocks):
-            begin = min(i + 1, last)
+            first_after_turn = min(i + 1, last)
             if source < 0:
-                parts += _turn(whole[i], t, block)
-            elif source >= begin:
-                parts += _turn(finish[i], source - begin, block)
+                parts += _cyclic_round(before_turn[i], t, block)
+            elif source >= first_after_turn:
+                parts += _cyclic_round(after_turn[i], source - first_after_turn, block)
             elif source == i:
                 later = [b.reshape(len(groups), -1) for b in reversed(blocks[i + 1 :])]
-                parts += _hand_on(block, np.concatenate(later, axis=1), degree)
+                parts += _pass_average_on(block, np.concatenate(later, axis=1), degree)
         rounds.append(parts)
     return rounds
 
 
-def _blocks(groups: Nodes, radix: int) -> list[Nodes]:
-    """Cut every group by the digits of its size, highest first: digit a of radix^p gives a block of
-    a parts of radix^p nodes, (groups, a, radix^p)."""
-    start, size, blocks = 0, groups.shape[1], []
+def _cut_into_blocks(groups: Nodes, radix: int) -> list[Nodes]:
+    """Cut every group into blocks by the digits of its size, highest digit first.
+
+    The digit a of radix^p gives a block of a parts with radix^p nodes each, (groups, a, radix^p).
+    """
+    size = groups.shape[1]
+    start = 0
+    blocks = []
     powers = itertools.takewhile(lambda p: p <= size, (radix**e for e in itertools.count()))
     for power in reversed(list(powers)):
         digit = (size - start) // power
@@ -146,31 +175,36 @@ def _blocks(groups: Nodes, radix: int) -> list[Nodes]:
     return blocks
 
 
-def _turn(rounds: Sequence[Sequence[Entries]], i: int, block: Nodes) -> Sequence[Entries]:
+def _cyclic_round(rounds: Sequence[Sequence[Entries]], i: int, block: Nodes) -> Sequence[Entries]:
     """Return round i of a repeating sequence; single nodes have no rounds and keep their value."""
-    return rounds[i % len(rounds)] if rounds else [_cliques(block.reshape(-1, 1))]
+    return rounds[i % len(rounds)] if rounds else [_average_groups(block.reshape(-1, 1))]
 
 
-def _hand_on(block: Nodes, later: Nodes, degree: int) -> list[Entries]:
-    """Exchange values with the later nodes, so that the average of these becomes the average of all
-    nodes.
+def _pass_average_on(block: Nodes, later: Nodes, degree: int) -> list[Entries]:
+    """Exchange values between a block and the later nodes, so that these get the overall mean.
 
-    block: (groups, a, m); later: (groups, r), fewer than m. Each later node exchanges messages with
-    one node of each part; the others average among themselves.
+    `block` is (groups, a, m), and `later` is (groups, r) with r < m. Each later node exchanges with
+    one node of each of the a parts. The block's other nodes average among themselves.
     """
-    a, r = block.shape[1], later.shape[1]
-    taken, free = block[:, :, ::-1][:, :, :r], block[:, :, :-r].reshape(len(block), -1)
-    weight = a * block.shape[2] / (a * (a * block.shape[2] + r))
-    hears = np.broadcast_to(later[:, None], taken.shape).ravel()
-    heard = taken.ravel()
-    home = np.concatenate([heard, later.ravel()])
-    at_home = np.repeat([1 - weight, 1 - a * weight], [heard.size, later.size])
-    pairs = np.full(heard.size, weight)
-    full = free.shape[1] // (degree + 1) * (degree + 1)
-    return [
-        (hears, heard, pairs),
-        (heard, hears, pairs),
-        (home, home, at_home),
-        _cliques(free[:, :full].reshape(-1, degree + 1)),
-        *([_cliques(free[:, full:])] if full < free.shape[1] else []),
+    _, n_parts, part_size = block.shape
+    n_later = later.shape[1]
+    partners = block[:, :, ::-1][:, :, :n_later]
+    others = block[:, :, :-n_later].reshape(len(block), -1)
+    weight = n_parts * part_size / (n_parts * (n_parts * part_size + n_later))
+
+    later_ends = np.broadcast_to(later[:, None], partners.shape).ravel()
+    block_ends = partners.ravel()
+    link_weights = np.full(block_ends.size, weight)
+    diagonal = np.concatenate([block_ends, later.ravel()])
+    self_weights = np.repeat([1 - weight, 1 - n_parts * weight], [block_ends.size, later.size])
+
+    n_in_full_cliques = others.shape[1] // (degree + 1) * (degree + 1)
+    entries = [
+        (later_ends, block_ends, link_weights),
+        (block_ends, later_ends, link_weights),
+        (diagonal, diagonal, self_weights),
+        _average_groups(others[:, :n_in_full_cliques].reshape(-1, degree + 1)),
     ]
+    if n_in_full_cliques < others.shape[1]:
+        entries.append(_average_groups(others[:, n_in_full_cliques:]))
+    return entries

@@ -34,10 +34,13 @@ def star(n_nodes: int) -> Topology:
 
 @TOPOLOGIES.register("tree")
 def tree(n_nodes: int, *, branching: PositiveInt = 2) -> Topology:
-    """Node 0 is the root, and each node has up to `branching` children.
+    """A tree with node 0 as its root, and Metropolis-Hastings weights.
 
-    Metropolis-Hastings weights. Levels are filled one after the other: the parent of node i is
-    (i - 1) // branching.
+    Levels are filled one after the other: the parent of node i is (i - 1) // branching.
+
+    Args:
+        n_nodes: The number of nodes.
+        branching: The largest number of children of a node.
     """
     return static(
         metropolis_hastings(n_nodes, (((i - 1) // branching, i) for i in range(1, n_nodes)))
@@ -50,9 +53,9 @@ def grid(n_nodes: int) -> Topology:
 
     Metropolis-Hastings weights. For a prime n it is the chain.
     """
-    _, b = sides(n_nodes)
-    across = ((i, i + 1) for i in range(n_nodes) if (i + 1) % b)
-    down = ((i, i + b) for i in range(n_nodes - b))
+    _, width = sides(n_nodes)
+    across = ((i, i + 1) for i in range(n_nodes) if (i + 1) % width)
+    down = ((i, i + width) for i in range(n_nodes - width))
     return static(metropolis_hastings(n_nodes, (*across, *down)))
 
 
@@ -60,15 +63,15 @@ def grid(n_nodes: int) -> Topology:
 def torus(n_nodes: int) -> Topology:
     """Two-dimensional grid that wraps around, a x b = n as square as n allows; weights 1/5.
 
-    Rows of one or two nodes have fewer distinct neighbours (Metropolis-Hastings weights); for a
-    prime n the torus is the ring.
+    If a side has only one or two nodes, a node has fewer than four distinct neighbours, and gets
+    Metropolis-Hastings weights. For a prime n the torus is the ring.
     """
-    a, b = sides(n_nodes)
+    height, width = sides(n_nodes)
     edges = [
-        (r * b + c, neighbour)
-        for r in range(a)
-        for c in range(b)
-        for neighbour in ((r + 1) % a * b + c, r * b + (c + 1) % b)
+        (row * width + column, neighbour)
+        for row in range(height)
+        for column in range(width)
+        for neighbour in ((row + 1) % height * width + column, row * width + (column + 1) % width)
     ]
     return static(metropolis_hastings(n_nodes, edges))
 
@@ -79,15 +82,15 @@ def sides(n: int) -> tuple[int, int]:
     return a, n // a
 
 
-def _hops(n: int) -> list[int]:
-    """2^0 .. 2^(ceil(log2 n) - 1)."""
+def _hop_lengths(n: int) -> list[int]:
+    """Return the powers of two below n: 1, 2, 4, ..."""
     return [2**j for j in range((n - 1).bit_length())]
 
 
 @TOPOLOGIES.register("exponential")
 def exponential(n_nodes: int) -> Topology:
     """Directed: node i receives from i + 1, i + 2, i + 4, ..; weights 1/(ceil(log2 n) + 1)."""
-    return static(circulant(n_nodes, _hops(n_nodes)))
+    return static(circulant(n_nodes, _hop_lengths(n_nodes)))
 
 
 @TOPOLOGIES.register("one_peer_exponential")
@@ -96,4 +99,4 @@ def one_peer_exponential(n_nodes: int) -> Topology:
 
     Consensus is exact after one period if n is a power of two.
     """
-    return Topology([circulant(n_nodes, [hop]) for hop in _hops(n_nodes) or [0]])
+    return Topology([circulant(n_nodes, [hop]) for hop in _hop_lengths(n_nodes) or [0]])

@@ -28,8 +28,11 @@ from teleport_bench.topologies.rounds import (
 )
 from teleport_kernels import Mixing
 
-CUTS = 200  # limit on the rounds in which the probabilities of `matcha` are improved
-PRECISION = 1e-3  # relative distance to the largest connectivity at which the search for them stops
+CUTS = 200
+"""The largest number of iterations in which the probabilities of `matcha` are optimized."""
+
+PRECISION = 1e-3
+"""That optimization stops when the connectivity is within this fraction of its upper bound."""
 
 
 @TOPOLOGIES.register("random_pairs")
@@ -38,10 +41,15 @@ def random_pairs(
 ) -> AnyTopology:
     """One random peer per round: all nodes are paired uniformly at random, and each pair averages.
 
-    If n is odd, one node has no peer. W is symmetric, doubly stochastic and a projection, so that
-    E[W^T W] = E[W], where two nodes meet with probability 1/(n-1), or 1/n for odd n. `period = p`
-    repeats the pairings of p rounds. seed: None uses the seed of the run.
+    Two nodes meet with probability 1/(n-1). If n is odd, that is 1/n, and one node has no peer. W
+    is symmetric, doubly stochastic and a projection, so E[W^T W] = E[W].
+
     Source: Boyd, Ghosh, Prabhakar and Shah 2006.
+
+    Args:
+        n_nodes: The number of nodes.
+        period: Draw only this many rounds, and repeat them. By default every round is drawn afresh.
+        seed: The seed of the pairings. By default that of the run.
     """
     n = n_nodes
     if n == 1:
@@ -52,37 +60,42 @@ def random_pairs(
         """Pair neighbours in a random order of the nodes."""
         partner = np.tile(np.arange(n), (BLOCK, 1))
         order = generator(seed or 0, "random_pairs", nodes=n, block=block).permuted(partner, axis=1)
-        first, second = order[:, 0 : n - 1 : 2], order[:, 1:n:2]
+        first = order[:, 0 : n - 1 : 2]
+        second = order[:, 1:n:2]
         np.put_along_axis(partner, first, second, 1)
         np.put_along_axis(partner, second, first, 1)
-        return _paired(partner, 0.5, 0.5)
+        return _pair_matrices(partner, 0.5, 0.5)
 
     def moment() -> Tensor:
         """Return E[W]."""
-        meet = 1 / (n - 1 + n % 2)
-        W = torch.full((n, n), meet / 2, dtype=torch.float64)
-        return W.fill_diagonal_(1 - (n - 1) * meet / 2)
+        meeting_probability = 1 / (n - 1 + n % 2)
+        W = torch.full((n, n), meeting_probability / 2, dtype=torch.float64)
+        return W.fill_diagonal_(1 - (n - 1) * meeting_probability / 2)
 
-    afresh = RandomTopology(n, 2 * n, draw, moment)
-    return Topology([afresh.mixing(t) for t in range(period)]) if period else afresh
+    graphs = RandomTopology(n, 2 * n, draw, moment)
+    return Topology([graphs.mixing(t) for t in range(period)]) if period else graphs
 
 
 @TOPOLOGIES.register("equi_dyn")
 def equi_dyn(
     n_nodes: int, *, period: Period | None = None, seed: NonNegativeInt | None = None
 ) -> AnyTopology:
-    """One random peer per round, undirected; `period = p` repeats the matchings of p rounds.
+    """One random peer per round, undirected, with a consensus rate that does not depend on n.
 
-    In a round W = I - w L, L the Laplacian of a matching: W is symmetric and doubly stochastic for
-    0 <= w <= 1. The matching is greedy: from a uniform node s on, every free node i is matched with
-    i + a, if this node is free, too; the shift a is uniform in 1..n-1. It has at least n/3 edges,
-    so that
+    In a round W = I - w L, where L is the Laplacian of a matching and w = (n-1)/(2n). So W is
+    symmetric and doubly stochastic. A shift a is drawn uniformly from 1..n-1, and a start node from
+    all nodes. From there on, every unmatched node i is matched with i + a if that is unmatched too.
+    The matching has at least n/3 edges, so in expectation over the draw
 
         E ||W x - J x||^2 <= (1 - 4/3 w (1-w) n/(n-1)) ||x - J x||^2 <= 2/3 ||x - J x||^2
 
-    with the weight w = (n-1)/(2n) of Song et al. 2022 (OU-EquiDyn with eta = 1/2). The expectation
-    is over the draw of a round; a period of few rounds may not connect all nodes. seed: None
-    stands for the seed of the run.
+    Source: OU-EquiDyn with eta = 1/2 of Song et al. 2022.
+
+    Args:
+        n_nodes: The number of nodes.
+        period: Draw only this many rounds, and repeat them. A short period may not connect all
+            nodes. By default every round is drawn afresh.
+        seed: The seed of the matchings. By default that of the run.
     """
     n = n_nodes
     if n == 1:
@@ -97,53 +110,62 @@ def equi_dyn(
         return _matchings(n, random.integers([1, 0], n, size=(BLOCK, 2)))
 
     def moment() -> Tensor:
-        """Return E[W^T W] = I - 2 w (1-w) E[L]: two nodes with a distance of d meet with the
-        probability 2/(n-1) edges(d)/n, since the start of a matching is uniform."""
-        distance, ends = torch.arange(n), [len(_pairs(n, d, 0)[0]) for d in range(1, n)]
-        meet = 2 * torch.tensor([0, *ends], dtype=torch.float64) / (n * (n - 1))
-        square = (n - 1) * (n + 1) / (2 * n * n)  # 2 w (1 - w)
-        kernel = square * meet
-        kernel[0] = 1 - kernel.sum()
-        return kernel[(distance[:, None] - distance) % n]
+        """Return E[W^T W] = I - 2 w (1-w) E[L].
+
+        The start of a matching is uniform, so two nodes at distance d meet with probability 2/(n-1)
+        edges(d)/n, where edges(d) is the size of the matching with shift d.
+        """
+        nodes = torch.arange(n)
+        n_edges = [len(_match_by_shift(n, d, 0)[0]) for d in range(1, n)]
+        meeting_probability = 2 * torch.tensor([0, *n_edges], dtype=torch.float64) / (n * (n - 1))
+        link_factor = (n - 1) * (n + 1) / (2 * n * n)  # 2 w (1 - w)
+        by_distance = link_factor * meeting_probability
+        by_distance[0] = 1 - by_distance.sum()
+        return by_distance[(nodes[:, None] - nodes) % n]
 
     return RandomTopology(n, 2 * n, draw, moment)
 
 
 def _matchings(n: int, draws: Ints) -> Block:
-    """Return matchings, with EquiTopo's weights. draws: (rounds, 2), shift and start of each."""
+    """Return the matrices of `equi_dyn`, given the shift and start of each round, (rounds, 2)."""
     partner = np.tile(np.arange(n), (len(draws), 1))
     for i, (shift, start) in enumerate(draws.tolist()):
-        first, second = _pairs(n, shift, start)
-        partner[i, first], partner[i, second] = second, first
-    return _paired(partner, (n + 1) / (2 * n), (n - 1) / (2 * n))
+        first, second = _match_by_shift(n, shift, start)
+        partner[i, first] = second
+        partner[i, second] = first
+    return _pair_matrices(partner, (n + 1) / (2 * n), (n - 1) / (2 * n))
 
 
-def _pairs(n: int, shift: int, start: int) -> tuple[Ints, Ints]:
-    """Match nodes `shift` apart greedily, from node start on: both ends of each edge.
+def _match_by_shift(n: int, shift: int, start: int) -> tuple[Ints, Ints]:
+    """Greedily match nodes that are `shift` apart, from `start` on; return both ends of each edge.
 
-    Shifts a and n - a link the same pairs, so that the shorter one is used. Nodes are in blocks of
-    its length: each even block is matched with the odd block after it.
+    The shifts a and n - a link the same pairs, so the shorter one is used. The nodes are cut into
+    blocks of that length, and each even block is matched with the odd block after it.
     """
     shift = min(shift, n - shift)
-    place = np.arange(n - shift)
-    first = (start + place[place // shift % 2 == 0]) % n
+    offsets = np.arange(n - shift)
+    first = (start + offsets[offsets // shift % 2 == 0]) % n
     return first, (first + shift) % n
 
 
-def _paired(partner: Ints, own: float, other: float) -> Block:
-    """Make a block in which each node averages with its partner.
+def _pair_matrices(partner: Ints, self_weight: float, partner_weight: float) -> Block:
+    """Return matrices in which each node averages with its partner.
 
-    partner: (rounds, n); the node itself if it has none. own, other: the weights of a node's own
-    value and of its partner's.
+    `partner` is (rounds, n). A node without a partner has its own number there.
     """
-    every = np.broadcast_to(np.arange(partner.shape[1]), partner.shape)
-    alone = partner == every
-    columns = np.sort(np.stack([every, partner], 2), axis=2)
-    weights = np.where(columns == every[:, :, None], own, other)
+    nodes = np.broadcast_to(np.arange(partner.shape[1]), partner.shape)
+    alone = partner == nodes
+    columns = np.sort(np.stack([nodes, partner], 2), axis=2)
+    weights = np.where(columns == nodes[:, :, None], self_weight, partner_weight)
     weights[alone] = 1
     keep = np.stack([np.ones_like(alone), ~alone], 2)
-    flat = len(partner), 2 * partner.shape[1]
-    return packed(keep.reshape(flat), 2 - alone, columns.reshape(flat), weights.reshape(flat))
+    flat_shape = len(partner), 2 * partner.shape[1]
+    return packed(
+        keep.reshape(flat_shape),
+        2 - alone,
+        columns.reshape(flat_shape),
+        weights.reshape(flat_shape),
+    )
 
 
 @TOPOLOGIES.register("matcha")
@@ -156,80 +178,100 @@ def matcha(
 ) -> AnyTopology:
     """Each round uses random matchings of a graph; important ones are drawn more often.
 
-    The links of the graph are cut into M matchings with Laplacians L_j. Matching j is linked with
-    probability p_j, independently in each round, and W = I - a sum_j b_j L_j for the b_j in {0, 1}
-    that were drawn. p maximizes the second eigenvalue of sum_j p_j L_j, with sum_j p_j = budget M:
-    the mean number of matchings in a round, each of which takes the time of one message. Then a
-    minimizes ||E[W^T W] - J||_2, as far as no weight is negative.
+    The links of the graph are split into M matchings with Laplacians L_j. In each round, matching j
+    is active with probability p_j, independently of the others, and W = I - a (the sum of the
+    active L_j). The probabilities maximize the second eigenvalue of sum_j p_j L_j, subject to sum_j
+    p_j = budget M. The weight a then minimizes ||E[W^T W] - J||_2, subject to nonnegative entries
+    of W.
 
-    graph: a static, undirected topology. seed: None uses the seed of the run. Source: Wang et al.
-    2019, where matchings come from Misra and Gries; here each link takes the first matching in
-    which both of its ends are free.
+    Source: Wang et al. 2019. They split the graph with the algorithm of Misra and Gries. Here each
+    link joins the first matching in which both of its ends are free.
+
+    Args:
+        n_nodes: The number of nodes.
+        graph: A static, undirected topology whose links are used.
+        budget: The mean fraction of the M matchings that are active in a round. Each active
+            matching takes the time of one message.
+        seed: The seed of the draws. By default that of the run.
     """
     base = topology(of_seed(graph, seed or 0), n_nodes)
-    if not isinstance(base, Topology) or base.period != 1 or not _symmetric(base):
+    if not isinstance(base, Topology) or base.period != 1 or not _is_undirected(base):
         raise UserError(
             f"matcha needs a static, undirected graph, got '{graph['name']}': use 'torus', "
             "'random_regular' or another such graph"
         )
     if n_nodes == 1:
         return base
-    links, chances, weight, moment = _optimized(base, budget)
-    draw = functools.partial(_draw_links, n_nodes, links, chances, weight, seed or 0)
-    most = n_nodes + 2 * sum(map(len, links))
-    return RandomTopology(n_nodes, most, draw, lambda: torch.from_numpy(moment))
+    matchings, probabilities, weight, moment = _optimize_matcha(base, budget)
+    draw = functools.partial(_draw_links, n_nodes, matchings, probabilities, weight, seed or 0)
+    max_entries = n_nodes + 2 * sum(map(len, matchings))
+    return RandomTopology(n_nodes, max_entries, draw, lambda: torch.from_numpy(moment))
 
 
 @functools.lru_cache(maxsize=64)
-def _optimized(base: Topology, budget: float) -> tuple[list[Ints], Floats, float, Floats]:
+def _optimize_matcha(base: Topology, budget: float) -> tuple[list[Ints], Floats, float, Floats]:
     """Return the matchings of a graph, their probabilities, the weight of a link and E[W^T W]."""
-    n, links = base.size, _cut(base)
-    check_size(n, n**2 * len(links))
-    laplacians = np.zeros((len(links), n, n))
-    for L, (i, j) in zip(laplacians, (pairs.T for pairs in links), strict=True):
-        L[i, j] = L[j, i] = -1
-        L[i, i] = L[j, j] = 1
-    chances = _chances(laplacians, budget)
-    return links, chances, *_weight(laplacians, chances)
+    n = base.size
+    matchings = _split_into_matchings(base)
+    check_size(n, n**2 * len(matchings))
+    laplacians = np.zeros((len(matchings), n, n))
+    for L, pairs in zip(laplacians, matchings, strict=True):
+        i, j = pairs.T
+        L[i, j] = -1
+        L[j, i] = -1
+        L[i, i] = 1
+        L[j, j] = 1
+    probabilities = _optimize_probabilities(laplacians, budget)
+    weight, moment = _optimize_weight(laplacians, probabilities)
+    return matchings, probabilities, weight, moment
 
 
-def _symmetric(base: Topology) -> bool:
+def _is_undirected(base: Topology) -> bool:
     W = base.mixing(0)
     links = set(zip(W.rows.tolist(), W.indices.tolist(), strict=True))
     return all((j, i) in links for i, j in links)
 
 
-def _cut(base: Topology) -> list[Ints]:
+def _split_into_matchings(base: Topology) -> list[Ints]:
     """Cut the links i < j of a graph into matchings, (links, 2) each."""
-    W, matchings = base.mixing(0), list[dict[int, int]]()
+    W = base.mixing(0)
+    matchings: list[dict[int, int]] = []  # each maps a node to its partner
     for i, j in zip(W.rows.tolist(), W.indices.tolist(), strict=True):
         if i >= j:
             continue
-        free = (pairs for pairs in matchings if not pairs.keys() & {i, j})
-        if (matching := next(free, None)) is None:
-            matchings.append(matching := {})
+        matching = next((m for m in matchings if i not in m and j not in m), None)
+        if matching is None:
+            matching = {}
+            matchings.append(matching)
         matching |= {i: j, j: i}
     return [np.array([(i, j) for i, j in pairs.items() if i < j]) for pairs in matchings]
 
 
-def _chances(laplacians: Floats, budget: float) -> Floats:
-    """Find p, (M,), by cutting planes: lambda_2(sum_j p_j L_j) = min over unit v, v^T 1 = 0, of
-    sum_j p_j v^T L_j v, which is linear in p for each v."""
+def _optimize_probabilities(laplacians: Floats, budget: float) -> Floats:
+    """Find the probabilities p, (M,), that maximize lambda_2(sum_j p_j L_j), by cutting planes.
+
+    lambda_2 is the minimum of sum_j p_j v^T L_j v over unit vectors v with v^T 1 = 0. Each such v
+    thus gives an upper bound that is linear in p, and a linear program maximizes the least of them.
+    """
     from scipy.optimize import linprog  # takes half a second, and only this graph needs it
 
     m = len(laplacians)
-    p, cuts, bound = np.full(m, budget), list[Floats](), np.inf
-    best, largest = p, 0.0
+    p = np.full(m, budget)
+    cuts: list[Floats] = []
+    upper_bound = np.inf
+    best_p = p
+    best_lambda_2 = 0.0
     for _ in range(CUTS):
         values, vectors = np.linalg.eigh(np.tensordot(p, laplacians, 1))
-        if values[1] > largest * (1 + 1e-9):
-            best, largest = p, float(values[1])
-        if bound <= largest * (1 + PRECISION) or budget == 1:
+        if values[1] > best_lambda_2 * (1 + 1e-9):
+            best_p = p
+            best_lambda_2 = float(values[1])
+        if upper_bound <= best_lambda_2 * (1 + PRECISION) or budget == 1:
             break
         lowest = vectors[:, 1 : 1 + m].T  # several at once, since the lowest often coincide
         cuts += [np.array([v @ L @ v for L in laplacians]) for v in lowest]
         # variables p and t: maximize t, where t <= cut p for each cut
-        solved = linprog(
+        solution = linprog(
             np.append(np.zeros(m), -1),
             A_ub=np.column_stack([-np.array(cuts), np.ones(len(cuts))]),
             b_ub=np.zeros(len(cuts)),
@@ -237,11 +279,12 @@ def _chances(laplacians: Floats, budget: float) -> Floats:
             b_eq=[budget * m],
             bounds=[(0, 1)] * m + [(0, None)],
         )
-        p, bound = solved.x[:m], solved.x[m]
-    return best
+        p = solution.x[:m]
+        upper_bound = solution.x[m]
+    return best_p
 
 
-def _weight(laplacians: Floats, p: Floats) -> tuple[float, Floats]:
+def _optimize_weight(laplacians: Floats, p: Floats) -> tuple[float, Floats]:
     """Find the weight a of a link, and return it with E[W^T W].
 
     As L_j^2 = 2 L_j, with S = sum_j p_j L_j
@@ -255,29 +298,30 @@ def _weight(laplacians: Floats, p: Floats) -> tuple[float, Floats]:
     square = S @ S + 2 * np.tensordot(p * (1 - p), laplacians, 1)
 
     def moment(a: float) -> Floats:
-        found: Floats = np.eye(n) - 2 * a * S + a**2 * square
-        return found
+        expectation: Floats = np.eye(n) - 2 * a * S + a**2 * square
+        return expectation
 
-    largest = 1 / laplacians.sum(0).diagonal().max()  # a node's own weight is at least 0
-    found = minimize_scalar(
-        lambda a: np.linalg.norm(moment(a) - 1 / n, 2), bounds=(0, largest), method="bounded"
+    max_weight = 1 / laplacians.sum(0).diagonal().max()  # a node's own weight is at least 0
+    optimum = minimize_scalar(
+        lambda a: np.linalg.norm(moment(a) - 1 / n, 2), bounds=(0, max_weight), method="bounded"
     )
-    weight = min(float(found.x), largest)
+    weight = min(float(optimum.x), max_weight)
     return weight, moment(weight)
 
 
 def _draw_links(
-    n: int, links: list[Ints], p: Floats, weight: float, seed: int, block: int
+    n: int, matchings: list[Ints], p: Floats, weight: float, seed: int, block: int
 ) -> Block:
-    """Draw the matchings of a block of rounds."""
-    drawn = generator(seed, "matcha", nodes=n, block=block).random((BLOCK, len(p))) < p
-    every, pairs = np.arange(n), np.concatenate(links)
-    row = np.concatenate([every, pairs[:, 0], pairs[:, 1]])
-    col = np.concatenate([every, pairs[:, 1], pairs[:, 0]])
-    linked = drawn[:, np.repeat(np.arange(len(links)), list(map(len, links)))]
-    keep = np.concatenate([np.ones((BLOCK, n), bool), linked, linked], axis=1)
-    flat = (np.arange(BLOCK)[:, None] * n + row)[keep]
-    degrees = np.bincount(flat, minlength=BLOCK * n).reshape(BLOCK, n)
+    """Draw the active matchings of `matcha` in a block of rounds, and return its matrices."""
+    is_active = generator(seed, "matcha", nodes=n, block=block).random((BLOCK, len(p))) < p
+    nodes = np.arange(n)
+    pairs = np.concatenate(matchings)
+    row = np.concatenate([nodes, pairs[:, 0], pairs[:, 1]])
+    col = np.concatenate([nodes, pairs[:, 1], pairs[:, 0]])
+    link_is_active = is_active[:, np.repeat(np.arange(len(matchings)), list(map(len, matchings)))]
+    keep = np.concatenate([np.ones((BLOCK, n), bool), link_is_active, link_is_active], axis=1)
+    round_and_row = (np.arange(BLOCK)[:, None] * n + row)[keep]
+    degrees = np.bincount(round_and_row, minlength=BLOCK * n).reshape(BLOCK, n)
     weights = np.full(keep.shape, weight)
     weights[:, :n] = 1 - weight * (degrees - 1)
     order = np.lexsort((col, row))

@@ -20,20 +20,23 @@ if TYPE_CHECKING:
     import networkx as nx
 
 
-TRIES = 100  # number of graphs that are drawn to find a connected one
+TRIES = 100
+"""The number of graphs that are drawn to find a connected one."""
 
 HOPELESS = 50
-"""Mean number of isolated nodes above which no graph is drawn, since it could take minutes: by the
-law of rare events there is none with a probability of exp(-50)."""
+"""If more isolated nodes than this are expected, no graph is drawn.
+
+The tries could take minutes, and each has no isolated node with a probability of only exp(-50).
+"""
 
 
-def _connected(n: int, seed: int | None, draw: Callable[[int], nx.Graph]) -> Topology | None:
-    """Return the first connected graph that `draw` makes of a seed, or None if there is none."""
+def _draw_connected(n: int, seed: int | None, draw: Callable[[int], nx.Graph]) -> Topology | None:
+    """Call `draw` with several seeds, and return the first connected graph, or None."""
     import networkx as nx  # takes half a second, and only random graphs need it
 
     graphs = (draw((seed or 0) * TRIES + attempt) for attempt in range(TRIES))
-    found = next((graph for graph in graphs if nx.is_connected(graph)), None)
-    return None if found is None else static(metropolis_hastings(n, found.edges))
+    connected = next((graph for graph in graphs if nx.is_connected(graph)), None)
+    return None if connected is None else static(metropolis_hastings(n, connected.edges))
 
 
 @TOPOLOGIES.register("random_regular")
@@ -42,7 +45,12 @@ def random_regular(
 ) -> Topology:
     """A random connected graph in which every node has `degree` neighbours.
 
-    Up to degree + 1 nodes it is the complete graph. seed: None uses the seed of the run.
+    With at most degree + 1 nodes it is the complete graph.
+
+    Args:
+        n_nodes: The number of nodes.
+        degree: The number of neighbours of each node. n times degree must be even.
+        seed: The seed of the graph. By default that of the run.
     """
     check_size(n_nodes, n_nodes * (1.0 + min(degree, n_nodes - 1)))
     if n_nodes <= degree + 1:
@@ -56,13 +64,15 @@ def random_regular(
         )
     import networkx as nx
 
-    found = _connected(n_nodes, seed, lambda s: nx.random_regular_graph(degree, n_nodes, seed=s))
-    if found is None:
+    graph = _draw_connected(
+        n_nodes, seed, lambda s: nx.random_regular_graph(degree, n_nodes, seed=s)
+    )
+    if graph is None:
         raise UserError(
             f"none of {TRIES} random graphs of degree {degree} on {n_nodes} nodes was connected: "
             "set a larger degree"
         )
-    return found
+    return graph
 
 
 @TOPOLOGIES.register("erdos_renyi")
@@ -75,9 +85,14 @@ def erdos_renyi(
 ) -> Topology:
     """A connected random graph G(n, p), in which every pair is linked with probability p.
 
-    degree: the mean number of neighbours, in place of p: p = degree / (n-1), at most 1. The default
-    is 2 ln n, twice the degree at which random graphs are connected. Metropolis-Hastings weights.
-    seed: None uses the seed of the run.
+    Graphs are drawn until one is connected. The weights are those of Metropolis-Hastings.
+
+    Args:
+        n_nodes: The number of nodes.
+        p: The probability of each link.
+        degree: The mean number of neighbours, instead of p = degree / (n-1). If neither is set it
+            is 2 ln n, twice the degree at which random graphs become connected.
+        seed: The seed of the graph. By default that of the run.
     """
     import networkx as nx
 
@@ -87,18 +102,18 @@ def erdos_renyi(
     if p is None:
         p = min(1.0, (degree or 2 * math.log(n)) / max(n - 1, 1))
     check_size(n, n * (1 + p * (n - 1)))
-    lonely = n * (1 - p) ** (n - 1) if n > 1 else 0.0
-    least = max(p, 1e-15)  # networkx divides by log(1 - p), which is 0 for less
-    found = None
-    if lonely < HOPELESS:
-        found = _connected(n, seed, lambda s: nx.fast_gnp_random_graph(n, least, seed=s))
-    if found is None:
-        enough = math.ceil(math.log(n)) + 3  # connected with a probability of 1 - exp(-3)
+    expected_isolated = n * (1 - p) ** (n - 1) if n > 1 else 0.0
+    safe_p = max(p, 1e-15)  # networkx divides by log(1 - p), which is 0 for less
+    graph = None
+    if expected_isolated < HOPELESS:
+        graph = _draw_connected(n, seed, lambda s: nx.fast_gnp_random_graph(n, safe_p, seed=s))
+    if graph is None:
+        advised = math.ceil(math.log(n)) + 3  # connected with a probability of 1 - exp(-3)
         raise UserError(
             f"none of {TRIES} random graphs with p = {p:.3g} on {n} nodes was connected, since a "
-            f"node has only {p * (n - 1):.3g} neighbours on average: set degree = {enough} or more"
+            f"node has only {p * (n - 1):.3g} neighbours on average: set degree = {advised} or more"
         )
-    return found
+    return graph
 
 
 @TOPOLOGIES.register("k_regular_cycles")
@@ -107,22 +122,31 @@ def k_regular_cycles(
 ) -> Topology:
     """A few random cycles through all nodes: two neighbours from each, with equal weights.
 
-    W = (I + sum_c (P_c + P_c^T)) / (2 cycles + 1), P_c the permutation that steps along cycle c.
-    The graph is always connected, and with two cycles or more its spectral gap hardly falls with n.
-    A link that two cycles share (about 2 for each pair of cycles) has twice the weight. Up to
-    2 cycles + 1 nodes it is the complete graph. seed: None uses the seed of the run.
+        W = (I + sum_c (P_c + P_c^T)) / (2 cycles + 1)      P_c steps along cycle c
+
+    The graph is always connected, and with two or more cycles its spectral gap hardly falls with n.
+    A link that two cycles share has twice the weight; each pair of cycles shares about two. With at
+    most 2 cycles + 1 nodes it is the complete graph.
+
+    Args:
+        n_nodes: The number of nodes.
+        cycles: The number of cycles.
+        seed: The seed of the graph. By default that of the run.
     """
-    n, degree = n_nodes, 2 * cycles
+    n = n_nodes
+    degree = 2 * cycles
     check_size(n, n * (1.0 + min(degree, n - 1)))
     if n <= degree + 1:
         return static(metropolis_hastings(n, combinations(range(n), 2)))
-    random, every = np.random.default_rng(seed or 0), np.arange(n)
-    order = [random.permutation(n) for _ in range(cycles)]
-    one = np.concatenate([every, *order])
-    other = np.concatenate([every, *(np.roll(cycle, 1) for cycle in order)])
-    both = np.concatenate([one * n + other, (other * n + one)[n:]])
-    entry, times = np.unique(both, return_counts=True)
-    return static(Mixing.from_edges(n, *np.divmod(entry, n), times / (1 + degree)))
+    random = np.random.default_rng(seed or 0)
+    nodes = np.arange(n)
+    orders = [random.permutation(n) for _ in range(cycles)]
+    rows = np.concatenate([nodes, *orders])
+    columns = np.concatenate([nodes, *(np.roll(cycle, 1) for cycle in orders)])
+    # entry (i, j) is the number i n + j; all but the diagonal are added in both directions
+    entries = np.concatenate([rows * n + columns, (columns * n + rows)[n:]])
+    distinct, multiplicity = np.unique(entries, return_counts=True)
+    return static(Mixing.from_edges(n, *np.divmod(distinct, n), multiplicity / (1 + degree)))
 
 
 @TOPOLOGIES.register("random_digraph")
@@ -131,24 +155,30 @@ def random_digraph(
 ) -> Topology:
     """Directed: every node sends to the next one and to `out_degree` - 1 random others.
 
-    The graph is strongly connected, since the first edges are a cycle. All send to the same number
-    of nodes, but some receive more messages than others. A node averages its messages and its own
-    value with equal weights: rows of W sum to 1, columns do not, so that after repeated gossip some
-    nodes have a larger part in the common value. `sgp` corrects that. seed: None uses the seed of
-    the run.
+    The edges to the next node form a cycle, so the graph is strongly connected. Some nodes receive
+    more messages than others, and each averages its messages and its own value with equal weights.
+    So the rows of W sum to 1, but the columns do not, and repeated gossip converges to a weighted
+    mean. The algorithm `sgp` corrects that.
+
+    Args:
+        n_nodes: The number of nodes.
+        out_degree: The number of nodes to which each node sends. At most n - 1 are used.
+        seed: The seed of the graph. By default that of the run.
     """
-    n, degree = n_nodes, min(out_degree, n_nodes - 1)
+    n = n_nodes
+    degree = min(out_degree, n_nodes - 1)
     check_size(n, n * (1 + degree))
     random = generator(seed or 0, "random_digraph", nodes=n, out_degree=degree)
-    every = np.arange(n)
+    nodes = np.arange(n)
     hops = np.zeros((n, 1 + degree), dtype=np.int64)  # itself, the next node, and others
     if degree:
         hops[:, 1] = 1
-        hops[:, 2:] = 2 + sample_distinct(random, n - 2, degree - 1, n) if degree > 1 else 0
-    receiver = (every[:, None] + hops).ravel() % n
-    heard = np.bincount(receiver, minlength=n)
-    W = Mixing.from_edges(n, receiver, every.repeat(1 + degree), 1 / heard[receiver])
-    return Topology([W], balanced=bool((heard == 1 + degree).all()))
+    if degree > 1:
+        hops[:, 2:] = 2 + sample_distinct(random, n - 2, degree - 1, n)
+    receiver = (nodes[:, None] + hops).ravel() % n
+    n_received = np.bincount(receiver, minlength=n)
+    W = Mixing.from_edges(n, receiver, nodes.repeat(1 + degree), 1 / n_received[receiver])
+    return Topology([W], balanced=bool((n_received == 1 + degree).all()))
 
 
 @TOPOLOGIES.register("equi_static")
@@ -157,33 +187,39 @@ def equi_static(
 ) -> Topology:
     """Directed, random: node i receives from i + a for `degree` shifts a (default: ceil(log2 n)).
 
-    W = mean over the shifts a of I/n + (n-1)/n P_a, P_a the permutation i <- i + a mod n. Shifts
-    are uniform in 1..n-1. Equal shifts are possible, and their weights add up; all are drawn again
-    until the graph is connected and, with several shifts, not periodic (for example bipartite). W
-    is doubly stochastic, E[W] = J, and if nothing is drawn again
+    W is the mean over the shifts a of I/n + (n-1)/n P_a, where P_a is the permutation i <- i + a
+    mod n. The shifts are uniform in 1..n-1, and the weights of equal ones add up. All are drawn
+    again until the graph is connected and, with several shifts, not periodic (for example
+    bipartite). W is doubly stochastic. If nothing is drawn again, E[W] = J and, for M shifts,
 
-        E ||W x - J x||^2 = (n-2) / (n M) ||x - J x||^2 < 1/M ||x - J x||^2,  M = degree.
+        E ||W x - J x||^2 = (n-2) / (n M) ||x - J x||^2 < 1/M ||x - J x||^2
 
-    seed: None uses the seed of the run. Source: D-EquiStatic, Song et al. 2022; the equality is
-    derived from E[P_a] = (n J - I)/(n-1).
+    Source: D-EquiStatic of Song et al. 2022. We derived the equality from E[P_a] = (n J - I)/(n-1).
+
+    Args:
+        n_nodes: The number of nodes.
+        degree: The number M of shifts; ceil(log2 n) by default.
+        seed: The seed of the graph. By default that of the run.
     """
-    n, random = n_nodes, np.random.default_rng(seed or 0)
+    n = n_nodes
+    random = np.random.default_rng(seed or 0)
     if n == 1:
         return static(Mixing.identity(1))
     check_size(n, degree or 0)
     shifts = np.zeros(degree or (n - 1).bit_length(), dtype=np.int64)
-    while not _shifts_mix(n, shifts.tolist()):
+    while not _is_connected_and_aperiodic(n, shifts.tolist()):
         shifts = random.integers(1, n, size=len(shifts))
-    offset, times = np.unique(np.append(0, shifts), return_counts=True)
+    offset, multiplicity = np.unique(np.append(0, shifts), return_counts=True)
     check_size(n, n * len(offset))
-    weight = times * (n - 1) / (n * len(shifts))
+    weight = multiplicity * (n - 1) / (n * len(shifts))
     weight[0] = 1 / n
-    every = np.arange(n)
-    row, col = every.repeat(len(offset)), (every[:, None] + offset).ravel() % n
+    nodes = np.arange(n)
+    row = nodes.repeat(len(offset))
+    col = (nodes[:, None] + offset).ravel() % n
     return static(Mixing.from_edges(n, row, col, np.tile(weight, n)))
 
 
-def _shifts_mix(n: int, shifts: list[int]) -> bool:
+def _is_connected_and_aperiodic(n: int, shifts: list[int]) -> bool:
     """Whether the graph of these shifts is connected, and aperiodic if such a graph exists.
 
     If all shifts are equal modulo a divisor d of n, values circle through d groups of nodes, and

@@ -1,4 +1,8 @@
-"""The mixing matrices of all rounds: those of a period, or drawn anew in every round."""
+"""Sequences of mixing matrices, periodic or random, and their rates of consensus.
+
+J = 11^T/n is the matrix that averages all nodes. Random matrices are drawn in blocks of `BLOCK`
+rounds, so that NumPy does the work of many rounds in one call.
+"""
 
 from __future__ import annotations
 
@@ -24,27 +28,38 @@ from teleport_kernels.mixing import metropolis_hastings as metropolis_hastings
 Ints = NDArray[np.int64]
 Floats = NDArray[np.floating]
 
-SAMPLED = 16  # number of blocks over which E[W^T W] is averaged if it is not known
+SAMPLED = 16
+"""The number of blocks over which E[W^T W] is estimated if there is no formula for it."""
 
 
 class Consensus(NamedTuple):
-    """Consensus rate of a topology, as in Koloskova et al. 2020, Assumption 4: over tau rounds from
-    round s on, for each multiple s of tau, E ||W^(s+tau-1) .. W^(s) - J||_2^2 <= 1 - p.
+    """How fast a topology reaches consensus, as in Assumption 4 of Koloskova et al. 2020.
+
+    For every multiple s of tau, E ||W^(s+tau-1) .. W^(s) - J||_2^2 <= 1 - p.
     """
 
     tau: int
+    """The number of rounds in a window."""
+
     p: float
+    """The fraction of the squared distance to consensus that a window removes, at least."""
 
     @property
     def rate(self) -> float:
-        """p / tau, the only quantity on which convergence rates depend."""
+        """The ratio p / tau. Convergence rates depend on p and tau only through it."""
         return self.p / self.tau
 
 
 def best_window(period: int, windows: Callable[[int], Iterable[float]]) -> Consensus:
-    """Find the divisor tau of the period with the largest p / tau, and of equal ones the largest.
+    """Find the window length tau with the largest p / tau among the divisors of a period.
 
-    windows(tau): the p of each window of tau rounds, which may be computed on request.
+    Args:
+        period: The number of rounds after which the matrices repeat.
+        windows: Given tau, yields the p of each window of tau rounds. It may be lazy, since a tau
+            is abandoned at its first bad window.
+
+    Returns:
+        The best tau, the largest of equally good ones, with the p of its worst window.
     """
     best = Consensus(period, max(0.0, *windows(period)))
     for tau in (d for d in range(period // 2, 0, -1) if period % d == 0):
@@ -59,41 +74,57 @@ def best_window(period: int, windows: Callable[[int], Iterable[float]]) -> Conse
 
 
 def spectral_gap(matrices: Sequence[Tensor]) -> float:
-    """Return p = 1 - ||W^(m-1) ... W^(0) - J||_2^(2/m), J = 11^T/n.
+    """Compute the mean contraction of a round in a sequence of mixing matrices.
 
-    A round of these m doubly stochastic (n, n) matrices shrinks the squared distance to consensus
-    by 1 - p, on average. p = 1 means exact consensus after a period, p = 0 none at all. For one
-    matrix this is the p of Koloskova et al. 2020, Assumption 4, with tau = 1.
+    Args:
+        matrices: The m doubly stochastic matrices of a period, (n, n) each.
+
+    Returns:
+        p = 1 - ||W^(m-1) ... W^(0) - J||_2^(2/m). On average, a round multiplies the squared
+        distance to consensus by at most 1 - p. So p = 1 means exact consensus after a period, and p
+        = 0 no progress. For one matrix this is `Consensus.p` with tau = 1.
     """
-    n, exponent = matrices[0].shape[0], 0
+    n = matrices[0].shape[0]
+    exponent = 0
     product = torch.eye(n, dtype=torch.float64)
     for W in matrices:
         product = (W.double() - 1 / n) @ product
-        # Scaled back to about 1 in every round, what is left tells an exact zero, which comes out
-        # as rounding, about n * 1e-16, from the small product of a long period.
+        # The product is rescaled to a norm of about 1 in every round. An exact zero, which rounds
+        # to about n * 1e-16, then differs from the tiny but nonzero product of a long period.
         size = float(torch.linalg.matrix_norm(product))
         if size <= 1e-12:
             return 1.0
         power = math.frexp(size)[1]
-        product, exponent = product * 2.0**-power, exponent + power
+        product = product * 2.0**-power
+        exponent = exponent + power
     norm = float(torch.linalg.matrix_norm(product, ord=2))
     return 1 - float(norm ** (2 / len(matrices)) * 2 ** (2 * exponent / len(matrices)))
 
 
 @dataclass(frozen=True, eq=False)
 class Topology(OfTopology):
-    """A periodic sequence of doubly stochastic mixing matrices W^(0) .. W^(period - 1) on n nodes.
+    """A periodic sequence of mixing matrices W^(0) .. W^(period - 1) on n nodes.
 
-    Row i receives: `x_i <- sum_j W[i, j] x_j`. A static graph has period 1.
+    Row i receives: `x_i <- sum_j W[i, j] x_j`. A static graph has period 1. `tb.topology` builds
+    the registered ones by name.
+
+    Example:
+        >>> pair = tk.Mixing.from_dense(torch.full((2, 2), 0.5))
+        >>> tb.Topology([pair, tk.Mixing.identity(2)])
+        <Topology: 2 nodes, 2 rounds that repeat>
     """
 
     mixings: Sequence[Mixing]
+    """The matrix of each round of the period."""
+
     reduced: frozenset[int] = frozenset()
-    """Rounds of the period in which all nodes average by an all-reduce: W = J. Their messages are
-    counted as in an all-reduce, not as in a gossip on the complete graph."""
+    """The rounds of the period in which all nodes average by an all-reduce, so that W = J.
+
+    Their messages are counted as an all-reduce, not as a gossip on the complete graph.
+    """
+
     balanced: bool = True
-    """Whether columns sum to 1, as rows do. Otherwise a gossip changes the mean over the nodes,
-    except in `sgp`."""
+    """Whether the columns sum to 1, as the rows do. If not, a gossip changes the mean."""
 
     @property
     def size(self) -> int:
@@ -106,7 +137,18 @@ class Topology(OfTopology):
         return len(self.mixings)
 
     def mixing(self, t: int) -> Mixing:
-        """W^(t mod period) as a sparse matrix."""
+        """Return the matrix of a round in sparse form.
+
+        Args:
+            t: The number of the round, from 0. It may exceed the period.
+
+        Returns:
+            W^(t mod period), as the kernels take it.
+
+        Example:
+            >>> tb.topology("ring", 8).mixing(0).nnz
+            24
+        """
         return self.mixings[t % self.period]
 
     @functools.cached_property
@@ -115,11 +157,36 @@ class Topology(OfTopology):
         return max(W.nnz for W in self.mixings)
 
     def draw(self, block: int) -> Block:
-        """Return the matrices of BLOCK rounds by the number of the block."""
-        return _of_period(self, block * BLOCK % self.period)
+        """Return the matrices of 64 consecutive rounds, in the form in which engines read them.
+
+        Args:
+            block: The number of the block, which begins with round 64 * block.
+
+        Returns:
+            The matrices in CSR form, as arrays with one row for each round.
+
+        Example:
+            >>> tb.topology("ring", 8).draw(0).weights.shape
+            (64, 24)
+        """
+        return _stack_block(self, block * BLOCK % self.period)
 
     def matrix(self, t: int = 0) -> Tensor:
-        """W^(t mod period) as an (n, n) float64 tensor."""
+        """Return the matrix of a round in dense form.
+
+        Args:
+            t: The number of the round, from 0. It may exceed the period.
+
+        Returns:
+            W^(t mod period), (n, n) of float64.
+
+        Raises:
+            UserError: If the matrix would have more than 2^27 entries.
+
+        Example:
+            >>> tb.topology("one_peer_exponential", 4).matrix(1)[0].tolist()
+            [0.5, 0.0, 0.5, 0.0]
+        """
         check_size(self.size, self.size**2)
         return self.mixing(t).dense()
 
@@ -138,15 +205,35 @@ class Topology(OfTopology):
         return html.graphs(self.size, rounds)
 
     def spectral_gap(self) -> float:
-        """Return p = 1 - ||W - J||_2^2 for each round, J = 11^T/n; see `periodic.spectral_gap`."""
+        """Compute how much a round contracts the distance to consensus, averaged over the period.
+
+        Returns:
+            p = 1 - ||W^(m-1) ... W^(0) - J||_2^(2/m) for a period of m rounds, where J = 11^T/n.
+            For a static graph that is 1 - ||W - J||_2^2. It is 1 if a period reaches exact
+            consensus.
+
+        Example:
+            >>> round(tb.topology("ring", 8).spectral_gap(), 3)
+            0.352
+        """
         return spectral_gap([self.matrix(t) for t in range(self.period)])
 
     def consensus(self) -> Consensus:
-        """Return tau and p of the convergence rates, for the tau with the largest p / tau.
+        """Find the window length tau and the contraction p that give the best convergence rates.
 
-        If the product of a period is not normal, windows of 2, 4, .. periods are tried, up to n.
+        The divisors of the period are tried as tau. If the product of a period is not a normal
+        matrix, windows of 2, 4, ... periods are tried too, up to about n periods.
+
+        Returns:
+            The pair (tau, p) with the largest p / tau. Each window of tau rounds multiplies the
+            squared distance to consensus by at most 1 - p.
+
+        Example:
+            >>> tb.topology("one_peer_exponential", 8).consensus()
+            Consensus(tau=3, p=1.0)
         """
-        n, period = self.size, self.period
+        n = self.size
+        period = self.period
         matrices = [self.matrix(t) for t in range(period)]
         eye = torch.eye(n, dtype=torch.float64)
 
@@ -162,43 +249,53 @@ class Topology(OfTopology):
         def windows(tau: int) -> Iterator[float]:
             return (gap(product(start, tau)) for start in range(0, period, tau))
 
-        best, P, periods = best_window(period, windows), product(0, period), 1
-        normal = bool(((P @ P.T - P.T @ P).abs() < 1e-12).all())
-        while not normal and periods < n and 1 / (2 * periods * period) > best.rate:
-            P, periods = P @ P, 2 * periods
+        best = best_window(period, windows)
+        P = product(0, period)
+        periods = 1
+        is_normal = bool(((P @ P.T - P.T @ P).abs() < 1e-12).all())
+        while not is_normal and periods < n and 1 / (2 * periods * period) > best.rate:
+            P = P @ P
+            periods = 2 * periods
             best = max(best, Consensus(periods * period, gap(P)), key=lambda c: c.rate)
         return best
 
 
 @functools.lru_cache(maxsize=64)
-def _of_period(graphs: Topology, start: int) -> Block:
+def _stack_block(graphs: Topology, start: int) -> Block:
+    """Stack the matrices of the BLOCK rounds from round `start` on."""
     return stacked([graphs.mixing(t) for t in range(start, start + BLOCK)])
 
 
 @dataclass(frozen=True, eq=False)
 class RandomTopology(OfTopology):
-    """Mixing matrices W^(0), W^(1), .. on n nodes that are drawn anew in every round.
-
-    draw: returns a block of BLOCK rounds by its number, in any order. most: upper limit on the
-    entries of a round. moment: returns E[W^T W], (n, n), if it is known. scale: returns factors on
-    the step sizes of the nodes, (BLOCK, n), by the block's number.
-    """
+    """Mixing matrices W^(0), W^(1), .. on n nodes that are drawn anew in every round."""
 
     size: int
+    """The number of tokens that mix."""
+
     most: int
+    """An upper limit on the number of entries in a round."""
+
     draw: Callable[[int], Block]
+    """Returns the matrices of a block of rounds, given its number. Blocks may be drawn in any
+    order.
+    """
+
     moment: Callable[[], Tensor] | None = None
+    """Returns E[W^T W], (n, n). If None, that is estimated from samples."""
+
     scale: Callable[[int], Floats] | None = None
+    """Returns factors on the nodes' step sizes, (BLOCK, n), given the number of a block."""
 
     period = None
     """None, since the matrices never repeat."""
 
     def mixing(self, t: int) -> Mixing:
-        """W^(t) as a sparse matrix."""
-        return _kept(self, t // BLOCK).mixing(t % BLOCK)
+        """Return W^(t) as a sparse matrix."""
+        return _draw_cached(self, t // BLOCK).mixing(t % BLOCK)
 
     def matrix(self, t: int = 0) -> Tensor:
-        """W^(t) as an (n, n) float64 tensor."""
+        """Return W^(t) as an (n, n) float64 tensor."""
         check_size(self.size, self.size**2)
         return self.mixing(t).dense()
 
@@ -222,30 +319,39 @@ AnyTopology = Topology | RandomTopology
 
 
 @functools.lru_cache(maxsize=8)
-def _kept(graphs: RandomTopology, block: int) -> Block:
+def _draw_cached(graphs: RandomTopology, block: int) -> Block:
     return graphs.draw(block)
 
 
 class Block(NamedTuple):
-    """The matrices of BLOCK rounds. Row i of each array is round i, laid out as in `Mixing`.
+    """The sparse matrices of some rounds, usually BLOCK of them, in CSR form.
 
-    indptr: (BLOCK, n + 1); indices, weights: (BLOCK, most), of which indptr[i, -1] are used.
+    Row i of each array describes round i, laid out as in `Mixing`. Rounds with fewer entries than
+    others are padded at the end.
     """
 
     indptr: Ints
+    """Where the entries of each row of W begin, (rounds, n + 1). The last column counts them all.
+    """
+
     indices: Ints
+    """The column of each entry, (rounds, width)."""
+
     weights: Floats
+    """The value of each entry, (rounds, width)."""
 
     @property
     def is_entry(self) -> NDArray[np.bool_]:
-        """(BLOCK, most): True for entries, False for padding."""
+        """True for entries and False for padding, (rounds, width)."""
         is_entry: NDArray[np.bool_] = np.arange(self.indices.shape[1]) < self.indptr[:, -1:]
         return is_entry
 
     @property
     def rows(self) -> Ints:
-        """(BLOCK, most): the row of each entry; n for padding."""
-        rounds, width = len(self.indptr), self.indices.shape[1] + 1
+        """The row of each entry, (rounds, width); n for padding."""
+        rounds = len(self.indptr)
+        width = self.indices.shape[1] + 1
+        # the row of an entry is the number of rows that have ended at or before its position
         ends = np.arange(rounds)[:, None] * width + self.indptr[:, 1:]
         ended = np.bincount(ends.ravel(), minlength=rounds * width).reshape(rounds, width)
         return ended.cumsum(1)[:, :-1]
@@ -264,10 +370,17 @@ class Block(NamedTuple):
 def packed(
     keep: NDArray[np.bool_], degrees: Ints, indices: Ints, weights: Floats, width: int | None = None
 ) -> Block:
-    """Make a block of the entries to keep, in their order.
+    """Make a block of selected entries, in their order.
 
-    keep, indices, weights: (BLOCK, entries). degrees: (BLOCK, n), the number of kept entries in
-    each row. width: the width of the new arrays; None for the smallest possible.
+    Args:
+        keep: Which entries to keep, (rounds, entries).
+        degrees: The number of kept entries in each row of W, (rounds, n).
+        indices: The column of each entry, (rounds, entries).
+        weights: The value of each entry, (rounds, entries).
+        width: The width to which the new arrays are padded. None for the smallest possible.
+
+    Returns:
+        The matrices. They share the given arrays if nothing is dropped or padded.
     """
     indptr = np.zeros((len(degrees), degrees.shape[1] + 1), dtype=np.int64)
     degrees.cumsum(1, out=indptr[:, 1:])
@@ -276,17 +389,21 @@ def packed(
     if width == indices.shape[1] and keep.all():
         return Block(indptr, indices, weights)
     mask = np.arange(width) < sizes
-    columns, values = np.zeros(mask.shape, np.int64), np.zeros(mask.shape, weights.dtype)
-    columns[mask], values[mask] = indices[keep], weights[keep]
+    columns = np.zeros(mask.shape, np.int64)
+    values = np.zeros(mask.shape, weights.dtype)
+    columns[mask] = indices[keep]
+    values[mask] = weights[keep]
     return Block(indptr, columns, values)
 
 
 def stacked(mixings: Sequence[Mixing]) -> Block:
     """Make a block of the matrices of some rounds."""
     shape = len(mixings), max(W.nnz for W in mixings)
-    indices, weights = np.zeros(shape, dtype=np.int64), np.zeros(shape)
+    indices = np.zeros(shape, dtype=np.int64)
+    weights = np.zeros(shape)
     for i, W in enumerate(mixings):
-        indices[i, : W.nnz], weights[i, : W.nnz] = W.indices.numpy(), W.weights.numpy()
+        indices[i, : W.nnz] = W.indices.numpy()
+        weights[i, : W.nnz] = W.weights.numpy()
     return Block(np.stack([W.indptr.numpy() for W in mixings]), indices, weights)
 
 
@@ -295,16 +412,28 @@ def with_diagonal(block: Block) -> Block:
     n = block.indptr.shape[1] - 1
     if (block.is_entry & (block.rows == block.indices)).sum() == len(block.indptr) * n:
         return block
-    every, filled = torch.arange(n), []
+    nodes = torch.arange(n)
+    filled = []
     for W in map(block.mixing, range(len(block.indptr))):
-        lacks = every[~torch.isin(every, W.rows[W.rows == W.indices])]
-        parts = (W.rows, lacks), (W.indices, lacks), (W.weights, torch.zeros(len(lacks)).double())
-        filled.append(Mixing.from_edges(n, *map(torch.cat, parts)))
+        missing = nodes[~torch.isin(nodes, W.rows[W.rows == W.indices])]
+        rows = torch.cat([W.rows, missing])
+        columns = torch.cat([W.indices, missing])
+        weights = torch.cat([W.weights, torch.zeros(len(missing)).double()])
+        filled.append(Mixing.from_edges(n, rows, columns, weights))
     return stacked(filled)
 
 
 def changed(graphs: AnyTopology, change: Callable[[Block, int], Block]) -> RandomTopology:
-    """Apply `change(block, number)` to each block, whose matrices have a full diagonal."""
+    """Derive a topology by transforming each block of another.
+
+    Args:
+        graphs: The original topology.
+        change: Is called with a block and its number, and returns the new block. Every matrix that
+            it receives has all diagonal entries, if only with weight 0.
+
+    Returns:
+        A topology that calls `change` whenever a block is drawn.
+    """
     return RandomTopology(
         graphs.size,
         graphs.most + graphs.size,
@@ -313,7 +442,11 @@ def changed(graphs: AnyTopology, change: Callable[[Block, int], Block]) -> Rando
 
 
 class Diagonal:
-    """Block-diagonal matrices of all runs of a fleet, some with random graphs."""
+    """Joins the topologies of runs that advance together into block-diagonal matrices.
+
+    Args:
+        graphs: The topology of each run, in the order of their rows.
+    """
 
     def __init__(self, graphs: Sequence[AnyTopology]) -> None:
         self._graphs = graphs
@@ -323,16 +456,17 @@ class Diagonal:
 
     def block(self, block: int) -> Block:
         """Return the matrices of a block of rounds, with weights in float32."""
-        drawn = {}
-        for graphs in dict.fromkeys(self._graphs):
+        arrays = {}
+        for graphs in dict.fromkeys(self._graphs):  # runs may share a topology: draw it once
             part = graphs.draw(block)
-            degrees, weights = np.diff(part.indptr, axis=1), part.weights.astype(np.float32)
-            drawn[graphs] = part.is_entry, degrees, part.indices, weights
-        parts = [drawn[graphs] for graphs in self._graphs]
+            degrees = np.diff(part.indptr, axis=1)
+            arrays[graphs] = (part.is_entry, degrees, part.indices, part.weights.astype(np.float32))
+        by_run = [arrays[graphs] for graphs in self._graphs]
         is_entry, degrees, indices, weights = (
-            np.concatenate(every, axis=1) for every in zip(*parts, strict=True)
+            np.concatenate(of_all_runs, axis=1) for of_all_runs in zip(*by_run, strict=True)
         )
-        indices += np.repeat(self._starts, [part[2].shape[1] for part in parts])
+        widths = [run_indices.shape[1] for _, _, run_indices, _ in by_run]
+        indices += np.repeat(self._starts, widths)
         return packed(is_entry, degrees, indices, weights, self.width)
 
 

@@ -213,7 +213,9 @@ def test_matrices_that_never_mix_have_no_spectral_gap():
 
 def test_the_spectral_gap_of_a_sequence_is_a_rate_per_round():
     W = topology("ring", 8).matrix()
-    once, thrice, lazy = spectral_gap([W]), spectral_gap([W] * 3), spectral_gap([W, torch.eye(8)])
+    once = spectral_gap([W])
+    thrice = spectral_gap([W] * 3)
+    lazy = spectral_gap([W, torch.eye(8)])
     assert thrice == spectral(once, 8)
     assert spectral_gap([W] * 400) == spectral(once, 8)  # the product is below any rounding
     assert 1 - lazy == spectral(math.sqrt(1 - once), 8)
@@ -496,7 +498,8 @@ def test_an_erdos_renyi_graph_is_connected_with_weights_by_degree(n, options):
 def test_erdos_renyi_graphs_have_the_requested_mean_degree(options, degree):
     # 2 edges / n, with edges binomial: the mean over seeds strays by less than six deviations;
     # fewer than one draw in 100 is not connected and drawn again
-    n, seeds = 200, 20
+    n = 200
+    seeds = 20
     drawn = [topology("erdos_renyi", n, seed=seed, **options).mixing(0) for seed in range(seeds)]
     mean = np.mean([(W.nnz - n) / n for W in drawn])
     assert abs(mean - degree) < 6 * math.sqrt(2 * degree / (n * seeds))
@@ -520,7 +523,7 @@ def test_both_p_and_a_degree_are_refused():
 @pytest.mark.parametrize("n", [0, 2.5])
 @pytest.mark.parametrize("name", ["ring", "base", "equi_dyn"])
 def test_an_invalid_number_of_nodes_is_refused(name, n):
-    message = "must be a whole number of at least 1, got"
+    message = "must be an integer of at least 1, got"
     with pytest.raises(UserError, match=message):
         topology(name, n)
 
