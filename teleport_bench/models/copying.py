@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch._C._functorch import is_batchedtensor
 
 from teleport_bench.core.errors import UserError, first_line
 from teleport_bench.core.parameter_hooks import hooks_of, register_hooks
@@ -39,7 +40,9 @@ def copy_of(module: nn.Module, *, share_frozen: bool = False) -> nn.Module:
             shared = nn.Parameter(parameter.data, requires_grad=False)
             copies[id(parameter)] = shared
     for _, _, tensor in _tensor_attributes(module):
-        if not tensor.is_leaf:
+        if is_batchedtensor(tensor):  # left by a call under vmap; the next call replaces it
+            copies[id(tensor)] = torch.zeros(tensor.shape)
+        elif not tensor.is_leaf:
             copies[id(tensor)] = tensor.detach().clone()
     parts = {id(part) for part in (*module.modules(), *_tensors(module))}
     functions = [function for function in _functions(module) if _refers_to(function, parts)]

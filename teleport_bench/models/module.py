@@ -318,17 +318,6 @@ class ModuleRows:
             return seeding_all(x.device, seed or 0)
         return seeding(x.device, seed or 0) if self.draws else nullcontext()
 
-    def state_dicts(self, x: Tensor, statistics: Mapping[str, Tensor]) -> list[dict[str, Any]]:
-        """Return the module's `state_dict` for each row of parameters, on the CPU.
-
-        statistics: the result of the method `statistics`.
-        """
-        states = []
-        for row in range(len(x)):
-            self._loaded(x, row, statistics, seed=0)
-            states.append(copy_of(self.module).cpu().state_dict())
-        return states
-
     def together(self, device: torch.device, rows: int, samples: int) -> bool:
         """Whether one call computes all rows, with so many samples each; see `GROUPED`."""
         if not self.at_once or (self.recurrent and not _replaces(device)):

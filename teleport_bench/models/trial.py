@@ -28,6 +28,11 @@ from teleport_bench.models.seeding import generator_states, seeding_all
 Check = Callable[[Any, Tree], None]
 """Raises UserError for outputs that do not fit the targets."""
 
+ATTENTION = {F.scaled_dot_product_attention, F.multi_head_attention_forward}
+
+LOSS_ERROR = 2e-5
+"""Relative error of a loss that rounding may explain."""
+
 SEEDS = (0, 1)
 """The seeds of the two rows of a trial."""
 
@@ -112,9 +117,9 @@ def settle(
         )
     if reason := _needs_plain_calls(network, called):
         return reason
-    if network.draws and F.scaled_dot_product_attention in called and x.is_cuda:
+    if network.draws and x.is_cuda and called & ATTENTION:
         with sdpa_kernel(SDPBackend.MATH):  # the fused kernels draw other masks for dropout
-            expected = trial.of_network(len(x))
+            expected = trial.of_network(len(x), evaluate=expected.evaluated is not None)
     return _try_vmap(trial, expected, called)
 
 
@@ -166,7 +171,7 @@ class _Trial:
             torch.stack(losses), gradients, torch.stack(evaluated) if complete else None
         )
 
-    def of_network(self, rows: int, *, evaluate: bool = True) -> _Results:
+    def of_network(self, rows: int, *, evaluate: bool) -> _Results:
         """Compute the first rows the way that the network does now, after an evaluation."""
         x = self.x[:rows].clone()
         evaluated = self.network.values(self.loss, x, *self.batch(0)) if evaluate else None
@@ -190,7 +195,7 @@ class _Trial:
         for name, (ours, theirs) in losses.items():
             if ours is None or theirs is None:
                 continue
-            if not torch.allclose(ours, theirs[:rows], 1e-3 * factor, 1e-6, equal_nan=True):
+            if not torch.allclose(ours, theirs[:rows], LOSS_ERROR * factor, 1e-6, equal_nan=True):
                 return name
         return None
 

@@ -1,0 +1,102 @@
+"""D-SGD as a plain loop of torch over separate modules: the reference for `tb.from_module`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_map
+from watched import Gradient, WatchedFleet
+
+import teleport_bench as tb
+
+BATCH = 2
+
+
+class Compared(NamedTuple):
+    """A run next to the loop."""
+
+    difference: float
+    """The largest difference of any parameter at any node."""
+    movement: float
+    """The largest change of a parameter in the loop, which shows that it trained."""
+    at_once: bool
+    """Whether the run computed its nodes by `vmap`."""
+
+
+def compare_with_loop(
+    make: Callable[[], nn.Module],
+    data: tuple[Any, Tensor],
+    loop_loss: Callable[[nn.Module, Any, Tensor], Tensor],
+    *,
+    loss: Any = "cross_entropy",
+    nodes: int = 4,
+    rounds: int = 20,
+    lr: float = 0.1,
+    as_object: bool = False,
+) -> Compared:
+    """Train a module on a ring, once by a run and once by a loop with its batches and seeds.
+
+    Args:
+        make: Returns a new module, in the mode in which the loop trains it.
+        data: Inputs and targets.
+        loop_loss: Computes the loop's loss from a module, inputs and targets.
+        loss: The run's loss.
+        nodes: The number of nodes.
+        rounds: The number of rounds.
+        lr: The step size.
+        as_object: Whether the run gets a module instead of a function that makes one.
+
+    Returns:
+        The comparison after the last round.
+    """
+
+    def same_module() -> nn.Module:
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(0)
+            return make()
+
+    held_out = tree_map(lambda tensor: tensor[:BATCH], data)
+    module = same_module() if as_object else same_module
+    problem = tb.from_module(
+        module, data, held_out, validation=held_out, loss=loss, batch_size=BATCH
+    )
+    settings: Any = {"nodes": nodes, "rounds": rounds, "eval_every": rounds // 2, "lr": lr}
+    spec = tb.RunSpec(algorithm="dsgd", topology="ring", problem=problem, **settings)
+    choices: list[Tensor] = []
+
+    def note(_round: int, _state: object, gradients: list[Gradient]) -> None:
+        choices.extend(gradient.data.clone() for gradient in gradients)
+
+    fleet = WatchedFleet([spec], note)
+    fleet.advance()
+    assert fleet.final is not None
+    assert len(choices) == rounds
+
+    models = [same_module() for _ in range(nodes)]
+    trained = [[p for p in model.parameters() if p.requires_grad] for model in models]
+    optimizers = [torch.optim.SGD(parameters, lr) for parameters in trained]
+    start = nn.utils.parameters_to_vector(trained[0]).detach()
+    weights = tb.topology("ring", nodes).matrix(0).float()
+    for of_round in choices:
+        for model, optimizer, drawn in zip(models, optimizers, of_round, strict=True):
+            inputs, targets = tree_map(lambda t, ids=drawn[:BATCH]: t[ids], data)
+            optimizer.zero_grad()
+            with torch.random.fork_rng(devices=[]):
+                torch.manual_seed(int(drawn[-2]) << 31 | int(drawn[-1]))
+                loop_loss(model, inputs, targets).backward()
+            optimizer.step()
+        with torch.no_grad():
+            for copies in zip(*trained, strict=True):
+                mixed = torch.tensordot(weights, torch.stack(copies), 1)
+                for parameter, value in zip(copies, mixed, strict=True):
+                    parameter.copy_(value)
+    expected = torch.stack([nn.utils.parameters_to_vector(each).detach() for each in trained])
+    network: Any = getattr(fleet.problem, "network", None)
+    return Compared(
+        difference=float((fleet.final - expected).abs().max()),
+        movement=float((expected - start).abs().max()),
+        at_once=network.together(torch.device("cpu"), nodes, BATCH),
+    )
