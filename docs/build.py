@@ -29,7 +29,7 @@ LINK = re.compile(r'(\]\(|src=")([^)\s"#:]+)')
 FENCE = re.compile(r"(^ *```.*?^ *```)", re.DOTALL | re.MULTILINE)
 DISPLAYED = re.compile(r"^```math\n(.*?)^```", re.DOTALL | re.MULTILINE)
 INLINE = re.compile(r"\$`(.+?)`\$")
-OPENED_AS_THEY_ARE = (".html", ".svg", ".png", ".csv", ".json", ".ipynb")
+COPIED_UNCHANGED = (".html", ".svg", ".png", ".csv", ".json", ".ipynb")
 
 
 def main() -> int:
@@ -37,9 +37,9 @@ def main() -> int:
     shutil.rmtree(SOURCES, ignore_errors=True)
     write_sources()
     settings = (ROOT / "zensical.toml").read_text()
-    if missing := [
-        p for p in re.findall(r'= "(\S+\.md)"', settings) if not (SOURCES / p).is_file()
-    ]:
+    menu = re.findall(r'= "(\S+\.md)"', settings)
+    missing = [page for page in menu if not (SOURCES / page).is_file()]
+    if missing:
         sys.exit(f"zensical.toml has pages in its menu that are not there: {', '.join(missing)}")
     command = [sys.executable, "-m", "zensical", "build", "--strict", "--clean"]
     return subprocess.run(command, cwd=ROOT, check=False).returncode
@@ -50,15 +50,15 @@ def write_sources() -> None:
     _write("reference/licences.md", licences_page())
     shutil.copytree(DOCS / "assets", SOURCES / "assets")
     waiting = [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
-    written = set()
+    visited = set()
     for path in waiting:  # grows while links are followed
-        if path in written:
+        if path in visited:
             continue
-        written.add(path)
+        visited.add(path)
         address = address_of(path)
         if path.name == "index.html":  # a report, of which a checkout only has the records
             _write(address, build(*open_report(path.parent))[1]["index.html"].decode())
-        elif path.suffix in OPENED_AS_THEY_ARE:
+        elif path.suffix in COPIED_UNCHANGED:
             (SOURCES / address).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(path, SOURCES / address)
         elif path.suffix == ".md":
@@ -100,13 +100,12 @@ def address_of(path: Path) -> str:
     place = path.relative_to(ROOT)
     if place.name == "README.md":  # other pages may have a page of results next to them
         return "index.md" if path.parent == ROOT else (place.parent / "about.md").as_posix()
-    shown = place.suffix in (".md", *OPENED_AS_THEY_ARE)
-    return place.as_posix() if shown else f"{place.as_posix()}.md"
+    is_displayed = place.suffix in (".md", *COPIED_UNCHANGED)
+    return place.as_posix() if is_displayed else f"{place.as_posix()}.md"
 
 
 def _target(page: Path, link: str) -> Path | None:
-    """Return the file that a link leads to: for a folder its description, and None if there is
-    none."""
+    """Return the file that a link leads to, or None. A folder leads to its README or report."""
     path = Path(os.path.normpath(page.parent / link))
     if path.is_dir():
         if (path / "README.md").is_file():

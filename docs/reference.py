@@ -1,8 +1,8 @@
-"""Writes the pages of docs/reference: run `python docs/reference.py` after a change of docstrings,
-settings or commands.
+"""Writes the pages of docs/reference; run it after changing docstrings, settings or commands.
 
-The keys of suites come from their models and docstrings, components from the registries, commands
-from the parser. With --check it only names the pages that are out of date.
+Suite keys come from the descriptions of their pydantic fields, components from the registries, and
+commands from the argument parser. The Python page only lists the public names, which mkdocstrings
+expands when the site is built. With `--check`, outdated pages are named but not written.
 """
 
 from __future__ import annotations
@@ -30,8 +30,9 @@ import teleport_bench
 import teleport_kernels
 from teleport_bench.cli.parser import build_parser
 from teleport_bench.conditions.network import Network
+from teleport_bench.core.docstrings import Docstring, describe_arguments
 from teleport_bench.core.metrics import AXIS_LABELS, METRICS
-from teleport_bench.core.registry import KINDS, Registry
+from teleport_bench.core.registry import KINDS, Entry, Registry
 from teleport_bench.core.strict import ROUNDS
 from teleport_bench.spec.run import RunSpec
 from teleport_bench.suite.keys import Method, SuiteSpec
@@ -46,8 +47,8 @@ TABLES: dict[str, tuple[type[BaseModel], str]] = {
 """Headings, each with the model of its keys. Models of nested tables follow after them."""
 
 LIMITS = {"ge": "≥", "gt": ">", "le": "≤", "lt": "<"}
-PLAIN = {int: "whole number", float: "number", str: "text", bool: "true or false", Any: "any value"}
-NOT_WRITTEN = {"losses", "scale_note", "search", "run"}
+TYPE_NAMES = {int: "integer", float: "number", str: "string", bool: "boolean", Any: "any value"}
+DERIVED_FIELDS = {"losses", "scale_note", "search", "run"}
 """Fields that are not keys of a file, since they follow from others."""
 
 
@@ -68,46 +69,46 @@ def _cell(text: str) -> str:
 
 
 def prose(text: str) -> str:
-    """Return a text as Markdown that shows every character unchanged, except for `code`."""
-    parts = re.split(r"(`[^`]+`)", text)
+    """Escape a string for Markdown, leaving `code` and URLs to be displayed as such."""
+    parts = re.split(r"(`[^`]+`|https?://[^\s<>]*[^\s<>.,;:)])", text)
     parts[::2] = [re.sub(r"([*<\[\]_])", r"\\\1", part) for part in parts[::2]]
+    parts[1::2] = [part if part.startswith("`") else f"<{part}>" for part in parts[1::2]]
     return "".join(parts)
 
 
-def docstring(component: Any) -> str:
-    """Return a docstring as Markdown; equations, which are indented, keep their lines."""
-    page = []
-    for paragraph in (inspect.getdoc(component) or "").split("\n\n"):
-        for indented, lines in itertools.groupby(
+def paragraphs(text: str) -> list[str]:
+    """Convert the paragraphs of a docstring to Markdown; indented equations keep their lines."""
+    blocks = []
+    for paragraph in text.split("\n\n"):
+        if paragraph.startswith("- "):  # a list, whose items may continue in indented lines
+            blocks.append(prose(paragraph))
+            continue
+        for is_indented, lines in itertools.groupby(
             paragraph.splitlines(), lambda line: line.startswith("  ")
         ):
-            text = "\n".join(lines)
-            page.append(f"```text\n{textwrap.dedent(text)}\n```" if indented else prose(text))
-    return "\n\n".join(page) + "\n"
+            block = "\n".join(lines)
+            if is_indented:
+                blocks.append(f"```text\n{textwrap.dedent(block)}\n```")
+            else:
+                blocks.append(prose(block))
+    return blocks
 
 
-def meanings(model: type[BaseModel]) -> dict[str, str]:
-    """Return the meaning of each key, from the docstrings of a model and its bases.
-
-    A meaning is written as `key: its meaning.` or `key, other key: ..`, and ends at the next key or
-    paragraph.
-    """
-    keys = "|".join(sorted(model.model_fields, key=len, reverse=True))
-    start = re.compile(rf"(?:^|(?<=[.\s]))((?:{keys})(?:, (?:{keys}))*): ")
-    found: dict[str, str] = {}
-    for base in model.__mro__:
-        if not issubclass(base, BaseModel) or base is BaseModel:
-            continue
-        for paragraph in inspect.cleandoc(base.__doc__ or "").split("\n\n"):
-            parts = start.split(" ".join(paragraph.split()))[1:]
-            for names, text in zip(parts[::2], parts[1::2], strict=True):
-                for name in names.split(", "):
-                    found.setdefault(name, text.strip())
-    return found
+def description(documented: Any) -> str:
+    """Return a docstring as Markdown, without the sections that only concern Python callers."""
+    docstring = Docstring.parse(inspect.getdoc(documented) or "")
+    blocks = [prose(docstring.summary), *paragraphs(docstring.details)]
+    for heading, note in docstring.notes.items():
+        blocks += [f"**{heading}**", *paragraphs(note)]
+    return "\n\n".join(blocks) + "\n"
 
 
 class Words:
-    """Types in words, with links to the tables of models and to the lists of components."""
+    """Describes types in words, with links to the tables of models and to lists of components.
+
+    Attributes:
+        models: The models that were linked to so far, each of which needs a table on the page.
+    """
 
     def __init__(self) -> None:
         self.models: list[type[BaseModel]] = []
@@ -118,15 +119,16 @@ class Words:
 
     def of(self, kind: Any) -> str:
         """Describe the values of a type."""
-        origin, inside = get_origin(kind), get_args(kind)
+        origin = get_origin(kind)
+        arguments = get_args(kind)
         if origin is Annotated:
-            return self._limited(self.of(inside[0]), inside[1:])
+            return self._limited(self.of(arguments[0]), arguments[1:])
         if origin is Literal:
-            return " or ".join(f'`"{value}"`' for value in inside)
+            return " or ".join(f'`"{value}"`' for value in arguments)
         if origin in (Union, types.UnionType):
-            return " or ".join(self.of(each) for each in inside if each is not type(None))
+            return " or ".join(self.of(each) for each in arguments if each is not type(None))
         if origin in (list, tuple):
-            return f"list of {self.of(inside[0])}" if inside else "list"
+            return f"list of {self.of(arguments[0])}" if arguments else "list"
         if inspect.isclass(kind) and issubclass(kind, BaseModel):
             if kind not in self.models:
                 self.models.append(kind)
@@ -135,17 +137,18 @@ class Words:
             return "table"
         if inspect.isclass(kind) and issubclass(kind, Enum):
             return " or ".join(f'`"{each.value}"`' for each in kind)
-        return PLAIN.get(kind, getattr(kind, "__name__", str(kind)))
+        return TYPE_NAMES.get(kind, getattr(kind, "__name__", str(kind)))
 
     def _limited(self, words: str, metadata: Iterable[Any]) -> str:
+        """Refine the description of a type by its annotations: a registry, a unit or bounds."""
         limits = []
-        for one in metadata:
-            registry = getattr(getattr(one, "func", None), "__self__", None)
+        for annotation in metadata:
+            registry = getattr(getattr(annotation, "func", None), "__self__", None)
             if isinstance(registry, Registry):
                 words = f"[{registry.kind}](components.md#{anchor(_plural(registry.kind))})"
-            if one is ROUNDS:
+            if annotation is ROUNDS:
                 words = "rounds"
-            parts = getattr(one, "metadata", [one])
+            parts = getattr(annotation, "metadata", [annotation])
             for part in parts:
                 for name, sign in LIMITS.items():
                     value = getattr(part, name, None)
@@ -156,12 +159,12 @@ class Words:
 
 def _heading(model: type[BaseModel]) -> str:
     """Return the heading for the keys of a model: the name of its table in a suite file."""
-    known = {each: heading for heading, (each, _) in TABLES.items()}
+    headings = {each: heading for heading, (each, _) in TABLES.items()}
     for name, field in SuiteSpec.model_fields.items():
-        kind, inside = field.annotation, get_args(field.annotation)
-        if model in inside or model is kind:
-            known.setdefault(model, f"[[{name}]]" if get_origin(kind) is list else f"[{name}]")
-    return known.get(model, model.__name__)
+        kind = field.annotation
+        if model in get_args(kind) or model is kind:
+            headings.setdefault(model, f"[[{name}]]" if get_origin(kind) is list else f"[{name}]")
+    return headings.get(model, model.__name__)
 
 
 def _plural(kind: str) -> str:
@@ -174,23 +177,25 @@ def _default(field: FieldInfo) -> str:
     value = field.get_default(call_default_factory=True)
     if isinstance(value, BaseModel) or value in (None, "", (), [], {}):
         return ""
-    return f"`{json.dumps(value, default=str)}`"
+    return f"default `{json.dumps(value, default=str)}`"
 
 
 def keys(model: type[BaseModel], words: Words) -> str:
-    """Return the table of a model's keys: the meaning of each, the values it takes, its default."""
-    said = meanings(model)
+    """Return the table of a model's keys, with the description, type and default of each."""
     rows = [
-        (
-            f"`{name}`",
-            f"{prose(said.get(name, ''))}<br>*{words.of_field(field)}*; {_default(field)}".strip(
-                "; "
-            ),
-        )
+        _row(name, field.description or "", field, words)
         for name, field in model.model_fields.items()
-        if name not in NOT_WRITTEN or (model is SuiteSpec and name == "run")
+        if name not in DERIVED_FIELDS or (model is SuiteSpec and name == "run")
     ]
-    return table(("key", "what it is; its values; its default"), rows)
+    return table(("key", "description"), rows)
+
+
+def _row(name: str, meaning: str, field: FieldInfo, words: Words) -> tuple[str, str]:
+    """Return the cells for a key or option; its type and default go below its description."""
+    facts = f"*{words.of_field(field)}*"
+    if default := _default(field):
+        facts += f"; {default}"
+    return f"`{name}`", f"{prose(meaning)}<br>{facts}" if meaning else facts
 
 
 def suite_page() -> str:
@@ -198,13 +203,14 @@ def suite_page() -> str:
     words = Words()
     page = [
         "# Keys of a suite\n",
-        "Generated from the models that read suites. Another key is refused, with its line and the "
-        "nearest known one. Components and their options: [components](components.md).\n",
+        "These are all keys that a suite file can have. An unknown key is refused, with its line "
+        "and the most similar valid key. Algorithms, topologies and the other "
+        "[components](components.md) have their own page.\n",
     ]
     words.models = [model for model, _ in TABLES.values()]
     introductions = dict(TABLES.values())
     for model in words.models:  # grows while the tables are made
-        text = introductions.get(model) or prose(_first(model))
+        text = introductions.get(model) or description(model).rstrip()
         page += [f"## {_heading(model)}\n", text + "\n", keys(model, words)]
     page += ["## Metrics\n", "Possible values of `values`, `y` and `metric`.\n"]
     metrics = ((f"`{name}`", m.label, m.better) for name, m in METRICS.items())
@@ -215,11 +221,6 @@ def suite_page() -> str:
     ]
     axes = ((f"`{name}`", label) for name, label in AXIS_LABELS.items())
     return "\n".join([*page, table(("axis", "what it is"), axes)])
-
-
-def _first(component: Any) -> str:
-    """Return the first paragraph of a docstring."""
-    return inspect.cleandoc(component.__doc__ or "").partition("\n\n")[0]
 
 
 def components_page() -> str:
@@ -237,11 +238,20 @@ def components_page() -> str:
     for kind in KINDS:
         page.append(f"## {_plural(kind.kind).capitalize()}\n")
         for entry in kind:
-            page += [f"### `{entry.name}`\n", docstring(entry.component)]
-            if fields := entry.options.model_fields:
-                rows = ((f"`{n}`", words.of_field(f), _default(f)) for n, f in fields.items())
-                page.append(table(("option", "values", "default"), rows))
+            page += [f"### `{entry.name}`\n", description(entry.component)]
+            if entry.options.model_fields:
+                page.append(options(entry, words))
     return "\n".join(page)
+
+
+def options(entry: Entry[Any], words: Words) -> str:
+    """Return the table of a component's options, described by the `Args` of its docstring."""
+    meanings = describe_arguments(entry.component)
+    rows = [
+        _row(name, meanings.get(name, ""), field, words)
+        for name, field in entry.options.model_fields.items()
+    ]
+    return table(("option", "description"), rows)
 
 
 def _suites() -> Iterator[tuple[str, str]]:
@@ -269,90 +279,73 @@ def _options(command: argparse.ArgumentParser) -> list[argparse.Action]:
 
 def _option(action: argparse.Action) -> tuple[str, str]:
     names = ", ".join(action.option_strings)
-    value = action.metavar or ("|".join(map(str, action.choices)) if action.choices else "")
+    value = action.metavar or "|".join(map(str, action.choices or ()))
     if action.nargs == 0 or (not value and not names):
         value = ""
     return f"`{f'{names} {value}'.strip() or action.dest}`", prose(action.help or "")
 
 
 def api_page() -> str:
-    """Return the page of all public names, as their docstrings have them."""
+    """Return the page of all public names, as directives that mkdocstrings expands."""
     page = [
         "# Python\n",
-        "Generated from docstrings. `tb` is `teleport_bench`, `tk` is `teleport_kernels`. The "
-        "registries, such as `tb.ALGORITHMS`, hold the [components](components.md).\n",
+        "The examples assume these imports:\n",
+        "```python\nimport numpy as np\nimport torch\n\n"
+        "import teleport_bench as tb\nimport teleport_kernels as tk\n```\n",
+        "The built site (`make docs`) shows the documentation of each name below, and so does "
+        "`help(tb.run)`. The registries hold the [components](components.md).\n",
     ]
-    for short, package in (("tb", teleport_bench), ("tk", teleport_kernels)):
+    for alias, package in (("tb", teleport_bench), ("tk", teleport_kernels)):
         page.append(f"## {package.__name__}\n")
-        names = {name: getattr(package, name) for name in package.__all__}
-        for is_one in (inspect.isfunction, inspect.isclass):  # functions first
-            for name, value in names.items():
-                if is_one(value):
-                    page += _described(f"{short}.{name}", value, "###")
+        for name in sorted(package.__all__, key=lambda name: _rank(getattr(package, name))):
+            page.append(
+                f"::: {package.__name__}.{name}\n"
+                "    options:\n"
+                f"      heading: {alias}.{name}\n"
+                f"      toc_label: {alias}.{name}\n"
+            )
     return "\n".join(page)
 
 
-def _described(name: str, value: Any, heading: str) -> Iterator[str]:
-    """Describe a function, or a class with its methods."""
-    yield f"{heading} `{name}`\n"
-    if not inspect.isclass(value) or not issubclass(value, BaseModel | Exception):
-        yield f"```python\n{signature(name, value)}\n```\n"
-    yield docstring(value)
+def _rank(value: Any) -> int:
+    """Order public names: functions first, then classes, then everything else."""
     if inspect.isclass(value):
-        for method, function in vars(value).items():
-            function = getattr(function, "__func__", function)
-            if not method.startswith("_") and inspect.isfunction(function) and function.__doc__:
-                yield from _described(f"{name.partition('.')[2]}.{method}", function, "####")
-
-
-def signature(name: str, function: Any) -> str:
-    """Return a call with the types of its arguments; a long call has one argument per line."""
-
-    def written(part: inspect.Signature | inspect.Parameter) -> str:
-        return re.sub(r"<function .+? at 0x\w+>", "...", str(part)).replace("'", "")
-
-    called = inspect.signature(function)
-    text = f"{name}{written(called)}"
-    if len(text) <= 90:
-        return text
-    arguments = [written(p) for p in called.parameters.values()]
-    kinds = [p.kind for p in called.parameters.values()]
-    if inspect.Parameter.KEYWORD_ONLY in kinds and inspect.Parameter.VAR_POSITIONAL not in kinds:
-        arguments.insert(kinds.index(inspect.Parameter.KEYWORD_ONLY), "*")
-    gives = text.rpartition(") -> ")[2] if ") -> " in text else None
-    lines = "".join(f"    {argument},\n" for argument in arguments)
-    return f"{name}(\n{lines})" + (f" -> {gives}" if gives else "")
+        return 1
+    return 0 if callable(value) else 2
 
 
 def licences_page() -> str:
     """Return the page of all packages that are installed with this one, and their licences."""
-    found: dict[str, tuple[str, str, str]] = {}
+    packages: dict[str, tuple[str, str, str]] = {}
     waiting = [Requirement("teleport-bench")]
-    for wanted in waiting:  # grows while requirements are followed
+    for requirement in waiting:  # grows while requirements are followed
         try:
-            package = metadata.distribution(wanted.name)
+            package = metadata.distribution(requirement.name)
         except metadata.PackageNotFoundError:  # the package belongs to another platform
             continue
         key = package.name.lower().replace("_", "-")
-        if key in found:
+        if key in packages:
             continue
-        found[key] = (package.name, package.version, _licence(package.metadata))
+        packages[key] = (package.name, package.version, _licence(package.metadata))
         for line in package.requires or []:
-            needed = Requirement(line)
-            extras = ("", *wanted.extras)
-            if not needed.marker or any(needed.marker.evaluate({"extra": e}) for e in extras):
-                waiting.append(needed)
+            dependency = Requirement(line)
+            extras = ("", *requirement.extras)
+            if not dependency.marker or any(
+                dependency.marker.evaluate({"extra": e}) for e in extras
+            ):
+                waiting.append(dependency)
     return "\n".join(
         [
             "# Licences\n",
             "What `pip install .` brings, as the packages say themselves. torch's build for CUDA "
             "brings libraries of NVIDIA as well, under licences of their own.\n",
-            table(("package", "version", "licence"), (found[key] for key in sorted(found))),
+            table(("package", "version", "licence"), (packages[key] for key in sorted(packages))),
         ]
     )
 
 
 def _licence(about: Any) -> str:
+    """Return the licence that a package's metadata names."""
     kinds = [line.rpartition(" :: ")[2] for line in about.get_all("Classifier") or []]
     named = [kind for kind in kinds if "License" in kind]
     return about.get("License-Expression") or ", ".join(named) or about.get("License") or "not said"
@@ -364,20 +357,23 @@ PAGES = {
     "components.md": components_page,
     "commands.md": commands_page,
 }
-"""The functions that make the pages, by file. Licences depend on what is installed: `build.py`."""
+"""The function that writes each page. `build.py` adds the licences, which depend on what is
+installed."""
 
 
 def main() -> int:
     """Write the pages that are out of date, or name them; return the exit code."""
     folder = Path(__file__).parent / "reference"
     pages = {folder / name: make() for name, make in PAGES.items()}
-    old = [path for path in pages if not path.is_file() or path.read_text("utf-8") != pages[path]]
+    outdated = [
+        path for path in pages if not path.is_file() or path.read_text("utf-8") != pages[path]
+    ]
     if "--check" in sys.argv[1:]:
-        for path in old:
+        for path in outdated:
             print(f"{path} is out of date: run python docs/reference.py")
-        return bool(old)
+        return bool(outdated)
     folder.mkdir(exist_ok=True)
-    for path in old:
+    for path in outdated:
         path.write_text(pages[path], "utf-8")
     return 0
 

@@ -9,6 +9,8 @@ from pathlib import Path
 
 from forked import call_in_a_process
 
+import teleport_bench
+import teleport_kernels
 from teleport_bench.core.registry import KINDS
 
 ROOT = Path(__file__).parents[1]
@@ -27,10 +29,10 @@ def test_the_reference_is_up_to_date() -> None:
 
 
 def test_every_key_of_a_suite_has_a_meaning() -> None:
-    """A docstring has it as `key: its meaning.`, or `key, other key: ..`."""
+    """The meaning is the string below the key's field."""
     page = (REFERENCE / "suite.md").read_text()
     keys, metrics = page.split("## Metrics")
-    rows = re.findall(r"^\| `(\w+)` \| (.*?)<br>.* \|$", keys, re.MULTILINE)
+    rows = re.findall(r"^\| `(\w+)` \| (?:(.*?)<br>)?.* \|$", keys, re.MULTILINE)
     assert len(rows) > 80
     assert [key for key, meaning in rows if not meaning.strip()] == []
     assert "`test_accuracy`" in metrics
@@ -45,8 +47,15 @@ def test_components_commands_and_public_names_are_listed() -> None:
         assert all(f"### `{name}`" in components for name in own)
     assert "`--shard I/N`" in (REFERENCE / "commands.md").read_text()
     names = (REFERENCE / "api.md").read_text()
-    assert "### `tb.run_fleet`" in names
-    assert "### `tk.gossip_mix`" in names
+    for package in (teleport_bench, teleport_kernels):
+        assert all(f"::: {package.__name__}.{name}\n" in names for name in package.__all__)
+
+
+def test_sections_of_docstrings_are_rendered_and_not_copied() -> None:
+    components = (REFERENCE / "components.md").read_text()
+    assert "| `final` | The fraction of the step size that is left" in components
+    for page in (components, (REFERENCE / "suite.md").read_text()):
+        assert not re.search(r"^(Args|Returns|Raises|Attributes|Example):", page, re.MULTILINE)
 
 
 def test_links_between_files_are_valid() -> None:

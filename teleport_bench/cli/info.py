@@ -6,6 +6,7 @@ import argparse
 import contextlib
 import functools
 import importlib
+import inspect
 import json
 import os
 import re
@@ -22,6 +23,7 @@ from typing import Any
 
 from teleport_bench.cli import OK, SOME_FAILED, warn
 from teleport_bench.core import registry
+from teleport_bench.core.docstrings import Docstring, describe_arguments
 from teleport_bench.core.errors import UserError, nearest
 from teleport_bench.core.shell import install_extra
 from teleport_bench.suite.suite import built_in
@@ -42,12 +44,15 @@ def first_steps(_: argparse.Namespace) -> int:
 
 
 def components(options: argparse.Namespace) -> int:
-    """Print a line for each built-in suite. With words or a plugin, print the suites and components
-    that match all words instead, with their options."""
+    """Print the built-in suites, or the suites and components that match all given words.
+
+    A component whose name is one of the words is described in full, with each of its options.
+    """
     if not options.words and not options.plugins:
         return _print_suites()
     words = [word.lower() for word in options.words]
-    listed = {"suites": _suites()} | {kind.kind: _components(kind) for kind in registry.KINDS}
+    listed = {"suites": _suites()}
+    listed |= {kind.kind: _components(kind, in_full=words) for kind in registry.KINDS}
     shown = 0
     for kind, entries in listed.items():
         found = [e for e in entries if all(w in f"{kind} {e[0]} {e[1]}".lower() for w in words)]
@@ -102,27 +107,58 @@ def _suites() -> list[list[str]]:
     return found
 
 
-def _components(kind: registry.Registry[Any]) -> list[list[str]]:
-    """Return the name of each component, its summary, and its options if it has some."""
-    found = []
+def _components(kind: registry.Registry[Any], in_full: Sequence[str]) -> list[list[str]]:
+    """Return each component's name, summary and options; with details if it is in `in_full`."""
+    descriptions = []
     for entry in kind:
+        if entry.name.lower() in in_full:
+            descriptions.append([entry.name, entry.summary, *_details(entry)])
+            continue
         options = (
             f"{name}: " + ("required" if field.is_required() else repr(field.default))
             for name, field in entry.options.model_fields.items()
         )
-        found.append([entry.name, entry.summary, *filter(None, [", ".join(options)])])
-    return found
+        descriptions.append([entry.name, entry.summary, *filter(None, [", ".join(options)])])
+    return descriptions
+
+
+def _details(entry: registry.Entry[Any]) -> list[str]:
+    """Return the paragraphs that follow a component's summary, and one for each of its options."""
+    text = inspect.getdoc(entry.component) or ""
+    docstring = Docstring.parse(text)
+    # the rest of the first paragraph, if a user's summary takes several lines
+    paragraphs = [docstring.summary.removeprefix(entry.summary).strip()]
+    for paragraph in filter(None, docstring.details.split("\n\n")):
+        paragraphs.append("")
+        # indented lines are equations, and stay as they are; so do the items of a list
+        for part in re.split(r"(^  .*$)|\n(?=- )", paragraph, flags=re.MULTILINE):
+            if part and part.strip():
+                paragraphs.append(part if part.startswith("  ") else " ".join(part.split()))
+    for heading, note in docstring.notes.items():
+        paragraphs += ["", f"{heading}: {' '.join(note.split())}"]
+    if entry.options.model_fields:
+        paragraphs.append("")
+    descriptions = describe_arguments(entry.component)
+    for name, field in entry.options.model_fields.items():
+        default = "required" if field.is_required() else f"default {field.default!r}"
+        paragraphs.append(f"{name} ({default}): {descriptions.get(name, '')}".removesuffix(": "))
+    return paragraphs if paragraphs[0] else paragraphs[1:]
 
 
 def _print_entry(name: str, texts: Sequence[str]) -> None:
     """Print a name, and next to it texts in lines that fit the terminal."""
     room = max(shutil.get_terminal_size().columns - 26, 30)
-    lines = [line for t in texts for line in textwrap.wrap(t, room, break_on_hyphens=False)]
+    lines = []
+    for text in texts:
+        if not text or text.startswith("  "):  # an empty line, or an equation
+            lines.append(text)
+        else:
+            lines += textwrap.wrap(text, room, break_on_hyphens=False)
     if len(name) > 22:
         print(f"  {name}")
         name = ""
     for line in lines:
-        print(f"  {name:<24}{line}")
+        print(f"  {name:<24}{line}".rstrip())
         name = ""
 
 

@@ -1,7 +1,9 @@
-"""Named components that suites choose from: algorithms, topologies, problems, models, data. Their
-keyword-only parameters are their options, whose annotations define the valid values. So one
-signature serves the Python API, the suite files and the record, which also has the versions of
-components from outside the package."""
+"""Registries of the named components that suites choose from: algorithms, topologies and so on.
+
+A component is a function or class. Its keyword-only parameters are its options, and their type
+annotations define the valid values. One signature thus serves Python calls, suite files and
+records.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Generic, NoReturn, ParamSpec, TypeVar, get_type_hints
 
-from pydantic import PlainValidator, create_model
+from pydantic import ConfigDict, PlainValidator, create_model
 
 from teleport_bench.core import objects, plugins
 from teleport_bench.core.errors import FULL, ComponentError, UserError, nearest, type_in_words
@@ -36,8 +38,11 @@ _as_json = json.JSONEncoder(sort_keys=True).encode
 
 
 class Choice(dict[str, Any]):
-    """A chosen component: its name under "name", and the value of each of its options. It cannot be
-    changed, so that caches take it as a key. Raises an error if JSON cannot represent an option."""
+    """An immutable, hashable dict that selects a component: its "name" and all of its options.
+
+    Raises:
+        TypeError: If an option cannot be written as JSON.
+    """
 
     __slots__ = ("_hash",)
 
@@ -63,11 +68,14 @@ class Choice(dict[str, Any]):
 
 @dataclass(frozen=True)
 class Entry(Generic[C]):
-    """One registered component."""
+    """A registered component."""
 
     name: str
+    """The name by which suites and specs choose it."""
     component: C
+    """The registered function or class."""
     options: type[StrictModel]
+    """A pydantic model of its keyword-only parameters, which validates the options."""
 
     @property
     def summary(self) -> str:
@@ -79,17 +87,52 @@ _IMPORTING = threading.RLock()
 
 
 class Registry(Generic[C]):
-    """The components of one kind. Its modules and installed plugins are imported on first use."""
+    """The components of one kind, such as `tb.ALGORITHMS` or `tb.TOPOLOGIES`.
+
+    Built-in components and installed plugins are imported at the first look-up.
+
+    Args:
+        kind: What one component is called in messages, such as "algorithm".
+        package: The module or package that registers the built-in components.
+        gives: The name of a class in `package` of which every built component must be an instance;
+            None for no check.
+
+    Example:
+        >>> "ring" in tb.TOPOLOGIES
+        True
+        >>> tb.SCHEDULES["cosine"].name
+        'cosine'
+    """
 
     def __init__(self, kind: str, package: str, gives: str | None = None) -> None:
         self.kind = kind
         self._package: str | None = package
-        self._gives = (package, gives) if gives else None
+        self._expected_class = (package, gives) if gives else None
         self._entries: dict[str, Entry[C]] = {}
 
     def register(self, name: str) -> Callable[[C], C]:
-        """Register a function or class under a name, as a decorator. A later component with the
-        same module and qualified name replaces it, so that a notebook's cell can be run again."""
+        """Return a decorator that registers a function or class as a component.
+
+        Registering a component with the same module and qualified name again replaces it, so that a
+        notebook cell can be run twice.
+
+        Args:
+            name: The name for suites and specs, of 1 to 64 characters.
+
+        Returns:
+            The decorator, which returns the component unchanged.
+
+        Raises:
+            UserError: If the name is invalid or taken, if the class has abstract methods, or if an
+                option has no type annotation.
+
+        Example:
+            >>> @tb.SCHEDULES.register("exponential")
+            ... def exponential(rounds: int, *, rate: float = 0.99):
+            ...     return lambda t: rate**t
+            >>> tb.SCHEDULES.resolve("exponential")
+            {'name': 'exponential', 'rate': 0.99}
+        """
 
         def decorate(component: C) -> C:
             text = name if isinstance(name, str) else ""
@@ -97,23 +140,28 @@ class Registry(Generic[C]):
                 raise UserError(
                     f"the name of a {self.kind} must have 1 to 64 characters, got {name!r:.80}"
                 )
-            first = self._entries[name].component if name in self._entries else None
-            if first and _home(first) != _home(component):
+            previous = self._entries[name].component if name in self._entries else None
+            if previous and _qualified_name(previous) != _qualified_name(component):
                 raise UserError(
-                    f"{self.kind} '{name}' is registered twice, first by {first.__module__}: "
+                    f"{self.kind} '{name}' is registered twice, first by {previous.__module__}: "
                     "choose another name"
                 )
             if missing := getattr(component, "__abstractmethods__", ()):
                 raise UserError(f"{self.kind} '{name}' lacks {', '.join(sorted(missing))}")
-            self._entries[name] = Entry(name, component, _options_of(component))
-            if first:
+            self._entries[name] = Entry(name, component, _options_model(component))
+            if previous:
                 forget()
             return component
 
         return decorate
 
     def names(self) -> list[str]:
-        """Return all registered names, sorted, except the name for Python objects."""
+        """Return the sorted names of all components that a suite can choose.
+
+        Example:
+            >>> "dsgd" in tb.ALGORITHMS.names()
+            True
+        """
         self._discover()
         return sorted(self._entries.keys() - {objects.NAME})
 
@@ -135,78 +183,124 @@ class Registry(Generic[C]):
         return self._entries[name]
 
     def resolve(self, choice: str | Mapping[str, Any]) -> Choice:
-        """Check a name, or a table with a name and options, and fill in omitted options."""
+        """Validate the choice of a component, and fill in the defaults of its options.
+
+        Args:
+            choice: A name, or a dict with the key "name" and options.
+
+        Returns:
+            An immutable dict with the name and all options.
+
+        Raises:
+            UserError: If the name is unknown, or if an option is unknown or invalid.
+
+        Example:
+            >>> tb.SCHEDULES.resolve({"name": "cosine", "warmup": 5})
+            {'name': 'cosine', 'warmup': 5, 'final': 0.0}
+        """
         if isinstance(choice, str):
             choice = {"name": choice}
         if not isinstance(choice, dict) or not isinstance(choice.get("name"), str):
-            one = f"{'an' if self.kind[0] in 'aeiou' else 'a'} {self.kind} name"
-            raise UserError(f"expected {one}, or a table with a name, got {choice!r}")
+            article = "an" if self.kind[0] in "aeiou" else "a"
+            raise UserError(
+                f"expected {article} {self.kind} name, or a table with a name, got {choice!r}"
+            )
         options = {key: value for key, value in choice.items() if key != "name"}
         entry = self[choice["name"]]
         valid = entry.options.model_validate(options)
-        nested = {key: value for key, value in valid if isinstance(value, Choice)}
+        subcomponents = {key: value for key, value in valid if isinstance(value, Choice)}
         left_out = {
             key
             for key, field in entry.options.model_fields.items()
             if ADDED in field.metadata and getattr(valid, key) == field.default
         }
         try:
-            return Choice({"name": entry.name, **valid.model_dump(exclude=left_out), **nested})
+            return Choice(
+                {"name": entry.name, **valid.model_dump(exclude=left_out), **subcomponents}
+            )
         except (TypeError, ValueError) as error:
             raise ComponentError(
-                f"{self.kind} '{entry.name}' has an option that is not a text, number, truth "
-                f"value, or a list or table of them ({error}): change its type and default"
+                f"{self.kind} '{entry.name}' has an option that is not a string, number, "
+                f"boolean, or a list or dict of them ({error}): change its type and default"
             ) from error
 
     def briefly(self, choice: Choice) -> str | dict[str, Any]:
-        """Return the shortest form of a choice that `resolve` accepts, such as only its name."""
+        """Shorten a choice by removing the options that have their default values.
+
+        Args:
+            choice: A result of `resolve`.
+
+        Returns:
+            The name alone, or a dict with the name and the remaining options.
+
+        Example:
+            >>> tb.SCHEDULES.briefly(tb.SCHEDULES.resolve("cosine"))
+            'cosine'
+        """
         options = self[choice["name"]].options
-        needed = {k: choice[k] for k, f in options.model_fields.items() if f.is_required()}
-        usual = options.model_validate(needed).model_dump()
-        chosen = {k: v for k, v in choice.items() if k in needed or usual.get(k) != v}
+        required = {k: choice[k] for k, f in options.model_fields.items() if f.is_required()}
+        defaults = options.model_validate(required).model_dump()
+        chosen = {k: v for k, v in choice.items() if k in required or defaults.get(k) != v}
         return {"name": choice["name"], **chosen} if chosen.keys() - {"name"} else choice["name"]
 
     def build(self, choice: Mapping[str, Any], *args: Any) -> Any:
-        """Call the chosen component with args and its options; the choice must be resolved. Raises
-        ComponentError if one from outside the package fails or returns a value of the wrong
-        type."""
-        # a copy: a component may change its lists and tables, and the choice belongs to a run
+        """Call a component with the chosen options.
+
+        Args:
+            choice: A result of `resolve`.
+            *args: The positional arguments that components of this kind take, such as the number of
+                rounds for a schedule.
+
+        Returns:
+            What the component returns.
+
+        Raises:
+            UserError: If the component refuses its arguments.
+            ComponentError: If a user's component raises another exception, or if the result has the
+                wrong type.
+
+        Example:
+            >>> factor = tb.SCHEDULES.build(tb.SCHEDULES.resolve("cosine"), 100)
+            >>> round(factor(50), 3)
+            0.5
+        """
+        # copied, since a component may modify its lists and dicts, which belong to a run's spec
         options = {key: copy.deepcopy(value) for key, value in choice.items() if key != "name"}
         component = self[choice["name"]].component
-        own = of_this_package(component) and choice["name"] != objects.NAME
-        what = f"{self.kind} '{choice['name']}'"
+        is_built_in = of_this_package(component) and choice["name"] != objects.NAME
+        subject = f"{self.kind} '{choice['name']}'"
         try:
             built = component(*args, **options)
         except UserError:
             raise
         except ValueError as error:
-            if own:
+            if is_built_in:
                 raise
-            raise UserError(f"{what}: {error}") from error
+            raise UserError(f"{subject}: {error}") from error
         except Exception as error:
-            if own or (isinstance(error, OSError) and error.errno in FULL):
+            if is_built_in or (isinstance(error, OSError) and error.errno in FULL):
                 raise
             *_, frame = traceback.extract_tb(error.__traceback__)
-            inside = frame.filename != __file__  # otherwise the call itself fails
-            place = f"{Path(frame.filename).name}, line {frame.lineno}: " if inside else ""
-            raise ComponentError(f"{what}: {place}{type(error).__name__}: {error}") from error
-        if self._gives:
-            package, name = self._gives
+            in_component = frame.filename != __file__  # otherwise the call itself fails
+            place = f"{Path(frame.filename).name}, line {frame.lineno}: " if in_component else ""
+            raise ComponentError(f"{subject}: {place}{type(error).__name__}: {error}") from error
+        if self._expected_class:
+            package, name = self._expected_class
             expected = getattr(importlib.import_module(package), name)
             if not isinstance(built, expected):
-                raise ComponentError(f"{what} returns {type_in_words(built)}, expected a {name}")
+                raise ComponentError(f"{subject} returns {type_in_words(built)}, expected a {name}")
         return built
 
     def field(self) -> Any:
-        """Return the type of a pydantic field that holds a choice from this registry."""
+        """Return the annotation for a pydantic field that holds a choice from this registry."""
         return Annotated[Choice, PlainValidator(self.resolve)]
 
     def entries(self) -> dict[str, Entry[C]]:
-        """Return the registered components by name."""
+        """Return a snapshot of the entries by name, which `restore` accepts."""
         return dict(self._entries)
 
     def restore(self, entries: dict[str, Entry[C]]) -> None:
-        """Drop all components that were registered after this result of `entries`."""
+        """Go back to a snapshot from `entries`, dropping the components registered since."""
         self._entries = dict(entries)
 
     def _discover(self) -> None:
@@ -214,22 +308,29 @@ class Registry(Generic[C]):
         plugins.load_installed(registering)
 
     def import_own(self) -> None:
-        """Import the modules of this package that register components of this kind."""
+        """Import the modules that register the built-in components of this kind."""
         with _IMPORTING:  # otherwise another thread would find only some components
             if self._package:
-                package, self._package = importlib.import_module(self._package), None
+                package = importlib.import_module(self._package)
+                self._package = None  # before the imports below, which may look up components
                 for module in pkgutil.iter_modules(getattr(package, "__path__", [])):
                     importlib.import_module(f"{package.__name__}.{module.name}")
 
 
-def _home(component: Callable[..., Any]) -> tuple[str, str]:
-    """Return the module of a component and its name there."""
+def _qualified_name(component: Callable[..., Any]) -> tuple[str, str]:
+    """Return the module of a component and its qualified name there."""
     return component.__module__, getattr(component, "__qualname__", "")
 
 
 def remember(maxsize: int) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Cache a function of components, like `functools.lru_cache`. Replacing a component clears the
-    cache. Equal choices that refer to two Python objects have separate results."""
+    """Return a decorator like `functools.lru_cache`, for functions that build components.
+
+    The cache is cleared when a component is replaced. Equal choices that refer to different Python
+    objects, such as two copies of a model, are cached separately.
+
+    Args:
+        maxsize: The number of results to keep.
+    """
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
         cached = functools.lru_cache(maxsize)(
@@ -240,7 +341,7 @@ def remember(maxsize: int) -> Callable[[Callable[P, R]], Callable[P, R]]:
         def remembering(*args: P.args, **options: P.kwargs) -> R:
             return cached(objects.objects_of(*args), *args, **options)  # type: ignore[arg-type]
 
-        _FORGET.append(cached.cache_clear)
+        _CACHE_CLEARERS.append(cached.cache_clear)
         remembering.cache_clear = cached.cache_clear  # type: ignore[attr-defined]
         return remembering
 
@@ -249,53 +350,76 @@ def remember(maxsize: int) -> Callable[[Callable[P, R]], Callable[P, R]]:
 
 def forget() -> None:
     """Clear all caches of `remember`."""
-    for clear in _FORGET:
+    for clear in _CACHE_CLEARERS:
         clear()
 
 
-_FORGET: list[Callable[[], None]] = []
+_CACHE_CLEARERS: list[Callable[[], None]] = []
 
 
-def _options_of(component: Callable[..., Any]) -> type[StrictModel]:
+def _options_model(component: Callable[..., Any]) -> type[StrictModel]:
+    """Create the pydantic model that validates the keyword-only parameters of a component."""
     signature = inspect.signature(component)
     function = component.__init__ if inspect.isclass(component) else component
     hints = get_type_hints(function, include_extras=True)
-    options = [p for p in signature.parameters.values() if p.kind is p.KEYWORD_ONLY]
-    for p in options:
-        if p.name == "name":
+    options = [
+        option for option in signature.parameters.values() if option.kind is option.KEYWORD_ONLY
+    ]
+    for option in options:
+        if option.name == "name":
             raise UserError(
                 f"{component.__name__} has an option 'name', which is reserved for the "
                 "component's own name: rename the option"
             )
-        if p.name.startswith("_"):
-            raise UserError(f"option '{p.name}' of {component.__name__} begins with '_': remove it")
-        if p.name not in hints:
+        if option.name.startswith("_"):
             raise UserError(
-                f"option '{p.name}' of {component.__name__} has no type to check its values by: "
-                f"add one, as in `{p.name}: float`"
+                f"option '{option.name}' of {component.__name__} begins with '_': remove it"
+            )
+        if option.name not in hints:
+            raise UserError(
+                f"option '{option.name}' of {component.__name__} has no type to check its values "
+                f"by: add one, as in `{option.name}: float`"
             )
     fields: dict[str, Any] = {
-        p.name: (hints[p.name], ... if p.default is p.empty else p.default) for p in options
+        option.name: (hints[option.name], ... if option.default is option.empty else option.default)
+        for option in options
     }
-    return create_model(f"{component.__name__}Options", __base__=StrictModel, **fields)
+    return create_model(
+        f"{component.__name__}Options",
+        __base__=StrictModel,
+        __config__=ConfigDict(use_attribute_docstrings=False),  # the model has no source to read
+        **fields,
+    )
 
 
 ALGORITHMS: Registry[Any] = Registry("algorithm", "teleport_bench.algorithms", "Algorithm")
+"""The registry of algorithms. Each builds an `Algorithm`."""
 TOPOLOGIES: Registry[Any] = Registry("topology", "teleport_bench.topologies")
+"""The registry of communication graphs."""
 PROBLEMS: Registry[Any] = Registry("problem", "teleport_bench.problems", "Problem")
+"""The registry of optimisation problems. Each builds a `Problem`."""
 MODELS: Registry[Any] = Registry("model", "teleport_bench.models", "Model")
+"""The registry of models that problems can train."""
 DATA: Registry[Any] = Registry("data set", "teleport_bench.data")
+"""The registry of data sets."""
 LOSSES: Registry[Any] = Registry("loss", "teleport_bench.problems")
+"""The registry of loss functions."""
 PARTITIONS: Registry[Any] = Registry("partition", "teleport_bench.data")
+"""The registry of rules that divide the training samples among the nodes."""
 SCHEDULES: Registry[Any] = Registry("schedule", "teleport_bench.spec.schedules")
+"""The registry of step size schedules. Each returns a function from the round to a factor."""
 OPTIMIZERS: Registry[Any] = Registry("optimizer", "teleport_bench.optimizers", "Optimizer")
+"""The registry of local optimisers. Each builds an `Optimizer`."""
 COMPRESSORS: Registry[Any] = Registry("compressor", "teleport_bench.compressors", "Compressor")
+"""The registry of message compressors. Each builds a `Compressor`."""
 MIXINGS: Registry[Any] = Registry("mixing", "teleport_bench.mixing", "MixingRule")
+"""The registry of rules that aggregate the neighbours' messages. Each builds a `MixingRule`."""
 
 KINDS = (
     *(ALGORITHMS, TOPOLOGIES, PROBLEMS, MODELS, DATA, LOSSES),
     *(PARTITIONS, SCHEDULES, OPTIMIZERS, COMPRESSORS, MIXINGS),
 )
+"""All registries, in the order in which they are listed."""
 
 
 def load_plugin(path: str | Path) -> None:
@@ -329,8 +453,13 @@ def load_plugin(path: str | Path) -> None:
 
 @contextmanager
 def registering() -> Iterator[set[str]]:
-    """Collect the names that a plugin registers in this block, and drop them if it raises. The
-    package's own components are registered first, so that no plugin takes their names."""
+    """Track what a plugin registers in a `with` block, and undo it if the block raises.
+
+    The built-in components are registered first, so that a plugin cannot take their names.
+
+    Yields:
+        A set that holds the newly registered names once the block has ended.
+    """
     for kind in KINDS:
         kind.import_own()
     before = [(kind, kind.entries()) for kind in KINDS]
@@ -345,22 +474,36 @@ def registering() -> Iterator[set[str]]:
 
 
 def used_versions(settings: Any) -> dict[str, str]:
-    """Return the versions of the user's components in some settings, by plugin or component."""
-    texts = {value for _, value in nested(settings) if isinstance(value, str)}
-    found = sorted(_loaded().items())
-    return {name: p.version for name, p in found if p.version and texts & p.components}
+    """Return the version of each plugin whose components are named in some nested settings."""
+    strings = {value for _, value in nested(settings) if isinstance(value, str)}
+    loaded = sorted(_loaded_plugins().items())
+    return {
+        name: plugin.version
+        for name, plugin in loaded
+        if plugin.version and strings & plugin.components
+    }
 
 
 def outdated(recorded: Iterable[Mapping[str, str]]) -> list[str]:
-    """Return a sentence for each component that had another version in some of the records.
-    recorded: the versions of the components of each record."""
-    now = _loaded()
-    every = (item for each in recorded for item in each.items())
-    made = Counter(name for name, version in every if name in now and now[name].version != version)
-    return [f"another version of {name} made {n} of the runs" for name, n in made.items()]
+    """Describe the plugins whose version has changed since some runs were recorded.
+
+    Args:
+        recorded: For each record, the versions of its plugins by name.
+
+    Returns:
+        One sentence for each changed plugin, with the number of affected runs.
+    """
+    current = _loaded_plugins()
+    counts: Counter[str] = Counter()
+    for versions in recorded:
+        for name, version in versions.items():
+            if name in current and current[name].version != version:
+                counts[name] += 1
+    return [f"another version of {name} made {n} of the runs" for name, n in counts.items()]
 
 
-_digest = functools.cache(objects.digest_of)  # of components that scripts have registered
+_digest = functools.cache(objects.digest_of)
+"""The cached hash of a component that a script or notebook has registered."""
 
 
 def of_this_package(component: object) -> bool:
@@ -368,23 +511,24 @@ def of_this_package(component: object) -> bool:
     return str(getattr(component, "__module__", "")).startswith("teleport_bench.")
 
 
-def _loaded() -> dict[str, plugins.Plugin]:
-    """Return all plugins. A component that was registered by a script counts as a plugin; its
-    version is its digest, if it has one."""
-    found = dict(plugins.LOADED)
-    others = set[str]().union(*(plugin.components for plugin in plugins.LOADED.values()))
+def _loaded_plugins() -> dict[str, plugins.Plugin]:
+    """Return all plugins; a component registered by a script counts as one, versioned by hash."""
+    loaded = dict(plugins.LOADED)
+    from_plugins = set[str]().union(*(plugin.components for plugin in plugins.LOADED.values()))
     for kind in KINDS:
         for name, entry in kind.entries().items():
-            if not of_this_package(entry.component) and name not in others:
+            if not of_this_package(entry.component) and name not in from_plugins:
                 version = _digest(entry.component) or ""
-                found[f"{kind.kind} '{name}'"] = plugins.Plugin(version, frozenset([name]))
-    return found
+                loaded[f"{kind.kind} '{name}'"] = plugins.Plugin(version, frozenset([name]))
+    return loaded
 
 
 def refresh_versions() -> None:
-    """Hash the components of scripts again, since they or the values that they read may have
-    changed, and clear the caches that depend on them."""
-    before = _loaded()
+    """Hash the components of scripts again, and clear the caches if any has changed.
+
+    In a notebook, a component or a global variable that it reads may change between two runs.
+    """
+    before = _loaded_plugins()
     _digest.cache_clear()
-    if _loaded() != before:
+    if _loaded_plugins() != before:
         forget()

@@ -1,9 +1,9 @@
-"""Strict settings, which refuse unknown keys: the base of everything that users configure."""
+"""The pydantic base class of all settings that users write, and its error messages."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Self, get_args
 
 from pydantic import (
@@ -16,6 +16,7 @@ from pydantic import (
 )
 from pydantic_core import InitErrorDetails, PydanticCustomError
 
+from teleport_bench.core.docstrings import append_attributes
 from teleport_bench.core.errors import UserError, brief, nearest
 
 Loc = tuple[str | int, ...]  # the path of a setting: keys, and positions in lists
@@ -23,8 +24,15 @@ MAX_MISTAKES = 20  # upper limit on the mistakes that one error message lists
 
 
 def in_lines(error: ValidationError, line: Callable[[Loc, str], str]) -> str:
-    """Describe the mistakes that pydantic found, one per line. line: returns the line for the path
-    of a setting and a message."""
+    """Format the mistakes of a validation error, one per line.
+
+    Args:
+        error: The error that pydantic raised.
+        line: Formats one line, given the path of the setting and the message.
+
+    Returns:
+        The distinct lines of the first `MAX_MISTAKES` mistakes, and a count of the others.
+    """
     lines = []
     mistakes = error.errors(include_url=False)
     for mistake in mistakes[:MAX_MISTAKES]:
@@ -42,8 +50,10 @@ def in_lines(error: ValidationError, line: Callable[[Loc, str], str]) -> str:
 
 
 class SettingsError(UserError, ValidationError):
-    """Invalid settings, with a line for each mistake: `lr: input should be .., got -1`. Callers may
-    also expect it as pydantic's ValidationError."""
+    """Invalid settings, with one line per mistake, as in `lr: input should be ..., got -1`.
+
+    It can be caught as a `UserError` or as pydantic's `ValidationError`.
+    """
 
     def __str__(self) -> str:
         def line(loc: Loc, text: str) -> str:
@@ -57,49 +67,62 @@ class SettingsError(UserError, ValidationError):
 
     @classmethod
     def of(cls, error: ValidationError) -> Self:
-        """Convert an error of pydantic into this class."""
+        """Convert a pydantic validation error into a `SettingsError`."""
         mistakes = error.errors(include_url=False)
-        details = [_mistake(m["type"], m["msg"], m["loc"], m["input"]) for m in mistakes]
+        details = [_error_details(m["type"], m["msg"], m["loc"], m["input"]) for m in mistakes]
         return cls.from_exception_data(error.title, details)
 
 
 def error_at(*places: tuple[str, str]) -> ValidationError:
-    """Return a validation error with one (key, message) for each mistake."""
-    details = [_mistake("invalid", message, (key,)) for key, message in places]
+    """Create a validation error from (key, message) pairs, one for each mistake."""
+    details = [_error_details("invalid", message, (key,)) for key, message in places]
     return ValidationError.from_exception_data("input", details)
 
 
-def _mistake(kind: Any, message: str, loc: Loc, value: Any = None) -> InitErrorDetails:
+def _error_details(kind: Any, message: str, loc: Loc, value: Any = None) -> InitErrorDetails:
     error = PydanticCustomError(kind, "{message}", {"message": message})
     return InitErrorDetails(type=error, loc=loc, input=value)
 
 
 ROUNDS = "rounds"
-"""Marks a setting or an option as a number of rounds, as in `Annotated[int, ROUNDS]`: a run of
-equal epochs takes n/(k H) times as many (`suite.SuiteSpec.equal`)."""
+"""Marks a setting or option that counts rounds, as in `Annotated[int, ROUNDS]`.
+
+A suite with `equal = "epochs"` lengthens some runs, and scales all marked values with them."""
 
 ADDED = "added"
-"""Marks an option that a component got after runs were stored, as in `Annotated[int, ADDED]`: its
-default is left out of a choice, so that the ids of earlier runs stay the same."""
+"""Marks an option that was added to a component later, as in `Annotated[int, ADDED]`.
+
+While it has its default value, it is left out of the run's id, so that stored runs keep their ids.
+"""
 
 MAX_UNKNOWN = 20  # limit on the unknown keys of one table that an error names
 
 
 class StrictModel(BaseModel):
-    """A frozen model that refuses unknown keys, infinite numbers, and texts and truth values where
-    a number is expected, which pydantic would convert. Scalars of NumPy, torch and similar
-    libraries become Python values."""
+    """A frozen pydantic model that refuses input which is probably a mistake.
+
+    It refuses unknown keys, infinities and NaN, and the conversions between strings, booleans and
+    numbers that pydantic would otherwise make. Scalars and arrays of NumPy and torch are converted
+    to Python values.
+
+    The string below a field is its description, which `help` and the reference of suite keys show.
+    """
 
     model_config = ConfigDict(
-        extra="forbid", frozen=True, allow_inf_nan=False, validate_default=True
+        extra="forbid",
+        frozen=True,
+        allow_inf_nan=False,
+        validate_default=True,
+        use_attribute_docstrings=True,
     )
 
-    earlier_names: ClassVar[Mapping[str, str]] = {}  # earlier names of fields, which still work
+    earlier_names: ClassVar[Mapping[str, str]] = {}
+    """Former names of fields, which are still accepted, each with the present name."""
 
     if not TYPE_CHECKING:  # for type checkers, the fields are the arguments
 
         def __init__(self, /, **settings: Any) -> None:
-            """Take settings by name. Raises SettingsError."""
+            """Validate settings that are given by name, and raise `SettingsError` if invalid."""
             try:
                 super().__init__(**settings)
             except ValidationError as error:
@@ -109,16 +132,23 @@ class StrictModel(BaseModel):
 
         @classmethod
         def __pydantic_on_complete__(cls) -> None:
-            """Let `help` show names and defaults, since the types for validation are long."""
+            """Make `help` readable: list the fields, and hide their long validation types."""
             super().__pydantic_on_complete__()
             settings = inspect.signature(cls).parameters.values()
             cls.__signature__ = inspect.Signature(
                 [setting.replace(annotation=inspect.Parameter.empty) for setting in settings]
             )
+            if cls.__doc__:
+                descriptions = {
+                    name: field.description
+                    for name, field in cls.model_fields.items()
+                    if field.description
+                }
+                cls.__doc__ = append_attributes(cls.__doc__, descriptions)
 
         @classmethod
         def model_validate(cls, *args: Any, **options: Any) -> Self:
-            """Validate a table of settings, as pydantic does. Raises SettingsError."""
+            """Validate a dict of settings, and raise `SettingsError` if it is invalid."""
             try:
                 return super().model_validate(*args, **options)
             except ValidationError as error:
@@ -127,50 +157,67 @@ class StrictModel(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _refuse_unknown_keys(cls, data: Any) -> Any:
-        if isinstance(data, dict):
-            known, earlier = cls.model_fields, cls.earlier_names
-            unknown = [key for key in data if key not in known and key not in earlier]
-            if unknown:
-                raise error_at(
-                    *(
-                        (key, f"unknown key '{key}'{cls._instead(key, data)}")
-                        for key in unknown[:MAX_UNKNOWN]
-                    )
-                )
-            for then, now in earlier.items():
-                if then in data and now in data:
-                    message = f"{then} and {now} are two names of one setting: remove one of them"
-                    raise error_at((then, message))
+        if not isinstance(data, dict):
+            return data
+        fields = cls.model_fields
+        unknown = [key for key in data if key not in fields and key not in cls.earlier_names]
+        if unknown:
+            mistakes = [
+                (key, f"unknown key '{key}'{cls._suggest_key(key, data)}")
+                for key in unknown[:MAX_UNKNOWN]
+            ]
+            raise error_at(*mistakes)
+        for old, new in cls.earlier_names.items():
+            if old in data and new in data:
+                message = f"{old} and {new} are two names of one setting: remove one of them"
+                raise error_at((old, message))
         return data
 
     @classmethod
-    def _instead(cls, key: str, data: Mapping[str, Any]) -> str:  # noqa: ARG003 - of subclasses
-        """Return the end of an error message, which suggests another key for an unknown one."""
+    def _suggest_key(cls, key: str, data: Mapping[str, Any]) -> str:  # noqa: ARG003
+        """Write the end of the error message for an unknown key; subclasses may use `data`."""
         return nearest(key, {*cls.model_fields, *cls.earlier_names})
 
     @field_validator("*", mode="wrap")
     @classmethod
-    def _refuse_another_kind(cls, value: Any, validate: ValidatorFunctionWrapHandler) -> Any:
+    def _refuse_conversions(cls, value: Any, validate: ValidatorFunctionWrapHandler) -> Any:
+        """Validate a field, and refuse it if pydantic changed its kind, as from "1" to 1."""
         if type(value) not in PLAIN:
             value = python_values(value)
         valid = validate(value)
-        both = isinstance(value, list) and isinstance(valid, list | tuple)
-        pairs = zip(value, valid, strict=False) if both else ((value, valid),)
+        pairs: Iterable[tuple[Any, Any]] = ((value, valid),)
+        if isinstance(value, list) and isinstance(valid, list | tuple):
+            pairs = zip(value, valid, strict=False)
         for original, converted in pairs:
-            if type(original) is not type(converted):
-                was, became = _kind(original), _kind(converted)
-                if was and became and was != became:
-                    raise UserError(f"expected {became}, got {original!r}")
+            if type(original) is type(converted):
+                continue
+            actual = _scalar_kind(original)
+            expected = _scalar_kind(converted)
+            if actual and expected and actual != expected:
+                raise UserError(f"expected {expected}, got {original!r}")
         return valid
 
 
-PLAIN = {str, int, float, bool, type(None)}  # most values, of which a suite may have millions
-MAX_NESTED = 21  # depth of tables and lists; no suite needs as much
+PLAIN = {str, int, float, bool, type(None)}
+"""Types that need no conversion. They are checked first, since a suite may have millions of values.
+"""
+MAX_NESTED = 21
+"""The deepest nesting of dicts and lists that is converted; no valid suite is this deep."""
 
 
 def python_values(value: Any, depth: int = 0) -> Any:
-    """Return scalars and arrays of NumPy, torch and similar libraries as Python values, also inside
-    of tables and lists. Return anything else unchanged."""
+    """Convert scalars and arrays of NumPy or torch to Python numbers and lists, recursively.
+
+    Args:
+        value: Any value. Dicts, lists and tuples are searched; other objects are left as they are.
+        depth: How deeply `value` is nested, for the recursion.
+
+    Returns:
+        The converted value.
+
+    Raises:
+        UserError: If a tensor has no data, as on the meta device.
+    """
     if type(value) in PLAIN or depth > MAX_NESTED:
         return value
     if isinstance(value, Mapping):
@@ -182,24 +229,26 @@ def python_values(value: Any, depth: int = 0) -> Any:
     if not hasattr(value, "tolist"):
         return value
     try:
-        found = value.tolist()
-    except (RuntimeError, TypeError, ValueError) as error:  # on the meta device, ..
+        converted = value.tolist()
+    except (RuntimeError, TypeError, ValueError) as error:
         raise UserError(f"expected a value, but {value!r:.100} has none ({error})") from None
-    return float(found) if type(found) is type(value) else found  # a long double does not change
+    if type(converted) is type(value):  # `tolist` returns a NumPy long double unchanged
+        return float(converted)
+    return converted
 
 
 def nested(value: Any) -> Iterator[tuple[Loc, Any]]:
-    """Yield a value, and everything inside of its tables and lists, each with its path."""
-    todo: list[tuple[Loc, Any]] = [((), value)]
-    while todo:  # no recursion: it would overflow on very deep tables, which are refused later
-        place, value = todo.pop()
-        yield place, value
+    """Yield (path, value) for a value and for everything in its nested dicts, lists and tuples."""
+    stack: list[tuple[Loc, Any]] = [((), value)]
+    while stack:  # a stack, since recursion would overflow on very deeply nested input
+        path, value = stack.pop()
+        yield path, value
         if isinstance(value, Mapping | list | tuple):
-            inside = value.items() if isinstance(value, Mapping) else enumerate(value)
-            todo += [((*place, key), inner) for key, inner in inside]
+            children = value.items() if isinstance(value, Mapping) else enumerate(value)
+            stack += [((*path, key), child) for key, child in children]
 
 
-def _kind(value: Any) -> str | None:
+def _scalar_kind(value: Any) -> str | None:
     """Return the kind of a scalar in words, or None for anything else."""
     if isinstance(value, bool):
         return "true or false"
@@ -211,12 +260,12 @@ def _kind(value: Any) -> str | None:
 def counts_rounds(model: type[BaseModel]) -> list[str]:
     """List the fields of a model that are marked with ROUNDS, or are lists of such values."""
 
-    def marked(annotation: Any) -> bool:
-        of = get_args(annotation)
-        return ROUNDS in getattr(annotation, "__metadata__", ()) or any(map(marked, of))
+    def is_marked(annotation: Any) -> bool:
+        arguments = get_args(annotation)
+        return ROUNDS in getattr(annotation, "__metadata__", ()) or any(map(is_marked, arguments))
 
     return [
         name
         for name, field in model.model_fields.items()
-        if ROUNDS in field.metadata or marked(field.annotation)
+        if ROUNDS in field.metadata or is_marked(field.annotation)
     ]

@@ -1,4 +1,4 @@
-"""RunSpec, the settings of a run, and Run, which is ready to execute."""
+"""One run: its settings (`RunSpec`), and the components built from them (`Run`)."""
 
 from teleport_bench.core.moved import earlier
 from teleport_bench.spec.run import Run, RunSpec

@@ -1,4 +1,4 @@
-"""Checks of the settings of a run: which settings can be combined."""
+"""Checks that the settings of a run can be combined with each other and with its algorithm."""
 
 from __future__ import annotations
 
@@ -32,13 +32,14 @@ WITHOUT_GOSSIP = {
     "periodic": "it averages by an all-reduce in some rounds",
     "server": "it averages at a server, not by gossip",
 }
-"""Why messages cannot be changed, by `Algorithm.communication`."""
+"""For each `Algorithm.communication` other than gossip, why it cannot have corrupted messages."""
 
 PERMISSIVE = {"lossy": True, "at_nodes": True, "fixed": False, "balanced": False}
 """The attributes of `Algorithm` whose defaults allow a condition, with these defaults."""
 
 
 def _check_nodes(spec: Settings, method: Algorithm) -> Mistakes:
+    """Check the number of active nodes, and the run's share of a common draw."""
     name = spec.algorithm["name"]
     if spec.active is None:
         yield "active", f"{name} needs a number of active nodes: set it to 1..n"
@@ -52,17 +53,22 @@ def _check_nodes(spec: Settings, method: Algorithm) -> Mistakes:
     if method.activation == "all":
         message = f"{name} does not draw active nodes here, so share has no effect: remove it"
         yield "share", message
-    first, among = spec.share.first, spec.share.among
+    first = spec.share.first
+    among = spec.share.among
     if not first + spec.n_active <= among <= spec.nodes:
         got = f"{first} + {spec.active}, {among} and {spec.nodes}"
         yield "share", f"expected first + active <= among <= nodes, got {got}"
 
 
 def _check_steps(spec: Settings, method: Algorithm) -> Mistakes:
-    name, optimizer = spec.algorithm["name"], spec.optimizer["name"]
+    """Check that the algorithm supports the optimiser and the momentum."""
+    name = spec.algorithm["name"]
+    optimizer = spec.optimizer["name"]
     if optimizer != "sgd" and not method.optimizers:
         yield "optimizer", f"{name} only works with SGD, got '{optimizer}': remove it"
-    for key in (key for key in ("momentum", "nesterov") if getattr(spec, key)):
+    for key in ("momentum", "nesterov"):
+        if not getattr(spec, key):
+            continue
         if optimizer != "sgd":
             yield key, f"only has an effect with SGD, got optimizer = '{optimizer}': remove it"
         if not getattr(method, key):
@@ -76,7 +82,8 @@ def _check_steps(spec: Settings, method: Algorithm) -> Mistakes:
 
 def _check_faults(spec: Settings, method: Algorithm) -> Mistakes:
     """Refuse faults that the algorithm does not support."""
-    name, key = spec.algorithm["name"], "loss" if spec.message_loss else "bursts"
+    name = spec.algorithm["name"]
+    key = "loss" if spec.message_loss else "bursts"
     gossips = method.communication == "gossip"
     if spec.losing and not gossips:
         message = f"{name} does not gossip in every round, so {key} would have no effect"
@@ -109,21 +116,23 @@ def _changes_of_messages(spec: Settings) -> list[str]:
 
 
 def _check_evaluations(spec: Settings, _: Algorithm) -> Mistakes:
+    """Check the number of evaluations, and that the problem has the requested metrics."""
     stop_every = spec.stop and spec.stop.every
-    for key, every in (("eval_every", spec.eval_every), ("stop", stop_every)):
-        if every and spec.rounds // every > MAX_EVALUATIONS:
+    for key, interval in (("eval_every", spec.eval_every), ("stop", stop_every)):
+        if interval and spec.rounds // interval > MAX_EVALUATIONS:
             least = -(-spec.rounds // MAX_EVALUATIONS)
-            often = f"every {every} of {spec.rounds} rounds is over {MAX_EVALUATIONS:,} times"
+            often = f"every {interval} of {spec.rounds} rounds is over {MAX_EVALUATIONS:,} times"
             yield key, f"{often}: set {least} or more"
     if not (spec.stop or spec.metrics):
         return
     problem = build_problem(spec.problem)
-    known = (*usual_metrics(problem), *problem.on_request, "consensus")
-    if spec.stop and spec.stop.metric not in known:
-        yield "stop", f"unknown metric '{spec.stop.metric}'{nearest(spec.stop.metric, known)}"
-    for name in (name for name in spec.metrics if name not in problem.on_request):
-        guess = nearest(name, problem.on_request)
-        yield "metrics", f"'{name}' is not a metric that can be requested{guess}"
+    available = (*usual_metrics(problem), *problem.on_request, "consensus")
+    if spec.stop and spec.stop.metric not in available:
+        yield "stop", f"unknown metric '{spec.stop.metric}'{nearest(spec.stop.metric, available)}"
+    for name in spec.metrics:
+        if name not in problem.on_request:
+            guess = nearest(name, problem.on_request)
+            yield "metrics", f"'{name}' is not a metric that can be requested{guess}"
 
 
 def _check_components(spec: Settings, method: Algorithm) -> Mistakes:
@@ -142,33 +151,39 @@ def _check_components(spec: Settings, method: Algorithm) -> Mistakes:
 
 
 def _check_draws(spec: Settings, method: Algorithm) -> Mistakes:
-    """Refuse conditions that need too much memory, and rules that need denser graphs."""
-    most = f"expected at most {MAX_DRAWN:,}"
-    for key, spells, count, what in (
+    """Refuse faults whose random draws would need too much memory."""
+    limit = f"expected at most {MAX_DRAWN:,}"
+    for key, outages, count, unit in (
         ("away", spec.away, spec.nodes, "nodes"),
         ("bursts", spec.bursts, spec.nodes**2, "links"),
     ):
-        if spells and spells.period * count > MAX_DRAWN:
+        if outages and outages.period * count > MAX_DRAWN:
             yield (
                 key,
-                f"{count:,} {what} need {spells.period:,} rounds of random numbers, {most} "
+                f"{count:,} {unit} need {outages.period:,} rounds of random numbers, {limit} "
                 "together: use fewer nodes, or set shorter spells",
             )
-    rows_away = spec.away and method.activation == "all"
-    drawn = BLOCK * graphs_of(spec, method).most if spec.losing or rows_away else 0
+    nodes_drop_out = spec.away and method.activation == "all"
+    drawn = BLOCK * graphs_of(spec, method).most if spec.losing or nodes_drop_out else 0
     if drawn > MAX_DRAWN:
         yield (
-            "away" if rows_away else "loss",
-            f"these conditions need {drawn:.2g} weights in {BLOCK} rounds, {most}: use fewer "
+            "away" if nodes_drop_out else "loss",
+            f"these conditions need {drawn:.2g} weights in {BLOCK} rounds, {limit}: use fewer "
             "nodes or a sparser graph",
         )
-    if spec.mixing["name"] == "average":  # most runs need no graphs here
+
+
+def _check_mixing(spec: Settings, method: Algorithm) -> Mistakes:
+    """Check that every node receives as many models as the aggregation rule needs."""
+    if spec.mixing["name"] == "average":  # works on any graph
         return
-    graphs, least = graphs_of(spec, method), MIXINGS.build(spec.mixing).least
+    graphs = graphs_of(spec, method)
+    least = MIXINGS.build(spec.mixing).least
     if isinstance(graphs, RandomTopology) or spec.n_active == 1:
         return
     degrees = functools.reduce(np.maximum, (W.degrees.numpy() for W in graphs.mixings))
-    if (fewest := int(degrees.min())) < least:
+    fewest = int(degrees.min())
+    if fewest < least:
         yield (
             "mixing",
             f"{spec.mixing['name']} needs {least} values, but a node on "
@@ -225,7 +240,13 @@ def _has_built_in_step(method: Algorithm) -> bool:
 
 
 CHECKS = (
-    *(_check_nodes, _check_steps, _check_faults),
-    *(_check_components, _check_draws, _check_evaluations, _check_declarations),
+    _check_nodes,
+    _check_steps,
+    _check_faults,
+    _check_components,
+    _check_draws,
+    _check_mixing,
+    _check_evaluations,
+    _check_declarations,
 )
 """Functions that yield the mistakes in the settings of a run, in this order."""

@@ -1,4 +1,4 @@
-"""RunSpec, the settings that decide the result of a run, and Run, which is ready to execute."""
+"""`RunSpec`, the settings that determine a run's result, and `Run`, the components they build."""
 
 from __future__ import annotations
 
@@ -47,73 +47,137 @@ _ENCODER = json.JSONEncoder(sort_keys=True, separators=(",", ":"))
 
 
 class RunSpec(Settings, OfRunSpec):
-    __doc__ = Settings.__doc__
+    """The settings of one run. They are validated on construction, and cannot be changed.
+
+    `algorithm`, `problem`, `topology`, `schedule`, `optimizer` and `mixing` each choose a
+    component: either by its name, or by a dict with the name and options. `teleport-bench list
+    WORD` searches the components.
+
+    Raises:
+        UserError: If a setting is invalid. The message names each wrong key and the expected value.
+            The error is also a `pydantic.ValidationError` and a `ValueError`.
+
+    Example:
+        >>> spec = tb.RunSpec(
+        ...     algorithm="teleportation",
+        ...     nodes=16,
+        ...     active=4,
+        ...     problem={"name": "quadratic", "dim": 5},
+        ...     lr=0.1,
+        ...     rounds=20,
+        ... )
+        >>> spec.topology["name"], spec.problem["dim"]
+        ('ring', 5)
+    """
 
     @model_validator(mode="after")
     def _complete(self) -> RunSpec:
-        """Fill in omitted settings, and remove faults without effect. Raises a validation error for
-        the first mistake."""
+        """Fill in derived settings, drop faults without effect, and report the first mistake."""
         method = build_algorithm(self.algorithm)
-        filled: dict[str, Any] = {
+        derived: dict[str, Any] = {
             "eval_every": self.eval_every or usual_eval_every(self.rounds),
             "losses": "afresh" if self.message_loss else None,
         }
         if self.active is None and not method.partial:
-            filled["active"] = self.nodes
+            derived["active"] = self.nodes
         if method.graph:
-            filled["topology"] = TOPOLOGIES.resolve(method.graph)
+            derived["topology"] = TOPOLOGIES.resolve(method.graph)
         for key in ("bursts", "away", "byzantine"):
-            if (fault := getattr(self, key)) and not fault.share:
-                filled[key] = None
-        for key, value in filled.items():
+            fault = getattr(self, key)
+            if fault and not fault.share:
+                derived[key] = None
+        for key, value in derived.items():
             object.__setattr__(self, key, value)  # the model is frozen
         for mistake in itertools.chain.from_iterable(check(self, method) for check in CHECKS):
             raise error_at(mistake)
         return self
 
     def __repr__(self) -> str:
-        """Return the call that makes this run, without settings at their defaults."""
+        """Return the call that creates this spec, leaving out the defaults."""
         method = build_algorithm(self.algorithm)
-        follows = {
+        is_derived = {
             "active": not method.partial,
             "topology": method.graph,
             "eval_every": self.eval_every == usual_eval_every(self.rounds),
             "losses": True,
         }
-        shown = []
+        arguments = []
         for key, field in type(self).model_fields.items():
             value = getattr(self, key)
-            if follows.get(key) or (value == field.default and not field.is_required()):
+            if is_derived.get(key) or (value == field.default and not field.is_required()):
                 continue
             if isinstance(value, StrictModel):
                 value = value.model_dump(exclude_defaults=True)
             elif key in CHOSEN_FROM:
                 value = CHOSEN_FROM[key].briefly(value)
             if value != field.default:
-                shown.append(f"{key}={value!r}")
-        return f"RunSpec({', '.join(shown)})"
+                arguments.append(f"{key}={value!r}")
+        return f"RunSpec({', '.join(arguments)})"
 
     __str__ = __repr__
 
     def varied(self, **changes: Any) -> RunSpec:
-        """Return the run with other values, unchecked, since sweeps need thousands of runs."""
+        """Return a copy with some settings changed, without validating it.
+
+        This is fast enough for sweeps of thousands of runs. `tb.run` and `tb.run_fleet` validate
+        the copies.
+
+        Args:
+            **changes: The new values, by the name of the setting.
+
+        Returns:
+            The changed copy.
+
+        Example:
+            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+            >>> [spec.varied(seed=seed).seed for seed in range(3)]
+            [0, 1, 2]
+        """
         return self.model_copy(update={k: python_values(value) for k, value in changes.items()})
 
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> RunSpec:
-        """Copy as pydantic does; the copy has the id of its own settings."""
+        """Copy the spec as pydantic does, without keeping the cached id of the original.
+
+        Args:
+            update: New values by the name of the setting. They are not validated.
+            deep: Whether to copy nested values too.
+
+        Returns:
+            The copy.
+
+        Example:
+            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+            >>> spec.model_copy(update={"lr": 0.2}).id == spec.id
+            False
+        """
         changes = {
             self.earlier_names.get(key, key): Choice(value) if type(value) is dict else value
             for key, value in (update or {}).items()
         }
-        other = super().model_copy(update=changes, deep=deep)
-        other.__dict__.pop("id", None)
-        return other
+        copied = super().model_copy(update=changes, deep=deep)
+        copied.__dict__.pop("id", None)
+        return copied
 
     def validated(self, seen: dict[int | str, str] | None = None) -> RunSpec:
-        """Check the settings again, since `model_copy` does not, and return the run.
+        """Validate the settings again, as is needed after `varied` or `model_copy`.
 
-        The run refers to the present state of Python objects. seen: the references of other runs;
-        see `objects.renewed`.
+        If the problem refers to Python objects, such as a user's module, the result refers to their
+        present state.
+
+        Args:
+            seen: A cache of such references, shared between calls so that each object is hashed
+                once.
+
+        Returns:
+            A validated spec.
+
+        Raises:
+            UserError: If a setting is invalid.
+
+        Example:
+            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+            >>> spec.varied(topology="complete").validated().topology
+            {'name': 'complete'}
         """
         settings = {key: getattr(self, key) for key in RunSpec.model_fields}
         settings["problem"] = renewed(self.problem, {} if seen is None else seen)
@@ -121,14 +185,23 @@ class RunSpec(Settings, OfRunSpec):
 
     @functools.cached_property
     def id(self) -> str:
-        """12 hex digits that identify the run: a hash of every setting, defaults included."""
+        """The run's id: 12 hex digits of a hash of its settings, with defaults filled in."""
         return id_of(self.model_dump(mode="json"))
 
     @default_settings()
     def check(self) -> None:
-        """Raise UserError if the problem does not exist for these nodes, or if the algorithm does
-        not support this graph. Reads the data. Records of earlier runs that are refused now can
-        still be read."""
+        """Make the checks that need the data or the graph; this loads the data set.
+
+        They are separate from construction so that specs of stored runs can always be read.
+
+        Raises:
+            UserError: If the problem cannot be set up for this number of nodes, if the algorithm
+                does not support the graph, or if an attack does not apply to the problem.
+
+        Example:
+            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+            >>> spec.check()
+        """
         method = build_algorithm(self.algorithm)
         graph = of_seed(self.topology, self.seed)
         if method.balanced and not getattr(topology(graph, self.n_active), "balanced", True):
@@ -138,8 +211,8 @@ class RunSpec(Settings, OfRunSpec):
             )
         problem = build_problem(self.problem)
         problem.check(self.nodes)
-        labels = self.byzantine and self.byzantine.attack == "label_flip"
-        if labels and not getattr(problem, "has_classes", False):
+        flips_labels = self.byzantine and self.byzantine.attack == "label_flip"
+        if flips_labels and not getattr(problem, "has_classes", False):
             name = self.problem["name"]
             raise UserError(
                 f"byzantine: label_flip needs samples with classes, which '{name}' does not have "
@@ -147,12 +220,34 @@ class RunSpec(Settings, OfRunSpec):
             )
 
     def settings(self, exclude: set[str] | None = None) -> dict[str, Any]:
-        """Return all settings as plain values, including conditions without effect."""
+        """Return the settings as JSON values, under the names that records and reports use.
+
+        Args:
+            exclude: The names of settings to leave out.
+
+        Returns:
+            A nested dict. It includes the defaults of message loss, outages, optimiser and
+            precision, which records omit.
+
+        Example:
+            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+            >>> spec.settings()["optimizer"]
+            {'name': 'sgd'}
+        """
         return NO_CONDITIONS | self.model_dump(mode="json", exclude={"losses"} | (exclude or set()))
 
     @default_settings()
     def resolve(self) -> Run:
-        """Return the run ready to execute. This takes little time, since runs share equal parts."""
+        """Build the components that the spec chooses. This is fast, since runs share them.
+
+        Returns:
+            The run with its algorithm, problem, graphs, schedule, optimiser and mixing rule.
+
+        Example:
+            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+            >>> spec.resolve().algorithm.label
+            'D-SGD'
+        """
         algorithm = build_algorithm(self.algorithm)
         member = member_of(self)
         return Run(
@@ -170,38 +265,42 @@ class RunSpec(Settings, OfRunSpec):
 
 @dataclass(frozen=True, eq=False)
 class Run(OfRun):
-    """A run that is ready to execute, with all components of its spec.
-
-    member: the settings on which its random choices depend. placement: the settings by which its
-    tokens are placed at nodes. graphs_before_faults: the graphs that its algorithm makes of the
-    topology, before messages are lost or nodes are away. schedule: the factor on the step size, by
-    round.
-    """
+    """A run that is ready to execute: its spec, and the components built from it."""
 
     spec: RunSpec
+    """The settings."""
     member: Member
+    """The part of the settings that determines the run's random choices."""
     placement: Placement
+    """Decides which node holds each token (model) in each round."""
     algorithm: Algorithm
+    """The algorithm; every run has its own instance."""
     problem: Problem
+    """The problem, which is shared with other runs."""
     graphs_before_faults: AnyTopology
+    """The algorithm's communication graphs, before message loss and outages are applied."""
     schedule: Factor
+    """The factor on the step size, as a function of the round."""
     optimizer: Optimizer
+    """The local optimiser."""
     rule: MixingRule
+    """The rule that aggregates the neighbours' messages."""
 
     def resolve(self) -> Run:
-        """Return the run itself: functions that take specs take runs as well."""
+        """Return the run itself, so that functions can accept either a spec or a run."""
         return self
 
     @property
     def carried(self) -> int:
-        """Number of parameter vectors that move with a token."""
-        spec, method = self.spec, self.algorithm
-        more = self.optimizer.vectors if method.momentum_buffer == "travels" else 0
-        return method.carried(momentum=spec.momentum > 0) + more
+        """The number of parameter-sized vectors that move with a token from node to node."""
+        vectors = self.algorithm.carried(momentum=self.spec.momentum > 0)
+        if self.algorithm.momentum_buffer == "travels":
+            vectors += self.optimizer.vectors
+        return vectors
 
     @property
     def objective_decay(self) -> float:
-        """lambda of the term lambda/2 ||x||^2 in the function that the run minimises.
+        """The coefficient lambda of the term lambda/2 ||x||^2 in the run's objective.
 
         It is the weight decay of SGD. Other optimisers decouple the decay from the gradient, so
         that it is not the gradient of a term of the objective (Loshchilov and Hutter 2019).
@@ -209,39 +308,50 @@ class Run(OfRun):
         return self.spec.weight_decay if self.spec.optimizer["name"] == "sgd" else 0.0
 
     def buffer(self, rows: int, nodes: int) -> tuple[int, int] | None:
-        """Return the shape of state["momentum"] if it differs from that of "x".
+        """Return the shape of `state["momentum"]`, if it differs from that of `state["x"]`.
 
-        A buffer that stays at its node has a row for each node. For other optimisers than SGD, a
-        row has the optimiser's vectors and the number of steps.
+        A buffer that stays at its node has one row per node instead of one per token. For
+        optimisers other than SGD, a row holds all of the optimiser's vectors and its step count.
+
+        Args:
+            rows: The number of rows of `state["x"]`.
+            nodes: The number of nodes.
+
+        Returns:
+            The shape, or None if there is no buffer or it has the shape of `state["x"]`.
         """
-        sgd, stays = self.spec.optimizer["name"] == "sgd", self.algorithm.momentum_buffer == "stays"
-        if not self.spec.remembers or (sgd and not stays):
+        is_sgd = self.spec.optimizer["name"] == "sgd"
+        stays = self.algorithm.momentum_buffer == "stays"
+        if not self.spec.remembers or (is_sgd and not stays):
             return None
-        width = self.problem.n_params if sgd else self.optimizer.vectors * self.problem.n_params + 1
+        n_params = self.problem.n_params
+        width = n_params if is_sgd else self.optimizer.vectors * n_params + 1
         return (nodes if stays else rows), width
 
     @functools.cached_property
     @default_settings()
     def graphs_after_faults(self) -> AnyTopology:
-        """The matrices that the run mixes with, after its conditions were applied."""
+        """The mixing matrices that the run uses, with message loss and outages applied."""
         return conditioned(self.graphs_before_faults, self.spec.losing, self.placement)
 
     @functools.cached_property
     @default_settings()
     def graphs_before_losses(self) -> AnyTopology:
-        """Matrices whose entries are the sent messages: absences are applied, losses are not."""
+        """The matrices of the messages that are sent: outages are applied, but losses are not."""
         return conditioned(self.graphs_before_faults, Losses(0.0), self.placement)
 
     def evaluations(self) -> list[int]:
-        """Rounds after which metrics are evaluated: 0, every eval_every, eval_at, and the last."""
-        rounds, every = self.spec.rounds, self.spec.eval_every
-        assert every is not None
-        further = (t for t in self.spec.eval_at if t < rounds)
-        return sorted({*range(0, rounds + 1, every), *further, rounds})
+        """List the rounds after which metrics are evaluated, in ascending order."""
+        rounds = self.spec.rounds
+        interval = self.spec.eval_every
+        assert interval is not None
+        extra = (t for t in self.spec.eval_at if t < rounds)
+        return sorted({*range(0, rounds + 1, interval), *extra, rounds})
 
     def target_checks(self) -> list[int]:
-        """Rounds after which the target is checked, ascending; empty without a target."""
-        last, stop = self.spec.rounds, self.spec.stop
+        """List the rounds after which the target is checked; none if there is no target."""
+        last = self.spec.rounds
+        stop = self.spec.stop
         if stop is None:
             return []
         if stop.every:
@@ -252,27 +362,38 @@ class Run(OfRun):
         return rounds if rounds[-1] == last else rounds[:-1]
 
     def known_metrics(self) -> tuple[str, ...]:
-        """The metrics that are evaluated along the run."""
-        asked = {*self.spec.metrics, self.spec.stop and self.spec.stop.metric}
-        on_request = (m for m in self.problem.on_request if m in asked)
+        """Return the names of the metrics that are evaluated during the run."""
+        requested = {*self.spec.metrics, self.spec.stop and self.spec.stop.metric}
+        on_request = (m for m in self.problem.on_request if m in requested)
         return (*usual_metrics(self.problem), *on_request, "consensus")
 
     def holders(self, block: int) -> NDArray[np.int64]:
-        """(BLOCK, k): the node that holds token a in each round of the block."""
+        """Return the node that holds each token in each round of a block, shape (BLOCK, k)."""
         return self.placement.holders(block)
 
     def attempts(self, block: int) -> NDArray[np.int64] | None:
-        """(BLOCK, k): the number of times that each token is sent until it arrives, in each round
-        of the block; None if all messages arrive, or if no token moves."""
+        """Count how often each token is sent until it arrives, in each round of a block.
+
+        Args:
+            block: The index of the block of `BLOCK` rounds.
+
+        Returns:
+            An array of shape (BLOCK, k), or None if no message is lost or no token moves.
+        """
         if not self.spec.losing or self.algorithm.activation == "all":
             return None
         return attempts(self.spec.losing, self.member, block)
 
     def presence(self) -> NDArray[np.bool_] | None:
-        """(period, k): whether each row's node is present and finishes a gradient; None if rows
-        move, or if all nodes always do. The period is a multiple of BLOCK."""
-        if (done := self.algorithm.finishes(self.spec.n_active, self.spec.seed)) is not None:
-            return done
+        """Tell for each round which nodes are present and finish their gradient.
+
+        Returns:
+            A boolean array of shape (period, k) that repeats, with a period that is a multiple of
+            `BLOCK`. None if that is true of all nodes, or if tokens move between nodes.
+        """
+        finishes = self.algorithm.finishes(self.spec.n_active, self.spec.seed)
+        if finishes is not None:
+            return finishes
         away = self.spec.away
         if away is None or self.algorithm.activation != "all":
             return None
@@ -288,22 +409,28 @@ def member_of(spec: RunSpec) -> Member:
 
 
 def family_of(spec: RunSpec) -> tuple[int, ...]:
-    """Return a key that a run shares with its copies for other seeds and step sizes, as long as
-    they exist. It has the addresses of all other settings, since sweeps would wait for hashes."""
+    """Return a key that is equal for copies of a spec that differ only in seed and step size.
+
+    The key consists of the `id()` of every other setting, because hashing them would slow down
+    large sweeps. It is therefore only valid while the specs are alive.
+    """
     return tuple(map(id, _SHARED(spec.__dict__)))
 
 
 def flat(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Return the values of nested tables by dotted key."""
-    found: dict[str, Any] = {}
+    """Flatten nested dicts into one dict with dotted keys, each starting with `prefix`."""
+    flattened: dict[str, Any] = {}
     for key, value in table.items():
-        place = f"{prefix}{key}"
-        found |= flat(value, f"{place}.") if isinstance(value, dict) else {place: value}
-    return found
+        dotted_key = f"{prefix}{key}"
+        if isinstance(value, dict):
+            flattened |= flat(value, f"{dotted_key}.")
+        else:
+            flattened[dotted_key] = value
+    return flattened
 
 
 def canonical(value: Any) -> str:
-    """Write a value as JSON with sorted keys: equal values have equal text."""
+    """Serialise a value as compact JSON with sorted keys, so that equal values compare equal."""
     return _ENCODER.encode(value)
 
 

@@ -1,4 +1,4 @@
-"""Step-size schedules: the factor on the step size in round t of T."""
+"""Step size schedules. Each returns a function from the round t to a factor on the step size."""
 
 from __future__ import annotations
 
@@ -22,26 +22,43 @@ def constant_factor(t: int) -> float:  # noqa: ARG001
     return 1.0
 
 
-def _warmed(factor: Factor, warmup: int) -> Factor:
-    """Add a linear warm-up: rounds 0 .. warmup - 1 take (t + 1) / (warmup + 1) of the step size."""
+def _with_warmup(factor: Factor, warmup: int) -> Factor:
+    """Add a linear warm-up: round t < warmup has the factor (t + 1) / (warmup + 1)."""
     return lambda t: (t + 1) / (warmup + 1) if t < warmup else factor(t)
 
 
 @SCHEDULES.register("constant")
 def constant(rounds: int, *, warmup: Warmup = 0) -> Factor:  # noqa: ARG001
-    """The same step size in every round, after a linear warm-up of `warmup` rounds."""
-    return _warmed(constant_factor, warmup) if warmup else constant_factor
+    """A constant step size, after an optional linear warm-up.
+
+    Args:
+        rounds: The number of rounds of the run.
+        warmup: The number of warm-up rounds.
+
+    Returns:
+        The factor on the step size, as a function of the round.
+    """
+    return _with_warmup(constant_factor, warmup) if warmup else constant_factor
 
 
 @SCHEDULES.register("cosine")
 def cosine(rounds: int, *, warmup: Warmup = 0, final: Fraction = 0.0) -> Factor:
-    """From 1 at the end of the warm-up along half a cosine to `final` at the end of the run."""
+    """Cosine annealing from the full step size, after an optional linear warm-up.
+
+    Args:
+        rounds: The number of rounds of the run.
+        warmup: The number of warm-up rounds.
+        final: The fraction of the step size that is left at the end of the run.
+
+    Returns:
+        The factor on the step size, as a function of the round.
+    """
     span = max(1, rounds - warmup)
 
     def factor(t: int) -> float:
         return final + (1 - final) * 0.5 * (1 + math.cos(math.pi * (t - warmup) / span))
 
-    return _warmed(factor, warmup)
+    return _with_warmup(factor, warmup)
 
 
 @SCHEDULES.register("step")
@@ -52,5 +69,15 @@ def step(
     factor: Fraction = 0.1,
     warmup: Warmup = 0,
 ) -> Factor:
-    """Multiply the step size by `factor` at each milestone (a round), after a linear warm-up."""
-    return _warmed(lambda t: factor ** sum(t >= m for m in milestones), warmup)
+    """Step decay at given rounds, after an optional linear warm-up.
+
+    Args:
+        rounds: The number of rounds of the run.
+        milestones: The rounds at which the step size decays.
+        factor: What the step size is multiplied by at each milestone.
+        warmup: The number of warm-up rounds.
+
+    Returns:
+        The factor on the step size, as a function of the round.
+    """
+    return _with_warmup(lambda t: factor ** sum(t >= m for m in milestones), warmup)

@@ -1,4 +1,4 @@
-"""The settings of a run, the components that they choose, and the settings of tables of theory."""
+"""The fields of `RunSpec`, the building of its components, and the settings of theory tables."""
 
 from __future__ import annotations
 
@@ -49,40 +49,40 @@ Count = Annotated[int, Field(gt=0, le=MAX_COUNT, strict=True)]
 
 
 class SharedDraw(StrictModel):
-    """Part of a larger draw of active nodes: a run uses first .. first + k - 1 of `among` distinct
-    nodes.
+    """Lets several runs share one network, by giving each a part of one draw of active nodes.
 
-    first: place of the first node of this run. among: number of nodes in the larger draw.
-
-    Runs with the same seed and disjoint parts of the same draw are never active at the same node:
-    they can run in one network at the same time. The k nodes of each run are still drawn uniformly.
+    In every round `among` distinct nodes are drawn, and the run uses the k nodes from position
+    `first` on. Runs with the same seed and disjoint parts are never active at the same node, so
+    they could run at the same time. Each run's nodes are still a uniform sample.
     """
 
     first: NonNegativeInt
+    """The position of this run's first node in the draw, counted from 0."""
     among: Count
+    """The number of nodes that are drawn for all runs together."""
 
 
 class Stop(StrictModel):
-    """A target at which a run ends: the first check at which the mean of the metric over the last
-    `window` checks is at least as good as `value`. The run has reached its target at the first of
-    these checks at which the metric itself is at least as good.
+    """A target value of a metric, at which the run stops early.
 
-    metric: the metric that is checked. value: the target. window: number of averaged checks. every:
-    rounds between checks.
-
-    The mean is used, since noise can carry a single value across a target. The metric is checked
-    every `every` rounds; without it, after every round up to the 64th, and then at distances of a
-    64th of the rounds so far.
+    The run stops at the first check at which the mean of the last `window` checks is at least as
+    good as `value`; the mean keeps one noisy value from ending the run. The target then counts as
+    reached at the first of those checks at which the metric itself is at least as good.
     """
 
     metric: str
+    """The metric that is checked."""
     value: float
+    """The target value."""
     window: Count = 10
+    """The number of consecutive checks that are averaged."""
     every: Annotated[Count, ROUNDS] | None = None
+    """The number of rounds between checks. By default, the metric is checked after each of the
+    first 64 rounds, and later at intervals of 1/64 of the rounds so far."""
 
 
 FIRST_CHECKS = 64
-"""Rounds after which the target is always checked; later checks are a 64th of the rounds apart."""
+"""By default a target is checked in each of this many first rounds, then ever more rarely."""
 
 EVALUATIONS = 20
 """Evaluations in a run that does not set `eval_every`."""
@@ -109,128 +109,141 @@ NO_CONDITIONS: dict[str, Any] = {
     "optimizer": {"name": "sgd"},
     "precision": "ieee",
 }
-"""Settings that are omitted in runs without such a condition."""
+"""The defaults of settings that records omit, but by which reports can still select runs."""
 
 
-def _is_usual(value: Any) -> bool:
-    """Whether a setting has its default. It is then left out of the settings whose hash is the id
-    of a run, so that a new setting changes no id."""
+def _is_default(value: Any) -> bool:
+    """Tell whether a setting has its default value, and is therefore left out of the run's id.
+
+    This is what lets a setting be added without changing the ids of stored runs.
+    """
     if isinstance(value, dict):
         return value["name"] in ("sgd", "average")
     return not value or value == "ieee"
 
 
 class Settings(StrictModel):
-    """The settings of one run. A component (algorithm, topology, problem, schedule) is a name, or a
-    table with a name and options.
-
-    algorithm: how models move, step and mix. problem: the objective of the nodes. schedule: the
-    factor on the step size in each round. weight_decay: lambda in x <- x - lr (d + lambda x).
-    nesterov: use Nesterov's momentum. seed: the seed of all random choices. nodes: n. active: k,
-    the active nodes of a round, for algorithms that choose them. share: the run's part of a larger
-    draw of active nodes; see `SharedDraw`. topology: the graph on the k active tokens; an algorithm
-    with its own graph replaces it. lr: step size eta. optimizer: SGD, or another rule for steps.
-    momentum: beta of heavy ball or Nesterov, only for SGD. rounds: T. eval_every: rounds between
-    evaluations; round 0 and the last are always evaluated. eval_at: further rounds after which the
-    run is evaluated, such as early ones for a logarithmic axis; those after its end are ignored.
-    stop: a target at which the run ends; see `Stop`.
-    metrics: further metrics, which the problem only evaluates on request. precision:
-    the precision of products in gradients; their sums are always float32. "ieee" multiplies
-    float32, "tf32" may round to 10 bits first (on CUDA; a CPU has no TF32), "bf16" rounds them and
-    the activations to bfloat16, by torch's autocast. Parameters, momentum, mixing and metrics are
-    always float32. storage: has no effect. Runs with either value give the same floats and have
-    different ids. message_loss: probability q that a message is lost; suite files and records call
-    it `loss`. A lost message of a gossip is not sent again (`conditions.faults.conditioned`); it
-    counts as sent, and its receiver waits as long as for other messages. A teleport is sent again
-    until it arrives: each attempt counts, and takes as long as the first
-    (`conditions.faults.attempts`). bursts: spells in which more messages of a link are lost; see
-    `Bursts`. away: spells in which nodes are away; see `Away`. noise: standard deviation of the
-    normal noise on each parameter of a message. byzantine: nodes that lie; see `Byzantine`. mixing:
-    the rule that combines the messages of neighbours; "average" is W x.
-
-    clip: limit on the norm of each stochastic gradient of a node; 0 for no limit. As with
-    `torch.nn.utils.clip_grad_norm_`, a longer gradient is scaled down before momentum and weight
-    decay are applied.
-
-    Raises pydantic.ValidationError (a ValueError) that names each key and the expected value.
-    """
+    """The fields of a run's settings. `RunSpec` adds the checks of their combination."""
 
     model_config = ConfigDict(serialize_by_alias=True)
     earlier_names = {"loss": "message_loss"}
 
     @classmethod
-    def _instead(cls, key: str, data: Mapping[str, Any]) -> str:
+    def _suggest_key(cls, key: str, data: Mapping[str, Any]) -> str:
+        """Point out if an unknown key is an option of one of the chosen components."""
         for setting, registry in CHOSEN_FROM.items():
             chosen = data.get(setting)
             name = chosen.get("name") if isinstance(chosen, Mapping) else chosen
             if name in registry.names() and key in registry[name].options.model_fields:
                 table = f'{setting} = {{ name = "{name}", {key} = .. }}'
                 return f", which is an option of {name}: write {table}"
-        return super()._instead(key, data)
+        return super()._suggest_key(key, data)
 
     algorithm: ALGORITHMS.field()  # type: ignore[valid-type]
+    """The decentralized algorithm, such as "dsgd" or "teleportation"."""
     nodes: Count
+    """The number of nodes in the network (n in the paper)."""
     active: Count | None = None
+    """The number of nodes that compute in each round (k in the paper). Algorithms that sample
+    nodes, such as TELEPORTATION, need it; for the others it equals `nodes`."""
     share: SharedDraw | None = None
+    """This run's part of a draw of active nodes that several runs share. The search for k sets it.
+    """
     topology: TOPOLOGIES.field() = "ring"  # type: ignore[valid-type]
+    """The communication graph on the active nodes. An algorithm that has a graph of its own ignores
+    it."""
     problem: PROBLEMS.field()  # type: ignore[valid-type]
+    """The objective that the nodes minimise together, including its model and data."""
     lr: NonNegativeFloat
+    """The step size (eta in the paper)."""
     schedule: SCHEDULES.field() = "constant"  # type: ignore[valid-type]
+    """The schedule that scales the step size from round to round."""
     momentum: float = Field(default=0.0, ge=0, lt=1)
+    """The momentum coefficient (beta) of SGD; 0 for no momentum."""
     nesterov: bool = False
+    """Whether to use Nesterov momentum instead of heavy-ball momentum."""
     weight_decay: NonNegativeFloat = 0.0
-    clip: NonNegativeFloat = Field(default=0.0, exclude_if=_is_usual)
+    """The weight decay lambda in the update x <- x - lr (d + lambda x), where d is the direction of
+    the optimiser."""
+    clip: NonNegativeFloat = Field(default=0.0, exclude_if=_is_default)
+    """The largest norm of a node's stochastic gradient; 0 for no clipping. As with
+    `torch.nn.utils.clip_grad_norm_`, a longer gradient is scaled down before momentum and weight
+    decay are applied."""
     optimizer: OPTIMIZERS.field() = Field(  # type: ignore[valid-type]
-        default="sgd", exclude_if=_is_usual
+        default="sgd", exclude_if=_is_default
     )
+    """The local optimiser that turns gradients into steps."""
     rounds: Annotated[Count, ROUNDS]
+    """The number of communication rounds (T in the paper)."""
     eval_every: Annotated[Count, ROUNDS] | None = None
+    """The number of rounds between evaluations of the metrics; by default 1/20 of `rounds`. The
+    start and the end of the run are always evaluated."""
     eval_at: tuple[Annotated[Count, ROUNDS], ...] = Field(
-        default=(), max_length=MAX_EVALUATIONS, exclude_if=_is_usual
+        default=(), max_length=MAX_EVALUATIONS, exclude_if=_is_default
     )
+    """Further rounds after which to evaluate, such as early ones for a logarithmic axis. Rounds
+    beyond the end are ignored."""
     stop: Stop | None = None
-    metrics: tuple[str, ...] = Field(default=(), exclude_if=_is_usual)
+    """A target value of a metric, at which the run stops early."""
+    metrics: tuple[str, ...] = Field(default=(), exclude_if=_is_default)
+    """Extra metrics that the problem only evaluates on request, such as "gradient_norm2"."""
     seed: int = Field(default=0, ge=0, le=MAX_SEED, strict=True)
+    """The seed of all random choices: initial parameters, data partition, batches, active nodes and
+    faults."""
     storage: Literal["slots", "nodes"] = "slots"
-    precision: Precision = Field(default="ieee", exclude_if=_is_usual)
+    """Has no effect on results. It remains because it is part of the ids of stored runs."""
+    precision: Precision = Field(default="ieee", exclude_if=_is_default)
+    """The precision of matrix products when gradients are computed. "ieee" is full float32. "tf32"
+    rounds the factors to 10 mantissa bits, on CUDA only. "bf16" rounds factors and activations to
+    bfloat16 with torch's autocast. Sums, parameters, momentum, mixing and metrics are always
+    float32."""
     message_loss: float = Field(
         default=0.0,
         ge=0,
         lt=1,
-        exclude_if=_is_usual,
+        exclude_if=_is_default,
         validation_alias=AliasChoices("message_loss", "loss"),
         serialization_alias="loss",
     )
-    away: Away | None = Field(default=None, exclude_if=_is_usual)
-    bursts: Bursts | None = Field(default=None, exclude_if=_is_usual)
-    noise: NonNegativeFloat = Field(default=0.0, exclude_if=_is_usual)
-    byzantine: Byzantine | None = Field(default=None, exclude_if=_is_usual)
+    """The probability that a message is lost. Records call it `loss`, and both names are accepted.
+    A lost gossip message is not resent, but costs the same bytes and time as any other. A model
+    that is teleported is resent until it arrives, and every attempt costs as much as the first."""
+    away: Away | None = Field(default=None, exclude_if=_is_default)
+    """Node outages: random periods in which a node neither computes nor communicates."""
+    bursts: Bursts | None = Field(default=None, exclude_if=_is_default)
+    """Burst losses: random periods in which a link loses more messages."""
+    noise: NonNegativeFloat = Field(default=0.0, exclude_if=_is_default)
+    """The standard deviation of the Gaussian noise that is added to each parameter of a message."""
+    byzantine: Byzantine | None = Field(default=None, exclude_if=_is_default)
+    """Byzantine nodes, which send corrupted models or train on flipped labels."""
     mixing: MIXINGS.field() = Field(  # type: ignore[valid-type]
-        default="average", exclude_if=_is_usual
+        default="average", exclude_if=_is_default
     )
-    losses: Literal["afresh"] | None = Field(default=None, exclude_if=_is_usual)
-    """Follows from `message_loss`: losses are drawn afresh in every round. It is part of the id,
-    since records exist of runs whose losses repeated after 64 rounds."""
+    """The rule by which a node aggregates its neighbours' models. "average" is the weighted average
+    W x."""
+    losses: Literal["afresh"] | None = Field(default=None, exclude_if=_is_default)
+    """Set automatically from `message_loss`. It tells the ids of today's runs, whose losses are
+    drawn anew in every round, from those of old runs, whose losses repeated after 64 rounds."""
 
     @property
     def losing(self) -> Losses:
-        """The losses of messages; false if all arrive."""
+        """The model of message loss; it is falsy if all messages arrive."""
         return Losses(self.message_loss, self.bursts)
 
     @property
     def remembers(self) -> bool:
-        """Whether the optimiser has a state between steps, such as a momentum."""
+        """Whether the optimiser keeps state between steps, such as a momentum buffer."""
         return self.momentum > 0 or self.optimizer["name"] != "sgd"
 
     @property
     def n_active(self) -> int:
-        """k: the number of tokens, and of rows."""
+        """The number of active nodes k, which is also the number of models that the run trains."""
         assert self.active is not None
         return self.active
 
 
 def build_algorithm(choice: Choice) -> Algorithm:
-    """Build the chosen algorithm: each run has its own, since it may keep values between rounds."""
+    """Build the chosen algorithm. It is not cached, since it may keep state between rounds."""
     algorithm: Algorithm = ALGORITHMS.build(choice)
     return algorithm
 
@@ -238,13 +251,13 @@ def build_algorithm(choice: Choice) -> Algorithm:
 @remember(maxsize=32)
 @default_settings()
 def build_problem(choice: Choice) -> Problem:
-    """Build the chosen problem; runs share it, and the data that it reads."""
+    """Build the chosen problem. It is cached, so that runs share it and its data."""
     problem: Problem = PROBLEMS.build(choice)
     return problem
 
 
 def graphs_of(spec: Settings, method: Algorithm) -> AnyTopology:
-    """Return the graphs that the algorithm makes of the run's topology."""
+    """Return the validated graphs on which an algorithm mixes, given the run's topology."""
     graphs = method.graphs(spec.topology, spec.n_active, spec.seed)
     what = f"algorithm '{spec.algorithm['name']}': its graph"
     # columns of an algorithm's own graphs may only sum to 1 on average, as in Epidemic Learning
@@ -252,7 +265,7 @@ def graphs_of(spec: Settings, method: Algorithm) -> AnyTopology:
 
 
 def schedule_of(spec: Settings) -> Factor:
-    """Return the factor on the step size, by round."""
+    """Build the run's schedule: a function from the round to a factor on the step size."""
     factor: Factor = SCHEDULES.build(spec.schedule, spec.rounds)
     if not callable(factor):
         raise ComponentError(
@@ -265,7 +278,7 @@ def schedule_of(spec: Settings) -> Factor:
 T = TypeVar("T")
 
 
-# every graph of these sizes is built, while numbers of rounds are taken as floats
+# Sizes are limited more tightly, since a graph of each size is built; rounds only enter formulas.
 Listed = Annotated[
     list[T], Field(min_length=1, max_length=100), AfterValidator(lambda values: sorted(set(values)))
 ]
@@ -273,43 +286,43 @@ Sizes = Listed[Annotated[int, Field(gt=0, le=2**20)]]
 Rounds = Listed[Annotated[int, Field(gt=0, le=10**18)]]
 
 
-def _moderate(value: float) -> float:
-    if value > 1e50:  # products of several are floats
+def _check_magnitude(value: float) -> float:
+    if value > 1e50:  # so that a product of several constants does not overflow
         raise UserError(f"expected at most 1e50, got {value}")
     return value
 
 
-Positive = Annotated[float, Field(gt=0), AfterValidator(_moderate)]
-NonNegative = Annotated[float, Field(ge=0), AfterValidator(_moderate)]
+Positive = Annotated[float, Field(gt=0), AfterValidator(_check_magnitude)]
+NonNegative = Annotated[float, Field(ge=0), AfterValidator(_check_magnitude)]
 
 
 class Constants(StrictModel):
-    """Constants of the problem.
-
-    L: smoothness of each node's objective. r0: f(x0) - min f. sigma2: variance of a stochastic
-    gradient. zeta2: heterogeneity of the nodes' gradients.
-    """
+    """The constants of a problem that appear in the convergence bounds."""
 
     L: Positive = 1.0
+    """The smoothness constant of each node's objective."""
     r0: Positive = 1.0
+    """The initial suboptimality, f(x0) - min f."""
     sigma2: NonNegative = 1.0
+    """The variance of a stochastic gradient."""
     zeta2: NonNegative = 1.0
+    """The heterogeneity: the mean squared distance of the nodes' gradients from their mean."""
 
 
 ONES = Constants()
 
 
 class TheorySpec(Constants):
-    """Settings of the tables and the figure of the theory.
-
-    nodes: numbers of nodes n. rounds: numbers of rounds T. topologies: graphs.
-    """
+    """The settings for the tables and the figure of convergence bounds."""
 
     nodes: Sizes = [8, 32, 128]
+    """The numbers of nodes n for which the bounds are evaluated."""
     rounds: Rounds = [100, 10_000, 1_000_000]
+    """The numbers of rounds T for which the bounds are evaluated."""
     topologies: Annotated[list[TOPOLOGIES.field()], Field(min_length=1, max_length=100)] = [  # type: ignore[valid-type]
         "ring",
         "torus",
         "exponential",
         "complete",
     ]
+    """The graphs for which the bounds are evaluated."""

@@ -1,4 +1,4 @@
-"""The built-in suites by name, including the names of earlier releases."""
+"""Finds the files of the built-in suites by name, including their former names."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from importlib import resources
 from pathlib import Path
 
 RETIRED = "retired/"
-"""The folder of suites that only remain so that their earlier names work. They are not listed."""
+"""The folder of suites that are no longer listed, but can still be run by their former names."""
 
 EARLIER_NAMES = {
     "paper/best_k": "retired/best_k",
@@ -24,17 +24,18 @@ EARLIER_NAMES = {
     "evidence/nodes": "beyond/nodes",
     "evidence/nodes_mnist": "beyond/nodes_mnist",
 }
-"""The present name of each renamed suite. Results go into the folder of the name that is given."""
+"""The present name of each renamed suite. Results are stored under the name that was typed."""
 
 
 def suite_files() -> dict[str, Path]:
-    """Return all files of built-in suites by their present name, retired ones too."""
+    """Return the files of all built-in suites by their present name, including retired suites."""
     package = Path(str(resources.files("teleport_bench")))
-    # inside an installed package, or next to it in a checkout
-    root = next((p for p in (package / "suites", package.parent / "suites") if p.is_dir()), None)
-    if root is None:
-        return {}
-    return {p.relative_to(root).with_suffix("").as_posix(): p for p in sorted(root.rglob("*.toml"))}
+    # the suites are inside an installed package, and next to it in a checkout
+    for root in (package / "suites", package.parent / "suites"):
+        if root.is_dir():
+            paths = sorted(root.rglob("*.toml"))
+            return {path.relative_to(root).with_suffix("").as_posix(): path for path in paths}
+    return {}
 
 
 def built_in() -> dict[str, Path]:

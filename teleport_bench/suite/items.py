@@ -1,4 +1,4 @@
-"""Items of a suite's report: tables, figures, claims and profiles."""
+"""The keys of the items in a suite's report: tables, figures, claims and profiles."""
 
 from __future__ import annotations
 
@@ -32,14 +32,16 @@ from teleport_bench.suite.settings import Scalar, matches, value_of, varying
 from teleport_bench.suite.styles import Limits, StyleSpec
 
 T = TypeVar("T")
-Runs = Sequence[Mapping[str, Scalar]]  # the settings of each
+Runs = Sequence[Mapping[str, Scalar]]
+"""The settings of several runs, each by dotted key."""
 Referent = Literal["label", "metric", "setting"]
+"""What a key of an item can name: a pattern of method labels, a metric, or a setting."""
 
 MIN_SEEDS = 5
-"""The usual least number of common seeds, and of tuning seeds, for a comparison."""
+"""The default minimum number of seeds for testing a claim, and for tuning its methods."""
 
 
-def _known_metric(name: str) -> str:
+def _check_metric(name: str) -> str:
     if name not in METRICS:
         PROBLEMS.names()  # imports all problems, which may register metrics
     if name not in METRICS:
@@ -48,55 +50,57 @@ def _known_metric(name: str) -> str:
 
 
 def distinct(values: list[T]) -> list[T]:
-    """Refuse a list that has a value twice."""
+    """Return a list unchanged, or raise `UserError` if it has duplicates."""
     if len(set(values)) < len(values):
         raise UserError(f"expected each value once, got {values}")
     return values
 
 
-def _scalars(value: Any) -> Any:
-    for one in value if isinstance(value, list) else [value]:
-        if not isinstance(one, Scalar):
+def _check_scalars(value: Any) -> Any:
+    entries = value if isinstance(value, list) else [value]
+    for entry in entries:
+        if not isinstance(entry, Scalar):
             raise UserError(
-                f"expected a text, a number, true or false, or a list of them, got {brief(one)}"
+                f"expected a text, a number, true or false, or a list of them, got {brief(entry)}"
             )
     return value
 
 
-def _patterns(value: Any) -> Any:
+def _check_patterns(value: Any) -> Any:
     patterns = value if isinstance(value, list) else [value]
     if not patterns or not all(isinstance(pattern, str) for pattern in patterns):
         raise UserError(f"expected a pattern of labels or a list of them, got {brief(value)}")
     return value
 
 
-MetricName = Annotated[str, AfterValidator(_known_metric)]
-Patterns = Annotated[str | list[str], BeforeValidator(_patterns)]
+MetricName = Annotated[str, AfterValidator(_check_metric)]
+Patterns = Annotated[str | list[str], BeforeValidator(_check_patterns)]
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$", max_length=64)]
 
 
 class Item(StrictModel):
-    """Keys that tables, figures, claims and profiles have in common.
-
-    name: the name of its files in the report. where: conditions on settings by dotted key, each
-    with a value or a list of values; only runs that meet all of them are shown. network: settings
-    that override the suite's [network]. paper, derived, assumed: the parts of the item that the
-    paper states, that follow from it, and that were chosen here.
-    """
+    """The keys that tables, figures, claims and profiles have in common."""
 
     name: Name
-    where: dict[str, Annotated[Scalar | list[Scalar], BeforeValidator(_scalars)]] = {}
+    """The name of the item's files in the report."""
+    where: dict[str, Annotated[Scalar | list[Scalar], BeforeValidator(_check_scalars)]] = {}
+    """A filter: settings by dotted key, each with a value or a list of allowed values. Only runs
+    that match all of them are used."""
     network: dict[str, Any] = {}
+    """Settings that override the suite's `[network]` for this item."""
     paper: str | None = None
+    """A note on which parts of the item the paper states."""
     derived: str | None = None
+    """A note on which parts follow from the paper without being stated in it."""
     assumed: str | None = None
+    """A note on which parts the suite's author chose, because the paper leaves them open."""
 
     refers: ClassVar[Mapping[Referent, Sequence[str]]] = {}
-    """The keys that name patterns of labels, metrics, and settings of the runs."""
+    """The item's keys whose values name label patterns, metrics and settings, respectively."""
 
     @property
     def tags(self) -> list[tuple[str, str]]:
-        """("paper" | "derived" | "assumed", text) for each of the three that is given."""
+        """The notes `paper`, `derived` and `assumed` that are set, as (key, note) pairs."""
         tags = (("paper", self.paper), ("derived", self.derived), ("assumed", self.assumed))
         return [(tag, text) for tag, text in tags if text]
 
@@ -106,105 +110,127 @@ class Item(StrictModel):
         return [self.name]
 
     def named(self, what: Referent) -> list[tuple[str, str]]:
-        """Return all metrics, settings or patterns of labels in the item, each after its key."""
-        values = {key: getattr(self, key) or [] for key in self.refers.get(what, ())}
-        lists = {key: [v] if isinstance(v, str) else v for key, v in values.items()}
-        return [(key, name) for key, names in lists.items() for name in names]
+        """List the metrics, settings or label patterns that the item names, as (key, name)."""
+        pairs: list[tuple[str, str]] = []
+        for key in self.refers.get(what, ()):
+            value = getattr(self, key) or []
+            names = [value] if isinstance(value, str) else value
+            pairs += [(key, name) for name in names]
+        return pairs
 
     @property
     def costs(self) -> list[str]:
-        """The names of all metrics and axes; some may be costs, such as "time"."""
+        """The metrics and axes that the item shows, which may include simulated costs."""
         return [name for _, name in self.named("metric")]
 
     @property
     def on_networks(self) -> list[dict[str, Any]]:
-        """Settings that override the suite's [network], one table for each network."""
+        """The overrides of the suite's `[network]`, one dict for each simulated network."""
         return [self.network]
 
     @property
     def simulated(self) -> bool:
-        """True if it shows a cost that depends on the network."""
+        """Whether the item shows a cost that depends on the simulated network."""
         return any(TO_TARGET.get(name, name) in COSTS for name in self.costs)
 
     def groups(self, labels: Sequence[str], settings: Runs) -> list[str] | None:
-        """Return the settings that distinguish runs of one label, given the labels and settings of
-        all runs shown; means are over runs with equal values of these settings. None if only seeds
-        are averaged."""
+        """Return the settings by which the runs of one method are grouped for averaging.
+
+        Args:
+            labels: The method label of each run that the item shows.
+            settings: The settings of each of those runs.
+
+        Returns:
+            Dotted keys; runs with equal values for all of them are averaged. None if only runs that
+            differ in nothing but the seed are averaged.
+        """
         return None
 
     def shows(self, label: str, settings: Mapping[str, Scalar]) -> bool:
-        """Whether the item shows a run with that label and those settings (`settings_of`)."""
-        patterns = self.named("label")
-        return (not patterns or any(matches(label, pattern) for _, pattern in patterns)) and all(
-            value_of(settings, key) in (want if isinstance(want, list) else [want])
-            for key, want in self.where.items()
-        )
+        """Tell whether the item uses a run, given its label and its settings by dotted key."""
+        patterns = [pattern for _, pattern in self.named("label")]
+        if patterns and not any(matches(label, pattern) for pattern in patterns):
+            return False
+        for key, condition in self.where.items():
+            allowed = condition if isinstance(condition, list) else [condition]
+            if value_of(settings, key) not in allowed:
+                return False
+        return True
 
 
 class _Captioned(Item):
-    """caption: the text below the item. methods: patterns of the labels that are shown, as in
-    "D-SGD*"; empty: all labels.
-
-    style: keys that override the suite's [style] here.
-    """
+    """The keys that tables, figures and profiles have, but claims do not."""
 
     caption: str = ""
+    """The caption, shown below the item."""
     methods: list[str] = []
+    """The method labels to show, which may be patterns such as "D-SGD*". By default all are shown.
+    """
     style: StyleSpec = StyleSpec()
+    """Keys that override the suite's `[style]` for this item."""
     refers: ClassVar[Mapping[Referent, Sequence[str]]] = {"label": ("methods",)}
 
     @property
     def own_style(self) -> dict[str, Any]:
-        """The item's own keys of [style]; a figure can have some of these keys directly."""
-        beside = self.model_dump(include={"xlim", "xscale"}, exclude_unset=True)
-        return self.style.model_dump(exclude_unset=True) | beside
+        """The style keys that this item sets, in `style` or, for a figure, directly."""
+        direct_keys = self.model_dump(include={"xlim", "xscale"}, exclude_unset=True)
+        return self.style.model_dump(exclude_unset=True) | direct_keys
 
 
-def _shows_a_number(form: str) -> str:
+def _check_number_format(template: str) -> str:
     try:
-        shown = form.format(0.5) != form
+        shows_value = template.format(0.5) != template
     except (LookupError, ValueError, AttributeError):
-        shown = False
-    if not shown:
-        raise UserError(f"expected a number format such as '{{:.3f}}', got {brief(form)}")
-    return form
+        shows_value = False
+    if not shows_value:
+        raise UserError(f"expected a number format such as '{{:.3f}}', got {brief(template)}")
+    return template
 
 
-NumberFormat = Annotated[str, Field(max_length=20), AfterValidator(_shows_a_number)]
+NumberFormat = Annotated[str, Field(max_length=20), AfterValidator(_check_number_format)]
 
 
 def of_metric(choice: Any, metric: str, default: Any) -> Any:
-    """Return the value for a metric: either a common value, or the metric's entry in a table."""
+    """Pick one metric's value from a key that is either a single value or a dict by metric.
+
+    Args:
+        choice: The value of the key, such as a table's `scale`.
+        metric: The name of the metric.
+        default: The result if `choice` is a dict without this metric.
+
+    Returns:
+        The value that applies to the metric.
+    """
     return choice.get(metric, default) if isinstance(choice, dict) else choice
 
 
 class TableSpec(_Captioned):
-    """A table. With `pivot`, it has a row for each method and a column for each value of a setting.
-
-    values: metrics, with a column each. pivot: any setting of the runs by its dotted key, as in
-    "problem.partition.alpha". rows: with `pivot`, a second setting; each method has a row for each
-    of its values. chosen: with `pivot` and in place of `values`, the setting that tuning chose:
-    "active" or "lr".
-
-    best: "bold" marks the best value of each column, among rows of equal settings. scale, format:
-    factor and number format of the values, for all or by metric: scale = 100 shows percentages.
-    columns: the columns to show, in order, by their names in the CSV file, without "_mean". rename:
-    new headings for columns, by the same names, and new labels for methods.
-    """
+    """A table of final results, averaged over seeds."""
 
     values: Annotated[list[MetricName], AfterValidator(distinct)] = []
+    """The metrics to show, one column each."""
     pivot: str | None = None
+    """A setting by dotted key, such as "problem.partition.alpha". The table then has a row for each
+    method and a column for each value of the setting."""
     rows: str | None = None
+    """A second setting, used with `pivot`: each method gets a row for each of its values."""
     chosen: Literal["active", "lr"] | None = None
+    """Shows the number of active nodes or the step size that tuning chose. It needs `pivot`, and
+    takes the place of `values`."""
     best: Literal["bold"] | None = None
+    """Highlights the best value of each column, among the rows with equal settings."""
     scale: PositiveFloat | dict[MetricName, PositiveFloat] = 1.0
+    """A factor on the values, for all metrics or by metric. 100 shows percentages."""
     format: NumberFormat | dict[MetricName, NumberFormat] | None = None
+    """A number format such as "{:.3f}", for all metrics or by metric."""
     columns: Annotated[list[str], AfterValidator(distinct)] = []
+    """The columns to show, in order. Use their names in the CSV file, without "_mean"."""
     rename: dict[str, str] = {}
+    """New headings by column name, and new labels by method label."""
     refers = {"label": ("methods",), "metric": ("values",), "setting": ("pivot", "rows")}
 
     @model_validator(mode="after")
-    def _has_content(self) -> TableSpec:
+    def _check_content(self) -> TableSpec:
         if not self.values and not self.chosen:
             raise error_at(("values", 'is missing: list metrics, as in values = ["train_loss"]'))
         if self.values and self.chosen:
@@ -221,27 +247,30 @@ class TableSpec(_Captioned):
 
 
 class FigureSpec(_Captioned):
-    """A figure of a metric: a curve if x is an axis, final values if x is a setting.
-
-    y: the metric. x: "rounds", "epochs", .. (an axis of curves), or a setting by its dotted key.
-    columns, rows: settings with one panel for each value. xlim, ylim: the limits of the axes.
-    xscale: by default, costs are on a logarithmic axis if the curves end far apart. ended: a curve
-    of runs that end at a target stops with its first seed ("stop"), or goes on to its last seed
-    while the others keep their last value ("hold").
-    """
+    """A plot of a metric: training curves if `x` is an axis, final values if `x` is a setting."""
 
     y: MetricName
+    """The metric on the y axis."""
     x: str = "rounds"
+    """An axis of training curves, such as "rounds" or "epochs", or a setting by dotted key."""
     columns: str | None = None
+    """A setting; the figure has a column of panels for each of its values."""
     rows: str | None = None
+    """A setting; the figure has a row of panels for each of its values."""
     xlim: Limits | None = None
+    """The lower and upper limit of the x axis."""
     ylim: Limits | None = None
+    """The lower and upper limit of the y axis."""
     xscale: Literal["linear", "log"] | None = None
+    """The scale of the x axis. By default, a cost axis is logarithmic if the curves end far apart.
+    """
     ended: Literal["stop", "hold"] = "stop"
+    """How to draw the mean curve of runs that stop at a target. "stop" ends it when the first seed
+    stops. "hold" continues until the last seed stops, and the other seeds keep their last value."""
     refers = {"label": ("methods",), "metric": ("y",), "setting": ("columns", "rows", "x")}
 
     @model_validator(mode="after")
-    def _can_be_drawn(self) -> FigureSpec:
+    def _check_axes(self) -> FigureSpec:
         if self.curve and self.y in NOT_EVALUATED:
             message = (
                 f"'{self.y}' has one value for each run, and no curve: set x to a setting, such "
@@ -261,12 +290,12 @@ class FigureSpec(_Captioned):
 
     @property
     def curve(self) -> bool:
-        """True if x is an axis of curves."""
+        """Whether the figure shows training curves, as opposed to final values."""
         return self.x in AXIS_LABELS
 
     @property
     def keys(self) -> list[str]:
-        """The settings on the figure's axes."""
+        """The settings that `columns`, `rows` and `x` name."""
         return [name for _, name in self.named("setting")]
 
     def named(self, what: Referent) -> list[tuple[str, str]]:
@@ -281,64 +310,73 @@ class FigureSpec(_Captioned):
 
 
 class ClaimSpec(Item):
-    """A sentence as a comparison that the records decide.
+    """A statement that one method beats or equals another, tested against the results.
 
-    text: the sentence. metric: the quantity that is compared. better, than: a pattern of labels,
-    or a list of patterns.
-    Every pair of these methods at equal settings is a case, and its seeds are paired. by: the
-    settings that make cases; by default all that vary within a method. match: settings in which the
-    two methods must agree beyond these, as in "topology.name". margin: the claimed advantage: a
-    factor for a metric on a log scale (default: 1), and a difference for others (default: 0).
-    also: other metrics, each of which is tested as a separate claim. cases: the claim is about
-    "all" cases, or about the "best" one, as in "up to ten times faster".
-
-    source: the origin of the sentence. section: the place of the paper that makes the claim, as in
-    "Section 5.1"; without it, a claim is never reported as the paper's. decided_by: an assumed
-    setting that decides the verdict, in words, which the verdict then names. A case that fails is
-    "not reproduced" instead of "contradicted" if this is given, or if a claim of the paper has
-    `assumed` settings. min_seeds, min_tuning_seeds: with fewer seeds, nothing is tested.
-
-    kind: "final" compares the metric at the end; "equal" claims that the methods end within
-    `margin` of each other; "drop" compares the largest amount by which the metric is ever worse
-    than its best earlier value, a measure of instability; "time_to" compares the cost of reaching
-    each of `values` of it, counted on `x` (an axis of curves, such as "rounds" or "time"): each
-    value is a case. A run reaches a value at the first evaluation that is at least as good, if the
-    mean of this and the next evaluations, `window` in all (fewer at the end of the run), is too; so
-    noise alone does not count. The exact time between this evaluation and the one before is
-    unknown. values, x, window: only for "time_to". networks: lists of settings of the network; each
-    combination is a case.
+    Each pair of a method in `better` and a method in `than`, at equal settings, is one case. Within
+    a case, runs with the same seed are paired.
     """
 
     text: str
+    """The claim as a sentence."""
     source: Literal["paper", "derived", "assumed"]
+    """Whether the paper makes the claim, it follows from the paper, or it is the suite author's."""
     metric: MetricName
+    """The metric that is compared."""
     better: Patterns
+    """The methods that are claimed to be better: a label pattern, or a list of them."""
     than: Patterns
+    """The baselines that they are compared with: a label pattern, or a list of them."""
     by: list[str] | None = None
+    """The settings that split the claim into cases. By default, all that vary within a method."""
     match: list[str] = []
+    """Further settings in which the two compared methods must agree, such as "topology.name"."""
     margin: float | None = None
+    """The claimed advantage. It is a ratio for metrics on a logarithmic scale (default 1), and a
+    difference for others (default 0)."""
     also: Annotated[list[MetricName], AfterValidator(distinct)] = []
+    """Further metrics, each of which is tested as a separate claim."""
     kind: Literal["final", "equal", "drop", "time_to"] = "final"
+    """What is compared. "final": the metric at the end. "equal": whether the final values are
+    within `margin` of each other. "drop": the most by which the metric ever falls behind its best
+    earlier value, which measures instability. "time_to": the cost of reaching each of `values`."""
     cases: Literal["all", "best"] = "all"
+    """Whether the claim is about "all" cases, or about the "best" one, as in "up to ten times
+    faster"."""
     section: Annotated[str, Field(min_length=1)] | None = None
+    """Where the paper makes the claim, such as "Section 5.1". Without it, a claim is never reported
+    as the paper's."""
     decided_by: Annotated[str, Field(min_length=1)] | None = None
+    """An assumed setting on which the verdict depends, in words; the verdict then names it. A
+    failing case is reported as "not reproduced" and not as "contradicted" if this is set, or if a
+    claim of the paper has an `assumed` note."""
     min_seeds: int = Field(default=MIN_SEEDS, ge=2)
+    """The claim is not tested if the two methods have fewer seeds in common."""
     min_tuning_seeds: PositiveInt = MIN_SEEDS
+    """The claim is not tested if tuning used fewer seeds."""
     values: Annotated[list[float], AfterValidator(distinct)] = []
+    """For "time_to": the values of the metric that must be reached. Each is a separate case."""
     x: str = "rounds"
+    """For "time_to": the axis on which the cost is counted, such as "rounds" or "time"."""
     window: PositiveInt = 3
+    """For "time_to": guards against noise. A value counts as reached at the first evaluation that
+    is at least as good, provided that the mean of `window` evaluations from there on (fewer at the
+    end of the run) is too. The exact time since the previous evaluation is unknown."""
     networks: dict[str, Annotated[list[Any], Field(min_length=1)]] = {}
+    """Lists of values by key of `[network]`. Each combination is a separate case."""
     refers = {"label": ("better", "than"), "metric": ("metric", "also"), "setting": ("by", "match")}
 
-    def _mistakes(self) -> Iterator[tuple[str, str]]:
+    def _find_mistakes(self) -> Iterator[tuple[str, str]]:
         """Yield the keys that have mistakes, each with a message."""
         if self.kind == "time_to" and not self.values:
             yield "values", "is missing: list the values to be reached, as in values = [0.7, 0.8]"
-        if self.x not in (known := (*AXES, *COSTS)):
-            yield "x", f"unknown axis '{self.x}'{nearest(self.x, known)}"
-        if self.kind == "equal" and (self.margin or 0) <= (1 if self.measured.log else 0):
-            least = "a factor above 1" if self.measured.log else "a difference above 0"
-            yield "margin", f'kind = "equal" needs the margin that counts as equal: set {least}'
+        axes = (*AXES, *COSTS)
+        if self.x not in axes:
+            yield "x", f"unknown axis '{self.x}'{nearest(self.x, axes)}"
+        if self.kind == "equal":
+            no_margin = 1 if self.measured.log else 0
+            if (self.margin or 0) <= no_margin:
+                least = "a factor above 1" if self.measured.log else "a difference above 0"
+                yield "margin", f'kind = "equal" needs the margin that counts as equal: set {least}'
         if self.section and self.source != "paper":
             yield (
                 "section",
@@ -349,33 +387,34 @@ class ClaimSpec(Item):
                 yield key, 'only has an effect with kind = "time_to": set that, or remove this key'
         if self.metric in self.also:
             yield "also", f"{self.metric} is already the claim's own metric: remove it here"
-        for key, name in self.named("metric") if self.kind in ("time_to", "drop") else ():
-            if name in (*COSTS, *NOT_EVALUATED):
-                use = "reach a value" if self.kind == "time_to" else "drop"
-                yield key, f"'{name}' has no curve that could {use}: use another metric"
+        if self.kind in ("time_to", "drop"):
+            verb = "reach a value" if self.kind == "time_to" else "drop"
+            for key, name in self.named("metric"):
+                if name in (*COSTS, *NOT_EVALUATED):
+                    yield key, f"'{name}' has no curve that could {verb}: use another metric"
         if self.networks and not self.simulated:
             yield (
                 "networks",
                 'networks has no effect on this claim: set x = "time" or x = "bytes_busiest", or '
                 "remove networks",
             )
-        log = [each.metric for each in self.each if each.measured.log]
-        if log and self.margin is not None and self.margin <= 0:
-            text = f"the margin of {log[0]} is a factor, so it must be positive, got {self.margin}"
-            yield "margin", text
+        log_metrics = [claim.metric for claim in self.each if claim.measured.log]
+        if log_metrics and self.margin is not None and self.margin <= 0:
+            reason = f"the margin of {log_metrics[0]} is a factor"
+            yield "margin", f"{reason}, so it must be positive, got {self.margin}"
         for key, name in self.named("setting"):
             if name == "seed":
                 yield key, "seeds are paired within a case, and cannot make cases: remove seed"
 
     @model_validator(mode="after")
-    def _can_be_judged(self) -> ClaimSpec:
-        for mistake in self._mistakes():
+    def _check_claim(self) -> ClaimSpec:
+        for mistake in self._find_mistakes():
             raise error_at(mistake)
         return self
 
     @property
     def names(self) -> list[str]:
-        return [each.name for each in self.each]
+        return [claim.name for claim in self.each]
 
     @property
     def costs(self) -> list[str]:
@@ -383,12 +422,12 @@ class ClaimSpec(Item):
 
     @property
     def on_networks(self) -> list[dict[str, Any]]:
-        keys = sorted(self.networks)  # the order that the suite.json of earlier runs has
+        keys = sorted(self.networks)  # sorted as in a stored suite.json, so that both agree
         grid = itertools.product(*(self.networks[key] for key in keys))
-        return [{**self.network, **dict(zip(keys, at, strict=True))} for at in grid]
+        return [{**self.network, **dict(zip(keys, values, strict=True))} for values in grid]
 
     def groups(self, labels: Sequence[str], settings: Runs) -> list[str]:
-        """The settings that make cases."""
+        """Return the settings that split the claim into cases."""
         by = varying(labels, settings) if self.by is None else self.by
         return list(dict.fromkeys([*by, *self.match]))
 
@@ -405,7 +444,7 @@ class ClaimSpec(Item):
         return Metric(label, "lower", "{:.4g}", log=True)
 
     def sides_of(self, label: str) -> tuple[bool, bool]:
-        """Return whether a method is among the `better` ones, and whether it is among `than`."""
+        """Tell whether a method label matches `better`, and whether it matches `than`."""
         keys = {key for key, pattern in self.named("label") if matches(label, pattern)}
         return "better" in keys, "than" in keys
 
@@ -416,18 +455,17 @@ class ClaimSpec(Item):
 
     @property
     def rests_on_assumptions(self) -> bool:
-        """Whether a failure may be due to our settings, and so does not contradict the source."""
+        """Whether a failure could be caused by assumed settings, and so contradicts nothing."""
         return bool(self.decided_by or (self.origin == "paper" and self.assumed))
 
     @property
     def sentence(self) -> str:
-        """The text with its metric, since each metric is a separate claim."""
+        """The claim's text followed by its metric, which tells the claims of `also` apart."""
         return f"{self.text.removesuffix('.')} ({METRICS[self.metric].label})."
 
     @property
     def each(self) -> list[ClaimSpec]:
-        """Return one claim for each metric: this claim, and the claims of `also` with their own
-        names."""
+        """One claim per metric: this one, and one named `NAME-METRIC` for each in `also`."""
         others = [
             self.model_copy(update={"name": f"{self.name}-{name}", "metric": name, "also": []})
             for name in self.also
@@ -436,25 +474,25 @@ class ClaimSpec(Item):
 
 
 class ProfileSpec(_Captioned):
-    """A performance profile: how close each method comes to the best of all, over many cases.
+    """A performance profile (Dolan and Moré 2002): how close each method comes to the best.
 
-    metric: a cost, of which less is better. by: the settings that make cases. A case is a problem
-    with one seed; without `by` all settings that vary within a method make cases. For every factor,
-    the figure has the fraction of cases that a method solves within that factor of the best
-    method's cost; the table has mean ranks. Source: Dolan and More 2002.
+    A case is one problem with one seed. For every factor, the figure shows the fraction of cases in
+    which a method's cost is within that factor of the best method's. The table shows mean ranks.
     """
 
     metric: MetricName
+    """The cost to compare: a metric for which lower is better."""
     by: list[str] | None = None
+    """The settings that define the cases. By default, all that vary within a method."""
     refers = {"label": ("methods",), "metric": ("metric",), "setting": ("by",)}
 
     @model_validator(mode="after")
-    def _of_a_cost(self) -> ProfileSpec:
+    def _check_lower_is_better(self) -> ProfileSpec:
         if METRICS[self.metric].better != "lower":
             message = f"a profile needs a metric of which less is better, got {self.metric}"
             raise error_at(("metric", message))
         return self
 
     def groups(self, labels: Sequence[str], settings: Runs) -> list[str]:
-        """The settings that make cases."""
+        """Return the settings that define the cases."""
         return list(dict.fromkeys(varying(labels, settings) if self.by is None else self.by))

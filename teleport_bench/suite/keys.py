@@ -1,4 +1,4 @@
-"""The keys of a suite file, and the settings that override them: --set KEY=VALUE, and [small]."""
+"""The top-level keys of a suite file, and their overrides by `--set` and `[small]`."""
 
 from __future__ import annotations
 
@@ -26,13 +26,15 @@ from teleport_bench.suite.toml import SourceMap, value_of_option
 Scale = Literal["full", "small"]
 
 Search = Literal["search", "best"]
-"""How [tune] chooses k, as a method's `active`. search: as many powers of two as fit share a
-network for T rounds, then k = n uses it for T more. best: n, and every power of two below it, has
-its own network."""
+"""How tuning chooses the number of active nodes k, written as a method's `active`.
+
+"search" is the paper's procedure: as many powers of two as fit share the network for T rounds, and
+then k = n runs for another T. "best" runs n and every power of two below it separately."""
 
 Candidates = Literal["paper", "powers_of_two"]
-"""The largest k that tuning tries: n, as in the paper, or the largest power of two up to n, as in
-the stored results of earlier releases."""
+"""The largest k that tuning tries: n as in the paper, or the largest power of two up to n.
+
+The second is only needed to read results that earlier releases stored."""
 
 ITEMS = ("table", "figure", "claim", "profile")  # the keys of a suite that describe its report
 MAX_SHOWN = 8  # limit on the values of a list that a note shows in full
@@ -47,92 +49,99 @@ Values = Annotated[list[Any], Field(min_length=1)]
 
 
 class Method(StrictModel):
-    """A method of the comparison: settings that override [run], and its own grid.
-
-    label: its name in tables and figures; `{key}` stands for a setting, as in "k = {active}".
-    grid: lists of values, as in the suite's [grid]; every combination is a method.
-    search: set by `active = "search"` or `active = "best"`, for a k that [tune] chooses.
-    """
+    """One of the compared methods: settings that override `[run]`, and optionally a grid."""
 
     label: str | None = None
+    """The method's name in tables and figures. `{key}` is replaced by a setting, as in "k =
+    {active}"."""
     search: Search | None = None
+    """How tuning chooses k; it follows from `active = "search"` or `active = "best"`."""
     grid: dict[str, Values] = {}
+    """Lists of values by setting, like the suite's `[grid]`. The method runs every combination."""
     run: dict[str, Any] = {}
+    """The method's settings that override `[run]`."""
 
 
 class Tune(StrictModel):
-    """Tuning of step sizes: every cell of the suite is run with every value, on separate seeds.
+    """Step size tuning: each configuration of the suite tries every value, on separate seeds.
 
-    lr: the values. seeds: the seeds of the tuning runs. metric: the metric that decides.
-
-    The best mean of the metric at the end wins; a value with a diverged run is excluded; ties go to
-    the smaller value. If a method's k is tuned too, the best pair wins, and ties go to the
-    smaller k first.
-
-    runners_up: other seeds might have led to another choice. If true, every value that at least 5 %
-    of the resamples of these seeds would choose is run on the reported seeds as well
-    (`tune.resamples`), and the interval of a claim includes all these values.
+    The step size with the best mean final metric is chosen. A value is excluded if one of its runs
+    diverges, and ties go to the smaller value. If k is tuned too, the best pair is chosen, and ties
+    go first to the smaller k.
     """
 
     lr: Annotated[list[PositiveFloat], AfterValidator(distinct)] = Field(min_length=1)
+    """The step sizes to try."""
     seeds: Annotated[list[NonNegativeInt], AfterValidator(distinct)] = Field(min_length=1)
+    """The seeds of the tuning runs, which must differ from the reported seeds."""
     metric: MetricName
+    """The metric whose final value decides."""
     runners_up: bool = False
+    """Whether to account for the chance that other tuning seeds would have chosen differently. If
+    true, every step size that wins in at least 5 % of the resamples of the tuning seeds is also run
+    on the reported seeds, and the interval of a claim covers all of them."""
 
 
 class MeasuredTheory(TheorySpec):
-    """Derived convergence rates in the report of a suite.
-
-    measured: the metric that decides the best k of the suite's runs, which is shown next to the
-    derived one.
-    """
+    """Adds the convergence rates that follow from the paper's bounds to a suite's report."""
 
     measured: MetricName | None = None
+    """A metric. The k that is best by this metric in the suite's runs is shown next to the k that
+    the bounds predict."""
 
 
 class SuiteSpec(StrictModel):
-    """The keys of a suite file.
-
-    title: heading of the report. about: text below it. run: settings of all runs (keys of RunSpec).
-    grid: lists of values; every combination is run (settings that go together are tables under the
-    key "*"). method: the methods compared, each with its own settings and grid, which override
-    [run] and [grid]. set: settings that override all of these, like `--set`. tune: tuning of step
-    sizes. equal: "rounds" if all runs have the given rounds, or "epochs" if they have the epochs of
-    D-SGD, for which k of n active nodes with H local steps take n/(k H) times as many rounds, and
-    the same factor applies to all other settings in rounds (evaluations, checks of a target, spells
-    of absence, options of components that are marked with `registry.ROUNDS`). alone: each run has
-    its own fleet, so that its times can be compared. runs_from: the name or path of another suite,
-    whose runs this one reports in other tables and figures. It replaces all keys of this paragraph
-    from `run` on, and records that the other suite has in the same `--out` are not made again.
-
-    table, figure, claim, profile: the tables, figures, claims and profiles of the report. style:
-    the style of its figures and tables. theory: rates and best k by the bounds, for a suite
-    with or without runs. network: the machine model by which simulated time and the bytes of the
-    busiest node are computed. duration: how long the suite takes, by machine, as text. small:
-    settings that replace these with `--scale small`, in the same tables. scale_note: the label of
-    all results at small scale, which that option sets.
-    """
+    """The top-level keys of a suite file."""
 
     title: str
+    """The heading of the report."""
     about: str = ""
+    """An introduction, shown below the heading."""
     run: dict[str, Any] = {}
+    """The settings that all runs share: the keys of `[run]`."""
     grid: dict[str, Values] = {}
+    """Lists of values by setting. Every combination is run. To vary several settings together, list
+    them as tables under the key "*"."""
     method: Items[dict[str, Any]] = []
+    """The methods to compare. Their settings and grids override `[run]` and `[grid]`."""
     set: dict[str, Any] = {}
+    """Settings that override `[run]`, `[grid]` and every method, as `--set` does."""
     runs_from: str | None = None
+    """The name or path of another suite whose runs this suite reports in its own tables and
+    figures. It takes the place of `run`, `grid`, `method`, `set`, `tune`, `equal` and `alone`.
+    Records that the other suite has in the same `--out` folder are reused."""
     small: dict[str, Any] = {}
+    """A cheaper variant for `--scale small`: keys of the suite that replace those of the file."""
     scale_note: str | None = None
+    """A note on all results at small scale that lists the changes. `--scale small` sets it."""
     tune: Tune | None = None
+    """How to tune the step size. Without it, every run needs `lr`."""
     alone: bool = False
+    """Whether to execute each run by itself, not batched with others, so that measured times can be
+    compared."""
     equal: Literal["rounds", "epochs"] = "rounds"
+    """What all runs have in common. With "rounds", each has the given number of rounds. With
+    "epochs", each computes as many gradients as D-SGD does in those rounds: a run with k of n nodes
+    active and H local steps gets n/(k H) times as many rounds. All other settings that count rounds
+    (evaluations, target checks, outages, warm-ups) are scaled by the same factor."""
     duration: dict[str, str] = {}
+    """How long the suite takes, as a string for each machine. `teleport-bench list` shows it."""
     network: dict[str, Any] = {}
+    """The simulated network, from which simulated time and the traffic of the busiest node are
+    computed: the keys of `[network]`."""
     table: Items[TableSpec] = []
+    """The tables of the report."""
     figure: Items[FigureSpec] = []
+    """The figures of the report."""
     claim: Items[ClaimSpec] = []
+    """The claims that the report tests against the results."""
     profile: Items[ProfileSpec] = []
+    """The performance profiles of the report."""
     style: StyleSpec = StyleSpec()
+    """The appearance of the figures and tables."""
     theory: MeasuredTheory | None = None
+    """Adds the convergence rates and the best k that the bounds predict. A suite with this key
+    needs no methods."""
 
     @model_validator(mode="after")
     def _not_empty(self) -> SuiteSpec:
@@ -142,8 +151,19 @@ class SuiteSpec(StrictModel):
 
 
 def override(source: dict[str, Any], text: str) -> Loc:
-    """Apply KEY=VALUE to a parsed suite, and return the place that it sets. The key is a key of the
-    suite file, or a setting of RunSpec, which then applies to all runs."""
+    """Apply one `--set KEY=VALUE` to a parsed suite.
+
+    Args:
+        source: The parsed suite file, which is modified in place.
+        text: "KEY=VALUE". The dotted key starts with a top-level key of the suite, or with a
+            setting of `RunSpec`, which then applies to all runs.
+
+    Returns:
+        The path within `source` that was set.
+
+    Raises:
+        UserError: If the string is malformed or the key is unknown.
+    """
     key, equals, value_text = text.partition("=")
     key = key.strip()
     path = key.split(".")
@@ -154,8 +174,8 @@ def override(source: dict[str, Any], text: str) -> Loc:
         put(source, path, value)
         return tuple(path)
     if path[0] not in RunSpec.model_fields and path[0] not in RunSpec.earlier_names:
-        known = [*RunSpec.model_fields, *RunSpec.earlier_names, *SuiteSpec.model_fields]
-        raise UserError(f"--set {key}: unknown key '{path[0]}'{nearest(path[0], known)}")
+        valid_keys = [*RunSpec.model_fields, *RunSpec.earlier_names, *SuiteSpec.model_fields]
+        raise UserError(f"--set {key}: unknown key '{path[0]}'{nearest(path[0], valid_keys)}")
     if key == "lr":  # a step size that is given is not tuned
         source.pop("tune", None)
     source.setdefault("set", {})[key] = value
@@ -163,16 +183,27 @@ def override(source: dict[str, Any], text: str) -> Loc:
 
 
 def at_small_scale(source: dict[str, Any], where: SourceMap) -> dict[str, Any]:
-    """Merge [small] into a parsed suite, and add a note that lists its changes."""
+    """Apply a suite's `[small]` table, for `--scale small`.
+
+    Args:
+        source: The parsed suite file.
+        where: Its source map, which is updated so that errors point to the lines of `[small]`.
+
+    Returns:
+        A copy of the suite with the changes, and with a `scale_note` that lists them.
+
+    Raises:
+        UserError: If the suite has no `[small]` table.
+    """
     small = source.get("small")
     if not small or not isinstance(small, dict):
         raise UserError(f"{where.name} has no [small] table, and so no other scale: remove --scale")
     changes = []
-    for path, value, full in changes_of(small, source):
+    for path, value, full_value in changes_of(small, source):
         where.overridden[path] = where.place(("small", *path)) or "[small]"
         if path[0] in ("run", "grid", "tune"):
-            was = "" if full is None else f" instead of {_in_words(full)}"
-            changes.append(f"{'.'.join(map(str, path[1:]))} = {_in_words(value)}{was}")
+            instead_of = "" if full_value is None else f" instead of {_format_value(full_value)}"
+            changes.append(f"{'.'.join(map(str, path[1:]))} = {_format_value(value)}{instead_of}")
     where.name += " at small scale"
     unchanged = {key: value for key, value in source.items() if key != "small"}
     return merge(unchanged, small) | {"scale_note": f"Small scale: {'; '.join(changes)}."}
@@ -181,8 +212,19 @@ def at_small_scale(source: dict[str, Any], where: SourceMap) -> dict[str, Any]:
 def changes_of(
     table: dict[str, Any], base: dict[str, Any], path: tuple[str, ...] = ()
 ) -> Iterator[tuple[tuple[str, ...], Any, Any]]:
-    """Yield the path, the new and the old value of each setting that a table changes in the base. A
-    table with a name is another component, and replaces the old one."""
+    """List the values that one nested dict overrides in another.
+
+    Nested dicts are compared key by key, except that a dict with a "name" selects a component, and
+    replaces the old one together with all its options.
+
+    Args:
+        table: The overriding values.
+        base: The values that they override.
+        path: The keys that lead to both dicts, for the recursion.
+
+    Yields:
+        The path, the new value and the old value (None if there was none).
+    """
     for key, value in table.items():
         old = base.get(key)
         if isinstance(old, dict) and isinstance(value, dict) and "name" not in value:
@@ -191,18 +233,19 @@ def changes_of(
             yield (*path, key), value, old
 
 
-def _in_words(value: Any) -> str:
-    """Return a setting for a sentence: a component by its name and options, a list in brackets."""
+def _format_value(value: Any) -> str:
+    """Format a setting for a sentence, as in `base (degree 2)` or `[1, 2, 4]`."""
     if isinstance(value, dict) and "name" in value:
-        options = ", ".join(f"{k} {_in_words(v)}" for k, v in value.items() if k != "name")
+        options = ", ".join(f"{k} {_format_value(v)}" for k, v in value.items() if k != "name")
         return f"{value['name']}" + (f" ({options})" if options else "")
     if isinstance(value, list) and len(value) > MAX_SHOWN:
-        return f"[{_in_words(value[0])}, {_in_words(value[1])}, .., {_in_words(value[-1])}]"
+        first, second, last = (_format_value(value[i]) for i in (0, 1, -1))
+        return f"[{first}, {second}, .., {last}]"
     return canonical(value).replace('"', "").replace(",", ", ")
 
 
 def merge(base: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:
-    """Return the base with the changes that another table makes, as `changes_of` lists them."""
+    """Return a copy of `base` with the values of `over`, by the rules of `changes_of`."""
     merged = copy.deepcopy(base)
     for path, value, _ in changes_of(over, base):
         put(merged, path, value)
@@ -210,11 +253,23 @@ def merge(base: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:
 
 
 def put(table: dict[str, Any], path: Sequence[str], value: Any) -> None:
-    """Set table[a][b].. = value. A component without options becomes a table with its name."""
+    """Set a value in nested dicts, creating the missing ones.
+
+    A component on the path that is only a name, such as "ring", becomes `{"name": "ring"}`.
+
+    Args:
+        table: The outermost dict, which is modified in place.
+        path: The keys that lead to the value.
+        value: The value, which is copied.
+
+    Raises:
+        UserError: If the path leads through a value that is neither a dict nor a name.
+    """
     for key in path[:-1]:
         inner = table.setdefault(key, {})
         if isinstance(inner, str):
-            inner = table[key] = {"name": inner}
+            inner = {"name": inner}
+            table[key] = inner
         if not isinstance(inner, dict):
             message = f"cannot set {'.'.join(path)}: {key} is {brief(inner)}, not a table"
             raise UserError(message)
@@ -223,7 +278,7 @@ def put(table: dict[str, Any], path: Sequence[str], value: Any) -> None:
 
 
 def has(table: Any, path: Sequence[str]) -> bool:
-    """Whether nested tables have a value at this path."""
+    """Tell whether nested dicts have a value at a path of keys."""
     for key in path:
         if not isinstance(table, dict) or key not in table:
             return False

@@ -1,4 +1,4 @@
-"""Names in a suite: dotted keys of settings, such as "problem.dim", names of files, and labels."""
+"""Settings by dotted key (such as "problem.dim"), method labels, and valid file names."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from teleport_bench.spec.run import RunSpec, flat
 Scalar = str | bool | int | float
 
 NOT_COMPARED = ("seed", "lr", "active", "share.first", "share.among", "eval_every", "eval_at")
-"""Settings that do not make cases of a claim, since they belong to a method or a seed."""
+"""Settings that never split a claim into cases, since they are part of a method or a seed."""
 
 ABSENT: dict[str, Scalar] = {
     "bursts.share": 0.0,
@@ -24,10 +24,10 @@ ABSENT: dict[str, Scalar] = {
     "byzantine.share": 0.0,
     "byzantine.attack": "none",
 }
-"""Defaults of newer settings, which earlier runs do not have."""
+"""The values that settings have in runs whose records leave them out."""
 
 RECORDED = {now: earlier for earlier, now in RunSpec.earlier_names.items()}
-"""Settings that have an earlier name in records and reports; both names can be given."""
+"""For each renamed setting, the former name that records and reports still use."""
 
 
 def settings_of(spec: RunSpec) -> dict[str, Scalar]:
@@ -40,55 +40,73 @@ def settings_of(spec: RunSpec) -> dict[str, Scalar]:
 
 
 def value_of(settings: Mapping[str, Scalar], key: str) -> Scalar | None:
-    """Return the value of a setting, or None if the run does not have it. A component is its name
-    and its options: "torus", "random_regular (degree 3)"."""
+    """Look up a setting of a run.
+
+    Args:
+        settings: The result of `settings_of`.
+        key: A dotted key.
+
+    Returns:
+        The value, or None if the run has no such setting. A component is returned as a string with
+        its options, such as "torus" or "random_regular (degree 3)".
+    """
     if key in settings or f"{key}.name" not in settings:
         return settings.get(RECORDED.get(key, key), ABSENT.get(key))
     options = {k.removeprefix(f"{key}."): v for k, v in settings.items() if k.startswith(f"{key}.")}
     name = options.pop("name")
-    inner = ", ".join(f"{k.removesuffix('.name')} {v}" for k, v in options.items())
-    return f"{name} ({inner})" if inner else name
+    listed_options = ", ".join(f"{k.removesuffix('.name')} {v}" for k, v in options.items())
+    return f"{name} ({listed_options})" if listed_options else name
 
 
 def keys_of(settings: Mapping[str, Scalar]) -> list[str]:
     """Return the keys for which `value_of` has a value."""
     components = [key.removesuffix(".name") for key in settings if key.endswith(".name")]
-    renamed = (now for now, then in RECORDED.items() if then in settings)
+    renamed = (new for new, old in RECORDED.items() if old in settings)
     return [*settings, *components, *renamed, *ABSENT]
 
 
 def show(value: Scalar | None) -> str:
-    """Write the value of a setting as text."""
+    """Format the value of a setting for display."""
     if value is None:
         return "none"
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
 def order(value: Scalar | None) -> tuple[bool, bool, Scalar]:
-    """Return a sort key for values of settings: numbers first, then texts, and None last."""
+    """Return a sort key for values of settings: numbers first, then strings, and None last."""
     return value is None, isinstance(value, str), 0 if value is None else value
 
 
 def varying(labels: Sequence[str], settings: Sequence[Mapping[str, Scalar]]) -> list[str]:
-    """Return the settings that differ between runs of one label, except those in NOT_COMPARED."""
-    first: dict[str, Mapping[str, Scalar]] = {}
+    """Find the settings that vary within a method, apart from those in `NOT_COMPARED`.
+
+    Args:
+        labels: The method label of each run.
+        settings: The settings of each run, by dotted key.
+
+    Returns:
+        The keys whose values differ between two runs with the same label.
+    """
+    first_of_label: dict[str, Mapping[str, Scalar]] = {}
     names: dict[str, None] = {}
-    differ: set[str] = set()
-    for label, mine in zip(labels, settings, strict=True):
-        other = first.setdefault(label, mine)
-        names |= dict.fromkeys(mine)
-        differ |= {k for k in {**other, **mine} if other.get(k) != mine.get(k)}
-    return [k for k in names if k in differ and k not in NOT_COMPARED]
+    differing: set[str] = set()
+    for label, current in zip(labels, settings, strict=True):
+        reference = first_of_label.setdefault(label, current)
+        names |= dict.fromkeys(current)
+        differing |= {k for k in {**reference, **current} if reference.get(k) != current.get(k)}
+    return [k for k in names if k in differing and k not in NOT_COMPARED]
 
 
 MAX_NAME = 200  # upper limit on the bytes of a file's name, to which endings are added
 MAX_LABEL = 200  # upper limit on the characters of a label, before and after it is filled in
 
 RESERVED = re.compile(r"(con|prn|aux|nul|com\d|lpt\d)(\..*)?", re.IGNORECASE)
-"""Devices of Windows; an ending does not make them names of files."""
+"""The names that Windows reserves for devices, with or without a file extension."""
 
 FIELD = re.compile(r"\w+(\[\w+\])*")
+"""A placeholder that a label may contain: `key` or `key[option]`."""
 FORMAT = re.compile(r"[<>^]?[+ -]?0?\d{0,2},?(\.\d{1,2})?[bdeEfFgGoxX%s]?")
+"""The format specifications that a placeholder may have; widths are limited to two digits."""
 
 
 def is_device(name: str) -> bool:
@@ -97,31 +115,50 @@ def is_device(name: str) -> bool:
 
 
 def check_name(name: str) -> str:
-    """Return the name if a file can have it on Linux, macOS and Windows; else raise UserError."""
+    """Return a name unchanged if it is a valid file name on Linux, macOS and Windows.
+
+    Raises:
+        UserError: If it is not.
+    """
     if not name.strip(". "):
-        why = "it is empty, or has only dots and spaces"
+        reason = "it is empty, or has only dots and spaces"
     elif name != name.strip(" ").rstrip("."):
-        why = "it begins or ends with a space, or ends with a dot"
+        reason = "it begins or ends with a space, or ends with a dot"
     elif is_device(name):
-        why = "Windows reserves it for a device"
+        reason = "Windows reserves it for a device"
     elif not name.isprintable() or len(name.encode("utf-8", "replace")) > MAX_NAME:
-        why = f"it has control characters, or more than {MAX_NAME} bytes"
+        reason = f"it has control characters, or more than {MAX_NAME} bytes"
     else:
         return name
     raise UserError(
-        f"{brief(name)} cannot be a file name on every system ({why}): choose another name"
+        f"{brief(name)} cannot be a file name on every system ({reason}): choose another name"
     )
 
 
 def fill_label(template: str, settings: Mapping[str, Any]) -> str:
-    """Replace `{key}` and `{key[option]}` in a label by settings, with at most a width or
-    precision, as in `{lr:.2g}`: other features of `str.format` could read attributes of objects, or
-    fill the memory. Raises the errors of `str.format`."""
+    """Replace the placeholders in a method's label by settings.
+
+    Only `{key}` and `{key[option]}` are allowed, optionally with a width or precision, as in
+    `{lr:.2g}`. Other features of `str.format` could read attributes of objects or exhaust memory.
+
+    Args:
+        template: The label as written in the suite.
+        settings: The settings of the run.
+
+    Returns:
+        The label, which is one line.
+
+    Raises:
+        ValueError: If a placeholder is not allowed, or the label is empty or too long.
+        KeyError: If a placeholder is not a setting. Other errors of `str.format` pass through too.
+    """
     if len(template) > MAX_LABEL:
         raise ValueError(f"more than {MAX_LABEL} characters")
-    for _, field, form, conversion in string.Formatter().parse(template):
-        if field is not None and not (FIELD.fullmatch(field) and FORMAT.fullmatch(form or "")):
-            raise ValueError(f"{{{field}:{form}}}" if form else f"{{{field}}}")
+    for _, field, format_spec, conversion in string.Formatter().parse(template):
+        if field is not None and not (
+            FIELD.fullmatch(field) and FORMAT.fullmatch(format_spec or "")
+        ):
+            raise ValueError(f"{{{field}:{format_spec}}}" if format_spec else f"{{{field}}}")
         if conversion:
             raise ValueError(f"{{{field}!{conversion}}}")
     label = template.format(**settings)

@@ -1,4 +1,4 @@
-"""The style of figures and tables: [style] in a suite, in the user's file, and `--style`."""
+"""The style of figures and tables: `[style]` in a suite, the user's defaults, and `--style`."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from teleport_bench.suite.toml import SourceMap, read, value_of_option
 T = TypeVar("T")
 
 COLUMNS = {"single": 240 / 72.27, "double": 397 / 72.27}
-"""Inches of a column of text: one of two on a page, and the only one."""
+"""The width of a text column in inches: on a page with two columns, and on a page with one."""
 
 Form = Literal["svg", "png", "pdf", "pgf"]
 Styles = tuple[Mapping[str, Any], Mapping[str, Any]]
-"""Keys of [style] that a suite overrides, and keys that override the suite."""
+"""Two sets of style keys: defaults that a suite overrides, and options that override it."""
 Line = Literal["solid", "dashed", "dotted", "dashdot"]
 Colour = Annotated[str, Field(pattern=r"^#[0-9a-fA-F]{6}$")]
 Marker = Literal["o", "s", "^", "v", "<", ">", "D", "d", "P", "X", "*", "p", "h", "8", ""]
 
 
 def ascending(limits: tuple[float, float]) -> tuple[float, float]:
-    """Refuse limits of an axis unless they ascend."""
+    """Return the limits of an axis unchanged, or raise `UserError` unless they ascend."""
     if max(map(abs, limits)) > 1e100:
         raise UserError(f"expected limits of at most 1e100, got {list(limits)}")
     if limits[0] >= limits[1]:
@@ -40,33 +40,42 @@ Limits = Annotated[tuple[float, float], AfterValidator(ascending)]
 
 
 class StyleSpec(StrictModel):
-    """The style of figures and tables. It does not belong to a run: `report` applies it without a
-    rerun.
+    """The appearance of figures and tables.
 
-    column: the column of text that they fit, "single" (240 pt) or "double" (397 pt). width: the
-    width of figures in inches; it overrides column. font: a family, such as "serif" or "Arial".
-    font_size: its size in points. legend: the place of the legend. titles: whether panels and
-    legends have titles. spread: the band or bars around a mean over seeds: from the worst to the
-    best (range), the sample standard deviation (sd), or the 95 % interval of the mean. formats:
-    further file formats of a figure besides SVG. xscale, xlim: scale and limits of the x axis.
-    colours, markers, lines: by label, or by a pattern of labels such as "D-SGD*". order: labels or
-    patterns of methods in their order; other methods come last.
+    The style is not part of any run, so `teleport-bench report` can change it without running
+    anything again.
     """
 
     column: Literal["single", "double"] | None = None
+    """The text column that figures and tables must fit: "single" (240 pt) or "double" (397 pt)."""
     width: Annotated[float, Field(ge=1, le=40)] | None = None
+    """The width of figures in inches. It overrides `column`."""
     font: str = "sans-serif"
+    """The font family, such as "serif" or "Arial"."""
     font_size: Annotated[float, Field(ge=3, le=40)] | None = None
+    """The font size in points."""
     legend: Literal["right", "below", "inside", "none"] | None = None
+    """Where the legend is placed."""
     titles: bool = True
+    """Whether panels and legends have titles."""
     spread: Literal["range", "sd", "interval", "none"] = "range"
+    """What the band or error bars around a mean over seeds show: the worst to the best seed
+    ("range"), the sample standard deviation ("sd"), or the 95 % confidence interval of the mean
+    ("interval")."""
     formats: list[Form] = ["svg", "png"]
+    """The file formats of figures. SVG is always written."""
     xscale: Literal["linear", "log"] | None = None
+    """The scale of the x axis."""
     xlim: Limits | None = None
+    """The lower and upper limit of the x axis."""
     colours: dict[str, Colour] = {}
+    """Colours such as "#0072B2", by method label or by a pattern of labels such as "D-SGD*"."""
     markers: dict[str, Marker] = {}
+    """Matplotlib markers, by method label or pattern."""
     lines: dict[str, Line] = {}
+    """Line styles, by method label or pattern."""
     order: list[str] = []
+    """Method labels or patterns, in the order in which they are shown. Other methods come last."""
 
     @model_validator(mode="after")
     def _drawable(self) -> StyleSpec:
@@ -78,8 +87,10 @@ class StyleSpec(StrictModel):
 
     @property
     def inches(self) -> float | None:
-        """The width of a figure; None if it depends on its panels."""
-        return self.width or (COLUMNS[self.column] if self.column else None)
+        """The width of a figure in inches, or None to derive it from the number of panels."""
+        if self.width:
+            return self.width
+        return COLUMNS[self.column] if self.column else None
 
     @property
     def points(self) -> float:
@@ -87,31 +98,43 @@ class StyleSpec(StrictModel):
         return round(72.27 * COLUMNS[self.column or "double"])
 
     def sorted(self, labels: Iterable[str]) -> list[str]:
-        """The labels in the order of the style."""
+        """Sort method labels by `order`; those that match no pattern keep their order."""
 
-        def place(label: str) -> int:
-            found = (i for i, pattern in enumerate(self.order) if matches(label, pattern))
-            return next(found, len(self.order))
+        def rank(label: str) -> int:
+            for index, pattern in enumerate(self.order):
+                if matches(label, pattern):
+                    return index
+            return len(self.order)
 
-        return sorted(labels, key=place)
+        return sorted(labels, key=rank)
 
 
 def of_label(table: Mapping[str, T], label: str) -> T | None:
-    """Return the value for a label in a table of patterns; an exact label comes before patterns."""
+    """Look up a label in a dict whose keys may be patterns; an exact match takes precedence."""
     if label in table:
         return table[label]
     return next((value for pattern, value in table.items() if matches(label, pattern)), None)
 
 
 def users_style() -> dict[str, Any]:
-    """Return the content of the file with the user's default style, or an empty table."""
+    """Read the user's default style from `teleport-bench/style.toml` in their config folder."""
     folder = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
     path = folder / "teleport-bench" / "style.toml"
     return read_style(path) if path.is_file() else {}
 
 
 def given_style(options: Iterable[str]) -> dict[str, Any]:
-    """Return the keys of [style] that options give, each KEY=VALUE or the name of a file."""
+    """Combine the `--style` options of a command.
+
+    Args:
+        options: Each is KEY=VALUE or the path of a style file. Later ones override earlier ones.
+
+    Returns:
+        The validated keys of `[style]`.
+
+    Raises:
+        UserError: If a file is missing, or a key or value is invalid.
+    """
     style: dict[str, Any] = {}
     for option in options:
         key, equals, text = option.partition("=")
@@ -127,7 +150,10 @@ def given_style(options: Iterable[str]) -> dict[str, Any]:
         value = value_of_option(f"--style {key}", text.strip())
         if isinstance(value, str) and key in ("formats", "order"):
             value = value.split(",")
-        style[key] = style.get(key, {}) | {label: value} if label else value
+        if label:  # as in colours.D-SGD=#000000
+            style[key] = style.get(key, {}) | {label: value}
+        else:
+            style[key] = value
     return checked(style, SourceMap("--style", ""))
 
 
@@ -138,6 +164,6 @@ def read_style(path: Path) -> dict[str, Any]:
 
 
 def checked(style: dict[str, Any], where: SourceMap) -> dict[str, Any]:
-    """Return a table if it only has keys of [style]; else raise UserError."""
+    """Return a dict unchanged if it is a valid `[style]`, or raise `UserError` with its place."""
     where.validated(StyleSpec, style, lambda loc: [("style", *loc), loc])
     return style
