@@ -1,4 +1,4 @@
-"""Global settings of torch and NumPy, which a session may have changed."""
+"""Context managers for the global settings of torch and NumPy: device, precision and defaults."""
 
 from __future__ import annotations
 
@@ -11,54 +11,76 @@ import torch
 
 
 def on(device: torch.device) -> AbstractContextManager[object]:
-    """Make a CUDA device the current one in this block, which captures, streams and waits use."""
+    """Make a CUDA device the current one in a `with` block; do nothing for other devices.
+
+    Graph captures, streams and synchronisations all act on the current device.
+    """
     return torch.cuda.device(device) if device.type == "cuda" else nullcontext()
 
 
-_ERRORS = {"divide": "warn", "over": "warn", "under": "ignore", "invalid": "warn"}
+_DEFAULT_NUMPY_ERRORS = {"divide": "warn", "over": "warn", "under": "ignore", "invalid": "warn"}
 """Default reactions of NumPy to floating-point errors."""
 
 
 Precision = Literal["ieee", "tf32", "bf16"]
+"""The precision of matrix products: full float32, TensorFloat-32, or bfloat16."""
 
 
 _BACKENDS: Any = torch.backends  # its types are incomplete
-_PRODUCTS = (
+_MATMUL_BACKENDS = (
     *(_BACKENDS.cuda.matmul, _BACKENDS.cudnn.conv, _BACKENDS.cudnn.rnn),
     *(_BACKENDS.mkldnn.matmul, _BACKENDS.mkldnn.conv, _BACKENDS.mkldnn.rnn),
 )
+"""The backends of torch that each have an `fp32_precision` setting."""
 
 
 @contextmanager
 def rounding(to: Literal["ieee", "tf32"]) -> Iterator[None]:
-    """Allow or forbid products of float32 to round their factors to TF32, with 10 of 23 bits; by
-    default torch does so in the convolutions of CUDA devices. This only uses torch's newer
-    settings: after a change of these, torch refuses to read the older ones."""
-    changed = [
-        (part, before)
-        for part in _PRODUCTS
-        if (before := part.fp32_precision) not in (to, "none" if to == "ieee" else to)
+    """Allow or forbid TF32 in float32 matrix products and convolutions, in a `with` block.
+
+    TF32 keeps 10 of the 23 mantissa bits of each factor. torch uses it by default in CUDA
+    convolutions. Only the `fp32_precision` settings are touched, since torch refuses to read the
+    older `allow_tf32` flags once those have been changed.
+
+    Args:
+        to: "ieee" for full float32, or "tf32".
+    """
+    # "none" means that a backend has no setting of its own, and computes in full float32
+    equivalent = ("ieee", "none") if to == "ieee" else ("tf32",)
+    previous = [
+        (backend, backend.fp32_precision)
+        for backend in _MATMUL_BACKENDS
+        if backend.fp32_precision not in equivalent
     ]
     try:
-        for part, _ in changed:
-            part.fp32_precision = to
+        for backend, _ in previous:
+            backend.fp32_precision = to
         yield
     finally:
-        for part, before in changed:
-            part.fp32_precision = before
+        for backend, precision in previous:
+            backend.fp32_precision = precision
 
 
 def multiplied(precision: Precision, device: torch.device) -> AbstractContextManager[object]:
-    """Use a run's `precision` for products in this block; a CPU has no TF32."""
-    if precision == "bf16":  # autocast's cache would return old parameters
+    """Return a context manager in which matrix products have the precision of a run.
+
+    Args:
+        precision: The run's `precision` setting.
+        device: The device that computes. "tf32" only has an effect on CUDA.
+    """
+    if precision == "bf16":
+        # without the cache, which would return casts of parameters that have changed since
         return torch.autocast(device.type, torch.bfloat16, cache_enabled=False)
     return rounding("tf32") if (precision, device.type) == ("tf32", "cuda") else nullcontext()
 
 
 @contextmanager
 def default_settings() -> Iterator[None]:
-    """Restore the default settings of torch and NumPy in this block, so that a run's numbers depend
-    only on its own settings, and not on calls in the notebook or plugin that starts it."""
+    """Reset the global settings of torch and NumPy to their defaults in a `with` block.
+
+    The results of a run then depend only on its spec, and not on the default dtype, default device,
+    autocast or gradient mode of the notebook or plugin that starts it.
+    """
     with ExitStack() as stack:
         if torch.is_inference_mode_enabled():
             stack.enter_context(torch.inference_mode(False))
@@ -69,10 +91,11 @@ def default_settings() -> Iterator[None]:
                 stack.enter_context(torch.autocast(device, enabled=False))
         if torch.empty(0).device.type != "cpu":
             stack.enter_context(torch.device("cpu"))
-        if (dtype := torch.get_default_dtype()) != torch.float32:
+        dtype = torch.get_default_dtype()
+        if dtype != torch.float32:
             stack.callback(torch.set_default_dtype, dtype)
             torch.set_default_dtype(torch.float32)
         stack.enter_context(rounding("ieee"))
-        if np.geterr() != _ERRORS:
-            stack.enter_context(np.errstate(**_ERRORS))  # type: ignore[arg-type]
+        if np.geterr() != _DEFAULT_NUMPY_ERRORS:
+            stack.enter_context(np.errstate(**_DEFAULT_NUMPY_ERRORS))  # type: ignore[arg-type]
         yield

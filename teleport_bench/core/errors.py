@@ -1,4 +1,4 @@
-"""Errors that a user can act on: the message is shown, without a traceback."""
+"""Errors that a user can act on, and helpers for writing their messages."""
 
 from __future__ import annotations
 
@@ -7,57 +7,85 @@ import re
 from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
 
-FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)  # error numbers of a file system that is full
+FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+"""The `errno` values that mean that there is no space left to write."""
 
 
 def visible(text: str) -> str:
-    """Escape control characters, which a terminal would obey, except tabs and line ends."""
-    return re.sub(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]", lambda found: repr(found[0])[1:-1], text)
+    """Escape the control characters in a string, except tabs and newlines, for safe printing."""
+    return re.sub(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]", lambda match: repr(match[0])[1:-1], text)
 
 
 class UserError(ValueError):
-    """A mistake in the user's input. The message names the value, the expected one and a remedy."""
+    """A mistake in the user's input: a suite, an argument, a plugin or a data file.
+
+    The message names the wrong value, the expected one and a remedy. The command line prints it
+    without a traceback. It is a subclass of `ValueError`.
+
+    Example:
+        >>> try:
+        ...     tb.topology("rnig", 8)
+        ... except tb.UserError as error:
+        ...     print(error)
+        unknown topology 'rnig'; did you mean 'ring'? Known: ...
+    """
 
     def __str__(self) -> str:
         return visible(super().__str__())
 
 
 class ComponentError(UserError):
-    """The user's own component returned an invalid value; its options are not the cause."""
+    """A user's component failed or returned an invalid value, although its options are valid."""
 
 
 def nearest(name: str, known: Iterable[str]) -> str:
-    """Return the end of an error message: `; did you mean 'ring'? Known: ring, star, torus`. There
-    is no guess if no known name is similar."""
-    known = sorted(known)
-    if not known:
+    """Write the end of an error message about an unknown name.
+
+    Args:
+        name: The unknown name.
+        known: The valid names.
+
+    Returns:
+        A string such as `; did you mean 'ring'? Known: ring, star, torus`. The suggestion is left
+        out if no valid name is similar.
+    """
+    valid_names = sorted(known)
+    if not valid_names:
         return ", and none exists"
-    close = get_close_matches(name.lower(), known, n=1, cutoff=0.5)
-    guess = f"; did you mean '{close[0]}'?" if close else "."
-    return f"{guess} Known: {', '.join(known)}"
+    similar = get_close_matches(name.lower(), valid_names, n=1, cutoff=0.5)
+    suggestion = f"; did you mean '{similar[0]}'?" if similar else "."
+    return f"{suggestion} Known: {', '.join(valid_names)}"
 
 
 def first_line(error: BaseException) -> str:
-    """Return the first line of an error's text, or its type if it has none."""
+    """Return the first line of an exception's message, or its type if the message is empty."""
     return str(error).strip().partition("\n")[0] or type(error).__name__
 
 
 def in_short(error: BaseException) -> str:
-    """Return an error on one line without memory addresses, after its type unless it is meant for
-    users: `NameError: name 'x' is not defined`."""
-    said = re.sub(r" (object )?at 0x[0-9a-fA-F]+", "", " ".join(str(error).split()))
-    kind = "" if isinstance(error, UserError) else type(error).__name__
-    return ": ".join(filter(None, (kind, said if len(said) <= 300 else f"{said[:300]} ..")))
+    """Summarise an exception on one line, as in `NameError: name 'x' is not defined`.
+
+    Memory addresses are removed, so that equal errors give equal strings. The type is left out for
+    a `UserError`, and long messages are cut.
+    """
+    message = " ".join(str(error).split())
+    message = re.sub(r" (object )?at 0x[0-9a-fA-F]+", "", message)
+    if len(message) > 300:
+        message = f"{message[:300]} .."
+    type_name = "" if isinstance(error, UserError) else type(error).__name__
+    return ": ".join(filter(None, (type_name, message)))
 
 
 def counted(number: int, what: str) -> str:
     """Return a number with its noun: `1 run`, `2 runs`, `3 processes`."""
-    plural = "" if number == 1 else "es" if what[-1] == "s" else "s"
-    return f"{number} {what}{plural}"
+    if number == 1:
+        return f"{number} {what}"
+    ending = "es" if what.endswith("s") else "s"
+    return f"{number} {what}{ending}"
 
 
 def first_few(texts: Sequence[str], most: int = 3) -> str:
-    """Join the first texts, and append the number of the remaining ones: `a; b; c; and 2 more`."""
+    """Join the first `most` strings and count the others, as in `a; b; c; and 2 more`."""
     more = [f"and {len(texts) - most} more"] if len(texts) > most else []
     return "; ".join([*texts[:most], *more])
 

@@ -1,4 +1,8 @@
-"""The C++ library of compiled rounds. It can be compiled before any other package is installed."""
+"""Describes how to compile the C++ library of the native engine.
+
+This module only imports `teleport_kernels.build`, so that the library can be compiled while the
+package is being built, before torch is installed.
+"""
 
 from pathlib import Path
 
@@ -8,8 +12,8 @@ NATIVE = Path(__file__).parents[1] / "native" / "csrc"
 ROUNDS = Library(
     NATIVE / "rounds.cpp",
     ("-fno-math-errno", "-Wno-ignored-attributes"),
-    # for some processors GCC fuses multiplication and addition in several chains of sums, and not
-    # in a single one: the bits of a row would depend on how many rows are computed together
+    # On some processors GCC fuses multiply and add when a loop has several independent sums, but
+    # not when it has one. A row's result would then depend on how many rows are computed together.
     optional=("--param=avoid-fma-max-bits=0",),
     includes=(*sorted(NATIVE.glob("*.hpp")), *HEADERS),
 )

@@ -1,4 +1,4 @@
-"""Metrics and axes by name, with their labels and the better direction."""
+"""The metrics, axes and settings that reports can show, with their labels and formats."""
 
 from __future__ import annotations
 
@@ -10,17 +10,20 @@ from teleport_bench.core.errors import UserError
 
 @dataclass(frozen=True)
 class Metric:
-    """A quantity that is evaluated along a run.
+    """How reports display and compare a quantity that is measured during a run.
 
-    better: "higher" or "lower". format: the format of a value, as in "{:.3f}". log: True if values
-    are drawn on a logarithmic axis and compared by factors. Raises UserError for an unknown
-    `better` and for a format that shows no value.
+    Raises:
+        UserError: If `better` is invalid, or if `format` does not display a number.
     """
 
     label: str
+    """The name that appears on axes and in table headings."""
     better: str
+    """Which values are better: "higher" or "lower"."""
     format: str
+    """A `str.format` template for one value, such as "{:.3f}"."""
     log: bool = False
+    """Whether values are plotted on a logarithmic axis, and compared by their ratio."""
 
     def __post_init__(self) -> None:
         if self.better not in ("higher", "lower"):
@@ -28,33 +31,33 @@ class Metric:
                 f"the metric {self.label!r:.80} has better = {self.better!r:.80}: set 'higher' or "
                 "'lower'"
             )
-        why = ", which shows no value"
+        reason = ", which shows no value"
         try:
-            written = self.format.format(0.5)
+            formatted = self.format.format(0.5)
         except (AttributeError, LookupError, TypeError, ValueError) as error:
-            written, why = "", f" ({error})"
-        if written in ("", self.format):
+            formatted = ""
+            reason = f" ({error})"
+        if formatted in ("", self.format):
             raise UserError(
                 f"the metric {self.label!r:.80} cannot write numbers by the format "
-                f"{self.format!r:.80}{why}: use one such as '{{:.3f}}'"
+                f"{self.format!r:.80}{reason}: use one such as '{{:.3f}}'"
             )
 
     @property
     def sign(self) -> int:
-        """Return 1 if higher is better, else -1, so that a greater sign * value is always
-        better."""
+        """1 if higher is better and otherwise -1, so that a larger `sign * value` is better."""
         return 1 if self.better == "higher" else -1
 
 
 class _Metrics(dict[str, Metric]):
-    """Metrics by name. A name cannot be registered twice, as reports would use the later metric."""
+    """A dict of metrics by name that refuses to redefine a name, which would change reports."""
 
     def __init__(self) -> None:
         super().__init__()
         self._replaceable: set[str] = set()
 
     def add_replaceable(self, metrics: dict[str, Metric]) -> None:
-        """Add metrics whose names were free in earlier releases, so that plugins may take them."""
+        """Add built-in metrics that plugins may redefine, since older ones use these names."""
         self.update(metrics)
         self._replaceable.update(metrics)
 
@@ -92,12 +95,16 @@ METRICS |= {
     "gradient_norm2": Metric("‖∇f(x̄)‖²", "lower", "{:.3g}", log=True),
     "consensus": Metric("consensus distance, mean ‖x_i − x̄‖²", "lower", "{:.3g}", log=True),
 }
-"""All metrics by name. train_loss: the loss of the mean model on the whole training set.
-objective: the function that the run minimises, at the mean model: the nodes' functions with their
-weights, and the weight decay. objective_gap, gradient_norm2 and the distances to x* refer to it.
-test_accuracy_local: of a node's model on test samples of the classes that the node has, as often as
-it has them; mean over the nodes.
-consensus: squared distance of the rows to their mean, averaged over the rows."""
+"""All metrics by name. The mean model is the average of the nodes' (or tokens') parameters.
+
+- `train_loss`: the loss of the mean model on the whole training set.
+- `objective`: the function that the run minimises, at the mean model. It is the weighted mean of
+  the nodes' objectives plus the weight decay term. `objective_gap`, `gradient_norm2` and the
+  distances to the minimiser x* refer to this function.
+- `test_accuracy_local`: the accuracy of each node's local model on the test set, with classes
+  weighted as in that node's training data, averaged over the nodes.
+- `consensus`: the mean squared distance between the local models and the mean model.
+"""
 
 OBJECTIVE = "objective"
 
@@ -111,14 +118,17 @@ METRICS.add_replaceable(
 
 
 def of_test_set(name: str) -> bool:
-    """Whether a metric is measured on the test set; such a metric must not decide any choice."""
+    """Tell whether a metric is measured on the test set, and so must not be used for tuning."""
     return name.startswith("test_")
 
 
 ROUND_TIME = "round_time"
 METRICS[ROUND_TIME] = Metric("microseconds per round", "lower", "{:.1f}", log=True)
-"""Time in data, gradient and mix divided by the rounds: the run's part of its fleet, by rows. It is
-measured, and therefore differs between machines; a record has one value of it, and no curve."""
+"""Wall-clock time per round for loading data, computing gradients and mixing.
+
+Runs that are batched together share the measured time in proportion to their rows. The value
+depends on the machine. A record has a single value, not a curve.
+"""
 
 AXES = {
     "rounds": "rounds",
@@ -127,13 +137,15 @@ AXES = {
     "bytes_total": "bytes sent, all nodes",
     "bytes_per_node": "bytes sent per node",
 }
+"""The axes that every record has, with their labels."""
 
 COSTS = {
     "time": Metric("simulated time", "lower", "{:.4g}", log=True),
     "bytes_busiest": Metric("bytes of the busiest node", "lower", "{:.4g}", log=True),
 }
-"""Costs of a run on the simulated network of the suite (`simulate`). They are computed for a report
-and are in no record; each can be an axis or a final value."""
+"""Costs of a run on the suite's simulated network, each usable as an axis or as a final value.
+
+They are not stored in records: `simulate` computes them when a report is built."""
 METRICS |= COSTS
 
 COST_AXES = {  # a message over a preferred link is the unit of time
@@ -152,8 +164,10 @@ TO_TARGET = {
     "bytes_to_target": "bytes_per_node",
     "time_to_target": "time",
 }
-"""Costs up to the round in which a run reached its target (`stop`), with the axis of each. A run
-that missed its target is censored: its true cost is larger than its cost at the end."""
+"""The metrics for the cost of reaching the target (`stop`), each with the axis that it counts.
+
+For a run that misses its target the value is censored: the true cost is larger than the cost at the
+end of the run."""
 METRICS |= {
     ROUNDS_TO_TARGET: Metric("rounds to the target", "lower", "{:.0f}", log=True),
     "gradients_to_target": Metric("gradients to the target", "lower", "{:.4g}", log=True),
@@ -165,10 +179,12 @@ NOT_EVALUATED = (ROUND_TIME, *TO_TARGET)  # metrics with one value for a record 
 
 
 class Setting(NamedTuple):
-    """The labels of a setting: on an axis, and in the heading of a column."""
+    """How a setting is labelled in reports."""
 
     label: str
+    """The full label, for an axis."""
     short: str
+    """The short label, for a column heading."""
 
 
 SETTINGS = {
@@ -202,7 +218,7 @@ SETTINGS = {
 
 
 def setting(key: str) -> Setting:
-    """Return the labels of the setting with that dotted key; the last part of an unknown key."""
+    """Return the labels for a dotted key. An unlisted key is labelled with its last part."""
     key = key.removesuffix(".name")
     last = key.rpartition(".")[2].replace("_", " ")
     return SETTINGS.get(key, Setting(last, last))

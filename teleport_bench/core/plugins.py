@@ -1,5 +1,8 @@
-"""Components from outside the package: the user's own Python files, and installed packages. Only
-`registry.load_plugin` and entry points execute them, never a suite file or a record."""
+"""Loads plugins: Python files and installed packages that register components.
+
+Plugins are only executed through `registry.load_plugin` or an entry point. Reading a suite file or
+a record never executes one.
+"""
 
 from __future__ import annotations
 
@@ -17,29 +20,40 @@ from teleport_bench.core.errors import UserError, in_short
 from teleport_bench.core.files import read_limited
 
 GROUP = "teleport_bench.plugins"
-"""Group of entry points. Installed packages name modules in it, which are imported when a component
-is first asked for."""
+"""The entry point group for plugins. Its modules are imported at the first look-up of a component.
+"""
 
 MAX_BYTES = 2**24  # limit on the size of a plugin's file
 
 
 Registering = Callable[[], AbstractContextManager[set[str]]]
-"""`registry.registering`: a block in which a plugin registers components, whose names it yields."""
+"""The type of `registry.registering`, which collects the names that a plugin registers."""
 
 
 @dataclass(frozen=True)
 class Plugin:
-    """A loaded plugin. version: the file's SHA-256, or the version of the installed package."""
+    """A plugin that has been loaded."""
 
     version: str
-    components: frozenset[str]  # names that the plugin registered
+    """The SHA-256 of the file, or the version of the installed package."""
+    components: frozenset[str]
+    """The names of the components that it registered."""
 
 
 LOADED: dict[str, Plugin] = {}  # loaded plugins by the name of the file or of the installed package
 
 
 def load_file(path: Path, registering: Registering) -> None:
-    """Execute a Python file that registers components; see `registry.load_plugin`."""
+    """Execute a Python file that registers components, unless it is already loaded.
+
+    Args:
+        path: The file.
+        registering: Collects the registered names, and removes them again after an error.
+
+    Raises:
+        UserError: If the file cannot be executed, registers nothing, or has the name of another
+            loaded plugin.
+    """
     if path.suffix != ".py":
         raise UserError(f"a plugin must be a Python file (.py), got {str(path)!r}")
     content = read_limited(path, MAX_BYTES, "the plugin", "a Python file")
@@ -61,7 +75,7 @@ def load_file(path: Path, registering: Registering) -> None:
             exec(source, module.__dict__)
     except (Exception, SystemExit) as error:
         sys.modules.pop(module.__name__, None)
-        raise UserError(f"plugin {_where(path, error)}") from error
+        raise UserError(f"plugin {_describe_failure(path, error)}") from error
     if not names:
         del sys.modules[module.__name__]
         raise UserError(
@@ -72,14 +86,21 @@ def load_file(path: Path, registering: Registering) -> None:
 
 
 def load_installed(registering: Registering) -> None:
-    """Import the components of installed packages, once. Raises UserError for a broken package."""
+    """Import the plugins of installed packages, once per process.
+
+    Args:
+        registering: Collects the registered names, and removes them again after an error.
+
+    Raises:
+        UserError: If a plugin cannot be imported.
+    """
     global _installed
     if _installed:
         return
     _installed = True  # set first, since a plugin may ask for components itself
     try:
         for entry in entry_points(group=GROUP):
-            _import(entry, registering)
+            _load_entry_point(entry, registering)
     except BaseException:
         _installed = False
         raise
@@ -88,7 +109,8 @@ def load_installed(registering: Registering) -> None:
 _installed = False
 
 
-def _import(entry: EntryPoint, registering: Registering) -> None:
+def _load_entry_point(entry: EntryPoint, registering: Registering) -> None:
+    """Import the module of an entry point, and add its package to `LOADED`."""
     package = entry.dist.name if entry.dist else entry.module
     version = entry.dist.version if entry.dist else "unknown"
     try:
@@ -104,12 +126,12 @@ def _import(entry: EntryPoint, registering: Registering) -> None:
     LOADED[package] = Plugin(version, frozenset(names))
 
 
-def _where(path: Path, error: BaseException) -> str:
-    """Name the last line of the file that raised: `my.py, line 3: NameError: name 'x' is ..`."""
+def _describe_failure(path: Path, error: BaseException) -> str:
+    """Describe an error with its line in the plugin: `my.py, line 3: NameError: ...`."""
     if isinstance(error, SyntaxError) and error.filename == str(path):
         return f"{path} is not Python, line {error.lineno}: {error.msg}"
     frames = traceback.extract_tb(error.__traceback__)
     lines = [frame.lineno for frame in frames if frame.filename == str(path)]
-    if not lines:  # the file is not a text
+    if not lines:  # it failed before any line ran, as a binary file does
         return f"{path} is not Python: {in_short(error)}"
     return f"{path}, line {lines[-1]}: {in_short(error)}"

@@ -1,4 +1,4 @@
-"""Traces of the time that runs take, for chrome://tracing and ui.perfetto.dev."""
+"""Records where runs spend their time, as a trace for chrome://tracing or ui.perfetto.dev."""
 
 from __future__ import annotations
 
@@ -17,7 +17,11 @@ current = _current.get  # returns the trace that is being recorded, or None
 
 
 class Trace:
-    """Spans of time by name, on two tracks: fleets, and the phases of their rounds."""
+    """Named time spans on two tracks: 0 for fleets (batches of runs), 1 for phases of rounds.
+
+    Attributes:
+        dropped: The number of spans that were discarded because the trace had `MAX_EVENTS` already.
+    """
 
     def __init__(self) -> None:
         self._began = time.perf_counter()
@@ -25,7 +29,15 @@ class Trace:
         self.dropped = 0
 
     def add(self, name: str, began: float, seconds: float, track: int = 1, **facts: Any) -> None:
-        """Add a span of time; `began` is its start by `time.perf_counter`."""
+        """Add one time span.
+
+        Args:
+            name: The label that the viewer shows.
+            began: The start, as returned by `time.perf_counter`.
+            seconds: The duration.
+            track: 0 for a fleet, 1 for a phase of a round.
+            **facts: Details that the viewer shows when the span is selected.
+        """
         if len(self._events) == MAX_EVENTS:
             self.dropped += 1
             return
@@ -34,7 +46,13 @@ class Trace:
         self._events.append(event)
 
     def add_calls(self, names: Sequence[str], began: float, ends: Sequence[float]) -> None:
-        """Add consecutive calls; ends: seconds from the start of the first to the end of each."""
+        """Add the spans of calls that ran directly after each other.
+
+        Args:
+            names: The label of each call.
+            began: The start of the first call, as returned by `time.perf_counter`.
+            ends: The end of each call, in seconds after `began`.
+        """
         for name, start, end in zip(names, [0.0, *ends], ends, strict=False):
             self.add(name, began + start, end - start)
 

@@ -1,1 +1,1 @@
-"""Runs on real nodes: processes that each have some of the nodes, and send each other messages."""
+"""Runs algorithms on real nodes: separate processes that exchange messages over the network."""

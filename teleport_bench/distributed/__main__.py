@@ -1,9 +1,9 @@
-"""`torchrun .. -m teleport_bench.distributed SUITE`: the same as `teleport-bench launch SUITE`."""
+"""The entry point for `torchrun -m teleport_bench.distributed SUITE`; it calls `launch`."""
 
 import importlib
 import sys
 
 if __name__ == "__main__":
-    # by name, since the command line is built upon this package
+    # imported by name, since `cli` depends on this package and not the other way round
     main = importlib.import_module("teleport_bench.cli").main
     raise SystemExit(main(["launch", *sys.argv[1:]]))

@@ -1,4 +1,4 @@
-"""Executes the runs of a suite on real nodes; process 0 evaluates and records them."""
+"""Executes the runs of a suite on real nodes. Process 0 evaluates and records them."""
 
 from __future__ import annotations
 
@@ -44,15 +44,27 @@ from teleport_bench.execution.units import Done, Setup, Unit
 from teleport_bench.record.schema import Keep, RealNetwork, Record
 from teleport_bench.spec.run import RunSpec
 
-ROWS, VERDICT = 0, 1
-"""Tags at an evaluation: rows for process 0, and its answer, whether the run is over."""
+ROWS = 0
+"""The tag of the parameters that each process sends to process 0 for an evaluation."""
+
+VERDICT = 1
+"""The tag of process 0's answer, which says whether the run is over."""
 
 
 def begin(
     spec: RunSpec, wire: Wire, *, compiled: bool = False, **options: Any
 ) -> tuple[Fleet, Nodes]:
-    """Return a fleet that evaluates the run, and this process's nodes. options: arguments of
-    `Nodes`."""
+    """Set up a run in this process.
+
+    Args:
+        spec: The run.
+        wire: The connections of this process.
+        compiled: Whether to compute in C++ where that is possible.
+        **options: Further arguments of `Nodes`.
+
+    Returns:
+        A fleet of this one run, which can evaluate it, and the nodes of this process.
+    """
     fleet = Fleet([spec], compiled=compiled)
     return fleet, Nodes(fleet.context, wire, compiled=fleet.engine == "compiled", **options)
 
@@ -66,32 +78,41 @@ def execute(
     on_tick: Callable[[Tick], None] = lambda _: None,
     keep: Keep | None = None,
 ) -> FleetResult:
-    """Make a run together with the other processes, which call this with the same arguments.
+    """Execute a run together with the other processes, which make the same call.
 
-    Only process 0 has outcomes in the result, and the models of `keep` (see `run_fleet`).
-    `RealNetwork.seconds` does not include evaluations.
+    Args:
+        spec: The run.
+        wire: The connections of this process.
+        compiled: Whether to compute in C++ where that is possible.
+        form: How tokens move between nodes: "simple" or "fused".
+        on_tick: Called in process 0 with the progress.
+        keep: Which final models to return, as in `run_fleet`.
+
+    Returns:
+        In process 0 the outcome, the kept models, and the measured time (without evaluations) and
+        traffic. In other processes an empty result.
     """
     fleet, nodes = begin(spec, wire, compiled=compiled, form=form)
     evaluator = _Evaluator(fleet, nodes, on_tick) if wire.rank == 0 else None
-    evaluated = {*nodes.run.evaluations(), *nodes.run.target_checks()}
-    since = time.perf_counter()
+    evaluation_rounds = {*nodes.run.evaluations(), *nodes.run.target_checks()}
+    resumed = time.perf_counter()
     for t, tokens, state in nodes.rounds():
-        if t in evaluated:
-            spent = torch.tensor([time.perf_counter() - since, nodes.sent], dtype=torch.float64)
+        if t in evaluation_rounds:
+            costs = torch.tensor([time.perf_counter() - resumed, nodes.sent], dtype=torch.float64)
             rows = state["x"] if len(tokens) else torch.empty(0)
-            over = evaluator.take(t, spent, rows) if evaluator else _report(wire, spent, rows)
+            over = evaluator.take(t, costs, rows) if evaluator else _report(wire, costs, rows)
             if over:
-                wire.renew()  # the next rounds, whose receives are posted, will not happen
+                wire.renew()  # cancels the receives that were posted for the next rounds
                 break
-            since = time.perf_counter()
+            resumed = time.perf_counter()
         if evaluator and t % BLOCK == 0 and t < spec.rounds:
             evaluator.recorder.count(t, [nodes.run.holders(t // BLOCK)])
     return evaluator.result(keep) if evaluator else FleetResult(engine="distributed")
 
 
-def _report(wire: Wire, spent: Tensor, rows: Tensor) -> bool:
-    """Send the rows to process 0; returns whether the run is over."""
-    send(wire, 0, ROWS, spent, rows)
+def _report(wire: Wire, costs: Tensor, rows: Tensor) -> bool:
+    """Send seconds, bytes and parameters to process 0, and return whether the run is over."""
+    send(wire, 0, ROWS, costs, rows)
     (over,) = expect(wire, 0, VERDICT, torch.empty(1, dtype=torch.bool))()
     return bool(over)
 
@@ -100,26 +121,33 @@ class _Evaluator:
     """Evaluates the rows of all processes in the same way as the simulator."""
 
     def __init__(self, fleet: Fleet, nodes: Nodes, on_tick: Callable[[Tick], None]) -> None:
-        self._fleet, self._nodes, self._on_tick = fleet, nodes, on_tick
-        self.recorder, self._last = fleet.recorder, 0
-        self._seconds, self._sent = 0.0, 0.0
+        self._fleet = fleet
+        self._nodes = nodes
+        self._on_tick = on_tick
+        self.recorder = fleet.recorder
+        self._last_round = 0
+        self._seconds = 0.0
+        self._sent = 0.0
 
     def take(self, t: int, spent: Tensor, rows: Tensor) -> bool:
         """Evaluate after t rounds; tell all processes whether the run is over, and return it."""
-        nodes, wire, k = self._nodes, self._nodes.wire, self._nodes.spec.n_active
+        nodes = self._nodes
+        wire = nodes.wire
+        k = nodes.spec.n_active
         process: NDArray[np.int64] = nodes.process[nodes.holders(max(t - 1, 0))]
-        x, spents = torch.empty(k, nodes.run.problem.n_params), [spent]
+        x = torch.empty(k, nodes.run.problem.n_params)
+        all_costs = [spent]  # of each process: seconds since the last evaluation, and bytes in all
         x[torch.from_numpy(process == 0)] = rows.view(-1, x.shape[1])
         for other in range(1, wire.size):
-            mine = torch.from_numpy(process == other)
-            theirs, x[mine] = expect(wire, other, ROWS, spent, x[mine])()
-            spents.append(theirs)
-        if nodes.fused and 0 < t < nodes.spec.rounds:  # the next holders would mix
+            held = torch.from_numpy(process == other)
+            their_costs, x[held] = expect(wire, other, ROWS, spent, x[held])()
+            all_costs.append(their_costs)
+        if nodes.fused and 0 < t < nodes.spec.rounds:  # the fused form defers this gossip
             x = tk.gossip_mix(x, nodes.run.graphs_after_faults.mixing(t - 1))
-        self._seconds += max(float(each[0]) for each in spents)
-        self._sent = sum(float(each[1]) for each in spents)
-        self._on_tick(Tick((t - self._last) * k, t))
-        self._last = t
+        self._seconds += max(float(each[0]) for each in all_costs)
+        self._sent = sum(float(each[1]) for each in all_costs)
+        self._on_tick(Tick((t - self._last_round) * k, t))
+        self._last_round = t
         self._fleet.evaluate(t, x, self._on_tick)
         over = bool(self.recorder.over.all())
         for other in range(1, wire.size):
@@ -147,11 +175,15 @@ LOST = 3
 
 
 class NodesExecutor:
-    """Process 0 of a world: announces the next run, computes it with the others, and saves its
-    record.
+    """The executor in process 0, which announces each run, takes part in it and records it.
 
-    world: the world of torchrun, or a world on this machine, for which this process starts the
-    others. settings: see `World.join`. form: how tokens move.
+    Args:
+        meter: Shows the progress.
+        world: The processes. Without torchrun, this executor starts the others on this machine.
+        setup: The plugins and options that a process which is started here must apply.
+        settings: A digest of everything that the processes must agree on.
+        form: How tokens move between nodes: "simple" or "fused".
+        patience: Seconds to wait for missing processes.
     """
 
     def __init__(
@@ -163,10 +195,14 @@ class NodesExecutor:
         form: Form = "simple",
         patience: float = PATIENCE,
     ) -> None:
-        self._meter, self._form, self._patience = meter, form, patience
-        self._setup, self._settings = setup, settings
-        self._others: list[Any] = []
-        self._told, self._running = 0, False
+        self._meter = meter
+        self._form = form
+        self._patience = patience
+        self._setup = setup
+        self._settings = settings
+        self._workers: list[Any] = []
+        self._n_commands = 0
+        self._running = False
         self._wire: TorchWire | None = None
         self._world, self._store = world.open(patience)
         if World.of_environment() is not None:  # the processes are already waiting
@@ -177,12 +213,14 @@ class NodesExecutor:
         if self._wire:
             return self._wire
         arguments = self._settings, self._patience
-        # forked with `datasets` if the run's data have imported it: that takes seconds
+        # importing `datasets` takes seconds, so workers inherit it if it is needed
         forks = forking(__name__, *({"datasets"} & sys.modules.keys()))
-        for rank in range(1, self._world.size) if World.of_environment() is None else ():
-            others = replace(self._world, rank=rank), self._setup, *arguments
-            self._others.append(forks.Process(target=_other, args=others, daemon=True))
-            self._others[-1].start()
+        if World.of_environment() is None:
+            for rank in range(1, self._world.size):
+                worker_arguments = (replace(self._world, rank=rank), self._setup, *arguments)
+                worker = forks.Process(target=_run_worker, args=worker_arguments, daemon=True)
+                self._workers.append(worker)
+                worker.start()
         self._wire, self._store = self._world.join(self._store, *arguments)
         self._meter.note(f"{self._world.size} processes hold the nodes")
         return self._wire
@@ -193,22 +231,23 @@ class NodesExecutor:
         LocalExecutor(self._meter, execute=self._execute).map(alone, folder, done)
 
     def close(self) -> None:
-        """Let the other processes end."""
+        """Tell the other processes to exit, and terminate those started here that do not."""
         if self._wire and not self._running:
             with contextlib.suppress(RuntimeError):
-                self._tell(None)
-            for other in self._others:
-                other.join(2.0)
-        for other in self._others:
-            other.terminate()
-        for other in self._others:
-            other.join()
+                self._announce(None)
+            for worker in self._workers:
+                worker.join(2.0)
+        for worker in self._workers:
+            worker.terminate()
+        for worker in self._workers:
+            worker.join()
         if dist.is_initialized():
             dist.destroy_process_group()
 
-    def _tell(self, command: dict[str, Any] | None) -> None:
-        self._store.set(f"run/{self._told}", json.dumps(command))
-        self._told += 1
+    def _announce(self, command: dict[str, Any] | None) -> None:
+        """Publish the next run for the other processes; None tells them to exit."""
+        self._store.set(f"run/{self._n_commands}", json.dumps(command))
+        self._n_commands += 1
 
     def _execute(
         self,
@@ -220,49 +259,63 @@ class NodesExecutor:
         keep: Keep | None = None,
     ) -> list[Record]:
         """Compute a run with the other processes. An error ends all processes."""
-        wire, (spec,), began = self._join(), specs, time.perf_counter()
+        wire = self._join()
+        (spec,) = specs
+        began = time.perf_counter()
         options = {"compiled": compiled, "form": self._form, "keep": keep}
-        self._tell({"spec": spec.model_dump(mode="json"), "options": options})
+        self._announce({"spec": spec.model_dump(mode="json"), "options": options})
         self._running = True
         try:
-            result = _make(wire, spec, options, on_tick)
+            result = _execute_checked(wire, spec, options, on_tick)
             self._running = False
         except PeerError as error:
-            raise PeerError(f"{error}{self._ends()}") from error
+            raise PeerError(f"{error}{self._describe_exit()}") from error
         return records_of(specs, result, device, time.perf_counter() - began)
 
-    def _ends(self) -> str:
-        """Describe how the processes ended that this one had started."""
+    def _describe_exit(self) -> str:
+        """Describe the first worker that crashed, as the end of an error message."""
         time.sleep(0.2)  # the system needs a moment to report the end
-        for i, other in enumerate(self._others, 1):
-            if (code := other.exitcode) not in (None, 0, LOST):
+        for rank, worker in enumerate(self._workers, 1):
+            code = worker.exitcode
+            if code not in (None, 0, LOST):
                 how = f"by {signal.Signals(-code).name}" if code < 0 else f"with exit code {code}"
-                return f"; process {i} ended {how}"
+                return f"; process {rank} ended {how}"
         return ""
 
 
 def serve(world: World, settings: str, patience: float = PATIENCE) -> None:
-    """Compute the runs that process 0 announces, until it announces the end."""
+    """Take part in the runs that process 0 announces, until it announces the end.
+
+    Args:
+        world: This process, whose rank is not 0.
+        settings: A digest of everything that the processes must agree on.
+        patience: Seconds to wait for missing processes.
+
+    Raises:
+        PeerError: If another process is gone.
+        UserError: If the settings differ, or a run fails.
+    """
     world, store = world.open(patience)
     wire, store = world.join(store, settings, patience)
     store.set_timeout(datetime.timedelta(seconds=SILENCE))
-    for told in itertools.count():
+    for index in itertools.count():
         try:
-            command = json.loads(store.get(f"run/{told}"))
+            command = json.loads(store.get(f"run/{index}"))
         except RuntimeError as error:
             raise PeerError("process 0 has stopped: see its last output") from error
         if command is None:
             break
-        _make(wire, RunSpec.model_validate(command["spec"]), command["options"])
+        _execute_checked(wire, RunSpec.model_validate(command["spec"]), command["options"])
     dist.destroy_process_group()
 
 
-def _make(
+def _execute_checked(
     wire: TorchWire,
     spec: RunSpec,
     options: dict[str, Any],
     on_tick: Callable[[Tick], None] = lambda _: None,
 ) -> FleetResult:
+    """Execute an announced run, and turn any failure into a `UserError`."""
     if options["compiled"] and not native.available():
         raise UserError(
             f"process {wire.rank} lacks the compiled C++ that process 0 has: install the same "
@@ -281,13 +334,14 @@ def _make(
     return result
 
 
-def _other(world: World, setup: Setup, settings: str, patience: float) -> None:
+def _run_worker(world: World, setup: Setup, settings: str, patience: float) -> None:
+    """Serve as one of the processes that `NodesExecutor` starts on this machine."""
     follow_parent()
     torch.set_num_threads(max(1, native.cores() // world.size))
     try:
         setup.apply()
         serve(world, settings, patience)
-    except PeerError:  # process 0 says so
+    except PeerError:  # process 0 reports it
         sys.exit(LOST)
     except UserError as error:
         print(f"teleport-bench: process {world.rank}: {error}", file=sys.stderr)

@@ -1,4 +1,4 @@
-"""Node, which trains a module together with other processes in the user's own loop."""
+"""`Node`, which trains a module together with other processes in the user's own loop."""
 
 from __future__ import annotations
 
@@ -50,15 +50,11 @@ class Node:
     """One node of a decentralized training: this process, with its module and its data.
 
     Every process of `torchrun` runs the same script on its own data. All start from the parameters
-    of process 0, frozen ones included. Trained parameters are mixed, in float32 on the CPU.
-    Buffers, such as those of batch normalisation, stay at their node.
+    of process 0, frozen ones included. Trainable parameters are averaged with the neighbours', in
+    float32 on the CPU. Buffers, such as those of batch normalisation, are never exchanged.
 
     Each round starts from the module as it is then. Between rounds you may load weights, freeze or
     unfreeze parameters, or change the optimiser; do so in all processes after the same round.
-
-        node = tb.Node(module, torch.optim.Adam(module.parameters()), algorithm="dsgd")
-        for x, y in batches:
-            node.step(lambda: loss(module(x), y))
 
     Args:
         module: The module to train.
@@ -78,6 +74,23 @@ class Node:
     Raises:
         UserError: If a setting is invalid, or the modules of the processes do not match.
         PeerError: As soon as a neighbour is gone.
+
+    Example:
+        Under `torchrun`, leave out `wire`. Here two threads stand in for the processes.
+
+        >>> from teleport_bench.distributed.wire import Post
+        >>> def train(wire):
+        ...     module = torch.nn.Linear(1, 1, bias=False)
+        ...     optimizer = torch.optim.SGD(module.parameters(), lr=0.25)
+        ...     node = tb.Node(module, optimizer, algorithm="dsgd", topology="complete", wire=wire)
+        ...     target = [1.0, 3.0][node.rank]  # each node has its own data
+        ...     for _ in range(20):
+        ...         node.step(lambda: (module.weight - target).square().sum())
+        ...     node.average()
+        ...     node.close()
+        ...     return round(node.flat().item(), 3)
+        >>> Post(2).together(train)
+        [2.0, 2.0]
     """
 
     def __init__(
@@ -123,16 +136,16 @@ class Node:
 
     @property
     def rank(self) -> int:
-        """The number of this node."""
+        """The index of this node, from 0 to `size - 1`."""
         return self.wire.rank
 
     @property
     def size(self) -> int:
-        """The number of all nodes."""
+        """The number of nodes."""
         return self.wire.size
 
     def step(self, loss: Callable[[], Tensor]) -> bool:
-        """Compute a round.
+        """Train for one round: compute gradients, take a step, and exchange messages.
 
         Args:
             loss: Computes the loss of the module on a batch of this node. It is called once for
@@ -166,13 +179,17 @@ class Node:
         """Set the parameters of every node's module to the mean over the active nodes.
 
         All processes must call it after the same round. Further rounds continue from the mean.
+        The example of `Node` shows it in a training loop.
         """
         self._read_module()
         self._save_if_due()
         processes = self._nodes.process[self._nodes.holders(max(self.round - 1, 0))]
         mean = self.flat()
         if self.rank == 0:
-            rows = [receive(self.wire, p, UP, mean) if p else mean for p in processes.tolist()]
+            rows = [
+                mean if process == 0 else receive(self.wire, process, UP, mean)
+                for process in processes.tolist()
+            ]
             mean = tk.consensus(torch.stack(rows))[0].view_as(mean)
         elif len(self._tokens):
             send(self.wire, 0, UP, mean)
@@ -190,7 +207,7 @@ class Node:
             self.wire.drain()
 
     def flat(self) -> Tensor:
-        """Return the module's trained parameters as one vector, (P,)."""
+        """Return a copy of the module's P trainable parameters as one vector, shape (P,)."""
         return self._replica.flat()
 
     def gradient(self, x: Tensor) -> Tensor:
@@ -231,7 +248,8 @@ class Node:
         if not len(self._tokens):
             return
         x = self.flat()[None]
-        if torch.equal(x.view(torch.int32), self._state["x"].view(torch.int32)):  # NaN included
+        # compared as bits, so that NaN equals NaN
+        if torch.equal(x.view(torch.int32), self._state["x"].view(torch.int32)):
             return
         if self.round and self._run.algorithm.fixed:
             raise UserError(
@@ -242,7 +260,7 @@ class Node:
         self._replace_parameters(x, restart=self.round == 0)
 
     def _replace_parameters(self, x: Tensor, *, restart: bool) -> None:
-        """Put x into the state. restart: also reset the tensors that the algorithm starts with."""
+        """Put x into the state; with `restart`, also reinitialise the algorithm's other tensors."""
         # in place, since the generator of rounds holds this dict
         self._state.update(self._run.algorithm.start(x, momentum=False) if restart else {"x": x})
 
@@ -266,7 +284,9 @@ class Node:
             vectors = tensor[:, :-1] if counts_steps else tensor
             steps = tensor[:, vectors.shape[1] :]
             fill = initial.get(name, torch.zeros(1, x.shape[1]))
-            state[name] = torch.cat([_rearranged(vectors, earlier, layout, fill), steps], 1)
+            state[name] = torch.cat(
+                [_change_vector_layout(vectors, earlier, layout, fill), steps], 1
+            )
         self._rounds.close()
         self.wire.renew()  # the receives of the next round were posted for the earlier size
         self._begin(state)
@@ -319,7 +339,8 @@ class Node:
 
     def _warn_of_unsaved_scheduler(self) -> None:
         groups = self.optimizer.param_groups if self.optimizer else []
-        if self._schedulers or any("initial_lr" in group for group in groups):  # a scheduler's mark
+        # torch's schedulers add "initial_lr" to the parameter groups
+        if self._schedulers or any("initial_lr" in group for group in groups):
             warnings.warn(
                 f"teleport_bench: the checkpoint of round {self.round} lacks the optimiser's "
                 "scheduler, which begins again after a restart. To save it, pass it as "
@@ -328,10 +349,10 @@ class Node:
             )
 
 
-def _rearranged(vectors: Tensor, earlier: Layout, layout: Layout, fill: Tensor) -> Tensor:
-    """Convert flat vectors, which lie side by side in each row, from one layout to another.
+def _change_vector_layout(vectors: Tensor, earlier: Layout, layout: Layout, fill: Tensor) -> Tensor:
+    """Convert rows of concatenated parameter vectors from one layout to another.
 
-    New parameters get their columns from `fill`. Other tensors than such vectors are kept.
+    New parameters get their columns from `fill`. A tensor of any other width is returned as it is.
     """
     earlier_sizes = [math.prod(shape) for shape in earlier.values()]
     if vectors.shape[1] % sum(earlier_sizes):
@@ -359,6 +380,7 @@ def _as_list(scheduler: Stateful | Sequence[Stateful] | None) -> list[Stateful]:
 
 
 def _join(settings: dict[str, Any], patience: float) -> Wire:
+    """Connect to the other processes that torchrun has started."""
     world = World.of_environment()
     if world is None:
         raise UserError(
@@ -381,8 +403,9 @@ def _resolve(size: int, replica: Replica, settings: dict[str, Any]) -> Run:
             "of them"
         )
     optimizer_keys = {"lr", "momentum", "optimizer", "schedule", "weight_decay"}
-    if has_optimizer and (twice := settings.keys() & optimizer_keys):
-        raise UserError(f"your optimizer already has {', '.join(sorted(twice))}: remove it")
+    conflicting = settings.keys() & optimizer_keys
+    if has_optimizer and conflicting:
+        raise UserError(f"your optimizer already has {', '.join(sorted(conflicting))}: remove it")
     # the module takes the place of the problem, which the settings must name
     defaults: dict[str, Any] = {"algorithm": "dsgd", "lr": 0.0, "problem": "quadratic"}
     defaults |= {"nodes": size, "rounds": ENDLESS, "eval_every": ENDLESS}
@@ -407,7 +430,7 @@ def _resolve(size: int, replica: Replica, settings: dict[str, Any]) -> Run:
 
 
 class _ModuleLoss(FleetProblem):
-    """The loss of a node's module, in place of a problem and its functions."""
+    """Presents the user's loss to the engine as a problem that has no data of its own."""
 
     in_order = False
 

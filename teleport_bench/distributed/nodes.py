@@ -1,4 +1,11 @@
-"""The nodes of one process, and their rounds."""
+"""Executes an algorithm's rounds for the nodes of one process, with real messages to the rest.
+
+A token is one of the k models that are being trained, and its holder is the node that has it in a
+round. In D-SGD token i always stays at node i; in TELEPORTATION tokens move.
+
+The messages of a round come in numbered phases. In phase 0, the fetch, tokens move to their new
+holders. Phases 1, 2, ... are the gossip exchanges of the algorithm's step.
+"""
 
 from __future__ import annotations
 
@@ -37,11 +44,14 @@ from teleport_bench.spec.checks import warn_if_undeclared
 Ints = NDArray[np.int64]
 
 Form = Literal["simple", "fused"]
-"""How tokens move: see `conditions.network.Network`."""
+"""How tokens move: "simple" gossips and then moves them, "fused" does both in one phase.
+
+In the fused form the next holder collects the neighbours' models and averages them itself."""
 
 AHEAD = 1
-"""Number of rounds for which receives are posted in advance. A message whose receive is posted late
-takes several times the latency."""
+"""The number of rounds for which receives are posted in advance.
+
+With gloo, a message whose receive is posted late takes several times the latency."""
 
 OTHER_TAGS = 2
 """Number of tags that are reserved for messages between rounds."""
@@ -49,26 +59,37 @@ OTHER_TAGS = 2
 
 @dataclass
 class Expected:
-    """Messages of a phase from other processes, by token. All but the last of a token are lost."""
+    """The receives that this process has posted for one phase of messages."""
 
     phase: Phase
+    """Which node sends which token to which node."""
     messages: dict[int, list[Receive]]
+    """The posted receives by token. If there are several, all but the last simulate lost attempts.
+    """
     all_reduce: AllReduce | None = None
-    """The mean that replaces a mix if all rows of the matrix are equal."""
+    """The all-reduce that replaces these messages if the phase averages over all tokens."""
 
 
 class Nodes:
-    """The nodes of process `wire.rank` of `wire.size`, with their tokens.
+    """The nodes that one process hosts, and the tokens that they hold.
 
-    Node i is at i * size // n. The rounds have the same bits as the simulator's: a token's whole
-    state moves to its next holder, which takes the algorithm's step; a mix sends rows to the
-    processes whose tokens need them.
+    Node i is in process `i * wire.size // n`. The results are bit for bit those of the simulator: a
+    token's whole state moves to its next holder, which takes the algorithm's step, and each gossip
+    sends parameters to the processes that need them.
 
-    context: the context of a fleet with only this run. compiled: whether its problem runs in C++.
-    form: "fused" only affects algorithms whose tokens move. own_step: takes steps instead of the
-    run's optimiser. skipped: finds the parameters that a step must not move. barrier: waits for all
-    processes before and after each phase of messages, if rounds are synchronous; otherwise a
-    process only waits for its own messages.
+    Args:
+        context: The engine's context for a fleet that consists of this run alone.
+        wire: The connections of this process.
+        compiled: Whether gradients are computed in C++.
+        form: How tokens move. It has no effect on algorithms whose tokens stay at their nodes.
+        own_step: Takes the local steps in place of the run's optimiser.
+        skipped: Finds the parameters that a step must leave unchanged.
+        barrier: Called before and after each phase of messages, to make rounds synchronous. By
+            default a process only waits for the messages that it needs.
+
+    Raises:
+        UserError: If there are more processes than nodes, or the run does not support the fused
+            form.
     """
 
     def __init__(
@@ -88,60 +109,70 @@ class Nodes:
                 f"{counted(wire.size, 'process')} cannot share {counted(spec.nodes, 'node')}, "
                 f"since each needs one: use at most {spec.nodes}"
             )
-        self.context, self.run, self.spec, self.wire = context, context.run, spec, wire
+        self.context = context
+        self.run = context.run
+        self.spec = spec
+        self.wire = wire
         self._own_step = own_step
         self._skipped = skipped
         self._barrier = barrier
         if compiled:
             context.problem.compile(native.Rows(torch.zeros(1, dtype=torch.int64)))
         self.process = np.arange(spec.nodes) * wire.size // spec.nodes
-        """(n,): the process that holds each node."""
-        mine = np.flatnonzero(self.process == wire.rank)
-        self._n_here = len(mine)
-        method = self.run.algorithm
-        self._moves = method.activation != "all"
-        self.fused = form == "fused" and self._moves and method.at_nodes
+        """The process that hosts each node, shape (n,)."""
+        local_nodes = np.flatnonzero(self.process == wire.rank)
+        self._n_local_nodes = len(local_nodes)
+        algorithm = self.run.algorithm
+        self._moves = algorithm.activation != "all"
+        self.fused = form == "fused" and self._moves and algorithm.at_nodes
         if self.fused and self.context.exchange:
             raise UserError(
                 'noise, Byzantine nodes and mixing rules need form = "simple", got "fused": set it'
             )
         if self.fused:
-            warn_if_undeclared(spec.algorithm["name"], method, "at_nodes", 'form = "fused"')
+            warn_if_undeclared(spec.algorithm["name"], algorithm, "at_nodes", 'form = "fused"')
         graphs = self.run.graphs_before_losses
         self.traffic = Traffic(gossips_of(graphs), graphs.period, graphs.size, fused=self.fused)
         self._calls = Calls(self.run, linear=own_step is None)
         self._holders = functools.lru_cache(maxsize=4)(self.run.holders)
         self._all_attempts = functools.lru_cache(maxsize=4)(self.run.attempts)
         self._row = torch.empty(1, self.run.problem.n_params)
-        """A tensor like the parameters of a token."""
+        """A template with the shape and dtype of one token's parameters."""
         self.sent = 0
-        """Bytes sent to other processes by rounds."""
+        """The number of bytes that rounds have sent to other processes so far."""
         self._expected: dict[int, list[Expected]] = {}
-        """The phases of rounds, this one and the next."""
+        """The posted receives of the current and the next round, by round and then by phase."""
         self._engine: Any = functools.cache(
-            lambda n: engine_of(context, n, int(mine[0]), compiled=compiled)
+            lambda n: engine_of(context, n, int(local_nodes[0]), compiled=compiled)
         )
 
     def rounds(
         self, begin: int = 0, state: State | None = None
     ) -> Generator[tuple[int, Ints, State]]:
-        """Compute all rounds from `begin` on.
+        """Execute the rounds one by one.
 
-        Yields the numbers `begin` to T, each with this process's tokens before this round, and
-        their state. state: the state that was yielded for `begin`.
+        Args:
+            begin: The number of rounds that were already made.
+            state: The state that was yielded for `begin`; None to start from the initial
+                parameters.
+
+        Yields:
+            The number of finished rounds, from `begin` to T, with the tokens that this process then
+            holds and their state.
         """
-        draws, tokens = self.context.draws, self.tokens(max(begin - 1, 0))
+        draws = self.context.draws
+        tokens = self.tokens(max(begin - 1, 0))
         if state is None:
             state = self._start(tokens)
         with draws.drawing(begin // BLOCK):
             draws.take()
-            self._be_ready(begin)
+            self._post_receives(begin)
             yield begin, tokens, state
             for t in range(begin, self.spec.rounds):
                 if t % BLOCK == 0 and t > begin:
                     draws.take()
                 for ahead in range(t, min(t + AHEAD + 1, self.spec.rounds)):
-                    self._be_ready(ahead)
+                    self._post_receives(ahead)
                 if t and self._moves:
                     self._barrier()
                     state = self._fetch(t, state)
@@ -149,8 +180,8 @@ class Nodes:
                 tokens = self.tokens(t)
                 if len(tokens):
                     state = self._step(t, tokens, state)
-                else:
-                    for _ in range(2 * self._gossips(t)):
+                else:  # an idle process still joins the barriers around each gossip
+                    for _ in range(2 * self._count_gossips(t)):
                         self._barrier()
                 del self._expected[t]
                 yield t + 1, tokens, state
@@ -170,28 +201,30 @@ class Nodes:
         return np.flatnonzero(self.process[self.holders(t)] == self.wire.rank)
 
     def _start(self, tokens: Ints) -> State:
+        """Create the initial state of some tokens."""
         x = self.context.problem.initial(self.spec.seed).expand(len(tokens), -1).contiguous()
         state = dict(self.run.algorithm.start(x, momentum=self.spec.remembers))
-        if shape := self.run.buffer(len(tokens), self._n_here):
+        if shape := self.run.buffer(len(tokens), self._n_local_nodes):
             state["momentum"] = x.new_zeros(shape)
         return state
 
     def _step(self, t: int, tokens: Ints, state: State) -> State:
         """Compute round t for the tokens of this process."""
-        mixes, made = len(self._calls.of(t)), 0
+        n_mixes = len(self._calls.of(t))
+        n_calls = 0
 
         def gossip(x: Tensor, sent: Tensor, mixing: tk.Mixing, differences: bool) -> Tensor:
-            nonlocal made
-            made += 1
-            if differences and self.fused and made == mixes:
+            nonlocal n_calls
+            n_calls += 1
+            if differences and self.fused and n_calls == n_mixes:
                 raise UserError(
                     f"a step of '{self.spec.algorithm['name']}' ends with r.differences, which "
                     'the next holders cannot compute: set at_nodes = False, or form = "simple"'
                 )
-            if made > self._gossips(t):
-                return x  # the next holders compute this mix, or it is refused below
+            if n_calls > self._count_gossips(t):
+                return x  # left to the next holders (fused form), or refused below
             self._barrier()
-            mixed = self._gossip(t, made, tokens, x, sent, mixing, differences=differences)
+            mixed = self._gossip(t, n_calls, tokens, x, sent, mixing, differences=differences)
             self._barrier()
             return mixed
 
@@ -205,62 +238,75 @@ class Nodes:
         round_.own_step = self._own_step
         round_.skipped = self._skipped
         after: State = engine.step(state, round_)
-        if made != mixes:
+        if n_calls != n_mixes:
             raise UserError(
-                f"algorithm '{self.spec.algorithm['name']}' mixes more or less often than {mixes} "
-                f"times in round {t}: the mixes of a round must not depend on data"
+                f"algorithm '{self.spec.algorithm['name']}' mixes more or less often than "
+                f"{n_mixes} times in round {t}: the mixes of a round must not depend on data"
             )
         return after
 
-    def _gossips(self, t: int) -> int:
-        """Return the number of mixes with messages; a fetch replaces the last in the fused form."""
-        return len(self._calls.of(t)) - (self.fused and t + 1 < self.spec.rounds)
+    def _count_gossips(self, t: int) -> int:
+        """Count the gossip phases of round t; in the fused form, a fetch replaces the last."""
+        n_mixes = len(self._calls.of(t))
+        if self.fused and t + 1 < self.spec.rounds:
+            return n_mixes - 1
+        return n_mixes
 
-    def _be_ready(self, t: int) -> None:
+    def _post_receives(self, t: int) -> None:
         """Post the receives of round t, for its phases of messages: the fetch, then each mix."""
         if t in self._expected:
             return
-        holders, relay = self.holders(t), self.context.draws.relay
+        holders = self.holders(t)
+        relay = self.context.draws.relay
         phases = [self.traffic.fetch(t, self.holders(max(t - 1, 0)), holders)]
-        for mix in self._calls.of(t)[: self._gossips(t)]:
+        for mix in self._calls.of(t)[: self._count_gossips(t)]:
             links = links_of(relay(mix.along)) if mix.along else self.traffic.gossip(t)
             phases.append(Phase(links, holders, holders))
         self._expected[t] = [self._expect(t, number, phase) for number, phase in enumerate(phases)]
 
     def _expect(self, t: int, number: int, phase: Phase) -> Expected:
-        """Post the receives of a phase of round t."""
+        """Post the receives for phase `number` of round t."""
         expected = Expected(phase, {})
-        if number and self._reduced(t):
+        is_fetch = number == 0
+        if is_fetch and (t == 0 or not self._moves):
+            return expected
+        if not is_fetch and self._uses_all_reduce(t):
             expected.all_reduce = self._all_reduce(t, number)
-        elif number or (t and self._moves):
-            source, target = self.process[phase.senders], self.process[phase.receivers]
-            for i in np.flatnonzero((target == self.wire.rank) & (source != self.wire.rank)):
-                token = int(phase.links.cols[i])
-                along = number == 0 and token in self.tokens(t)
-                if token in expected.messages:
-                    continue
-                like = [self._row, *(self._carried.values() if along else ())]
-                if compressor := self._compressor(t, number):
-                    size = compressor.size(self.run.problem.n_params)
-                    like = [torch.empty(size, dtype=torch.uint8)]
-                expected.messages[token] = [
-                    expect(self.wire, int(source[i]), self._tag(number, token), *like)
-                    for _ in range(self._attempts(t, token) if along else 1)
-                ]
+            return expected
+        source = self.process[phase.senders]
+        target = self.process[phase.receivers]
+        incoming = (target == self.wire.rank) & (source != self.wire.rank)
+        for link in np.flatnonzero(incoming):
+            token = int(phase.links.cols[link])
+            if token in expected.messages:  # one message serves all nodes of this process
+                continue
+            moves_here = is_fetch and token in self.tokens(t)
+            templates = [self._row]
+            if moves_here:
+                templates += self._carried.values()
+            if compressor := self._compressor(t, number):
+                size = compressor.size(self.run.problem.n_params)
+                templates = [torch.empty(size, dtype=torch.uint8)]
+            attempts = self._attempts(t, token) if moves_here else 1
+            expected.messages[token] = [
+                expect(self.wire, int(source[link]), self._tag(number, token), *templates)
+                for _ in range(attempts)
+            ]
         return expected
 
-    def _reduced(self, t: int) -> bool:
+    def _uses_all_reduce(self, t: int) -> bool:
         """Return whether round t ends with the mean over all active nodes."""
         if self.context.exchange or self.run.algorithm.compressor:
             return False
         graphs = self.run.graphs_after_faults
-        some = (t % graphs.period) in getattr(graphs, "reduced", ()) if graphs.period else False
-        return some or self.run.algorithm.communication in ("all_reduce", "server")
+        if graphs.period and t % graphs.period in getattr(graphs, "reduced", ()):
+            return True
+        return self.run.algorithm.communication in ("all_reduce", "server")
 
     def _all_reduce(self, t: int, number: int) -> AllReduce | None:
         """Prepare for a mean over all tokens; None if this process has no token."""
-        places = self.process[self.holders(t)]
-        tokens = {int(p): np.flatnonzero(places == p).tolist() for p in np.unique(places)}
+        processes = self.process[self.holders(t)]
+        tokens = {int(p): np.flatnonzero(processes == p).tolist() for p in np.unique(processes)}
         if self.wire.rank not in tokens:
             return None
         tags = self._tag(number, 0), self._tag(number, 0) + 1
@@ -269,29 +315,37 @@ class Nodes:
         return AllReduce(self.wire, tokens, n_params, tags, differences=differences)
 
     def _tag(self, number: int, token: int) -> int:
-        """Number the messages of a token in one phase of all rounds, which arrive in order; tags
-        below `OTHER_TAGS` are for messages between rounds."""
-        each = self.spec.n_active + 1  # an all-reduce takes two, if there is one token
-        return OTHER_TAGS + number * each + token
+        """Return the tag for a token's messages in phase `number`.
+
+        All rounds use the same tags, which is safe since messages with one tag arrive in order.
+        """
+        tags_per_phase = self.spec.n_active + 1  # an all-reduce needs two tags, even with one token
+        return OTHER_TAGS + number * tags_per_phase + token
 
     @functools.cached_property
     def _carried(self) -> State:
-        """Tensors like those that move with a token, except its parameters."""
+        """Templates of the state tensors that move with a token, apart from its parameters."""
         return carried_state(self.run)
 
     def _send(self, t: int, number: int, tokens: Ints, x: Tensor, state: State) -> None:
         """Send rows to the processes that need them, with the state of tokens that move."""
-        phase, compressor = self._expected[t][number].phase, self._compressor(t, number)
-        source, target = self.process[phase.senders], self.process[phase.receivers]
-        mine = (source == self.wire.rank) & (target != self.wire.rank)
-        for token, to in sorted(set(zip(phase.links.cols[mine], target[mine], strict=True))):
-            a = int(np.searchsorted(tokens, token))
-            along = number == 0 and self.process[self.holders(t)[token]] == to
-            message = [x[a], *(state[name][a] for name in self._carried if along)]
+        phase = self._expected[t][number].phase
+        compressor = self._compressor(t, number)
+        source = self.process[phase.senders]
+        target = self.process[phase.receivers]
+        outgoing = (source == self.wire.rank) & (target != self.wire.rank)
+        deliveries = set(zip(phase.links.cols[outgoing], target[outgoing], strict=True))
+        for token, process in sorted(deliveries):
+            row = int(np.searchsorted(tokens, token))
+            moves_there = number == 0 and self.process[self.holders(t)[token]] == process
+            message = [x[row]]
+            if moves_there:
+                message += [state[name][row] for name in self._carried]
             if compressor:
-                message = [compressor.pack(x[a], self._key(t, token))]
-            for _ in range(self._attempts(t, int(token)) if along else 1):
-                self.sent += send(self.wire, int(to), self._tag(number, int(token)), *message)
+                message = [compressor.pack(x[row], self._key(t, token))]
+            attempts = self._attempts(t, int(token)) if moves_there else 1
+            for _ in range(attempts):
+                self.sent += send(self.wire, int(process), self._tag(number, int(token)), *message)
 
     def _gossip(
         self,
@@ -304,10 +358,10 @@ class Nodes:
         *,
         differences: bool,
     ) -> Tensor:
-        """Return the rows of W x for these tokens, or the result of the run's mixing rule.
+        """Exchange one phase of messages, and return the rows of W x for this process's tokens.
 
-        sent: the messages that neighbours receive; they differ from x if the run has noise or
-        Byzantine nodes. differences: return how far the gossip moves the rows instead.
+        `sent` is what the neighbours receive, which differs from x under noise or Byzantine
+        attacks. With `differences`, the result is W x - x.
         """
         if reduce := self._expected[t][number].all_reduce:
             out, size = reduce(sent, mixing)
@@ -323,20 +377,22 @@ class Nodes:
             rows[token] = row
         return mixed(rows, tokens, mixing, x, self.context.exchange, differences=differences)
 
-    def _handed_on(self, t: int, tokens: Ints, x: Tensor) -> Tensor:
-        """Return the rows that the last holders of these tokens send on; Byzantine nodes lie."""
+    def _outgoing_parameters(self, t: int, tokens: Ints, x: Tensor) -> Tensor:
+        """Return the parameters of tokens as they are sent on, with noise and attacks applied."""
         exchange = self.context.exchange
         if exchange is None or not len(tokens):
             return x
-        last, now = (torch.from_numpy(self.holders(s)[tokens]) for s in (t - 1, t))
+        senders = torch.from_numpy(self.holders(t - 1)[tokens])
+        receivers = torch.from_numpy(self.holders(t)[tokens])
         draws = Here(self.context.draws, len(tokens), self.spec.seed)
         draws.take_round(t, t % BLOCK, tokens)
-        return torch.where((last == now)[:, None], x, exchange.sent(x, last, draws, t, 0))
+        stays = (senders == receivers)[:, None]
+        return torch.where(stays, x, exchange.sent(x, senders, draws, t, 0))
 
     def _compressor(self, t: int, number: int) -> Compressor | None:
         """Return the compressor of a phase of messages; None if whole rows are sent."""
-        some = number and self._calls.of(t)[number - 1].compressed
-        return self.run.algorithm.compressor if some else None
+        is_compressed = number and self._calls.of(t)[number - 1].compressed
+        return self.run.algorithm.compressor if is_compressed else None
 
     def _key(self, t: int, token: int) -> Tensor:
         """Return the key, (1, 1), for the compression of a token in round t."""
@@ -344,30 +400,33 @@ class Nodes:
 
     def _fetch(self, t: int, state: State) -> State:
         """Move tokens to the holders of round t."""
-        before, tokens, carried = self.tokens(t - 1), self.tokens(t), self._carried
-        state = state | {"x": self._handed_on(t, before, state["x"])}
-        self._send(t, 0, before, state["x"], state)
+        previous_tokens = self.tokens(t - 1)
+        tokens = self.tokens(t)
+        carried = self._carried
+        state = state | {"x": self._outgoing_parameters(t, previous_tokens, state["x"])}
+        self._send(t, 0, previous_tokens, state["x"], state)
         names = ("x", *carried)
-        parts = {
-            token: {name: state[name][a : a + 1] for name in names}
-            for a, token in enumerate(before.tolist())
+        token_states = {
+            token: {name: state[name][row : row + 1] for name in names}
+            for row, token in enumerate(previous_tokens.tolist())
         }
         for token, messages in self._expected[t][0].messages.items():
             *_, arrived = [receive() for receive in messages]
-            parts[token] = dict(zip(names, arrived, strict=False))  # some only need its parameters
-        moved = dict(state)
+            # in the fused form, a neighbour's token arrives with its parameters only
+            token_states[token] = dict(zip(names, arrived, strict=False))
+        new_state = dict(state)
         if not len(tokens):
-            return moved | {name: state[name][:0] for name in names if name in state}
+            return new_state | {name: state[name][:0] for name in names if name in state}
         for name in carried:
-            moved[name] = torch.cat([parts[token][name] for token in tokens.tolist()])
-        x = {token: part["x"] for token, part in parts.items()}
+            new_state[name] = torch.cat([token_states[token][name] for token in tokens.tolist()])
+        x = {token: part["x"] for token, part in token_states.items()}
         if self.fused:
-            moved["x"] = mixed(x, tokens, self.run.graphs_after_faults.mixing(t - 1))
+            new_state["x"] = mixed(x, tokens, self.run.graphs_after_faults.mixing(t - 1))
         else:
-            moved["x"] = torch.cat([x[token] for token in tokens.tolist()])
+            new_state["x"] = torch.cat([x[token] for token in tokens.tolist()])
         if "momentum" in state and self.run.algorithm.momentum_buffer == "reset":
-            moved["momentum"] = torch.zeros(len(tokens), *state["momentum"].shape[1:])
-        return moved
+            new_state["momentum"] = torch.zeros(len(tokens), *state["momentum"].shape[1:])
+        return new_state
 
 
 def mixed(
@@ -379,31 +438,42 @@ def mixed(
     *,
     differences: bool = False,
 ) -> Tensor:
-    """Return sum_b W[a, b] x_b for these tokens a, with the same bits as in the whole product W x.
+    """Compute some rows of W x, with exactly the rounding of the full product.
 
-    rows: x_b, (1, P), of all b that they need. own: the tokens' own rows, (tokens, P). exchange: a
-    rule that replaces the weighted sum. differences: mix x_b - x_a instead of x_b.
+    Args:
+        rows: The parameters of every token that the result depends on, by token; shape (1, P) each.
+        tokens: The tokens whose rows to compute.
+        mixing: The matrix W on all tokens.
+        own: The uncorrupted parameters of `tokens`, shape (len(tokens), P); used with `exchange`.
+        exchange: An aggregation rule that replaces the weighted sum.
+        differences: Whether to mix x_b - x_a for each token a, in place of x_b.
+
+    Returns:
+        One row for each of `tokens`.
     """
-    known = sorted(rows)
-    part, places = _part(mixing, tuple(known), tuple(tokens.tolist()))
-    sent = torch.cat([rows[token] for token in known])
+    available = sorted(rows)
+    submatrix, positions = _submatrix(mixing, tuple(available), tuple(tokens.tolist()))
+    sent = torch.cat([rows[token] for token in available])
     if exchange is None or own is None:
-        return tk.gossip_mix(sent, part, differences=differences)[places]
-    before = sent.index_copy(0, places, own)
-    return exchange.received(before, sent, part, differences=differences)[places]
+        return tk.gossip_mix(sent, submatrix, differences=differences)[positions]
+    before = sent.index_copy(0, positions, own)
+    return exchange.received(before, sent, submatrix, differences=differences)[positions]
 
 
 @functools.lru_cache(maxsize=256)
-def _part(
-    mixing: tk.Mixing, known: tuple[int, ...], tokens: tuple[int, ...]
+def _submatrix(
+    mixing: tk.Mixing, available: tuple[int, ...], tokens: tuple[int, ...]
 ) -> tuple[tk.Mixing, Tensor]:
-    """Return the rows of W for some tokens, only with the columns of known tokens, and the places
-    of these tokens."""
-    place = torch.full((mixing.n_rows,), -1)
-    place[list(known)] = torch.arange(len(known))
-    wanted = torch.zeros(mixing.n_rows, dtype=torch.bool)
-    wanted[list(tokens)] = True
-    entries = wanted[mixing.rows]
-    row, column = place[mixing.rows[entries]], place[mixing.indices[entries]]
-    part = tk.Mixing.from_edges(len(known), row, column, mixing.weights[entries])
-    return part, place[list(tokens)]
+    """Restrict W to the available tokens, and return it with the positions of `tokens` in it.
+
+    Only the rows of `tokens` keep their entries.
+    """
+    position = torch.full((mixing.n_rows,), -1)
+    position[list(available)] = torch.arange(len(available))
+    is_needed = torch.zeros(mixing.n_rows, dtype=torch.bool)
+    is_needed[list(tokens)] = True
+    entries = is_needed[mixing.rows]
+    row = position[mixing.rows[entries]]
+    column = position[mixing.indices[entries]]
+    submatrix = tk.Mixing.from_edges(len(available), row, column, mixing.weights[entries])
+    return submatrix, position[list(tokens)]

@@ -1,4 +1,4 @@
-"""Replica, the copy of the user's module in one process, seen as a flat vector."""
+"""`Replica`, which views one process's copy of the user's module as a flat vector."""
 
 from __future__ import annotations
 
@@ -108,11 +108,11 @@ class Replica:
         Returns:
             A boolean mask, (P,), or None if all parameters take the step.
         """
-        rests = [_rests(parameter, part) for parameter, part in self._parts(gradient[0])]
-        if not any(rests):
+        is_skipped = [_is_skipped(parameter, part) for parameter, part in self._parts(gradient[0])]
+        if not any(is_skipped):
             return None
         sizes = [self._parameters[name].numel() for name in self.layout]
-        return torch.tensor(rests).repeat_interleave(torch.tensor(sizes))
+        return torch.tensor(is_skipped).repeat_interleave(torch.tensor(sizes))
 
     @property
     def needs_closure(self) -> bool:
@@ -145,7 +145,7 @@ class Replica:
 
     def _as_gradient(self, parameter: Tensor, part: Tensor) -> Tensor | None:
         """Give a part of a flat gradient the form that autograd would: None, sparse or dense."""
-        if _rests(parameter, part):
+        if _is_skipped(parameter, part):
             return None
         local = parameter.grad
         if local is not None and torch.equal(local.to_dense(), part):
@@ -163,7 +163,7 @@ class Replica:
             yield parameter, part.view(parameter.shape)
 
 
-def _rests(parameter: Tensor, part: Tensor) -> bool:
+def _is_skipped(parameter: Tensor, part: Tensor) -> bool:
     """Whether a parameter is frozen, or has no gradient either here or from other nodes."""
     return not parameter.requires_grad or (parameter.grad is None and not part.any())
 
@@ -181,7 +181,8 @@ def copy_from_first(module: nn.Module, wire: Wire, names: Iterable[str]) -> None
     """
     parameters = dict(module.named_parameters())
     structure = [(name, p.shape, p.dtype, p.requires_grad) for name, p in parameters.items()]
-    if other := _first_to_differ(wire, [repr(structure).encode()]):
+    other = _first_to_differ(wire, [repr(structure).encode()])
+    if other:
         raise UserError(
             f"the modules of processes 0 and {other} differ in the names, shapes or dtypes of "
             "their parameters, or in which are frozen: build the same module in all processes"
@@ -216,7 +217,7 @@ def _bytes_of(tensor: Tensor) -> bytes:
 
 
 def _first_to_differ(wire: Wire, contents: Iterable[bytes]) -> int | None:
-    """Return the first process whose contents differ from those of process 0, in all processes."""
+    """Compare hashes among all processes, and return the first that differs from process 0's."""
     digest = hashlib.sha256()
     for content in contents:
         digest.update(content)

@@ -1,4 +1,4 @@
-"""The rounds of one process's tokens, and their messages."""
+"""Adapts the simulator's rounds to a process that holds only some of a run's tokens (models)."""
 
 from __future__ import annotations
 
@@ -26,73 +26,97 @@ from teleport_bench.problems.base import Member
 from teleport_bench.spec.run import Run
 
 Exchanged = Callable[[Tensor, Tensor, tk.Mixing, bool], Tensor]
-"""A gossip: rows of this process, their messages, (rows here, P), W on all tokens, and whether it
-mixes differences -> rows."""
+"""A gossip across processes, which returns the new parameters of this process's tokens.
+
+It takes their parameters and the messages that they send, both of shape (local tokens, P), the
+matrix W on all tokens, and whether to mix differences."""
 
 OwnStep = Callable[[Tensor, Tensor], Tensor]
-"""x and gradient, (1, P) each -> x after a step, by a caller's own optimiser."""
+"""A step of the user's optimiser: takes x and the gradient, shape (1, P) each, and returns x."""
 
 Skipped = Callable[[Tensor], Tensor | None]
-"""The direction of a step, (1, P) -> a mask, (P,), of the parameters that stay as they are, since
-they are frozen or have no gradient; None if there are none."""
+"""Finds the parameters that a step must not change, as they are frozen or have no gradient.
+
+It takes the step's direction, shape (1, P), and returns a mask of shape (P,), or None for no such
+parameters."""
 
 
 class Here(Draws):
-    """The random choices of one round for the tokens of this process."""
+    """The random choices of one round, restricted to the tokens of this process.
+
+    Args:
+        drawn: The random choices for all tokens.
+        n_rows: The number of tokens in this process.
+        seed: The seed of the run.
+    """
 
     def __init__(self, drawn: Draws, n_rows: int, seed: int) -> None:
-        self._of_all, self.local_steps, self._seed = drawn, drawn.local_steps, seed
+        self._all_draws = drawn
+        self.local_steps = drawn.local_steps
+        self._seed = seed
         self.identity = tk.Mixing.identity(n_rows)
         self.weighs_steps = drawn.weighs_steps
         self._t = 0
 
     def take_round(self, t: int, i: int, tokens: NDArray[np.int64]) -> None:
-        """Take round t, which is round i of its block."""
-        drawn, mine, steps = self._of_all, torch.from_numpy(tokens), self.local_steps
-        self._t, self._i = t, i
+        """Select the choices of a round.
+
+        Args:
+            t: The round.
+            i: Its index within the current block of rounds.
+            tokens: The tokens that this process holds in that round.
+        """
+        drawn = self._all_draws
+        rows = torch.from_numpy(tokens)
+        steps = self.local_steps
+        self._t = t
+        self._i = i
         self._tokens = tokens.tolist()
-        self.node = drawn.node[i, mine][None]
-        self.lr = drawn.lr[i, mine][None]
+        self.node = drawn.node[i, rows][None]
+        self.lr = drawn.lr[i, rows][None]
         if hasattr(drawn, "key"):
-            self.key = drawn.key[i, mine][None]
+            self.key = drawn.key[i, rows][None]
         if self.weighs_steps:
-            self.node_weight = drawn.node_weight[i, mine][None]
-            self.step_weight = drawn.step_weight[i, mine][None]
-        self.data = drawn.data[i * steps : (i + 1) * steps, mine]
+            self.node_weight = drawn.node_weight[i, rows][None]
+            self.step_weight = drawn.step_weight[i, rows][None]
+        self.data = drawn.data[i * steps : (i + 1) * steps, rows]
 
     def noise(self, t: int, number: int, size: int) -> Tensor:
         drawn = [message_noise(self._seed, token, t, number, size) for token in self._tokens]
         return torch.from_numpy(np.stack(drawn))
 
     def mixing(self, t: int, i: int | Tensor = 0) -> tk.Mixing:
-        """The matrix on all tokens."""
-        return self._of_all.mixing(self._t, self._i)
+        """Return the selected round's mixing matrix, on all tokens."""
+        return self._all_draws.mixing(self._t, self._i)
 
     def relay(self, name: str) -> tk.Mixing:
-        """The matrix of one of the algorithm's relays, on all tokens."""
-        return self._of_all.relay(name)
+        """Return the matrix of one of the algorithm's named relays, on all tokens."""
+        return self._all_draws.relay(name)
 
 
 class LocalRound(TorchRound):
-    """A round in torch that mixes with rows of other processes."""
+    """A round in torch whose gossips exchange messages with other processes."""
 
     gossip: Exchanged
+    """Sends and receives the messages of one gossip, and mixes them."""
     own_step: OwnStep | None = None
+    """The user's optimiser, if it takes the steps."""
     skipped: Skipped | None = None
+    """Finds the parameters that steps must not change, if there can be any."""
     _skip: Tensor | None = None
-    """The mask of the step that is being taken."""
+    """The result of `skipped` for the step in progress."""
 
     @property
     def linear(self) -> bool:
         return self.own_step is None and super().linear
 
     def _mix(self, x: Tensor, mixing: tk.Mixing, **step: Any) -> Tensor:
-        own = self._context.draws.identity
+        identity = self._context.draws.identity
         if step and self.own_step:
             x = self.own_step(x, step["grad"])
         elif step:
             x = self._step_alone(x, step)
-        return x if mixing is own else self.gossip(x, x, mixing, False)
+        return x if mixing is identity else self.gossip(x, x, mixing, False)
 
     def _step_alone(self, x: Tensor, step: dict[str, Any]) -> Tensor:
         """Take a step without a gossip. Skipped parameters keep their value and momentum."""
@@ -125,7 +149,7 @@ class LocalRound(TorchRound):
         return self.gossip(x, x, mixing, True)
 
     def _moved(self, x: Tensor) -> Tensor:
-        return x  # the row that arrives comes from its last holder
+        return x  # `Nodes` has already applied noise and attacks when the token was sent
 
     def _received(
         self, own: Tensor, sent: Tensor, mixing: tk.Mixing, *, differences: bool = False
@@ -134,11 +158,13 @@ class LocalRound(TorchRound):
 
 
 class LocalNativeRound(LocalRound, NativeRound):
-    """A round in C++, with a call for each row's gradient, as the number of rows changes."""
+    """A round with gradients in C++, one call per token, since their number varies by round."""
 
     def _gradient(self, x: Tensor, step: int) -> Tensor:
-        draws, problem, gradient = self._context.draws, self._context.problem, torch.empty_like(x)
-        node, data = draws.node[0], draws.data[step]
+        problem = self._context.problem
+        node = self._context.draws.node[0]
+        data = self._context.draws.data[step]
+        gradient = torch.empty_like(x)
         with self._context.phases("gradient"):
             for a in range(len(x)):
                 row = slice(a, a + 1)
@@ -147,14 +173,22 @@ class LocalNativeRound(LocalRound, NativeRound):
 
 
 def engine_of(whole: Context, n_rows: int, first_node: int, *, compiled: bool) -> TorchEngine:
-    """Return an engine for a number of tokens at nodes from `first_node` on.
+    """Create an engine that steps only the tokens of this process.
 
-    whole: the context of a fleet of only this run.
+    Args:
+        whole: The context of a fleet that consists of the run alone.
+        n_rows: The number of tokens in this process.
+        first_node: The index of the first node that this process hosts.
+        compiled: Whether gradients are computed in C++.
+
+    Returns:
+        An engine whose context has `Here` as its draws.
     """
     spec = whole.run.spec
     stack = Stack.of([Member(spec.seed, spec.nodes, n_rows)], whole.stack.device)
     stack = dataclasses.replace(stack, home=torch.full((n_rows,), -first_node))
-    draws, shape = Here(whole.draws, n_rows, spec.seed), (n_rows, whole.shape[1])
+    draws = Here(whole.draws, n_rows, spec.seed)
+    shape = (n_rows, whole.shape[1])
     context = dataclasses.replace(whole, stack=stack, draws=draws, shape=shape)
     if compiled:
         return NativeEngine(context, native.Rows(stack.member_row), replay=False)
@@ -162,13 +196,20 @@ def engine_of(whole: Context, n_rows: int, first_node: int, *, compiled: bool) -
 
 
 class AllReduce:
-    """Computes W x for a matrix W with equal rows, in two phases of messages.
+    """Computes W x for a matrix with equal rows, by a reduce-scatter and an all-gather.
 
-    Each process adds up its part of the columns of all rows, in their order as a gossip does, and
-    sends the sum to all. For n processes with one row each, 2 (n-1) rows are sent in all, as in a
-    ring, but with two latencies instead of 2 (n-1). tokens: the rows of each process that has any,
-    ascending. tags: two unused tags. differences: mix differences, so that each row has its own
-    sum, which is only sent to its process.
+    Each process sums one slice of the parameters over all tokens, in the same order as a gossip
+    would, and sends the sum to the others. With n processes of one token each, 2 (n-1) parameter
+    vectors are sent in total. That is as much as a ring all-reduce sends, but takes two latencies
+    instead of 2 (n-1). The receives are posted on construction.
+
+    Args:
+        wire: The connections of this process.
+        tokens: The tokens of each process that has any, in ascending order.
+        n_params: The number of parameters, P.
+        tags: Two unused message tags.
+        differences: Whether to mix differences. Each token then has its own sum, which is only sent
+            to its process.
     """
 
     def __init__(
@@ -180,7 +221,9 @@ class AllReduce:
         *,
         differences: bool = False,
     ) -> None:
-        self._wire, self._tokens, self._tags = wire, tokens, tags
+        self._wire = wire
+        self._tokens = tokens
+        self._tags = tags
         self._differences = differences
         n_sums = len(tokens[wire.rank]) if differences else 1
         n = len(tokens)
@@ -189,15 +232,28 @@ class AllReduce:
             for i, process in enumerate(tokens)
         }
         self._others = [process for process in tokens if process != wire.rank]
-        self._rows, self._sums = dict[int, Receive](), dict[int, Receive]()
-        for p in self._others:
-            rows = torch.empty(len(tokens[p]), self._width(wire.rank))
-            self._rows[p] = expect(wire, p, tags[0], rows)
-            self._sums[p] = expect(wire, p, tags[1], torch.empty(n_sums, self._width(p)))
+        self._rows: dict[int, Receive] = {}
+        self._sums: dict[int, Receive] = {}
+        for other in self._others:
+            rows = torch.empty(len(tokens[other]), self._width(wire.rank))
+            self._rows[other] = expect(wire, other, tags[0], rows)
+            self._sums[other] = expect(
+                wire, other, tags[1], torch.empty(n_sums, self._width(other))
+            )
 
     def __call__(self, x: Tensor, mixing: tk.Mixing) -> tuple[Tensor, int]:
-        """Return this process's rows of W x, and the number of bytes sent. x: (own rows, P)."""
-        wire, tags = self._wire, self._tags
+        """Exchange the messages, and sum.
+
+        Args:
+            x: The parameters of this process's tokens, shape (local tokens, P).
+            mixing: The matrix W on all tokens.
+
+        Returns:
+            This process's rows of W x, and the number of bytes that it sent.
+        """
+        wire = self._wire
+        tags = self._tags
+        # reduce-scatter: collect this process's slice of every token, and sum it
         sent = sum(send(wire, p, tags[0], x[:, self._parts[p]]) for p in self._others)
         part = x.new_empty(mixing.n_rows, self._width(self._wire.rank))
         part[self._tokens[self._wire.rank]] = x[:, self._parts[self._wire.rank]]
@@ -205,6 +261,7 @@ class AllReduce:
             (part[self._tokens[process]],) = receive()
         mixed = tk.gossip_mix(part, mixing, differences=self._differences)
         sums = {p: mixed[rows if self._differences else [0]] for p, rows in self._tokens.items()}
+        # all-gather: assemble the result from the sums of all processes
         sent += sum(send(wire, p, tags[1], sums[p]) for p in self._others)
         out = torch.empty_like(x)
         out[:, self._parts[self._wire.rank]] = sums[wire.rank]
@@ -218,10 +275,10 @@ class AllReduce:
 
 
 def carried_state(run: Run) -> State:
-    """Return tensors like those that move with a token, (1, ..) each, except its parameters."""
-    r = Outline(run.spec.momentum, 1, run.problem.n_params)
+    """Return templates, with one row each, of the state that moves with a token besides x."""
+    outline = Outline(run.spec.momentum, 1, run.problem.n_params)
     # the state before round 2, since the first round may differ
-    algorithm, state = next(itertools.islice(dry_run(run, r), 2, None))
+    algorithm, state = next(itertools.islice(dry_run(run, outline), 2, None))
     carried = {name: x for name, x in state.items() if name != "x"}
     if algorithm.momentum_buffer != "travels":
         carried.pop("momentum", None)

@@ -1,5 +1,7 @@
-"""World, which connects the processes of a run, and Wire, their connections: by torch.distributed,
-or between threads for tests and simulated networks."""
+"""Connects the processes of a run (`World`), and sends messages between them (`Wire`).
+
+Messages go through torch.distributed, or between threads for tests and simulated networks.
+"""
 
 from __future__ import annotations
 
@@ -36,13 +38,13 @@ CONNECTING = 20.0
 LOOPBACK = "127.0.0.1"
 
 c10d: Any = dist
-"""Its type stubs lack the stores."""
+"""`torch.distributed` without types, since its stubs lack the store classes."""
 
 PATIENCE = 60.0
 """Seconds to wait for missing processes."""
 
 SILENCE = 1800.0
-"""Seconds that others wait for the message of a process. One that ends is noticed at once."""
+"""Seconds to wait for a message from a live process. A process that exits is noticed at once."""
 
 
 class PeerError(UserError):
@@ -50,49 +52,73 @@ class PeerError(UserError):
 
 
 class Wire(Protocol):
-    """The connections of one process with all others, which are numbered 0 .. size - 1.
+    """The connections of one process to all others, which have the ranks 0 to `size - 1`.
 
-    Messages are uint8 tensors of a size that both ends know; messages with the same ends and tag
-    arrive in order.
+    A message is a uint8 tensor whose size both ends know. Messages with the same sender, receiver
+    and tag arrive in order.
+
+    Attributes:
+        rank: The index of this process.
+        size: The number of processes.
     """
 
     rank: int
     size: int
 
     def send(self, to: int, tag: int, message: Tensor) -> None:
-        """Send without waiting. Do not change the message afterwards."""
+        """Send a message without waiting.
+
+        Args:
+            to: The rank of the receiver.
+            tag: A number that pairs the message with its receive.
+            message: The bytes, which must not be changed afterwards.
+        """
 
     def receive(self, source: int, tag: int, out: Tensor) -> Wait:
-        """Post a receive. Calling the result waits until the message is in `out`."""
+        """Post a receive without waiting.
+
+        Args:
+            source: The rank of the sender.
+            tag: The tag of the message.
+            out: The buffer for the message.
+
+        Returns:
+            A function that waits until the message is in `out`.
+        """
 
     def renew(self) -> None:
         """Cancel all posted receives. All processes must call it at the same place."""
 
 
 class TorchWire:
-    """Messages by torch.distributed, over a process group that sends tensors of the CPU (gloo).
+    """A `Wire` that uses torch.distributed.
 
-    A message takes the latency of a link once if its receive was posted before, otherwise three
+    A message takes the link's latency once if its receive was posted in time, and otherwise three
     times.
+
+    Args:
+        group: A process group that can send CPU tensors (gloo); None for the default group.
     """
 
     def __init__(self, group: dist.ProcessGroup | None = None) -> None:
-        self.group, self.rank, self.size = group, dist.get_rank(group), dist.get_world_size(group)
+        self.group = group
+        self.rank = dist.get_rank(group)
+        self.size = dist.get_world_size(group)
         self._sent: deque[tuple[Any, int]] = deque()
 
     def send(self, to: int, tag: int, message: Tensor) -> None:
         while self._sent and self._sent[0][0].is_completed():
             self._sent.popleft()
-        with _naming(to):
+        with _errors_of_peer(to):
             work = dist.isend(message, group=self.group, group_dst=to, tag=tag)
         self._sent.append((work, to))
 
     def receive(self, source: int, tag: int, out: Tensor) -> Wait:
-        with _naming(source):
+        with _errors_of_peer(source):
             work: Any = dist.irecv(out, group=self.group, group_src=source, tag=tag)
 
         def wait() -> None:
-            with _naming(source):
+            with _errors_of_peer(source):
                 work.wait()
 
         return wait
@@ -105,28 +131,31 @@ class TorchWire:
         """Wait until all sent messages have arrived."""
         while self._sent:
             work, to = self._sent.popleft()
-            with _naming(to):
+            with _errors_of_peer(to):
                 work.wait()
 
 
 @contextlib.contextmanager
-def _naming(peer: int) -> Iterator[None]:
+def _errors_of_peer(peer: int) -> Iterator[None]:
     """Turn an error of torch.distributed into one that names the process at the other end."""
     try:
         yield
     except RuntimeError as error:
-        said = str(error).rpartition("] ")[2].partition(". ")[0]
+        reason = str(error).rpartition("] ")[2].partition(". ")[0]
         raise PeerError(
-            f"process {peer} has stopped, or did not answer in time ({said:.200}): see its last "
+            f"process {peer} has stopped, or did not answer in time ({reason:.200}): see its last "
             "output, and run the command again"
         ) from error
 
 
 class Post:
-    """Messages between threads of this process, one thread for each rank.
+    """Mailboxes through which threads exchange messages, each thread standing in for a process.
 
-    delay: (source, to, bytes, now) -> when a message that is sent now arrives. patience: seconds to
-    wait.
+    Args:
+        size: The number of threads.
+        delay: Simulates a network. Takes the sender, the receiver, the number of bytes and the
+            present time, and returns the time of arrival. None delivers at once.
+        patience: Seconds to wait for a message before raising `PeerError`.
     """
 
     def __init__(
@@ -135,18 +164,30 @@ class Post:
         delay: Callable[[int, int, int, float], float] | None = None,
         patience: float = 30.0,
     ) -> None:
-        self.size, self.delay, self.patience = size, delay, patience
+        self.size = size
+        self.delay = delay
+        self.patience = patience
         self.boxes: dict[tuple[int, int, int], deque[tuple[float, Tensor]]] = {}
+        """The waiting messages with their times of arrival, by (sender, receiver, tag)."""
         self.changed = threading.Condition()
         self.lost: int | None = None
-        """A rank that has ended by an error, so that nobody waits for it."""
+        """The first rank that has failed, if any; the others then stop waiting."""
 
     def wire(self, rank: int) -> ThreadWire:
+        """Return the connections of one thread."""
         return ThreadWire(self, rank)
 
     def together(self, function: Callable[[ThreadWire], T]) -> list[T]:
-        """Call a function in a thread for each rank; return all results, or raise an error."""
-        results, errors = dict[int, T](), list[BaseException]()
+        """Call a function in one thread per rank, and wait for all of them.
+
+        Args:
+            function: Takes the thread's connections.
+
+        Returns:
+            The results by rank. If a thread raises, the first exception is raised here.
+        """
+        results: dict[int, T] = {}
+        errors: list[BaseException] = []
 
         def call(rank: int) -> None:
             torch.set_num_threads(1)
@@ -169,40 +210,48 @@ class Post:
         return [results[rank] for rank in range(self.size)]
 
     def fail(self, rank: int) -> None:
+        """Note that a thread has failed, and wake up those that wait for messages."""
         with self.changed:
-            self.lost = rank if self.lost is None else self.lost
+            if self.lost is None:
+                self.lost = rank
             self.changed.notify_all()
 
 
 class ThreadWire:
-    """The connections of one thread."""
+    """A `Wire` for one of the threads of a `Post`."""
 
     def __init__(self, post: Post, rank: int) -> None:
-        self.post, self.rank, self.size = post, rank, post.size
+        self.post = post
+        self.rank = rank
+        self.size = post.size
 
     def send(self, to: int, tag: int, message: Tensor) -> None:
-        post, now = self.post, time.monotonic()
+        post = self.post
+        now = time.monotonic()
         with post.changed:
             due = post.delay(self.rank, to, message.nbytes, now) if post.delay else now
             post.boxes.setdefault((self.rank, to, tag), deque()).append((due, message))
             post.changed.notify_all()
 
     def receive(self, source: int, tag: int, out: Tensor) -> Wait:
-        post, key = self.post, (source, self.rank, tag)
+        post = self.post
+        key = (source, self.rank, tag)
 
         def wait() -> None:
             with post.changed:
-                ended = post.changed.wait_for(
+                was_woken = post.changed.wait_for(
                     lambda: key in post.boxes or post.lost is not None, post.patience
                 )
                 if key not in post.boxes:
-                    why = "is gone" if ended else f"has sent nothing for {post.patience:g} s"
-                    raise PeerError(f"process {source if not ended else post.lost} {why}")
+                    if was_woken:
+                        raise PeerError(f"process {post.lost} is gone")
+                    raise PeerError(f"process {source} has sent nothing for {post.patience:g} s")
                 due, message = post.boxes[key].popleft()
                 if not post.boxes[key]:
                     del post.boxes[key]
-            if (left := due - time.monotonic()) > 0:
-                time.sleep(left)
+            remaining = due - time.monotonic()
+            if remaining > 0:
+                time.sleep(remaining)
             out.copy_(message)
 
         return wait
@@ -212,7 +261,17 @@ class ThreadWire:
 
 
 def send(wire: Wire, to: int, tag: int, *tensors: Tensor) -> int:
-    """Send copies of tensors as one message, unless all are empty, and return its bytes."""
+    """Send copies of some tensors as one message, without waiting. An empty message is skipped.
+
+    Args:
+        wire: The connections of this process.
+        to: The rank of the receiver.
+        tag: A number that pairs the message with its `expect`.
+        *tensors: Tensors of any shapes and dtypes.
+
+    Returns:
+        The size of the message in bytes.
+    """
     message = torch.cat([tensor.contiguous().view(-1).view(torch.uint8) for tensor in tensors])
     if message.nbytes:
         wire.send(to, tag, message)
@@ -224,36 +283,50 @@ Receive = Callable[[], list[Tensor]]
 
 
 def expect(wire: Wire, source: int, tag: int, *like: Tensor) -> Receive:
-    """Post a receive for the tensors of a `send`. like: tensors of the same shapes and dtypes."""
+    """Post a receive for the tensors of one `send`.
+
+    Args:
+        wire: The connections of this process.
+        source: The rank of the sender.
+        tag: The tag of the message.
+        *like: Tensors with the shapes and dtypes of those that are sent.
+
+    Returns:
+        A function that waits for the message and returns its tensors.
+    """
     message = torch.empty(sum(tensor.nbytes for tensor in like), dtype=torch.uint8)
     wait = wire.receive(source, tag, message) if message.nbytes else None
 
     def receive() -> list[Tensor]:
         if wait:
             wait()
-        found = []
+        tensors = []
         for x, part in zip(like, torch.split(message, [x.nbytes for x in like]), strict=True):
-            # a copy begins where a tensor of any dtype may
+            # `view` needs memory that is aligned for the dtype, which a fresh copy is
             aligned = part.clone() if part.storage_offset() % x.itemsize else part
-            found.append(aligned.view(x.dtype).view(x.shape))
-        return found
+            tensors.append(aligned.view(x.dtype).view(x.shape))
+        return tensors
 
     return receive
 
 
 @dataclass(frozen=True)
 class World:
-    """One of the processes of a run.
+    """This process's place among those of a run, and the address at which they meet.
 
-    host, port: the address of the store through which the processes find each other. It is in
-    process 0, or in torchrun if `kept`.
+    The processes find each other through a `torch.distributed.TCPStore`, the rendezvous store.
     """
 
     rank: int
+    """The index of this process."""
     size: int
+    """The number of processes."""
     host: str = LOOPBACK
+    """The address of the store."""
     port: int = 0
+    """The port of the store; 0 lets process 0 choose a free one."""
     kept: bool = False
+    """Whether torchrun hosts the store. Otherwise process 0 does."""
 
     @classmethod
     def of_environment(cls) -> World | None:
@@ -261,23 +334,35 @@ class World:
         if "RANK" not in os.environ:
             return None
         names = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
-        found = {name: os.environ.get(name, "") for name in names}
-        if lacking := [key for key, value in found.items() if not value]:
+        variables = {name: os.environ.get(name, "") for name in names}
+        missing = [key for key, value in variables.items() if not value]
+        if missing:
             raise UserError(
-                f"RANK is set, but {', '.join(lacking)} is not: start the processes with "
+                f"RANK is set, but {', '.join(missing)} is not: start the processes with "
                 "torchrun, which sets all of them, or unset RANK"
             )
-        one_machine = os.environ.get("LOCAL_WORLD_SIZE") == found["WORLD_SIZE"]
+        one_machine = os.environ.get("LOCAL_WORLD_SIZE") == variables["WORLD_SIZE"]
         return cls(
-            int(found["RANK"]),
-            int(found["WORLD_SIZE"]),
-            LOOPBACK if one_machine else found["MASTER_ADDR"],
-            int(found["MASTER_PORT"]),
+            int(variables["RANK"]),
+            int(variables["WORLD_SIZE"]),
+            LOOPBACK if one_machine else variables["MASTER_ADDR"],
+            int(variables["MASTER_PORT"]),
             kept=os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True",
         )
 
     def open(self, patience: float = PATIENCE) -> tuple[World, Any]:
-        """Start the store, or connect to it. Returns this process with the port of the store."""
+        """Start the rendezvous store in process 0, or connect to it from another process.
+
+        Args:
+            patience: Seconds to wait for the store.
+
+        Returns:
+            This world with the store's actual port, and the store.
+
+        Raises:
+            UserError: If the port is in use.
+            PeerError: If the store does not answer.
+        """
         options: dict[str, Any] = {"is_master": False}
         port = self.port
         if self.rank == 0 and not self.kept:
@@ -309,13 +394,13 @@ class World:
         return listening
 
     def _find(self, patience: float) -> None:
-        """Wait for process 0 without torch's long warnings."""
-        until = time.monotonic() + patience
+        """Wait until the store accepts connections; torch would print long warnings meanwhile."""
+        deadline = time.monotonic() + patience
         while True:
             try:
                 socket.create_connection((self.host, self.port), timeout=patience).close()
             except OSError as error:
-                if time.monotonic() < until:
+                if time.monotonic() < deadline:
                     time.sleep(0.1)
                     continue
                 raise PeerError(
@@ -326,20 +411,28 @@ class World:
             return
 
     def join(self, store: Any, settings: str, patience: float = PATIENCE) -> tuple[TorchWire, Any]:
-        """Wait for all processes, and connect each pair.
+        """Wait for all processes, and connect each pair of them.
 
-        Returns the connections, and a store of these processes. settings: a digest of all common
-        settings. Raises PeerError if a process is missing or cannot be reached, and UserError if it
-        has other settings.
+        Args:
+            store: The store from `open`.
+            settings: A digest of everything that the processes must agree on.
+            patience: Seconds to wait for missing processes.
+
+        Returns:
+            The connections, and a part of the store that belongs to this start of the processes.
+
+        Raises:
+            PeerError: If a process is missing or cannot be reached.
+            UserError: If a process has different settings.
         """
-        shared, found = self._meet(store, settings, patience)
-        for i, other in enumerate(found):
+        shared, greetings = self._meet(store, settings, patience)
+        for i, other in enumerate(greetings):
             if other["settings"] != settings:
                 raise UserError(
                     f"processes {self.rank} and {i} have different suites, options, plugins or "
                     "versions of this package: start all with the same ones"
                 )
-        address = _address(self.rank, [other["ends"] for other in found])
+        address = _address(self.rank, [other["ends"] for other in greetings])
         # by itself, gloo takes the address of this machine's name, which is a loopback on Debian
         if name := _interface(address):
             os.environ.setdefault("GLOO_SOCKET_IFNAME", name)
@@ -362,35 +455,37 @@ class World:
         return TorchWire(dist.new_group(backend="gloo", timeout=silence)), shared
 
     def _meet(self, store: Any, settings: str, patience: float) -> tuple[Any, list[dict[str, Any]]]:
-        """Wait until all processes are there. Returns a common store, and the data that each
-        process sent.
+        """Wait for all processes; return a store for this start, and each process's greeting.
 
-        torchrun may keep one store over several restarts, and each machine counts restarts
-        separately. So each process sends a new name, and process 0 answers with a name for the
-        present start.
+        torchrun may keep one store across restarts, and each machine counts restarts separately, so
+        stale keys cannot be recognised by a counter. Instead every process announces a fresh random
+        name, and process 0 answers it with the key prefix of the present start.
         """
-        name, until = uuid.uuid4().hex, time.monotonic() + patience
+        name = uuid.uuid4().hex
+        deadline = time.monotonic() + patience
         store.set(f"came/{self.rank}", name)
         while self.rank and not store.check([f"start/{name}"]):
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 raise PeerError(f"process 0 did not start within {patience:g} s: start it")
             time.sleep(0.02)
         start = store.get(f"start/{name}").decode() if self.rank else name
         shared = c10d.PrefixStore(start, store)
-        said = {"settings": settings, "ends": self._ends()}
-        shared.set(f"process/{self.rank}", json.dumps(said))
+        greeting = {"settings": settings, "ends": self._ends()}
+        shared.set(f"process/{self.rank}", json.dumps(greeting))
         missing = list(range(self.size))
         while missing := [i for i in missing if not shared.check([f"process/{i}"])]:
-            if time.monotonic() > until:
-                which = ", ".join(map(str, missing[:5])) + (" .." if len(missing) > 5 else "")
+            if time.monotonic() > deadline:
+                listed = ", ".join(map(str, missing[:5])) + (" .." if len(missing) > 5 else "")
                 raise PeerError(
-                    f"{len(missing)} of {counted(self.size, 'process')} (number {which}) did not "
+                    f"{len(missing)} of {counted(self.size, 'process')} (number {listed}) did not "
                     f"start within {patience:g} s: start all of them, or change the number of "
                     "processes"
                 )
-            for i in missing if self.rank == 0 else ():
-                if store.check([f"came/{i}"]):
-                    store.set(f"start/{store.get(f'came/{i}').decode()}", start)
+            if self.rank == 0:
+                for i in missing:
+                    if store.check([f"came/{i}"]):
+                        announced = store.get(f"came/{i}").decode()
+                        store.set(f"start/{announced}", start)
             time.sleep(0.02)
         return shared, [json.loads(shared.get(f"process/{i}")) for i in range(self.size)]
 
@@ -401,13 +496,12 @@ class World:
 
 
 def _address(rank: int, ends: list[tuple[str, str]]) -> str:
-    """Return the address at which others reach this process. ends: the results of `World._ends` of
-    all processes."""
-    far = [pair for pair in ends if pair[0] != pair[1] and not _is_loopback(pair[0])]
-    own = ends[rank][0]
-    if ends[rank] in far or not far:
-        return own
-    return far[0][1]  # this machine has the store: the others have seen its address
+    """Return the address at which others can reach a process, given everyone's `World._ends`."""
+    remote = [pair for pair in ends if pair[0] != pair[1] and not _is_loopback(pair[0])]
+    local_address = ends[rank][0]
+    if ends[rank] in remote or not remote:
+        return local_address
+    return remote[0][1]  # this machine has the store: the others have seen its address
 
 
 def _is_loopback(address: str) -> bool:
@@ -416,7 +510,7 @@ def _is_loopback(address: str) -> bool:
 
 def _interface(address: str) -> str | None:
     """Return the name of the network interface with an IPv4 address, or None."""
-    with contextlib.suppress(ImportError, OSError), socket.socket(type=socket.SOCK_DGRAM) as asked:
+    with contextlib.suppress(ImportError, OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
         import fcntl  # POSIX only
 
         names = [name for _, name in socket.if_nameindex()]
@@ -425,7 +519,7 @@ def _interface(address: str) -> str | None:
         for name in names:
             with contextlib.suppress(OSError):  # this interface has no address
                 request = struct.pack("256s", name.encode())
-                found = fcntl.ioctl(asked, 0x8915, request)  # SIOCGIFADDR of Linux
-                if socket.inet_ntoa(found[20:24]) == address:
+                answer = fcntl.ioctl(probe, 0x8915, request)  # SIOCGIFADDR of Linux
+                if socket.inet_ntoa(answer[20:24]) == address:
                     return name
     return None

@@ -1,8 +1,12 @@
-"""Rounds in C++: gradients and scores of many rows, and the replay of recorded rounds.
+"""Python bindings of the C++ library that computes gradients, metrics and rounds on the CPU.
 
-The library is compiled when the package is installed (`teleport_kernels.build`); nothing in it
-depends on a model or a shape. On the CPU it is ten times as fast as torch, whose calls cost more
-than the arithmetic of a small network.
+The library is compiled once, when the package is installed (`teleport_kernels.build`), and works
+for all supported models and shapes. For small networks it is about ten times as fast as torch,
+whose per-call overhead then exceeds the arithmetic.
+
+Parameters are tensors of shape (rows, P), with one row of P parameters for each simulated model.
+Most functions here only prepare a `Call`, which is executed later and can be replayed from a
+`Tape`.
 """
 
 from teleport_bench.core.machine import cores

@@ -1,4 +1,4 @@
-"""The compiled library: calls of its functions as values, and the structures that they take."""
+"""Loads the C++ library, checks the tensors that it reads, and represents its calls as objects."""
 
 from __future__ import annotations
 
@@ -25,19 +25,20 @@ from teleport_kernels.tensors import (
     is_plain,
 )
 
-WORD, POINTER = ctypes.c_int64, ctypes.c_void_p
+WORD = ctypes.c_int64
+POINTER = ctypes.c_void_p
 
 
 MIRRORS = ROUNDS.structures(
     *("Rows", "Layer", "Network", "Images", "Gradient", "Score", "Quadratic"),
     *("Term", "Sum", "AdamW", "Compress", "Copy", "Call", "Batches"),
 )
-"""The structures of the library, in the order of `teleport_sizes`."""
+"""ctypes versions of the library's structs, in the order in which `teleport_sizes` lists them."""
 ROWS, LAYER, NETWORK, IMAGES, GRADIENT, SCORE, QUADRATIC, *_OTHERS = MIRRORS
 TERM, SUM, ADAMW, COMPRESS, COPY, CALL, BATCHES = _OTHERS
 
 PHASES = ("data", "gradient", "mix", "metric")
-"""Phases to which the time of a run is counted, in the order of the library."""
+"""The phases among which a run's time is divided; the index is their code in C++."""
 
 CPU = torch.device("cpu")
 
@@ -51,24 +52,37 @@ def checked(
     *,
     rows: bool = False,
 ) -> Tensor:
-    """Return the value as a plain tensor of this shape, dtype and device, contiguous and in memory.
+    """Validate a tensor whose address will be passed to C++.
 
-    Raises UserError, which names it, if it is anything else. Only the result may give its address
-    to C++. rows: allow a distance between rows.
+    Pass the address of the result, never that of `value`.
+
+    Args:
+        name: What error messages call the value.
+        value: The object to check.
+        shape: The required shape.
+        dtype: The required dtype.
+        device: The required device.
+        rows: Whether a matrix may have gaps between its rows. Otherwise it must be contiguous.
+
+    Returns:
+        A plain tensor with the memory of `value`.
+
+    Raises:
+        UserError: If the value is not such a tensor.
     """
-    with torch._C.DisableTorchFunction():  # a Watch ignores this, and no subclass interferes
-        # the usual case, which must be fast: a round that is not replayed has several of them
+    with torch._C.DisableTorchFunction():  # hidden from `Watch` and from tensor subclasses
+        # The common case must be fast: a round that is not replayed checks several tensors.
         if is_plain(value) and (value.device, value.dtype, value.shape) == (device, dtype, shape):
             return value
         tensor = dense(name, value, device)
         if tensor.dtype != dtype or tensor.shape != shape:
-            kind = f"{dtype} of shape {tuple(shape)}"
+            expected = f"{dtype} of shape {tuple(shape)}"
             raise UserError(
-                f"{name} must be {kind}, got {tensor.dtype} of shape {tuple(tensor.shape)}: "
+                f"{name} must be {expected}, got {tensor.dtype} of shape {tuple(tensor.shape)}: "
                 + (f"use its .to({dtype})" if tensor.shape == shape else "use that shape")
             )
-        one_by_one = rows and len(shape) == 2 and (shape[1] == 1 or tensor.stride(1) == 1)
-        if not (one_by_one or tensor.is_contiguous()):
+        has_contiguous_rows = rows and len(shape) == 2 and (shape[1] == 1 or tensor.stride(1) == 1)
+        if not (has_contiguous_rows or tensor.is_contiguous()):
             raise UserError(
                 f"{name} must be contiguous, got strides {tensor.stride()}: use its .contiguous()"
             )
@@ -76,9 +90,18 @@ def checked(
 
 
 def dense(name: str, value: object, device: torch.device = CPU) -> Tensor:
-    """Return the value as a plain dense tensor in memory on the device, without its history.
+    """Validate that a value is an ordinary dense tensor, of any shape and dtype.
 
-    Raises UserError for anything else.
+    Args:
+        name: What error messages call the value.
+        value: The object to check.
+        device: The required device.
+
+    Returns:
+        The value as a plain `torch.Tensor`, detached from autograd.
+
+    Raises:
+        UserError: If it is not a tensor, is sparse, has no memory, or is on another device.
     """
     with torch._C.DisableTorchFunction():
         if is_plain(value) and value.device == device:
@@ -93,7 +116,8 @@ def dense(name: str, value: object, device: torch.device = CPU) -> Tensor:
             raise UserError(f"{name} must be on {device}, got {value.device}: move it there")
         try:
             check_dense(name, value)
-            check_memory(name, tensor := check_tensor(name, value))
+            tensor = check_tensor(name, value)
+            check_memory(name, tensor)
         except ValueError as error:
             raise UserError(str(error)) from None
         tensor = tensor.as_subclass(Tensor).resolve_conj()
@@ -101,51 +125,51 @@ def dense(name: str, value: object, device: torch.device = CPU) -> Tensor:
 
 
 Table = Sequence[tuple[int, int, int]]
-"""Tensors with one row per round: where each begins and ends, and the bytes of a row."""
+"""Tensors that have one row per round, each as (start address, end address, bytes per row)."""
 Steps = Sequence[tuple[int, int]]
-"""Places of pointers in a struct, and the number of bytes by which each moves in a round."""
+"""Pointers that advance with the round, each as (offset in the struct, bytes per round)."""
 
 
 @functools.cache
 def _pointers(kind: type[ctypes.Structure]) -> list[int]:
-    """Offsets of all pointers in a struct, and in the structs within it."""
-    found = []
+    """Return the offsets of all pointers in a struct, including those in nested structs."""
+    offsets = []
     for name, field, *_ in kind._fields_:
         offset = getattr(kind, name).offset
         if field is POINTER:
-            found.append(offset)
+            offsets.append(offset)
         elif issubclass(field, ctypes.Structure):
-            found += [offset + inner for inner in _pointers(field)]
-    return found
+            offsets += [offset + inner for inner in _pointers(field)]
+    return offsets
 
 
 @dataclass(frozen=True, eq=False)
 class Call:
-    """A C function with its arguments.
-
-    function: takes a pointer to `arguments`. These must point to the random choices of a block
-    directly, as c_void_p, so that a replay can move the pointers. keep: objects to which the
-    arguments point, kept alive.
-    """
+    """A prepared call of a library function. Calling the object executes it."""
 
     function: Any
+    """The C function, which takes a pointer to `arguments`."""
     arguments: ctypes.Structure
+    """The struct of arguments. Pointers to random choices must be `c_void_p` fields of the struct
+    itself, so that `moved` can advance them."""
     phase: str
+    """The entry of `PHASES` to which the call's time is added."""
     keep: tuple[Any, ...]
+    """The objects that the arguments point to, which must stay alive."""
 
     def __call__(self) -> None:
         self.function(ctypes.byref(self.arguments))
 
     def steps(self, table: Table) -> Steps:
-        """Find the arguments that point into the table, and the distance of its rows."""
-        found = []
+        """Find the arguments that point into tensors with one row per round, and their strides."""
+        pointers = []
         for offset in _pointers(type(self.arguments)):
             address = POINTER.from_buffer(self.arguments, offset).value or 0
-            found += [(offset, step) for begin, end, step in table if begin <= address < end]
-        return found
+            pointers += [(offset, step) for begin, end, step in table if begin <= address < end]
+        return pointers
 
     def moved(self, steps: Steps, rows: int) -> Call:
-        """Return the same call for random choices that are this many rows further in the table."""
+        """Return a copy of the call that uses the random choices of `rows` rounds later."""
         arguments = type(self.arguments).from_buffer_copy(self.arguments)
         for offset, step in steps:
             WORD.from_buffer(arguments, offset).value += rows * step
@@ -153,9 +177,16 @@ class Call:
 
 
 class Rows:
-    """The rows of a fleet in the order in which threads compute them.
+    """Assigns the rows of a parameter matrix to their random choices and to threads.
 
-    member: (rows,) int64, the row of the random choices that each row of parameters takes.
+    Args:
+        member: For each row, the index of its random choices (such as its batch); int64 of shape
+            (rows,). Runs that differ only in the step size share their random choices.
+
+    Attributes:
+        members: The number of distinct sets of random choices.
+        threads: The number of threads that compute.
+        order: The rows in the order of computation: by thread, and then by member.
     """
 
     def __init__(self, member: Tensor) -> None:
@@ -163,14 +194,24 @@ class Rows:
         self.member = checked("member", member, (n,), torch.int64)
         self.members = int(member.max()) + 1 if n else 0
         self.threads = min(n, torch.get_num_threads())
-        # the thread of each row, as `in_pieces` assigns them: rows stay in the cache of a core
-        part = ((torch.arange(n) + 1) * self.threads - 1) // n
-        self.order = torch.argsort(part * n + member, stable=True)
+        # Each row's thread, as `in_pieces` in C++ assigns it, so that it stays in one core's cache.
+        thread = ((torch.arange(n) + 1) * self.threads - 1) // n
+        self.order = torch.argsort(thread * n + member, stable=True)
 
     def struct(self, x: Tensor, grad: Tensor, width: int) -> ctypes.Structure:
-        """Fill `Rows` of rows.hpp. x, grad: (rows, width)."""
+        """Create the `Rows` struct of csrc/rows.hpp.
+
+        Args:
+            x: The parameters, shape (rows, width).
+            grad: The tensor for the gradients, of the same shape.
+            width: The number of parameters.
+
+        Returns:
+            A struct that points to both tensors.
+        """
         shape = len(self.member), width
-        x, grad = checked("x", x, shape, rows=True), checked("grad", grad, shape, rows=True)
+        x = checked("x", x, shape, rows=True)
+        grad = checked("grad", grad, shape, rows=True)
         return ROWS(
             len(self.member),
             self.order.data_ptr(),
@@ -206,7 +247,8 @@ def library() -> ctypes.CDLL | None:
     build.check_sizes(loaded.teleport_sizes, *MIRRORS)
     loaded.teleport_space.restype = ctypes.c_int64
     loaded.teleport_tape.restype = ctypes.c_void_p
-    loaded.teleport_normals.restype = loaded.teleport_batches.restype = ctypes.c_bool
+    loaded.teleport_normals.restype = ctypes.c_bool
+    loaded.teleport_batches.restype = ctypes.c_bool
     mixer = cpu.function("mixer")
     mixer.restype = ctypes.c_void_p
     loaded.teleport_use(ctypes.c_void_p(mixer()))
@@ -214,16 +256,16 @@ def library() -> ctypes.CDLL | None:
 
 
 def identity() -> list[str]:
-    """Return the names of the two libraries, with hashes of their content."""
+    """Return the names and content hashes of the libraries for rounds and for mixing."""
     return [ROUNDS.identity(), cpu.MIX.identity()]
 
 
 @contextmanager
 def pool_alone() -> Iterator[None]:
-    """Restrict torch to one thread in this block.
+    """Restrict torch to one thread in a `with` block, leaving the cores to the library's pool.
 
-    Its other threads would spin for milliseconds after each of its operations, on the cores that
-    the threads of the pool need: rounds took up to twice as long.
+    torch's other threads spin for milliseconds after each operation, which made rounds take up to
+    twice as long.
     """
     threads = torch.get_num_threads()
     torch.set_num_threads(1)

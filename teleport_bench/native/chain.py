@@ -1,4 +1,4 @@
-"""Networks for the library: a table of their layers."""
+"""Gradients and test scores of sequential networks (`models.Chain`), computed in C++."""
 
 from __future__ import annotations
 
@@ -39,120 +39,157 @@ from teleport_bench.native.calls import (
 )
 
 _LINEAR, _CONV, _RELU, _POOL, _NORM, _FLATTEN, _PICK, _MEAN, _ADD = range(9)
-"""The numbers of kinds of layers in layer.hpp."""
+"""The codes of the layer kinds, as in csrc/layer.hpp."""
 
-_SIMPLE = (Linear, Conv2d, ReLU, MaxPool2d, GroupNorm, Flatten, GlobalAvgPool2d)
+_PLAIN_LAYERS = (Linear, Conv2d, ReLU, MaxPool2d, GroupNorm, Flatten, GlobalAvgPool2d)
 
 
-def _has(layer: Layer) -> bool:
-    """Whether the library can compute the layer."""
+def _is_supported(layer: Layer) -> bool:
+    """Tell whether the library can compute a layer."""
     if type(layer) is Residual:
-        # the input must stay until it is added: only a convolution does not overwrite it
+        # The block's input is needed for the final addition, and only a convolution preserves it.
         return type(layer.body[0]) is Conv2d and all(
-            type(inner) in (Conv2d, GroupNorm, ReLU) and _has(inner) for inner in layer.body
+            type(inner) in (Conv2d, GroupNorm, ReLU) and _is_supported(inner)
+            for inner in layer.body
         )
-    return type(layer) in _SIMPLE and not (
-        isinstance(layer, Conv2d) and layer.padding >= layer.kernel
-    )
+    if isinstance(layer, Conv2d) and layer.padding >= layer.kernel:
+        return False
+    return type(layer) in _PLAIN_LAYERS
 
 
-def _table(layers: Sequence[Layer], shape: Shape) -> tuple[list[ctypes.Structure], int]:
-    """Return the table of layer.hpp for a chain of layers, and the number of parameters."""
-    rows, n_params, starts = list[ctypes.Structure](), 0, list[int]()
+def _layer_structs(layers: Sequence[Layer], shape: Shape) -> tuple[list[ctypes.Structure], int]:
+    """Translate layers into `Layer` structs of csrc/layer.hpp, and count their parameters."""
+    structs: list[ctypes.Structure] = []
+    n_params = 0
+    starts: list[int] = []  # the index of each layer's first struct
 
-    def put(kind: int, inputs: Shape, outputs: Shape, *sizes: int) -> None:
-        size, padding, other = (*sizes, 0, 0, 0)[:3]
-        rows.append(LAYER(kind, *inputs, *outputs, size, padding, other, n_params))
+    def append(kind: int, inputs: Shape, outputs: Shape, *sizes: int) -> None:
+        size, padding, source = (*sizes, 0, 0, 0)[:3]
+        structs.append(LAYER(kind, *inputs, *outputs, size, padding, source, n_params))
 
-    for layer, before in traced(layers, shape):
-        after = layer.output(before)
-        starts.append(len(rows))
+    for layer, input_shape in traced(layers, shape):
+        output_shape = layer.output(input_shape)
+        starts.append(len(structs))
         match layer:
             case Linear():
-                put(_LINEAR, (layer.inputs, 1, 1), after)
+                append(_LINEAR, (layer.inputs, 1, 1), output_shape)
             case Conv2d():
-                # computed without stride, then thinned out: four times the work in two of the
-                # nineteen convolutions of ResNet-20, but a single kind of loop
-                whole = dataclasses.replace(layer, stride=1).output(before)
-                put(_CONV, before, whole, layer.kernel, layer.padding)
+                # A strided convolution is computed with stride 1 and then subsampled. That is four
+                # times the work in 2 of ResNet-20's 19 convolutions, but needs only one C++ kernel.
+                unstrided = dataclasses.replace(layer, stride=1).output(input_shape)
+                append(_CONV, input_shape, unstrided, layer.kernel, layer.padding)
                 if layer.stride > 1:
-                    put(_PICK, whole, after, layer.stride)
+                    append(_PICK, unstrided, output_shape, layer.stride)
             case ReLU():
-                put(_RELU, before, after)
+                append(_RELU, input_shape, output_shape)
             case MaxPool2d():
-                put(_POOL, before, after, layer.size)
+                append(_POOL, input_shape, output_shape, layer.size)
             case GroupNorm():
-                put(_NORM, before, after, layer.groups)
+                append(_NORM, input_shape, output_shape, layer.groups)
             case Flatten():
-                put(_FLATTEN, before, after)
+                append(_FLATTEN, input_shape, output_shape)
             case GlobalAvgPool2d():
-                put(_MEAN, before, after)
+                append(_MEAN, input_shape, output_shape)
             case Residual():
-                put(_ADD, before, after, layer.stride, 0, starts[-1 - len(layer.body)])
+                append(
+                    _ADD, input_shape, output_shape, layer.stride, 0, starts[-1 - len(layer.body)]
+                )
                 continue  # its parameters are those of its body
         n_params += sum(map(math.prod, layer.shapes))
-    return rows, n_params
+    return structs, n_params
 
 
 class NativeNetwork:
-    """A network on the images of a data set, for calls of the library.
+    """A network that the C++ library evaluates for many parameter vectors at once.
 
-    With batches that fill the lanes of a register (16 with AVX-512) this is as fast as torch or
-    faster for any network: on one core, VGG-11 runs at about 85 GFLOP/s (in torch at 68 to 88),
-    ResNet-20 at 76 (60), and LeNet at 72 (13). Empty lanes take as much time as full ones: with 8
-    samples, torch is 1.5 times as fast on the first two networks.
+    The library vectorises over the samples of a batch. With batches that fill a vector register (16
+    samples with AVX-512) it is at least as fast as torch: on one core, VGG-11 runs at about 85
+    GFLOP/s (torch: 68 to 88), ResNet-20 at 76 (60), and LeNet at 72 (13). Smaller batches take just
+    as long, so with 8 samples torch is 1.5 times as fast on the first two networks.
 
-    scale, shift: the input of models is scale * value + shift; they broadcast over an image.
+    Args:
+        network: The layers, for which `supports` must be true.
+        input_shape: The shape of one image.
+        batch: The batch size.
+        scale: The network's input is `scale * pixel + shift`; broadcast over an image.
+        shift: The offset of that normalisation.
+
+    Raises:
+        UserError: If the network does not output one number per class.
     """
 
     def __init__(
         self, network: Chain, input_shape: Shape, batch: int, scale: Tensor, shift: Tensor
     ) -> None:
-        table, self._n_params = _table(network.layers, input_shape)
-        self._layers = (LAYER * len(table))(*table)
+        structs, self._n_params = _layer_structs(network.layers, input_shape)
+        self._layers = (LAYER * len(structs))(*structs)
         *_, (last, shape) = traced(network.layers, input_shape)
-        classes, *other = last.output(shape)
-        if math.prod(other) != 1:
+        classes, *spatial = last.output(shape)
+        if math.prod(spatial) != 1:
             raise UserError(
                 "a model must return one number for each class, got outputs of shape "
-                f"{(classes, *other)}: end it with Flatten() or GlobalAvgPool2d()"
+                f"{(classes, *spatial)}: end it with Flatten() or GlobalAvgPool2d()"
             )
         layers = ctypes.addressof(self._layers)
-        self._net = NETWORK(len(table), layers, self._n_params, classes)
+        self._net = NETWORK(len(structs), layers, self._n_params, classes)
         self._scale = checked("scale", scale.expand(input_shape).contiguous(), input_shape)
         self._shift = checked("shift", shift.expand(input_shape).contiguous(), input_shape)
-        self.batch, self._shape, self._classes = batch, input_shape, classes
+        self.batch = batch
+        self._shape = input_shape
+        self._classes = classes
         loaded = library()
         assert loaded is not None
         self._library = loaded
-        space = loaded.teleport_space(
+        scratch_bytes = loaded.teleport_space(
             ctypes.byref(self._net), WORD(math.prod(input_shape)), WORD(batch)
         )
         self._threads = torch.get_num_threads()
-        self._memory = torch.empty(self._threads, space, dtype=torch.uint8)
+        self._memory = torch.empty(self._threads, scratch_bytes, dtype=torch.uint8)
 
     @staticmethod
     def supports(network: Chain) -> bool:
         """Whether the library can compute all layers of the network."""
-        own = type(network) is not Chain  # a subclass may compute something else
-        layers = network.layers
-        return not own and any(layer.shapes for layer in layers) and all(map(_has, layers))
+        if type(network) is not Chain:  # a subclass may compute something else
+            return False
+        has_parameters = any(layer.shapes for layer in network.layers)
+        return has_parameters and all(map(_is_supported, network.layers))
 
     def gradients(self, x: Tensor, ids: Tensor, images: ctypes.Structure) -> Tensor:
-        """Compute the gradients of all rows, (rows, P), on one batch, (batch,) int32 samples."""
+        """Compute the gradients of all parameter vectors on the same batch, immediately.
+
+        Args:
+            x: The parameters, shape (rows, P).
+            ids: The indices of the batch's samples, int32 of shape (1, batch).
+            images: The data set, from `images`.
+
+        Returns:
+            The gradients, shape (rows, P).
+        """
         grad = torch.empty_like(x)
         rows = Rows(torch.zeros(len(x), dtype=torch.int64))
         self.gradient(rows, x, grad, ids, images)()
         return grad
 
     def images(self, images: Tensor, labels: Tensor) -> ctypes.Structure:
-        """Prepare (N, ...) bytes or floats and (N,) labels for `gradient` and `score`. The caller
-        must keep both alive."""
-        n, floats = len(labels), getattr(images, "dtype", None) == torch.float32
-        kind = torch.float32 if floats else torch.uint8
-        images = checked("images", images, (n, *self._shape), kind)
+        """Describe a data set to the library, for `gradient` and `score`.
+
+        Args:
+            images: uint8 or float32 images, shape (N, *input_shape).
+            labels: int64 classes, shape (N,).
+
+        Returns:
+            A struct that points to both tensors. The caller must keep them alive.
+
+        Raises:
+            UserError: If a shape or dtype is wrong, or a label is out of range.
+        """
+        n = len(labels)
+        is_float = getattr(images, "dtype", None) == torch.float32
+        dtype = torch.float32 if is_float else torch.uint8
+        images = checked("images", images, (n, *self._shape), dtype)
         labels = checked("labels", labels, (n,), torch.int64)
-        low, high = (int(labels.min()), int(labels.max())) if n else (0, 0)
+        low = int(labels.min()) if n else 0
+        high = int(labels.max()) if n else 0
         if not n or low < 0 or high >= self._classes:
             got = f"{low} .. {high}" if n else "none"
             raise UserError(
@@ -161,8 +198,8 @@ class NativeNetwork:
             )
         struct = IMAGES(
             *images.shape[1:],
-            0 if floats else images.data_ptr(),
-            images.data_ptr() if floats else 0,
+            0 if is_float else images.data_ptr(),
+            images.data_ptr() if is_float else 0,
             labels.data_ptr(),
             self._scale.data_ptr(),
             self._shift.data_ptr(),
@@ -180,10 +217,24 @@ class NativeNetwork:
         node: Tensor | None = None,
         weights: Tensor | None = None,
     ) -> Call:
-        """Prepare grad <- the gradient of every row on its batch, times the weight of its node.
+        """Prepare a call that computes each row's gradient on its own batch.
 
-        ids: (members, batch) int32 samples, or (members, 2, batch) samples and their views; node:
-        (members,) int64, indices of `weights`; weights: (nodes,), or None if all are 1.
+        Args:
+            rows: Assigns each row to one of the `members` batches.
+            x: The parameters, shape (rows, P).
+            grad: Receives the gradients, shape (rows, P).
+            ids: int32 sample indices, shape (members, batch). With data augmentation the shape is
+                (members, 2, batch): the indices, and the code of each sample's augmentation.
+            images: The data set, from `images`.
+            node: The node of each batch, int64 of shape (members,).
+            weights: A factor on each node's gradient, shape (nodes,); None if all are 1.
+
+        Returns:
+            The call, not yet executed.
+
+        Raises:
+            UserError: If a tensor has the wrong shape or dtype, or there are more threads than when
+                the network was created.
         """
         if rows.threads > self._threads:
             raise UserError(
@@ -194,11 +245,11 @@ class NativeNetwork:
         members = max(rows.members, len(ids))
         shape = (members, views, self.batch) if views else (members, self.batch)
         ids = checked("sample ids", ids, shape, torch.int32)
-        of_nodes = (0, 0)
+        weight_pointers = (0, 0)
         if node is not None and weights is not None:
             node = checked("node", node, (members,), torch.int64)
             weights = checked("weights", weights, (weights.numel(),))
-            of_nodes = node.data_ptr(), weights.data_ptr()
+            weight_pointers = node.data_ptr(), weights.data_ptr()
         arguments = GRADIENT(
             rows.struct(x, grad, self._n_params),
             ctypes.addressof(self._net),
@@ -206,7 +257,7 @@ class NativeNetwork:
             ids.data_ptr(),
             self.batch,
             views,
-            *of_nodes,
+            *weight_pointers,
             self._memory.data_ptr(),
             self._memory.shape[1],
         )
@@ -214,15 +265,24 @@ class NativeNetwork:
         return Call(self._library.teleport_gradient, arguments, "gradient", keep)
 
     def score(self, x: Tensor, images: ctypes.Structure, samples: int) -> tuple[Tensor, Tensor]:
-        """Compute mean cross-entropy and accuracy of each row on the first samples of a set.
+        """Evaluate each parameter vector on the first samples of a data set.
 
-        Returns (rows,) float64 each.
+        Args:
+            x: The parameters, shape (rows, P).
+            images: The data set, from `images`.
+            samples: How many samples to use.
+
+        Returns:
+            The mean cross-entropy and the accuracy, each float64 of shape (rows,).
+
+        Raises:
+            UserError: If `samples` is out of range.
         """
         if not 0 < samples <= images.n:
             raise UserError(f"a score needs 1 to {images.n} samples, got {samples}")
         x = checked("x", x, (x.shape[0], self._n_params), rows=True)
         loss = torch.empty(x.shape[0], dtype=torch.float64)
-        right = torch.empty_like(loss)
+        correct = torch.empty_like(loss)
         arguments = SCORE(
             x.shape[0],
             x.data_ptr(),
@@ -231,10 +291,10 @@ class NativeNetwork:
             ctypes.addressof(images),
             samples,
             loss.data_ptr(),
-            right.data_ptr(),
+            correct.data_ptr(),
             self._threads,
             self._memory.data_ptr(),
             self._memory.shape[1],
         )
         self._library.teleport_score(ctypes.byref(arguments))
-        return loss / samples, right / samples
+        return loss / samples, correct / samples

@@ -1,4 +1,4 @@
-"""Operations of the library: AdamW, compressors, linear combinations and quadratics."""
+"""Prepares C++ calls for AdamW, linear combinations, quadratic gradients and compression."""
 
 from __future__ import annotations
 
@@ -27,15 +27,24 @@ from teleport_kernels.backends.cpu import POOLED
 
 
 def adamw(optimizer: AdamW, grad: Tensor, kept: Tensor, out: Tensor, threads: int) -> Call:
-    """Prepare out <- the optimiser's direction for grad, which also updates its state.
+    """Prepare a call that computes AdamW's step direction and updates its state.
 
-    grad, out: (rows, P); kept: (rows, 2 P + 1), the moments and the number of steps. No memory is
-    shared.
+    The three tensors must not share memory.
+
+    Args:
+        optimizer: The hyperparameters.
+        grad: The gradients, shape (rows, P).
+        kept: The optimiser's state, shape (rows, 2 P + 1): both moments and the step count.
+        out: Receives the direction, shape (rows, P).
+        threads: The number of threads to use for large tensors.
+
+    Returns:
+        The call, not yet executed.
     """
     rows, width = out.shape
     out = checked("out", out, (rows, width), rows=True)
     grad = checked("grad", grad, (rows, width), rows=True)
-    kept = checked("kept", kept, (rows, 2 * width + 1))
+    state = checked("kept", kept, (rows, 2 * width + 1))
     loaded = library()
     assert loaded is not None
     arguments = ADAMW(
@@ -43,8 +52,8 @@ def adamw(optimizer: AdamW, grad: Tensor, kept: Tensor, out: Tensor, threads: in
         width,
         grad.data_ptr(),
         grad.stride(0),
-        kept.data_ptr(),
-        kept.stride(0),
+        state.data_ptr(),
+        state.stride(0),
         out.data_ptr(),
         out.stride(0),
         optimizer.beta1,
@@ -52,23 +61,37 @@ def adamw(optimizer: AdamW, grad: Tensor, kept: Tensor, out: Tensor, threads: in
         optimizer.eps,
         threads if out.numel() >= POOLED else 1,
     )
-    return Call(loaded.teleport_adamw, arguments, "mix", (grad, kept, out))
+    return Call(loaded.teleport_adamw, arguments, "mix", (grad, state, out))
 
 
 def combine(
     terms: Sequence[tuple[float, int, Tensor]], lr: Tensor, out: Tensor, threads: int
 ) -> Call:
-    """Prepare out <- sum_j factor_j lr^power_j x_j, added up in order; lr^-1 is 0 for lr = 0.
+    """Prepare a call that computes `out = sum(factor * lr**power * x)`, adding the terms in order.
 
-    terms: (factor, power, x), power -1, 0 or 1, x: (rows, P); lr: (rows,); out: (rows, P),
-    which shares no memory with the terms.
+    Args:
+        terms: Triples (factor, power, x), where power is -1, 0 or 1 and x has shape (rows, P). For
+            lr = 0, lr**-1 counts as 0.
+        lr: The step size of each row, shape (rows,).
+        out: Receives the sum, shape (rows, P). It must not share memory with a term.
+        threads: The number of threads to use for large tensors.
+
+    Returns:
+        The call, not yet executed.
+
+    Raises:
+        UserError: If there are no terms, or a tensor has the wrong shape or dtype.
     """
     if not terms:
         raise UserError("a sum needs at least one term, got none")
     rows, width = out.shape
-    out, lr = checked("out", out, (rows, width), rows=True), checked("lr", lr, (rows,))
-    terms = [(c, p, checked("a term", x, (rows, width), rows=True)) for c, p, x in terms]
-    table = (TERM * len(terms))(
+    out = checked("out", out, (rows, width), rows=True)
+    lr = checked("lr", lr, (rows,))
+    terms = [
+        (factor, power, checked("a term", x, (rows, width), rows=True))
+        for factor, power, x in terms
+    ]
+    structs = (TERM * len(terms))(
         *(TERM(x.data_ptr(), x.stride(0), factor, power) for factor, power, x in terms)
     )
     loaded = library()
@@ -77,13 +100,13 @@ def combine(
         rows,
         width,
         len(terms),
-        ctypes.addressof(table),
+        ctypes.addressof(structs),
         lr.data_ptr(),
         out.data_ptr(),
         out.stride(0),
         threads if out.numel() >= POOLED else 1,
     )
-    return Call(loaded.teleport_combine, arguments, "mix", (table, terms, lr, out))
+    return Call(loaded.teleport_combine, arguments, "mix", (structs, terms, lr, out))
 
 
 LANES = 16
@@ -91,26 +114,40 @@ LANES = 16
 
 
 class NativeQuadratic:
-    """grad f_i(x) = H_i x - linear_i + noise; hessian: (n, 1) or (n, d, d); linear: (n, d)."""
+    """Quadratic objectives whose gradients, `H_i x - linear_i + noise`, are computed in C++.
+
+    Args:
+        hessian: Each node's H_i: shape (n, d, d), or (n, 1) for a multiple of the identity.
+        linear: Each node's linear term, shape (n, d).
+    """
 
     def __init__(self, hessian: Tensor, linear: Tensor) -> None:
         n, self.dim = linear.shape
-        square = (n, self.dim, self.dim) if hessian.ndim == 3 else (n, 1)
-        hessian = checked("hessian", hessian.contiguous(), square)
+        hessian_shape = (n, self.dim, self.dim) if hessian.ndim == 3 else (n, 1)
+        hessian = checked("hessian", hessian.contiguous(), hessian_shape)
         linear = checked("linear", linear.contiguous(), (n, self.dim))
         self.pitch = 0
         if hessian.ndim == 3:
             self.pitch = -(-self.dim // LANES) * LANES
             hessian = F.pad(hessian, (0, self.pitch - self.dim))
-        self.hessian, self.linear = hessian, linear
+        self.hessian = hessian
+        self.linear = linear
         loaded = library()
         assert loaded is not None
         self._function = loaded.teleport_quadratic
 
     def gradient(self, rows: Rows, x: Tensor, grad: Tensor, node: Tensor, noise: Tensor) -> Call:
-        """Prepare grad <- the gradient of every row.
+        """Prepare a call that computes each row's gradient.
 
-        node: (members,) int64, in 0..n-1; noise: (members, d), or (members, 0) for none.
+        Args:
+            rows: Assigns each row to one of the `members` entries of `node` and `noise`.
+            x: The parameters, shape (rows, d).
+            grad: Receives the gradients, shape (rows, d).
+            node: Whose objective to use, int64 of shape (members,).
+            noise: The noise to add, shape (members, d), or (members, 0) for none.
+
+        Returns:
+            The call, not yet executed.
         """
         members = max(rows.members, len(node))
         node = checked("node", node, (members,), torch.int64)
@@ -128,17 +165,25 @@ class NativeQuadratic:
 
 
 COMPRESSORS: tuple[type[Compressor], ...] = (TopK, RandomK, Sign, QSGD)
-"""The compressors that the library has, in its order."""
+"""The compressors that the library implements; the index is their code in C++."""
 
 
 def compress(compressor: Compressor, x: Tensor, key: Tensor, rows: Rows, out: Tensor) -> Call:
-    """Prepare out <- C(x), for a compressor of `COMPRESSORS`.
+    """Prepare a call that compresses each row.
 
-    x, out: (rows, P), which share no memory; key: (members,) of int64, one for each of the members
-    that `rows` names.
+    Args:
+        compressor: An instance of one of `COMPRESSORS`.
+        x: The vectors, shape (rows, P).
+        key: The random keys, int64 of shape (members,).
+        rows: Assigns each row to one of the keys.
+        out: Receives the compressed vectors in dense form. It must not share memory with `x`.
+
+    Returns:
+        The call, not yet executed.
     """
     n, width = out.shape
-    out, x = checked("out", out, (n, width), rows=True), checked("x", x, (n, width), rows=True)
+    out = checked("out", out, (n, width), rows=True)
+    x = checked("x", x, (n, width), rows=True)
     key = checked("key", key, (rows.members,), key.dtype)
     loaded = library()
     assert loaded is not None

@@ -1,11 +1,14 @@
-"""Tapes: the library calls of an algorithm's steps, recorded once and replayed.
+"""Records the C++ calls that an algorithm's step makes, and replays them without Python.
 
-Rounds with the same matrix, and the state in the same memory, make the same calls with other random
-choices: they are added to the tape of a block, and replayed without Python. This is correct only if
-a round consists of these calls: `Watch` detects other operations of torch and most state that
-Python code keeps from round to round, and such rounds are not replayed. If it saves time, a replay
-does not wait for the end of each call: each row continues as soon as its neighbours are ready
-(stages.hpp), with the same bits.
+Two rounds with the same mixing matrix and the same state buffers make the same calls, only with
+other random choices. So the calls of one round are recorded, repeated on a `Tape` for a block of
+rounds, and replayed in C++.
+
+This is only correct if a step does nothing but these calls. `Watch` detects other torch operations,
+and most state that Python code keeps between rounds; such steps are not replayed.
+
+Where it saves time, a replay has no barrier after each call: a row continues as soon as its
+neighbours are ready (csrc/stages.hpp). The results are identical.
 """
 
 from __future__ import annotations
@@ -33,10 +36,14 @@ from teleport_bench.native.calls import CALL, COPY, PHASES, WORD, Call, Rows, St
 
 
 class Buffers:
-    """A pool of (rows, P) tensors.
+    """A pool of float32 tensors of one shape, whose stable addresses let calls be replayed.
 
     A buffer is free again once nothing refers to the tensor that `take` returned, or to anything
     that shares its memory, such as a slice, `detach()` or `numpy()`.
+
+    Args:
+        rows: The number of rows of each buffer.
+        width: The number of columns.
     """
 
     def __init__(self, rows: int, width: int) -> None:
@@ -57,76 +64,96 @@ class Buffers:
         return self.lend(buffer.data_ptr())
 
     def has(self, tensor: Tensor) -> bool:
-        """Whether the tensor is one of these buffers as a whole."""
+        """Tell whether a tensor is one of these buffers, and not just a part of one."""
         whole = tensor.data_ptr() in self._all and tensor.shape == self.shape
         return whole and tensor.dtype == torch.float32 and tensor.is_contiguous()
 
     def lend(self, address: int) -> Tensor:
         """Return the buffer at an address. It stays in use while anything refers to the result."""
-        # its own array lives as long as any storage over it
+        # A new array lives as long as any tensor made from it, so a weak reference tracks its use.
         lent: NDArray[np.float32] = self._all[address].numpy()
         self._users[address] = weakref.ref(lent)
         return torch.from_numpy(lent)
 
     def alias(self, tensor: Tensor) -> Tensor:
-        """Return a tensor with the same memory, for a call to store; the buffer can still be
-        reused."""
+        """Return a tensor with the same memory that does not keep the buffer from being reused."""
         return self._all[tensor.data_ptr()] if self.has(tensor) else tensor
 
 
 CHANGING = (int, float, str, list, dict, set, random.Random, np.random.Generator, np.ndarray)
-"""Types of the values that are compared from one round to the next."""
+"""The types of variables in which a step could keep state, which `remembered` compares."""
 
 
 def is_built_in(algorithm: Any, *others: object) -> bool:
-    """Whether an algorithm and other functions are those of this package, which keep nothing
-    from round to round. Watching them would take a fifth of a short run."""
+    """Tell whether an algorithm and some functions all belong to this package.
+
+    These keep no hidden state between rounds, and need not be watched, which would take a fifth of
+    the time of a short run.
+    """
     parts = type(algorithm), algorithm.start, algorithm.step, *others
     return all(map(of_this_package, parts))
 
 
 def remembered(algorithm: object, *, built_in: bool = False) -> tuple[object, ...] | None:
-    """Return the visible state outside of tensors that a step may have changed.
+    """Take a snapshot of the Python state that an algorithm's step could change.
 
-    It consists of attributes of the algorithm and its class, variables around its methods, and the
-    global generators of Python and NumPy. None if a part of this state cannot be compared.
-    built_in: the result of `is_built_in`.
+    It covers the attributes of the algorithm and its classes, the global and closure variables that
+    its methods use, and the global random generators of Python and NumPy.
+
+    Args:
+        algorithm: The algorithm.
+        built_in: The result of `is_built_in`. If true, the snapshot is empty.
+
+    Returns:
+        A value that is equal for equal states, or None if the state cannot be pickled.
     """
     if built_in:
         return ()
     members = [item for kind in type(algorithm).__mro__ for item in vars(kind).items()]
-    of_class = [x for name, x in members if isinstance(x, CHANGING) and name[:2] != "__"]
-    shared: Any = np.random.get_state()  # noqa: NPY002 - a step may use it
+    class_values = [x for name, x in members if isinstance(x, CHANGING) and name[:2] != "__"]
+    numpy_state: Any = np.random.get_state()  # noqa: NPY002 - a step may use it
     try:
-        around = [_around(value) for _, value in members if isinstance(value, FunctionType)]
-        known = pickle.dumps((algorithm.__getstate__(), of_class, around))
+        outer_values = [
+            _outer_values(value) for _, value in members if isinstance(value, FunctionType)
+        ]
+        pickled = pickle.dumps((algorithm.__getstate__(), class_values, outer_values))
     except Exception:  # a user's class may raise anything
         return None
-    return known, random.getstate(), shared[1].tobytes(), shared[2:]
+    return pickled, random.getstate(), numpy_state[1].tobytes(), numpy_state[2:]
 
 
-def _around(function: FunctionType) -> list[object]:
-    """Return the values of outer variables that a function uses, in its module and in enclosing
-    functions."""
-    of_module, names = function.__globals__, function.__code__.co_names
-    values = [of_module[name] for name in names if name in of_module]
+def _outer_values(function: FunctionType) -> list[object]:
+    """Return the values of the global and closure variables that a function uses."""
+    module_globals = function.__globals__
+    names = function.__code__.co_names
+    values = [module_globals[name] for name in names if name in module_globals]
     values += [cell.cell_contents for cell in function.__closure__ or ()]
     return [value for value in values if isinstance(value, CHANGING)]
 
 
 class Watch(TorchFunctionMode):
-    """Detects side effects of steps, each in a `with` block: operations of torch, except where
-    `engine.native` disables this, and changes of the `remembered` state."""
+    """A context manager that detects side effects of a step, which a replay would miss.
+
+    Side effects are torch operations (the native engine hides its own) and changes of the state
+    that `remembered` covers.
+
+    Args:
+        algorithm: The algorithm whose steps are watched.
+        built_in: The result of `is_built_in`.
+
+    Attributes:
+        seen: Whether any `with` block so far had a side effect.
+    """
 
     def __init__(self, algorithm: object, *, built_in: bool = False) -> None:
         super().__init__()
         self.seen = False
-        self._state = functools.partial(remembered, algorithm, built_in=built_in)
-        self._known = self._state()
+        self._take_snapshot = functools.partial(remembered, algorithm, built_in=built_in)
+        self._snapshot = self._take_snapshot()
 
     def __exit__(self, *error: object) -> None:
         super().__exit__(*error)  # type: ignore[no-untyped-call]
-        self.seen |= self._known is None or self._state() != self._known
+        self.seen |= self._snapshot is None or self._take_snapshot() != self._snapshot
 
     def __torch_function__(
         self,
@@ -141,19 +168,26 @@ class Watch(TorchFunctionMode):
 
 @dataclass(frozen=True)
 class Recorded:
-    """A round that was computed: its calls, its place i in the block, and the addresses of the
-    state after it."""
+    """The calls of one executed round, which `Tape.repeat` can add for later rounds."""
 
     calls: list[tuple[Call, Steps]]
+    """Each call, with those of its pointers that advance from round to round."""
     i: int
+    """The index of the round within its block."""
     after: dict[str, int]
+    """The address of each state tensor after the round."""
 
 
 class Tape:
-    """The calls of the rounds of one block, and the addresses of the state between them.
+    """The C++ calls for one block of rounds, and the addresses of the state between rounds.
 
-    table: the tensors with the random choices of a block, a row for each round. moves: whether they
-    include matrices, so that rows have other neighbours in another block.
+    Args:
+        state: The algorithm's state before the first round.
+        buffers: The pool that holds the state.
+        rows: The order and threads in which rows are computed.
+        table: The memory of the block's random choices, which have one row per round.
+        moves: Whether the random choices include mixing matrices, so that a row's neighbours differ
+            from block to block.
     """
 
     def __init__(
@@ -166,25 +200,29 @@ class Tape:
         moves: bool = False,
     ) -> None:
         self._moves = moves
-        self._buffers, self._rows, self._choices = buffers, rows, table
+        self._buffers = buffers
+        self._rows = rows
+        self._choices = table
         self.rounds = 0
         """Number of rounds on the tape."""
         self.after = addresses(state)
         """The addresses of the state after the last round."""
-        self._states, self._ends = [self.after], [0]
-        """For each round, and for the end: the state before it, and the number of calls."""
+        self._states = [self.after]
+        """The addresses of the state after 0, 1, 2, ... rounds."""
+        self._ends = [0]
+        """The number of calls after 0, 1, 2, ... rounds."""
         self._calls: list[Call] = []
-        self._whole: ctypes.c_void_p | None = None
-        """The library's own tape of these calls, once it is needed."""
+        self._handle: ctypes.c_void_p | None = None
+        """The C++ copy of this tape, which the first replay creates."""
 
     @property
     def staged(self) -> bool:
-        """Whether replays run row by row (stages.hpp), and not call by call."""
+        """Whether replays advance row by row (csrc/stages.hpp), without a barrier per call."""
         loaded = library()
-        return loaded is not None and bool(self._whole and loaded.teleport_staged(self._whole))
+        return loaded is not None and bool(self._handle and loaded.teleport_staged(self._handle))
 
     def record(self, calls: Sequence[Call], state: Mapping[str, Tensor]) -> Recorded:
-        """Add a round that was computed by these calls. state: after it."""
+        """Append a round that was just executed, given its calls and the state after it."""
         steps = [(call, call.steps(self._choices)) for call in calls]
         recorded = Recorded(steps, self.rounds, addresses(state))
         self.repeat(recorded)
@@ -194,55 +232,73 @@ class Tape:
         """Add the calls of an earlier round, with the random choices of the next one."""
         ahead = self.rounds - recorded.i
         self._calls += [call.moved(steps, ahead) for call, steps in recorded.calls]
-        self.rounds, self.after = self.rounds + 1, recorded.after
+        self.rounds += 1
+        self.after = recorded.after
         self._states.append(self.after)
         self._ends.append(len(self._calls))
-        self._whole = None
+        self._handle = None
 
     def replay(
         self, state: dict[str, Tensor], first: int, last: int, phases: dict[str, float]
     ) -> dict[str, Tensor]:
-        """Replay rounds first .. last - 1 of the block. Returns the state after them."""
+        """Execute some rounds of the tape in C++.
+
+        Args:
+            state: The state before round `first`. It is copied if it is not at the recorded
+                addresses.
+            first: The first round, as an index within the block.
+            last: One past the last round.
+            phases: Seconds by phase, to which the time of these rounds is added.
+
+        Returns:
+            The state after the rounds.
+        """
         loaded = library()
         assert loaded is not None
-        if self._whole is None:
-            self._whole = self._make(loaded)
-        begins, ends = self._states[first], self._states[last]
-        moved = {name: t for name, t in state.items() if t.data_ptr() != begins[name]}
-        places = {begins[name] for name in moved}
-        if any(tensor.data_ptr() in places for tensor in moved.values()):
-            moved = {name: tensor.clone() for name, tensor in moved.items()}
-        # the library copies, as torch would release the interpreter to the threads that draw
+        if self._handle is None:
+            self._handle = self._create_native_tape(loaded)
+        before = self._states[first]
+        after = self._states[last]
+        misplaced = {
+            name: tensor for name, tensor in state.items() if tensor.data_ptr() != before[name]
+        }
+        destinations = {before[name] for name in misplaced}
+        if any(tensor.data_ptr() in destinations for tensor in misplaced.values()):
+            # one copy would overwrite the source of another
+            misplaced = {name: tensor.clone() for name, tensor in misplaced.items()}
+        # Copied in C++, since torch would release the GIL to the threads that draw random choices.
         shape = self._buffers.shape
-        copies = (COPY * len(moved))(
+        copies = (COPY * len(misplaced))(
             *(
-                COPY(*shape, tensor.data_ptr(), begins[name], self._rows.threads)
-                for name, tensor in moved.items()
+                COPY(*shape, tensor.data_ptr(), before[name], self._rows.threads)
+                for name, tensor in misplaced.items()
             )
         )
         seconds = (ctypes.c_double * len(PHASES))()
-        start, stop = self._ends[first], self._ends[last]
+        start = self._ends[first]
+        stop = self._ends[last]
         tracing = trace.current()
-        # to note when each call ends, the library makes them one by one, which is also faster for a
-        # single round
+        # Given `spans`, the library executes the calls one by one and notes when each ends. A trace
+        # needs that, and for a single round it is faster.
         one_by_one = tracing is not None or last - first == 1
         spans = (ctypes.c_double * (stop - start))() if one_by_one else None
         began = time.perf_counter()
         loaded.teleport_replay(
-            self._whole, copies, WORD(len(copies)), WORD(start), WORD(stop), seconds, spans
+            self._handle, copies, WORD(len(copies)), WORD(start), WORD(stop), seconds, spans
         )
         if tracing and spans:
             tracing.add_calls([call.phase for call in self._calls[start:stop]], began, list(spans))
         for name, spent in zip(PHASES, seconds, strict=True):
             phases[name] += spent
-        return self._lend(ends)
+        return self._lend(after)
 
     def _lend(self, state: dict[str, int]) -> dict[str, Tensor]:
         """Return the tensors at these addresses; two names may share one."""
         lent = {address: self._buffers.lend(address) for address in set(state.values())}
         return {name: lent[address] for name, address in state.items()}
 
-    def _make(self, loaded: ctypes.CDLL) -> ctypes.c_void_p:
+    def _create_native_tape(self, loaded: ctypes.CDLL) -> ctypes.c_void_p:
+        """Hand the calls to the library, which frees its copy when this tape is collected."""
         entries = [
             CALL(
                 ctypes.cast(call.function, ctypes.c_void_p).value,
@@ -251,14 +307,17 @@ class Tape:
             )
             for call in self._calls
         ]
-        table, rows = (CALL * len(entries))(*entries), self._rows
-        n, order = len(rows.order), ctypes.c_void_p(rows.order.data_ptr())
-        whole = loaded.teleport_tape(table, WORD(len(entries)), order, WORD(n), WORD(rows.threads))
-        made = ctypes.c_void_p(whole)
+        array = (CALL * len(entries))(*entries)
+        rows = self._rows
+        order = ctypes.c_void_p(rows.order.data_ptr())
+        address = loaded.teleport_tape(
+            array, WORD(len(entries)), order, WORD(len(rows.order)), WORD(rows.threads)
+        )
+        handle = ctypes.c_void_p(address)
         if self._moves:
-            loaded.teleport_moves(made)
-        weakref.finalize(self, loaded.teleport_forget, made)
-        return made
+            loaded.teleport_moves(handle)
+        weakref.finalize(self, loaded.teleport_forget, handle)
+        return handle
 
 
 def addresses(state: Mapping[str, Tensor]) -> dict[str, int]:
