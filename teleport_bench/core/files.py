@@ -1,4 +1,4 @@
-"""Atomic writes of files, locks, and heartbeat files of processes."""
+"""Atomic file writes, file locks, and heartbeat files that show which processes are alive."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 
 PART = ".part"  # suffix of an unfinished file
-ABANDONED_AFTER = 3600  # seconds since the last write to an unfinished file
+ABANDONED_AFTER = 3600
+"""Seconds since its last write after which an unfinished file may be removed."""
 
 IN_USE_PATIENCE_S = 5.0
 """Seconds to wait on Windows for another process, such as a reader or a virus scanner, to close a
@@ -38,7 +39,20 @@ NO_LINKS = getattr(os, "O_NOFOLLOW", 0)  # refuses a symbolic link; only POSIX h
 
 
 def read_limited(path: Path, most: int, what: str, expected: str) -> bytes:
-    """Read a file of at most `most` bytes. what: names the file in errors. Raises UserError."""
+    """Read a whole file, unless it is too large or not a regular file.
+
+    Args:
+        path: The file.
+        most: The largest allowed size in bytes.
+        what: What an error message calls the file, such as "the plugin".
+        expected: What an error message asks for instead, such as "a Python file".
+
+    Returns:
+        The content.
+
+    Raises:
+        UserError: If the file cannot be read.
+    """
     try:
         if not path.is_file() and not path.is_dir() and path.exists():  # a pipe might never end
             reason = "it is not a regular file"
@@ -52,37 +66,48 @@ def read_limited(path: Path, most: int, what: str, expected: str) -> bytes:
 
 
 def write_atomically(path: Path, content: bytes) -> None:
-    """Write a file atomically: neither readers nor a crash ever see or leave a part of it."""
+    """Write a file so that no reader sees, and no crash leaves, only a part of it."""
     with replacing(path) as file:
         file.write(content)
 
 
 def write_once(path: Path, content: bytes) -> bytes:
-    """Write a file unless it exists, and return its content, which another process may have
-    written."""
+    """Write a file unless it exists, and return the content of whichever process was first."""
     with contextlib.suppress(FileExistsError), replacing(path, once=True) as file:
         file.write(content)
     return path.read_bytes()
 
 
-def _link(own: Path, path: Path) -> None:
-    """Give a file the name `path`. Raises FileExistsError if another file has it."""
+def _link(source: Path, path: Path) -> None:
+    """Hard-link a file as `path`, and raise `FileExistsError` if that name is taken."""
     try:
-        os.link(own, path)
+        os.link(source, path)
     except FileExistsError:
         raise
     except OSError:  # the file system has no links
         if path.exists():
             raise FileExistsError(path) from None
-        rename(own, path)
+        rename(source, path)
 
 
 @contextlib.contextmanager
 def replacing(
     path: Path, *, mode: int = 0o644, sync: bool = True, once: bool = False
 ) -> Iterator[BufferedRandom]:
-    """Open an unfinished file that takes the name `path` when the block ends without an error.
-    sync: wait until it is on the disk. once: raise FileExistsError if the name is taken."""
+    """Open a temporary file that is renamed to `path` if the `with` block ends without error.
+
+    Args:
+        path: The final name. Missing folders are created.
+        mode: The permissions of the file.
+        sync: Whether to wait until the content is on the disk.
+        once: Whether to refuse to replace an existing file.
+
+    Yields:
+        The temporary file, open for reading and writing bytes.
+
+    Raises:
+        FileExistsError: If `once` is set and `path` exists.
+    """
     path.parent.mkdir(parents=True, exist_ok=True)
     handle, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.", suffix=PART)
     unfinished = Path(name)
@@ -131,8 +156,10 @@ def _when_closed(change: Callable[[], object]) -> None:
 
 
 def path_from(folder: Path, path: str | Path) -> str:
-    """Return the way from a folder to a path, with forward slashes, which every system reads. The
-    result is absolute if the two are on different drives of Windows."""
+    """Return the relative path from a folder to a path, with forward slashes on every system.
+
+    The result is absolute if the two are on different Windows drives.
+    """
     try:
         return Path(os.path.relpath(path, folder)).as_posix()
     except ValueError:
@@ -140,8 +167,7 @@ def path_from(folder: Path, path: str | Path) -> str:
 
 
 def remove_abandoned(unfinished: Iterable[Path], age: float = ABANDONED_AFTER) -> None:
-    """Remove unfinished files of at least this age in seconds, which no process can still be
-    writing."""
+    """Remove those of some unfinished files that were last written `age` seconds ago or more."""
     for path in [*unfinished]:
         with contextlib.suppress(OSError):  # another process may have removed it
             if abs(time.time() - path.lstat().st_mtime) >= age:  # clocks are set back, too
@@ -149,9 +175,18 @@ def remove_abandoned(unfinished: Iterable[Path], age: float = ABANDONED_AFTER) -
 
 
 def lock(path: Path) -> int | None:
-    """Lock the file at `path`, and return its descriptor; None if the file system has no locks. The
-    lock ends when the descriptor is closed, or the process is killed. Raises BlockingIOError if
-    another process has locked the file."""
+    """Take an exclusive lock on a file, creating it if necessary, without waiting.
+
+    Args:
+        path: The lock file.
+
+    Returns:
+        A file descriptor that holds the lock until it is closed or the process ends. None if the
+        file system does not support locks.
+
+    Raises:
+        BlockingIOError: If another process holds the lock.
+    """
     handle = os.open(path, os.O_RDWR | os.O_CREAT | NO_LINKS, 0o644)
     try:
         locked = lock_descriptor(handle, blocking=False)
@@ -195,38 +230,51 @@ class Worker(NamedTuple):
     """A process that works in a folder, or that was killed while it did."""
 
     host: str
+    """The name of its machine."""
     process: int
-    started: str  # the start time: a later process may have the same number
-    machine: str  # the running system, and the space of its process numbers
+    """Its process id."""
+    started: str
+    """Its start time, which tells it from a later process with the same id."""
+    machine: str
+    """Identifies the boot of the machine and the PID namespace, in which the id is valid."""
     facts: dict[str, Any]
+    """Further data that the process has published about itself."""
 
     def __str__(self) -> str:
         return f"process {self.process} on {self.host}"
 
 
 class Present:
-    """A file that exists while a `with` block runs, and names this process, which touches it every
-    HEARTBEAT_S seconds and, on POSIX, has a lock on it. `working` detects if the process is killed.
-    exclusive: raise BlockingIOError if another process has the file. facts: for `read_worker`."""
+    """A context manager that announces this process in a heartbeat file.
+
+    The file exists while the `with` block runs. The process touches it every `HEARTBEAT_S` seconds
+    and, on POSIX, holds a lock on it, so that `working` can tell if the process was killed.
+
+    Args:
+        path: The heartbeat file.
+        exclusive: Whether entering raises `BlockingIOError` if a live process has the file.
+        **facts: JSON values that others can read with `read_worker`.
+    """
 
     def __init__(self, path: Path, *, exclusive: bool = False, **facts: Any) -> None:
-        self._path, self._exclusive = path, exclusive
-        self._me = _process(os.getpid())._replace(facts=facts)
-        self._over = threading.Event()
+        self._path = path
+        self._exclusive = exclusive
+        self._worker = _process(os.getpid())._replace(facts=facts)
+        self._stopped = threading.Event()
         self._held = contextlib.ExitStack()
 
     def __enter__(self) -> Present:
         if self._exclusive:
-            self._take()
+            self._claim()
         else:
             self._write()
         threading.Thread(target=self._beat, daemon=True).start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._stopped.set()
         with contextlib.suppress(OSError):
-            if read_worker(self._path) == self._me:
+            if read_worker(self._path) == self._worker:
                 remove(self._path)
         self._held.close()
 
@@ -238,10 +286,10 @@ class Present:
                     with contextlib.suppress(OSError):  # the file system has no locks
                         lock_descriptor(file.fileno())
                     held.callback(os.close, os.dup(file.fileno()))
-                file.write(json.dumps(self._me._asdict()).encode())
+                file.write(json.dumps(self._worker._asdict()).encode())
             self._held = held.pop_all()
 
-    def _take(self) -> None:
+    def _claim(self) -> None:
         """Create the file exclusively, which works on every file system: NFS may have no locks."""
         for attempt in range(2):
             try:
@@ -254,30 +302,33 @@ class Present:
                 if attempt:  # another machine may have removed the old file at the same time
                     time.sleep(0.1)
                 break
-        if (holder := read_worker(self._path)) != self._me:
+        holder = read_worker(self._path)
+        if holder != self._worker:
             raise BlockingIOError(str(holder or "a process on another machine"))
 
     def _beat(self) -> None:
-        while not self._over.wait(HEARTBEAT_S):
+        while not self._stopped.wait(HEARTBEAT_S):
             with contextlib.suppress(OSError):
                 os.utime(self._path)
 
 
 def read_worker(path: Path) -> Worker | None:
-    """Return the process that wrote a file of `Present`, or None if there is no such file."""
+    """Return the process that a heartbeat file names, or None if the file does not exist."""
     try:
-        found = Worker(**json.loads(path.read_bytes()))
+        return Worker(**json.loads(path.read_bytes()))
     except FileNotFoundError:
         return None
     except (OSError, ValueError, TypeError):  # it was killed before it had written its name
         return Worker("an unknown machine", 0, "", "", {})
-    return found
 
 
 def working(path: Path) -> Worker | None:
-    """Return the process that a file of `Present` names if it still works. The system releases the
-    locks of a process that ends, also in another container, whose process numbers differ. For
-    another machine, only the age of the heartbeat counts."""
+    """Return the process that a heartbeat file names if it is still alive, and otherwise None.
+
+    In the same PID namespace the process is looked up by its id. In another container on this
+    machine its lock decides, since the system releases the locks of a process that ends. On another
+    machine a process is alive if it holds the lock, or if its heartbeat is recent.
+    """
     worker = read_worker(path)
     if worker is None:
         return None
@@ -287,11 +338,13 @@ def working(path: Path) -> Worker | None:
         return worker if _process(worker.process).started == worker.started else None
     with contextlib.suppress(OSError):
         with path.open("r+") as file:
-            free = _locked(file)
-        if free is False:
+            got_lock = _try_lock(file)
+        if got_lock is False:
             return worker
-        same_system = worker.machine.partition(" ")[0] == _machine().partition(" ")[0]
-        if free if same_system else worker.host == platform.node():
+        same_boot = worker.machine.partition(" ")[0] == _machine().partition(" ")[0]
+        if same_boot and got_lock:  # it ran in another container, and its lock was released
+            return None
+        if not same_boot and worker.host == platform.node():  # it ran before a reboot
             return None
     with contextlib.suppress(OSError):
         age = abs(_now(path.parent) - path.stat().st_mtime)
@@ -299,8 +352,8 @@ def working(path: Path) -> Worker | None:
     return None
 
 
-def _locked(file: IO[str]) -> bool | None:
-    """Lock an open file: False if another process has locked it, None if there are no locks."""
+def _try_lock(file: IO[str]) -> bool | None:
+    """Try to lock an open file; None means that locks are not supported."""
     if os.name != "posix":  # on other systems nobody can read a locked file
         return None
     with contextlib.suppress(OSError):
@@ -309,8 +362,7 @@ def _locked(file: IO[str]) -> bool | None:
 
 
 def _now(folder: Path) -> float:
-    """Return the time by the clock that dates the files of a folder, which may be a server's
-    clock."""
+    """Return the time by the clock that dates a folder's files, which may be a file server's."""
     with contextlib.suppress(OSError), tempfile.TemporaryFile(dir=folder) as file:
         return os.fstat(file.fileno()).st_mtime
     return time.time()
@@ -318,13 +370,14 @@ def _now(folder: Path) -> float:
 
 @functools.cache
 def _machine() -> str:
-    """Return an id of the running system, which includes its start and its space of process
-    numbers."""
-    found = platform.node()
+    """Identify this boot of the machine, and the PID namespace of this process."""
+    identity = platform.node()
     with contextlib.suppress(OSError):
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        found = f"{boot} {Path('/proc/self/ns/pid').readlink()}"  # a container has its own numbers
-    return found
+        identity = (
+            f"{boot} {Path('/proc/self/ns/pid').readlink()}"  # a container has its own numbers
+        )
+    return identity
 
 
 def _process(number: int) -> Worker:

@@ -35,6 +35,9 @@ def join(words: Iterable[str]) -> str:
 
 
 def install_extra(extra: str) -> str:
-    """Return the advice to install an extra. It names the checkout: this project is not on PyPI,
-    where its name could belong to another package."""
+    """Return the advice on how to install an optional extra, for an error message.
+
+    It points to the checkout, because this project is not on PyPI, where its name could belong to
+    another package.
+    """
     return f'run pip install ".[{extra}]" in the checkout of teleport-bench'
