@@ -241,6 +241,10 @@ def components_page() -> str:
             page += [f"### `{entry.name}`\n", description(entry.component)]
             if entry.options.model_fields:
                 page.append(options(entry, words))
+    if words.models:
+        page.append("## Tables within options\n")
+    for model in words.models:  # grows while the tables are made
+        page += [f"### {_heading(model)}\n", description(model), keys(model, words)]
     return "\n".join(page)
 
 

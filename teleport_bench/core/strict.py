@@ -122,7 +122,6 @@ class StrictModel(BaseModel):
     if not TYPE_CHECKING:  # for type checkers, the fields are the arguments
 
         def __init__(self, /, **settings: Any) -> None:
-            """Validate settings that are given by name, and raise `SettingsError` if invalid."""
             try:
                 super().__init__(**settings)
             except ValidationError as error:

@@ -83,7 +83,7 @@ class Node:
         ...     module = torch.nn.Linear(1, 1, bias=False)
         ...     optimizer = torch.optim.SGD(module.parameters(), lr=0.25)
         ...     node = tb.Node(module, optimizer, algorithm="dsgd", topology="complete", wire=wire)
-        ...     target = [1.0, 3.0][node.rank]  # each node has its own data
+        ...     target = 1.0 + 2.0 * node.rank  # each node has its own data
         ...     for _ in range(20):
         ...         node.step(lambda: (module.weight - target).square().sum())
         ...     node.average()
