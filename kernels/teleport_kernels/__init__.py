@@ -1,9 +1,9 @@
 """Mixing kernels for decentralized learning: gossip averaging and teleport on flat node tensors.
 
-Every simulated node (or token) is a row of an `(n, n_params)` tensor; a sparse `Mixing` matrix has
-the rows that each row receives from. The library is independent of machine learning.
+Every simulated node is a row of an `(n, n_params)` tensor, and a sparse `Mixing` matrix says from
+which rows each row receives. The library does not depend on any model or training loop.
 
-The names below load on first use, so that `build` can be used before torch is imported.
+The public names are imported on first use, so that `build` can be used before torch is imported.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from teleport_kernels.mixing import Mixing, block_diag
     from teleport_kernels.ops import consensus, gossip_mix, sgd_mix, teleport_mix
 
-_HOME = {
+_MODULE_OF = {
     "Mixing": "mixing",
     "backend": "backends",
     "block_diag": "mixing",
@@ -30,15 +30,15 @@ _HOME = {
 __all__ = ["Mixing", "backend", "block_diag", "consensus", "gossip_mix", "sgd_mix", "teleport_mix"]
 
 
-if not TYPE_CHECKING:  # a type checker would take every unknown name for one of these
+if not TYPE_CHECKING:  # otherwise a type checker would accept any attribute of this module
 
     def __getattr__(name: str) -> Any:
         if name == "__version__":
             return _version()
-        if name not in _HOME:
+        if name not in _MODULE_OF:
             raise AttributeError(f"module 'teleport_kernels' has no attribute '{name}'")
-        value = getattr(importlib.import_module(f"teleport_kernels.{_HOME[name]}"), name)
-        globals()[name] = value  # found without this function from now on
+        value = getattr(importlib.import_module(f"teleport_kernels.{_MODULE_OF[name]}"), name)
+        globals()[name] = value  # later lookups do not reach this function
         return value
 
 

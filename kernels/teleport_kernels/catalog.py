@@ -1,6 +1,6 @@
-"""Every op, declared once for tests, benchmarks, the byte model and figures.
+"""A list of the ops with an example call of each, shared by tests, benchmarks and figures.
 
-Nothing here needs torch before an op is called.
+Importing this module does not import torch.
 """
 
 from __future__ import annotations
@@ -15,18 +15,37 @@ if TYPE_CHECKING:
 
 
 class Operands(NamedTuple):
-    """Tensors from which each op takes its arguments; x, grad, momentum and out are (k, P)."""
+    """The values from which each op takes its arguments."""
 
     x: Tensor
+    """The rows, (k, P)."""
+
     grad: Tensor
+    """Their gradients, (k, P)."""
+
     momentum: Tensor
+    """Their momentum buffers, (k, P)."""
+
     out: Tensor
+    """Receives the result, (k, P)."""
+
     mixing: tk.Mixing
+    """The matrix W, (k, k)."""
+
     source: Tensor
+    """The row of x that each row of W reads, (k,)."""
+
     target: Tensor
+    """The row of out that each row of W writes, (k,)."""
+
     lr: float = 0.1
+    """The step size."""
+
     beta: float = 0.9
+    """The momentum coefficient."""
+
     weight_decay: float = 0.0
+    """The coefficient of weight decay."""
 
 
 class Op(NamedTuple):
@@ -42,32 +61,46 @@ class Op(NamedTuple):
     """Number of times that a (P,) row in the accumulation dtype is written for each group."""
 
 
-def _teleport(i: Operands, **how: Any) -> Tensor:
+def _call_gossip_mix(operands: Operands, **options: Any) -> Tensor:
+    return tk.gossip_mix(operands.x, operands.mixing, out=operands.out, **options)
+
+
+def _call_consensus(operands: Operands, **options: Any) -> tuple[Tensor, Tensor]:
+    return tk.consensus(operands.x, **options)
+
+
+def _call_teleport_mix(operands: Operands, **options: Any) -> Tensor:
     return tk.teleport_mix(
-        i.x, i.mixing, source=i.source, target=i.target, out=i.out, validate=False, **how
+        operands.x,
+        operands.mixing,
+        source=operands.source,
+        target=operands.target,
+        out=operands.out,
+        validate=False,
+        **options,
     )
 
 
-def _step(i: Operands, **how: Any) -> Tensor:
+def _call_sgd_mix(operands: Operands, **options: Any) -> Tensor:
     return tk.sgd_mix(
-        i.x,
-        i.grad,
-        i.mixing,
-        lr=i.lr,
-        momentum=i.momentum,
-        beta=i.beta,
-        weight_decay=i.weight_decay,
-        source=i.source,
-        out=i.out,
+        operands.x,
+        operands.grad,
+        operands.mixing,
+        lr=operands.lr,
+        momentum=operands.momentum,
+        beta=operands.beta,
+        weight_decay=operands.weight_decay,
+        source=operands.source,
+        out=operands.out,
         validate=False,
-        **how,
+        **options,
     )
 
 
 OPS = {
-    "gossip_mix": Op(lambda i, **how: tk.gossip_mix(i.x, i.mixing, out=i.out, **how), passes=2),
-    "teleport_mix": Op(_teleport, passes=2),
-    "sgd_mix": Op(_step, passes=3, momentum=2),
-    "consensus": Op(lambda i, **how: tk.consensus(i.x, **how), passes=1, means=1),
+    "gossip_mix": Op(_call_gossip_mix, passes=2),
+    "teleport_mix": Op(_call_teleport_mix, passes=2),
+    "sgd_mix": Op(_call_sgd_mix, passes=3, momentum=2),
+    "consensus": Op(_call_consensus, passes=1, means=1),
 }
 """The ops by name, in the order of tables and figures."""

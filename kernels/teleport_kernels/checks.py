@@ -1,8 +1,11 @@
-"""The checks of an op's arguments: each error has the value, the expected one and a remedy."""
+"""Validation of the arguments of the ops.
+
+Each check raises a ValueError that has the wrong value, the expected one and a remedy.
+"""
 
 from __future__ import annotations
 
-from operator import ge
+from itertools import pairwise
 
 import torch
 from torch import Tensor
@@ -44,7 +47,20 @@ def check_shapes(
     grad: Tensor | None = None,
     momentum: Tensor | None = None,
 ) -> None:
-    """Check shapes, dtypes and devices of all arguments of a mix, and no values."""
+    """Check the shapes, dtypes and devices of the arguments of a mix, without reading values.
+
+    Args:
+        x: The rows, (n, P); n must be k if there is no source.
+        mixing: The matrix W, (k, k).
+        source: The rows of x that are read, (k,) of int64, or None.
+        target: The rows of out that are written, (k,) of int64, or None.
+        out: The tensor for the result, (m, P), or None; m must be k if there is no target.
+        grad: The gradients, (k, P), or None.
+        momentum: The momentum buffers, (k, P), or None.
+
+    Raises:
+        ValueError: If they do not fit together, or the matrix was changed in place.
+    """
     check_rows("x", x)
     if not isinstance(mixing, Mixing):
         kind = type(mixing).__name__
@@ -79,6 +95,7 @@ def check_shapes(
 
 
 def _check_like(name: str, tensor: Tensor, x: Tensor) -> None:
+    """Refuse a tensor whose dtype, device or number of columns differs from that of x."""
     if tensor.dtype != x.dtype or tensor.device != x.device or tensor.shape[1] != x.shape[1]:
         raise ValueError(
             f"{name} must be rows of {x.shape[1]} {x.dtype} values on {x.device}, "
@@ -87,6 +104,7 @@ def _check_like(name: str, tensor: Tensor, x: Tensor) -> None:
 
 
 def _check_index(name: str, index: Tensor, k: int, device: torch.device) -> None:
+    """Refuse anything except a vector of k int64 indices on the device."""
     check_dense(name, index)
     if index.shape != (k,) or index.dtype != torch.int64 or index.device != device:
         raise ValueError(
@@ -96,7 +114,16 @@ def _check_index(name: str, index: Tensor, k: int, device: torch.device) -> None
 
 
 def check_lr(lr: Tensor, k: int, device: torch.device) -> None:
-    """Refuse step sizes that are neither a number nor a vector with one for each of k rows."""
+    """Check step sizes that a user passes as a tensor.
+
+    Args:
+        lr: One step size for all rows, as a scalar, or one for each row.
+        k: The number of rows.
+        device: The device of the rows.
+
+    Raises:
+        ValueError: If lr has another shape or device, or is not real.
+    """
     check_dense("lr", lr)
     if lr.shape not in ((), (k,)) or lr.device != device:
         raise ValueError(
@@ -110,7 +137,17 @@ def check_lr(lr: Tensor, k: int, device: torch.device) -> None:
 
 
 def check_step(x: Tensor, grad: Tensor | None, lr: Tensor | None, k: int) -> None:
-    """Refuse a gradient without (k,) step sizes in the accumulation dtype."""
+    """Check that a gradient comes with step sizes in the form that the kernels read.
+
+    Args:
+        x: The rows, which determine the dtype and the device.
+        grad: The gradients. If None, there is no step and nothing to check.
+        lr: The step sizes.
+        k: The number of rows that step.
+
+    Raises:
+        ValueError: Unless lr is a contiguous (k,) tensor in the accumulation dtype.
+    """
     if grad is None:
         return
     if lr is None:
@@ -136,8 +173,7 @@ def check_contiguous(**vectors: Tensor | None) -> None:
 
 
 def check_starts(x: Tensor, starts: Tensor) -> None:
-    """Refuse starts that do not divide the rows of x into groups, as `reference.consensus` needs
-    it."""
+    """Refuse `starts` that do not divide the rows of x into nonempty, consecutive groups."""
     check_rows("x", x)
     check_dense("starts", starts)
     if starts.ndim != 1 or starts.dtype != torch.int64 or starts.device != x.device:
@@ -147,10 +183,11 @@ def check_starts(x: Tensor, starts: Tensor) -> None:
         )
     check_memories(x=x, starts=starts)
     check_contiguous(starts=starts)
-    if x.is_cuda:  # nothing waits for a device
+    if x.is_cuda:  # reading the values would wait for the device
         return
     values = starts.tolist()
-    if len(values) < 2 or values[0] or values[-1] > len(x) or any(map(ge, values, values[1:])):
+    ascending = all(a < b for a, b in pairwise(values))
+    if len(values) < 2 or values[0] != 0 or values[-1] > len(x) or not ascending:
         raise ValueError(f"starts must ascend from 0 to at most {len(x)}, got {few(starts)}")
 
 
@@ -172,10 +209,16 @@ def check_target(target: Tensor, out: Tensor) -> None:
 
 
 def check_apart(name: str, written: Tensor, **read: Tensor | None) -> None:
-    """Refuse to write a tensor whose rows overlap, or that shares memory with a tensor that is read
-    later.
+    """Check that a tensor can be written without destroying values that are still needed.
 
-    The tensors are rows, (k, P), or vectors.
+    Args:
+        name: The name of the written tensor, for error messages.
+        written: The rows that will be written, (k, P).
+        **read: The rows or vectors that are read meanwhile, by name.
+
+    Raises:
+        ValueError: If the written rows overlap each other or one of the other tensors. As an
+            exception, "out" may be "x" itself.
     """
     check_written(name, read | {name: written}, check_memories(**read, **{name: written}))
 
@@ -183,52 +226,67 @@ def check_apart(name: str, written: Tensor, **read: Tensor | None) -> None:
 def check_written(
     name: str, tensors: dict[str, Tensor | None], memory: dict[str, tuple[int, int]]
 ) -> None:
-    """Apply `check_apart` to one of the tensors that `check_memories` has checked."""
-    written = tensors[name]
-    if written is None:
+    """Do what `check_apart` does, for tensors whose addresses are known already.
+
+    Args:
+        name: The key of the tensor that will be written. If that is None, nothing is checked.
+        tensors: All tensors of the call, by name.
+        memory: Their address ranges, from `check_memories`.
+
+    Raises:
+        ValueError: As in `check_apart`, or if an inference tensor would be written outside of
+            inference mode.
+    """
+    output = tensors[name]
+    if output is None:
         return
-    if written.is_inference() and not torch.is_inference_mode_enabled():
+    if output.is_inference() and not torch.is_inference_mode_enabled():
         raise ValueError(
             f"{name} was created in torch.inference_mode() and cannot be written outside of it: "
             f"use {name}.clone()"
         )
-    rows, width = written.shape
-    if rows > 1 and written.stride(0) < width:
+    rows, width = output.shape
+    if rows > 1 and output.stride(0) < width:
         raise ValueError(
-            f"the rows of {name} overlap, got strides {tuple(written.stride())} for {width} "
+            f"the rows of {name} overlap, got strides {tuple(output.stride())} for {width} "
             f"columns: use {name}.contiguous()"
         )
     begin, end = memory[name]
     for other, (first, last) in memory.items():
         if first < end and begin < last and other != name:
-            tensor, x_too = tensors[other], (name, other) == ("out", "x")
-            if (
-                tensor is None
-                or _interleave(written, tensor)
-                or (x_too and in_place(tensor, written))
-            ):
+            tensor = tensors[other]
+            if tensor is None or _are_interleaved(output, tensor):
+                continue
+            may_be_same = name == "out" and other == "x"
+            if may_be_same and in_place(tensor, output):
                 continue
             raise ValueError(
                 f"{name} shares memory with {other}, which is still needed while it is written: "
-                f"use {'x itself or ' if x_too else ''}another {name}"
+                f"use {'x itself or ' if may_be_same else ''}another {name}"
             )
 
 
 def in_place(x: Tensor, out: Tensor) -> bool:
-    """Tell whether out has the same rows in memory as x, so that a range of columns of out only
-    depends on the same range of x."""
+    """Tell whether out has the same address and strides as x.
+
+    A kernel can then mix one range of columns at a time, since no range affects another.
+    """
     return x.data_ptr() == out.data_ptr() and x.stride() == out.stride()
 
 
-def _interleave(a: Tensor, b: Tensor) -> bool:
-    """Tell whether two tensors between the same addresses are rows of one dtype, width and stride
-    that have no element in common. Other tensors count as overlapping."""
+def _are_interleaved(a: Tensor, b: Tensor) -> bool:
+    """Tell whether two tensors with overlapping address ranges share no element after all.
+
+    This is only recognised for rows of the same dtype, width and stride, such as two column slices
+    of one tensor.
+    """
     if a.ndim != b.ndim or a.dtype != b.dtype:
         return False
     first, second = sorted((a, b), key=Tensor.data_ptr)
-    offset, beyond = divmod(second.data_ptr() - first.data_ptr(), first.element_size())
-    width, stride = a.shape[1], first.stride(0)
-    if beyond or stride != second.stride(0) or stride < width:
+    offset, misaligned = divmod(second.data_ptr() - first.data_ptr(), first.element_size())
+    width = a.shape[1]
+    stride = first.stride(0)
+    if misaligned or stride != second.stride(0) or stride < width:
         return False
     column = offset % stride
     return width <= column <= stride - width

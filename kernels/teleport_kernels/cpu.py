@@ -1,4 +1,4 @@
-"""`backends.cpu` by its earlier name, with the earlier form of its arguments."""
+"""The old name and signatures of `backends.cpu`, kept for programs that use them."""
 
 from __future__ import annotations
 
@@ -24,8 +24,21 @@ def prepare(
     pool: int = 0,
     **step: Any,
 ) -> Any:
-    """Check the arguments as `backends.cpu.prepare` does. step: the fields of a `Step`."""
-    return cpu.prepare(x, mixing, out, _step(step), source, target, pool=pool)
+    """Call `backends.cpu.prepare` with the fields of the step as keywords.
+
+    Args:
+        x: The rows, (n, P).
+        mixing: The matrix W, (k, k).
+        out: Receives the result, (m, P). It may be x.
+        source: The rows of x that are read, (k,), or None for the first k.
+        target: The rows of out that are written, (k,), or None for the first k.
+        pool: The number of the library's own threads to use, or 0 for torch's.
+        **step: The fields of a `Step`. Without `grad` there is no step.
+
+    Returns:
+        The argument of the C function.
+    """
+    return cpu.prepare(x, mixing, out, _make_step(step), source, target, pool=pool)
 
 
 def mix(
@@ -37,9 +50,18 @@ def mix(
     target: Tensor | None = None,
     **step: Any,
 ) -> None:
-    """Compute `backends.cpu.mix`. step: the fields of a `Step`."""
-    cpu.mix(x, mixing, out, _step(step), source, target)
+    """Call `backends.cpu.mix` with the fields of the step as keywords.
+
+    Args:
+        x: The rows, (n, P).
+        mixing: The matrix W, (k, k).
+        out: Receives the result, (m, P). It may be x.
+        source: The rows of x that are read, (k,), or None for the first k.
+        target: The rows of out that are written, (k,), or None for the first k.
+        **step: The fields of a `Step`. Without `grad` there is no step.
+    """
+    cpu.mix(x, mixing, out, _make_step(step), source, target)
 
 
-def _step(fields: dict[str, Any]) -> Step | None:
+def _make_step(fields: dict[str, Any]) -> Step | None:
     return None if fields.get("grad") is None else Step(**fields)

@@ -1,4 +1,4 @@
-"""Sparse mixing matrices on rows."""
+"""Sparse mixing matrices: their construction, validation, and the layouts that kernels read."""
 
 from __future__ import annotations
 
@@ -13,43 +13,59 @@ from torch import Tensor
 from teleport_kernels.tensors import as_tensor, check_range, few, shown, size
 
 MAX_ROWS = 2**31
-"""Upper limit on rows, for which row * n + column is still an int64."""
+"""The largest number of rows. It keeps row * n + column within int64."""
 
 
 @dataclass(frozen=True, eq=False)
 class Mixing:
     """A sparse square matrix W that mixes rows: row i receives, `x_i <- sum_j W[i, j] x_j`.
 
-    Stored by rows (CSR). The neighbours of a row are in ascending column order, and every op adds
-    them up in this order, so that results do not depend on the backend.
+    It is stored by rows (CSR). The entries of a row are in ascending column order, and every op
+    adds them up in this order, so that results do not depend on the backend. The convention is that
+    of Koloskova et al. 2020, with W acting from the left.
 
-    indptr: (n + 1,) int64; row i owns the entries indptr[i] .. indptr[i + 1] - 1.
-    indices: (nnz,) int64, the column of each entry, strictly ascending within a row.
-    weights: (nnz,) float64; ops round them to the dtype they accumulate in.
+    The `from_...` methods are the usual way to make one. The constructor copies its three
+    arguments, and converts them to int64 and float64. A matrix is immutable: ops refuse one whose
+    tensors were written in place.
 
-    The three are copied, and converted if no value changes: int32 indices to int64, float32 weights
-    to float64. Raises ValueError if the parts do not form such a matrix. A matrix is never changed:
-    ops refuse one whose parts were written in place.
+    `torch.save` stores a matrix, also inside a checkpoint, and `torch.load` validates it again. By
+    default `torch.load` only accepts known classes, so run `from teleport_kernels import Mixing`
+    first.
 
-    `torch.save` stores a matrix, also as part of a checkpoint, and `torch.load` checks its parts
-    again. By default `torch.load` only accepts known classes: first run `from teleport_kernels
-    import Mixing`.
+    Raises:
+        ValueError: If the arguments do not form a square matrix in CSR form.
 
-    Source of the convention: Koloskova et al. 2020, with W acting from the left.
+    Example:
+        >>> W = tk.Mixing(indptr=[0, 2, 3], indices=[0, 1, 1], weights=[0.5, 0.5, 1.0])
+        >>> W.dense().tolist()
+        [[0.5, 0.5], [0.0, 1.0]]
     """
 
     indptr: Tensor
+    """Row i has the entries indptr[i] .. indptr[i + 1] - 1; (n + 1,) of int64."""
+
     indices: Tensor
+    """The column of each entry, strictly ascending within a row; (nnz,) of int64."""
+
     weights: Tensor
+    """The value of each entry, (nnz,) of float64. Ops round it to the dtype of their sums."""
 
     # What the kernels read, computed once, so that time-varying schedules switch matrices for free.
     weights32: Tensor = field(init=False, repr=False)
-    """(nnz,) the weights in float32."""
+    """The weights in float32, (nnz,)."""
+
     runs: Tensor = field(init=False, repr=False)
-    """(r + 1,) int64: rows runs[i] .. runs[i + 1] - 1 have equal entries, and so one result."""
+    """The boundaries of runs of equal rows, whose result is computed once; (r + 1,) of int64.
+
+    Rows runs[i] .. runs[i + 1] - 1 have the same entries.
+    """
+
     blocks: Tensor = field(init=False, repr=False)
-    """(b + 1,) int64: rows and columns blocks[i] .. blocks[i + 1] - 1 are a diagonal block, the
-    smallest one with all entries of its rows."""
+    """The boundaries of the smallest diagonal blocks, which mix independently; (b + 1,) of int64.
+
+    Rows blocks[i] .. blocks[i + 1] - 1 only have entries in these columns.
+    """
+
     _slots: dict[torch.dtype, list[Slot]] = field(init=False, repr=False, default_factory=dict)
     _tables: list[Table | None] = field(init=False, repr=False, default_factory=list)
     _versions: tuple[int, ...] | None = field(init=False, repr=False)
@@ -57,92 +73,169 @@ class Mixing:
     def __post_init__(self) -> None:
         parts = [as_tensor(name, getattr(self, name)) for name in ("indptr", "indices", "weights")]
         with torch.inference_mode(False):  # otherwise no derivative could keep the parts
-            self._set(*_csr(*parts))
+            self._set_parts(*_validate_csr(*parts))
 
-    def _set(self, indptr: Tensor, indices: Tensor, weights: Tensor) -> None:
-        parts = vars(self)  # the class is frozen
-        parts.update(indptr=indptr, indices=indices, weights=weights, weights32=weights.float())
-        parts.update(runs=self._runs(), blocks=self._blocks())
-        parts["_versions"] = self._counted()
+    def _set_parts(self, indptr: Tensor, indices: Tensor, weights: Tensor) -> None:
+        """Store the CSR parts, and compute what the kernels derive from them."""
+        attributes = vars(self)  # the class is frozen
+        attributes.update(
+            indptr=indptr, indices=indices, weights=weights, weights32=weights.float()
+        )
+        attributes.update(runs=self._find_runs(), blocks=self._find_blocks())
+        attributes["_versions"] = self._count_writes()
         if indptr.device.type not in ("cpu", "meta"):
-            self._tables.append(_table(self))
+            self._tables.append(_build_table(self))
 
     @classmethod
-    def _of(cls, indptr: Tensor, indices: Tensor, weights: Tensor) -> Mixing:
-        """Make the matrix of new tensors whose values are checked already."""
+    def _from_valid_parts(cls, indptr: Tensor, indices: Tensor, weights: Tensor) -> Mixing:
+        """Make a matrix of tensors that are valid and not shared, without checks or copies."""
         mixing = object.__new__(cls)
         vars(mixing).update(_slots={}, _tables=[])
-        mixing._set(indptr, indices, weights)
+        mixing._set_parts(indptr, indices, weights)
         return mixing
 
     @classmethod
     def from_dense(cls, W: Any) -> Mixing:
-        """Keep the non-zero entries of W, an (n, n) matrix of finite numbers.
+        """Make a matrix of the non-zero entries of W.
 
-        W: a tensor, an array, nested lists, or a sparse matrix of torch or SciPy.
+        Args:
+            W: An (n, n) matrix of finite numbers: a tensor, an array, nested lists, or a sparse
+                matrix of torch or SciPy.
+
+        Returns:
+            The matrix, on the device of W.
+
+        Raises:
+            ValueError: If W is not square, or has entries that are not finite real numbers.
+
+        Example:
+            >>> tk.Mixing.from_dense([[0.5, 0.5], [0.0, 1.0]]).nnz
+            3
         """
-        sparse = isinstance(W, Tensor) and W.layout != torch.strided and not W.is_nested
-        if not sparse and not hasattr(W, "tocoo"):
+        is_sparse = isinstance(W, Tensor) and W.layout != torch.strided and not W.is_nested
+        if not is_sparse and not hasattr(W, "tocoo"):
             W = as_tensor("W", W)
         if len(W.shape) != 2 or W.shape[0] != W.shape[1]:
             raise ValueError(f"a mixing matrix must be square, got shape {tuple(W.shape)}")
         with torch.inference_mode(False):
-            row, col, weight = _entries(W)
+            row, col, weight = _extract_entries(W)
             nonzero = weight != 0
             return cls.from_edges(W.shape[0], row[nonzero], col[nonzero], weight[nonzero])
 
     @classmethod
     def from_sparse(cls, W: Tensor) -> Mixing:
-        """Keep the non-zero entries of a sparse (n, n) tensor of torch, of any layout."""
+        """Make a matrix of the non-zero entries of a sparse torch tensor.
+
+        Args:
+            W: An (n, n) tensor in any sparse layout.
+
+        Returns:
+            The matrix, on the device of W.
+
+        Raises:
+            ValueError: If W is not a sparse, square tensor of finite real numbers.
+
+        Example:
+            >>> tk.Mixing.from_sparse(torch.eye(3).to_sparse()).nnz
+            3
+        """
         if not isinstance(W, Tensor) or W.layout == torch.strided:
-            raise ValueError(f"W must be a sparse tensor, got {_kind(W)}: use Mixing.from_dense(W)")
+            raise ValueError(
+                f"W must be a sparse tensor, got {_describe_type(W)}: use Mixing.from_dense(W)"
+            )
         return cls.from_dense(W)
 
     @classmethod
     def from_scipy(cls, W: Any) -> Mixing:
-        """Keep the non-zero entries of a sparse (n, n) array or matrix of SciPy, of any format."""
+        """Make a matrix of the non-zero entries of a sparse SciPy array or matrix.
+
+        Args:
+            W: An (n, n) array in any sparse format. Duplicate entries are added up.
+
+        Returns:
+            The matrix, on the CPU.
+
+        Raises:
+            ValueError: If W is not a sparse, square array of finite real numbers.
+
+        Example:
+            >>> from scipy.sparse import csr_array
+            >>> tk.Mixing.from_scipy(csr_array(np.eye(3))).nnz
+            3
+        """
         if not hasattr(W, "tocoo"):
             raise ValueError(
-                f"W must be a sparse array of SciPy, got {_kind(W)}: use Mixing.from_dense(W)"
+                f"W must be a sparse array of SciPy, got {_describe_type(W)}: use "
+                "Mixing.from_dense(W)"
             )
         return cls.from_dense(W)
 
     @classmethod
     def from_networkx(cls, graph: Any, weight: str | None = None) -> Mixing:
-        """Make the matrix of a graph of networkx, whose nodes are the rows, in their order there.
+        """Make the matrix of a networkx graph. The rows are its nodes, in the graph's order.
 
-        weight None: the graph is undirected, and gets the weights of `metropolis_hastings`. weight:
-        the attribute of edges with W. The edge from node i to node j has W[i, j], the weight with
-        which i receives from j. So `networkx.to_numpy_array(graph, weight=weight)` is W as well.
+        Args:
+            graph: The graph.
+            weight: The name of the edge attribute that holds W. The edge from i to j has W[i, j],
+                the weight with which i receives from j, as in `networkx.to_numpy_array`. With None,
+                the graph must be undirected, and gets Metropolis-Hastings weights.
+
+        Returns:
+            The matrix, on the CPU.
+
+        Raises:
+            ValueError: If a directed graph has no `weight`, or an edge lacks that attribute.
+
+        Example:
+            >>> import networkx as nx
+            >>> tk.Mixing.from_networkx(nx.path_graph(2)).dense().tolist()
+            [[0.5, 0.5], [0.5, 0.5]]
         """
         if not hasattr(graph, "adjacency"):
-            raise ValueError(f"graph must be a graph of networkx, got {_kind(graph)}")
-        place = {node: i for i, node in enumerate(graph.nodes)}
+            raise ValueError(f"graph must be a graph of networkx, got {_describe_type(graph)}")
+        row_of = {node: i for i, node in enumerate(graph.nodes)}
         if weight is None:
             if graph.is_directed():
                 raise ValueError(
                     "a directed graph needs weights: set weight to the name of the edge "
                     "attribute that has W[i, j]"
                 )
-            return metropolis_hastings(len(place), ((place[u], place[v]) for u, v in graph.edges()))
-        edges = [(place[u], place[v], value) for u, v, value in graph.edges(data=weight)]
+            return metropolis_hastings(
+                len(row_of), ((row_of[u], row_of[v]) for u, v in graph.edges())
+            )
+        edges = [(row_of[u], row_of[v], value) for u, v, value in graph.edges(data=weight)]
         if any(value is None for _, _, value in edges):
             raise ValueError(f'an edge has no attribute "{weight}" with its weight')
         if not graph.is_directed():
             edges += [(j, i, value) for i, j, value in edges if i != j]
         row, col, value = zip(*edges, strict=True) if edges else ((), (), ())
-        return cls.from_edges(len(place), row, col, value)
+        return cls.from_edges(len(row_of), row, col, value)
 
     @classmethod
     def from_edges(cls, n: int, row: Any, col: Any, weight: Any) -> Mixing:
-        """Make the (n, n) matrix with W[row, col] = weight, each entry named once, in any order.
+        """Make the matrix with W[row, col] = weight, from entries in any order.
 
-        row, col, weight: (nnz,).
+        Args:
+            n: The number of rows, and of columns.
+            row: The receiver of each entry, (nnz,) integers.
+            col: The sender of each entry, (nnz,) integers.
+            weight: The value of each entry, (nnz,). Zeros are kept as entries.
+
+        Returns:
+            The matrix, on the device of the arguments.
+
+        Raises:
+            ValueError: If the lengths differ, an index is out of range, an entry occurs twice, or a
+                weight is not finite.
+
+        Example:
+            >>> tk.Mixing.from_edges(2, row=[0, 1], col=[1, 0], weight=[1, 1]).dense().tolist()
+            [[0.0, 1.0], [1.0, 0.0]]
         """
         n = size("a mixing matrix's number of rows", n, MAX_ROWS)
-        row, col, weight = (
-            as_tensor(name, part) for name, part in (("row", row), ("col", col), ("weight", weight))
-        )
+        row = as_tensor("row", row)
+        col = as_tensor("col", col)
+        weight = as_tensor("weight", weight)
         if not row.shape == col.shape == weight.shape or row.ndim != 1:
             raise ValueError(
                 "row, col and weight must be vectors of one length, got shapes "
@@ -150,7 +243,9 @@ class Mixing:
             )
         _check_devices(row=row, col=col, weight=weight)
         with torch.inference_mode(False):
-            row, col, weight = _whole("row", row), _whole("col", col), _weights(weight)
+            row = _copy_as_int64("row", row)
+            col = _copy_as_int64("col", col)
+            weight = _copy_weights(weight)
             check_range("row", row, n)
             check_range("column", col, n)
             key, order = torch.sort(row * n + col)
@@ -159,11 +254,22 @@ class Mixing:
                 raise ValueError(f"entry ({twice // n}, {twice % n}) is given more than once")
             indptr = torch.zeros(n + 1, dtype=torch.int64, device=row.device)
             indptr[1:] = torch.bincount(row, minlength=n).cumsum(0)
-            return cls._of(indptr, col[order], weight[order])
+            return cls._from_valid_parts(indptr, col[order], weight[order])
 
     @classmethod
     def identity(cls, n: int) -> Mixing:
-        """Make W = I, (n, n), on the CPU."""
+        """Make the identity matrix, with which every row keeps its value.
+
+        Args:
+            n: The number of rows.
+
+        Returns:
+            The matrix, on the CPU.
+
+        Example:
+            >>> tk.Mixing.identity(2).dense().tolist()
+            [[1.0, 0.0], [0.0, 1.0]]
+        """
         n = size("a mixing matrix's number of rows", n, MAX_ROWS)
         i = torch.arange(n, device="cpu")
         return cls.from_edges(n, i, i, torch.ones(n, dtype=torch.float64, device="cpu"))
@@ -180,38 +286,61 @@ class Mixing:
 
     @property
     def device(self) -> torch.device:
+        """The device of the matrix's tensors."""
         return self.indices.device
 
     @cached_property
     def plans(self) -> dict[Any, Any]:
-        """Functions that mix rows, by dtype and shape of the rows and number of threads."""
+        """A cache of prepared CPU calls, by the dtype and shape of x and the number of threads."""
         return {}
 
     @cached_property
     def degrees(self) -> Tensor:
-        """(n,) number of entries in each row, the diagonal included."""
+        """The number of entries in each row, including the diagonal, (n,)."""
         return self.indptr.diff()
 
     @cached_property
     def rows(self) -> Tensor:
-        """(nnz,) the row of each entry."""
+        """The row of each entry, (nnz,)."""
         return torch.repeat_interleave(
             torch.arange(self.n_rows, device=self.device), self.degrees, output_size=self.nnz
         )
 
     @cached_property
     def block_rows(self) -> int:
-        """Rows of the largest block."""
+        """The number of rows of the largest diagonal block."""
         return int(self.blocks.diff().max()) if self.n_rows else 0
 
     def dense(self) -> Tensor:
-        """Return W as an (n, n) float64 tensor."""
+        """Convert the matrix to a dense tensor.
+
+        Returns:
+            W, (n, n) of float64, on the matrix's device.
+
+        Example:
+            >>> tk.Mixing.identity(3).dense().shape
+            torch.Size([3, 3])
+        """
         W = torch.zeros(self.n_rows, self.n_rows, dtype=torch.float64, device=self.device)
         W[self.rows, self.indices] = self.weights
         return W
 
     def to(self, device: torch.device | str) -> Mixing:
-        """Return the matrix on a device: itself if it is already there."""
+        """Move the matrix to a device.
+
+        Args:
+            device: A device or its name, such as "cuda:1".
+
+        Returns:
+            A copy on that device, or the matrix itself if it is already there.
+
+        Raises:
+            ValueError: If the device does not exist or is not available.
+
+        Example:
+            >>> tk.Mixing.identity(2).to("cpu").device
+            device(type='cpu')
+        """
         try:
             device = torch.device(device)
         except (RuntimeError, TypeError):
@@ -223,7 +352,8 @@ class Mixing:
             with torch.inference_mode(False):
                 moved = _restored([part.to(device) for part in self.tensors()])
                 if device.type not in ("cpu", "meta"):
-                    moved._tables.append(table.to(device) if (table := self.table()) else None)
+                    table = self.table()
+                    moved._tables.append(table.to(device) if table else None)
                 return moved
         except torch.OutOfMemoryError:
             raise
@@ -234,12 +364,31 @@ class Mixing:
             ) from None
 
     def tensors(self) -> list[Tensor]:
-        """Return the parts, for ops that take only tensors; `from_tensors` is the inverse."""
+        """Take the matrix apart, for custom ops of torch, which only accept tensors.
+
+        Returns:
+            `indptr`, `indices`, `weights`, `weights32`, `runs` and `blocks`, not copied.
+
+        Example:
+            >>> len(tk.Mixing.identity(2).tensors())
+            6
+        """
         return [self.indptr, self.indices, self.weights, self.weights32, self.runs, self.blocks]
 
     @classmethod
     def from_tensors(cls, parts: Sequence[Tensor]) -> Mixing:
-        """Make the matrix of the parts that `tensors` returned, without checks or copies."""
+        """Put a matrix together again, without checks or copies.
+
+        Args:
+            parts: The result of `tensors` or `transposed`.
+
+        Returns:
+            A matrix that shares these tensors.
+
+        Example:
+            >>> tk.Mixing.from_tensors(tk.Mixing.identity(2).tensors()).n_rows
+            2
+        """
         mixing = object.__new__(cls)
         names = ("indptr", "indices", "weights", "weights32", "runs", "blocks")
         vars(mixing).update(zip(names, parts, strict=True), _slots={}, _tables=[], _versions=None)
@@ -251,15 +400,26 @@ class Mixing:
         return Mixing, (self.indptr, self.indices, self.weights)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Make a matrix that was pickled with all of its attributes, before `__reduce__`."""
+        """Restore a pickle of an earlier release, which stored all attributes."""
         self.__init__(state["indptr"], state["indices"], state["weights"])  # type: ignore[misc]
 
     def check_unchanged(self) -> None:
-        """Raise ValueError if a part was written in place since the matrix was made."""
-        if self._versions is not None and self._counted() != self._versions:
+        """Check that none of the matrix's tensors was written in place. The ops call this.
+
+        Raises:
+            ValueError: If one was. The derived tensors would no longer match it.
+
+        Example:
+            >>> W = tk.Mixing.identity(2)
+            >>> W.weights[0] = 0.5
+            >>> W.check_unchanged()
+            Traceback (most recent call last):
+            ValueError: a part of the mixing matrix was changed in place: make a new Mixing
+        """
+        if self._versions is not None and self._count_writes() != self._versions:
             raise ValueError("a part of the mixing matrix was changed in place: make a new Mixing")
 
-    def _counted(self) -> tuple[int, ...]:
+    def _count_writes(self) -> tuple[int, ...]:
         """Return how often each part was written in place."""
         return (
             self.indptr._version,
@@ -271,30 +431,54 @@ class Mixing:
         )
 
     def transposed(self) -> list[Tensor]:
-        """Return `tensors()` of W^T, which derivatives need. No size depends on a value."""
+        """Compute W^T, which derivatives need.
+
+        No shape depends on a value, so torch.compile can trace it.
+
+        Returns:
+            The tensors of W^T, for `from_tensors`.
+
+        Example:
+            >>> W = tk.Mixing.from_dense([[0.5, 0.5], [0.0, 1.0]])
+            >>> tk.Mixing.from_tensors(W.transposed()).dense().tolist()
+            [[0.5, 0.0], [0.5, 1.0]]
+        """
         order = torch.argsort(self.indices, stable=True)
         row = torch.arange(self.n_rows + 1, device=self.device)
         indptr = torch.searchsorted(self.indices[order], row)
-        weights = self.weights[order], self.weights32[order]
-        return [indptr, self.rows[order], *weights, row, self.blocks]
+        weights = self.weights[order]
+        weights32 = self.weights32[order]
+        runs = row  # each row on its own: the number of real runs would depend on the values
+        return [indptr, self.rows[order], weights, weights32, runs, self.blocks]
 
     def weights_as(self, dtype: torch.dtype) -> Tensor:
-        """Return the (nnz,) weights in float32 or float64."""
+        """Return the weights with which rows of a dtype are mixed.
+
+        Args:
+            dtype: The dtype of the rows.
+
+        Returns:
+            The weights, (nnz,): in float64 for float64, and in float32 for any other dtype.
+
+        Example:
+            >>> tk.Mixing.identity(2).weights_as(torch.bfloat16).dtype
+            torch.float32
+        """
         return self.weights if dtype == torch.float64 else self.weights32
 
-    def _runs(self) -> Tensor:
+    def _find_runs(self) -> Tensor:
         """Find the rows at which runs begin: rows that differ from the previous one."""
         above = torch.arange(self.nnz, device=self.device) - self.degrees[self.rows]
         above.clamp_(min=0)  # the same entry of the row above, if both have equally many
-        unlike = (self.indices != self.indices[above]) | (self.weights != self.weights[above])
-        unlike_before = torch.zeros_like(self.indptr[:1]).expand(self.nnz + 1).clone()
-        unlike_before[1:] = unlike.cumsum(0)
+        differs = (self.indices != self.indices[above]) | (self.weights != self.weights[above])
+        n_differing_before = torch.zeros_like(self.indptr[:1]).expand(self.nnz + 1).clone()
+        n_differing_before[1:] = differs.cumsum(0)
         begins = torch.ones(self.n_rows + 1, dtype=torch.bool, device=self.device)
         begins[1:-1] = self.degrees.diff() != 0
-        begins[:-1] |= unlike_before[self.indptr[1:]] > unlike_before[self.indptr[:-1]]
+        begins[:-1] |= n_differing_before[self.indptr[1:]] > n_differing_before[self.indptr[:-1]]
         return begins.nonzero().squeeze(1)
 
-    def _blocks(self) -> Tensor:
+    def _find_blocks(self) -> Tensor:
         """Find the rows at which blocks begin: no entry connects rows before and after them."""
         low = torch.bincount(torch.minimum(self.rows, self.indices), minlength=self.n_rows)
         high = torch.bincount(torch.maximum(self.rows, self.indices), minlength=self.n_rows)
@@ -304,24 +488,44 @@ class Mixing:
         return begins.nonzero().squeeze(1)
 
     def table(self) -> Table | None:
-        """Return the matrix as a table. None if it is too irregular, or if it has no table on its
-        device yet: making one would mean waiting for the device."""
+        """Return the matrix in the padded layout that the Triton kernel reads fastest.
+
+        Returns:
+            The table. None if the rows differ too much in length, or if it has not been built on
+            this GPU, since building it would wait for the device.
+
+        Example:
+            >>> tk.Mixing.from_dense([[0.5, 0.5], [0.0, 1.0]]).table().columns.tolist()
+            [[0, 1], [1, -1]]
+        """
         if not self._tables and self.device.type == "cpu":
-            self._tables.append(_table(self))
+            self._tables.append(_build_table(self))
         return self._tables[0] if self._tables else None
 
     def slots(self, dtype: torch.dtype) -> list[Slot]:
-        """Cut the matrix by position in the row: slot d has the d-th neighbour of each row that has
-        one, with weights of shape (rows, 1) in the dtype."""
+        """Split the entries by their position in the row, so that torch can add them in order.
+
+        Args:
+            dtype: The dtype of the rows that are mixed.
+
+        Returns:
+            A list whose item d has the d-th entry of each row that has one.
+
+        Example:
+            >>> W = tk.Mixing.from_dense([[0.5, 0.5], [0.0, 1.0]])
+            >>> [slot.columns.tolist() for slot in W.slots(torch.float32)]
+            [[0, 1], [1]]
+        """
         if dtype not in self._slots:
-            starts, degrees = self.indptr[:-1], self.degrees
+            starts = self.indptr[:-1]
+            degrees = self.degrees
             slots = []
             for d in range(int(degrees.max()) if self.n_rows else 0):
-                has = (degrees > d).nonzero().squeeze(1)
-                entry = starts[has] + d
-                full = has.numel() == self.n_rows
+                rows = (degrees > d).nonzero().squeeze(1)
+                entry = starts[rows] + d
+                in_all_rows = rows.numel() == self.n_rows
                 weights = self.weights_as(dtype)[entry].unsqueeze(1)
-                slots.append(Slot(None if full else has, self.indices[entry], weights))
+                slots.append(Slot(None if in_all_rows else rows, self.indices[entry], weights))
             self._slots[dtype] = slots
         return self._slots[dtype]
 
@@ -329,32 +533,42 @@ class Mixing:
 torch.serialization.add_safe_globals([Mixing])
 
 PADDED = 1.5
-"""Maximum ratio of a table's entries to the matrix's; otherwise there is no table."""
+"""A `Table` is only built if padding enlarges the matrix by at most this factor."""
 
 
 class Table(NamedTuple):
-    """The distinct rows of a matrix, padded to the same number of entries with zeros that change no
-    sum. So kernels can compute the places of entries, and read several at once.
+    """The distinct rows of a matrix, padded with zeros to the same number of entries.
+
+    A kernel can then compute the address of each entry, and read several at once.
     """
 
     columns: Tensor
-    """(runs, slots) int32; -1 for a missing entry."""
+    """The column of each entry, or -1 for padding; (runs, slots) of int32."""
+
     weights: Tensor
-    """(runs, slots) float64; -0 for a missing entry."""
+    """The value of each entry, or -0 for padding, which changes no sum; (runs, slots) of float64.
+    """
+
     pairs: Tensor
-    """(runs, slots) int64: a column in the lower half, the bits of its float32 weight in the upper
-    one, so that one access reads both."""
+    """Column and float32 weight in one int64, so that one access reads both; (runs, slots).
+
+    The column is in the lower half.
+    """
+
     unroll: int
-    """Number of entries to read at once; `slots` is a multiple of it."""
+    """The number of entries that a kernel reads at once. It divides the number of slots."""
+
     closed: bool
-    """True if each distinct row has the columns of the rows that are equal to it, so that every
-    column is read once: complete graphs and identities, also as blocks."""
+    """Whether each run of equal rows mixes exactly its own rows, so that each row is read once.
+
+    That holds for complete graphs and identities, also as diagonal blocks.
+    """
+
     full: bool
-    """True if no entry is missing."""
+    """Whether there is no padding."""
 
     def entries(self, dtype: torch.dtype) -> Tensor:
-        """Return the columns for float64, which has separate weights, and otherwise pairs of column
-        and weight."""
+        """Return what a kernel reads: `pairs`, or for float64 only `columns`."""
         return self.columns if dtype == torch.float64 else self.pairs
 
     def to(self, device: torch.device) -> Table:
@@ -363,83 +577,116 @@ class Table(NamedTuple):
         return Table(columns, weights, pairs, self.unroll, self.closed, self.full)
 
 
-def _table(mixing: Mixing) -> Table | None:
+def _build_table(mixing: Mixing) -> Table | None:
     """Make the table of a matrix whose distinct rows have about the same number of entries."""
     first = mixing.runs[:-1]
-    begins, degrees = mixing.indptr[first], mixing.degrees[first]
+    begins = mixing.indptr[first]
+    degrees = mixing.degrees[first]
     entries = int(degrees.sum())
     if not entries:
         return None
-    most = int(degrees.max())
-    closed = _closed(mixing)
-    unroll = _unroll(most, closed=closed)
-    slots = -(-most // unroll) * unroll
+    max_degree = int(degrees.max())
+    closed = _is_closed(mixing)
+    unroll = _choose_unroll(max_degree, closed=closed)
+    slots = -(-max_degree // unroll) * unroll
     if len(first) * slots > min(max(PADDED * entries, 4), MAX_ROWS - 1):  # counted in int32
         return None
-    place = torch.arange(slots, device=mixing.device)
-    valid = place < degrees[:, None]
-    at = (begins[:, None] + place).where(valid, 0)
-    columns = mixing.indices[at].where(valid, -1).int()
-    weights = mixing.weights[at].where(valid, -0.0)
+    positions = torch.arange(slots, device=mixing.device)
+    valid = positions < degrees[:, None]
+    entry = (begins[:, None] + positions).where(valid, 0)
+    columns = mixing.indices[entry].where(valid, -1).int()
+    weights = mixing.weights[entry].where(valid, -0.0)
     weights[degrees == 0, 0] = 0.0  # the sum of nothing is +0
     pairs = torch.stack([columns, weights.float().view(torch.int32)], -1).view(torch.int64)
     return Table(columns, weights, pairs.squeeze(-1), unroll, closed, bool(valid.all()))
 
 
-def _closed(mixing: Mixing) -> bool:
+def _is_closed(mixing: Mixing) -> bool:
     """Tell whether each group of equal rows only mixes among itself: its columns are its rows."""
     first = mixing.runs[:-1]
     if not torch.equal(mixing.degrees[first], mixing.runs.diff()):
         return False
     distinct = torch.zeros_like(mixing.degrees, dtype=torch.bool)
     distinct[first] = True
-    every = torch.arange(mixing.n_rows, device=mixing.device)
-    return torch.equal(mixing.indices[distinct[mixing.rows]], every)
+    all_rows = torch.arange(mixing.n_rows, device=mixing.device)
+    return torch.equal(mixing.indices[distinct[mixing.rows]], all_rows)
 
 
-def _unroll(most: int, *, closed: bool) -> int:
-    """Return how many of a row's entries to read at once: all if there are few, otherwise the
-    number that leaves the fewest places empty. Registers suffice for 14, and for 16 if the matrix
-    is closed; in a closed matrix, a number above 8 is even, since local steps halve it."""
-    if most <= (8 if closed else 14):
-        return most
-    return min(range(16, 8, -2) if closed else range(14, 7, -1), key=lambda n: -(-most // n) * n)
+def _choose_unroll(max_degree: int, *, closed: bool) -> int:
+    """Return how many of a row's entries to read at once.
+
+    A short row is read whole; for a long one, the number that needs the least padding is chosen.
+    The registers suffice for 14 entries, or for 16 if the matrix is closed. In a closed matrix a
+    number above 8 must be even, since the kernel halves it when it also takes a step.
+    """
+    if max_degree <= (8 if closed else 14):
+        return max_degree
+    candidates = range(16, 8, -2) if closed else range(14, 7, -1)
+    return min(candidates, key=lambda n: -(-max_degree // n) * n)
 
 
 @dataclass(frozen=True, eq=False)
 class Slot:
-    """One neighbour of some rows: rows[m] adds weights[m] * x[columns[m]]. rows None: all rows."""
+    """One entry of each of some rows: row rows[m] adds weights[m] * x[columns[m]]."""
 
     rows: Tensor | None
+    """The rows that have this entry, or None if all do."""
+
     columns: Tensor
+    """The column of each entry."""
+
     weights: Tensor
+    """The value of each entry, (rows, 1)."""
 
 
 def metropolis_hastings(n: int, edges: Iterable[tuple[int, int]]) -> Mixing:
     """Give an undirected graph Metropolis-Hastings weights: 1 / (1 + max(deg i, deg j)) on an edge.
 
-    The rest of each row is on the diagonal, so W is symmetric and doubly stochastic. An edge may be
-    given twice or in both directions; loops are ignored. Source: Xiao, Boyd and Kim 2007.
+    The rest of each row is on the diagonal, so W is symmetric and doubly stochastic.
+
+    Source: Xiao, Boyd and Kim 2007.
+
+    Args:
+        n: The number of nodes.
+        edges: Pairs of nodes. An edge may occur twice or in both directions; loops are ignored.
+
+    Returns:
+        The matrix, on the CPU.
     """
     undirected = sorted({(min(i, j), max(i, j)) for i, j in edges if i != j})
     pairs = torch.tensor(undirected, dtype=torch.int64, device="cpu").reshape(-1, 2)
     i, j = torch.cat([pairs, pairs.flip(1)]).T
     degree = torch.bincount(i, minlength=n)
     weight = 1.0 / (1 + torch.maximum(degree[i], degree[j])).double()
-    home = 1 - torch.zeros_like(degree, dtype=torch.float64).index_add_(0, i, weight)
-    home[home.abs() < 1e-12] = 0.0  # rounding of a full row must not make a self-loop
-    every, keeps = torch.arange(n, device="cpu"), home != 0
+    diagonal = 1 - torch.zeros_like(degree, dtype=torch.float64).index_add_(0, i, weight)
+    diagonal[diagonal.abs() < 1e-12] = 0.0  # rounding of a full row must not make a self-loop
+    nodes = torch.arange(n, device="cpu")
+    has_loop = diagonal != 0
     return Mixing.from_edges(
         n,
-        torch.cat([i, every[keeps]]),
-        torch.cat([j, every[keeps]]),
-        torch.cat([weight, home[keeps]]),
+        torch.cat([i, nodes[has_loop]]),
+        torch.cat([j, nodes[has_loop]]),
+        torch.cat([weight, diagonal[has_loop]]),
     )
 
 
 def block_diag(blocks: Sequence[Mixing]) -> Mixing:
-    """Make the block-diagonal matrix of the blocks, in order: independent groups of rows. A
-    single block is returned itself."""
+    """Join matrices into a block-diagonal one, so that one call mixes independent groups of rows.
+
+    Args:
+        blocks: The matrices, in the order of their rows, all on one device.
+
+    Returns:
+        The joined matrix. A single block is returned itself.
+
+    Raises:
+        ValueError: If there is no block, or the blocks are on different devices.
+
+    Example:
+        >>> pair = tk.Mixing.from_dense(torch.full((2, 2), 0.5))
+        >>> tk.block_diag([pair, tk.Mixing.identity(1)]).dense().tolist()
+        [[0.5, 0.5, 0.0], [0.5, 0.5, 0.0], [0.0, 0.0, 1.0]]
+    """
     if not isinstance(blocks, Sequence) or not all(isinstance(b, Mixing) for b in blocks):
         raise ValueError(f"block_diag needs a list of Mixings, got {type(blocks).__name__}")
     if not blocks:
@@ -460,17 +707,21 @@ def block_diag(blocks: Sequence[Mixing]) -> Mixing:
         indptr[1:] = torch.cat([block.degrees for block in blocks]).cumsum(0)
         indices = torch.cat([block.indices for block in blocks])
         indices += first_row.repeat_interleave(entries.to(device), output_size=len(indices))
-        return Mixing._of(indptr, indices, torch.cat([block.weights for block in blocks]))
+        return Mixing._from_valid_parts(
+            indptr, indices, torch.cat([block.weights for block in blocks])
+        )
 
 
 def _restored(parts: Sequence[Tensor]) -> Mixing:
-    """Make the matrix of copied parts, on another device."""
+    """Make a matrix of copied parts that detects later writes. Pickles refer to this name."""
     mixing = Mixing.from_tensors(parts)
-    vars(mixing)["_versions"] = mixing._counted()
+    vars(mixing)["_versions"] = mixing._count_writes()
     return mixing
 
 
-def _csr(indptr: Tensor, indices: Tensor, weights: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+def _validate_csr(
+    indptr: Tensor, indices: Tensor, weights: Tensor
+) -> tuple[Tensor, Tensor, Tensor]:
     """Return checked copies of the parts of a `Mixing`, in its dtypes."""
     for name, part in (("indptr", indptr), ("indices", indices), ("weights", weights)):
         if part.ndim != 1:
@@ -479,8 +730,11 @@ def _csr(indptr: Tensor, indices: Tensor, weights: Tensor) -> tuple[Tensor, Tens
     nnz = len(indices)
     if len(weights) != nnz:
         raise ValueError(f"each of {nnz} indices must have a weight, got {len(weights)} weights")
-    indptr, indices, weights = _indptr(indptr, nnz), _whole("indices", indices), _weights(weights)
-    n, ends = len(indptr) - 1, indptr[1:]
+    indptr = _validate_indptr(indptr, nnz)
+    indices = _copy_as_int64("indices", indices)
+    weights = _copy_weights(weights)
+    n = len(indptr) - 1
+    ends = indptr[1:]
     check_range("column", indices, n)
     descends = indices[1:] <= indices[:-1]
     descends[ends[(ends > 0) & (ends < nnz)] - 1] = False  # indices may descend between rows
@@ -494,9 +748,9 @@ def _csr(indptr: Tensor, indices: Tensor, weights: Tensor) -> tuple[Tensor, Tens
     return indptr, indices, weights
 
 
-def _indptr(part: Tensor, nnz: int) -> Tensor:
+def _validate_indptr(part: Tensor, nnz: int) -> Tensor:
     """Return a checked int64 copy of indptr."""
-    indptr = _whole("indptr", part)
+    indptr = _copy_as_int64("indptr", part)
     if not len(indptr):
         raise ValueError("indptr must have one number more than there are rows, got none")
     size("a mixing matrix's number of rows", len(indptr) - 1, MAX_ROWS)
@@ -507,16 +761,16 @@ def _indptr(part: Tensor, nnz: int) -> Tensor:
     return indptr
 
 
-def _whole(name: str, part: Tensor) -> Tensor:
-    """Return a vector of whole numbers as an int64 copy."""
+def _copy_as_int64(name: str, part: Tensor) -> Tensor:
+    """Return a vector of integers as an int64 copy."""
     if part.numel() and (part.dtype.is_floating_point or part.dtype.is_complex):
-        raise ValueError(f"{name} must be whole numbers, got {part.dtype}")
+        raise ValueError(f"{name} must be integers, got {part.dtype}")
     if part.numel() and part.dtype == torch.bool:
-        raise ValueError(f"{name} must be whole numbers, got {part.dtype}: use the numbers of rows")
+        raise ValueError(f"{name} must be integers, got {part.dtype}: use the numbers of rows")
     return part.long().clone(memory_format=torch.contiguous_format)
 
 
-def _weights(part: Tensor) -> Tensor:
+def _copy_weights(part: Tensor) -> Tensor:
     """Return a vector of finite numbers as a float64 copy."""
     if part.dtype.is_complex:
         raise ValueError(f"mixing weights must be real, got {part.dtype}")
@@ -526,32 +780,31 @@ def _weights(part: Tensor) -> Tensor:
     return weights
 
 
-def _kind(value: object) -> str:
+def _describe_type(value: object) -> str:
     return "a dense tensor" if isinstance(value, Tensor) else shown(value)
 
 
 def _check_devices(**parts: Tensor | Mixing) -> None:
     devices = {part.device for part in parts.values()}
     if len(devices) > 1:
-        found = ", ".join(f"{name} on {part.device}" for name, part in parts.items())
-        raise ValueError(f"all parts must be on one device, got {found:.200}")
+        listing = ", ".join(f"{name} on {part.device}" for name, part in parts.items())
+        raise ValueError(f"all parts must be on one device, got {listing:.200}")
 
 
-def _entries(W: Any) -> tuple[Tensor, Tensor, Tensor]:
+def _extract_entries(W: Any) -> tuple[Tensor, Tensor, Tensor]:
     """Return (row, col, weight) of the entries of a dense tensor or a sparse matrix."""
     if hasattr(W, "tocoo"):  # SciPy's
-        W = W.tocsr().tocoo()  # adds up entries that are given twice, as SciPy means them
+        W = W.tocsr().tocoo()  # adds up duplicate entries, which is SciPy's convention
         return as_tensor("row", W.row), as_tensor("col", W.col), as_tensor("W", W.data)
     if W.layout == torch.sparse_coo and not W.dense_dim():
         W = W.coalesce()
         return *as_tensor("W", W.indices()), as_tensor("W", W.values())
     if W.layout in (torch.sparse_csr, torch.sparse_csc) and not W.dense_dim():
         by_row = W.layout == torch.sparse_csr
-        indptr, indices = (
-            (W.crow_indices(), W.col_indices()) if by_row else (W.ccol_indices(), W.row_indices())
-        )
-        indptr, indices, weights = (as_tensor("W", part) for part in (indptr, indices, W.values()))
-        indptr = _indptr(indptr, len(indices))
+        indptr = as_tensor("W", W.crow_indices() if by_row else W.ccol_indices())
+        indices = as_tensor("W", W.col_indices() if by_row else W.row_indices())
+        weights = as_tensor("W", W.values())
+        indptr = _validate_indptr(indptr, len(indices))
         outer = torch.arange(len(W), device=W.device).repeat_interleave(indptr.diff())
         return (outer, indices, weights) if by_row else (indices, outer, weights)
     W = as_tensor("W", W if W.layout == torch.strided else W.to_dense())

@@ -51,9 +51,17 @@ def gossip_mix(
 
     Raises:
         ValueError: If shapes, dtypes or devices do not fit, or if out overlaps x and is not x.
+
+    Example:
+        >>> W = tk.Mixing.from_dense([[0.75, 0.25], [0.25, 0.75]])
+        >>> x = torch.tensor([[0.0], [4.0]])
+        >>> tk.gossip_mix(x, W).tolist()
+        [[1.0], [3.0]]
+        >>> tk.gossip_mix(x, W, differences=True).tolist()
+        [[1.0], [-1.0]]
     """
     if differences is not False and flag("differences", differences):
-        return _differences(x, mixing, out, backend)
+        return _mix_differences(x, mixing, out, backend)
     if backend is None and not torch_ops.traced():
         mixed = backends.gossip(x, mixing, out)
         if mixed is not None:
@@ -73,14 +81,35 @@ def teleport_mix(
 ) -> Tensor:
     """Teleport and average in one pass: `out[target[a]] = sum_b W[a, b] x[source[b]]`.
 
-    x: (n, P); source: (k,) int64 rows of x, default 0..k-1; target: (k,) distinct rows of out,
-    default 0..k-1; out: (m, P), needed with target, whose other rows do not change. It may be x
-    itself, or begin where x does, with the same distance between rows: all of x[source] is read
-    before a row is written. validate: check the values of source and target, which waits for the
-    device on CUDA, and is left out while a CUDA graph is captured. Pass False for indices that are
-    known to be valid. Differentiable if out is None. Raises ValueError on a bad shape, dtype,
-    device or index, or when out overlaps x otherwise. Source: Takezawa and Stich 2025, Algorithm 1,
-    fused form.
+    Differentiable if out is None. Source: Takezawa and Stich 2025, Algorithm 1, in its fused form.
+
+    Args:
+        x: The rows of all nodes, (n, P).
+        mixing: W, (k, k).
+        source: The rows of x that are read, (k,) of int64. By default x has k rows, and all are.
+        target: The distinct rows of out that are written, (k,) of int64. The others do not change.
+            By default out has k rows, and all are.
+        out: Receives the result, (m, P); required with `target`. It may be x itself, or a view with
+            the same start and strides, since all sources are read before a row is written.
+        validate: Whether to check the values of `source` and `target`. On CUDA that waits for the
+            device, so pass False for indices that are known to be valid. The check is skipped while
+            a CUDA graph is captured.
+        backend: "triton", "cpu" or "reference", or None for the one that suits the device.
+
+    Returns:
+        `out`, or a new (k, P) tensor if that is None.
+
+    Raises:
+        ValueError: If shapes, dtypes, devices or indices do not fit, or if out overlaps x in
+            another way.
+
+    Example:
+        Nodes 2 and 3 receive the average of nodes 0 and 1:
+
+        >>> W = tk.Mixing.from_dense(torch.full((2, 2), 0.5))
+        >>> x = torch.tensor([[1.0], [3.0], [0.0], [0.0]])
+        >>> tk.teleport_mix(x, W, torch.tensor([0, 1]), torch.tensor([2, 3]), out=x).tolist()
+        [[1.0], [3.0], [2.0], [2.0]]
     """
     check_shapes(x, mixing, source, target, out)
     _check_backend(backend)
@@ -116,14 +145,43 @@ def sgd_mix(
 ) -> Tensor:
     """Step, teleport and average: `out[target[a]] = sum_b W[a, b] (x[source[b]] - lr_b u_b)`.
 
-    u is the step direction: d = grad + weight_decay x; with momentum, m <- beta m + d in place, and
-    u = m (heavy ball) or d + beta m (Nesterov); without, u = d.
+    The direction u is that of torch.optim.SGD:
 
-    x: (n, P); grad: (k, P); mixing: (k, k); lr: a number or (k,); momentum: (k, P), updated;
-    source, target, out, validate: as in `teleport_mix`. Like the step of an optimiser, the call is
-    not recorded for derivatives. Raises ValueError on a bad shape, dtype, device or index, or if a
-    written tensor (out, momentum) overlaps one that is read, except x as out. Source: D-SGD of Lian
-    et al. 2017 (adapt then combine); Takezawa and Stich 2025.
+        d = grad + weight_decay x
+        m <- beta m + d                 with momentum, in place
+        u = d without momentum, m for heavy ball, d + beta m for Nesterov
+
+    Like the step of an optimiser, the call is not recorded by autograd. Source: D-SGD of Lian et
+    al. 2017, in the order "adapt then combine"; Takezawa and Stich 2025.
+
+    Args:
+        x: The rows of all nodes, (n, P).
+        grad: The gradient of each row that is read, (k, P).
+        mixing: W, (k, k).
+        lr: The step size: a number, or a (k,) tensor with one for each row.
+        momentum: The buffer m, (k, P), which is updated in place; or None.
+        beta: The momentum coefficient.
+        nesterov: Whether to use Nesterov's momentum.
+        weight_decay: The factor with which x is added to the gradient.
+        source: The rows of x that are read, (k,) of int64. By default x has k rows, and all are.
+        target: The distinct rows of out that are written, (k,) of int64, as in `teleport_mix`.
+        out: Receives the result, (m, P); required with `target`. It may be x itself.
+        validate: Whether to check the values of `source` and `target`, which waits for a GPU.
+        backend: "triton", "cpu" or "reference", or None for the one that suits the device.
+
+    Returns:
+        `out`, or a new (k, P) tensor if that is None.
+
+    Raises:
+        ValueError: If shapes, dtypes, devices or indices do not fit, if `beta` or `nesterov` is set
+            without `momentum`, or if out or momentum overlaps a tensor that is read, except for x
+            as out.
+
+    Example:
+        >>> W = tk.Mixing.from_dense(torch.full((2, 2), 0.5))
+        >>> x = torch.tensor([[1.0], [3.0]])
+        >>> tk.sgd_mix(x, torch.ones(2, 1), W, lr=0.5).tolist()
+        [[1.5], [1.5]]
     """
     check_tensor("grad", grad)
     check_shapes(x, mixing, source, target, out, grad, momentum)
@@ -134,17 +192,16 @@ def sgd_mix(
             f"beta = {beta} and nesterov = {nesterov} need momentum, a buffer kept from one "
             "step to the next: use momentum=torch.zeros_like(grad) at the start"
         )
-    k, dtype = mixing.n_rows, accumulation_dtype(x.dtype)
+    k = mixing.n_rows
+    dtype = accumulation_dtype(x.dtype)
     if isinstance(lr, Tensor):
         check_lr(lr, k, x.device)
         lr = (lr if lr.ndim else lr.expand(k)).to(dtype).contiguous()
     else:
         lr = number("lr", lr, dtype, "a number or a tensor")
         lr = torch.full((k,), lr, dtype=dtype, device=x.device)
-    beta, weight_decay = (
-        number(name, value, dtype)
-        for name, value in (("beta", beta), ("weight_decay", weight_decay))
-    )
+    beta = number("beta", beta, dtype)
+    weight_decay = number("weight_decay", weight_decay, dtype)
     step = Step(grad, lr, momentum, beta, flag("nesterov", nesterov), weight_decay)
     tensors = x, grad, lr, momentum, source, target, out
     with torch.no_grad():
@@ -152,8 +209,8 @@ def sgd_mix(
             return backends.mix(
                 x, mixing, out, step, source, target, validate=validate, backend=backend
             )
-        instead = "use gossip_mix(x - lr * grad, mixing)"
-        torch_ops.check_no_transform("sgd_mix", instead, *tensors)
+        remedy = "use gossip_mix(x - lr * grad, mixing)"
+        torch_ops.check_no_transform("sgd_mix", remedy, *tensors)
         if out is None:
             out = torch_ops.dispatched(Tensor.new_empty, x, (k, x.shape[1]))
         _mix_into(x, mixing, out, step, source, target, validate, backend)
@@ -165,10 +222,24 @@ def consensus(
 ) -> tuple[Tensor, Tensor]:
     """Compute the mean row and the squared distances to it: `xbar`, `sum_i ||x_i - xbar||^2`.
 
-    x: (rows, P). Returns (P,) and a scalar, in float32 (float64 for float64). groups: (rows,) ids
-    in ascending order, with each of 0..g-1; then there is a result for each group, (g, P) and (g,).
-    Rows are added in float64, so that equal rows of a narrower dtype are exactly their mean.
-    Raises ValueError on a bad shape or dtype, for other ids, and if there are no rows.
+    Rows are added in float64, so the mean of equal rows of a narrower dtype is exactly that row.
+
+    Args:
+        x: The rows, (rows, P).
+        groups: The group of each row, (rows,), to get one result for each of g groups. The ids must
+            ascend, and include each of 0 .. g - 1.
+        backend: "triton", "cpu" or "reference", or None for the one that suits the device.
+
+    Returns:
+        The mean, (P,), and the sum of squared distances, a scalar; with groups, (g, P) and (g,).
+        Both are float32, or float64 if x is.
+
+    Raises:
+        ValueError: If x has no rows, or a shape, a dtype or the ids are invalid.
+
+    Example:
+        >>> tk.consensus(torch.tensor([[0.0, 1.0], [2.0, 1.0]]))
+        (tensor([1., 1.]), tensor(2.))
     """
     check_rows("x", x)
     _check_backend(backend)
@@ -177,7 +248,7 @@ def consensus(
             raise ValueError("the mean of no rows is undefined, got x of shape (0, P)")
         starts = torch.arange(0, x.shape[0] + 1, x.shape[0], device=x.device)  # 0 and the end
     else:
-        starts = _starts(x, groups)
+        starts = _find_group_starts(x, groups)
     if torch_ops.needed(x):
         torch_ops.check_no_derivative("consensus", torch_ops.INSTEAD, x)
         mean, distance = torch_ops.dispatched(torch_ops.consensus, x, starts, backend)
@@ -186,7 +257,7 @@ def consensus(
     return (mean, distance) if groups is not None else (mean[0], distance[0])
 
 
-def _differences(x: Tensor, mixing: Mixing, out: Tensor | None, backend: str | None) -> Tensor:
+def _mix_differences(x: Tensor, mixing: Mixing, out: Tensor | None, backend: str | None) -> Tensor:
     """Compute `gossip_mix` with differences=True."""
     check_shapes(x, mixing, None, None, out)
     _check_backend(backend)
@@ -212,11 +283,11 @@ def _check_backend(name: str | None) -> None:
         backends.known(name, "the argument")
 
 
-def _starts(x: Tensor, groups: Tensor) -> Tensor:
-    """Return (g + 1,) the first row of each group, and the number of rows."""
+def _find_group_starts(x: Tensor, groups: Tensor) -> Tensor:
+    """Validate group ids; return the first row of each group and the number of rows, (g + 1,)."""
     check_dense("groups", groups)
     if groups.dtype.is_floating_point or groups.dtype.is_complex or groups.dtype == torch.bool:
-        raise ValueError(f"groups must be whole numbers, got {groups.dtype}")
+        raise ValueError(f"groups must be integers, got {groups.dtype}")
     if groups.shape != x.shape[:1] or groups.device != x.device:
         raise ValueError(
             f"groups must have shape ({x.shape[0]},) on {x.device}, "
@@ -230,9 +301,9 @@ def _starts(x: Tensor, groups: Tensor) -> Tensor:
         raise ValueError(
             f"groups must be ids in ascending order, with each of 0..g-1, got {few(groups)}"
         )
-    ends = torch.ones(len(groups) + 1, dtype=torch.bool, device=x.device)
-    ends[1:-1] = step != 0
-    return ends.nonzero().squeeze(1)
+    is_boundary = torch.ones(len(groups) + 1, dtype=torch.bool, device=x.device)
+    is_boundary[1:-1] = step != 0
+    return is_boundary.nonzero().squeeze(1)
 
 
 def _mix_into(
@@ -245,6 +316,7 @@ def _mix_into(
     validate: bool,
     backend: str | None,
 ) -> None:
+    """Mix into out through torch's dispatcher, so that compilers and modes see the call."""
     grad, _, momentum, *_ = step or NO_STEP
     rows = {"x": x, "grad": grad, "momentum": momentum, "out": out}
     for name, tensor in rows.items():  # torch itself fails on a view whose sign is flipped

@@ -1,7 +1,6 @@
 """The lower bound of an op's time: the bytes that it must move over the bandwidth of a plain copy.
 
-Memory is the bound, since every op only computes a few sums and products for each number that it
-reads.
+Memory is the limit, since every op only computes a few sums and products for each number it reads.
 """
 
 from __future__ import annotations
@@ -17,20 +16,42 @@ from teleport_kernels.catalog import OPS
 def bytes_moved(
     op: str, rows: int, n_params: int, itemsize: int, *, momentum: bool = False, groups: int = 1
 ) -> int:
-    """Return the bytes that an op of the catalog must read and write at least, for any graph.
+    """Count the bytes that an op must read and write at least, on any graph.
 
-    rows: the k rows that take part; itemsize: bytes of a value. The matrix and the indices are left
-    out: they are small. Raises ValueError on an unknown op.
+    The matrix and the indices are left out, since they are small.
+
+    Args:
+        op: The name of an op in `catalog.OPS`.
+        rows: The number k of rows that take part.
+        n_params: The number of columns.
+        itemsize: The bytes of one value.
+        momentum: Whether `sgd_mix` has a momentum buffer.
+        groups: The number of means that `consensus` writes.
+
+    Returns:
+        The number of bytes.
+
+    Raises:
+        ValueError: If the op is unknown.
     """
     if op not in OPS:
         raise ValueError(f'unknown op "{op}", expected one of {", ".join(OPS)}')
-    known = OPS[op]
-    passes = known.passes + known.momentum * momentum
-    return n_params * (passes * rows * itemsize + known.means * groups * max(4, itemsize))
+    accesses = OPS[op]
+    passes = accesses.passes + accesses.momentum * momentum
+    return n_params * (passes * rows * itemsize + accesses.means * groups * max(4, itemsize))
 
 
 def seconds(call: Callable[[], object], device: torch.device, repeat: int = 1) -> float:
-    """Measure the mean wall time of `repeat` calls, the device's work included."""
+    """Measure the wall time of a call.
+
+    Args:
+        call: The function to time.
+        device: The device on which it works. A GPU is waited for at the end.
+        repeat: The number of calls.
+
+    Returns:
+        The mean time of a call in seconds.
+    """
     began = time.perf_counter()
     for _ in range(repeat):
         call()

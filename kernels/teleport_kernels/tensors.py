@@ -1,4 +1,7 @@
-"""Checks of one value: tensors that native code reads by address, numbers, and arrays."""
+"""Validation and conversion of single arguments: tensors, numbers and arrays.
+
+The `name` that the functions take is that of the argument, for the message of their ValueError.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,8 @@ USUAL = (
     *(torch.float64, torch.float32, torch.bfloat16, torch.float16, torch.complex64),
     *(torch.complex128, torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool),
 )
+"""The dtypes that torch's operations generally support."""
+
 UNUSUAL = {
     torch.uint16: torch.int64,
     torch.uint32: torch.int64,
@@ -50,9 +55,17 @@ def check_dense(name: str, value: object) -> None:
 
 
 def check_memory(name: str, tensor: Tensor) -> tuple[int, int]:
-    """Refuse a tensor whose elements are not stored unchanged in its memory.
+    """Check that native code can read a tensor's elements directly from its memory.
 
-    Return the addresses of its start and end, or (0, 0) if it has no elements.
+    Args:
+        name: The name of the argument.
+        tensor: A strided tensor.
+
+    Returns:
+        The addresses at which its memory begins and ends, or (0, 0) if it has no elements.
+
+    Raises:
+        ValueError: If it is a lazily negated view, or its storage has been shrunk.
     """
     if tensor.is_neg():
         raise ValueError(
@@ -66,7 +79,8 @@ def check_memory(name: str, tensor: Tensor) -> tuple[int, int]:
         elements = 1 + sum((n - 1) * s for n, s in zip(tensor.shape, tensor.stride(), strict=True))
     size = tensor.element_size()
     needed = (tensor.storage_offset() + elements) * size
-    if needed > (available := tensor.untyped_storage().nbytes()):
+    available = tensor.untyped_storage().nbytes()
+    if needed > available:
         raise ValueError(
             f"{name} needs {needed} bytes of its storage, which has {available}: it was "
             f"resized after {name} was made"
@@ -76,7 +90,16 @@ def check_memory(name: str, tensor: Tensor) -> tuple[int, int]:
 
 
 def check_range(name: str, index: Tensor, n: int) -> None:
-    """Refuse indices outside of 0 .. n - 1."""
+    """Check that indices are within 0 .. n - 1. On a GPU this waits for the device.
+
+    Args:
+        name: What an index is, such as "column".
+        index: The indices.
+        n: The number of rows that they refer to.
+
+    Raises:
+        ValueError: With the first index that is out of range.
+    """
     bad = (index < 0) | (index >= n)
     if bool(bad.any()):
         first = index[bad][0].item()
@@ -91,7 +114,7 @@ def has_memory(tensor: Tensor) -> bool:
 
 
 def is_plain(x: object) -> TypeGuard[Tensor]:
-    """Tell whether x is a contiguous tensor, stored as it is, that needs no derivative."""
+    """Tell whether x is an ordinary contiguous tensor that needs no derivative."""
     return (
         type(x) is Tensor
         and x.layout is torch.strided
@@ -103,9 +126,22 @@ def is_plain(x: object) -> TypeGuard[Tensor]:
 
 
 def number(name: str, value: object, dtype: torch.dtype, kind: str = "a number") -> float:
-    """Return a real number of Python or NumPy as a float that the dtype holds."""
+    """Convert a real number of Python or NumPy to a float.
+
+    Args:
+        name: The name of the argument.
+        value: The number. Infinity and NaN are accepted.
+        dtype: The dtype in which it will be used.
+        kind: How the error describes what was expected.
+
+    Returns:
+        The value as a float.
+
+    Raises:
+        ValueError: If it is not a real number, or is finite but too large for the dtype.
+    """
     if type(value) is float and -FLOAT32_MAX <= value <= FLOAT32_MAX:
-        return value  # the usual case, for which a small mix does not wait
+        return value  # the usual case comes first, since the checks below slow a small mix down
     if isinstance(value, bool) or not isinstance(value, (float, int, numbers.Real)):
         raise ValueError(f"{name} must be {kind}, got {shown(value)}")
     try:
@@ -118,16 +154,28 @@ def number(name: str, value: object, dtype: torch.dtype, kind: str = "a number")
 
 
 def flag(name: str, value: object) -> bool:
-    """Return a truth value of Python or NumPy as Python's."""
+    """Convert a boolean of Python or NumPy to Python's, and refuse any other value."""
     if not isinstance(value, (bool, np.bool_)):
         raise ValueError(f"{name} must be True or False, got {shown(value)}")
     return bool(value)
 
 
 def size(name: str, value: object, most: int) -> int:
-    """Return a whole number of Python or NumPy from 0 to `most`."""
+    """Convert an integer of Python or NumPy to an int.
+
+    Args:
+        name: The name of the argument.
+        value: The integer.
+        most: Its largest valid value.
+
+    Returns:
+        The value as an int.
+
+    Raises:
+        ValueError: If it is not an integer from 0 to `most`.
+    """
     if isinstance(value, bool) or not isinstance(value, numbers.Integral):
-        raise ValueError(f"{name} must be a whole number, got {shown(value)}")
+        raise ValueError(f"{name} must be an integer, got {shown(value)}")
     n = int(value)
     if not 0 <= n <= most:
         raise ValueError(f"{name} must be in 0..{most}, got {n}")
@@ -147,12 +195,21 @@ def few(values: Tensor) -> str:
 
 
 def as_tensor(name: str, value: object) -> Tensor:
-    """Return a tensor, an array or nested lists of numbers as a plain tensor.
+    """Convert a tensor, an array or nested lists of numbers to a plain tensor.
 
-    Python's floats become float64 on the CPU, regardless of torch's default dtype and device.
+    Args:
+        name: The name of the argument.
+        value: The numbers. Anything but a tensor goes to the CPU, and its floats become float64,
+            whatever torch's default dtype and device are.
+
+    Returns:
+        A tensor without gradient, in a dtype that torch's operations support.
+
+    Raises:
+        ValueError: If the value is not an array of numbers, has no values, or needs a derivative.
     """
     if isinstance(value, Tensor):
-        return _plain(name, value)
+        return _to_plain_tensor(name, value)
     if isinstance(value, np.ma.MaskedArray):
         raise ValueError(f"{name} must have all its entries, got a masked array: use .filled(0)")
     try:
@@ -168,7 +225,8 @@ def as_tensor(name: str, value: object) -> Tensor:
     return torch.from_numpy(np.array(array, dtype, order="C"))  # copied, since it may be read-only
 
 
-def _plain(name: str, value: Tensor) -> Tensor:
+def _to_plain_tensor(name: str, value: Tensor) -> Tensor:
+    """Do what `as_tensor` does, for a value that is a tensor already."""
     kind = type(value)
     if kind.__torch_dispatch__ is not Tensor.__torch_dispatch__:
         raise ValueError(f"{name} must be a plain tensor, got {kind.__name__}")

@@ -1,6 +1,6 @@
-"""The ops registered with torch, for torch.compile, torch.func and autograd.
+"""The ops as custom ops of torch, for torch.compile, torch.func and autograd.
 
-Eager calls on plain tensors do not come here: torch's dispatch takes longer than a small mix.
+Eager calls on plain tensors bypass them, because torch's dispatch takes longer than a small mix.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from teleport_kernels.mixing import Mixing
 from teleport_kernels.tensors import accumulation_dtype
 
 PLAIN = (Tensor, torch.nn.Parameter)
+"""The types of tensors whose memory the kernels may read directly."""
 
 Result = TypeVar("Result")
 
@@ -43,8 +44,10 @@ def traced() -> bool:
 
 
 def needed(*tensors: Tensor | None) -> bool:
-    """Tell whether torch must see a call: it is traced, transformed or differentiated, or a tensor
-    has no values."""
+    """Tell whether a call on these tensors must go through torch's dispatcher.
+
+    It must if it is traced, transformed or differentiated, or if a tensor has no values of its own.
+    """
     return traced() or any(
         type(t) not in PLAIN
         or t.is_meta
@@ -56,27 +59,46 @@ def needed(*tensors: Tensor | None) -> bool:
 
 
 def check_no_transform(what: str, instead: str, *tensors: Tensor | None) -> None:
-    """Raise ValueError if torch.func needs a batch or a derivative that does not exist."""
+    """Refuse vmap and derivatives, for an op that supports neither.
+
+    Args:
+        what: The name of the op, for the message.
+        instead: The remedy, for the message.
+        *tensors: The op's tensor arguments.
+
+    Raises:
+        ValueError: If torch.func or forward mode has batched a tensor, or tracks its derivative.
+    """
     if torch.compiler.is_compiling():
         return
     for t in tensors:
-        if t is not None and _wrapped(t, is_batchedtensor):
+        if t is not None and _has_wrapper(t, is_batchedtensor):
             raise ValueError(f"{what} has no vmap: {instead}")
     check_no_derivative(what, instead, *tensors)
 
 
 def check_no_derivative(what: str, instead: str, *tensors: Tensor | None) -> None:
-    """Raise ValueError if torch.func or forward mode needs a derivative that does not exist."""
+    """Refuse derivatives by torch.func or forward mode, for an op that has none.
+
+    Args:
+        what: The name of the op, for the message.
+        instead: The remedy, for the message.
+        *tensors: The op's tensor arguments.
+
+    Raises:
+        ValueError: If the derivative of a tensor is tracked in one of these ways.
+    """
     if torch.compiler.is_compiling():
         return
     for t in tensors:
-        if t is not None and (_wrapped(t, is_gradtrackingtensor) or _has_tangent(t)):
+        if t is not None and (_has_wrapper(t, is_gradtrackingtensor) or _has_tangent(t)):
             raise ValueError(f"{what} has no derivative: {instead}")
 
 
-def _wrapped(x: Tensor, how: Callable[[Tensor], bool]) -> bool:
+def _has_wrapper(x: Tensor, is_of_kind: Callable[[Tensor], bool]) -> bool:
+    """Tell whether any of the nested wrappers that torch.func put around x is of a kind."""
     while is_functorch_wrapped_tensor(x):
-        if how(x):
+        if is_of_kind(x):
             return True
         x = get_unwrapped(x)
     return False
@@ -87,8 +109,19 @@ def _has_tangent(x: Tensor) -> bool:
 
 
 def dispatched(op: Callable[..., Result], *arguments: Any) -> Result:
-    """Call an op of torch. The various errors of tensors and modes that do not support it, such as
-    masked and fake tensors, become a ValueError."""
+    """Call an op of torch, with a clear error if it does not support its arguments.
+
+    Args:
+        op: The op.
+        *arguments: Its arguments.
+
+    Returns:
+        Its result.
+
+    Raises:
+        ValueError: Instead of the various errors of unsupported modes and tensor subclasses, such
+            as masked and fake tensors.
+    """
     if torch.compiler.is_compiling():
         return op(*arguments)
     try:
@@ -110,9 +143,21 @@ def teleport_mix(
     validate: bool,
     backend: str | None,
 ) -> Tensor:
-    """Compute `ops.teleport_mix` into a new tensor; mixing: `Mixing.tensors()`."""
-    W = _matrix(mixing)
-    x = x if x.ndim != 2 or x.stride(1) == 1 else x.contiguous()  # derivatives may come expanded
+    """Compute `ops.teleport_mix` into a new tensor.
+
+    Args:
+        x: The rows, (n, P).
+        mixing: The result of `Mixing.tensors()` for W, (k, k).
+        source: The rows of x that are read, (k,), or None for all.
+        validate: Whether to check the values of `source`.
+        backend: The name of a backend, or None for the one that suits the device.
+
+    Returns:
+        The mixed rows, (k, P).
+    """
+    W = _rebuild_mixing(mixing)
+    if x.ndim == 2 and x.stride(1) != 1:  # autograd may pass an expanded gradient
+        x = x.contiguous()
     check_shapes(x, W, source, None, None)
     return backends.mix(x, W, None, None, source, None, validate=validate, backend=backend)
 
@@ -123,8 +168,10 @@ def _(x: Tensor, mixing: Sequence[Tensor], *_: object) -> Tensor:
 
 
 class Linear(torch.autograd.Function):
-    """`teleport_mix` with its derivative, also for torch.func, which refuses the derivatives that
-    are registered with an op."""
+    """`teleport_mix` with its derivatives, in a form that torch.func accepts.
+
+    torch.func refuses the derivatives that are registered with a custom op.
+    """
 
     generate_vmap_rule = True
 
@@ -160,8 +207,8 @@ class Linear(torch.autograd.Function):
         return differentiable(tangent, mixing, source, False, ctx.backend)
 
 
-def _matrix(parts: Sequence[Tensor]) -> Mixing:
-    """Make the matrix of `Mixing.tensors()`. Checks dtypes, since users can call the op too."""
+def _rebuild_mixing(parts: Sequence[Tensor]) -> Mixing:
+    """Rebuild a matrix from `Mixing.tensors()`; check dtypes, since users can call the ops too."""
     dtypes = [part.dtype if part.ndim == 1 and part.is_contiguous() else None for part in parts]
     if dtypes != PARTS:
         raise ValueError("mixing must be the result of Mixing.tensors()")
@@ -171,7 +218,18 @@ def _matrix(parts: Sequence[Tensor]) -> Mixing:
 def differentiable(
     x: Tensor, mixing: list[Tensor], source: Tensor | None, validate: bool, backend: str | None
 ) -> Tensor:
-    """Call `teleport_mix` so that the compiler, or torch.func and autograd, find its derivative."""
+    """Call `teleport_mix` so that the compiler, autograd or torch.func finds its derivative.
+
+    Args:
+        x: The rows, (n, P).
+        mixing: The result of `Mixing.tensors()` for W, (k, k).
+        source: The rows of x that are read, (k,), or None for all.
+        validate: Whether to check the values of `source`.
+        backend: The name of a backend, or None for the one that suits the device.
+
+    Returns:
+        The mixed rows, (k, P).
+    """
     if torch.compiler.is_compiling():
         mixed: Tensor = teleport_mix(x, mixing, source, validate, backend)
     else:
@@ -179,17 +237,17 @@ def differentiable(
     return mixed
 
 
-def _setup(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:
+def _setup_teleport_mix(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:
     x, mixing, source, validate, backend = inputs
     Linear.setup_context(ctx, (x, source, validate, backend, *mixing), output)
 
 
-def _backward(ctx: Any, grad: Tensor) -> tuple[Any, ...]:
+def _backward_teleport_mix(ctx: Any, grad: Tensor) -> tuple[Any, ...]:
     gradient, _, _, _, *mixing = Linear.backward(ctx, grad)
     return gradient, mixing, None, None, None
 
 
-teleport_mix.register_autograd(_backward, setup_context=_setup)
+teleport_mix.register_autograd(_backward_teleport_mix, setup_context=_setup_teleport_mix)
 
 
 @teleport_mix.register_vmap
@@ -226,8 +284,24 @@ def mix_into(
     nesterov: bool,
     weight_decay: float,
 ) -> None:
-    """Compute `ops.sgd_mix`, or `ops.teleport_mix` if grad is None, into out."""
-    W = _matrix(mixing)
+    """Compute `ops.sgd_mix` into out, or `ops.teleport_mix` if there is no gradient.
+
+    Args:
+        x: The rows, (n, P).
+        mixing: The result of `Mixing.tensors()` for W, (k, k).
+        out: Receives the result, (m, P).
+        source: The rows of x that are read, (k,), or None for all.
+        target: The rows of out that are written, (k,), or None for all.
+        validate: Whether to check the values of `source` and `target`.
+        backend: The name of a backend, or None for the one that suits the device.
+        grad: The gradients, (k, P), or None for no step.
+        lr: The step sizes, (k,) in the accumulation dtype; required with `grad`.
+        momentum: The momentum buffer, (k, P), which is updated in place; or None.
+        beta: The momentum coefficient.
+        nesterov: Whether to use Nesterov's momentum.
+        weight_decay: The factor with which x is added to the gradient.
+    """
+    W = _rebuild_mixing(mixing)
     check_shapes(x, W, source, target, out, grad, momentum)
     check_step(x, grad, lr, W.n_rows)
     step = None
@@ -243,9 +317,19 @@ def _(*_: object) -> None:
 
 @torch.library.custom_op("teleport_kernels::differences", mutates_args=())
 def differences(x: Tensor, mixing: Sequence[Tensor], backend: str | None) -> Tensor:
-    """Compute `reference.differences` into a new tensor; mixing: `Mixing.tensors()`."""
-    W = _matrix(mixing)
-    x = x if x.ndim != 2 or x.stride(1) == 1 else x.contiguous()  # derivatives may come expanded
+    """Compute `sum_j W[i, j] (x_j - x_i)` into a new tensor.
+
+    Args:
+        x: The rows, (k, P).
+        mixing: The result of `Mixing.tensors()` for W, (k, k).
+        backend: The name of a backend, or None for the one that suits the device.
+
+    Returns:
+        The differences, (k, P).
+    """
+    W = _rebuild_mixing(mixing)
+    if x.ndim == 2 and x.stride(1) != 1:  # autograd may pass an expanded gradient
+        x = x.contiguous()
     check_shapes(x, W, None, None, None)
     return backends.differences(x, W, None, backend)
 
@@ -288,7 +372,16 @@ class Differences(torch.autograd.Function):
 
 
 def tracked_differences(x: Tensor, mixing: list[Tensor], backend: str | None) -> Tensor:
-    """Call `differences` so that the compiler, or torch.func and autograd, find its derivative."""
+    """Call `differences` so that the compiler, autograd or torch.func finds its derivative.
+
+    Args:
+        x: The rows, (k, P).
+        mixing: The result of `Mixing.tensors()` for W, (k, k).
+        backend: The name of a backend, or None for the one that suits the device.
+
+    Returns:
+        The differences, (k, P).
+    """
     if torch.compiler.is_compiling():
         result: Tensor = differences(x, mixing, backend)
     else:
@@ -327,22 +420,32 @@ INSTEAD = "differentiate ((x - x.mean(0)) ** 2).sum()"
 
 @torch.library.custom_op("teleport_kernels::consensus", mutates_args=())
 def consensus(x: Tensor, starts: Tensor, backend: str | None) -> tuple[Tensor, Tensor]:
-    """Compute `reference.consensus`."""
+    """Compute `ops.consensus` for groups of consecutive rows.
+
+    Args:
+        x: The rows, (rows, P).
+        starts: The first row of each of g groups, and the end of the last, (g + 1,) of int64.
+        backend: The name of a backend, or None for the one that suits the device.
+
+    Returns:
+        The mean of each group, (g, P), and its sum of squared distances to that mean, (g,).
+    """
     check_starts(x, starts)
     return backends.consensus(x, starts, backend)
 
 
 @consensus.register_fake
 def _(x: Tensor, starts: Tensor, _: str | None) -> tuple[Tensor, Tensor]:
-    groups, dtype = starts.shape[0] - 1, accumulation_dtype(x.dtype)
+    groups = starts.shape[0] - 1
+    dtype = accumulation_dtype(x.dtype)
     return x.new_empty(groups, x.shape[1], dtype=dtype), x.new_empty(groups, dtype=dtype)
 
 
-def _refuse(*_: object) -> Any:
+def _refuse_derivative(*_: object) -> Any:
     raise ValueError(f"consensus has no derivative: {INSTEAD}")
 
 
-consensus.register_autograd(_refuse)
+consensus.register_autograd(_refuse_derivative)
 
 
 @consensus.register_vmap
@@ -350,9 +453,10 @@ def _(
     info: Any, in_dims: tuple[Any, ...], x: Tensor, starts: Tensor, backend: str | None
 ) -> tuple[tuple[Tensor, Tensor], tuple[int, int]]:
     """Treat a batch of row tensors as a single tensor with more groups."""
-    batch, rows = x.movedim(in_dims[0], 0), starts[-1]
+    batch = x.movedim(in_dims[0], 0)
+    rows = starts[-1]
     first = torch.arange(info.batch_size, device=x.device).unsqueeze(1) * rows
     begins = torch.cat([(first + starts[:-1]).flatten(), rows.unsqueeze(0) * info.batch_size])
     mean, distance = consensus(batch.flatten(0, 1), begins, backend)
-    each = (info.batch_size, len(starts) - 1)
-    return (mean.unflatten(0, each), distance.unflatten(0, each)), (0, 0)
+    shape = (info.batch_size, len(starts) - 1)
+    return (mean.unflatten(0, shape), distance.unflatten(0, shape)), (0, 0)

@@ -266,7 +266,7 @@ BAD = {
     "W is on meta": lambda: Mixing.from_dense(T.to("meta")),
     "with respect to W": lambda: Mixing.from_dense(torch.nn.Parameter(T)),
     "W needs 72 bytes of its storage, which has 0": lambda: Mixing.from_dense(without_memory()),
-    "must be a whole number, got 2.5": lambda: Mixing.identity(2.5),
+    "must be an integer, got 2.5": lambda: Mixing.identity(2.5),
     "must be in 0..2147483648, got -1": lambda: Mixing.identity(-1),
     "row must be an array of numbers, got '0'": lambda: Mixing.from_edges(2, "0", "1", "1"),
     "all parts must be on one device": lambda: block_diag(

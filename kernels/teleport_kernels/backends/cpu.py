@@ -1,4 +1,8 @@
-"""The CPU path: one pass over memory in C++, compiled when the package is installed."""
+"""The CPU backend: one pass over memory in C++, compiled when the package is installed.
+
+The C++ works on *tiles*: ranges of rows and columns that fit into the cache. It runs on torch's
+OpenMP threads, or on a *pool* of its own threads (csrc/parallel.hpp), which wake faster.
+"""
 
 from __future__ import annotations
 
@@ -22,34 +26,44 @@ CODES = {torch.float32: 0, torch.float64: 1, torch.bfloat16: 2, torch.float16: 3
 """The numbers of the dtypes in mixing.hpp."""
 
 TILE_BYTES = 128 * 1024
-"""Bytes of accumulated values in a tile, for all of its rows. The rest of a core's second-level
-cache, 256 KiB or more on machines of the last ten years, is for the inputs."""
+"""The bytes of accumulated values in a tile, over all its rows.
+
+The rest of a core's second-level cache, 256 KiB or more on machines of the last ten years, is left
+for the inputs.
+"""
+
 RUN = 128
-"""Least number of columns in a tile for any number of rows, since shorter runs of memory are not
-prefetched."""
+"""The fewest columns of a tile, since shorter runs of memory are not prefetched."""
+
 PAST_CACHE = 16 * 2**20
-"""Size of results, in bytes, from which they are written past the cache, which could not hold them
-anyway. This saves reading the overwritten memory."""
+"""Results of at least this many bytes are written with non-temporal stores.
+
+The cache could not hold them anyway, and this saves reading the memory that is overwritten.
+"""
+
 EAGER_TILE = 2**18
-"""Elements of a tile without a compiler: more calls would cost more than the cache saves."""
+"""The elements of a tile if torch computes: more calls would cost more than the cache saves."""
+
 PARALLEL = 2**15
 """Least number of elements for which waking torch's threads pays off."""
 POOLED = 2**12
 """Least number of elements for which using the pool's threads, which are awake, pays off."""
 
 _forked = False
-"""True in a fork, where OpenMP would wait for threads that only the parent has. Loops then run on
-the pool, which begins anew, and torch's own operations on one thread, as in its data loaders."""
+"""Whether this process is a fork, in which OpenMP would wait for threads that only the parent has.
+
+The C++ then runs on a new pool, and torch on one thread, as it does in its data loaders.
+"""
 
 
-def _is_a_fork() -> None:
+def _after_fork() -> None:
     global _forked
     _forked = True
     torch.set_num_threads(1)
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_is_a_fork)
+    os.register_at_fork(after_in_child=_after_fork)
 
 
 (_Mix,) = MIX.structures("Mix")
@@ -61,8 +75,10 @@ def available() -> bool:
 
 
 def function(name: str = "mix") -> Any:
-    """Return the C function `teleport_kernels_NAME`, once `available()`. "mix" takes a pointer to
-    the result of `prepare`."""
+    """Return the C function `teleport_kernels_NAME`. Call it only if `available()`.
+
+    The function "mix" takes a pointer to the result of `prepare`.
+    """
     return getattr(_library(), f"teleport_kernels_{name}")
 
 
@@ -76,11 +92,22 @@ def prepare(
     *,
     pool: int = 0,
 ) -> ctypes.Structure:
-    """Check the arguments of `mix` once, for any number of calls of `function()`.
+    """Check the arguments of a mix once, for any number of calls of `function("mix")`.
 
-    The result keeps the tensors alive. out may be x. pool: the number of threads of `parallel.hpp`
-    to run on, for loops without torch; 0: torch's own threads.
-    Raises ValueError on a bad shape, dtype, device or stride, or a vector that is not contiguous.
+    Args:
+        x: The rows, (n, P).
+        mixing: The matrix W, (k, k).
+        out: Receives the result, (m, P). It may be x.
+        step: The SGD step before the mix, if any.
+        source: The rows of x that are read, (k,), or None for all.
+        target: The rows of out that are written, (k,), or None for all.
+        pool: The number of the pool's threads to use, or 0 for torch's threads.
+
+    Returns:
+        The C structure of the arguments. It keeps the tensors alive.
+
+    Raises:
+        ValueError: If shapes, dtypes, devices or strides do not fit.
     """
     grad, lr, momentum, *_ = step or NO_STEP
     checks.check_shapes(x, mixing, source, target, out, grad, momentum)
@@ -90,9 +117,9 @@ def prepare(
     checks.check_contiguous(**vectors)
     if x.device.type != "cpu":
         raise ValueError(f"the CPU backend needs tensors on the CPU, got them on {x.device}")
-    filled = arguments(x, mixing, out, step, source, target, pool=pool)
-    filled.tensors = x, mixing, out, step, source, target
-    return filled
+    structure = arguments(x, mixing, out, step, source, target, pool=pool)
+    structure.tensors = x, mixing, out, step, source, target
+    return structure
 
 
 def arguments(
@@ -106,15 +133,29 @@ def arguments(
     pool: int = 0,
     differences: bool = False,
 ) -> ctypes.Structure:
-    """Return what `prepare` does, for arguments that are checked already. The caller keeps the
-    tensors alive. differences: compute `reference.differences`, which has no step, source or
-    target."""
+    """Fill the C structure of a mix, without checks. The caller must keep the tensors alive.
+
+    Args:
+        x: The rows, (n, P).
+        mixing: The matrix W, (k, k).
+        out: Receives the result, (m, P). It may be x.
+        step: The SGD step before the mix, if any.
+        source: The rows of x that are read, (k,), or None for all.
+        target: The rows of out that are written, (k,), or None for all.
+        pool: The number of the pool's threads to use, or 0 for torch's threads.
+        differences: Compute `reference.differences`, which has no step, source or target.
+
+    Returns:
+        The structure, which holds the addresses of the tensors.
+    """
     if _forked and not pool:
         pool = torch.get_num_threads()
-    k, width, dtype = mixing.n_rows, x.shape[1], accumulation_dtype(x.dtype)
-    threads = _threads(k * width, pool)
-    # rows must not be written before other blocks have read them
-    whole = not (source is None and target is None) and checks.in_place(x, out)
+    k = mixing.n_rows
+    width = x.shape[1]
+    dtype = accumulation_dtype(x.dtype)
+    threads = _count_threads(k * width, pool)
+    # in place with indices, a tile needs all rows: one block may write what another still reads
+    needs_all_rows = not (source is None and target is None) and checks.in_place(x, out)
     grad, lr, momentum, beta, nesterov, weight_decay = step or NO_STEP
     return _Mix(
         CODES[x.dtype],
@@ -141,9 +182,9 @@ def arguments(
         out.data_ptr(),
         out.stride(0),
         None if target is None else target.data_ptr(),
-        *_tile(mixing, width, dtype.itemsize, threads, whole),
+        *_tile(mixing, width, dtype.itemsize, threads, needs_all_rows),
         threads,
-        # a whole line past the cache needs values that do not lie across lines, as a buffer's may
+        # non-temporal stores need aligned values, which a tensor made from a buffer may lack
         k * width * x.element_size() >= PAST_CACHE and out.data_ptr() % out.element_size() == 0,
         pool > 0,
         differences,
@@ -158,31 +199,47 @@ def mix(
     source: Tensor | None = None,
     target: Tensor | None = None,
 ) -> None:
-    """Compute `reference.mix` of checked arguments by the compiled pass, or tile by tile in torch
-    if there is no compiler, or no compiled code for the dtype."""
+    """Compute `reference.mix` of checked arguments.
+
+    If the C++ is missing or does not support the dtype, torch computes it tile by tile.
+
+    Args:
+        x: The rows, (n, P).
+        mixing: The matrix W, (k, k).
+        out: Receives the result, (m, P). It may be x.
+        step: The SGD step before the mix, if any.
+        source: The rows of x that are read, (k,), or None for all.
+        target: The rows of out that are written, (k,), or None for all.
+    """
     library = _library()
     if library is not None:
-        filled = arguments(x, mixing, out, step, source, target)
-        if not library.teleport_kernels_mix(ctypes.byref(filled)):
+        structure = arguments(x, mixing, out, step, source, target)
+        if not library.teleport_kernels_mix(ctypes.byref(structure)):
             return
-    for cut in _eager_tiles(mixing.n_rows, x.shape[1]):
+    for columns in _eager_tiles(mixing.n_rows, x.shape[1]):
         if step is not None:
-            momentum = None if step.momentum is None else step.momentum[:, cut]
-            part = step._replace(grad=step.grad[:, cut], momentum=momentum)
+            momentum = None if step.momentum is None else step.momentum[:, columns]
+            tile_step = step._replace(grad=step.grad[:, columns], momentum=momentum)
         else:
-            part = None
-        reference.mix(x[:, cut], mixing, out[:, cut], part, source, target)
+            tile_step = None
+        reference.mix(x[:, columns], mixing, out[:, columns], tile_step, source, target)
 
 
 def differences(x: Tensor, mixing: Mixing, out: Tensor) -> None:
-    """Compute `reference.differences` of checked arguments, compiled or in torch as `mix` does."""
+    """Compute `reference.differences` of checked arguments, in C++ or else in torch.
+
+    Args:
+        x: The rows, (k, P).
+        mixing: The matrix W, (k, k).
+        out: Receives the result, (k, P). It may be x.
+    """
     library = _library()
     if library is not None:
-        filled = arguments(x, mixing, out, differences=True)
-        if not library.teleport_kernels_mix(ctypes.byref(filled)):
+        structure = arguments(x, mixing, out, differences=True)
+        if not library.teleport_kernels_mix(ctypes.byref(structure)):
             return
-    for cut in _eager_tiles(mixing.n_rows, x.shape[1]):
-        reference.differences(x[:, cut], mixing, out[:, cut])
+    for columns in _eager_tiles(mixing.n_rows, x.shape[1]):
+        reference.differences(x[:, columns], mixing, out[:, columns])
 
 
 def _eager_tiles(rows: int, width: int) -> list[slice]:
@@ -192,11 +249,19 @@ def _eager_tiles(rows: int, width: int) -> list[slice]:
 
 
 def consensus(x: Tensor, starts: Tensor, *, pool: int = 0) -> tuple[Tensor, Tensor]:
-    """Compute `reference.consensus` of checked arguments, by the compiled pass if there is one.
+    """Compute `reference.consensus` of checked arguments, in C++ or else in torch.
 
-    pool: as in `prepare`.
+    Args:
+        x: The rows, (rows, P).
+        starts: The first row of each of g groups, and the end of the last, (g + 1,) of int64.
+        pool: The number of the pool's threads to use, or 0 for torch's threads.
+
+    Returns:
+        The mean of each group, (g, P), and its sum of squared distances to that mean, (g,).
     """
-    groups, (rows, width), dtype = starts.numel() - 1, x.shape, accumulation_dtype(x.dtype)
+    groups = starts.numel() - 1
+    rows, width = x.shape
+    dtype = accumulation_dtype(x.dtype)
     library = _library() if width else None
     if library is not None:
         if _forked and not pool:
@@ -215,7 +280,7 @@ def consensus(x: Tensor, starts: Tensor, *, pool: int = 0) -> tuple[Tensor, Tens
             distance.data_ptr(),
             BLOCK,
             min(tile, -(-width // BLOCK) * BLOCK),
-            _threads(rows * width, pool),
+            _count_threads(rows * width, pool),
             int(pool > 0),
         )
         if not failed:
@@ -224,26 +289,37 @@ def consensus(x: Tensor, starts: Tensor, *, pool: int = 0) -> tuple[Tensor, Tens
 
 
 def mix_plain(x: Tensor, mixing: Mixing, out: Tensor) -> bool:
-    """Mix plain tensors of one dtype, shape and device; return False if the call needs `mix`, which
-    may refuse it. The C arguments are made once, since making them takes longer than a small mix.
+    """Gossip by the fastest route, with C arguments that are cached in the matrix.
+
+    Filling the arguments anew would take longer than a small mix.
+
+    Args:
+        x: The rows, a plain contiguous tensor (`tensors.is_plain`).
+        mixing: The matrix W.
+        out: Receives the result: a plain tensor with the dtype, shape and device of x.
+
+    Returns:
+        Whether it has mixed. If not, the caller must check the arguments and call `mix`.
     """
     key = x.dtype, x.shape, torch.get_num_threads()
     plan = mixing.plans.get(key)
     if plan is None:
-        known = x.ndim == 2 and x.dtype in CODES and mixing.device.type == "cpu"
-        if not known or len(x) != mixing.n_rows or not available():
+        supported = x.ndim == 2 and x.dtype in CODES and mixing.device.type == "cpu"
+        if not supported or len(x) != mixing.n_rows or not available():
             return False
         plan = functools.partial(function("gossip"), ctypes.byref(arguments(x, mixing, x)))
         mixing.plans[key] = plan
-    # not 0 if there is no compiled code for the dtype
+    # the C function returns 0 on success, and fails if it was not compiled for the dtype
     return not _forked and not plan(x.data_ptr(), out.data_ptr())
 
 
 def _tile(
     mixing: Mixing, width: int, itemsize: int, threads: int, whole: bool = False
 ) -> tuple[int, int]:
-    """Return the number of columns of a tile, a multiple of 64, and its maximum number of rows: one
-    large block, several small blocks that fill the cache together, or all rows.
+    """Return the columns of a tile, a multiple of 64, and its largest number of rows.
+
+    A tile has one large diagonal block of W, or several small ones that fill the cache together, or
+    with `whole` all rows.
     """
     values = TILE_BYTES // itemsize
     largest = max(1, mixing.n_rows if whole else mixing.block_rows)
@@ -256,7 +332,8 @@ def _tile(
     return columns, max(largest, -(-mixing.n_rows // parts))
 
 
-def _threads(elements: int, pool: int) -> int:
+def _count_threads(elements: int, pool: int) -> int:
+    """Return the number of threads that pays off for this many elements."""
     if pool:
         return pool if elements >= POOLED else 1
     return torch.get_num_threads() if elements >= PARALLEL else 1
@@ -264,6 +341,7 @@ def _threads(elements: int, pool: int) -> int:
 
 @functools.cache
 def _library() -> ctypes.CDLL | None:
+    """Load the compiled library and declare its functions; warn and return None if that fails."""
     try:
         library = MIX.load()
     except OSError as error:
@@ -279,7 +357,8 @@ def _library() -> ctypes.CDLL | None:
     library.teleport_kernels_mix.restype = ctypes.c_int
     library.teleport_kernels_gossip.argtypes = (ctypes.c_void_p,) * 3
     library.teleport_kernels_gossip.restype = ctypes.c_int
-    word, pointer = ctypes.c_int64, ctypes.c_void_p
+    word = ctypes.c_int64
+    pointer = ctypes.c_void_p
     library.teleport_kernels_consensus.argtypes = (
         *(word, word, word, pointer, pointer, word, pointer, pointer, word, word, word),
         word,

@@ -28,14 +28,22 @@ class Step(NamedTuple):
     """
 
     grad: Tensor
-    """(k, P)"""
+    """The gradients, (k, P)."""
+
     lr: Tensor
-    """(k,) in the accumulation dtype."""
+    """The step size of each row, (k,) in the accumulation dtype."""
+
     momentum: Tensor | None = None
-    """(k, P), updated in place."""
+    """The buffer m, (k, P), which is updated in place; or None."""
+
     beta: float = 0.0
+    """The momentum coefficient."""
+
     nesterov: bool = False
+    """Whether to use Nesterov's momentum."""
+
     weight_decay: float = 0.0
+    """The factor with which x is added to the gradient."""
 
 
 NO_STEP = (None, None, None, 0.0, False, 0.0)
@@ -52,7 +60,13 @@ def mix(
 ) -> None:
     """Write `out[target[a]] = sum_b W[a, b] y_b`, where y_b is the row x[source[b]] after its step.
 
-    x: (n, P); mixing: W, (k, k); out: (m, P). source and target: (k,), or None for 0 .. k - 1.
+    Args:
+        x: The rows, (n, P).
+        mixing: The matrix W, (k, k).
+        out: Receives the result, (m, P). It may be x.
+        step: The SGD step before the mix, if any.
+        source: The rows of x that are read, (k,), or None for all.
+        target: The rows of out that are written, (k,), or None for all.
     """
     y = x if source is None else x[source]
     if step is not None:
@@ -102,7 +116,8 @@ def differences(x: Tensor, mixing: Mixing, out: Tensor) -> None:
 def local_step(x: Tensor, step: Step) -> tuple[Tensor, Tensor | None]:
     """Return x after the step and the new momentum, both (k, P) in the accumulation dtype."""
     dtype = accumulation_dtype(x.dtype)
-    x, d = x.to(dtype), step.grad.to(dtype)
+    x = x.to(dtype)
+    d = step.grad.to(dtype)
     if step.weight_decay:
         d = d + step.weight_decay * x
     m = None
@@ -113,37 +128,44 @@ def local_step(x: Tensor, step: Step) -> tuple[Tensor, Tensor | None]:
 
 
 def consensus(x: Tensor, starts: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the mean row, (g, P), and the sum of squared distances to it, (g,), of each group.
+    """Compute the mean row of each group, and the sum of squared distances to it.
 
-    x: (rows, P); starts: (g + 1,) int64; group i has the rows starts[i] .. starts[i + 1] - 1, at
-    least one. Rows are added in ascending order in float64, since the error of a running sum grows
-    with the number of rows. The sums are rounded to the accumulation dtype, in which columns are
-    added as in `sum_columns`.
+    Rows are added in ascending order in float64, since the error of a running sum grows with their
+    number. The sums are then rounded to the accumulation dtype, and the columns are added by
+    `sum_columns`.
+
+    Args:
+        x: The rows, (rows, P).
+        starts: The boundaries of g groups, (g + 1,) of int64. Group i has the rows starts[i] ..
+            starts[i + 1] - 1, at least one.
+
+    Returns:
+        The means, (g, P), and the sums of squared distances, (g,).
     """
     dtype = accumulation_dtype(x.dtype)
     sizes = starts.diff()
-    places = [(sizes > p).nonzero().squeeze(1) for p in range(int(sizes.max()))]
+    # step p of each loop handles the p-th row of all groups that have one
+    groups_with_row = [(sizes > p).nonzero().squeeze(1) for p in range(int(sizes.max()))]
     mean = x[starts[:-1]].double()
-    for p, has in enumerate(places[1:], 1):
-        mean[has] += x[starts[has] + p]
+    for p, groups in enumerate(groups_with_row[1:], 1):
+        mean[groups] += x[starts[groups] + p]
     mean /= sizes.unsqueeze(1)
     squares = torch.zeros_like(mean)
-    for p, has in enumerate(places):
-        squares[has] += (x[starts[has] + p] - mean[has]).square()
+    for p, groups in enumerate(groups_with_row):
+        squares[groups] += (x[starts[groups] + p] - mean[groups]).square()
     return mean.to(dtype), sum_columns(squares.to(dtype))
 
 
 def sum_columns(x: Tensor) -> Tensor:
-    """Sum (g, P) over its columns: first within blocks of BLOCK columns, then over the blocks, both
-    times by adding halves."""
+    """Sum (g, P) over its columns in a fixed order: within blocks of BLOCK, then over blocks."""
     if not x.shape[1]:
         return x.sum(1)
     blocks = -(-x.shape[1] // BLOCK)
     padded = torch.nn.functional.pad(x, (0, blocks * BLOCK - x.shape[1]))
-    return _halved(_halved(padded.view(-1, blocks, BLOCK)))
+    return _sum_by_halving(_sum_by_halving(padded.view(-1, blocks, BLOCK)))
 
 
-def _halved(x: Tensor) -> Tensor:
+def _sum_by_halving(x: Tensor) -> Tensor:
     """Sum over the last dimension: add its second half to its first until one column is left."""
     while (n := x.shape[-1]) > 1:
         half = (n + 1) // 2

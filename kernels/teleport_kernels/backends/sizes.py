@@ -1,6 +1,7 @@
-"""The launch sizes of the Triton kernels, which follow fixed rules, not a tuner.
+"""The launch sizes of the Triton kernels, which follow fixed rules instead of an autotuner.
 
-Each named choice can be changed separately, to compare two values on a device.
+A *program* is Triton's name for a thread block. It works on one *range* of columns at a time, for
+all rows. Each constant can be changed on its own, to compare two values on a device.
 """
 
 from __future__ import annotations
@@ -19,20 +20,27 @@ CACHE_BYTES = 192 * 1024
 PROGRAMS = 4
 """Maximum number of programs on a multiprocessor: while one waits for its steps, others mix."""
 THREADS = 128
-"""Threads of a program, given the number of programs: 4 warps of 32, or 2 of an AMD device's 64."""
+"""The threads of a program if `PROGRAMS` of them fit: 4 warps of 32, or on AMD 2 of 64."""
+
 WARP = 64 if torch.version.hip else 32
 """Threads that run together."""
 FEWEST = 64
 """Least number of threads of a program that reads rows more than once."""
 REGISTERS = 128
-"""Registers of a thread. With this limit, the assembler keeps loads together."""
+"""The limit on a thread's registers. With it, the assembler keeps loads together."""
+
 STEPPING = 255
-"""The limit if rows take their steps when they are read, by three loads each. Half as many programs
-fit."""
+"""That limit if rows take their SGD step as they are read, with three loads each.
+
+Only half as many programs then fit on a multiprocessor.
+"""
+
 STREAMED = 8
-"""Rows that a thread reads at once if each is read once. Without steps, up to 16 neighbours."""
+"""The rows that a thread reads at once if each row is read only once; up to 16 without a step."""
+
 ACCESSES = 2
-"""Widest accesses of a thread for each neighbour; half if registers do not suffice."""
+"""The accesses of `VECTOR_BYTES` that a thread makes for each neighbour; half if registers lack."""
+
 NARROWEST = 128
 """Least size of a range in bytes, so that it fills whole cache lines."""
 WIDEST = 1024
@@ -49,7 +57,8 @@ class Configuration(NamedTuple):
     rows: int
     """Distinct rows of the result that a program works on at once."""
     step_rows: int
-    """Rows whose local steps it makes at once."""
+    """Rows whose SGD steps a program takes at once."""
+
     threads: int
     """Threads of a program."""
     programs: int
@@ -68,49 +77,96 @@ def configuration(
     stepping: bool = False,
     unroll: int = 4,
 ) -> Configuration:
-    """Return the sizes for (k, width) values with n_runs distinct rows. staged: rows go through the
-    scratch. streamed: each row is read once, which needs no cache. stepping: rows take a local step
-    when they are read. unroll: neighbours that are read at once.
+    """Choose the sizes of the mixing kernel.
+
+    Args:
+        k: The number of rows that are mixed.
+        n_runs: The number of distinct rows of W (`Mixing.runs`).
+        width: The number of columns.
+        dtype: The dtype of the rows.
+        device: The device, for its number of multiprocessors.
+        staged: Whether rows go through a scratch buffer before they are mixed.
+        streamed: Whether each row is read only once, so that no cache is needed.
+        stepping: Whether rows take their SGD step as they are read.
+        unroll: The number of neighbours that are read at once.
+
+    Returns:
+        The sizes to compile the kernel for.
     """
     itemsize = accumulation_dtype(dtype).itemsize
     if streamed:  # a program is a warp, and has one distinct row, or several with few neighbours
         rows = min(max(1, floor(STREAMED // unroll)), power_of_2(n_runs))
-        fit = PROGRAMS * THREADS // WARP // (2 if stepping else 1)
-        return Configuration(WARP * VECTOR_BYTES // itemsize, rows, rows, WARP, fit)
-    narrowest, row = NARROWEST // itemsize, max(1, k) * itemsize
-    block = min(WIDEST, max(narrowest, floor(CACHE_BYTES // PROGRAMS // row)))
+        n_programs = PROGRAMS * THREADS // WARP // (2 if stepping else 1)
+        return Configuration(WARP * VECTOR_BYTES // itemsize, rows, rows, WARP, n_programs)
+    narrowest = NARROWEST // itemsize
+    column_bytes = max(1, k) * itemsize
+    block = min(WIDEST, max(narrowest, floor(CACHE_BYTES // PROGRAMS // column_bytes)))
     while -(-width // block) < multiprocessors(device) and block > narrowest:
         block //= 2
-    room = max(1, CACHE_BYTES // (row * block))
-    threads = THREADS * PROGRAMS // floor(min(PROGRAMS, room))
-    values = ACCESSES * VECTOR_BYTES // (itemsize if staged else dtype.itemsize)
+    ranges_in_cache = max(1, CACHE_BYTES // (column_bytes * block))
+    threads = THREADS * PROGRAMS // floor(min(PROGRAMS, ranges_in_cache))
+    values_per_thread = ACCESSES * VECTOR_BYTES // (itemsize if staged else dtype.itemsize)
     if unroll == 1:  # otherwise too few loads would overlap
-        values *= 2
-    elif unroll * itemsize > 28 and values * itemsize > VECTOR_BYTES:  # 7 neighbours in float32
-        values //= 2
-    while threads > FEWEST and values * threads > 2 * block * power_of_2(max(1, n_runs)):
+        values_per_thread *= 2
+    elif (
+        unroll * itemsize > 28 and values_per_thread * itemsize > VECTOR_BYTES
+    ):  # 7 neighbours in float32
+        values_per_thread //= 2
+    while threads > FEWEST and values_per_thread * threads > 2 * block * power_of_2(max(1, n_runs)):
         threads //= 2  # one for each widest access
-    rows = max(1, values * threads // block)
+    rows = max(1, values_per_thread * threads // block)
     step_rows = max(1, ACCESSES * VECTOR_BYTES // itemsize * threads // block)
-    return Configuration(block, rows, step_rows, threads, min(room, PROGRAMS * THREADS // threads))
+    return Configuration(
+        block, rows, step_rows, threads, min(ranges_in_cache, PROGRAMS * THREADS // threads)
+    )
 
 
 def programs(c: Configuration, width: int, device: torch.device) -> int:
-    """Return the number of programs that share these columns."""
+    """Count the programs to launch.
+
+    Args:
+        c: The sizes of the kernel.
+        width: The number of columns.
+        device: The device, for its number of multiprocessors.
+
+    Returns:
+        One for each range of columns, but no more than run at once.
+    """
     return min(c.programs * multiprocessors(device), -(-width // c.block))
 
 
 def scratch_bytes(k: int, width: int, dtype: torch.dtype, device: torch.device) -> int:
-    """Return the memory that a mix of (k, width) values needs at most, besides its tensors."""
+    """Bound the temporary memory of a mix.
+
+    Args:
+        k: The number of rows that are mixed.
+        width: The number of columns.
+        dtype: The dtype of the rows.
+        device: The device, for its number of multiprocessors.
+
+    Returns:
+        The bytes of the scratch buffers of all programs.
+    """
     c = configuration(k, k, width, dtype, device, staged=True)
     return programs(c, width, device) * k * c.block * accumulation_dtype(dtype).itemsize
 
 
 def consensus_threads(groups: int, width: int, itemsize: int, device: torch.device) -> int:
-    """Return the number of threads in a program of `consensus_kernel`, each with one widest access
-    of columns: fewer if there would otherwise be too few programs for all multiprocessors. For
-    `differences_kernel`, each row is a group."""
-    threads, vectors = THREADS, -(-width * itemsize // VECTOR_BYTES)
+    """Choose the threads of a program of `consensus_kernel` or `differences_kernel`.
+
+    Each thread handles `VECTOR_BYTES` of columns.
+
+    Args:
+        groups: The number of groups; for `differences_kernel`, of rows.
+        width: The number of columns.
+        itemsize: The bytes of one value.
+        device: The device, for its number of multiprocessors.
+
+    Returns:
+        `THREADS`, or fewer if there would otherwise be too few programs for all multiprocessors.
+    """
+    threads = THREADS
+    vectors = -(-width * itemsize // VECTOR_BYTES)
     while threads > FEWEST and groups * -(-vectors // threads) < multiprocessors(device):
         threads //= 2
     return threads
@@ -128,8 +184,7 @@ def floor(n: int) -> int:
 
 @functools.cache
 def multiprocessors(device: torch.device) -> int:
-    """Return the number of multiprocessors of a device; 1 in the interpreter or without a
-    device."""
+    """Return the number of multiprocessors of a GPU, or 1 if there is none."""
     if device.type == "cpu" or not torch.cuda.is_available():
         return 1
     count: int = torch.cuda.get_device_properties(device).multi_processor_count
