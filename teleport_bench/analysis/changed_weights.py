@@ -26,7 +26,8 @@ def changed_weights(records: Iterable[Record]) -> list[str]:
     counts: dict[str, int] = {}
     for of_problem in by_problem.values():
         problem = build_problem(PROBLEMS.resolve(of_problem[0].spec["problem"]))
-        assert isinstance(problem, Learning)
+        if not isinstance(problem, Learning):
+            continue
         today = problem.refresh_origin().weights
         changed = sum(record.made.code["weights"] != today for record in of_problem)
         counts[problem.model["name"]] = counts.get(problem.model["name"], 0) + changed

@@ -107,5 +107,5 @@ def _changed(
     dataset: Dataset[Any], change: Callable[[Samples], Samples], **fields: Any
 ) -> Dataset[Any]:
     """Apply a function to the three sets."""
-    parts = {part: change(getattr(dataset, part)) for part in PARTS}
+    parts: dict[str, Any] = {part: change(getattr(dataset, part)) for part in PARTS}
     return dataclasses.replace(dataset, **parts, **fields)

@@ -79,7 +79,7 @@ def recognised(make: Callable[[], nn.Module], input_shape: Shape) -> Chain | Non
     moved = copy_of(module).cpu().double()
     with torch.no_grad():
         for p in moved.parameters():  # which may begin with zeros, that hide what is before them
-            p += torch.from_numpy(rng.normal(scale=0.1, size=tuple(p.shape)))
+            p.add_(torch.from_numpy(rng.normal(scale=0.1, size=tuple(p.shape))))
         try:
             found = chain.logits(chain.views(torch.from_numpy(_row(moved))[None]), samples)
             exact = moved(samples[0].flatten(1) if vector else samples[0])

@@ -58,7 +58,7 @@ def examine(
     """
     device = tree_leaves(inputs)[0].device
     network.prepare(device)
-    batch = tree_map(operator.itemgetter(0), (inputs, targets))
+    batch: tuple[Tree, Tree] = tree_map(operator.itemgetter(0), (inputs, targets))
     network.plain.set_mode(training=True)
     buffers = {name: buffer.clone() for name, buffer in network.module.named_buffers()}
     with seeding_all(device, 0):

@@ -156,14 +156,14 @@ class Learning(Problem):
 
     def _accepts(self, dataset: Dataset) -> bool:
         """Whether the model computes outputs for a few samples, whose inputs are one array."""
-        # a convolution would take as many samples as it has channels for one image
+        # two, since a convolution would take one sample for an image with one channel
         inputs, _ = Sets(dataset, self.loss["name"], CPU).take("train", torch.zeros(2).long())
 
         def call() -> None:
             model = self._built(dataset)
             module = ChainModule(model) if isinstance(model, Chain) else model
             with contextlib.suppress(UserError):  # a module that cannot be copied is a new one
-                module = copy_of(module, share_frozen=True)
+                module = copy_of(module)
             device = next(module.parameters()).device
             with torch.no_grad():
                 module.eval()(inputs.to(device))

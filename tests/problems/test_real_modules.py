@@ -193,6 +193,15 @@ def test_a_language_model_has_the_loss_of_transformers(data: Any, transformers: 
     assert record.made.code["libraries"] == {"transformers": transformers.__version__}
 
 
+def test_a_users_loss_may_shift_the_labels_of_a_model_with_a_cache(transformers: Any) -> None:
+    def shifting(outputs: Any, labels: Tensor) -> Tensor:
+        return nn.functional.cross_entropy(outputs.logits[:, :-1].mT, labels[:, 1:])
+
+    model = tiny(transformers, GPT2).eval()
+    record = run(model, GPT2.data, loss=shifting)
+    assert record.curves["test_loss"][0] == pytest.approx(model_loss(model, TEXTS, LABELS).item())
+
+
 @pytest.mark.parametrize(
     "loss", [nn.CrossEntropyLoss(), lambda out, y: nn.functional.cross_entropy(out.logits, y)]
 )

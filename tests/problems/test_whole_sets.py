@@ -130,7 +130,7 @@ def test_outputs_may_have_any_form(wrap, unwrap):
 
 
 def test_built_in_metrics_leave_padding_out():
-    targets = TOKENS.masked_fill(PADDING, -100)
+    targets = TOKENS.flip(1).masked_fill(PADDING, -100)
     names = ["loss", "perplexity", "accuracy"]
     record, (mean, *_) = trained(
         lambda: nn.Embedding(9, 9), (TOKENS, targets), loss="next_token", metrics=names
