@@ -1,0 +1,245 @@
+"""Writes docs/methods.md from the registered algorithms; run it after changing or adding one.
+
+Update rules and sources come from the docstrings. The messages come from a dry run of each step,
+and the supported settings from trying them on a `RunSpec`. With `--check`, an outdated page is
+named but not written.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from pydantic import ValidationError
+from reference import paragraphs, prose, table  # in this folder
+
+from teleport_bench.algorithms.base import BYTES_PER_PARAMETER
+from teleport_bench.analysis.simulate import simulate
+from teleport_bench.analysis.traffic import SOON, Calls, entries_between
+from teleport_bench.conditions.network import Network
+from teleport_bench.core.docstrings import Docstring
+from teleport_bench.core.errors import UserError, counted
+from teleport_bench.core.registry import ALGORITHMS, OPTIMIZERS, Entry, of_this_package
+from teleport_bench.spec.run import RunSpec
+
+PAGE = Path(__file__).with_suffix(".md")
+
+# The run on which settings are tried and messages are counted.
+NODES = 16
+ACTIVE = 4
+N_PARAMS = 10_000
+ROUNDS = 192
+
+Settings = Mapping[str, Any]
+
+OUTAGES = {"share": 0.2, "spell": 3}
+
+MOMENTUM: dict[str, Settings] = {
+    "`momentum`": {"momentum": 0.9},
+    "`nesterov`": {"momentum": 0.9, "nesterov": True},
+}
+CONDITIONS: dict[str, Settings] = {
+    "`message_loss`": {"message_loss": 0.1},
+    "`bursts`": {"bursts": OUTAGES},
+    "`away`": {"away": OUTAGES},
+    "`noise`": {"noise": 0.1},
+    "`byzantine` messages": {"byzantine": {"share": 0.2, "attack": "sign_flip"}},
+    "robust `mixing` rules": {"mixing": "median"},
+}
+GRAPHS: dict[str, Settings] = {
+    "static undirected": {"topology": "ring"},
+    "static directed": {"topology": "exponential"},
+    "periodic": {"topology": "one_peer_exponential"},
+    "random in each round": {"topology": "random_pairs"},
+    "only row-stochastic": {"topology": "random_digraph"},
+}
+OVERVIEW: dict[str, Settings] = {
+    "momentum": MOMENTUM["`momentum`"],
+    "AdamW": {"optimizer": "adamw"},
+    "lost messages": CONDITIONS["`message_loss`"],
+    "absent nodes": CONDITIONS["`away`"],
+    "Byzantine messages": CONDITIONS["`byzantine` messages"],
+}
+"""The settings that have a column in the overview."""
+
+INTRODUCTION = f"""\
+# Methods
+
+These are the algorithms that a suite can name, as in `algorithm = "dsgd"`.
+[Components](reference/components.md#algorithms) has the defaults of their options, and you can
+[add your own](extend.md). `python docs/methods.py` generates this page from the code.
+
+*Vectors* is the mean number of parameter vectors that all nodes together send in a round, after
+compression. It is counted over {ROUNDS} rounds, for {N_PARAMS:,} parameters and {NODES} nodes, with
+default options and without momentum. The graph is a ring unless the method has its own, and methods
+that take `active` have {ACTIVE} active nodes.
+
+A tick means that a run accepts the setting, not that the method's theory covers it.
+[Conditions and networks](conditions.md) explains the settings. Every method accepts the Byzantine
+attack `label_flip`, which changes no message.
+"""
+
+NOTATION = """\
+The update rules use these symbols. `<-` updates a value that is kept between rounds.
+
+| symbol | meaning |
+| --- | --- |
+| `n`, `k` | the numbers of nodes and of active nodes |
+| `x_i` | the parameters of node i; without an index, those of all nodes, one in each row |
+| `x_a` | the parameters of token a, a model that moves among the nodes |
+| `eta` | the step size, `lr` |
+| `grad F_i`, `g_i` | a stochastic gradient on the data of node i |
+| `W` | the mixing matrix of the [topology](topologies.md): i receives from j with weight `W_ij` |
+| `C` | a [compressor](reference/components.md#compressors) |
+"""
+
+LINKS = {
+    r"<https://arxiv\.org/abs/([^>]+)>": r"[arXiv:\1](https://arxiv.org/abs/\1)",
+    r"<https://doi\.org/([^>]+)>": r"[doi:\1](https://doi.org/\1)",
+}
+"""Replacements that give the addresses of papers their usual short form."""
+
+
+class Support(NamedTuple):
+    """The names of some settings, divided by whether a method's runs accept them."""
+
+    accepted: list[str]
+    """Those that are accepted."""
+    refused: list[str]
+    """Those that are refused."""
+
+    def __str__(self) -> str:
+        accepted = ", ".join(self.accepted) or "none"
+        return (
+            f"{accepted}. Refused: {', '.join(self.refused)}." if self.refused else f"{accepted}."
+        )
+
+
+def example_run(method: Entry[Any], settings: Settings | None = None) -> RunSpec:
+    """Return a small run of a method with its default options, and with further settings."""
+    run = {"algorithm": method.name, "nodes": NODES, "problem": "quadratic", "lr": 0.1}
+    if method.component.partial:
+        run["active"] = ACTIVE
+    return RunSpec(**run, rounds=ROUNDS, **(settings or {}))
+
+
+def accepts(method: Entry[Any], settings: Settings) -> bool:
+    """Tell whether the checks of a run allow these settings for a method."""
+    try:
+        example_run(method, settings).check()
+    except (ValidationError, UserError):
+        return False
+    return True
+
+
+def try_settings(method: Entry[Any], candidates: Mapping[str, Settings]) -> Support:
+    """Try each of some named settings on its own."""
+    accepted = [name for name, settings in candidates.items() if accepts(method, settings)]
+    return Support(accepted, [name for name in candidates if name not in accepted])
+
+
+def count_vectors(method: Entry[Any]) -> float:
+    """Return the mean number of uncompressed vectors that the bytes of a round amount to."""
+    # the first rounds are left out, since no token moves in round 0
+    costs = simulate(example_run(method), Network(), [SOON, SOON + ROUNDS], N_PARAMS)
+    before, after = costs.total_bytes.tolist()
+    return (after - before) / (ROUNDS * N_PARAMS * BYTES_PER_PARAMETER)
+
+
+def describe_messages(method: Entry[Any]) -> str:
+    """Say which vectors a round sends, from a dry run of the method's step."""
+    run = example_run(method).resolve()
+    algorithm = run.algorithm
+    gossips = Calls(run, N_PARAMS).of(SOON)
+    vectors = counted(len(gossips), "vector")
+    if algorithm.communication == "all_reduce":
+        return f"An all-reduce of {vectors}."
+    if algorithm.communication == "server":
+        return f"{vectors} from the server to each active node, and {len(gossips)} back."
+
+    sentences = []
+    for kind, compressed in (("vector", False), ("compressed vector", True)):
+        count = sum(g.along is None and g.compressed == compressed for g in gossips)
+        if count:
+            sentences.append(f"{counted(count, kind)} to each neighbour in that round's graph.")
+    relays = algorithm.relays(run.graphs_before_faults)
+    for gossip in gossips:
+        if gossip.along and entries_between(relays[gossip.along]):
+            sentences.append(f"1 vector over each link of its matrix `{gossip.along}`.")
+    if algorithm.communication == "periodic":
+        graphs = run.graphs_before_faults
+        share = f"{len(graphs.reduced)} of {graphs.period} rounds"
+        sentences.append(f"In {share}, an all-reduce instead.")
+    if algorithm.activation != "all":
+        teleport = f"{counted(run.carried, 'vector')} for each token that moves"
+        if accepts(method, MOMENTUM["`momentum`"]):
+            with_momentum = example_run(method, MOMENTUM["`momentum`"]).resolve()
+            teleport += f", or {with_momentum.carried} with momentum"
+        sentences.append(f"{teleport}.")
+    return " ".join(sentences)
+
+
+def describe_graphs(method: Entry[Any]) -> str:
+    """Say on which kinds of topology a method runs."""
+    if method.component.graph:
+        return f"its own, based on `{method.component.graph}`."
+    return str(try_settings(method, GRAPHS))
+
+
+def overview(methods: list[Entry[Any]]) -> str:
+    """Return the table of all methods."""
+    rows = []
+    for method in methods:
+        ticks = ["✓" if accepts(method, settings) else "" for settings in OVERVIEW.values()]
+        link = f"[{method.component.label}](#{method.name})"
+        rows.append([link, f"{count_vectors(method):.1f}", *ticks])
+    return table(["method", "vectors", *OVERVIEW], rows)
+
+
+def section(method: Entry[Any]) -> str:
+    """Return the description of one method."""
+    docstring = Docstring.parse(inspect.getdoc(method.component) or "")
+    text = "\n\n".join([prose(docstring.summary), *paragraphs(docstring.details)])
+    for address, link in LINKS.items():
+        text = re.sub(address, link, text)
+    optimizers = {
+        f"`{entry.name}`": {"optimizer": entry.name}
+        for entry in OPTIMIZERS
+        if of_this_package(entry.component)
+    }
+    file = method.component.__module__.replace(".", "/") + ".py"
+    options = {f"Option `{name}`": prose(meaning) for name, meaning in docstring.arguments.items()}
+    facts = {
+        **options,
+        "Sends in a round": describe_messages(method),
+        "Optimisers and momentum": try_settings(method, optimizers | MOMENTUM),
+        "Conditions": try_settings(method, CONDITIONS),
+        "Graphs": describe_graphs(method),
+        "Code": f"[{Path(file).name}](../{file})",
+    }
+    listing = "".join(f"- **{name}:** {fact}\n" for name, fact in facts.items())
+    return f"## `{method.name}`\n\n{text}\n\n{listing}"
+
+
+def methods_page() -> str:
+    """Return the whole page."""
+    methods = [entry for entry in ALGORITHMS if of_this_package(entry.component)]
+    return "\n".join([INTRODUCTION, overview(methods), NOTATION, *map(section, methods)])
+
+
+def update_page(path: Path, text: str) -> int:
+    """Write a generated page, or with `--check` compare it; return the exit code."""
+    if "--check" not in sys.argv[1:]:
+        path.write_text(text, "utf-8", newline="\n")
+    elif not path.is_file() or path.read_text("utf-8") != text:
+        print(f"{path} is out of date: run python docs/{path.stem}.py")
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(update_page(PAGE, methods_page()))
