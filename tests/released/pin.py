@@ -11,6 +11,7 @@ import os
 import pickle
 import shutil
 import tempfile
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -26,13 +27,14 @@ INTERRUPTED = 130  # the exit code after Ctrl-C
 
 
 def store_folders() -> None:
-    """Store a finished suite, and one that was interrupted after its first checkpoint."""
+    """Store a finished suite, and one that was interrupted at a checkpoint of its second fleet."""
     command("run", "short.toml", "--out", "made", "--device", "cpu")
     save = checkpoint.Checkpoint.save
 
     def save_and_stop(*arguments: Any) -> None:
         save(*arguments)
-        raise KeyboardInterrupt
+        if any(Path("made/long/runs").glob("*.jsonl")):
+            raise KeyboardInterrupt
 
     with (
         mock.patch.object(checkpoint, "EVERY", 0),
