@@ -232,10 +232,15 @@ def check(folder: Path, files: Mapping[str, bytes]) -> list[str]:
         if not path.is_file():
             if path.suffix not in NOT_COMMITTED:
                 wrong.append(f"{name}: is missing")
-        elif path.read_bytes() != content:
+        elif _comparable(name, path.read_bytes()) != _comparable(name, content):
             wrong.append(f"{name}: differs")
     others = strays(folder, files)
     return wrong + [f"{name}: does not belong to this report: remove it" for name in others]
+
+
+def _comparable(name: str, content: bytes) -> bytes:
+    """Return a file's content without the sign of zero coordinates, which depends on the system."""
+    return re.sub(rb" -0(?= )", b" 0", content) if name.endswith(".svg") else content
 
 
 def strays(folder: Path, files: Mapping[str, bytes]) -> list[str]:

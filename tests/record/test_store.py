@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from systems import needs_posix
+from systems import make_pipe, needs_posix
 
 from teleport_bench import Record, RunSpec, UserError
 from teleport_bench.core import files
@@ -231,7 +231,7 @@ def sparse(path):
 
 WRONG = {
     "a folder": (lambda p: (p.unlink(), p.mkdir()), "is a folder"),
-    "a pipe": (lambda p: (p.unlink(), os.mkfifo(p)), "is a pipe or a device"),
+    "a pipe": (lambda p: (p.unlink(), make_pipe(p)), "is a pipe or a device"),
     "a link": (lambda p: p.symlink_to(p.rename(p.parents[1] / "moved")), "is a link"),
     "far too large": (sparse, "too many for a record"),
     "empty": (lambda p: p.write_bytes(b""), "is not a record"),
@@ -242,7 +242,7 @@ WRONG = {
 }
 
 
-OF_POSIX = ("a pipe", "a link", "far too large")  # elsewhere a large empty file fills the disk
+OF_POSIX = ("a link", "far too large")  # elsewhere a large empty file fills the disk
 
 
 @pytest.mark.parametrize(
