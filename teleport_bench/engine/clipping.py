@@ -25,5 +25,5 @@ def clip_rows(gradient: Tensor, limit: float, weights: Tensor | None = None) -> 
     norms = torch.linalg.vector_norm(gradient, dim=1, keepdim=True, dtype=torch.float64)
     if weights is not None:
         norms = torch.where(weights > 0, norms / weights, norms)
-    factors = (limit / (norms + EPSILON)).clamp(max=1.0)
+    factors: Tensor = (limit / (norms + EPSILON)).clamp(max=1.0)
     return gradient * factors.to(gradient.dtype)

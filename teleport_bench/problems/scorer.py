@@ -155,7 +155,7 @@ class Scorer:
             The weight of each sample, (N,) of float64.
         """
         if (name, count) not in self._counts:
-            parts = (self.sets.targets(name, ids) for ids in self.ids(name).split(SCORED))
+            parts = (self.sets.targets(name, ids) for ids in torch.split(self.ids(name), SCORED))
             self._counts[name, count] = torch.cat([count.of(targets) for targets in parts])
         return self._counts[name, count]
 
@@ -257,7 +257,7 @@ class Scorer:
         if (count := self.loss_count) is None:
             rows = self._parts(x, statistics, 1)
             return torch.cat([self._whole_gradient(*row, ids) for row in rows]).double()
-        passes = ids.split(self._backward_pass)
+        passes = torch.split(ids, self._backward_pass)
         gradients = (self._pass_gradient(x, statistics, part) for part in passes)
         return count.combine(gradients, self._weights("train", count, passes))
 
@@ -436,7 +436,9 @@ class Scorer:
             loss = self.problem.loss_of(tree_unflatten(leaves, structure), targets)
             slopes = torch.autograd.grad(loss, floats, materialize_grads=True)
         total = torch.zeros_like(row, dtype=torch.float64)
-        for part, *own in zip(*(t.split(self._backward_pass) for t in (ids, *slopes)), strict=True):
+        for part, *own in zip(
+            *(torch.split(t, self._backward_pass) for t in (ids, *slopes)), strict=True
+        ):
             inputs, _ = self.sets.take("train", part)
             total += self._module.gradients(_linear, row, inputs, own, None, statistics)
         return total
