@@ -253,7 +253,7 @@ def _scalar_kind(value: Any) -> str | None:
         return "true or false"
     if isinstance(value, int | float):
         return "a number"
-    return "a text" if isinstance(value, str) else None
+    return "a string" if isinstance(value, str) else None
 
 
 def counts_rounds(model: type[BaseModel]) -> list[str]:

@@ -158,6 +158,17 @@ class Node:
         Raises:
             UserError: If all `rounds` were made, or the algorithm cannot follow a change of the
                 module.
+
+        Example:
+            >>> from teleport_bench.distributed.wire import Post
+            >>> module = torch.nn.Linear(1, 1, bias=False)
+            >>> _ = torch.nn.init.ones_(module.weight)
+            >>> node = tb.Node(module, lr=0.25, wire=Post(1).wire(0))  # a network of one node
+            >>> node.step(lambda: module.weight.square().sum())
+            True
+            >>> node.loss, node.flat()
+            (1.0, tensor([0.5000]))
+            >>> node.close()
         """
         if self.round >= self._run.spec.rounds:
             raise UserError(

@@ -24,18 +24,19 @@ from teleport_bench.core.strict import StrictModel
 
 
 class Lora(StrictModel):
-    """A low-rank adapter (Hu et al. 2022): a frozen matrix W acts as W + (alpha / rank) B A.
-
-    rank: the inner size of B A. alpha: see the formula. dropout: its probability on the inputs of
-    A. targets: the names of the adapted modules, such as "q_proj"; by default peft's choice for the
-    architecture. layers: the numbers of the adapted blocks, from 0; by default all.
-    """
+    """A low-rank adapter (Hu et al. 2022): a frozen matrix W acts as W + (alpha / rank) B A."""
 
     rank: Annotated[int, Field(gt=0, le=4096)] = 8
+    """The inner dimension of the product B A."""
     alpha: PositiveFloat = 8.0
+    """Scales the adapter's output by `alpha / rank`."""
     dropout: Annotated[float, Field(ge=0, lt=1)] = 0.0
+    """The dropout probability on the inputs of A."""
     targets: list[str] = []
+    """The names of the modules to adapt, such as "q_proj"; by default peft's choice for the
+    architecture."""
     layers: list[NonNegativeInt] = []
+    """The indices of the transformer blocks to adapt, counted from 0; by default all."""
 
 
 class Pretrained(nn.Module):

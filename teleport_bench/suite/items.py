@@ -61,7 +61,7 @@ def _check_scalars(value: Any) -> Any:
     for entry in entries:
         if not isinstance(entry, Scalar):
             raise UserError(
-                f"expected a text, a number, true or false, or a list of them, got {brief(entry)}"
+                f"expected a string, a number, true or false, or a list of them, got {brief(entry)}"
             )
     return value
 
