@@ -42,12 +42,11 @@ class Toolchain(NamedTuple):
     level: str
     system: str = "linux"
     emulator: tuple[str, ...] = ()
-    has_float16: bool = True
 
 
 HOST = Toolchain("g++", build.level())
 TOOLCHAINS = {
-    "g++ 11": Toolchain("g++-11", "x86-64-v3", has_float16=False),
+    "g++ 11": Toolchain("g++-11", "x86-64-v3"),
     "arm64": Toolchain(
         "aarch64-linux-gnu-g++",
         build.ANY,
@@ -116,7 +115,8 @@ def test_another_toolchain_has_the_same_bits(
         libraries.append(copy.compile(toolchain.level, toolchain.system))
     output = run_numbers(toolchain, libraries, tmp_path)
 
-    float16 = toolchain.has_float16 and any(line[1] == FLOAT16 for line in host_output)
+    # g++ has _Float16 from version 12 on, and for ARM64 from 13 on; without it, torch mixes
+    float16 = all(any(line[1] == FLOAT16 for line in lines) for lines in (output, host_output))
     assert len(hashes(output, float16=False)) == 15
     assert hashes(output, float16=float16) == hashes(host_output, float16=float16)
     assert_gradients_of_torch(output)
