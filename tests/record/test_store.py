@@ -372,7 +372,7 @@ def test_a_folder_is_reserved_even_if_other_machines_do_not_see_locks(tmp_path, 
     with Store(tmp_path) as store:
         store.prepare()
         monkeypatch.setattr(files, "lock", lambda _: None)
-        monkeypatch.setattr(files, "_locked", lambda _: None)
+        monkeypatch.setattr(files, "_try_lock", lambda _: None)
         monkeypatch.setattr(files, "_machine", lambda: "another")
         monkeypatch.setattr("platform.node", lambda: "another")
         with pytest.raises(UserError, match="another process"):
