@@ -1,4 +1,4 @@
-"""Reads files of text in any encoding of Unicode, compressed or not."""
+"""Reads text files in any Unicode encoding, compressed or not."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ MARKS = {  # encodings by the byte-order mark that a file begins with
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
+"""The encoding that each byte-order mark indicates."""
 
 HEAD = 2**16  # bytes of a file in which its encoding is looked for
 STEP = 2**22  # bytes that are unpacked at a time to measure a file
 
 UNSEEN = r"[\x00-\x08\x0e-\x1f\x7f\u200b-\u200f\ufeff]|(?<=\s)\s+|\.$"
-"""What a reader does not notice in a text: control characters, more blanks than one, and a period
-at the end."""
+"""A regex for what a reader would overlook: control characters, repeated spaces, a final period."""
 MAX_SYMBOL = 2  # length up to which texts that look alike may be different symbols, such as Aa, aa
 
 
@@ -39,7 +39,7 @@ def _opened(path: Path) -> Iterator[IO[bytes]]:
 
 
 def unpacked(path: Path, most: int = -1) -> bytes:
-    """Return the content of a file, which may be compressed, or its first `most` bytes."""
+    """Return the decompressed content of a file, or only its first `most` bytes."""
     with _opened(path) as file:
         return file.read(most)
 
@@ -66,8 +66,7 @@ def unpacked_size(path: Path, most: int) -> int:
 
 
 def encoding_of(head: bytes) -> str:
-    """Return the Unicode encoding of a file by its first bytes. Without a byte-order mark it is
-    UTF-8."""
+    """Guess a file's Unicode encoding from its first bytes; the default is UTF-8."""
     for mark, encoding in MARKS.items():
         if head.startswith(mark):
             return encoding
@@ -77,13 +76,23 @@ def encoding_of(head: bytes) -> str:
 
 
 def in_utf8(content: bytes, name: str) -> bytes:
-    """Return a text in UTF-8, without a byte-order mark and with line breaks of one kind. Raises
-    UserError if it is not in an encoding of Unicode."""
+    """Convert the content of a text file to UTF-8, without a byte-order mark and with LF newlines.
+
+    Args:
+        content: The bytes of the file.
+        name: What an error message calls the file.
+
+    Returns:
+        The converted bytes.
+
+    Raises:
+        UserError: If the content is not valid in any Unicode encoding.
+    """
     encoding = encoding_of(content[:HEAD])
     try:
         if encoding.startswith("utf-8"):
             decoder = codecs.getincrementaldecoder("utf-8")()
-            for start in range(0, len(content), 2**20):  # a text may take four times its bytes
+            for start in range(0, len(content), 2**20):  # in pieces, to save memory
                 decoder.decode(content[start : start + 2**20])
             decoder.decode(b"", final=True)
             content = content.removeprefix(codecs.BOM_UTF8)
@@ -91,7 +100,9 @@ def in_utf8(content: bytes, name: str) -> bytes:
             content = content.decode(encoding).encode()
     except UnicodeError as error:
         raise _not_utf8(content, name) from error
-    return content.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if b"\r" in content else content
+    if b"\r" in content:
+        return content.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+    return content
 
 
 def _not_utf8(content: bytes, name: str) -> UserError:
@@ -100,8 +111,8 @@ def _not_utf8(content: bytes, name: str) -> UserError:
         try:
             line.decode()
         except UnicodeDecodeError as error:
-            shown = line[max(0, error.start - 10) : error.start + 10].decode(errors="replace")
+            excerpt = line[max(0, error.start - 10) : error.start + 10].decode(errors="replace")
             return UserError(
-                f"{name} is not in UTF-8: line {number} has {shown!r}: save it as UTF-8"
+                f"{name} is not in UTF-8: line {number} has {excerpt!r}: save it as UTF-8"
             )
     return UserError(f"{name} is not a text in UTF-8 or UTF-16: save it as UTF-8")

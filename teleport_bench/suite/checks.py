@@ -1,4 +1,4 @@
-"""Checks of a suite's items against its runs, and notes on keys without effect."""
+"""Checks a suite's tables, figures and claims against its runs, and notes keys without effect."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from teleport_bench.suite.toml import SourceMap
 from teleport_bench.topologies import topology
 
 FILES = {"table": ("table",), "figure": ("figure",), "claim": (), "profile": ("table", "figure")}
-"""The files that a report names after an item, by the kind of the item."""
+"""For each kind of item, the kinds of files that the report names after it."""
 
 THEORY = ("rates", "exponents", "spectral-gaps", "best-k", "best-k-measured", "theorem-2")
 OWN_FILES: dict[str, dict[str, tuple[str, ...]]] = {
@@ -36,33 +36,45 @@ OWN_FILES: dict[str, dict[str, tuple[str, ...]]] = {
     "theory": {"table": THEORY, "figure": ("best-k",)},
     "claim": {"table": ("claims",)},
 }
-"""The special files of a report, by the key of the suite that adds them."""
+"""The tables and figures that a report adds by itself, by the suite key that causes them."""
 
 
 def with_free_names(suite: SuiteSpec, where: SourceMap) -> SuiteSpec:
-    """Rename items whose file names are taken by the report or an earlier item, or invalid on
-    Windows. Capital letters make no difference, as on some file systems.
+    """Rename items whose file names are already taken, or are invalid on Windows.
 
-    Refuses two items of one kind and name.
+    Names are compared without case, as some file systems do.
+
+    Args:
+        suite: The keys of the suite.
+        where: Its source map, which gets a note for each renamed item.
+
+    Returns:
+        A copy of the suite in which no two files have the same name.
+
+    Raises:
+        UserError: If two items of the same kind have the same name.
     """
-    reported = [files for key, files in OWN_FILES.items() if getattr(suite, key)]
-    taken = {(file, name) for files in reported for file, names in files.items() for name in names}
+    added_files = [files for key, files in OWN_FILES.items() if getattr(suite, key)]
+    taken = {
+        (file, name) for files in added_files for file, names in files.items() for name in names
+    }
     taken |= {("table", f"claim-{name}".lower()) for claim in suite.claim for name in claim.names}
     renamed: dict[str, list[Item]] = {}
     for kind in ITEMS:
         names: set[str] = set()
         renamed[kind] = []
         for i, item in enumerate(getattr(suite, kind)):
-            if names & (own := {name.lower() for name in item.names}):
+            item_names = {name.lower() for name in item.names}
+            if names & item_names:
                 message = f"two {kind}s have the name '{item.name}': rename one of them"
                 raise UserError(where.at((kind, i, "name"), message))
-            names |= own
+            names |= item_names
             name = item.name
             while any((file, name.lower()) in taken or is_device(name) for file in FILES[kind]):
                 name = f"{name}-{kind}"
             if name != item.name:
-                own_files = f"the files of this {kind} are named '{name}'"
-                message = f"the name '{item.name}' is taken, so {own_files}"
+                consequence = f"the files of this {kind} are named '{name}'"
+                message = f"the name '{item.name}' is taken, so {consequence}"
                 where.note((kind, i, "name"), message)
             taken |= {(file, name.lower()) for file in FILES[kind]}
             renamed[kind].append(item.model_copy(update={"name": name}))
@@ -70,12 +82,25 @@ def with_free_names(suite: SuiteSpec, where: SourceMap) -> SuiteSpec:
 
 
 def check_report(suite: SuiteSpec, runs: Sequence[PlannedRun], where: SourceMap) -> None:
-    """Refuse items with metrics, settings or methods that no planned run of the suite has."""
+    """Check, before anything is run, that the report can be built from the planned runs.
+
+    Args:
+        suite: The keys of the suite.
+        runs: Its reported runs.
+        where: Its source map, which gets notes on keys without effect.
+
+    Raises:
+        UserError: If an item names a metric, setting or method that its runs do not have, or would
+            average over anything but seeds.
+    """
     tune = suite.tune
     if where.stored:
         return  # its items were checked before it was run, which takes long for many runs
     items = [item for kind in ITEMS for item in getattr(suite, kind)]
-    named = {key for item in items for key in (*item.where, *(k for _, k in item.named("setting")))}
+    named: set[str] = set()
+    for item in items:
+        named.update(item.where)
+        named.update(setting for _, setting in item.named("setting"))
     if "seed" not in named:  # then one run stands for all of its seeds
         runs = list({(run.label, run.spec.lr, family_of(run.spec)): run for run in runs}.values())
     checker = _Checker(suite, runs, where)
@@ -92,25 +117,27 @@ class _Checker:
     """Checks the items of a suite one by one."""
 
     def __init__(self, suite: SuiteSpec, runs: Sequence[PlannedRun], where: SourceMap) -> None:
-        self.suite, self.runs, self.where = suite, runs, where
+        self.suite = suite
+        self.runs = runs
+        self.where = where
         self._metrics: dict[Any, tuple[str, ...]] = {}  # metrics by problem and target
         self.chosen = {"lr"} if suite.tune else set()  # the settings that tuning decides
         if any(run.search for run in runs):
             self.chosen |= {"active", "share"}
 
     def check(self, item: Item, kind: str, place: Loc) -> None:
-        """Refuse an item without matching runs."""
-        shown = self._shown(item, place)
+        """Check one item, of a kind such as "table", which is at `place` in the file."""
+        selected = self._select_runs(item, place)
         for key, metric in item.named("metric"):
-            self._check_metric(metric, shown, (*place, key))
+            self._check_metric(metric, selected, (*place, key))
         self._check_networks(item, place)
         for key, setting in item.named("setting"):
-            self._check_setting(setting, shown, (*place, key))
-        groups = item.groups([run.label for run in shown], [run.settings for run in shown])
+            self._check_setting(setting, selected, (*place, key))
+        groups = item.groups([run.label for run in selected], [run.settings for run in selected])
         if groups is not None:
-            self._check_average(f"{kind} '{item.name}'", groups, shown, place)
+            self._check_average(f"{kind} '{item.name}'", groups, selected, place)
         if isinstance(item, ClaimSpec):
-            self._check_sides(item, groups or [], shown, place)
+            self._check_sides(item, groups or [], selected, place)
 
     def check_evaluated(self, metric: str, why: str, place: Loc) -> None:
         """Refuse a metric that has no values during a run."""
@@ -120,61 +147,66 @@ class _Checker:
             raise UserError(self.where.at(place, message))
         self._check_metric(metric, self.runs, place)
 
-    def _shown(self, item: Item, place: Loc) -> list[PlannedRun]:
+    def _select_runs(self, item: Item, place: Loc) -> list[PlannedRun]:
         """Return the runs that match the item's patterns and conditions."""
         labels = list(dict.fromkeys(run.label for run in self.runs))
         for key, pattern in item.named("label"):
             if not any(matches(label, pattern) for label in labels):
-                known = ", ".join(map(repr, labels))
-                message = f"no method has a label like {pattern!r}: use one of {known}"
+                listed = ", ".join(map(repr, labels))
+                message = f"no method has a label like {pattern!r}: use one of {listed}"
                 raise UserError(self.where.at((*place, key), message))
         for key in item.where:
-            if key in self.chosen or key not in self._known:
-                message = f"unknown setting '{key}'{nearest(key, self._known)}"
+            if key in self.chosen or key not in self._available_keys:
+                message = f"unknown setting '{key}'{nearest(key, self._available_keys)}"
                 if key in self.chosen:
                     message = f"[tune] chooses {key}, so it cannot be a condition: remove it"
                 raise UserError(self.where.best([(*place, "where", key)], message))
-        shown = [run for run in self.runs if item.shows(run.label, run.settings)]
+        selected = [run for run in self.runs if item.shows(run.label, run.settings)]
         if self.runs:
-            self._check_conditions(item, bool(shown), place)
-        return shown
+            self._check_conditions(item, bool(selected), place)
+        return selected
 
     @functools.cached_property
-    def _known(self) -> set[str]:
+    def _available_keys(self) -> set[str]:
         """The settings that some run has."""
         return {key for run in self.runs for key in keys_of(run.settings)}
 
     def _check_conditions(self, item: Item, met: bool, place: Loc) -> None:
         """Refuse conditions that no run meets, and add notes on listed values that no run has."""
-        found = {key: {value_of(run.settings, key) for run in self.runs} for key in item.where}
+        actual = {key: {value_of(run.settings, key) for run in self.runs} for key in item.where}
         if not met:
-            values = "; ".join(f"{k} is {', '.join(sorted(map(str, v)))}" for k, v in found.items())
+            values = "; ".join(
+                f"{k} is {', '.join(sorted(map(str, v)))}" for k, v in actual.items()
+            )
             message = f"no run has {item.where}: {values}"
             raise UserError(self.where.at((*place, "where"), message))
         if self.suite.scale_note is not None:
             return  # the small scale may leave out some of the values
-        for key, want in item.where.items():
-            for value in want if isinstance(want, list) else ():
-                if value not in found[key]:
-                    known = ", ".join(sorted({show(v) for v in found[key]}))
-                    message = f"no run has {key} = {value!r}: {key} is {known}"
+        for key, condition in item.where.items():
+            if not isinstance(condition, list):
+                continue
+            for value in condition:
+                if value not in actual[key]:
+                    listed = ", ".join(sorted({show(v) for v in actual[key]}))
+                    message = f"no run has {key} = {value!r}: {key} is {listed}"
                     self.where.note((*place, "where", key), message)
 
-    def _check_metric(self, metric: str, shown: Sequence[PlannedRun], place: Loc) -> None:
+    def _check_metric(self, metric: str, selected: Sequence[PlannedRun], place: Loc) -> None:
         """Refuse a metric that the runs do not report."""
-        for run in shown:
-            alike, message = (run.spec.problem, run.spec.stop and run.spec.stop.metric), ""
-            if alike not in self._metrics:
-                self._metrics[alike] = (*run.spec.resolve().known_metrics(), ROUND_TIME, *COSTS)
+        for run in selected:
+            cache_key = (run.spec.problem, run.spec.stop and run.spec.stop.metric)
+            message = ""
+            if cache_key not in self._metrics:
+                self._metrics[cache_key] = (*run.spec.resolve().known_metrics(), ROUND_TIME, *COSTS)
             if metric in TO_TARGET and not run.spec.stop:
                 message = (
                     f"{run.label} has no target, which {metric} needs: set one, as in "
                     '[run.stop] metric = "gradient_norm2", value = 0.01'
                 )
-            elif metric not in (*self._metrics[alike], *TO_TARGET):
+            elif metric not in (*self._metrics[cache_key], *TO_TARGET):
                 message = (
                     f"the problem {run.spec.problem['name']} does not report '{metric}': use one "
-                    f"of {', '.join(self._metrics[alike])}"
+                    f"of {', '.join(self._metrics[cache_key])}"
                 )
             if message:
                 raise UserError(self.where.at(place, message))
@@ -203,41 +235,45 @@ class _Checker:
                 except UserError as error:
                     raise UserError(self.where.best(places(("latencies",)), str(error))) from None
 
-    def _check_setting(self, key: str, shown: Sequence[PlannedRun], place: Loc) -> None:
+    def _check_setting(self, key: str, selected: Sequence[PlannedRun], place: Loc) -> None:
         """Refuse a setting that not all of the runs have."""
-        keys = [set(keys_of(run.settings)) for run in shown]
-        known = set.intersection(*keys) if keys else {key}
-        if key not in known:
+        keys = [set(keys_of(run.settings)) for run in selected]
+        common = set.intersection(*keys) if keys else {key}
+        if key not in common:
             what = "a setting of only some" if key in set.union(*keys) else "not a setting"
             message = f"{'.'.join(map(str, place))}: '{key}' is {what} of these runs"
             axes = AXIS_LABELS if place[-1] == "x" else ()
-            raise UserError(self.where.at(place, message + nearest(key, {*known, *axes})))
+            raise UserError(self.where.at(place, message + nearest(key, {*common, *axes})))
 
     def _check_average(
-        self, what: str, groups: Sequence[str], shown: Sequence[PlannedRun], place: Loc
+        self, what: str, groups: Sequence[str], selected: Sequence[PlannedRun], place: Loc
     ) -> None:
         """Refuse to average over anything but seeds."""
-        first: dict[tuple[Any, ...], Mapping[str, Scalar]] = {}
-        for label, mine in ((run.label, run.settings) for run in shown):
-            other = first.setdefault((label, *(value_of(mine, key) for key in groups)), mine)
-            names = dict.fromkeys([*other, *mine])
-            differ = [k for k in names if k != "seed" and other.get(k) != mine.get(k)]
-            if differ:
-                top, *inner = differ[0].split(".")
+        first_of_group: dict[tuple[Any, ...], Mapping[str, Scalar]] = {}
+        for run in selected:
+            label = run.label
+            settings = run.settings
+            reference = first_of_group.setdefault(
+                (label, *(value_of(settings, key) for key in groups)), settings
+            )
+            names = dict.fromkeys([*reference, *settings])
+            differing = [k for k in names if k != "seed" and reference.get(k) != settings.get(k)]
+            if differing:
+                top, *inner = differing[0].split(".")
                 hint = "{" + top + "".join(f"[{part}]" for part in inner) + "}"
                 message = (
-                    f"{what} would average over {', '.join(differ)} for {label}: separate them by "
-                    f"pivot, columns, rows, x, by or where, or by a label such as '{label}, {hint}'"
+                    f"{what} would average over {', '.join(differing)} for {label}: separate them "
+                    "by pivot, columns, rows, x, by or where, or by a label such as "
+                    f"'{label}, {hint}'"
                 )
                 raise UserError(self.where.at(place, message))
 
     def _check_sides(
-        self, claim: ClaimSpec, by: Sequence[str], shown: Sequence[PlannedRun], place: Loc
+        self, claim: ClaimSpec, by: Sequence[str], selected: Sequence[PlannedRun], place: Loc
     ) -> None:
         """Refuse a claim with one method on both sides, or without a common case."""
-        better, than = (
-            [run for run in shown if claim.sides_of(run.label)[side]] for side in (0, 1)
-        )
+        better = [run for run in selected if claim.sides_of(run.label)[0]]
+        than = [run for run in selected if claim.sides_of(run.label)[1]]
         if both := {run.label for run in better} & {run.label for run in than}:
             message = (
                 f"{sorted(both)[0]!r} is on both sides of the claim: compare it with another method"
@@ -279,7 +315,16 @@ def tuned_by_test_metric(suite: SuiteSpec, plan: Plan) -> dict[str, str]:
 
 
 def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[str]:
-    """Return notes on settings without effect, which are not errors. source: the parsed file."""
+    """Find settings that are valid, but have no effect or are probably unintended.
+
+    Args:
+        suite: The keys of the suite.
+        plan: Its runs.
+        source: The parsed file.
+
+    Yields:
+        A note for the user on each such setting.
+    """
     if suite.small and merge(source, suite.small) == source:
         yield "[small] does not change anything: remove it"
     if not suite.method:
@@ -290,10 +335,10 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
         for key in suite.grid:
             if all(key in raw.get("grid", ()) or has(raw, key.split(".")) for raw in suite.method):
                 yield f"[grid] {key} has no effect, since every method sets it: remove it"
-    alike = {}
+    representatives = {}
     for spec in (run.spec for run in plan.reported):
-        alike[spec.rounds, spec.schedule, spec.eval_every, spec.stop, spec.problem] = spec
-    for spec in alike.values():
+        representatives[spec.rounds, spec.schedule, spec.eval_every, spec.stop, spec.problem] = spec
+    for spec in representatives.values():
         yield from _notes_on_run(spec)
         if suite.equal == "epochs" and spec.stop and not spec.stop.every:
             yield (
@@ -332,8 +377,10 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
 
 
 def _notes_on_run(spec: RunSpec) -> Iterator[str]:
-    """Return notes on settings that only apply after the end of a run."""
-    rounds, schedule, problem = spec.rounds, spec.schedule, spec.problem
+    """Yield notes on a run's settings that are ignored, or only apply after its end."""
+    rounds = spec.rounds
+    schedule = spec.schedule
+    problem = spec.problem
     if problem["name"] == "quadratic" and problem["family"] != "spectrum":
         for key in ("mu", "L"):
             if problem[key] != PROBLEMS["quadratic"].options.model_fields[key].default:
@@ -341,7 +388,8 @@ def _notes_on_run(spec: RunSpec) -> Iterator[str]:
                     f'problem: {key} has no effect with family = "{problem["family"]}", whose '
                     "curvatures are i^2/n: remove it"
                 )
-    warmup, milestones = schedule.get("warmup", 0), schedule.get("milestones", ())
+    warmup = schedule.get("warmup", 0)
+    milestones = schedule.get("milestones", ())
     if SCHEDULES[schedule["name"]].component.__module__ == "teleport_bench.spec.schedules":
         if warmup >= rounds:
             yield (

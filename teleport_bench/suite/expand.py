@@ -1,4 +1,8 @@
-"""Expands a suite into runs: each method on its grid, tuning trials, equal epochs."""
+"""Expands a suite into its runs: every method at every grid point, and the tuning runs.
+
+A cell is a group of runs that differ only in their seed and in what tuning chooses: the step size,
+and possibly k. Tuning makes one choice per cell.
+"""
 
 from __future__ import annotations
 
@@ -42,20 +46,30 @@ from teleport_bench.suite.toml import SourceMap
 
 
 def to_equal_epochs(run: dict[str, Any]) -> None:
-    """Multiply the rounds of a run, and all settings that count rounds (`strict.ROUNDS`), by n/(k
-    H), if k of n nodes are active and take H local steps each. Raises UserError if the result for
-    `rounds` is not a whole number; other settings are rounded."""
-    n, k = run.get("nodes"), run.get("active", run.get("nodes"))
+    """Lengthen a run so that it computes as many gradients as D-SGD does.
+
+    If k of n nodes are active and take H local steps each, `rounds` and all other settings that
+    count rounds (`strict.ROUNDS`) are multiplied by n/(k H). The other settings are rounded.
+
+    Args:
+        run: The settings of the run, not yet validated. They are modified in place.
+
+    Raises:
+        UserError: If the new number of rounds is not an integer.
+    """
+    n = run.get("nodes")
+    k = run.get("active", n)
     try:
         steps = ALGORITHMS.resolve(run["algorithm"]).get("local_steps", 1)
     except (KeyError, ValueError):
         return  # validation reports the mistake
     if not (isinstance(n, int) and isinstance(k, int) and n > 0 and k > 0) or n == k * steps:
         return
-    if isinstance(rounds := run.get("rounds"), int):
+    rounds = run.get("rounds")
+    if isinstance(rounds, int):
         if rounds * n % (k * steps):
             raise UserError(
-                'equal = "epochs" needs rounds x nodes / (active x steps) to be a whole number, '
+                'equal = "epochs" needs rounds x nodes / (active x steps) to be an integer, '
                 f"but {rounds} x {n} / {k * steps} is not: change rounds"
             )
         if run.get("eval_every") is None:
@@ -66,28 +80,31 @@ def to_equal_epochs(run: dict[str, Any]) -> None:
         (run.get("away"), Away),
         (run.get("bursts"), Bursts),
     ]
-    for key, kind in CHOSEN_FROM.items():
-        if isinstance(choice := run.get(key), dict) and choice.get("name") in kind.names():
-            tables.append((choice, kind[choice["name"]].options))
+    for key, registry in CHOSEN_FROM.items():
+        choice = run.get(key)
+        if isinstance(choice, dict) and choice.get("name") in registry.names():
+            tables.append((choice, registry[choice["name"]].options))
     for table, model in tables:
-        for key in counts_rounds(model) if isinstance(table, dict) else ():
+        if not isinstance(table, dict):
+            continue
+        for key in counts_rounds(model):
             value = table.get(key)
             if isinstance(value, int) and model.model_fields[key].annotation is float:
                 value = float(value)
             if value is not None:
-                table[key] = _times(value, n, k * steps)
+                table[key] = _scale_rounds(value, n, k * steps)
 
 
-def _times(value: Any, more: int, fewer: int) -> Any:
-    """Multiply one or several numbers of rounds by more / fewer. Other values stay, for validation
-    to refuse."""
+def _scale_rounds(value: Any, numerator: int, denominator: int) -> Any:
+    """Multiply a number of rounds, or a list of them, by a fraction; leave invalid values."""
     if isinstance(value, list):
-        return [_times(one, more, fewer) for one in value]
+        return [_scale_rounds(entry, numerator, denominator) for entry in value]
     if isinstance(value, float):
-        return value * more / fewer
+        return value * numerator / denominator
     if not isinstance(value, int) or isinstance(value, bool):
         return value
-    return max((value * more + fewer // 2) // fewer, min(value, 1))
+    rounded = (value * numerator + denominator // 2) // denominator
+    return max(rounded, min(value, 1))  # a positive number stays positive
 
 
 MAX_RUNS = 100_000  # upper limit on the runs of a suite
@@ -96,13 +113,16 @@ TABLES = "*"  # the key of a grid whose values are tables of settings that go to
 
 @dataclass(frozen=True)
 class PlannedRun:
-    """A run of a suite, with the label of its method. cell: the common settings of runs that differ
-    only in step size, seed, and a tuned k. search: how k is tuned; None if it is fixed."""
+    """A run of a suite, with its place in the comparison."""
 
     label: str
+    """The label of its method."""
     cell: str
+    """A key that is equal for runs that differ only in step size, seed and a tuned k."""
     spec: RunSpec
+    """Its settings."""
     search: Search | None = None
+    """How k is tuned; None if it is fixed."""
 
     @functools.cached_property
     def settings(self) -> Mapping[str, Scalar]:
@@ -112,66 +132,92 @@ class PlannedRun:
 
 @dataclass
 class Plan:
-    """The runs of a suite. reported: the runs in tables and figures; with [tune], before their step
-    sizes are chosen. tuning: the runs that choose step sizes and k; empty without [tune]."""
+    """All runs of a suite."""
 
     reported: list[PlannedRun] = field(default_factory=list)
+    """The runs that tables and figures show. Settings that are tuned still have placeholder values.
+    """
     tuning: list[PlannedRun] = field(default_factory=list)
+    """The runs that choose step sizes and k; empty without `[tune]`."""
 
 
 def expand(suite: SuiteSpec, where: SourceMap, candidates: Candidates = "paper") -> Plan:
-    """Plan the runs of a suite. Raises UserError, which names the line of an invalid setting."""
+    """Plan the runs of a suite.
+
+    Args:
+        suite: The validated keys of the suite.
+        where: Its source map, for error messages and notes.
+        candidates: Which values of k tuning tries; see `keys.Candidates`.
+
+    Returns:
+        The reported runs and the tuning runs.
+
+    Raises:
+        UserError: If a setting is invalid, two runs or labels coincide, or there are too many runs.
+    """
     _check_step_sizes(suite, where)
     _check_size(suite, where)
-    plan, tuned = Plan(), set()
+    plan = Plan()
+    tuned_cells: set[str] = set()
     method_of: dict[str, int] = {}
     for index in range(len(suite.method)):
         method = _MethodRuns(suite, index, where)
         for values in itertools.product(*method.grid.values()):
-            cell = dict(zip(method.grid, values, strict=True))
-            run = method.plan(cell)
+            point = dict(zip(method.grid, values, strict=True))
+            run = method.plan(point)
             plan.reported.append(run)
-            if suite.tune and run.cell not in tuned:  # the seeds of a cell share their trials
-                tuned.add(run.cell)
-                plan.tuning += method.trials(run, cell, candidates)
+            if suite.tune and run.cell not in tuned_cells:  # the seeds of a cell share their trials
+                tuned_cells.add(run.cell)
+                plan.tuning += method.trials(run, point, candidates)
             if len(plan.tuning) + len(plan.reported) > MAX_RUNS:
                 raise UserError(f"{where.name}: more than {MAX_RUNS} runs: make the grid smaller")
             if method_of.setdefault(run.label, index) != index:
                 message = f"two methods have the label {run.label!r}: rename one of them"
                 raise UserError(where.at(("method", index, "label"), message))
-    seen: set[tuple[str, Search | None]] = set()
+    distinct_runs: set[tuple[str, Search | None]] = set()
     for run in plan.reported:
         if suite.tune and run.spec.seed in suite.tune.seeds:
             message = f"seed {run.spec.seed} is both for tuning and reported: use different seeds"
             raise UserError(where.at(("tune", "seeds"), message))
-        if (run.spec.id, run.search) in seen:
+        if (run.spec.id, run.search) in distinct_runs:
             raise UserError(
                 f"{where.name}: two methods or grid points are the same run ({run.label}, nodes "
                 f"{run.spec.nodes}, seed {run.spec.seed}): remove one of them"
             )
-        seen.add((run.spec.id, run.search))
+        distinct_runs.add((run.spec.id, run.search))
     return plan
 
 
 class _MethodRuns:
-    """The runs of the method at an index of `suite.method`. own: the method's own settings. grid:
-    the lists of values that its runs combine."""
+    """Plans the runs of the method at one index of `suite.method`.
+
+    Attributes:
+        method_settings: The settings that the method itself gives.
+        base: Those settings merged into the suite's `[run]`.
+        grid: The lists of values that its runs combine.
+    """
 
     def __init__(self, suite: SuiteSpec, index: int, where: SourceMap) -> None:
-        self.suite, self.where = suite, where
+        self.suite = suite
+        self.where = where
         self.place: Loc = ("method", index)
         self._first: dict[str, PlannedRun] = {}  # the first run of each cell
         self.method = self._validated(suite.method[index])
-        self.own = self.method.run
-        self.base = merge(suite.run, self.own)
-        self.grid = grid_of(suite, self.own, self.method.grid)
+        self.method_settings = self.method.run
+        self.base = merge(suite.run, self.method_settings)
+        self.grid = grid_of(suite, self.method_settings, self.method.grid)
         self._note_replaced()
         self._check_algorithm()
 
     def plan(self, cell: dict[str, Any]) -> PlannedRun:
-        """Return the run at a point of the grid, before its step size and k are tuned. Settings are
-        validated, and named, once for all seeds and step sizes."""
-        seed, lr, label = cell.get("seed"), cell.get("lr"), self.method.label or ""
+        """Return the run at a grid point, before its step size and k are tuned.
+
+        Validation is slow, so a run that differs from an earlier one only in a plainly valid seed
+        or step size is copied from it, unless the label shows that setting.
+        """
+        seed = cell.get("seed")
+        lr = cell.get("lr")
+        label = self.method.label or ""
         valid = {
             "seed": type(seed) is int and 0 <= seed <= MAX_SEED,
             "lr": type(lr) is float and 0 < lr < math.inf,
@@ -183,10 +229,14 @@ class _MethodRuns:
         return self._first.setdefault(others, self._plan(cell))
 
     def _plan(self, cell: dict[str, Any]) -> PlannedRun:
-        """Return the run with its label; a setting that tuning chooses has any valid value."""
-        tune, search = self.suite.tune, self.method.search
-        chosen = ({"lr": tune.lr[0]} if tune else {}) | ({"active": 1} if search else {})
-        spec = self._spec(cell, **chosen)
+        """Validate and label a run, with placeholders for the settings that tuning chooses."""
+        search = self.method.search
+        placeholders: dict[str, Any] = {}
+        if self.suite.tune:
+            placeholders["lr"] = self.suite.tune.lr[0]
+        if search:
+            placeholders["active"] = 1
+        spec = self._spec(cell, **placeholders)
         if search and spec.share:
             message = (
                 "share has no effect in a search for k, whose candidates share their draw: "
@@ -194,10 +244,10 @@ class _MethodRuns:
             )
             raise UserError(self.where.best(self._places(("share",)), message))
         label = self.method.label or default_label(spec, search)
-        unknown = chosen.keys() | ({"share"} if search else set())
+        tuned_keys = placeholders.keys() | ({"share"} if search else set())
         try:
-            settings = spec.settings(exclude=unknown)
-            settings |= {now: settings[then] for now, then in RECORDED.items()}
+            settings = spec.settings(exclude=tuned_keys)
+            settings |= {new: settings[old] for new, old in RECORDED.items()}
             label = fill_label(label, settings)
         except (LookupError, ValueError, AttributeError, TypeError) as error:
             message = (
@@ -205,25 +255,35 @@ class _MethodRuns:
                 "{active} or {nodes}"
             )
             raise UserError(self.where.at((*self.place, "label"), message)) from None
-        within_cell = {"lr", "seed", "eval_every", "eval_at"} | unknown
+        within_cell = {"lr", "seed", "eval_every", "eval_at"} | tuned_keys
         common = spec.model_dump(mode="json", exclude=within_cell)
         return PlannedRun(label, f"{label} | {canonical(common)}", spec, search)
 
     def trials(
         self, run: PlannedRun, cell: dict[str, Any], candidates: Candidates
     ) -> Iterator[PlannedRun]:
-        """The runs that choose the step size, and the k, of the run at that point of the grid."""
+        """Yield the tuning runs for one reported run.
+
+        Args:
+            run: The reported run.
+            cell: Its grid point.
+            candidates: Which values of k tuning tries.
+
+        Yields:
+            A run for each candidate k, step size and tuning seed.
+        """
         tune = self.suite.tune
         assert tune
         if self.method.search and not self._has_graph_on_all_nodes(run.spec):
             candidates = "powers_of_two"
         only_at_the_end = {"eval_every": run.spec.rounds, "eval_at": ()}
-        for k in candidate_settings(run.spec.nodes, self.method.search, candidates):
-            first = self._spec(cell, lr=tune.lr[0], **only_at_the_end, **k)
-            if first.stop and of_test_set(first.stop.metric) and tune.metric not in TO_TARGET:
-                first = first.varied(stop=None)  # the test set only decides where a suite says so
+        for k_settings in candidate_settings(run.spec.nodes, self.method.search, candidates):
+            template = self._spec(cell, lr=tune.lr[0], **only_at_the_end, **k_settings)
+            if template.stop and of_test_set(template.stop.metric) and tune.metric not in TO_TARGET:
+                # a target on the test set would leak into tuning, which the suite did not ask for
+                template = template.varied(stop=None)
             for lr, seed in itertools.product(tune.lr, tune.seeds):
-                yield dataclasses.replace(run, spec=first.varied(lr=lr, seed=seed))
+                yield dataclasses.replace(run, spec=template.varied(lr=lr, seed=seed))
 
     def _has_graph_on_all_nodes(self, spec: RunSpec) -> bool:
         """Whether a tuned k can be n. If not, add a note."""
@@ -236,12 +296,13 @@ class _MethodRuns:
         return True
 
     def _validated(self, raw: dict[str, Any]) -> Method:
-        """The keys of [[method]]: its options and, under `run`, all others as settings of runs."""
-        own = {key: value for key, value in raw.items() if key not in ("label", "grid")}
-        options = {key: value for key, value in raw.items() if key not in own}
-        self._check_active(own.get("active"), raw.get("grid"))
-        if own.get("active") in get_args(Search) and "active" not in self.suite.set:
-            search = options["search"] = own.pop("active")
+        """Validate a `[[method]]`, whose keys besides `label` and `grid` are run settings."""
+        run_settings = {key: value for key, value in raw.items() if key not in ("label", "grid")}
+        options = {key: value for key, value in raw.items() if key not in run_settings}
+        self._check_active(run_settings.get("active"), raw.get("grid"))
+        if run_settings.get("active") in get_args(Search) and "active" not in self.suite.set:
+            search = run_settings.pop("active")
+            options["search"] = search
             message = f'active = "{search}" needs tuning: add [tune], or set a number'
             if self.suite.tune:
                 message = (
@@ -249,7 +310,7 @@ class _MethodRuns:
                 )
             if not self.suite.tune or self.suite.equal == "epochs":
                 raise UserError(self.where.at((*self.place, "active"), message))
-        settings = options | {"run": own}
+        settings = options | {"run": run_settings}
         return self.where.validated(Method, settings, lambda loc: [(*self.place, *loc)])
 
     def _spec(self, cell: dict[str, Any], **trial: Any) -> RunSpec:
@@ -257,7 +318,10 @@ class _MethodRuns:
         merged = copy.deepcopy(self.base)
         key = ""
         try:
-            for key, value in (*_in_order(cell), *_in_order(self.suite.set)):
+            for key, value in (
+                *_in_order_of_application(cell),
+                *_in_order_of_application(self.suite.set),
+            ):
                 if key == TABLES and isinstance(value, dict):
                     merged = merge(merged, value)
                 else:
@@ -280,7 +344,9 @@ class _MethodRuns:
     def _check_active(self, active: Any, grid: Any) -> None:
         """Refuse a misspelt word as k, and any word in a grid."""
         listed = grid.get("active") if isinstance(grid, dict) else None
-        words = [w for w in listed if isinstance(w, str)] if isinstance(listed, list) else []
+        words = []
+        if isinstance(listed, list):
+            words = [value for value in listed if isinstance(value, str)]
         if isinstance(active, str) and active not in get_args(Search):
             words.append(active)
         if words:
@@ -295,23 +361,28 @@ class _MethodRuns:
         """Refuse to tune k if all nodes are active, and add a note on a topology without effect."""
         try:
             choice = ALGORITHMS.resolve(self.base.get("algorithm", ""))
-            name, algorithm = choice["name"], build_algorithm(choice)
+            name = choice["name"]
+            algorithm = build_algorithm(choice)
         except ValueError:  # the runs are refused later, with the reason
             return
         if self.method.search and not algorithm.partial:
             message = f"all nodes are active in {name}, so there is no k to choose: remove active"
             raise UserError(self.where.at((*self.place, "active"), message))
-        changed = {key.partition(".")[0] for key in (*self.own, *self.method.grid)}
+        changed = {key.partition(".")[0] for key in (*self.method_settings, *self.method.grid)}
         varies = "algorithm" in {*self.grid, *self.suite.set}  # between runs
         if algorithm.graph and "topology" in changed and not varies:
             message = f"topology has no effect, since {name} has its own graphs: remove it"
-            place = self.place if "topology" in self.own else (*self.place, "grid")
+            place = self.place if "topology" in self.method_settings else (*self.place, "grid")
             self.where.note((*place, "topology"), message)
 
     def _note_replaced(self) -> None:
         """Add a note on settings that a grid overrides."""
         for key in self.method.grid:
-            if key != TABLES and key not in self.suite.set and has(self.own, key.split(".")):
+            if (
+                key != TABLES
+                and key not in self.suite.set
+                and has(self.method_settings, key.split("."))
+            ):
                 message = (
                     f"{key} has no effect, since the method's grid overrides it: remove it here"
                 )
@@ -320,7 +391,7 @@ class _MethodRuns:
         paths = [path for table in tables for path, *_ in changes_of(table, table)]
         for path in dict.fromkeys(paths):
             name = ".".join(path)
-            if has(self.own, path):
+            if has(self.method_settings, path):
                 message = (
                     f'{name} has no effect, since the tables "*" of the grid override it: remove '
                     "it here"
@@ -335,8 +406,18 @@ class _MethodRuns:
 
 
 def grid_of(suite: SuiteSpec, own: dict[str, Any], of_method: dict[str, Any]) -> dict[str, Any]:
-    """The lists of values that a method's runs combine: its own settings and its grid (`of_method`)
-    replace the suite's grid, and --set replaces all of them."""
+    """Return the grid that applies to one method.
+
+    The method's settings and grid take precedence over the suite's grid, and `--set` over both.
+
+    Args:
+        suite: The keys of the suite.
+        own: The settings that the method itself gives.
+        of_method: The method's grid.
+
+    Returns:
+        The lists of values to combine, by dotted key.
+    """
     grid: dict[str, Any] = {k: v for k, v in suite.grid.items() if not has(own, k.split("."))}
     return {
         k: v
@@ -376,7 +457,7 @@ def candidate_settings(
 
 
 def default_label(spec: RunSpec, search: Search | None = None) -> str:
-    """The algorithm's own label, followed by k if runs set the number of active nodes."""
+    """Return the algorithm's label, followed by k if the algorithm samples active nodes."""
     algorithm = build_algorithm(spec.algorithm)
     k = {"search": "k searched", "best": "best k", None: f"k={spec.n_active}"}[search]
     label: str = getattr(algorithm, "label", spec.algorithm["name"])  # may be missing in a plugin
@@ -395,7 +476,8 @@ def _check_step_sizes(suite: SuiteSpec, where: SourceMap) -> None:
 
 def _check_size(suite: SuiteSpec, where: SourceMap) -> None:
     """Refuse too many runs before any is expanded."""
-    runs, tune = 0, suite.tune
+    runs = 0
+    tune = suite.tune
     for index, raw in enumerate(suite.method):
         of_method = raw.get("grid")
         grid = grid_of(suite, raw, of_method if isinstance(of_method, dict) else {})
@@ -411,7 +493,6 @@ def _check_size(suite: SuiteSpec, where: SourceMap) -> None:
             raise UserError(where.best(places, too_many))
 
 
-def _in_order(settings: dict[str, Any]) -> list[tuple[str, Any]]:
-    """Sort settings with dotted keys into the order in which a run takes them, for any order of the
-    file: tables under "*" first, and options after their component."""
+def _in_order_of_application(settings: dict[str, Any]) -> list[tuple[str, Any]]:
+    """Sort dotted settings so that tables under "*" come first, and options after components."""
     return sorted(settings.items(), key=lambda item: (item[0] != TABLES, item[0].count(".")))

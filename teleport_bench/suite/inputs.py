@@ -1,4 +1,4 @@
-"""The files that a suite names: graphs and latencies."""
+"""Inlines the files that a suite names: edge lists of graphs, and tables of latencies."""
 
 from __future__ import annotations
 

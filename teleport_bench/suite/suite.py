@@ -1,4 +1,4 @@
-"""Suites: files that are read, checked and expanded into runs, and the built-in ones by name."""
+"""`Suite`, a suite file that was read, validated and expanded into runs, and its stored form."""
 
 from __future__ import annotations
 
@@ -62,19 +62,30 @@ def scales(name: str) -> tuple[Scale, ...]:
 
 
 def of_group(name: str) -> list[str]:
-    """Return the names of the built-in suites in a folder ("paper"), or else the given name."""
+    """Expand the name of a folder of built-in suites, such as "paper"; keep any other name."""
     if is_built_in(name):
         return [name]
     folder = name.rstrip("/")
     for names in (built_in(), EARLIER_NAMES):
-        if inside := [suite for suite in names if suite.startswith(f"{folder}/")]:
-            return inside
+        members = [suite for suite in names if suite.startswith(f"{folder}/")]
+        if members:
+            return members
     return [name]
 
 
 def suite_name(name: str, scale: Scale = "full") -> str:
-    """The folder of a suite's results: the name of a built-in suite, or the file's name without its
-    ending, followed by the scale unless that is full."""
+    """Return the name of the folder for a suite's results.
+
+    Args:
+        name: The name of a built-in suite, or the path of a suite file.
+        scale: "full" or "small".
+
+    Returns:
+        The built-in name or the file's stem, followed by "-small" at small scale.
+
+    Raises:
+        UserError: If the stem is not a valid folder name on every system.
+    """
     stem = name
     if not is_built_in(name):
         try:
@@ -88,24 +99,37 @@ def suite_name(name: str, scale: Scale = "full") -> str:
 
 @dataclass
 class Suite:
-    """A suite, validated and expanded: `Suite.load("demo")`, `Suite.load("my.toml", ["lr=1"])`.
+    """A validated suite: the runs of a comparison, and the tables and figures of its report.
 
-    source: the parsed file with overrides applied, as `from_source` takes it. overrides: as given
-    to `load`; `report` applies them to the file again.
+    Create one with `Suite.load` or `Suite.from_source`, and execute it with `tb.run_suite`.
+
+    Example:
+        >>> run = {"nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": 10}
+        >>> methods = [{"algorithm": "dsgd"}, {"algorithm": "teleportation", "active": 2}]
+        >>> source = {"title": "Two methods", "run": run, "method": methods}
+        >>> suite = tb.Suite.from_source("two", source | {"grid": {"seed": [0, 1]}})
+        >>> suite
+        <Suite two: 4 runs>
+        >>> [(planned.label, planned.spec.seed) for planned in suite.planned()[:2]]
+        [('D-SGD', 0), ('D-SGD', 1)]
     """
 
     name: str
+    """The name of the suite, which is also that of its results folder."""
     spec: SuiteSpec
+    """The validated keys of the suite file."""
     source: dict[str, Any]
+    """The parsed file with the overrides applied, as `from_source` accepts it."""
     plan: Plan
+    """The reported runs and the tuning runs."""
     overrides: Sequence[str] = ()
+    """The KEY=VALUE strings that `load` was given; `report` applies them to the file again."""
     styles: Styles = ({}, {})
-    """Keys of [style] from elsewhere: the user's file, which the suite overrides, and `--style`,
-    which overrides the suite."""
+    """Style keys from outside the suite: the user's defaults, and the `--style` options."""
     file: str | None = None
-    """The path from the results to a suite file of the user's own; None for a built-in one."""
+    """The path of the user's suite file, relative to the results; None for a built-in suite."""
     refused: Sequence[str] = ()
-    """Always empty: earlier releases listed here why they would not run a stored suite again."""
+    """Always empty; it remains for programs that were written for earlier releases."""
     candidates: Candidates = "paper"
     """The values of k that tuning tries. Results of earlier releases may have others."""
     warning: str | None = None
@@ -127,10 +151,29 @@ class Suite:
 
     @classmethod
     def load(cls, name: str, overrides: Sequence[str] = (), scale: Scale = "full") -> Suite:
-        """Load a built-in suite by name, or any suite file by path; overrides are KEY=VALUE.
+        """Load a built-in suite by name, or a suite file by path.
 
-        scale: "small" applies the settings under [small]. Raises UserError, which names file, line,
-        key and the expected value, also for mistakes under [small] at full scale.
+        Args:
+            name: A name such as "demo" or "paper/fig2", or the path of a TOML file.
+            overrides: Strings of the form KEY=VALUE, as for `--set`.
+            scale: "small" applies the suite's `[small]` table.
+
+        Returns:
+            The validated suite.
+
+        Raises:
+            UserError: If the suite is invalid, even if only under `[small]`. The message names the
+                file, the line, the key and the expected value.
+
+        Example:
+            >>> from pathlib import Path
+            >>> _ = Path("mine.toml").write_text('''
+            ... title = "My suite"
+            ... run = { nodes = 4, problem = "quadratic", lr = 0.1, rounds = 10 }
+            ... method = [{ algorithm = "dsgd" }]
+            ... ''')
+            >>> tb.Suite.load("mine.toml", ["rounds=50"]).planned()[0].spec.rounds
+            50
         """
         source, where = read_source(name, overrides, scale)
         suite = cls.from_source(suite_name(name, scale), source, where)
@@ -157,10 +200,27 @@ class Suite:
         locator: SourceMap | None = None,
         candidates: Candidates = "paper",
     ) -> Suite:
-        """Validate and expand the parsed content of a suite file.
+        """Create a suite from a dict with the keys of a suite file.
 
-        where: the places of its settings, for messages. locator: the earlier name of `where`.
-        candidates: the values of k that tuning tries.
+        Args:
+            name: The name of the suite and of its results folder.
+            source: The content of a suite file, as `tomllib` parses it.
+            where: The lines of its settings, for error messages.
+            locator: The former name of `where`.
+            candidates: The largest k that tuning tries: n ("paper"), or the largest power of two up
+                to n ("powers_of_two").
+
+        Returns:
+            The validated suite.
+
+        Raises:
+            UserError: If a key or a setting is invalid.
+
+        Example:
+            >>> run = {"nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": 10}
+            >>> source = {"title": "One run", "run": run, "method": [{"algorithm": "dsgd"}]}
+            >>> tb.Suite.from_source("one", source)
+            <Suite one: 1 run>
         """
         where = where or locator or SourceMap(name, "")
         source = python_values(source)
@@ -179,19 +239,26 @@ class Suite:
         return any(run.search and run.spec.nodes.bit_count() > 1 for run in self.planned())
 
     def with_candidates(self, candidates: Candidates) -> Suite:
-        """Return the suite with other values of k in its tuning runs."""
+        """Return the suite with another set of candidates for a tuned k.
+
+        Args:
+            candidates: "paper" or "powers_of_two", as in `from_source`.
+
+        Returns:
+            A copy with other tuning runs, or this suite if they would be the same.
+        """
         if candidates == self.candidates or not self.depends_on_candidates:
             return self
         plan = expand(self.spec, SourceMap(self.name, "", stored=True), candidates)
         return dataclasses.replace(self, plan=plan, candidates=candidates)
 
     def renewed(self) -> Suite:
-        """Return the suite with new digests of its Python objects, which may have changed."""
+        """Return the suite with its Python objects hashed again, since they may have changed."""
         source = objects.renewed(self.source, {})
         if source == self.source:
             return self
-        now = Suite.from_source(self.name, source, candidates=self.candidates)
-        return dataclasses.replace(self, spec=now.spec, source=source, plan=now.plan)
+        current = Suite.from_source(self.name, source, candidates=self.candidates)
+        return dataclasses.replace(self, spec=current.spec, source=source, plan=current.plan)
 
     @property
     def scale_note(self) -> str | None:
@@ -213,18 +280,32 @@ class Suite:
 
     @property
     def note(self) -> str | None:
-        """The note on tables, figures and page about changed settings, and the warnings."""
+        """The warnings and the note on changed settings, which every table and figure shows."""
         changed = f"Run with --set {' '.join(self.overrides)}, which the texts do not mention."
         notes = [self.scale_note, changed if self.overrides else ""]
         return " ".join(filter(None, [self.warning, self.test_set_warning, *notes])) or None
 
     def style(self, item: Item | None = None) -> StyleSpec:
-        """Return the style of a table or a figure; None for additional items of a report."""
-        usual, options = self.styles
-        own = getattr(item, "own_style", {})
-        suites = self.spec.style.model_dump(exclude_unset=True)
+        """Combine the user's default style, the suite's, an item's, and the `--style` options.
+
+        Args:
+            item: A table, figure or profile of the suite; None for those that the report adds
+                itself.
+
+        Returns:
+            The style, in which each later source overrides the earlier ones.
+
+        Example:
+            >>> run = {"nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": 10}
+            >>> source = {"title": "One run", "run": run, "method": [{"algorithm": "dsgd"}]}
+            >>> tb.Suite.from_source("one", source | {"style": {"font": "serif"}}).style().font
+            'serif'
+        """
+        defaults, options = self.styles
+        of_item = getattr(item, "own_style", {})
+        of_suite = self.spec.style.model_dump(exclude_unset=True)
         style: dict[str, Any] = {}
-        for layer in (usual, suites, own, options):
+        for layer in (defaults, of_suite, of_item, options):
             if "column" in layer:  # `column` replaces the width of an earlier layer
                 style.pop("width", None)
             style |= layer
@@ -236,18 +317,41 @@ class Suite:
         return self.plan.tuning
 
     def planned(self) -> list[PlannedRun]:
-        """The reported runs before `lr`, and a searched `active`, are tuned."""
+        """Return the reported runs; a tuned `lr` or `active` still has a placeholder value.
+
+        Example:
+            >>> run = {"nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": 10}
+            >>> source = {"title": "One run", "run": run, "method": [{"algorithm": "dsgd"}]}
+            >>> [planned.label for planned in tb.Suite.from_source("one", source).planned()]
+            ['D-SGD']
+        """
         return self.plan.reported
 
     def all_runs(self) -> list[PlannedRun]:
-        """Tuning runs and reported runs, the latter as in `planned`."""
+        """Return the tuning runs, followed by the runs of `planned`."""
         return [*self.plan.tuning, *self.plan.reported]
 
     def reported(self, chosen: Mapping[str, Mapping[str, Any]] | None = None) -> list[PlannedRun]:
-        """The runs that tables and figures show, at the chosen settings of each cell.
+        """Return the runs that tables and figures show, with the settings that tuning chose.
 
-        chosen: the step size, and k if it is tuned, by cell, for a suite that tunes; a cell without
-        a choice is omitted.
+        Args:
+            chosen: For a suite that tunes, the chosen `lr` (and `active`) of each cell; see
+                `cells`.
+
+        Returns:
+            The runs. Those of a cell without a choice are left out.
+
+        Example:
+            >>> run = {"nodes": 4, "problem": "quadratic", "rounds": 10}
+            >>> tune = {"lr": [0.1, 0.2], "seeds": [100], "metric": "objective_gap"}
+            >>> methods = [{"algorithm": "dsgd"}]
+            >>> source = {"title": "Tuned", "run": run, "tune": tune, "method": methods}
+            >>> suite = tb.Suite.from_source("tuned", source)
+            >>> len(suite.all_runs())  # two tuning runs, and one that is reported
+            3
+            >>> chosen = {cell: {"lr": 0.2} for cell, _, _ in suite.cells()}
+            >>> [planned.spec.lr for planned in suite.reported(chosen)]
+            [0.2]
         """
         if not self.spec.tune:
             return self.plan.reported
@@ -259,17 +363,27 @@ class Suite:
         ]
 
     def cells(self) -> list[tuple[str, str, RunSpec]]:
-        """(cell, label, spec of one of its runs) for every cell that is reported, in order."""
+        """List the cells: groups of runs that differ only in the seed and the tuned settings.
+
+        Returns:
+            For each cell its key, the label of its method, and the spec of one of its runs.
+        """
         return list({r.cell: (r.cell, r.label, r.spec) for r in self.plan.reported}.values())
 
     def notes(self) -> list[str]:
-        """Notes on settings without effect on the runs or the report."""
+        """Return notes on settings that have no effect on the runs or the report.
+
+        Example:
+            >>> run = {"nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": 10}
+            >>> source = {"title": "One run", "run": run, "method": [{"algorithm": "dsgd"}]}
+            >>> tb.Suite.from_source("one", source | {"set": {"eval_every": 50}}).notes()
+            ['eval_every = 50 is more than the 10 rounds, ...']
+        """
         return list(dict.fromkeys([*self._notes, *notes_on(self.spec, self.plan, self.source)]))
 
     @functools.cached_property
     def exhaustive(self) -> Suite | None:
-        """The tuning of methods that search for k, with separate runs of every k; None without a
-        search."""
+        """A suite that tries every k separately where this one searches; None without a search."""
         if not any(run.search == "search" for run in self.tuning):
             return None
         searching = [raw for raw in self.spec.method if raw.get("active") == "search"]
@@ -281,13 +395,26 @@ class Suite:
 def read_source(
     name: str, overrides: Sequence[str] = (), scale: Scale = "full"
 ) -> tuple[dict[str, Any], SourceMap]:
-    """Return the content of a suite file with overrides applied, and the places of its settings."""
+    """Read a suite file, and apply `runs_from`, the scale and the overrides.
+
+    Args:
+        name: The name of a built-in suite, or the path of a file.
+        overrides: Strings of the form KEY=VALUE, as for `--set`.
+        scale: "full" or "small".
+
+    Returns:
+        The parsed content, not yet validated, and its source map.
+
+    Raises:
+        UserError: If the file cannot be read, or the scale or an override is invalid.
+    """
     if scale not in get_args(Scale):
         raise UserError(f"unknown scale '{scale}'{nearest(str(scale), get_args(Scale))}")
     path = find(name)
     source, where = read(path)
     source = written_out(source, path.parent)
-    if isinstance(other := source.get("runs_from"), str):
+    other = source.get("runs_from")
+    if isinstance(other, str):
         source = _with_runs_of(other, source, path.parent, where)
     if scale == "small":
         source = at_small_scale(source, where)
@@ -306,8 +433,7 @@ OF_RUNS = ("run", "grid", "method", "set", "tune", "equal", "alone")
 def _with_runs_of(
     name: str, source: dict[str, Any], folder: Path, where: SourceMap
 ) -> dict[str, Any]:
-    """Add the keys of another suite that decide its runs, at both scales. folder: where a path
-    begins."""
+    """Copy the keys that define the runs from another suite, whose path is relative to `folder`."""
     try:
         path = find(name if is_built_in(name) else str(folder / name))
         other = written_out(read(path)[0], path.parent)
@@ -321,14 +447,17 @@ def _with_runs_of(
             message = f"{key} comes from {name}, which runs_from names: remove it here"
             raise UserError(where.at((key,), message))
     source = source | {key: other[key] for key in OF_RUNS if key in other}
-    own, small = source.get("small", {}), other.get("small")
-    if isinstance(own, dict) and isinstance(small, dict):
-        source["small"] = {key: small[key] for key in OF_RUNS if key in small} | own
+    our_small = source.get("small", {})
+    other_small = other.get("small")
+    if isinstance(our_small, dict) and isinstance(other_small, dict):
+        source["small"] = {
+            key: other_small[key] for key in OF_RUNS if key in other_small
+        } | our_small
     return source
 
 
 def to_json(suite: Suite) -> str:
-    """Write the parts of a suite that `report` needs."""
+    """Serialise everything about a suite that is needed to rebuild its report."""
     content: dict[str, Any] = {"name": suite.name, "suite": suite.source}
     if suite.overrides:
         content["overrides"] = suite.overrides
@@ -354,8 +483,9 @@ def from_json(text: str, path: str = "suite.json") -> Suite:
         suite = Suite.from_source(content["name"], content["suite"], where, candidates=candidates)
         suite.overrides = [str(override) for override in content.get("overrides", [])]
         suite.file = content.get("file")
-        usual, options = content.get("styles", ({}, {}))
-        suite.styles = checked(usual, SourceMap(path, "")), checked(options, SourceMap(path, ""))
+        defaults, options = content.get("styles", ({}, {}))
+        style_map = SourceMap(path, "")
+        suite.styles = (checked(defaults, style_map), checked(options, style_map))
     except UserError as error:
         needed = content.get("plugins", {}) if isinstance(content, dict) else {}
         if isinstance(needed, dict) and (missing := needed.keys() - plugins.LOADED.keys()):

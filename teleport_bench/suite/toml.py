@@ -1,4 +1,4 @@
-"""Reads suite files within limits, and finds the lines of their keys."""
+"""Reads suite files within size limits, and finds the line of each key for error messages."""
 
 from __future__ import annotations
 
@@ -28,17 +28,21 @@ TOO_DEEP = f"tables or lists are nested more than {MAX_DEPTH} deep: remove the i
 
 @dataclass
 class SourceMap:
-    """Finds the place of a setting for error messages: a line of the file, or an option --set.
+    """Knows where each setting of a suite was given: a line of the file, or a `--set` option.
 
-    name: the file's name, with which messages begin. text: its content.
+    A setting is identified by its path (`Loc`), a tuple of keys and list indices.
     """
 
     name: str
+    """The name of the file, with which messages begin."""
     text: str
+    """The content of the file."""
     overridden: dict[Loc, str] = field(default_factory=dict)
-    """Settings that are not in the file, each with its origin."""
-    notes: list[str] = field(default_factory=list)  # notes on settings in the file without effect
-    stored: bool = False  # whether the suite comes from a results folder, and was checked before
+    """The settings that were given outside of the file, each with its origin."""
+    notes: list[str] = field(default_factory=list)
+    """The collected notes on settings that have no effect."""
+    stored: bool = False
+    """Whether the suite comes from a results folder, and so was checked before."""
 
     def note(self, place: Loc, message: str) -> None:
         """Add a note on a setting without effect, with its line."""
@@ -50,8 +54,19 @@ class SourceMap:
         content: Any,
         places: Callable[[Loc], list[Loc]] = lambda loc: [loc],
     ) -> Settings:
-        """Return the settings in a table. Raises UserError with a line for each mistake.
-        places: returns where a setting may have been given, as for `best`."""
+        """Validate a dict with a pydantic model, and report mistakes with their lines.
+
+        Args:
+            model: The model.
+            content: The dict.
+            places: Maps a path within `content` to the paths in the file that may have set it.
+
+        Returns:
+            The validated model.
+
+        Raises:
+            UserError: With one line for each mistake.
+        """
         try:
             return model.model_validate(content)
         except ValidationError as error:
@@ -61,20 +76,29 @@ class SourceMap:
             raise UserError(lines) from None
 
     def best(self, places: Sequence[Loc], message: str) -> str:
-        """The message, placed where the longest part of one of these paths is given. A key with
-        dots is given as a whole or not at all."""
-        whole = [p for p in places if self.place(p) or not any("." in str(key) for key in p)]
-        missing = {place: len(place) - len(self._given(place)) for place in whole or places[:1]}
+        """Prefix a message with the location of the best match among several paths.
+
+        The best path is the one with the fewest trailing keys that the file lacks. A path with a
+        dotted key only counts if the file has all of it.
+        """
+        candidates = [p for p in places if self.place(p) or not any("." in str(key) for key in p)]
+        missing = {
+            place: len(place) - len(self._longest_prefix(place))
+            for place in candidates or places[:1]
+        }
         return self.at(min(missing, key=missing.__getitem__), message)
 
     def at(self, place: Loc, message: str) -> str:
-        """The message after the file and line of a setting, or of its nearest parent."""
-        line = self.place(self._given(place))
+        """Prefix a message with the file and line of a setting, or of its nearest parent."""
+        line = self.place(self._longest_prefix(place))
         return f"{self.name}, {line}: {message}" if line else f"{self.name}: {message}"
 
-    def _given(self, place: Loc) -> Loc:
+    def _longest_prefix(self, place: Loc) -> Loc:
         """Return the longest part of a path that is given; () if none is."""
-        return next((place[:n] for n in range(len(place), 0, -1) if self.place(place[:n])), ())
+        for length in range(len(place), 0, -1):
+            if self.place(place[:length]):
+                return place[:length]
+        return ()
 
     def place(self, place: Loc) -> str | None:
         """Return where a setting was given, as `line 12` or `--set lr=1`, or None."""
@@ -85,58 +109,65 @@ class SourceMap:
 
 
 def dotted(place: Loc) -> str:
-    """The path of a setting as messages write it."""
+    """Format the path of a setting for a message, as in `method.0.active`."""
     return ".".join(map(str, place)) or "suite"
 
 
 @functools.lru_cache(maxsize=2)
 def lines_of(text: str) -> Mapping[Loc, int]:
-    """Return the lines, from 1, of the keys, headers and elements of lists in a TOML text. A value
-    of more than MAX_LINES lines ends the search."""
-    found: dict[Loc, int] = {}
+    """Map the path of every key, table and list element of a TOML document to its line number.
+
+    tomllib does not report lines, so each statement is parsed line by line: a path belongs to the
+    line with which it first appears. A value of more than `MAX_LINES` lines ends the search.
+    """
+    line_numbers: dict[Loc, int] = {}
     table: Loc = ()
-    last: dict[Loc, int] = {}  # for each array of tables, the index of its last table
-    for first, lines in _statements(text):
+    last_index: dict[Loc, int] = {}  # for each array of tables, the index of its last table
+    for first_line, lines in _statements(text):
         if not lines[0].lstrip().startswith("["):
             for count in range(1, len(lines) + 1):
-                for place, _ in nested(_closed(lines[:count])):
+                for place, _ in nested(_parse_incomplete(lines[:count])):
                     if place:
-                        found.setdefault((*table, *place), first + count - 1)
+                        line_numbers.setdefault((*table, *place), first_line + count - 1)
             continue
-        table, inner = (), tomllib.loads(lines[0])
+        # a header such as [a.b] or [[a.b]], which parses as a chain of dicts with one key each
+        table = ()
+        inner = tomllib.loads(lines[0])
         while inner:
             ((key, inner),) = inner.items()
             table = (*table, key)
-            found.setdefault(table, first)
+            line_numbers.setdefault(table, first_line)
             if isinstance(inner, list):
-                last[table], inner = last.get(table, -1) + 1, {}
-                found[(*table, last[table])] = first
-            if table in last:
-                table = (*table, last[table])
-    return found
+                last_index[table] = last_index.get(table, -1) + 1
+                inner = {}
+                line_numbers[(*table, last_index[table])] = first_line
+            if table in last_index:
+                table = (*table, last_index[table])
+    return line_numbers
 
 
 def _statements(text: str) -> Iterator[tuple[int, list[str]]]:
-    """Yield each header, and each key with its value: its first line, and all of its lines."""
+    """Yield each header or key-value pair as the number of its first line, and its lines."""
     lines: list[str] = []
     for number, line in enumerate(text.split("\n"), start=1):
         lines.append(line)
-        if _parsed(lines) is not None:
+        if _try_parse(lines) is not None:
             yield number - len(lines) + 1, lines
             lines = []
         elif len(lines) > MAX_LINES:
             return
 
 
-def _closed(lines: list[str]) -> Mapping[str, Any]:
+def _parse_incomplete(lines: list[str]) -> Mapping[str, Any]:
     """Parse the first lines of a statement, with the closing brackets that it lacks."""
     for ends in itertools.product(("", '"""', "'''"), ("", "]", "}"), ("", "]", "}"), ("", "]")):
-        if (parsed := _parsed([*lines, "".join(ends)])) is not None:
+        parsed = _try_parse([*lines, "".join(ends)])
+        if parsed is not None:
             return parsed
     return {}
 
 
-def _parsed(lines: list[str]) -> Mapping[str, Any] | None:
+def _try_parse(lines: list[str]) -> Mapping[str, Any] | None:
     """Parse lines; None if they are not TOML, such as the first lines of a longer value."""
     try:
         return tomllib.loads("\n".join(lines))
@@ -163,13 +194,14 @@ def read(path: Path) -> tuple[dict[str, Any], SourceMap]:
             f"cannot read suite {path}: {error.reason} at byte {error.start}: save it as UTF-8"
         ) from error
     text = text.replace("\r\n", "\n").replace("\r", "\n")
-    source, where = parse(text, str(path)), SourceMap(str(path), text)
+    source = parse(text, str(path))
+    where = SourceMap(str(path), text)
     check_plain(source, where)
     return source, where
 
 
 def parse(text: str, name: str) -> dict[str, Any]:
-    """Parse a TOML text; name: the text's name in error messages."""
+    """Parse a TOML document, or raise a `UserError` that calls it `name`."""
     if any(line.count(".") > MAX_DOTS for line in text.split("\n")):
         raise UserError(f"{name}: {TOO_DEEP}")
     try:
@@ -177,14 +209,21 @@ def parse(text: str, name: str) -> dict[str, Any]:
     except tomllib.TOMLDecodeError as error:
         raise UserError(f"{name} is not TOML: {error}") from None
     except (RecursionError, ValueError) as error:  # Python reads no number of 4,300 digits
-        many = f"expected numbers of at most {MAX_DIGITS} digits"
-        message = TOO_DEEP if isinstance(error, RecursionError) else many
+        too_long = f"expected numbers of at most {MAX_DIGITS} digits"
+        message = TOO_DEEP if isinstance(error, RecursionError) else too_long
         raise UserError(f"{name}: {message}") from None
 
 
 def value_of_option(name: str, text: str) -> Any:
-    """Return the value of a TOML expression on the command line; any other text, such as a bare
-    word, is a string. name: the option's name, for error messages."""
+    """Parse the value of a command-line option.
+
+    Args:
+        name: The option, for error messages.
+        text: A TOML value such as `3`, `true` or `[1, 2]`, or anything else, such as a bare word.
+
+    Returns:
+        The TOML value, or else `text` itself.
+    """
     try:
         parsed = parse(f"value = {text}", name)
     except UserError as error:
@@ -195,15 +234,22 @@ def value_of_option(name: str, text: str) -> Any:
 
 
 def check_plain(source: Mapping[str, Any], where: SourceMap) -> None:
-    """Refuse values that no suite needs and that cause harm later: dates, infinite and very long
-    numbers, texts with control characters, and deep nesting."""
+    """Refuse values that no suite needs, and that would cause trouble later.
+
+    Args:
+        source: The parsed suite.
+        where: Its source map.
+
+    Raises:
+        UserError: For dates, infinite or very long numbers, control characters, and deep nesting.
+    """
     for place, value in nested(source):
         if len(place) > MAX_DEPTH:
             raise UserError(where.at(place[:MAX_DEPTH], TOO_DEEP))
         if isinstance(value, list | tuple):
             continue
-        plain = map(str, value) if isinstance(value, Mapping) else [value]
-        for fault in filter(None, map(_fault_of, plain)):
+        scalars = map(str, value) if isinstance(value, Mapping) else [value]
+        for fault in filter(None, map(_fault_of, scalars)):
             raise UserError(where.at(place, f"{dotted(place)}: {fault}"))
 
 
@@ -217,5 +263,5 @@ def _fault_of(value: Any) -> str | None:
     if isinstance(value, int) and abs(value) >= 10**MAX_DIGITS:
         return f"expected a number of at most {MAX_DIGITS} digits"
     if value is not None and not isinstance(value, bool | int | float):
-        return f"a suite cannot have dates or times, got {value}: write it as a text, in quotes"
+        return f"a suite cannot have dates or times, got {value}: write it as a string, in quotes"
     return None
