@@ -39,7 +39,7 @@ def files(monkeypatch: pytest.MonkeyPatch) -> Files:
             raise FileNotFoundError(path) from None
 
     monkeypatch.setattr(Path, "read_text", read)
-    for name in ("_groups", "_quotas"):  # forget the real ones
+    for name in ("_cgroup_folders", "_cpu_quotas"):  # forget the real ones
         monkeypatch.setattr(machine, name, getattr(machine, name).__wrapped__)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(16), raising=False)
     for name in [name for name in os.environ if name.startswith("SLURM_")]:
