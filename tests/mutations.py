@@ -115,7 +115,7 @@ MUTATIONS = [
         "the step takes the momentum of the round before",
         TRITON,
         "d = d + beta * m if NESTEROV else m",
-        "d = d + beta * m if NESTEROV else tl.load(m_at, mask=here).to(ACC) * 0 + (m - d) / beta",
+        "d = d + beta * m if NESTEROV else loaded[2].to(ACC)",
         STEP,
     ),
     Mutation(

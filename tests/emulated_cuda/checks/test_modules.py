@@ -81,6 +81,27 @@ def _refuse_backward(_: Tensor) -> None:
     raise RuntimeError("cudnn RNN backward can only be called in training mode")
 
 
+class Scaled(nn.Linear):
+    """Has a tensor that is neither a parameter nor a buffer."""
+
+    def __init__(self) -> None:
+        super().__init__(8, 1)
+        self.scale = torch.tensor([2.0])
+
+    def forward(self, x: Tensor) -> Tensor:
+        return super().forward(x) * self.scale
+
+
+def weighted_by_a_function() -> tb.RunSpec:
+    weights = torch.tensor([1.0, 2.0, 3.0])
+    return run_of(
+        lambda: nn.Linear(8, 3),
+        VECTORS,
+        LABELS,
+        loss=lambda outputs, targets: nn.functional.cross_entropy(outputs, targets, weights),
+    )
+
+
 CASES: dict[str, Callable[[], tb.RunSpec]] = {
     "dropout": lambda: regression(lambda: mlp(0.1)),
     "gpt": lambda: language(lambda: gpt((9,), 12, width=16)),
@@ -89,6 +110,11 @@ CASES: dict[str, Callable[[], tb.RunSpec]] = {
     "class weights on the GPU": lambda: weighted("cuda"),
     "function that returns a module on the GPU": lambda: regression(lambda: mlp().cuda()),
     "classifier on the GPU": lambda: run_of(nn.Linear(8, 3).cuda(), VECTORS, LABELS),
+    "layers that are created on the GPU": lambda: regression(
+        lambda: nn.Linear(8, 1, device="cuda")
+    ),
+    "class weights in a function": weighted_by_a_function,
+    "tensor as an attribute": lambda: regression(Scaled),
     "data on the GPU": lambda: run_of(mlp, VECTORS.cuda(), TARGETS.cuda(), loss="mse"),
     "gpt in bf16": lambda: language(lambda: gpt((9,), 12, width=16), precision="bf16"),
     "transformer layer": lambda: language(lambda: transformer(0.0)),
@@ -106,5 +132,16 @@ QUICK = ("dropout", "gpt")
     [pytest.param(name, marks=[] if name in QUICK else pytest.mark.extended) for name in CASES],
 )
 def test_module(name: str) -> None:
-    """The emulated generators draw the CPU's numbers, so even dropout gives the same curves."""
+    """The emulated generators draw the CPU's numbers, so even dropout gives the same curves.
+    Warnings are errors, so no module may fall back to one row after the other."""
     assert_like_the_cpu(CASES[name](), engine=None, keep="rows")
+
+
+@pytest.mark.extended
+def test_a_module_that_only_works_on_the_gpu() -> None:
+    class OnlyOnTheGpu(nn.Linear):
+        def forward(self, x: Tensor) -> Tensor:
+            return super().forward(x.cuda())
+
+    record = tb.run(regression(lambda: OnlyOnTheGpu(8, 1)))
+    assert record.status == "finished", record.error
