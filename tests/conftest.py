@@ -79,7 +79,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     has_gpu = torch.cuda.is_available()
     wants_gpu = item.get_closest_marker("gpu") or os.environ.get("TEST_DEVICE") == "cuda"
     with pytest.MonkeyPatch.context() as patch:
-        if has_gpu and not wants_gpu:
+        # this hook also gets the benchmarks, if they are in the same session
+        if has_gpu and not wants_gpu and item.path.is_relative_to(Path(__file__).parent):
             patch.setenv("CUDA_VISIBLE_DEVICES", "")
             patch.setattr(torch.cuda, "is_available", lambda: False)
             patch.setattr(torch.cuda, "device_count", lambda: 0)

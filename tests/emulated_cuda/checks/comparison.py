@@ -43,7 +43,8 @@ def assert_like_the_cpu(
     records = tb.run_fleet(specs, device, **options)
     counts = graphs.counts - before
     for record, on_the_cpu in zip(records, expected, strict=True):
-        assert (record.status, on_the_cpu.status) == ("finished", "finished"), record.error
+        assert on_the_cpu.status == "finished", on_the_cpu.error
+        assert record.status == "finished", record.error
         assert record.curves.keys() == on_the_cpu.curves.keys()
         for name, values in on_the_cpu.curves.items():
             np.testing.assert_allclose(record.curves[name], values, 1e-3, 1e-6, err_msg=name)

@@ -24,9 +24,9 @@ def test_graphs_are_replayed_with_the_random_choices_of_a_second_block() -> None
 
 
 @extended
-@pytest.mark.parametrize("name", tb.ALGORITHMS.names())
-def test_algorithm(name: str) -> None:
-    assert_like_the_cpu(small_run(name), engine=None)
+@pytest.mark.parametrize("algorithm", tb.ALGORITHMS.names())  # as "name", most would be slow tests
+def test_algorithm(algorithm: str) -> None:
+    assert_like_the_cpu(small_run(algorithm), engine=None)
 
 
 REPLAYED: dict[str, dict[str, Any]] = {
