@@ -62,15 +62,19 @@ ANY = "any"
 
 @dataclass(frozen=True)
 class Library:
-    """A shared library from one C++ file.
-
-    includes: the files that the source includes. optional: flags that not every compiler supports.
-    """
+    """A shared library that is compiled from one C++ file."""
 
     source: Path
+    """The C++ file."""
+
     flags: tuple[str, ...] = ()
+    """Compiler flags in addition to `FLAGS`."""
+
     includes: tuple[Path, ...] = ()
+    """The headers that the source includes. If one changes, the library is compiled again."""
+
     optional: tuple[str, ...] = ()
+    """Flags that not every compiler supports. If it fails with them, it runs again without."""
 
     def path(self, level: str, system: str = sys.platform) -> Path:
         """Return the path of the library for a level and a system; it changes with the sources."""
@@ -109,20 +113,27 @@ class Library:
         return f"{path.stem}-{hashlib.sha256(path.read_bytes()).hexdigest()[:12]}"
 
     def structures(self, *names: str) -> list[type[ctypes.Structure]]:
-        """Return ctypes structures with the same fields as those in the sources. A structure that
-        is part of another one must be named first. In the sources, each field is on a line that
-        begins with four spaces and its type."""
+        """Parse structs of the C++ sources into ctypes structures with the same fields.
+
+        In the sources, each field must be on a line that begins with four spaces and its type.
+
+        Args:
+            *names: The names of the structs. One that is a field of another must come first.
+
+        Returns:
+            A ctypes class for each name.
+        """
         text = "\n".join(path.read_text("utf-8") for path in (*self.includes, self.source))
-        found: dict[str, Any] = dict(TYPES)
+        ctypes_by_name: dict[str, Any] = dict(TYPES)
         for name in names:
             body = re.findall(rf"^struct {name} {{\n(.*?)^}};", text, re.DOTALL | re.MULTILINE)[0]
             fields = []
             for kind, declared in re.findall(r"^ {4}(?:const )?(\w+)([^;{]+);", body, re.MULTILINE):
-                for one in declared.partition(")(")[0].split(","):
-                    pointer = ctypes.c_void_p if "*" in one else found[kind]
-                    fields.append((one.strip(" *("), pointer))
-            found[name] = type(name, (ctypes.Structure,), {"_fields_": fields})
-        return [found[name] for name in names]
+                for declarator in declared.partition(")(")[0].split(","):
+                    field_type = ctypes.c_void_p if "*" in declarator else ctypes_by_name[kind]
+                    fields.append((declarator.strip(" *("), field_type))
+            ctypes_by_name[name] = type(name, (ctypes.Structure,), {"_fields_": fields})
+        return [ctypes_by_name[name] for name in names]
 
     def compile(self, level: str, system: str = sys.platform) -> Path:
         """Compile the library, unless it exists, and remove libraries of other sources.
@@ -185,8 +196,18 @@ MIX = Library(
 
 
 def compile_all(libraries: Iterable[Library]) -> list[Path]:
-    """Compile libraries for all levels of this kind of machine, on all cores; return their
-    paths. If one fails, the others are still compiled, and then its error is raised."""
+    """Compile libraries for all levels of this kind of processor, in parallel.
+
+    Args:
+        libraries: The libraries.
+
+    Returns:
+        The paths of the compiled files.
+
+    Raises:
+        OSError: If there is no compiler, or a folder cannot be written.
+        subprocess.CalledProcessError: If the compiler fails. The others are compiled first.
+    """
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         jobs = [pool.submit(library.compile, level) for library in libraries for level in _levels()]
     return [job.result() for job in jobs]
@@ -212,8 +233,7 @@ def remedy() -> str:
 
 
 def _compile_command() -> str:
-    """Return the command that compiles in place. Installing again would not: installers take the
-    failed build from their cache."""
+    """Return the command that compiles in place; installing again would reuse the failed build."""
     python = f'"{sys.executable}"' if " " in sys.executable else sys.executable
     return f"{python} -m teleport_kernels.compile"
 
@@ -229,8 +249,7 @@ def _levels() -> tuple[str, ...]:
 
 
 def _compiler() -> list[str]:
-    """Return CXX with its arguments, g++ or clang++. Raises FileNotFoundError if no compiler is
-    found."""
+    """Return CXX with its arguments, or else g++ or clang++; raise FileNotFoundError if none."""
     setting = os.environ.get("CXX", "").strip()
     if setting and shutil.which(setting):  # a path, which may have spaces
         return [setting]
@@ -254,15 +273,19 @@ def level() -> str:
 
 
 def check_sizes(sizes: Any, *mirrors: type[ctypes.Structure]) -> None:
-    """Raise ImportError unless the structures have the same sizes in Python and C++.
+    """Check that structures have the same sizes in Python and C++.
 
-    sizes: a C function without arguments that returns the sizes as an array of int64, in this
-    order.
+    Args:
+        sizes: A C function without arguments that returns their sizes, as an array of int64.
+        *mirrors: The ctypes structures, in the same order.
+
+    Raises:
+        ImportError: If a size differs.
     """
     sizes.restype = ctypes.POINTER(ctypes.c_int64)
     for mirror, expected in zip(mirrors, sizes(), strict=False):
         if ctypes.sizeof(mirror) != expected:
             raise ImportError(
                 f"{mirror.__name__} has {ctypes.sizeof(mirror)} bytes in Python and {expected} in "
-                "C++: use both the same fields"
+                "C++: give both the same fields"
             )

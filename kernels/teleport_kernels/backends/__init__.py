@@ -34,17 +34,32 @@ NAMES = ("triton", "cpu", "reference")
 VARIABLE = "TELEPORT_KERNELS_BACKEND"
 
 _context: ContextVar[str | None] = ContextVar("teleport_kernels.backend", default=None)
-_variable = (
+_read_variable = (
     functools.partial(os.environ._data.get, os.environ.encodekey(VARIABLE))
     if hasattr(os.environ, "_data")  # a program may have replaced it by a dict
     else functools.partial(os.getenv, VARIABLE)
 )
-"""Reads VARIABLE. `os.environ.get` takes a tenth of a small mix, as it raises and catches."""
+"""Reads the environment variable directly.
+
+`os.environ.get` raises and catches an exception, which takes a tenth of the time of a small mix.
+"""
 
 
 @contextlib.contextmanager
 def backend(name: str) -> Iterator[None]:
-    """Use this backend for the calls inside: "triton", "cpu" or "reference"."""
+    """Use one backend for all ops inside a `with` block, unless a call names another.
+
+    Args:
+        name: "triton", "cpu" or "reference".
+
+    Raises:
+        ValueError: If the name is unknown.
+
+    Example:
+        >>> with tk.backend("reference"):
+        ...     tk.gossip_mix(torch.ones(2, 1), tk.Mixing.identity(2)).tolist()
+        [[1.0], [1.0]]
+    """
     token = _context.set(known(name, "the context"))
     try:
         yield
@@ -53,15 +68,25 @@ def backend(name: str) -> Iterator[None]:
 
 
 def known(name: str, where: str) -> str:
-    """Return the name of a backend. Raises ValueError for an unknown name."""
+    """Return `name` if it is a backend's; otherwise raise a ValueError that says `where` it was."""
     if not isinstance(name, str) or name not in NAMES:
         raise ValueError(f'unknown backend "{name}" in {where}, expected one of {", ".join(NAMES)}')
     return name
 
 
 def choose(device: torch.device, argument: str | None = None) -> str:
-    """Return the name of the backend for a device. Raises ValueError if the requested one cannot
-    run."""
+    """Decide which backend computes a call.
+
+    Args:
+        device: The device of the call's tensors.
+        argument: The call's `backend` argument.
+
+    Returns:
+        The name of the backend.
+
+    Raises:
+        ValueError: If the requested backend is unknown, or cannot run on the device.
+    """
     if argument:
         name = known(argument, "the argument")
     elif (context := _context.get()) is not None:
@@ -69,7 +94,7 @@ def choose(device: torch.device, argument: str | None = None) -> str:
     elif variable := os.environ.get(VARIABLE):
         name = known(variable, VARIABLE)
     else:
-        return _default(device)
+        return _default_backend(device)
     if name == "cpu" and device.type != "cpu":
         raise ValueError(f'backend "cpu" is for CPU tensors, got tensors on {device}')
     if name == "triton":
@@ -84,12 +109,21 @@ def choose(device: torch.device, argument: str | None = None) -> str:
 
 
 def function(name: str, device: torch.device, backend: str | None) -> Any:
-    """Return the backend's function of this name, or else the function of `reference`."""
-    return getattr(_module(choose(device, backend)), name, None) or getattr(reference, name)
+    """Look up an op in the backend that is chosen for a call.
+
+    Args:
+        name: The name of a function of `reference`.
+        device: The device of the call's tensors.
+        backend: The call's `backend` argument.
+
+    Returns:
+        The backend's function of this name, or that of `reference` if it has none.
+    """
+    return getattr(_import_backend(choose(device, backend)), name, None) or getattr(reference, name)
 
 
 @functools.cache  # it is called for every mix
-def _module(name: str) -> Any:
+def _import_backend(name: str) -> Any:
     if name == "triton":
         from teleport_kernels.backends import triton  # imported here, as it may be missing
 
@@ -108,10 +142,23 @@ def mix(
     validate: bool,
     backend: str | None,
 ) -> Tensor:
-    """Check memory and indices, call `reference.mix` of the chosen backend, and return out.
+    """Check the memory and indices of a mix whose shapes are valid, and let a backend compute it.
 
-    The shapes are checked already. out None: a new (k, P) tensor. validate: check the values of
-    source and target.
+    Args:
+        x: The rows, (n, P).
+        mixing: The matrix W, (k, k).
+        out: Receives the result, (m, P), or None for a new (k, P) tensor.
+        step: The SGD step before the mix, if any.
+        source: The rows of x that are read, (k,), or None for all.
+        target: The rows of out that are written, (k,), or None for all.
+        validate: Whether to check the values of `source` and `target`.
+        backend: The name of a backend, or None for the one that suits the device.
+
+    Returns:
+        The tensor with the result.
+
+    Raises:
+        ValueError: If an index is invalid, or a written tensor overlaps one that is read.
     """
     run = function("mix", x.device, backend)
     grad, lr, momentum, *_ = step or NO_STEP
@@ -128,25 +175,30 @@ def mix(
     checks.check_written("momentum", tensors, memory)
     mixed = x.new_empty(mixing.n_rows, x.shape[1]) if out is None else out
     run(x, mixing, mixed, step, source, target)
-    written = [tensor for tensor in (out, momentum) if tensor is not None]
-    if written:  # through their addresses: a derivative that keeps them must notice it
-        torch.autograd.graph.increment_version(written)
+    outputs = [tensor for tensor in (out, momentum) if tensor is not None]
+    if outputs:  # kernels write by address, so autograd must be told that these have changed
+        torch.autograd.graph.increment_version(outputs)
     return mixed
 
 
 def gossip(x: Tensor, mixing: Mixing, out: Tensor | None) -> Tensor | None:
-    """Compute `ops.gossip_mix` of plain tensors with few checks, since all checks take longer than
-    a small mix.
+    """Try to compute `ops.gossip_mix` with few checks, since all of them outlast a small mix.
 
-    Returns None, and writes nothing, if the call needs another path, or may have to be refused.
+    Args:
+        x: The rows, (k, P).
+        mixing: The matrix W, (k, k).
+        out: Receives the result, (k, P), or None for a new tensor.
+
+    Returns:
+        The result. None, with nothing written, if the arguments are unusual or may be invalid.
     """
-    if _context.get() is not None or _variable():
+    if _context.get() is not None or _read_variable():
         return None
     if type(mixing) is not Mixing or not is_plain(x):
         return None
-    mix_plain = cpu.mix_plain if x.is_cpu else _mix_plain(x.device)
-    first = x.data_ptr()
-    if mix_plain is None or first % x.itemsize:
+    mix_plain = cpu.mix_plain if x.is_cpu else _find_mix_plain(x.device)
+    x_address = x.data_ptr()
+    if mix_plain is None or x_address % x.itemsize:
         return None
     if out is None:
         mixed = torch.empty_like(x)
@@ -156,8 +208,12 @@ def gossip(x: Tensor, mixing: Mixing, out: Tensor | None) -> Tensor | None:
         if out is not x:
             if not is_plain(out) or out.dtype != x.dtype or out.shape != x.shape:
                 return None
-            to = out.data_ptr()
-            if 0 < abs(to - first) < x.nbytes or to % x.itemsize or out.device != x.device:
+            out_address = out.data_ptr()
+            if (
+                0 < abs(out_address - x_address) < x.nbytes
+                or out_address % x.itemsize
+                or out.device != x.device
+            ):
                 return None
         mixed = out
     mixing.check_unchanged()
@@ -169,9 +225,16 @@ def gossip(x: Tensor, mixing: Mixing, out: Tensor | None) -> Tensor | None:
 
 
 def differences(x: Tensor, mixing: Mixing, out: Tensor | None, backend: str | None) -> Tensor:
-    """Check memory, call `reference.differences` of the chosen backend, and return out.
+    """Check the memory of arguments whose shapes are valid, and compute `reference.differences`.
 
-    The shapes are checked already. out None: a new (k, P) tensor.
+    Args:
+        x: The rows, (k, P).
+        mixing: The matrix W, (k, k).
+        out: Receives the result, (k, P), or None for a new tensor.
+        backend: The name of a backend, or None for the one that suits the device.
+
+    Returns:
+        The tensor with the result.
     """
     run = function("differences", x.device, backend)
     tensors = {"x": x, "out": out}
@@ -184,7 +247,16 @@ def differences(x: Tensor, mixing: Mixing, out: Tensor | None, backend: str | No
 
 
 def consensus(x: Tensor, starts: Tensor, backend: str | None) -> tuple[Tensor, Tensor]:
-    """Call `reference.consensus` of the chosen backend."""
+    """Check the memory of x, and let a backend compute `reference.consensus`.
+
+    Args:
+        x: The rows, (rows, P).
+        starts: The first row of each of g groups, and the end of the last, (g + 1,) of int64.
+        backend: The name of a backend, or None for the one that suits the device.
+
+    Returns:
+        The mean of each group, (g, P), and its sum of squared distances to that mean, (g,).
+    """
     checks.check_memories(x=x)
     result: tuple[Tensor, Tensor] = function("consensus", x.device, backend)(x, starts)
     return result
@@ -194,7 +266,7 @@ _defaults: dict[torch.device, str] = {}
 """The backend of each CUDA device that has been used."""
 
 
-def _default(device: torch.device) -> str:
+def _default_backend(device: torch.device) -> str:
     """Return the backend of a device. At its first use, warn if Triton does not work there."""
     if name := _defaults.get(device):
         return name
@@ -217,9 +289,9 @@ def _default(device: torch.device) -> str:
     return _defaults[device]
 
 
-def _mix_plain(device: torch.device) -> Callable[[Tensor, Mixing, Tensor], bool] | None:
-    """Return the function of the device's backend, if it has one."""
-    return getattr(_module(_default(device)), "mix_plain", None)
+def _find_mix_plain(device: torch.device) -> Callable[[Tensor, Mixing, Tensor], bool] | None:
+    """Return `mix_plain` of the device's backend, or None if it has none."""
+    return getattr(_import_backend(_default_backend(device)), "mix_plain", None)
 
 
 @functools.cache

@@ -474,8 +474,18 @@ def mix(
     source: Tensor | None = None,
     target: Tensor | None = None,
 ) -> None:
-    """Compute `reference.mix` of checked arguments in one launch, or in two if the last columns of
-    aligned rows do not fill a vector."""
+    """Compute `reference.mix` of checked arguments.
+
+    It takes one launch, or two if the last columns of aligned rows do not fill a vector.
+
+    Args:
+        x: The rows, (n, P).
+        mixing: The matrix W, (k, k). It caches the launch for tensors of this form.
+        out: Receives the result, (m, P). It may be x.
+        step: The SGD step before the mix, if any.
+        source: The rows of x that are read, (k,), or None for all.
+        target: The rows of out that are written, (k,), or None for all.
+    """
     if not mixing.n_rows or not x.shape[1]:
         return
     grad, lr, momentum, *numbers = step or NO_STEP
@@ -500,14 +510,29 @@ def mix(
 
 
 def mix_plain(x: Tensor, mixing: Mixing, out: Tensor) -> bool:
-    """Mix plain tensors of one dtype, shape and device; return False if the call needs `mix`, which
-    may refuse it."""
-    first, to = x.data_ptr(), out.data_ptr()
-    key = x.get_device(), x.dtype, x.shape, first == to, (first | to) % VECTOR_BYTES == 0
+    """Gossip by the fastest route, with a launch that is cached in the matrix.
+
+    Args:
+        x: The rows, a plain contiguous tensor (`tensors.is_plain`).
+        mixing: The matrix W.
+        out: Receives the result: a plain tensor with the dtype, shape and device of x.
+
+    Returns:
+        Whether it has mixed. If not, the caller must check the arguments and call `mix`.
+    """
+    x_address = x.data_ptr()
+    out_address = out.data_ptr()
+    key = (
+        x.get_device(),
+        x.dtype,
+        x.shape,
+        x_address == out_address,
+        (x_address | out_address) % VECTOR_BYTES == 0,
+    )
     plan = mixing.plans.get(key)
     if plan is None:
-        known = x.ndim == 2 and x.dtype in DTYPES and mixing.device == x.device
-        if not known or len(x) != mixing.n_rows or not x.numel():
+        supported = x.ndim == 2 and x.dtype in DTYPES and mixing.device == x.device
+        if not supported or len(x) != mixing.n_rows or not x.numel():
             return False
         plan = mixing.plans[key] = _plan(x, mixing, out)
     with _on(x):
@@ -553,14 +578,17 @@ def _plan(
     source: Tensor | None = None,
     target: Tensor | None = None,
 ) -> Callable[..., None]:
-    """Return a function that mixes tensors of the same form. Its arguments are the first ones of
-    `mix_kernel`, up to out."""
-    k, width, dtype = mixing.n_rows, x.shape[1], accumulation_dtype(x.dtype)
-    n_runs, table = mixing.runs.numel() - 1, mixing.table()
+    """Return a function that mixes tensors of this form, given `mix_kernel`'s tensors up to out."""
+    k = mixing.n_rows
+    width = x.shape[1]
+    dtype = accumulation_dtype(x.dtype)
+    n_runs = mixing.runs.numel() - 1
+    table = mixing.table()
     grad, _, momentum, beta, nesterov, weight_decay = step or NO_STEP
     fused = table is not None and table.closed
     if in_place(x, out):
-        fused, staged = fused and source is target is None, True
+        fused = fused and source is target is None
+        staged = True
     else:
         staged = grad is not None
     staged &= not fused
@@ -630,7 +658,13 @@ def _plan(
 
 
 def differences(x: Tensor, mixing: Mixing, out: Tensor) -> None:
-    """Compute `reference.differences` of checked arguments, in as many launches as `mix`."""
+    """Compute `reference.differences` of checked arguments, in as many launches as `mix`.
+
+    Args:
+        x: The rows, (k, P).
+        mixing: The matrix W, (k, k).
+        out: Receives the result, (k, P). It may be x.
+    """
     k, width = x.shape
     if not k or not width:
         return
@@ -660,9 +694,10 @@ def differences(x: Tensor, mixing: Mixing, out: Tensor) -> None:
 
 
 def consensus(x: Tensor, starts: Tensor) -> tuple[Tensor, Tensor]:
-    """Compute `reference.consensus` in one launch, and a few small launches that add up the
-    columns."""
-    groups, width, dtype = starts.numel() - 1, x.shape[1], accumulation_dtype(x.dtype)
+    """Compute `reference.consensus` in one launch, and a few small ones that add up the columns."""
+    groups = starts.numel() - 1
+    width = x.shape[1]
+    dtype = accumulation_dtype(x.dtype)
     mean = x.new_empty(groups, width, dtype=dtype)
     squares = torch.empty_like(mean)
     if width:
@@ -687,8 +722,7 @@ def consensus(x: Tensor, starts: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _alignment(rows: list[Tensor], *lengths: int) -> int:
-    """Return the number of elements in a widest access, or 1 if rows or lengths are not multiples
-    of it."""
+    """Return the elements in the widest access, or 1 if rows or lengths are not aligned to it."""
     vector = VECTOR_BYTES // min(t.element_size() for t in rows)
     aligned = all(
         t.data_ptr() % VECTOR_BYTES == 0 and t.stride(0) % vector == 0 for t in rows
