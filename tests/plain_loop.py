@@ -36,6 +36,7 @@ def compare_with_loop(
     rounds: int = 20,
     lr: float = 0.1,
     as_object: bool = False,
+    same_rounding: bool = False,
 ) -> Compared:
     """Train a module on a ring, once by a run and once by a loop with its batches and seeds.
 
@@ -48,6 +49,8 @@ def compare_with_loop(
         rounds: The number of rounds.
         lr: The step size.
         as_object: Whether the run gets a module instead of a function that makes one.
+        same_rounding: Whether the loop rounds lr * gradient before it subtracts it, as a run does
+            and `torch.optim.SGD` does not.
 
     Returns:
         The comparison after the last round.
@@ -77,7 +80,9 @@ def compare_with_loop(
 
     models = [same_module() for _ in range(nodes)]
     trained = [[p for p in model.parameters() if p.requires_grad] for model in models]
-    optimizers = [torch.optim.SGD(parameters, lr) for parameters in trained]
+    optimizers = [
+        torch.optim.SGD(parameters, 1.0 if same_rounding else lr) for parameters in trained
+    ]
     start = nn.utils.parameters_to_vector(trained[0]).detach()
     weights = tb.topology("ring", nodes).matrix(0).float()
     for of_round in choices:
@@ -87,6 +92,9 @@ def compare_with_loop(
             with torch.random.fork_rng(devices=[]):
                 torch.manual_seed(int(drawn[-2]) << 31 | int(drawn[-1]))
                 loop_loss(model, inputs, targets).backward()
+            for parameter in model.parameters():
+                if same_rounding and parameter.grad is not None:
+                    parameter.grad.mul_(lr)
             optimizer.step()
         with torch.no_grad():
             for copies in zip(*trained, strict=True):
