@@ -118,7 +118,6 @@ CASES: dict[str, Callable[[], tb.RunSpec]] = {
     "data on the GPU": lambda: run_of(mlp, VECTORS.cuda(), TARGETS.cuda(), loss="mse"),
     "gpt in bf16": lambda: language(lambda: gpt((9,), 12, width=16), precision="bf16"),
     "transformer layer": lambda: language(lambda: transformer(0.0)),
-    "transformer layer with dropout": lambda: language(lambda: transformer(0.1)),
     "batch norm": lambda: run_of(lambda: cnn(nn.BatchNorm2d(4)), IMAGES, LABELS),
     "group norm": lambda: run_of(lambda: cnn(nn.GroupNorm(2, 4)), IMAGES, LABELS),
     "dropout of channels": lambda: run_of(lambda: cnn(nn.Dropout2d()), IMAGES, LABELS),
@@ -145,3 +144,10 @@ def test_a_module_that_only_works_on_the_gpu() -> None:
 
     record = tb.run(regression(lambda: OnlyOnTheGpu(8, 1)))
     assert record.status == "finished", record.error
+
+
+@pytest.mark.extended
+@pytest.mark.filterwarnings("ignore:teleport_bench. computing the models .* one after the other")
+def test_a_transformer_layer_with_dropout() -> None:
+    """On the CPU, its gradients under vmap differ from plain torch, so its rows take turns."""
+    assert_like_the_cpu(language(lambda: transformer(0.1)), engine=None)
