@@ -73,7 +73,9 @@ def describe_arguments(component: Callable[..., Any]) -> dict[str, str]:
     """
     documented = [component]
     if inspect.isclass(component):
-        documented = [part for base in component.__mro__ for part in (base, base.__init__)]
+        documented = []
+        for base in component.__mro__:
+            documented += [base, vars(base).get("__init__", base)]
     descriptions: dict[str, str] = {}
     for part in reversed(documented):
         descriptions |= Docstring.parse(inspect.cleandoc(part.__doc__ or "")).arguments

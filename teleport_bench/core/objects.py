@@ -1,9 +1,11 @@
-"""Python objects that settings refer to. Settings are texts and numbers, and contain an object as
-{"name": "given", "of": "Net", "sha256": ".."}, where the last value is a `Reference`: a digest of
-the object's content. Objects of equal content have equal digests in every process.
+"""Lets settings refer to Python objects, such as a user's module, by a hash of their content.
 
-cloudpickle writes objects into a hash: functions and classes of the user with their code and all
-that it reads, but without anything that depends on the process or on a line number.
+Settings must be JSON values, so an object appears as `{"name": "given", "of": "Net", "sha256":
+...}`. The last value is a `Reference`: a string that also holds the object. Objects with equal
+content have equal hashes in every process, and so give the same run ids.
+
+The hash is that of a modified cloudpickle stream. It covers the code of the user's functions and
+classes and the variables that they read, but not file names, line numbers or addresses.
 """
 
 from __future__ import annotations
@@ -41,9 +43,13 @@ DIGITS = 16  # length of a reference as a text
 
 
 class Reference(str):
-    """A digest of an object's content, with the object itself. The digest identifies runs; it is
-    random if the object cannot be pickled. content: returns the value that is hashed; None for the
-    object itself. fixed: nobody else can change the object, which may be large."""
+    """A string with the hash of an object's content, which also keeps the object alive.
+
+    If the object cannot be pickled, the string is random.
+
+    Attributes:
+        object: The object that is referred to.
+    """
 
     __slots__ = ("__weakref__", "_content", "_fixed", "_state", "object")
 
@@ -55,14 +61,23 @@ class Reference(str):
     def __new__(
         cls, value: Any, content: Callable[[Any], Any] | None, fixed: bool, text: str = ""
     ) -> Reference:
-        """Refer to an object in its present state. text: the digest that another process
-        computed."""
-        state = digest = None if text else digest_of(value)
+        """Refer to an object in its present state.
+
+        Args:
+            value: The object.
+            content: Extracts the part of the object that is hashed; None hashes all of it.
+            fixed: Whether nobody else can change the object, so that it need not be hashed again.
+            text: The hash, if another process has already computed it.
+        """
+        state = None if text else digest_of(value)
+        digest = state
         if content and state:
             digest = digest_of(content(value))
         reference = super().__new__(cls, text or (digest or uuid.uuid4().hex)[:DIGITS])
-        reference.object, reference._content = value, content
-        reference._fixed, reference._state = fixed, state
+        reference.object = value
+        reference._content = content
+        reference._fixed = fixed
+        reference._state = state
         _KEPT[str(reference)] = reference
         return reference
 
@@ -109,7 +124,7 @@ def _arrived(text: str, pickled: bytes) -> Reference:
 
 
 _KEPT: MutableMapping[str, Reference] = WeakValueDictionary()
-"""References by their text, for settings that were written as text, such as those in records."""
+"""The live references by their string, for settings that were read back from JSON."""
 
 Digest = Annotated[  # the type of the option by which a component refers to an object
     str, WrapValidator(lambda value, check: value if isinstance(value, Reference) else check(value))
@@ -119,13 +134,34 @@ Digest = Annotated[  # the type of the option by which a component refers to an 
 def refer(
     value: Any, of: str, content: Callable[[Any], Any] | None = None, *, fixed: bool = False
 ) -> dict[str, Any]:
-    """Return the settings that refer to an object. of: the object's name. Others: see
-    `Reference`."""
+    """Create the settings that stand for a Python object.
+
+    Args:
+        value: The object.
+        of: Its name in reports, such as that of its class.
+        content: Extracts the part of the object that is hashed; None hashes all of it.
+        fixed: Whether nobody else can change the object, so that it need not be hashed again.
+
+    Returns:
+        A choice of the component "given", with a `Reference` under "sha256".
+    """
     return {"name": NAME, "of": of, "sha256": Reference(value, content, fixed)}
 
 
 def held(what: str, of: str, sha256: str) -> Any:
-    """Return the object. Raises UserError if this process does not have it."""
+    """Return the object that settings from `refer` stand for.
+
+    Args:
+        what: The kind of the object, for an error message.
+        of: The name of the object.
+        sha256: A `Reference`, or its plain string.
+
+    Returns:
+        The object.
+
+    Raises:
+        UserError: If the object does not exist in this process, or has changed.
+    """
     reference = sha256 if isinstance(sha256, Reference) else _read(sha256)
     if reference is None:
         raise UserError(
@@ -142,20 +178,30 @@ def _read(text: str) -> Reference | None:
 
 
 def objects_of(*settings: Any) -> tuple[int, ...]:
-    """Return the identities of the objects to which settings refer. Caches need them in their keys,
-    since settings are equal for two objects of equal content."""
-    found: tuple[int, ...] = ()
+    """Return the `id()` of every object that some settings refer to.
+
+    Cache keys need these, since two objects with equal content have equal settings.
+    """
+    identities: tuple[int, ...] = ()
     for value in settings:
         if isinstance(value, Reference):
-            found += (id(value.object),)
+            identities += (id(value.object),)
         elif isinstance(value, dict):
-            found += objects_of(*value.values())
-    return found
+            identities += objects_of(*value.values())
+    return identities
 
 
 def renewed(settings: Any, seen: dict[int | str, str]) -> Any:
-    """Return nested settings that refer to the present state of their objects. seen: new references
-    by the identity or text of old ones, so that each object is hashed once."""
+    """Hash the objects in nested settings again, since they may have changed.
+
+    Args:
+        settings: Any nested dicts and lists.
+        seen: The new references by the `id()` or string of the old ones. Share it between calls to
+            hash each object only once.
+
+    Returns:
+        A copy of the settings with up-to-date references.
+    """
     if isinstance(settings, Reference):
         if id(settings) not in seen:
             seen[id(settings)] = settings.renewed()
@@ -164,16 +210,16 @@ def renewed(settings: Any, seen: dict[int | str, str]) -> Any:
         return type(settings)(renewed(value, seen) for value in settings)
     if not isinstance(settings, Mapping):
         return settings
-    found = {key: renewed(value, seen) for key, value in settings.items()}
-    text = found.get("sha256")
-    if found.get("name") == NAME and isinstance(text, str) and not isinstance(text, Reference):
+    updated = {key: renewed(value, seen) for key, value in settings.items()}
+    text = updated.get("sha256")
+    if updated.get("name") == NAME and isinstance(text, str) and not isinstance(text, Reference):
         if text not in seen:
             seen[text] = _read(text) or text
-        found["sha256"] = seen[text]
-    return found
+        updated["sha256"] = seen[text]
+    return updated
 
 
-NOT_COMPUTED = {  # attributes that do not change the results of a class, such as its place
+NOT_COMPUTED = {  # class attributes that do not affect what the class computes
     *("__module__", "__qualname__", "__firstlineno__", "__static_attributes__"),
     *("__annotations__", "__annotate_func__", "_abc_impl"),
 }
@@ -191,65 +237,66 @@ def digest_of(value: Any) -> str | None:
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Pickles into a hash. Most objects are written once, but texts, tuples and sets each time that
-    they occur: Python may store equal ones as one object or as several, depending on how a file was
-    compiled."""
+    """A pickler that writes into a hash.
+
+    Pickle writes a repeated object only once. Here strings, tuples and sets are written every time,
+    since Python may or may not share equal ones, depending on how a file was compiled.
+    """
 
     def __init__(self) -> None:
         super().__init__(self, protocol=5)
         self._hash = hashlib.sha256()
-        self._texts = set[str]()
-        """All texts so far, among them the names of attributes that code reads."""
+        self._strings = set[str]()
+        """All strings so far, which include the names of the attributes that code reads."""
         self._modules: list[ModuleType] = []  # the user's own modules that were met
 
     def write(self, part: Any) -> None:
-        """Take the pickle, as a file does."""
+        """Add a part of the pickle to the hash; this object is its own output file."""
         self._hash.update(part)
 
     def digest(self, value: Any) -> str:
-        """Return the SHA-256 of an object and of everything that it reads from the user's
-        modules."""
+        """Hash an object together with the attributes that it reads from the user's modules."""
         self.dump(value)
-        done = set[tuple[int, str]]()
-        while new := self._read() - done:
+        hashed = set[tuple[int, str]]()
+        while new := self._read() - hashed:
             for i, name in sorted(new):
                 self.dump((i, name, vars(self._modules[i])[name]))
-            done |= new
+            hashed |= new
         return self._hash.hexdigest()
 
     def _read(self) -> set[tuple[int, str]]:
         """Return the attributes of the user's modules whose names are in the pickle."""
-        names = {name for name in self._texts if not name.startswith("__")}
+        names = {name for name in self._strings if not name.startswith("__")}
         return {(i, name) for i, m in enumerate(self._modules) for name in vars(m).keys() & names}
 
     def persistent_id(self, value: Any) -> Any:
-        """Return the substitute that is written for an object without an identity, else None."""
+        """Substitute values whose identity must not affect the hash; None for all others."""
         kind = type(value)
         if kind is str:
-            self._texts.add(value)
+            self._strings.add(value)
             return f"text {value}"  # a new text object, so that pickle writes it each time
         if kind is bytes:
             return bytearray(value)
         if kind is tuple:
             return list(value)
         if kind is set or kind is frozenset:
-            return "set", sorted(map(self._alone, value))
+            return "set", sorted(map(self._hash_separately, value))
         return None
 
-    def _alone(self, value: Any) -> str:
+    def _hash_separately(self, value: Any) -> str:
         inner = _Pickler()
-        inner._texts, inner._modules = self._texts, self._modules
+        inner._strings = self._strings
+        inner._modules = self._modules
         inner.dump(value)
         return inner._hash.hexdigest()
 
     def reducer_override(self, value: Any) -> Any:
-        """Return the content of an object in the form that pickle accepts, which may refer to the
-        object."""
+        """Pickle the user's code and tensors by content, and installed code by name."""
         if isinstance(value, ModuleType) and is_own(value):
             if value not in self._modules:
                 self._modules.append(value)
             return object, (), self._modules.index(value)
-        if isinstance(value, FunctionType | type) and _has_name(value):
+        if isinstance(value, FunctionType | type) and _is_importable(value):
             return NotImplemented
         content = None if isinstance(value, ModuleType) else _content(value)
         return super().reducer_override(value) if content is None else (object, (), content)
@@ -278,7 +325,8 @@ def _content(value: Any) -> Any:
             numbers = value.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
             kind = str(value.dtype), tuple(value.shape), value.requires_grad
             content = [kind, PickleBuffer(numbers.data)]
-            return [*content, hooks] if (hooks := hooks_of(value)) else content
+            hooks = hooks_of(value)
+            return [*content, hooks] if hooks else content
         case np.ndarray() if type(value) is np.ndarray and not value.dtype.hasobject:
             numbers = np.ascontiguousarray(value).reshape(-1).view(np.uint8)
             return [str(value.dtype), value.shape, PickleBuffer(numbers.data)]
@@ -290,9 +338,13 @@ def _content(value: Any) -> Any:
 
 
 def _attributes(value: Any) -> Any:
-    """Return the attributes of an object without cached properties, which follow from the rest. For
-    a module, the numbers of its hooks are omitted, too, and its mode if runs do not keep it."""
-    kind, attributes = type(value), vars(value)
+    """Reduce an object without the state that does not affect results; None if it has none.
+
+    That state is the values of cached properties and, for a torch module, the ids of its hooks and
+    its training mode, unless runs preserve the mode.
+    """
+    kind = type(value)
+    attributes = vars(value)
     cached = [
         name
         for name in attributes
@@ -300,17 +352,17 @@ def _attributes(value: Any) -> Any:
     ]
     if not cached and not isinstance(value, nn.Module):
         return None
-    other = copy.copy(value)
+    stripped = copy.copy(value)
     for name in cached:
-        del vars(other)[name]
+        del vars(stripped)[name]
     if isinstance(value, nn.Module):
         hooks = {k: v for k, v in attributes.items() if "_hooks" in k}
-        numbers = sorted({number for table in hooks.values() for number in table})
-        vars(other)["training"] = not is_frozen_norm(value)
-        vars(other).update(
-            {k: {numbers.index(n): hook for n, hook in v.items()} for k, v in hooks.items()}
+        hook_ids = sorted({number for table in hooks.values() for number in table})
+        vars(stripped)["training"] = not is_frozen_norm(value)
+        vars(stripped).update(
+            {k: {hook_ids.index(n): hook for n, hook in v.items()} for k, v in hooks.items()}
         )
-    return other.__reduce_ex__(5)
+    return stripped.__reduce_ex__(5)
 
 
 def is_frozen_norm(layer: nn.Module) -> bool:
@@ -329,16 +381,15 @@ def is_frozen_norm(layer: nn.Module) -> bool:
 
 @functools.lru_cache(maxsize=4096)
 def _globals_of(code: CodeType) -> list[str]:
-    """Return the names that code may read from its module, including the code of functions inside
-    of it."""
-    reads = {"LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"}
-    found = {i.argval for i in dis.get_instructions(code) if i.opname in reads}
+    """Return the global names that a code object, or a function inside of it, may read."""
+    opcodes = {"LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"}
+    names = {i.argval for i in dis.get_instructions(code) if i.opname in opcodes}
     inner = (_globals_of(part) for part in code.co_consts if isinstance(part, CodeType))
-    return sorted(found.union(*inner))
+    return sorted(names.union(*inner))
 
 
-def _has_name(value: Any) -> bool:
-    """Whether a function or class is found by its name in Python, this project or a package."""
+def _is_importable(value: Any) -> bool:
+    """Tell whether a function or class can be imported by name from installed code."""
     module = sys.modules.get(value.__module__)
     if module is None or is_own(module):
         return False
@@ -366,8 +417,7 @@ def is_own(module: ModuleType) -> bool:
 
 
 def _is_generated(name: str, file: str) -> bool:
-    """Whether Triton or torch.compile has built a module in its cache. Such modules appear while a
-    process runs, so they depend on what it has run before."""
+    """Tell whether Triton or torch.compile generated a module, depending on what ran before."""
     if name in ("cuda_utils", "hip_utils", "__triton_launcher") and file.endswith(".so"):
         return True
     return INDUCTOR_FILE.search(file) is not None

@@ -239,7 +239,8 @@ class Node:
 
     def _begin(self, state: State | None) -> None:
         """Prepare the rounds from `self.round` on, for the parameters that are mixed now."""
-        run = replace(self._run, problem=_ModuleLoss(self.flat(), self.gradient))
+        problem: Any = _ModuleLoss(self.flat(), self.gradient)  # has what a fleet uses of `Problem`
+        run = replace(self._run, problem=problem)
         self._nodes = Nodes(
             Fleet([run]).context,
             self.wire,
@@ -369,10 +370,10 @@ def _change_vector_layout(vectors: Tensor, earlier: Layout, layout: Layout, fill
     if vectors.shape[1] % sum(earlier_sizes):
         return vectors
     sizes = [math.prod(shape) for shape in layout.values()]
-    fills = fill.expand(len(vectors), -1).split(sizes, 1)
+    fills = torch.split(fill.expand(len(vectors), -1), sizes, 1)
     columns = []
-    for vector in vectors.split(sum(earlier_sizes), 1):
-        parts = dict(zip(earlier, vector.split(earlier_sizes, 1), strict=True))
+    for vector in torch.split(vectors, sum(earlier_sizes), 1):
+        parts = dict(zip(earlier, torch.split(vector, earlier_sizes, 1), strict=True))
         for (name, shape), new_part in zip(layout.items(), fills, strict=True):
             columns.append(parts[name] if earlier.get(name) == shape else new_part)
     return torch.cat(columns, 1)
