@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import re
+import sys
 from pathlib import Path
 
 import matplotlib as mpl
@@ -38,36 +39,30 @@ def _kinds(cell: NotebookNode) -> list[set[str]]:
     return [{*output["data"]} for output in cell.get("outputs", []) if "data" in output]
 
 
-SUITE = """
-title = "Small"
-[run]
-rounds = 5
-lr = 0.1
-problem = { name = "quadratic", dim = 3 }
-[grid]
-nodes = [4, 8]
-[[method]]
-algorithm = "dsgd"
-[[table]]
-name = "gap"
-values = ["objective_gap"]
-[[figure]]
-name = "gap-against-nodes"
-y = "objective_gap"
-x = "nodes"
-"""
+def _write_files_of_the_start_page(folder: Path) -> None:
+    """Write the suite and the plugin that a reader has at the end of docs/start.md."""
+    page = (ROOT / "docs" / "start.md").read_text()
+    for name, content in re.findall(r"```\w+\n# (?:more of )?(\S+)\n(.*?)```", page, re.DOTALL):
+        with (folder / name).open("a") as file:
+            file.write(content)
 
 
-def test_the_page_on_python_runs_from_top_to_bottom(
+@pytest.mark.usefixtures("restored")
+def test_the_page_on_python_runs_on_the_suite_of_the_start_page(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
     mpl.use("agg")
-    (tmp_path / "my-suite.toml").write_text(SUITE)
+    _write_files_of_the_start_page(tmp_path)
     page = (ROOT / "docs" / "python.md").read_text()
     code = "\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL))
-    exec(compile(code, "python.md", "exec"), {})
+    try:
+        exec(compile(code, "python.md", "exec"), {})
+    finally:
+        sys.modules.pop("my_method", None)
     mpl.pyplot.close("all")
-    assert (tmp_path / "gap.svg").is_file()
+    assert "Two gossips" in (tmp_path / "accuracy.svg").read_text()
     assert (tmp_path / "results" / "my-suite" / "parquet" / "runs.parquet").is_file()
+    assert list((tmp_path / "paper").rglob("index.html"))
     assert "teleportation 200.0" in capsys.readouterr().out

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from teleport_bench.core import plugins
+from teleport_bench.suite.catalog import built_in
 
 DOCS = Path(__file__).parents[1] / "docs"
 PAGES = ["start", "run", "tables", "figures", "claims", "tune", "conditions"]
@@ -78,6 +79,20 @@ def test_the_commands_and_programs_of_a_page_work(
     if name == "start":
         figure = (tmp_path / "results/my-suite/figures/own-models.svg").read_text()
         assert "Two gossips" in figure
+
+
+def test_the_start_page_links_to_all_other_pages() -> None:
+    index = (DOCS / "start.md").read_text().partition("## Where to go from here")[2]
+    linked = set(re.findall(r"\]\(([\w/]+\.md)\)", index))
+    pages = {path.relative_to(DOCS).as_posix() for path in DOCS.rglob("*.md")}
+    assert linked == pages - {"start.md"}
+
+
+def test_the_readme_of_the_suites_describes_all_built_in_suites() -> None:
+    readme = (DOCS.parent / "suites" / "README.md").read_text()
+    assert set(re.findall(r"^\| `([\w/]+)` \|", readme, re.MULTILINE)) == set(built_in())
+    for program in re.findall(r"`(suites/\S+\.py)`", readme):
+        assert (DOCS.parent / program).is_file(), program
 
 
 def _quick(suite: str) -> str:

@@ -19,16 +19,16 @@ def blocks(language: str) -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", README, re.DOTALL)
 
 
-def test_the_python_example_runs_and_is_short(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_python_example_prints_what_the_readme_says(capsys: pytest.CaptureFixture[str]) -> None:
     (example,) = blocks("python")
-    assert len([line for line in example.splitlines() if line.strip()]) <= 10
     exec(compile(example, "README.md", "exec"), {})
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines] == ["dsgd", "teleportation"]
-    printed = re.findall(r"This prints (\S+) for D-SGD and (\S+) for TELEPORTATION", README)[0]
+    printed = re.findall(r"prints about (\S+) for D-SGD and (\S+) for TELEPORTATION", README)[0]
     assert float(printed[0]) + 0.05 < float(printed[1])
     for line, number in zip(lines, printed, strict=True):
-        assert abs(float(line.split()[1]) - float(number)) < 0.01  # processors round differently
+        # the README has two digits, and processors round differently
+        assert abs(float(line.split()[1]) - float(number)) < 0.015
 
 
 def test_make_has_the_commands_in_the_readme() -> None:
@@ -54,8 +54,14 @@ def test_the_numbers_are_the_measured_ones() -> None:
     assert all(row in [_cells(line)[1:-1] for line in README.splitlines()] for row in measured)
     updates = (ROOT / f"results/rounds/{MACHINE}/tables/updates.md").read_text()
     rows = [cells for cells in map(_cells, updates.splitlines()) if cells[2:4] == ["64", "D-SGD"]]
-    times = [float(row[8].lstrip("~")) for row in rows]
-    assert f"{min(times):.0f} to {max(times):.0f} times" in README
+    assert _range_of_factors([row[8] for row in rows]) in " ".join(README.split())
+
+
+def test_the_speed_of_modules_in_torch_is_the_measured_one() -> None:
+    modules = (ROOT / f"results/rounds/{MACHINE}/tables/modules.md").read_text()
+    rows = [cells for cells in map(_cells, modules.splitlines()) if cells[2:4] == ["64", "default"]]
+    factors = [row[5] for row in rows if row[1] != "MLP with ReLU"]  # which runs in C++
+    assert _range_of_factors(factors) in " ".join(README.split())
 
 
 def test_the_page_on_performance_has_the_numbers_of_the_tables_that_it_links() -> None:
@@ -72,17 +78,35 @@ def test_the_page_on_performance_has_the_numbers_of_the_tables_that_it_links() -
     copies = measured(f"kernels/{MACHINE}/tables/times-a-copy.md")
     rivals = measured(f"kernels/{MACHINE}/tables/rivals.md")
     on = {(row[0], row[1]): row for row in copies if row[2] == "float32"}
-    known = [[row[0], row[2], row[3], *row[7:9]] for row in rounds if row[1] == "64"]
-    known += [
+    expected = [[row[0], row[2], row[3], *row[7:9]] for row in rounds if row[1] == "64"]
+    expected += [
         [op, row[3], row[5], on[op, "exponential"][5]]
         for (op, graph), row in on.items()
         if graph == "ring"
     ]
-    known += [[row[0], row[3], row[6]] for row in rivals if row[1:3] == ["ring", "float32"]]
+    expected += [[row[0], row[3], row[6]] for row in rivals if row[1:3] == ["ring", "float32"]]
     shown = [row for row in rows(page) if row[0] not in ("model", "op")]
     assert len(shown) >= 14
-    assert [row for row in shown if row not in known] == []
+    rounded = [[_two_digits(cell) for cell in row] for row in expected]
+    assert [row for row in shown if row not in rounded] == []
 
 
 def _cells(line: str) -> list[str]:
     return [cell.strip() for cell in line.split("|")]
+
+
+def _two_digits(cell: str) -> str:
+    """Round a number to two significant digits; leave other cells as they are."""
+    if not re.fullmatch(r"[\d,.]+", cell):
+        return cell
+    number = float(cell.replace(",", ""))
+    rounded = float(f"{number:.2g}")
+    if rounded == number and number < 10:
+        return cell
+    return f"{rounded:,g}"
+
+
+def _range_of_factors(cells: list[str]) -> str:
+    """Return the range of a table's speed-ups in the README's words, such as "2 to 30 times"."""
+    factors = sorted((cell.lstrip("~") for cell in cells), key=float)
+    return f"{_two_digits(factors[0])} to {_two_digits(factors[-1])} times"

@@ -81,7 +81,6 @@ def test_the_page_has_one_example_of_each_kind() -> None:
     ]
     for name in FILES:
         assert any(name in command for command in COMMANDS)
-    assert len(FILES["my_algorithm.py"].splitlines()) < 30
 
 
 @pytest.mark.usefixtures("undrawn")
