@@ -1,4 +1,4 @@
-"""The common context of a fleet's rounds, gossip under conditions, and time by phase."""
+"""What all rounds of a fleet share: its components, its faulty gossip, and its timers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,14 @@ from teleport_kernels import Mixing
 
 
 class Phases:
-    """Seconds by phase: "data" (random choices), "gradient", "mix" and "metric"."""
+    """Measures the time of a fleet by phase, as in `with phases("mix"):`.
+
+    Args:
+        device: The fleet's device. A GPU is synchronised at the end of each measurement.
+
+    Attributes:
+        seconds: The time so far in "data" (random choices), "gradient", "mix" and "metric".
+    """
 
     def __init__(self, device: torch.device) -> None:
         self.seconds = dict.fromkeys(PHASES, 0.0)
@@ -46,32 +53,52 @@ class Phases:
 
 @dataclass(frozen=True, eq=False)
 class Exchange:
-    """The messages of a gossip step, and the rule that combines them."""
+    """A gossip that is not simply W x, because of noise, Byzantine nodes or a mixing rule."""
 
     rule: MixingRule
+    """How a node combines the messages that it receives."""
     noise: float
     """Standard deviation of the noise on each parameter of a message."""
     byzantine: Byzantine | None
+    """The attack of the Byzantine nodes, or None if all nodes are honest."""
     liars: Tensor
     """(nodes of all worlds,): which nodes are Byzantine."""
 
     @classmethod
     def of(cls, runs: Sequence[Run], stack: Stack) -> Exchange | None:
-        """Return the exchange of a fleet, or None if its gossip is W x."""
-        run, spec, byzantine = runs[0], runs[0].spec, runs[0].spec.byzantine
-        lies = byzantine is not None and byzantine.attack != "label_flip"
-        if not (spec.noise or lies or spec.mixing["name"] != "average"):
+        """Build the exchange of a fleet, if it needs one.
+
+        Args:
+            runs: The runs of the fleet, which share their noise, attack and mixing rule.
+            stack: The layout of their rows.
+
+        Returns:
+            The exchange, or None if a gossip is simply W x.
+        """
+        spec = runs[0].spec
+        byzantine = spec.byzantine
+        forges_messages = byzantine is not None and byzantine.attack != "label_flip"
+        if not (spec.noise or forges_messages or spec.mixing["name"] != "average"):
             return None
-        worlds = worlds_of(stack.members)
-        liars = [byzantine.nodes(*w) if byzantine else np.zeros(w[1], bool) for w in worlds]
-        chosen = torch.from_numpy(np.concatenate(liars)).to(stack.device)
-        return cls(run.rule, spec.noise, byzantine, chosen)
+        masks = [
+            byzantine.nodes(seed, nodes) if byzantine else np.zeros(nodes, bool)
+            for seed, nodes in worlds_of(stack.members)
+        ]
+        is_byzantine = torch.from_numpy(np.concatenate(masks)).to(stack.device)
+        return cls(runs[0].rule, spec.noise, byzantine, is_byzantine)
 
     def sent(self, x: Tensor, node: Tensor, draws: Draws, t: int, number: int) -> Tensor:
-        """Return the messages of the holders of some rows, (rows, P).
+        """Turn rows into the messages that arrive: forged by Byzantine senders, and with noise.
 
-        node: (rows,), the holders, numbered consecutively in all worlds. draws: the random choices
-        of these rows. number: the message in round t, as in `message_noise`.
+        Args:
+            x: The rows that honest nodes would send, (rows, P).
+            node: The sender of each row, (rows,), numbered consecutively in all worlds.
+            draws: The source of the noise for these rows.
+            t: The number of the round.
+            number: The message within the round: 0 for the teleport, and 1, 2, ... for the gossips.
+
+        Returns:
+            The messages, (rows, P).
         """
         if self.byzantine:
             x = torch.where(self.liars[node][:, None], self.byzantine.lie(x), x)
@@ -80,34 +107,69 @@ class Exchange:
     def received(
         self, own: Tensor, sent: Tensor, W: Mixing, *, differences: bool = False
     ) -> Tensor:
-        """Return the rows after the gossip, (rows, P): see `mixing.mixed`."""
+        """Combine each node's row with the messages of its neighbours, by the mixing rule.
+
+        Args:
+            own: The rows as their own nodes know them, without noise or forgery, (rows, P).
+            sent: The rows as the neighbours receive them, (rows, P).
+            W: The mixing matrix.
+            differences: Whether to return how far each row moves, instead of the new row.
+
+        Returns:
+            The new rows or their movements, (rows, P).
+        """
         return mixed(self.rule, own, sent, W, differences=differences)
 
 
 @dataclass(frozen=True, eq=False)
 class Context:
-    """The common context of a fleet's rounds."""
+    """The components and buffers that all rounds of a fleet use."""
 
     run: Run
     """One of the runs, for the settings that they share: algorithm, optimiser constants,
     problem."""
     problem: FleetProblem
+    """Computes gradients and metrics for all rows at once."""
     stack: Stack
+    """The layout of the rows."""
     draws: Draws
+    """The random choices, step sizes and matrices of the current block of rounds."""
     phases: Phases
+    """The timers."""
     shape: tuple[int, int]
-    """(rows, P), of the tokens."""
+    """The shape of the parameters of all runs, (rows, P)."""
     exchange: Exchange | None = None
-    """None if a gossip is W x."""
+    """Noise, Byzantine nodes and the mixing rule; None if a gossip is simply W x."""
 
     def rows(self, name: str, value: object) -> Tensor:
-        """Return the value if it is a tensor of rows that every engine reads in the same way."""
+        """Check that a value is a tensor that every engine reads in the same way.
+
+        Args:
+            name: What the value is, for the error message.
+            value: A value from an algorithm, a problem or another component.
+
+        Returns:
+            The value as a float32 tensor (rows, P) with contiguous rows, on the fleet's device.
+
+        Raises:
+            UserError: If it is no such tensor.
+        """
         device = self.stack.device
         return native.checked(name, value, self.shape, device=device, rows=True)
 
     def checked(self, state: object, source: str) -> State:
-        """Return the state of the algorithm if rounds can continue with it. source: the method that
-        returned it."""
+        """Check that rounds can continue from a state of the algorithm.
+
+        Args:
+            state: The state, which should be a dict of tensors with the parameters as "x".
+            source: Where it comes from, such as "step", for the error message.
+
+        Returns:
+            A new dict with the checked tensors.
+
+        Raises:
+            UserError: If the state or one of its tensors is invalid.
+        """
         if not isinstance(state, dict) or "x" not in state:
             keys = f" with {sorted(map(str, state))}" if isinstance(state, dict) else ""
             raise UserError(
@@ -116,9 +178,9 @@ class Context:
             )
         checked = {}
         for name, tensor in state.items():
-            named = f'state["{name}"] from {source}'
+            description = f'state["{name}"] from {source}'
             if name != "x":
-                checked[name] = native.dense(named, tensor, self.stack.device)
+                checked[name] = native.dense(description, tensor, self.stack.device)
             else:
-                checked[name] = self.rows(named, tensor)
+                checked[name] = self.rows(description, tensor)
         return checked

@@ -1,4 +1,9 @@
-"""The rows of a fleet, and the random choices, step sizes and mixing matrices of its rounds."""
+"""The rows of a fleet, and the random choices, step sizes and mixing matrices of its rounds.
+
+A *fleet* is several runs stacked in one tensor (rows, P). Each row is a *token*: one model with its
+optimiser state. The node at which a token is in a round is its *holder*. Random choices are drawn
+for a *block* of `BLOCK` rounds at a time.
+"""
 
 from __future__ import annotations
 
@@ -30,65 +35,85 @@ from teleport_bench.topologies.rounds import Diagonal
 
 @dataclass(frozen=True, eq=False)
 class Stack:
-    """Index of the rows of a fleet. Runs are blocks of rows; row a of a run is its token a.
+    """Maps each row of a fleet to its run, its random choices and its nodes.
 
-    Runs with the same seed, nodes and active nodes make the same random choices: they are one
-    member. Members with the same seed and nodes have the same local functions: they are one world.
-    The nodes of all worlds are numbered consecutively.
+    Each run has consecutive rows, and its row a is its token a. Runs share work at two levels:
+
+    - Runs with the same seed, number of nodes and number of active nodes make the same random
+    choices. They are one *member*, for which the choices are drawn once. The tokens of all members,
+    one member after the other, are the *member rows*.
+    - Members with the same seed and number of nodes have the same local functions. They are one
+    *world*. The nodes of all worlds are numbered consecutively.
     """
 
     device: torch.device
-    """Where the rows are, with its number."""
+    """The device of the rows, with an explicit index if it is a GPU."""
     n_rows: int
+    """Number of rows of all runs together."""
     n_runs: int
+    """Number of runs."""
     members: list[Member]
     """The distinct members."""
     member_of_run: list[int]
-    """Index into `members`, by run."""
+    """For each run, its index in `members`."""
     node_offset: list[int]
-    """Number of the first node of each member's world."""
+    """For each member, the number of the first node of its world."""
     run: Tensor
     """(rows,): the run of each row, ascending."""
     run_start: Tensor
     """(runs + 1,): the first row of each run, and the end of the last."""
     world: Tensor
-    """(runs,): index into `worlds_of(members)`."""
+    """(runs,): the index of each run's world in `worlds_of(members)`."""
     member_row: Tensor
-    """(rows,): the row of the members' random choices that each row uses."""
+    """(rows,): the member row whose random choices each row uses."""
     home: Tensor
-    """(rows,): add it to a node's number to get the node's row, if all nodes of a run have one."""
+    """(rows,): the offset from a holder's number to its row in a tensor with a row for every node
+    of every run, such as a momentum that stays at the nodes."""
 
     @classmethod
     def of(cls, runs: Sequence[Member], device: torch.device) -> Stack:
-        """Stack runs, given the member of each."""
-        members = list(dict.fromkeys(runs))
-        worlds = worlds_of(members)
-        place = {member: i for i, member in enumerate(members)}
-        world = {key: i for i, key in enumerate(worlds)}
-        member_of_run = [place[m] for m in runs]
-        node_start = _starts(nodes for _, nodes in worlds)
-        node_offset = [int(node_start[world[m.seed, m.nodes]]) for m in members]
+        """Lay out the rows of runs, one run after the other.
 
-        active = [m.active for m in runs]
-        run = np.repeat(np.arange(len(runs)), active)
-        member = np.array(member_of_run)[run]
-        token = np.arange(len(run)) - _starts(active)[run]
-        rows = {
-            "run": run,
-            "run_start": np.cumsum([0, *active]),
-            "world": np.array([world[m.seed, m.nodes] for m in runs]),
-            "member_row": _starts(m.active for m in members)[member] + token,
-            "home": _starts(m.nodes for m in runs)[run] - np.array(node_offset)[member],
-        }
-        tensors = {name: torch.from_numpy(index).to(device) for name, index in rows.items()}
+        Args:
+            runs: For each run, its seed and its numbers of nodes and active nodes.
+            device: The device for the index tensors.
+
+        Returns:
+            The layout.
+        """
+        members = list(dict.fromkeys(runs))
+        member_index = {member: i for i, member in enumerate(members)}
+        member_of_run = [member_index[member] for member in runs]
+
+        worlds = worlds_of(members)
+        world_index = {world: i for i, world in enumerate(worlds)}
+        world_of_run = np.array([world_index[m.seed, m.nodes] for m in runs])
+        first_node_of_world = _starts(nodes for _, nodes in worlds)
+        node_offset = [int(first_node_of_world[world_index[m.seed, m.nodes]]) for m in members]
+
+        rows_per_run = [m.active for m in runs]
+        run_of_row = np.repeat(np.arange(len(runs)), rows_per_run)
+        member_of_row = np.array(member_of_run)[run_of_row]
+        token_of_row = np.arange(len(run_of_row)) - _starts(rows_per_run)[run_of_row]
+
+        first_row_of_member = _starts(m.active for m in members)
+        member_row = first_row_of_member[member_of_row] + token_of_row
+        first_home_of_run = _starts(m.nodes for m in runs)
+        home = first_home_of_run[run_of_row] - np.array(node_offset)[member_of_row]
+
+        run = torch.from_numpy(run_of_row).to(device)
         return cls(
-            device=tensors["run"].device,
-            n_rows=len(run),
+            device=run.device,
+            n_rows=len(run_of_row),
             n_runs=len(runs),
             members=members,
             member_of_run=member_of_run,
             node_offset=node_offset,
-            **tensors,
+            run=run,
+            run_start=torch.from_numpy(np.cumsum([0, *rows_per_run])).to(device),
+            world=torch.from_numpy(world_of_run).to(device),
+            member_row=torch.from_numpy(member_row).to(device),
+            home=torch.from_numpy(home).to(device),
         )
 
     @property
@@ -120,45 +145,72 @@ def node_weights(problem: FleetProblem, stack: Stack) -> Tensor | None:
 
 
 Drawn = tuple[list[NDArray[np.int64]], dict[str, NDArray[Any]]]
-"""The random choices of a block on the host: its holders, (BLOCK, k) by member, and the values of
-the tensors of `Draws`, by name."""
+"""A block that was drawn but is still on the host: the holders, (BLOCK, k) for each member, and the
+new values for the tensors of `Draws`, by attribute name."""
 
 
 def at(block: Tensor, i: int | Tensor) -> Tensor:
-    """Return entry i of a block. In a CUDA graph i is a tensor, which is read when the graph
-    runs."""
+    """Select the entry of one round from a tensor that covers a block.
+
+    Args:
+        block: The tensor, with the rounds as its first dimension.
+        i: The index. In a CUDA graph it is a tensor of one element, which is read at each launch.
+
+    Returns:
+        `block[i]`.
+    """
     return block.index_select(0, i).squeeze(0) if isinstance(i, Tensor) else block[i]
 
 
 def block_bytes(numbers: int, n_active: int) -> int:
-    """Return the bytes of a block in which each active node draws `numbers` values of four bytes in
-    a round; the node's own number takes eight."""
+    """Compute the memory that the random choices of one block take.
+
+    Args:
+        numbers: The 4-byte values that an active node draws in a round, such as sample indices.
+        n_active: The number of active nodes. Each also takes 8 bytes for its own number.
+
+    Returns:
+        Bytes.
+    """
     return 4 * BLOCK * (numbers + 2) * n_active
 
 
 def drawn_ahead(size: int, threads: int) -> tuple[int, int]:
-    """Return the number of threads that draw, and the number of blocks that each draws. size: bytes
-    of a block.
+    """Decide how far ahead of the rounds blocks are drawn.
 
-    Up to four threads draw, as long as their blocks fit into 256 MiB. Each draws up to four blocks
-    that fit into 256 KiB, since waking a thread takes as long as drawing a small block.
+    Up to four threads draw, as long as their blocks fit into 256 MiB. Each task of a thread has up
+    to four blocks that fit into 256 KiB, since waking a thread takes as long as drawing a small
+    block.
+
+    Args:
+        size: The bytes of one block.
+        threads: The number of threads that the process may use.
+
+    Returns:
+        The number of threads that draw, and the number of blocks in a task.
     """
-    at_once = min(4, max(1, 2**18 // size))
-    return min(4, threads, max(1, 2**28 // (at_once * size))), at_once
+    blocks_per_task = min(4, max(1, 2**18 // size))
+    tasks_that_fit = max(1, 2**28 // (blocks_per_task * size))
+    return min(4, threads, tasks_that_fit), blocks_per_task
 
 
 class Draws:
-    """Choices, step sizes and matrices of one block of rounds after the other, on the device.
+    """The random choices, step sizes and mixing matrices of the current block, on the device.
 
-    The tensors have the same memory in every block, so that a tape or a graph can refer to them. A
-    few threads draw in advance, during the rounds of earlier blocks, or between them if that is
-    faster.
+    Within `with draws.drawing():`, each call of `take` overwrites the tensors with the next block.
+    They keep their addresses, so that recorded C++ calls and CUDA graphs can refer to them.
+    Background threads draw later blocks in advance.
+
+    Args:
+        runs: The runs of the fleet.
+        stack: The layout of their rows.
+        problem: Their problem, which draws the batches or the gradient noise.
     """
 
     node: Tensor
     """(BLOCK, member rows): the holder of each token, numbered consecutively in all worlds."""
     data: Tensor
-    """(BLOCK local steps, member rows, ...): the result of `FleetProblem.draw`."""
+    """(BLOCK * local steps, member rows, ...): the batches or noise from `FleetProblem.draw`."""
     lr: Tensor
     """(BLOCK, rows): step sizes; 0 for a node that is away."""
     key: Tensor
@@ -170,231 +222,316 @@ class Draws:
     """(BLOCK, rows): the factor of each row's movement in its local steps; only if `weighs_steps`.
     It is w_i, which a server divides by its mean over the active nodes."""
     indptr: Tensor
+    """Row pointers of each round's mixing matrix in CSR form; only if `drawn_matrices`."""
     indices: Tensor
+    """Column indices of each round's mixing matrix, padded; only if `drawn_matrices`."""
     weights: Tensor
-    """The matrices of the block as `Diagonal.block` returns them, if some are drawn afresh."""
+    """Entries of each round's mixing matrix, padded; only if `drawn_matrices`."""
     weighs_steps = False
     """Whether nodes have weights, which apply to the result of their local steps."""
 
     def __init__(self, runs: Sequence[Run], stack: Stack, problem: FleetProblem) -> None:
-        spec, method = runs[0].spec, runs[0].algorithm
-        self._runs, self._stack, self._problem = runs, stack, problem
-        self.local_steps = method.local_steps
-        self._has_server = method.communication == "server"
+        spec = runs[0].spec
+        algorithm = runs[0].algorithm
+        self._runs = runs
+        self._stack = stack
+        self._problem = problem
+        self.local_steps = algorithm.local_steps
+        """Number of gradients that a node computes in a round."""
+        self._n_blocks = math.ceil(spec.rounds / BLOCK)
+
+        # Nodes: their weights, which of them hold tokens, and which are absent.
+        self._has_server = algorithm.communication == "server"
         weights = node_weights(problem, stack)
-        if (method.local_steps > 1 or self._has_server) and weights is not None:
+        if (algorithm.local_steps > 1 or self._has_server) and weights is not None:
             self._node_weights = weights[:, 0].float().cpu().numpy()
             self.weighs_steps = True
-        self._n_blocks = math.ceil(spec.rounds / BLOCK)
-        self._placements = [Placement(method.activation, m, spec.away) for m in stack.members]
-        presence = [columns for run in runs if (columns := run.presence()) is not None]
+        self._placements = [Placement(algorithm.activation, m, spec.away) for m in stack.members]
+        presence_by_run = [run.presence() for run in runs]
+        presence = [columns for columns in presence_by_run if columns is not None]
         self.presence = np.concatenate(presence, axis=1) if presence else None
         """(period, rows): whether the node of each row is present; None if no node is ever away."""
 
+        # Mixing matrices.
         self.topologies = [run.graphs_after_faults for run in runs]
-        self._scales = [getattr(topology, "scale", None) for topology in self.topologies]
-        """For each run, the function that returns the factors of its rows' step sizes, if it has
-        one."""
-        schedules = {run.spec.schedule: run.schedule for run in runs}
-        self._schedules = list(schedules.values())
-        """The distinct schedules, since runs often share one."""
-        self._schedule = np.array([list(schedules).index(run.spec.schedule) for run in runs])
-        self._base = np.array([run.spec.lr for run in runs])
-        constant = all(factor is constant_factor for factor in self._schedules)
-        self._constant = constant and self.presence is None and not any(self._scales)
-        """Whether all step sizes stay the same."""
+        """For each run, its graphs without absent nodes and lost messages."""
         periods = [topology.period for topology in self.topologies]
         self.drawn_matrices = None in periods
-        """Whether matrices of some run are drawn anew in every block."""
+        """Whether the matrices of some run are random, and so are drawn for every block."""
         self._diagonal = Diagonal(self.topologies) if self.drawn_matrices else None
         self.period = 1 if self._diagonal else math.lcm(*filter(None, periods))
         """Rounds after which all matrices repeat; 1 if they are drawn."""
         self._mixings: dict[int, tk.Mixing] = {}
-        """The matrices of a period."""
+        """The matrices that were built so far, by their position in the period."""
         self._relays: dict[str, tk.Mixing] = {}
         self._each_row = torch.arange(stack.n_rows + 1, device=stack.device)
 
+        # Step sizes: the run's lr, times the factor of its schedule, times a factor for each row.
+        self._lr_of_run = np.array([run.spec.lr for run in runs])
+        schedules = {run.spec.schedule: run.schedule for run in runs}
+        self._schedules = list(schedules.values())
+        """The distinct schedules, since runs often share one."""
+        self._schedule_of_run = np.array([list(schedules).index(run.spec.schedule) for run in runs])
+        self._scales = [getattr(topology, "scale", None) for topology in self.topologies]
+        """For each run, None or a function from a block's number to the factors of its rows."""
+        self._lr_is_constant = (
+            all(schedule is constant_factor for schedule in self._schedules)
+            and self.presence is None
+            and not any(self._scales)
+        )
+
+        # Batches or gradient noise.
         self._threads = torch.get_num_threads()
-        # arrays to draw into: new memory costs as much as drawing
-        self._spare: list[NDArray[Any]] = []
-        self._drawn_as = dict[str, tuple[np.dtype[Any], tuple[int, ...]]]()
-        """dtype and inner shape of the problem's random choices in the first block."""
-        self._numbers = runs[0].problem.drawn() * method.local_steps
+        self._numbers_per_round = runs[0].problem.drawn() * algorithm.local_steps
+        self._spare_arrays: list[NDArray[Any]] = []
+        """Arrays of used blocks to draw into, since new memory costs as much as drawing."""
+        self._layouts: dict[str, tuple[np.dtype[Any], tuple[int, ...]]] = {}
+        """Under "data", the dtype and inner shape of the problem's first draw. It is a dict because
+        `setdefault` lets several threads agree on the first."""
 
     @contextmanager
     def drawing(self, first: int = 0, *, busy: bool = False) -> Iterator[None]:
-        """Allow `take` in this block, from block `first` on, in order. busy: rounds use all
-        cores."""
-        size = block_bytes(self._numbers, sum(m.active for m in self._stack.members))
-        threads, self._at_once = drawn_ahead(size, self._threads)
-        self._ahead = 1 if self._problem.in_order else threads
-        # Threads that draw for a long time slow down the rounds on their cores, and the other cores
-        # wait. A single thread still draws during rounds: between them, other cores would be idle.
-        self._beside = not busy or self._ahead == 1 or self._at_once > 1
-        self._queue: deque[Future[list[Drawn]]] = deque()
-        self._drawn: deque[Drawn] = deque()
-        with ThreadPoolExecutor(self._ahead) as self._pool:
-            self._first = self._next = first
-            if self._problem.in_order:
+        """Provide the threads that draw blocks; `take` may only be called in this context.
+
+        Args:
+            first: The number of the first block that `take` loads.
+            busy: Whether the rounds themselves use all cores.
+
+        Yields:
+            Nothing. On exit, draws that have not started are cancelled.
+        """
+        n_active = sum(member.active for member in self._stack.members)
+        size = block_bytes(self._numbers_per_round, n_active)
+        threads, self._blocks_per_task = drawn_ahead(size, self._threads)
+        self._max_tasks = 1 if self._problem.in_order else threads
+        # If rounds use all cores, several threads with large blocks would slow down some cores, for
+        # which the others then wait. In that case all threads draw between the rounds instead. A
+        # single thread always draws during the rounds, since it would leave the other cores idle.
+        self._draws_during_rounds = not busy or self._max_tasks == 1 or self._blocks_per_task > 1
+        self._tasks: deque[Future[list[Drawn]]] = deque()
+        self._ready: deque[Drawn] = deque()
+        self._first_block = first
+        self._next_block = first
+        """The first block that has been neither drawn nor submitted."""
+        with ThreadPoolExecutor(self._max_tasks) as self._pool:
+            if self._problem.in_order:  # its draws depend on the earlier ones, so repeat those
                 for earlier in range(first):
                     self._draw(earlier)
             try:
                 yield
             finally:
-                for drawn in self._queue:
-                    drawn.cancel()
+                for task in self._tasks:
+                    task.cancel()
 
     def take(self) -> list[NDArray[np.int64]]:
-        """Copy the next block into the tensors, and return its holders, (BLOCK, k) by member."""
-        if self._next == self._first:  # rounds wait for it: starting a thread would only delay them
-            self._drawn.append(self._draw(self._next))
-            self._next += 1
-        if not self._drawn:
-            if not self._queue:
-                self._submit()
-            for _ in range(1 if self._beside else len(self._queue)):
-                self._drawn.extend(self._queue.popleft().result())
-        holders, arrays = self._drawn.popleft()
+        """Load the next block into the tensors.
+
+        Returns:
+            The holders of the tokens in the block, (BLOCK, k) for each member.
+        """
+        holders, arrays = self._wait_for_block()
         for name, values in arrays.items():
             tensor = torch.as_tensor(values)
             if hasattr(self, name):
                 getattr(self, name).copy_(tensor)
-            else:
+            else:  # the first block allocates the tensor
                 setattr(self, name, tensor.to(self._stack.device, copy=True))
-        self._spare.append(arrays["data"])
+        self._spare_arrays.append(arrays["data"])
         if self.drawn_matrices:
-            self._entries = arrays["indptr"][:, -1].tolist()
-        if self._beside:
+            self._entries_per_round = arrays["indptr"][:, -1].tolist()
+        if self._draws_during_rounds:
             self._submit()
         return holders
 
+    def _wait_for_block(self) -> Drawn:
+        """Return the next block, as soon as it has been drawn."""
+        if self._next_block == self._first_block:
+            # No round can start without this block, so a thread would only add delay.
+            self._next_block += 1
+            return self._draw(self._first_block)
+        if not self._ready:
+            if not self._tasks:
+                self._submit()
+            n_awaited = 1 if self._draws_during_rounds else len(self._tasks)
+            for _ in range(n_awaited):
+                self._ready.extend(self._tasks.popleft().result())
+        return self._ready.popleft()
+
     def _submit(self) -> None:
-        """Start drawing the next blocks."""
-        while self._next < self._n_blocks and len(self._queue) < self._ahead:
-            blocks = range(self._next, min(self._next + self._at_once, self._n_blocks))
-            self._queue.append(self._pool.submit(lambda b: list(map(self._draw, b)), blocks))
-            self._next = blocks.stop
+        """Give each idle thread the next blocks to draw."""
+        while self._next_block < self._n_blocks and len(self._tasks) < self._max_tasks:
+            end = min(self._next_block + self._blocks_per_task, self._n_blocks)
+            self._tasks.append(self._pool.submit(self._draw_all, range(self._next_block, end)))
+            self._next_block = end
+
+    def _draw_all(self, blocks: range) -> list[Drawn]:
+        """Draw these blocks, one after the other."""
+        return [self._draw(block) for block in blocks]
 
     def last_of(self, block: int) -> Tensor:
-        """(member rows,): the holders in the last round of a block, numbered consecutively in all
-        worlds."""
-        places = zip(self._placements, self._stack.node_offset, strict=True)
-        last = [placement.holders(block)[-1] + offset for placement, offset in places]
+        """Draw the holders of a block's last round again, after the tensors have moved on.
+
+        Args:
+            block: The number of the block.
+
+        Returns:
+            (member rows,) on the CPU, numbered consecutively in all worlds.
+        """
+        placements = zip(self._placements, self._stack.node_offset, strict=True)
+        last = [placement.holders(block)[-1] + offset for placement, offset in placements]
         return torch.from_numpy(np.concatenate(last))
 
     def noise(self, t: int, number: int, size: int) -> Tensor:
-        """(rows, size): standard normal noise on a message of each row; see `message_noise`."""
+        """Draw the standard normal noise on one message of each row.
+
+        Args:
+            t: The number of the round.
+            number: The message within the round: 0 for the teleport, and 1, 2, ... for the gossips.
+            size: The number of parameters.
+
+        Returns:
+            The noise, (rows, size).
+        """
         members = self._stack.members
-        drawn = [
+        noise = [
             message_noise(m.seed, token, t, number, size)
             for m in members
             for token in range(m.active)
         ]
-        return torch.from_numpy(np.stack(drawn)).to(self._stack.device)[self._stack.member_row]
+        return torch.from_numpy(np.stack(noise)).to(self._stack.device)[self._stack.member_row]
 
     def _draw(self, block: int) -> Drawn:
-        holders, members = [p.holders(block) for p in self._placements], self._stack.members
-        node = [h + offset for h, offset in zip(holders, self._stack.node_offset, strict=True)]
-        data = [
-            self._checked(
-                self._problem.draw(i, block, h.repeat(self.local_steps, axis=0)), h.shape[1]
-            )
-            for i, h in enumerate(holders)
-        ]
-        try:
-            spare = self._spare.pop()
-        except IndexError:  # another thread has taken the last block
-            spare = None
-        found: dict[str, NDArray[Any]] = {
-            "node": np.concatenate(node, axis=1),
-            "data": np.concatenate(data, axis=1, out=spare),
+        """Draw all random choices of a block on the host. Several threads may call this at once."""
+        holders = [placement.holders(block) for placement in self._placements]
+        offsets = self._stack.node_offset
+        nodes = [local + offset for local, offset in zip(holders, offsets, strict=True)]
+        arrays: dict[str, NDArray[Any]] = {
+            "node": np.concatenate(nodes, axis=1),
+            "data": self._draw_data(block, holders),
         }
-        if not self._constant or block == self._first:
-            found["lr"] = self._step_sizes(block)
+        if not self._lr_is_constant or block == self._first_block:
+            arrays["lr"] = self._step_sizes(block)
         if self.weighs_steps:
-            found |= self._weights_of(node)
+            arrays |= self._weights_of(nodes)
         if compressor := self._runs[0].algorithm.compressor:
-            keys = [
-                generator(
-                    m.seed, "compression", nodes=m.nodes, active=m.active, block=block
-                ).integers(2**32 if compressor.random else 1, size=(BLOCK, m.active))
-                for m in members
-            ]
-            found["key"] = np.concatenate(keys, axis=1)
+            arrays["key"] = self._draw_keys(block, random=compressor.random)
         if self._diagonal:
-            found |= self._diagonal.block(block)._asdict()
-        return holders, found
+            arrays |= self._diagonal.block(block)._asdict()
+        return holders, arrays
 
-    def _weights_of(self, node: list[NDArray[np.int64]]) -> dict[str, NDArray[np.float32]]:
-        """Return `node_weight` and `step_weight` for the holders, (BLOCK, k) by member."""
-        of_nodes = [self._node_weights[holders] for holders in node]
-        of_steps = of_nodes
+    def _draw_data(self, block: int, holders: list[NDArray[np.int64]]) -> NDArray[Any]:
+        """Let the problem draw a block's batches or noise, and join those of all members."""
+        data = []
+        for member, member_holders in enumerate(holders):
+            holders_per_step = member_holders.repeat(self.local_steps, axis=0)
+            choices = self._problem.draw(member, block, holders_per_step)
+            data.append(self._validate_draw(choices, member_holders.shape[1]))
+        try:
+            spare = self._spare_arrays.pop()
+        except IndexError:  # checking first would not help: another thread may take the last one
+            spare = None
+        joined: NDArray[Any] = np.concatenate(data, axis=1, out=spare)
+        return joined
+
+    def _draw_keys(self, block: int, *, random: bool) -> NDArray[np.int64]:
+        """Draw a block's compressor keys, (BLOCK, member rows); zeros unless it is random."""
+        limit = 2**32 if random else 1
+        keys = []
+        for m in self._stack.members:
+            stream = generator(m.seed, "compression", nodes=m.nodes, active=m.active, block=block)
+            keys.append(stream.integers(limit, size=(BLOCK, m.active)))
+        return np.concatenate(keys, axis=1)
+
+    def _weights_of(self, nodes: list[NDArray[np.int64]]) -> dict[str, NDArray[np.float32]]:
+        """Return `node_weight` and `step_weight`, given the holders, (BLOCK, k) for each member."""
+
+        def by_row(by_member: Sequence[NDArray[Any]]) -> NDArray[np.float32]:
+            by_run = [by_member[member] for member in self._stack.member_of_run]
+            return np.concatenate(by_run, axis=1, dtype=np.float32)
+
+        holder_weights = [self._node_weights[holders] for holders in nodes]
+        step_weights = holder_weights
         if self._has_server:
-            of_steps = [w / w.mean(1, dtype=np.float64, keepdims=True) for w in of_nodes]
-        members = self._stack.member_of_run
-        return {
-            name: np.concatenate([weights[m] for m in members], axis=1, dtype=np.float32)
-            for name, weights in (("node_weight", of_nodes), ("step_weight", of_steps))
-        }
+            step_weights = [w / w.mean(1, dtype=np.float64, keepdims=True) for w in holder_weights]
+        return {"node_weight": by_row(holder_weights), "step_weight": by_row(step_weights)}
 
     def _step_sizes(self, block: int) -> NDArray[np.float32]:
-        """(BLOCK, rows): step sizes in a block; 0 for a node that is away."""
-        rounds = range(block * BLOCK, (block + 1) * BLOCK)
-        values = [[factor(t) for factor in self._schedules] for t in rounds]
-        try:
-            factors = np.array(values, dtype=np.float64)
-        except (TypeError, ValueError):
-            bad = next(v for v in itertools.chain(*values) if not isinstance(v, int | float))
-            raise UserError(f"the factors of a schedule must be numbers, got {bad!r:.80}") from None
-        if not ((factors >= 0) & (factors < np.inf)).all():
-            bad = factors[~((factors >= 0) & (factors < np.inf))][0]
-            raise UserError(f"the factors of a schedule must be finite and not negative, got {bad}")
+        """Compute the step sizes of a block, (BLOCK, rows); 0 for a node that is away."""
+        factors = self._schedule_factors(block)[:, self._schedule_of_run]
         with np.errstate(over="ignore"):  # an infinite step size makes the run diverge
-            sizes = (factors[:, self._schedule] * self._base).astype(np.float32)
-        rows = [topology.size for topology in self.topologies]
-        lr: NDArray[np.float32] = np.repeat(sizes, rows, axis=1)
-        for scale, end, n in zip(self._scales, np.cumsum(rows), rows, strict=True):
+            lr_by_run = (factors * self._lr_of_run).astype(np.float32)
+        rows_per_run = [topology.size for topology in self.topologies]
+        lr: NDArray[np.float32] = np.repeat(lr_by_run, rows_per_run, axis=1)
+        ends = np.cumsum(rows_per_run)
+        for scale, end, n_rows in zip(self._scales, ends, rows_per_run, strict=True):
             if scale:
-                lr[:, end - n : end] *= scale(block).astype(np.float32)
+                lr[:, end - n_rows : end] *= scale(block).astype(np.float32)
         if self.presence is not None:
             start = block * BLOCK % len(self.presence)
             lr *= self.presence[start : start + BLOCK]
         return lr
 
-    def _checked(self, drawn: object, active: int) -> NDArray[Any]:
-        """Return the problem's choices for a member. Raises UserError unless they have the right
-        shape and dtype."""
-        rounds = BLOCK * self.local_steps
-        if not isinstance(drawn, np.ndarray):
-            kind = type(drawn).__name__
+    def _schedule_factors(self, block: int) -> NDArray[np.float64]:
+        """Evaluate the schedules in a block, (BLOCK, schedules), and refuse invalid factors."""
+        rounds = range(block * BLOCK, (block + 1) * BLOCK)
+        values = [[schedule(t) for schedule in self._schedules] for t in rounds]
+        try:
+            factors = np.array(values, dtype=np.float64)
+        except (TypeError, ValueError):
+            bad = next(v for v in itertools.chain(*values) if not isinstance(v, int | float))
+            raise UserError(f"the factors of a schedule must be numbers, got {bad!r:.80}") from None
+        is_valid = (factors >= 0) & (factors < np.inf)
+        if not is_valid.all():
+            bad = factors[~is_valid][0]
+            raise UserError(f"the factors of a schedule must be finite and not negative, got {bad}")
+        return factors
+
+    def _validate_draw(self, choices: object, active: int) -> NDArray[Any]:
+        """Return what the problem drew for a member, if its shape and dtype are right."""
+        if not isinstance(choices, np.ndarray):
+            kind = type(choices).__name__
             raise UserError(f"draw of the problem must return a NumPy array, got {kind}")
-        kind, rest = drawn.dtype, drawn.shape[2:]
-        wanted, inner = self._drawn_as.setdefault("data", (kind, rest))
-        numbers = kind.kind in "biuf" and kind.isnative
-        if drawn.shape[:2] != (rounds, active) or (kind, rest) != (wanted, inner) or not numbers:
-            like = (rounds, active, *inner)
+        dtype = choices.dtype
+        expected_dtype, inner_shape = self._layouts.setdefault("data", (dtype, choices.shape[2:]))
+        expected_shape = (BLOCK * self.local_steps, active, *inner_shape)
+        is_numeric = dtype.kind in "biuf" and dtype.isnative
+        if choices.shape != expected_shape or dtype != expected_dtype or not is_numeric:
             raise UserError(
-                f"draw of the problem must return numbers of shape {like} and of one dtype, "
-                f"{wanted}, in every block, got {kind} of shape {drawn.shape}"
+                f"draw of the problem must return numbers of shape {expected_shape} and of one "
+                f"dtype, {expected_dtype}, in every block, got {dtype} of shape {choices.shape}"
             )
-        return np.ascontiguousarray(drawn)
+        return np.ascontiguousarray(choices)
 
     def table(self) -> native.Table:
-        """Return the addresses of a block's tensors, and the bytes from one round to the next."""
-        each = [(self.node, 1), (self.data, self.local_steps), (self.lr, 1)]
+        """Describe the memory of the tensors, so that a recorded C++ call can move to later rounds.
+
+        Returns:
+            For each tensor, its first address, the address after its end, and the bytes from one
+            round to the next.
+        """
+        # each tensor, with the number of its entries that belong to one round
+        tensors = [(self.node, 1), (self.data, self.local_steps), (self.lr, 1)]
         if hasattr(self, "key"):
-            each.append((self.key, 1))
+            tensors.append((self.key, 1))
         if self.weighs_steps:
-            each += [(self.node_weight, 1), (self.step_weight, 1)]
+            tensors += [(self.node_weight, 1), (self.step_weight, 1)]
         if self._diagonal:
-            each += [(self.indptr, 1), (self.indices, 1), (self.weights, 1)]
+            tensors += [(self.indptr, 1), (self.indices, 1), (self.weights, 1)]
         return [
-            (x.data_ptr(), x.data_ptr() + x.nbytes, rows * x.stride(0) * x.element_size())
-            for x, rows in each
+            (x.data_ptr(), x.data_ptr() + x.nbytes, per_round * x.stride(0) * x.element_size())
+            for x, per_round in tensors
         ]
 
     def mixing(self, t: int, i: int | Tensor = 0) -> tk.Mixing:
-        """The block-diagonal matrix of all runs in round t, which is round i of its block."""
+        """Return the mixing matrix of a round, with one diagonal block for each run.
+
+        Args:
+            t: The number of the round, which selects a periodic matrix.
+            i: The round's index in the current block, which selects a drawn matrix.
+
+        Returns:
+            The matrix, (rows, rows), on the device.
+        """
         if self._diagonal:
             return self._drawn_mixing(i)
         phase = t % self.period
@@ -409,14 +546,26 @@ class Draws:
         return tk.Mixing.identity(self._stack.n_rows).to(self._stack.device)
 
     def relay(self, name: str) -> tk.Mixing:
-        """Return the block-diagonal matrix of all runs for one of `Algorithm.relays`."""
+        """Return a matrix along which the algorithm sends besides its mixing matrix.
+
+        Args:
+            name: A key of `Algorithm.relays`.
+
+        Returns:
+            The matrix, (rows, rows), with one diagonal block for each run.
+
+        Raises:
+            UserError: If the algorithm has no such relay, or if its matrix has the wrong size.
+        """
         if name not in self._relays:
-            known = [run.algorithm.relays(run.graphs_before_faults) for run in self._runs]
-            if name not in known[0]:
-                among = f"known: {', '.join(known[0])}" if known[0] else "it has none"
-                raise UserError(f"r.mix needs one of the algorithm's relays, got '{name}'; {among}")
-            matrix = tk.block_diag([matrices[name] for matrices in known])
-            if (expected := self._stack.n_rows) != matrix.n_rows:
+            relays_by_run = [run.algorithm.relays(run.graphs_before_faults) for run in self._runs]
+            names = list(relays_by_run[0])
+            if name not in names:
+                hint = f"known: {', '.join(names)}" if names else "it has none"
+                raise UserError(f"r.mix needs one of the algorithm's relays, got '{name}'; {hint}")
+            matrix = tk.block_diag([relays[name] for relays in relays_by_run])
+            expected = self._stack.n_rows
+            if matrix.n_rows != expected:
                 raise UserError(
                     f"relay '{name}' must have {expected} rows, got {matrix.n_rows}: return a "
                     "matrix on all tokens"
@@ -425,9 +574,15 @@ class Draws:
         return self._relays[name]
 
     def _drawn_mixing(self, i: int | Tensor) -> tk.Mixing:
-        indptr, indices, weights = (at(x, i) for x in (self.indptr, self.indices, self.weights))
-        if not isinstance(i, Tensor):  # the number of entries is unknown when a graph is captured
-            indices, weights = indices[: self._entries[i]], weights[: self._entries[i]]
-        # all weights are float32, and it is not known which rows are equal
+        """Wrap the drawn CSR tensors of round i of the block as a matrix."""
+        indptr = at(self.indptr, i)
+        indices = at(self.indices, i)
+        weights = at(self.weights, i)
+        if not isinstance(i, Tensor):  # a CUDA graph serves any round, so it keeps the padding
+            n_entries = self._entries_per_round[i]
+            indices = indices[:n_entries]
+            weights = weights[:n_entries]
+        # The weights only exist in float32, so they are passed for both precisions. Which rows are
+        # equal is not known, so each row is its own group.
         parts = [indptr, indices, weights, weights, self._each_row, self._stack.run_start]
         return tk.Mixing.from_tensors(parts)

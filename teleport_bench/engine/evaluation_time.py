@@ -35,6 +35,7 @@ class EvaluationWatch:
         """
         if self._warned or seconds["metric"] < NOTICEABLE:
             return
+        # extrapolate both times to the whole run
         evaluating = seconds["metric"] * len(self._evaluated) / bisect_right(self._evaluated, t)
         training = (sum(seconds.values()) - seconds["metric"]) * self._run.spec.rounds / t
         if evaluating <= training:

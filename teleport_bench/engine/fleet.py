@@ -5,10 +5,10 @@ from __future__ import annotations
 import functools
 import itertools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -35,25 +35,33 @@ from teleport_bench.spec.run import Run, RunSpec, canonical, family_of
 
 @dataclass(frozen=True)
 class Tick:
-    """Progress: the row rounds since the last tick, the present round, and the mean of a metric
-    over the runs.
-
-    evaluation: the values of all runs, if they have just been evaluated.
-    """
+    """A report of progress from a running fleet."""
 
     updates: int
+    """The work since the last tick, as rows times rounds. Negative if rounds must be repeated."""
     round: int
+    """The number of rounds that the fleet has completed."""
     metric: str | None = None
+    """The name of the problem's main metric, if it has just been evaluated."""
     value: float | None = None
+    """The mean of that metric over the runs that continue."""
     evaluation: Evaluation | None = None
+    """All values of all runs, if they have just been evaluated."""
 
 
 class Fleet:
-    """Runs as one tensor program; `fleet.group` finds runs that can advance together.
+    """Several runs, stacked in one tensor and advanced together.
 
-    runs: each a `Run` or its spec. compiled: compute rounds in C++ on the CPU, replayed from a
-    tape, and as graphs on CUDA; otherwise in torch, also if the library lacks the problem. replay:
-    False calls every round from Python.
+    Args:
+        runs: Runs, or their specs, that can advance together, as `group` finds them.
+        device: The device on which they run.
+        compiled: Whether to compute rounds in C++ on the CPU, or as graphs on CUDA. PyTorch is
+            still used for a problem that these do not support.
+        replay: Whether compiled rounds may be recorded once and then replayed. If False, Python
+            calls the algorithm in every round.
+
+    Raises:
+        UserError: If the problem's `fleet` method does not return a `FleetProblem`.
     """
 
     @default_settings()
@@ -74,8 +82,10 @@ class Fleet:
         if not isinstance(self.problem, FleetProblem):
             kind = type(self.problem).__name__
             raise UserError(f"fleet of a problem must return a FleetProblem, got {kind}")
-        if (wrong := self.spec.byzantine) and wrong.attack == "label_flip":
-            self.problem.flip_labels([wrong.nodes(*w) for w in worlds_of(self.stack.members)])
+        byzantine = self.spec.byzantine
+        if byzantine and byzantine.attack == "label_flip":
+            worlds = worlds_of(self.stack.members)
+            self.problem.flip_labels([byzantine.nodes(seed, nodes) for seed, nodes in worlds])
         if run.objective_decay:
             self.problem.add_weight_decay(run.objective_decay)
         self.context = Context(
@@ -87,7 +97,7 @@ class Fleet:
             shape=(self.stack.n_rows, run.problem.n_params),
             exchange=Exchange.of(self.runs, self.stack),
         )
-        self.rounds = _engine(self.context, compiled=compiled, replay=replay)
+        self.rounds = _choose_engine(self.context, compiled=compiled, replay=replay)
         """The engine, which computes the rounds."""
         self.engine = self.rounds.name
         """Kind of the engine: "compiled", "graph" or "torch"."""
@@ -95,8 +105,10 @@ class Fleet:
         """Number of rounds so far."""
         self.final: Tensor | None = None
         """(rows, P): the tokens when they were last evaluated."""
-        self._due, self._checks = set(run.evaluations()), set(run.target_checks())
-        self._stops = self._due | self._checks
+        self._evaluation_rounds = set(run.evaluations())
+        self._target_rounds = set(run.target_checks())
+        self._stops = self._evaluation_rounds | self._target_rounds
+        """The rounds after which the engine must return, since metrics are needed."""
         self._pacer = Pacer()
         self._slow_evaluations = EvaluationWatch(run, sorted(self._stops))
 
@@ -116,37 +128,40 @@ class Fleet:
         on_tick: Callable[[Tick], None] = lambda _: None,
         checkpoint: Checkpoint | None = None,
     ) -> list[Outcome]:
-        """Compute all rounds, or the remaining ones after a checkpoint. Calls on_tick after each
-        block of rounds and each evaluation."""
-        draws, n_rounds, n_rows = self.context.draws, self.spec.rounds, self.stack.n_rows
+        """Compute all rounds, or stop early once every run has diverged or reached its target.
+
+        Args:
+            on_tick: Called with the progress after each block of rounds and each evaluation.
+            checkpoint: Where the state is saved from time to time. If it already has a usable
+                state, the fleet resumes from there.
+
+        Returns:
+            The outcome of each run, in order.
+        """
+        draws = self.context.draws
+        n_rounds = self.spec.rounds
+        n_rows = self.stack.n_rows
         recorder = self.recorder
-        with ExitStack() as around:
-            around.enter_context(on(self.stack.device))
+        with ExitStack() as contexts:
+            contexts.enter_context(on(self.stack.device))
             if self.engine == "compiled":  # the library has its own threads
-                around.enter_context(native.pool_alone())
-            if saved := checkpoint.load() if checkpoint else None:
-                begin, state = saved["round"], self._resume(saved)
-                self.made = begin
-                on_tick(Tick(begin * n_rows, begin))
-                for earlier in recorder.evaluations:
-                    on_tick(Tick(0, begin, evaluation=earlier))
-            else:
-                begin, state = 0, self.start()
-                self.evaluate(0, state["x"], on_tick)
-            around.enter_context(draws.drawing(begin // BLOCK, busy=self.rounds.busy))
-            for start in range(begin // BLOCK * BLOCK, n_rounds, BLOCK):
+                contexts.enter_context(native.pool_alone())
+            begin, state = self._start_or_resume(on_tick, checkpoint)
+            first_block = begin // BLOCK
+            contexts.enter_context(draws.drawing(first_block, busy=self.rounds.busy))
+            for block_start in range(first_block * BLOCK, n_rounds, BLOCK):
                 with self.context.phases("data"):
-                    recorder.count(start, draws.take())
-                resumed, end = max(start, begin), min(start + BLOCK, n_rounds)
-                stops = self._stops & set(range(resumed + 1, end))
-                for first, last in itertools.pairwise(sorted({resumed, end} | stops)):
-                    if checkpoint is None:
-                        state = self.rounds.advance(state, start, first, last)
-                    else:
-                        for stretch in self._pacer.stretches(first, last):
-                            state = self.rounds.advance(state, start, *stretch)
-                            if stretch[1] < last:
-                                self._save_if_due(checkpoint, stretch[1], state)
+                    recorder.count(block_start, draws.take())
+                for first, last in self._split_block(block_start, begin):
+                    # With checkpoints, slow rounds are computed in short stretches, so that the
+                    # state can be saved in between. The last one is saved after its evaluation.
+                    stretches = (
+                        self._pacer.stretches(first, last) if checkpoint else [(first, last)]
+                    )
+                    for stretch_start, stretch_end in stretches:
+                        state = self.rounds.advance(state, block_start, stretch_start, stretch_end)
+                        if checkpoint and stretch_end < last:
+                            self._save_if_due(checkpoint, stretch_end, state)
                     self.made = last
                     on_tick(Tick((last - first) * n_rows, last))
                     self.evaluate(last, state["x"], on_tick)
@@ -158,6 +173,30 @@ class Fleet:
                         self._save_if_due(checkpoint, last, state)
         return recorder.outcomes()
 
+    def _start_or_resume(
+        self, on_tick: Callable[[Tick], None], checkpoint: Checkpoint | None
+    ) -> tuple[int, State]:
+        """Return the first round to compute and the state before it, and report the progress."""
+        saved = checkpoint.load() if checkpoint else None
+        if not saved:
+            state = self.start()
+            self.evaluate(0, state["x"], on_tick)
+            return 0, state
+        begin = saved["round"]
+        state = self._resume(saved)
+        self.made = begin
+        on_tick(Tick(begin * self.stack.n_rows, begin))
+        for evaluation in self.recorder.evaluations:
+            on_tick(Tick(0, begin, evaluation=evaluation))
+        return begin, state
+
+    def _split_block(self, block_start: int, begin: int) -> Iterator[tuple[int, int]]:
+        """Split a block's rounds from `begin` on into half-open ranges between evaluations."""
+        first = max(block_start, begin)
+        end = min(block_start + BLOCK, self.spec.rounds)
+        stops = self._stops.intersection(range(first + 1, end))
+        return itertools.pairwise(sorted({first, end} | stops))
+
     def _save_if_due(self, checkpoint: Checkpoint, t: int, state: State) -> None:
         """Save the state after t rounds, whose evaluation must be done, if it is time for that."""
         if checkpoint.due:
@@ -165,11 +204,18 @@ class Fleet:
             checkpoint.save(saved | {"recorder": self.recorder.keep()})
 
     def models(self, *, rows: bool = False) -> list[list[dict[str, Any]]]:
-        """Return the trained models of each run as state dicts, after `advance`: the mean model,
-        then with `rows` the model of each row."""
+        """Return the trained models as state dicts, after `advance`.
+
+        Args:
+            rows: Whether to include the model of each row.
+
+        Returns:
+            For each run, a list of its mean model and then, if asked for, the models of its rows.
+        """
         assert self.final is not None, "the fleet has not advanced"
         assert self.recorder.mean is not None
-        mean, n_runs = self.recorder.mean, len(self.runs)
+        mean = self.recorder.mean
+        n_runs = len(self.runs)
         # in one call, so that all models share the tensors that are not trained
         states = self.problem.state_dicts(torch.cat([mean, self.final]) if rows else mean)
         models = [[state] for state in states[:n_runs]]
@@ -179,33 +225,52 @@ class Fleet:
         return models
 
     def evaluate(self, t: int, x: Tensor, on_tick: Callable[[Tick], None]) -> None:
-        """Evaluate metrics after t rounds, if they are due or if a run has just reached its target.
-        x: (rows, P), the tokens."""
-        due = t in self._due
-        if not due and t not in self._checks:
+        """Check the runs' target and record their metrics, if either is due in this round.
+
+        A run that has just reached its target is recorded even if no evaluation is due.
+
+        Args:
+            t: The number of rounds so far.
+            x: The parameters after them, (rows, P).
+            on_tick: Called with the evaluation, if there is one.
+        """
+        is_due = t in self._evaluation_rounds
+        checks_target = t in self._target_rounds
+        if not is_due and not checks_target:
             return
-        self.final, recorder = x, self.recorder
-        known = recorder.look(t, x) if t in self._checks else {}
-        if due or recorder.ending.any():
-            metric, value = recorder.evaluate(t, x, known, all_runs=due) or (None, None)
+        self.final = x
+        recorder = self.recorder
+        computed = recorder.look(t, x) if checks_target else {}
+        if is_due or recorder.ending.any():
+            headline = recorder.evaluate(t, x, computed, all_runs=is_due)
+            metric, value = headline or (None, None)
             on_tick(Tick(0, t, metric, value, recorder.evaluations[-1]))
 
     def start(self) -> State:
-        """The state before round 0."""
-        context, stack = self.context, self.stack
+        """Build the algorithm's state before round 0.
+
+        Returns:
+            The state, in which all rows of a run have the initial parameters of its seed.
+
+        Raises:
+            UserError: If the problem's initial parameters or the algorithm's state are invalid.
+        """
+        context = self.context
+        stack = self.stack
         specs = [run.spec for run in self.runs]
-        initial = dict[int, Tensor]()
+        initial: dict[int, Tensor] = {}
         for seed in {spec.seed for spec in specs}:
-            named, width = f"initial({seed}) of the problem", context.shape[1:]
-            x = native.checked(named, self.problem.initial(seed), width, device=stack.device)
+            description = f"initial({seed}) of the problem"
+            width = context.shape[1:]
+            x = native.checked(description, self.problem.initial(seed), width, device=stack.device)
             if not bool(x.isfinite().all()):
-                raise UserError(f"{named} must be finite, got {x[~x.isfinite()][0].item()}")
+                raise UserError(f"{description} must be finite, got {x[~x.isfinite()][0].item()}")
             initial[seed] = x
         x0 = torch.stack([initial[spec.seed] for spec in specs])
         state = context.run.algorithm.start(x0[stack.run], momentum=self.spec.remembers)
         state = context.checked(state, "start")
-        nodes = [spec.nodes for spec in specs]
-        if shape := context.run.buffer(stack.n_rows, sum(nodes)):
+        n_nodes = sum(spec.nodes for spec in specs)
+        if shape := context.run.buffer(stack.n_rows, n_nodes):
             state["momentum"] = x0.new_zeros(shape)
         return state
 
@@ -217,7 +282,7 @@ class Fleet:
         return self.context.checked(state, "the checkpoint")
 
 
-def _engine(context: Context, *, compiled: bool, replay: bool) -> TorchEngine:
+def _choose_engine(context: Context, *, compiled: bool, replay: bool) -> TorchEngine:
     """Return the fastest engine for the device and the problem, or torch if not compiled."""
     problem = context.problem
     if compiled and context.stack.device.type == "cuda":
@@ -232,67 +297,97 @@ def _engine(context: Context, *, compiled: bool, replay: bool) -> TorchEngine:
 
 
 FLEET_BYTES = 4 * 2**20
-"""Parameters advanced together, so that a fleet's tensors stay in cache: measured on two cores with
-32 MiB of cache, 4 MiB is three times as fast as 64 MiB. A single run may be larger."""
+"""Limit on the bytes of a fleet's parameters on the CPU, so that its tensors stay in cache. On two
+cores with 32 MiB of cache, 4 MiB was three times as fast as 64 MiB. A single run may be larger."""
 
 CUDA_FLEET_BYTES = 2**31
-"""The same on a GPU. Gradient, momentum, the mixed rows and activations take several times as much;
-if they do not fit, runs advance by halves."""
+"""The limit on a GPU. Gradients, momentum, mixed rows and activations take several times as much; a
+fleet that does not fit is split in halves."""
 
 MAX_PERIOD = 64
-"""Rounds after which the graphs of a fleet repeat: each of them needs a matrix for all runs."""
+"""Limit on the common period of a fleet's topologies, since each of its rounds needs a matrix."""
 
 OWN = {"nodes", "active", "share", "topology", "lr", "schedule", "seed", "message_loss", "losses"}
 """Settings in which the runs of a fleet may differ."""
 
 
 def fleet_bytes(device: torch.device) -> int:
-    """Upper limit on the parameters of a fleet. It does not depend on the machine, so that every
-    machine cuts a suite into the same fleets."""
+    """Return the limit on the bytes of a fleet's parameters on this kind of device.
+
+    It does not depend on the machine, so that every machine cuts a suite into the same fleets.
+    """
     return FLEET_BYTES if device.type == "cpu" else CUDA_FLEET_BYTES
 
 
 @dataclass
 class _OpenFleet:
-    """A fleet that is being filled, with the bytes of its parameters and its period."""
+    """A fleet to which runs are still being added."""
 
     specs: list[RunSpec] = field(default_factory=list)
+    """The runs so far."""
     size: int = 0
+    """The bytes of their parameters."""
     period: int = 1
+    """The number of rounds after which all their topologies repeat."""
+
+
+class _Demand(NamedTuple):
+    """What a run needs from a fleet, which is the same for all its seeds and step sizes."""
+
+    candidates: list[_OpenFleet]
+    """The fleets whose runs have compatible settings."""
+    size: int
+    """The bytes that the run adds to a fleet."""
+    period: int
+    """The number of rounds after which its topology repeats; 1 if it is random."""
 
 
 def group(specs: Sequence[RunSpec], most: int | None = None) -> list[list[RunSpec]]:
-    """Group runs into fleets.
+    """Group runs into fleets that can advance together.
 
-    The runs of a fleet have the same settings except OWN, and their graphs repeat after at most
-    MAX_PERIOD rounds. most: upper limit on the bytes of its parameters, FLEET_BYTES if None; a
-    single run may have more.
+    The runs of a fleet differ only in the settings listed in `OWN`, and their topologies repeat
+    together after at most `MAX_PERIOD` rounds. Each run joins the first fleet that has room.
+
+    Args:
+        specs: The runs.
+        most: The limit on the bytes of a fleet's parameters, by default `FLEET_BYTES`. A single run
+            may exceed it.
+
+    Returns:
+        The runs of each fleet.
     """
     most = FLEET_BYTES if most is None else most
-    alike: dict[tuple[str, tuple[int, ...]], list[_OpenFleet]] = {}
-    needs: dict[object, tuple[list[_OpenFleet], int, int]] = {}
-    keys: dict[object, object] = {}
+    fleets_by_settings: dict[tuple[str, tuple[int, ...]], list[_OpenFleet]] = {}
+    # Dumping and building each run of a sweep would be slow, so both are cached. A family is a
+    # cheap key for runs that only differ in seed and step size; equal families get one exact key.
+    key_of_family: dict[object, object] = {}
+    demands: dict[object, _Demand] = {}
     for spec in specs:
-        # a run needs as much with any seed and step size
-        if (family := family_of(spec)) not in keys:
-            shared = canonical(spec.model_dump(mode="json", exclude={"seed", "lr"}))
-            keys[family] = shared, objects_of(spec.problem)
-        if (like := keys[family]) not in needs:
+        family = family_of(spec)
+        if family not in key_of_family:
+            settings = canonical(spec.model_dump(mode="json", exclude={"seed", "lr"}))
+            key_of_family[family] = settings, objects_of(spec.problem)
+        key = key_of_family[family]
+        if key not in demands:
             run = spec.resolve()
             period = run.graphs_after_faults.period
-            settings = canonical(spec.model_dump(mode="json", exclude=OWN))
             # a row counts at least as much as its part of the matrices of a period, or of a block
             size = spec.n_active * max(run.problem.n_params, period or BLOCK) * 4
-            fleets = alike.setdefault((settings, objects_of(spec.problem)), [])
-            needs[like] = fleets, size, period or 1
-        fleets, size, period = needs[like]
-        for fleet in fleets:
-            together = math.lcm(fleet.period, period)
-            if fleet.size + size <= most and together <= max(MAX_PERIOD, fleet.period, period):
-                break
-        else:
-            fleet, together = _OpenFleet(), period
-            fleets.append(fleet)
-        fleet.specs.append(spec)
-        fleet.size, fleet.period = fleet.size + size, together
-    return [fleet.specs for fleets in alike.values() for fleet in fleets]
+            shared = canonical(spec.model_dump(mode="json", exclude=OWN))
+            candidates = fleets_by_settings.setdefault((shared, objects_of(spec.problem)), [])
+            demands[key] = _Demand(candidates, size, period or 1)
+        _add_to_fleet(spec, demands[key], most)
+    return [fleet.specs for fleets in fleets_by_settings.values() for fleet in fleets]
+
+
+def _add_to_fleet(spec: RunSpec, demand: _Demand, max_bytes: int) -> None:
+    """Add a run to the first of its candidate fleets that has room, or to a new one."""
+    for fleet in demand.candidates:
+        period = math.lcm(fleet.period, demand.period)
+        max_period = max(MAX_PERIOD, fleet.period, demand.period)
+        if fleet.size + demand.size <= max_bytes and period <= max_period:
+            fleet.specs.append(spec)
+            fleet.size += demand.size
+            fleet.period = period
+            return
+    demand.candidates.append(_OpenFleet([spec], demand.size, demand.period))

@@ -1,4 +1,8 @@
-"""Rounds of a fleet in the compiled library, replayed from a tape if possible."""
+"""Computes the rounds of a fleet in C++, without Python where possible.
+
+Each operation of a round is one call of the C++ library. The calls of a block of rounds are
+recorded on a *tape*, which the library then replays for later blocks.
+"""
 
 from __future__ import annotations
 
@@ -22,49 +26,62 @@ from teleport_kernels.backends import cpu
 from teleport_kernels.backends.reference import Step
 
 MAX_TAPES = 64
-"""Maximum number of tapes of a fleet: one for each place in the period of the topologies where a
-block begins."""
+"""Limit on a fleet's tapes. It needs one for each position in the period of its topologies at which
+a block begins."""
 
 
 Place = tuple[Any, ...]
-"""The place of a round in the period of the matrices, and the addresses of the state before it:
-rounds with the same ones make the same calls."""
+"""A round's position in the period of the matrices, and the addresses of the state before it.
+Rounds that agree in both make the same calls."""
 
 
 class NativeRound(TorchRound):
-    """A round in C++. Each operation is a call of the library, which a tape may record."""
+    """The operations of one round as calls of the C++ library.
+
+    Args:
+        engine: The engine, which has the buffers and the threads.
+        t: The number of the round.
+        i: Its index in the current block.
+        calls: A list to which each call is appended, if the round is being recorded.
+    """
 
     def __init__(
         self, engine: NativeEngine, t: int, i: int, calls: list[native.Call] | None = None
     ) -> None:
         super().__init__(engine.context, t, i)
-        self._engine, self._at, self._buffers = engine, i, engine.buffers
+        self._engine = engine
+        self._index = i
+        self._buffers = engine.buffers
         self._calls = calls
-        """Receives the calls of the round, if they are recorded."""
 
     def _gradient(self, x: Tensor, step: int) -> Tensor:
-        context, draws = self._context, self._context.draws
+        context = self._context
+        draws = self._context.draws
         with unwatched():
-            # a call keeps buffers, and not the tensors over them that the algorithm may drop
-            alias, gradient = self._buffers.alias, self._buffers.take()
-            data = draws.data[self._at * draws.local_steps + step]
-            node = draws.node[self._at]
-            self._make(context.problem.call(alias(x), alias(gradient), node, data))
+            # A call gets aliases, so that it does not keep the algorithm's tensors alive: a
+            # buffer is reused as soon as the algorithm has dropped its tensor.
+            alias = self._buffers.alias
+            gradient = self._buffers.take()
+            data = draws.data[self._index * draws.local_steps + step]
+            node = draws.node[self._index]
+            self._call(context.problem.call(alias(x), alias(gradient), node, data))
             return gradient
 
     def _mix(self, x: Tensor, mixing: tk.Mixing, **step: Any) -> Tensor:
         with unwatched():
-            alias, made = self._buffers.alias, None
+            alias = self._buffers.alias
+            update = None
             if step:
-                grad, momentum = step.pop("grad"), step.get("momentum")
+                grad = step.pop("grad")
+                momentum = step.get("momentum")
                 if momentum is not None:
                     checks.check_apart("momentum", momentum, x=x, grad=grad)
                     step["momentum"] = alias(momentum)
-                made = Step(alias(grad), self._context.draws.lr[self._at], **step)
+                update = Step(alias(grad), self._context.draws.lr[self._index], **step)
             out = self._buffers.take()
-            operands = alias(x), mixing, alias(out), made  # checked by `TorchRound` and `Draws`
+            operands = alias(x), mixing, alias(out), update  # checked by `TorchRound` and `Draws`
             arguments = cpu.arguments(*operands, pool=self._engine.threads)
-            self._make(native.Call(cpu.function(), arguments, "mix", operands))
+            self._call(native.Call(cpu.function(), arguments, "mix", operands))
             return out
 
     def _differences(self, x: Tensor, mixing: tk.Mixing) -> Tensor:
@@ -72,40 +89,44 @@ class NativeRound(TorchRound):
             out = self._buffers.take()
             operands = self._buffers.alias(x), mixing, self._buffers.alias(out)
             arguments = cpu.arguments(*operands, pool=self._engine.threads, differences=True)
-            self._make(native.Call(cpu.function(), arguments, "mix", operands))
+            self._call(native.Call(cpu.function(), arguments, "mix", operands))
             return out
 
     def _combine(
         self, terms: list[tuple[float | Rate, Tensor]], factors: Tensor | None = None
     ) -> Tensor:
         with unwatched():
-            alias, out = self._buffers.alias, self._buffers.take()
+            alias = self._buffers.alias
+            out = self._buffers.take()
             rates = [(c if isinstance(c, Rate) else Rate(c, 0), x) for c, x in terms]
             products = [(c.factor, c.power, alias(x)) for c, x in rates]
-            lr = (self._context.draws.lr if factors is None else factors)[self._at]
-            self._make(native.combine(products, lr, alias(out), self._engine.threads))
+            lr = (self._context.draws.lr if factors is None else factors)[self._index]
+            self._call(native.combine(products, lr, alias(out), self._engine.threads))
             return out
 
     def _compress(self, compressor: Compressor, x: Tensor) -> Tensor:
         if type(compressor) not in native.COMPRESSORS:
             return super()._compress(compressor, x)
         with unwatched():
-            alias, out = self._buffers.alias, self._buffers.take()
-            key = self._context.draws.key[self._at]
-            self._make(native.compress(compressor, alias(x), key, self._engine.rows, alias(out)))
+            alias = self._buffers.alias
+            out = self._buffers.take()
+            key = self._context.draws.key[self._index]
+            self._call(native.compress(compressor, alias(x), key, self._engine.rows, alias(out)))
             return out
 
-    def _direction(self, grad: Tensor, kept: Tensor) -> Tensor:
+    def _direction(self, grad: Tensor, buffers: Tensor) -> Tensor:
         optimizer = self._context.run.optimizer
         if type(optimizer) is not AdamW:
-            return super()._direction(grad, kept)
+            return super()._direction(grad, buffers)
         with unwatched():
             out = self._buffers.take()
-            alias, threads = self._buffers.alias, self._engine.threads
-            self._make(native.adamw(optimizer, alias(grad), kept, alias(out), threads))
+            alias = self._buffers.alias
+            threads = self._engine.threads
+            self._call(native.adamw(optimizer, alias(grad), buffers, alias(out), threads))
             return out
 
-    def _make(self, call: native.Call) -> None:
+    def _call(self, call: native.Call) -> None:
+        """Make a call of the library, and record it if the round is being recorded."""
         with self._context.phases(call.phase):
             call()
         if self._calls is not None:
@@ -113,11 +134,16 @@ class NativeRound(TorchRound):
 
 
 class NativeEngine(TorchEngine):
-    """Computes rounds in C++. The first rounds are recorded, and later ones replayed from a tape.
+    """Computes rounds in C++: it records the first ones, and replays them from then on.
 
-    Blocks of rounds that begin at the same place in the period of the topologies, with the same
-    tensors in the state, have one tape, since they make the same calls. Nothing is replayed if a
-    step has side effects (`native.Watch`).
+    Blocks make the same calls, and so share a tape, if they begin at the same position in the
+    period of the topologies and with the same tensors in the state. Nothing is replayed once a step
+    has done anything but call the library, which `native.Watch` detects.
+
+    Args:
+        context: The fleet's context.
+        rows: The rows of the fleet, as the library knows them.
+        replay: Whether rounds may be recorded and replayed.
     """
 
     name: ClassVar[str] = "compiled"
@@ -130,46 +156,56 @@ class NativeEngine(TorchEngine):
         self.busy = rows.threads >= native.cores()
         self.tapes: dict[tuple[Any, ...], native.Tape] | None = {} if replay else None
         """Recorded blocks; None if rounds are not replayed."""
-        self._kept: State = {}
+        self._in_place: State = {}
         """The momentum, if its shape is not that of "x" (`Run.buffer`). It is updated in place,
         and is therefore not in the state that a tape moves between buffers."""
         self._built_in = is_built_in(context.run.algorithm, context.problem.call)
         self._tape: native.Tape | None = None
+        """The tape of the current block."""
         self._recorded: dict[Place, native.Recorded] = {}
+        """The rounds that have been recorded, on any tape."""
 
     def round(self, t: int, i: int | Tensor) -> TorchRound:
         return NativeRound(self, t, int(i))
 
     def step(self, state: State, round_: TorchRound) -> State:
-        after = super().step(state | self._kept, round_)
-        for name, kept in self._kept.items():
-            if (made := after.pop(name, kept)) is not kept:
-                kept.copy_(made)  # an operation of torch, so that the round is not replayed
+        after = super().step(state | self._in_place, round_)
+        for name, tensor in self._in_place.items():
+            returned = after.pop(name, tensor)
+            if returned is not tensor:
+                tensor.copy_(returned)  # a torch operation, so this round will not be replayed
         return after
 
     def advance(self, state: State, start: int, first: int, last: int) -> State:
-        if self.context.run.buffer(0, 0) is not None:
-            kept = self._kept.setdefault("momentum", state["momentum"])
-            if kept is not state["momentum"]:
-                kept.copy_(state["momentum"])
+        if self.context.run.buffer(0, 0) is not None:  # the momentum has a shape of its own
+            momentum = self._in_place.setdefault("momentum", state["momentum"])
+            if momentum is not state["momentum"]:
+                momentum.copy_(state["momentum"])
             state = {name: tensor for name, tensor in state.items() if name != "momentum"}
         if first == start and self.tapes is not None:
             state = self._choose_tape(state, start)
-        tape, watch, seconds = self._tape, None, self.context.phases.seconds
-        while first < last and tape and self.tapes is not None:
-            place = self._repeat(tape, start)
-            if (end := min(start + tape.rounds, last)) > first:
-                state, first = tape.replay(state, first - start, end - start, seconds), end
-            else:  # a new round: the tape can contain it only after it was computed
-                watch = watch or native.Watch(self.context.run.algorithm, built_in=self._built_in)
-                state, first = self._record(state, tape, first, place, watch), first + 1
-        for t in range(first, last):
-            state = self.step(state, self.round(t, t - start))
-        return state | self._kept
 
-    def _repeat(self, tape: native.Tape, start: int) -> Place:
-        """Add known rounds to the tape of the block that begins with round `start`, and return the
-        place of the next round."""
+        tape = self._tape
+        watch: native.Watch | None = None
+        seconds = self.context.phases.seconds
+        t = first
+        while t < last and tape and self.tapes is not None:
+            place = self._extend_tape(tape, start)
+            end = min(start + tape.rounds, last)
+            if end > t:
+                state = tape.replay(state, t - start, end - start, seconds)
+                t = end
+            else:  # the tape ends here, and a round must be computed to be recorded
+                watch = watch or native.Watch(self.context.run.algorithm, built_in=self._built_in)
+                state = self._record(state, tape, t, place, watch)
+                t += 1
+        while t < last:  # the rounds that cannot be replayed
+            state = self.step(state, self.round(t, t - start))
+            t += 1
+        return state | self._in_place
+
+    def _extend_tape(self, tape: native.Tape, start: int) -> Place:
+        """Append recorded rounds to a block's tape while any fits; return the next one's place."""
         end = min(start + BLOCK, self.context.run.spec.rounds)
         while True:
             t = start + tape.rounds
@@ -193,33 +229,37 @@ class NativeEngine(TorchEngine):
         return state
 
     def _choose_tape(self, state: State, start: int) -> State:
-        """Choose the tape of the block that begins with round `start`. For a new tape, return the
-        same state in buffers, to which the tape can refer."""
+        """Select the tape of a block; for a new tape, move the state into the engine's buffers."""
         assert self.tapes is not None
-        draws, places = self.context.draws, [(x.data_ptr(), *x.stride()) for x in state.values()]
+        draws = self.context.draws
+        locations = {name: (x.data_ptr(), *x.stride()) for name, x in state.items()}
         # The first round of an algorithm may differ from the others. That shows in the state, which
-        # then lacks some tensors or has one under two names.
-        names = ((name, places.index(place)) for name, place in zip(state, places, strict=True))
-        key = start % draws.period, *names
+        # then lacks some tensors or has one under two names. So the key has each name, with the
+        # index of the first name of the same tensor.
+        order = list(locations.values())
+        structure = [(name, order.index(location)) for name, location in locations.items()]
+        key = start % draws.period, *structure
         self._tape = self.tapes.get(key)
         if self._tape or len(self.tapes) >= MAX_TAPES:
             return state
-        distinct = dict(zip(places, state.values(), strict=True))
-        storages = {x.untyped_storage().data_ptr() for x in distinct.values()}
-        kinds = {(x.shape, x.dtype) for x in distinct.values()}
-        # what is written to a tensor may change others in its storage
-        if len(storages) < len(distinct) or kinds != {(self.buffers.shape, torch.float32)}:
+
+        tensors = {locations[name]: x for name, x in state.items()}
+        storages = {x.untyped_storage().data_ptr() for x in tensors.values()}
+        may_overlap = len(storages) < len(tensors)  # copies would not change together as views do
+        formats = {(x.shape, x.dtype) for x in tensors.values()}
+        if may_overlap or formats != {(self.buffers.shape, torch.float32)}:
             self.tapes = None
             return state
-        for place, tensor in distinct.items():
+        for location, tensor in tensors.items():
             if not self.buffers.has(tensor):
-                distinct[place] = self.buffers.take()
-                distinct[place].copy_(tensor)
-        state = {name: distinct[place] for name, place in zip(state, places, strict=True)}
+                tensors[location] = self.buffers.take()
+                tensors[location].copy_(tensor)
+        state = {name: tensors[location] for name, location in locations.items()}
         tape = native.Tape(
             state, self.buffers, self.rows, draws.table(), moves=draws.drawn_matrices
         )
-        self._tape = self.tapes[key] = tape
+        self.tapes[key] = tape
+        self._tape = tape
         return state
 
     def consensus(self, x: Tensor) -> tuple[Tensor, Tensor]:
@@ -228,10 +268,13 @@ class NativeEngine(TorchEngine):
 
 
 def computes(problem: FleetProblem) -> bool:
-    """Whether `call` matches `gradient` and `draw`: a subclass may override only those."""
+    """Return whether a problem's C++ gradient can be trusted to match its Python one.
+
+    It cannot if a subclass has overridden `gradient` or `draw`, but inherits `call`.
+    """
     classes = type(problem).__mro__
-    call, *others = (
-        next(i for i, kind in enumerate(classes) if name in vars(kind))
-        for name in ("call", "gradient", "draw")
-    )
-    return call <= min(others)
+
+    def depth_of(method: str) -> int:
+        return next(depth for depth, kind in enumerate(classes) if method in vars(kind))
+
+    return depth_of("call") <= min(depth_of("gradient"), depth_of("draw"))

@@ -1,4 +1,7 @@
-"""Metrics and costs of the runs of a fleet, evaluation by evaluation, and their outcomes."""
+"""Evaluates the runs of a fleet, counts their costs, and notices when they end.
+
+The terms *holder*, *member* and *block* are explained in `engine.draws`.
+"""
 
 from __future__ import annotations
 
@@ -31,184 +34,240 @@ DIVERGED = 1e4
 the start (or more than this value, if it started below 1). No other metric decides that."""
 
 OWN_CLASSES = "test_accuracy_local"
-"""The metric that also needs the models of liars, to find each node's."""
+"""The metric that tests each node's model on its own classes. It gets the rows of Byzantine nodes
+too, so that row i is the model of node i."""
 
 Values = dict[str, NDArray[np.float64]]
-"""(runs,) by metric."""
+"""For each metric's name, its value in each run, (runs,)."""
 
 MAX_UNCOUNTED = 2**18
-"""Limit on the holders in a batch: messages are counted for several blocks of rounds together."""
+"""Messages are counted for several blocks at once, as soon as these have this many holders."""
 
 
 @dataclass
 class Outcome:
-    """The result of a run: its curves up to the last evaluation before it diverged, and the rounds
-    in which it diverged or reached its target, None if it did not. A metric is NaN where it has no
-    finite value."""
+    """What the rounds of one run have produced."""
 
     curves: dict[str, list[float]]
+    """For each axis and metric, its value at each evaluation before the run diverged. A metric is
+    NaN where it has no finite value."""
     diverged_at: int | None
+    """The round at which the run was found to have diverged, or None."""
     reached_at: int | None
+    """The round at which the run reached its target, or None."""
     phases: dict[str, float]
-    """Seconds by phase: the fleet's, divided among its runs by their rows."""
+    """Seconds by phase: the fleet's time, divided among its runs in proportion to their rows."""
 
 
 @dataclass(frozen=True)
 class Evaluation:
-    """The values of the runs of a fleet after one round, (runs,) by name of an axis or metric.
-
-    whose: (runs,), False for runs that had ended before, or have diverged.
-    """
+    """One point on the curves of all runs of a fleet."""
 
     specs: Sequence[RunSpec]
+    """The runs of the fleet."""
     values: Mapping[str, NDArray[np.float64]]
+    """For each axis (such as "rounds") and each metric, its value in each run, (runs,)."""
     whose: NDArray[np.bool_]
+    """(runs,): the runs whose curves get this point; not those that have ended or diverged."""
 
     def points(self) -> Iterator[tuple[RunSpec, dict[str, float]]]:
-        """Yield each run with its values."""
+        """Yield the spec of each run that gets this point, with its values by name."""
         for i in np.flatnonzero(self.whose).tolist():
             yield self.specs[i], {name: float(value[i]) for name, value in self.values.items()}
 
 
 class Target:
-    """Finds the runs of a fleet that have reached a value of a metric; see `spec.Stop`."""
+    """Finds the runs of a fleet that have reached the target of their `stop` setting.
+
+    Args:
+        metric: The name of the metric that is watched.
+        value: The value to reach, from above or from below, whichever improves the metric.
+        window: The number of consecutive checks whose mean must reach the value.
+        n_runs: The number of runs.
+    """
 
     def __init__(self, metric: str, value: float, window: int, n_runs: int) -> None:
         self.metric = metric
         self._sign = METRICS[metric].sign
         self._value = value
-        self._looks: deque[tuple[int, NDArray[np.float64]]] = deque(maxlen=window)
+        self._checks: deque[tuple[int, NDArray[np.float64]]] = deque(maxlen=window)
+        """The round and the values of each check in the window."""
         self.reached_at = np.full(n_runs, -1)
-        """(runs,): the round, or -1."""
+        """(runs,): the round at which each run reached the target, or -1."""
 
     def look(self, t: int, values: NDArray[np.float64]) -> NDArray[np.bool_]:
-        """Add the metric after t rounds, and return the runs that have just reached the target."""
-        self._looks.append((t, values))
-        window = self._sign * np.array([values for _, values in self._looks])
+        """Add a check of the metric, and find the runs that have now reached the target.
+
+        Their `reached_at` is the first round in the window at which the metric met the target.
+
+        Args:
+            t: The number of rounds so far.
+            values: The metric in each run, (runs,).
+
+        Returns:
+            (runs,): True for the runs that had not reached the target before, but have now.
+        """
+        self._checks.append((t, values))
+        # with the sign, larger is better for every metric
+        window = self._sign * np.array([earlier for _, earlier in self._checks])
         goal = self._sign * self._value
-        meets = window >= goal
-        full = len(self._looks) == self._looks.maxlen
+        meets_goal = window >= goal
+        window_is_full = len(self._checks) == self._checks.maxlen
         # by rounding, a mean can meet the target although none of its values does
-        reached = full & (window.mean(0) >= goal) & meets.any(0)
-        new: NDArray[np.bool_] = reached & (self.reached_at < 0)
-        rounds = np.array([at for at, _ in self._looks])
-        self.reached_at[new] = rounds[meets.argmax(0)[new]]
-        return new
+        reached = window_is_full & (window.mean(0) >= goal) & meets_goal.any(0)
+        just_reached: NDArray[np.bool_] = reached & (self.reached_at < 0)
+        rounds = np.array([round_ for round_, _ in self._checks])
+        self.reached_at[just_reached] = rounds[meets_goal.argmax(0)[just_reached]]
+        return just_reached
 
     def keep(self) -> dict[str, Any]:
         """Return the state for `restore`."""
-        return {"looks": [list(look) for look in self._looks], "reached_at": self.reached_at}
+        return {"looks": [list(look) for look in self._checks], "reached_at": self.reached_at}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Continue from the state that `keep` returned, with tensors for its arrays."""
-        self._looks.extend((t, values.numpy()) for t, values in saved["looks"])
+        self._checks.extend((t, values.numpy()) for t, values in saved["looks"])
         self.reached_at = saved["reached_at"].numpy()
 
 
 class SentBytes:
-    """Counts the bytes of all messages, round by round."""
+    """Counts the bytes that each run of a fleet has sent, round by round.
+
+    Blocks of rounds are collected, and only counted when a total is needed, since counting many
+    rounds at once is faster.
+
+    Args:
+        runs: The runs of the fleet.
+        context: The fleet's context.
+    """
 
     def __init__(self, runs: Sequence[Run], context: Context) -> None:
-        self._context, self._calls = context, Calls(context.run)
-        # runs with the same choices, links and losses send the same messages
+        self._context = context
+        self._calls = Calls(context.run)
+        # Runs with the same holders, links and losses send the same messages, so one of them is
+        # counted for all.
         keys = [
             (member, run.graphs_before_losses, run.spec.losing)
             for member, run in zip(context.stack.member_of_run, runs, strict=True)
         ]
         self._senders = dict(zip(keys, runs, strict=True))
-        """One run for each key."""
-        place = {key: i for i, key in enumerate(self._senders)}
-        self._sender = np.array([place[key] for key in keys])
-        self._start = 0
-        self._bytes = np.zeros((1, len(self._senders)), dtype=np.int64)
-        """(1 + rounds, senders): bytes sent before round `_start`, and up to the end of each of
-        the rounds that were counted last."""
+        """The runs that are counted, one for each key."""
+        sender_index = {key: i for i, key in enumerate(self._senders)}
+        self._sender_of_run = np.array([sender_index[key] for key in keys])
+        self._totals = np.zeros((1, len(self._senders)), dtype=np.int64)
+        """(1 + rounds, senders): row j has the bytes sent before round `_totals_start + j`."""
+        self._totals_start = 0
         self._uncounted: list[list[Ints]] = []
-        """Holders in the rounds from `_first` on, by block; their messages are not counted yet."""
-        self._first, self._before = 0, list[Ints]()
-        """The first of these rounds, and the holders in the round before it, (k,) by member."""
+        """The holders of each block that has not been counted yet."""
+        self._uncounted_start = 0
+        """The first round of those blocks."""
+        self._previous_holders: list[Ints] = []
+        """The holders in the round before those blocks, (k,) for each member."""
 
     def add(self, start: int, holders: list[Ints]) -> None:
-        """Add the block that begins with round `start`. holders: (BLOCK, k) by member."""
-        if start < self._start + len(self._bytes) - 1:
-            return  # the block of a checkpoint, which has its counts
+        """Add the next block of rounds.
+
+        Args:
+            start: The block's first round.
+            holders: The holders in the block, (BLOCK, k) for each member.
+        """
+        if start < self._totals_start + len(self._totals) - 1:
+            return  # the fleet resumes within this block, and the checkpoint has its counts
         if not self._uncounted:
-            self._first, self._before = start, self._before or [h[0] for h in holders]
+            self._uncounted_start = start
+            if not self._previous_holders:  # in round 0 the tokens start at their holders
+                self._previous_holders = [member_holders[0] for member_holders in holders]
         self._uncounted.append(holders)
-        if len(self._uncounted) * sum(h.size for h in holders) > MAX_UNCOUNTED:
+        holders_per_block = sum(member_holders.size for member_holders in holders)
+        if len(self._uncounted) * holders_per_block > MAX_UNCOUNTED:
             self._count()
 
     def until(self, t: int) -> Ints:
-        """(runs,): bytes sent in the first t rounds. t must not lie before the blocks that were
-        added since the last call."""
+        """Return the bytes that each run has sent so far.
+
+        Args:
+            t: The number of rounds. It must lie in the block that was added last, or at its end.
+
+        Returns:
+            The bytes sent in the first t rounds, (runs,).
+        """
         self._count()
-        found: Ints = self._bytes[t - self._start][self._sender]
-        return found
+        totals: Ints = self._totals[t - self._totals_start][self._sender_of_run]
+        return totals
 
     def _count(self) -> None:
-        """Count the messages of the blocks that were added since the last call."""
+        """Count the messages of the uncounted blocks, and replace `_totals` by their totals."""
         if not self._uncounted:
             return
-        run, start, calls = self._context.run, self._first, self._calls
+        run = self._context.run
+        start = self._uncounted_start
         holders = [np.concatenate(blocks) for blocks in zip(*self._uncounted, strict=True)]
         self._uncounted.clear()
-        vector, rounds = BYTES_PER_PARAMETER * self._context.shape[1], (start, len(holders[0]))
-        blocks = range(start // BLOCK, (start + len(holders[0])) // BLOCK)
-        vectors, gossips = calls.each(*rounds, along_w), calls.each(*rounds, len)
-        counts = []
-        for (m, links, _), sender in self._senders.items():
-            attempts = [a for b in blocks if (a := sender.attempts(b)) is not None]
+        n_rounds = len(holders[0])
+        blocks = range(start // BLOCK, (start + n_rounds) // BLOCK)
+        vector_bytes = BYTES_PER_PARAMETER * self._context.shape[1]
+        vectors = self._calls.each(start, n_rounds, along_w)
+        gossips = self._calls.each(start, n_rounds, len)
+        bytes_by_sender = []
+        for (member, links, _), sender in self._senders.items():
+            attempts_by_block = [sender.attempts(block) for block in blocks]
+            attempts = [counts for counts in attempts_by_block if counts is not None]
             relays = sender.algorithm.relays(sender.graphs_before_faults)
             along_relays = functools.partial(relayed, relays=relays)
-            size = sent(
+            bytes_per_round = sent(
                 run.algorithm.communication,
                 links,
-                holders[m],
-                self._before[m],
+                holders[member],
+                self._previous_holders[member],
                 start,
                 vectors=vectors,
-                carried=run.carried * vector,
+                carried=run.carried * vector_bytes,
                 attempts=np.concatenate(attempts) if attempts else 1,
-                vector=vector,
+                vector=vector_bytes,
                 gossips=gossips,
-                relayed=calls.each(*rounds, along_relays) if relays else 0,
+                relayed=self._calls.each(start, n_rounds, along_relays) if relays else 0,
             )
-            counts.append(size)
-        sums = np.cumsum(counts, axis=1).T
-        self._bytes = self._bytes[-1] + np.concatenate([np.zeros_like(sums[:1]), sums])
-        self._start, self._before = start, [h[-1] for h in holders]
+            bytes_by_sender.append(bytes_per_round)
+        sums = np.cumsum(bytes_by_sender, axis=1).T
+        self._totals = self._totals[-1] + np.concatenate([np.zeros_like(sums[:1]), sums])
+        self._totals_start = start
+        self._previous_holders = [member_holders[-1] for member_holders in holders]
 
     def keep(self) -> dict[str, Any]:
-        """Return the state for `restore`, in any round of the last block."""
+        """Return the state for a checkpoint in any round of the last block."""
         self._count()
-        of_block = self._bytes[-(1 + BLOCK) :]
-        start = self._start + len(self._bytes) - len(of_block)
-        return {"bytes": of_block, "start": start, "last": self._before}
+        last_block = self._totals[-(1 + BLOCK) :]
+        start = self._totals_start + len(self._totals) - len(last_block)
+        return {"bytes": last_block, "start": start, "last": self._previous_holders}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Continue from the state that `keep` returned, with tensors for its arrays."""
-        self._bytes = saved["bytes"].numpy()
-        self._start = saved["start"]
-        self._before = [holders.numpy() for holders in saved["last"]]
+        self._totals = saved["bytes"].numpy()
+        self._totals_start = saved["start"]
+        self._previous_holders = [holders.numpy() for holders in saved["last"]]
 
 
 class Evaluated(NamedTuple):
-    """The models for metrics: the models of all rows, except the rows of Byzantine nodes."""
+    """The models on which metrics are computed: all rows except those of Byzantine nodes."""
 
     x: Tensor
-    """(models, P)"""
+    """(models, P): their parameters."""
     run: Tensor
     """(models,): the run of each, ascending."""
     mean: Tensor
     """(runs, P): the mean model of each run."""
     distance: Tensor
-    """(runs,): sum of squared distances to it."""
+    """(runs,): the sum of the squared distances from a run's models to its mean model."""
 
 
 class Recorder:
-    """Records the metrics and costs of all runs, and the runs that have ended.
+    """Records the metrics and costs of a fleet's runs, and which of them have ended.
 
-    consensus: (rows, P) -> the (runs, P) mean rows and the (runs,) sums of squared distances.
+    Args:
+        runs: The runs of the fleet.
+        context: The fleet's context.
+        consensus: Maps parameters (rows, P) to each run's mean row, (runs, P), and the sum of the
+            squared distances to it, (runs,).
     """
 
     def __init__(
@@ -217,19 +276,23 @@ class Recorder:
         context: Context,
         consensus: Callable[[Tensor], tuple[Tensor, Tensor]],
     ) -> None:
-        self._context, self._consensus = context, consensus
+        self._context = context
+        self._consensus = consensus
         self._specs = [run.spec for run in runs]
         self._problem = context.run.problem
         self._metrics = check_metrics(self._problem)
-        first, self._headline = self._metrics[:2]
+        first_metric = self._metrics[0]
+        self._headline = self._metrics[1]
+        """The main metric, which the progress bar shows."""
         self._adds_objective = adds_objective(self._problem)
-        self._objective = OBJECTIVE if self._adds_objective and first != "objective_gap" else first
-        """The metric that decides divergence. A gap is the objective without its constant, which
-        would hide its growth."""
+        uses_objective = self._adds_objective and first_metric != "objective_gap"
+        self._divergence_metric = OBJECTIVE if uses_objective else first_metric
+        """The metric that decides divergence. The gap to the optimum is preferred to the objective,
+        in which a large constant could hide the growth."""
         self.evaluations: list[Evaluation] = []
         """The evaluations so far."""
         self._diverged_at = np.full(len(runs), -1)
-        """(runs,): the round, or -1."""
+        """(runs,): the round at which each run diverged, or -1."""
         stop = context.run.spec.stop
         self._target = Target(stop.metric, stop.value, stop.window, len(runs)) if stop else None
         self.over = np.zeros(len(runs), dtype=bool)
@@ -237,7 +300,7 @@ class Recorder:
         self.ending = self.over.copy()
         """(runs,): the runs that reached their target at the last check. They get one more
         point."""
-        self._known = context.run.known_metrics()
+        self._recorded_metrics = context.run.known_metrics()
         self._active = np.array([spec.n_active for spec in self._specs])
         self._nodes = np.array([spec.nodes for spec in self._specs])
 
@@ -245,116 +308,164 @@ class Recorder:
         self._block: tuple[int, list[Ints]] = 0, []
         """First round of the last block, and its holders."""
         byzantine = context.run.spec.byzantine
-        self._liars = [byzantine.nodes(m.seed, m.nodes) for m in context.stack.members if byzantine]
-        """(n,) by member; empty without Byzantine nodes."""
+        self._is_byzantine: list[NDArray[np.bool_]] = []
+        """For each member, which of its nodes are Byzantine, (n,); empty if none is."""
+        if byzantine:
+            self._is_byzantine = [byzantine.nodes(m.seed, m.nodes) for m in context.stack.members]
         self.mean: Tensor | None = None
         """(runs, P): the mean models of the last evaluation."""
 
     def count(self, start: int, holders: list[Ints]) -> None:
-        """Take the holders, (BLOCK, k) by member, of the block that begins with round `start`."""
+        """Register the next block of rounds, so that its messages are counted.
+
+        Args:
+            start: The block's first round.
+            holders: The holders in the block, (BLOCK, k) for each member.
+        """
         self._block = start, holders
         self._sent.add(start, holders)
 
     def look(self, t: int, x: Tensor) -> Values:
-        """Check whether runs have reached their target after t rounds, and return the metrics that
-        this took. x: (rows, P), the tokens."""
+        """Check which runs have reached their target, and mark them in `ending`.
+
+        Args:
+            t: The number of rounds so far.
+            x: The parameters after them, (rows, P).
+
+        Returns:
+            The metrics that were computed for the check, so that `evaluate` need not repeat them.
+        """
         assert self._target is not None
+        name = self._target.metric
+        values: Values = {}
         with self._context.phases("metric"):
-            name, known = self._target.metric, Values()
             if name in self._problem.on_request:
-                self._request(t, x, name, known)
-            elif (found := self._at_mean(name, self._models(t, x).mean)) is None:
-                known = self._evaluated(t, x, known)
-            else:  # without the other metrics
-                known[name] = found.double().cpu().numpy()
-            self.ending = self._target.look(t, known[name]) & ~self.over
-        return known
+                self._add_requested(t, x, name, values)
+            else:
+                at_mean = self._at_mean(name, self._models(t, x).mean)
+                if at_mean is None:  # the problem cannot compute this metric without the others
+                    values = self._all_metrics(t, x, values)
+                else:
+                    values[name] = _to_numpy(at_mean)
+            self.ending = self._target.look(t, values[name]) & ~self.over
+        return values
 
     def evaluate(
         self, t: int, x: Tensor, known: Values, *, all_runs: bool = True
     ) -> tuple[str, float] | None:
-        """Add a point after t rounds to the curves of runs that continue, or that end now.
+        """Add a point to the curves, and mark the runs that have diverged or end here.
 
-        known: the result of `look` after these rounds. Returns the main metric and its mean over
-        the runs that continue; None if none does.
+        Args:
+            t: The number of rounds so far.
+            x: The parameters after them, (rows, P).
+            known: The metrics that `look` has already computed for this round.
+            all_runs: Whether all runs that have not ended get the point. Otherwise only those that
+                have just reached their target do.
+
+        Returns:
+            The name of the main metric and its mean over the runs that continue, or None if no run
+            continues.
         """
         with self._context.phases("metric"):
-            values = self._evaluated(t, x, known)
-        gradients = self._gradients(t)
-        pairs = zip(self._nodes, gradients, strict=True)
-        epochs = [self._problem.epochs(n, g) for n, g in pairs]
-        size = self._sent.until(t)
-        axes = np.full_like(gradients, t), epochs, gradients, size, size / self._nodes
-        point = {name: np.asarray(v, dtype=float) for name, v in zip(AXES, axes, strict=True)}
-        began = self.evaluations[0].values if self.evaluations else values
-        limit = DIVERGED * np.maximum(1.0, began[self._objective])
-        sound = np.isfinite(values[self._objective]) & ~(values[self._objective] > limit)
+            values = self._all_metrics(t, x, known)
+        diverged = self._has_diverged(values)
         values = {name: np.where(np.isfinite(v), v, np.nan) for name, v in values.items()}
-        whose = ~self.over if all_runs else self.ending
-        self.evaluations.append(Evaluation(self._specs, point | values, whose & sound))
-        self._diverged_at[whose & ~sound] = t
+        gets_point = ~self.over if all_runs else self.ending
+        point = self._axes(t) | values
+        self.evaluations.append(Evaluation(self._specs, point, gets_point & ~diverged))
+        self._diverged_at[gets_point & diverged] = t
         self.over |= self.ending | (self._diverged_at >= 0)
         self.ending = np.zeros_like(self.over)
         if self.over.all():
             return None
         return self._headline, float(values[self._headline][~self.over].mean())
 
+    def _axes(self, t: int) -> Values:
+        """Return the costs of t rounds: rounds, epochs, gradients, bytes, and bytes per node."""
+        gradients = self._gradients(t)
+        rounds = np.full_like(gradients, t)
+        epochs = [
+            self._problem.epochs(nodes, count)
+            for nodes, count in zip(self._nodes, gradients, strict=True)
+        ]
+        sent_bytes = self._sent.until(t)
+        costs = rounds, epochs, gradients, sent_bytes, sent_bytes / self._nodes
+        return {name: np.asarray(cost, dtype=float) for name, cost in zip(AXES, costs, strict=True)}
+
+    def _has_diverged(self, values: Values) -> NDArray[np.bool_]:
+        """Return for each run whether these metrics show divergence, as `DIVERGED` defines it."""
+        initial_values = self.evaluations[0].values if self.evaluations else values
+        limit = DIVERGED * np.maximum(1.0, initial_values[self._divergence_metric])
+        objective = values[self._divergence_metric]
+        diverged: NDArray[np.bool_] = ~np.isfinite(objective) | (objective > limit)
+        return diverged
+
     def outcomes(self) -> list[Outcome]:
-        """Return the outcome of each run."""
-        curves, whose = self._curves(), np.array([each.whose for each in self.evaluations])
+        """Return the outcome of each run, in order."""
+        curves = self._curves()
+        has_point = np.array([evaluation.whose for evaluation in self.evaluations])
         reached_at = self._target.reached_at if self._target else np.full(len(self._specs), -1)
+        fleet_seconds = self._context.phases.seconds
         outcomes = []
         for run, active in enumerate(self._active):
-            mine = whose[:, run]
-            own = {name: values[mine, run].tolist() for name, values in curves.items()}
-            diverged, reached = (
-                int(rounds[run]) if rounds[run] >= 0 else None
-                for rounds in (self._diverged_at, reached_at)
+            points = has_point[:, run]
+            run_curves = {name: values[points, run].tolist() for name, values in curves.items()}
+            share = active / self._active.sum()
+            outcome = Outcome(
+                curves=run_curves if points.any() else {},
+                diverged_at=_round_or_none(self._diverged_at[run]),
+                reached_at=_round_or_none(reached_at[run]),
+                phases={name: float(seconds * share) for name, seconds in fleet_seconds.items()},
             )
-            share, phases = active / self._active.sum(), self._context.phases.seconds
-            spent = {name: float(seconds * share) for name, seconds in phases.items()}
-            outcomes.append(Outcome(own if mine.any() else {}, diverged, reached, spent))
+            outcomes.append(outcome)
         return outcomes
 
     def _curves(self) -> Values:
-        """(evaluations, runs) by axis and metric."""
+        """Return an array (evaluations, runs) for each axis and metric."""
         points = [evaluation.values for evaluation in self.evaluations]
         return {name: np.array([point[name] for point in points]) for name in points[0]}
 
     def _gradients(self, t: int) -> Ints:
-        """(runs,): gradients computed in t rounds; nodes that are away compute none."""
-        steps, presence = self._context.draws.local_steps, self._context.draws.presence
+        """Count each run's gradients in t rounds, (runs,); nodes that are away compute none."""
+        steps = self._context.draws.local_steps
+        presence = self._context.draws.presence
         if presence is None:
             return t * self._active * steps
         periods, rest = divmod(t, len(presence))
-        rows = periods * presence.sum(0) + presence[:rest].sum(0)
-        starts = np.cumsum([0, *self._active[:-1]])
-        counts: Ints = np.add.reduceat(rows, starts) * steps
+        rounds_present = periods * presence.sum(0) + presence[:rest].sum(0)
+        run_starts = np.cumsum([0, *self._active[:-1]])
+        counts: Ints = np.add.reduceat(rounds_present, run_starts) * steps
         return counts
 
-    def _evaluated(self, t: int, x: Tensor, known: Values) -> Values:
-        """Return all metrics after t rounds. known: some of them."""
-        values, stack = known.copy(), self._context.stack
-        if "consensus" not in values:
-            tested = self._models(t, x)
-            self.mean = tested.mean
-            found = self._context.problem.evaluate(tested.x, tested.mean, tested.run, stack.world)
-            metrics = self._checked(found)
-            if self._adds_objective and OBJECTIVE not in values:
-                metrics[OBJECTIVE] = self._objective_from(metrics, tested.mean)
-            for name, value in metrics.items():
-                values[name] = value.double().cpu().numpy()
-            models = torch.bincount(tested.run, minlength=stack.n_runs)
-            values["consensus"] = (tested.distance / models).double().cpu().numpy()
-            if self._problem.knows_optimum:
-                distance = self._context.problem.distance(tested.mean, stack.world).cpu().numpy()
-                values.setdefault("distance", distance)
-                # mean ||x_i - x*||^2 = mean ||x_i - xbar||^2 + ||xbar - x*||^2
-                values.setdefault("distance_rows", values["consensus"] + distance)
+    def _all_metrics(self, t: int, x: Tensor, computed: Values) -> Values:
+        """Return all recorded metrics after t rounds, reusing those that are already computed."""
+        values = computed.copy()
+        if "consensus" not in values:  # otherwise `look` has made a whole evaluation
+            self._add_standard_metrics(t, x, values)
         for name in self._problem.on_request:
-            if name in self._known:
-                self._request(t, x, name, values)
-        return {name: values[name] for name in self._known}
+            if name in self._recorded_metrics:
+                self._add_requested(t, x, name, values)
+        return {name: values[name] for name in self._recorded_metrics}
+
+    def _add_standard_metrics(self, t: int, x: Tensor, values: Values) -> None:
+        """Add the problem's metrics, the objective, the consensus error and the distances."""
+        problem = self._context.problem
+        stack = self._context.stack
+        models = self._models(t, x)
+        self.mean = models.mean
+        result = problem.evaluate(models.x, models.mean, models.run, stack.world)
+        metrics = self._validate_metrics(result)
+        if self._adds_objective and OBJECTIVE not in values:
+            metrics[OBJECTIVE] = self._objective_from(metrics, models.mean)
+        for name, value in metrics.items():
+            values[name] = _to_numpy(value)
+        models_per_run = torch.bincount(models.run, minlength=stack.n_runs)
+        values["consensus"] = _to_numpy(models.distance / models_per_run)
+        if self._problem.knows_optimum:
+            distance = problem.distance(models.mean, stack.world).cpu().numpy()
+            values.setdefault("distance", distance)
+            # mean ||x_i - x*||^2 = mean ||x_i - xbar||^2 + ||xbar - x*||^2
+            values.setdefault("distance_rows", values["consensus"] + distance)
 
     def _at_mean(self, name: str, mean: Tensor) -> Tensor | None:
         """Return a metric of the mean models, or None if it needs a whole evaluation."""
@@ -371,51 +482,57 @@ class Recorder:
         return context.problem.objective_from(metrics, mean, context.stack.world, decay)
 
     def _models(self, t: int, x: Tensor) -> Evaluated:
-        """Return the models for the metrics after t rounds."""
-        run = self._context.stack.run
-        if not self._liars or not t:  # at the start all rows are equal
-            return Evaluated(x, run, *self._consensus(x))
+        """Select the models on which metrics are computed after t rounds."""
+        stack = self._context.stack
+        if not self._is_byzantine or t == 0:  # at the start all rows are equal
+            return Evaluated(x, stack.run, *self._consensus(x))
         start, holders = self._block
-        honest = [
-            ~liars[held[t - 1 - start]] for liars, held in zip(self._liars, holders, strict=True)
-        ]
-        # if Byzantine nodes have all tokens, there is no other model to test
-        honest = [rows if rows.any() else ~rows for rows in honest]
-        member = self._context.stack.member_of_run
-        chosen = torch.from_numpy(np.concatenate([honest[m] for m in member])).to(x.device)
-        x, run = x[chosen], run[chosen]
+        honest_by_member = []
+        for is_byzantine, member_holders in zip(self._is_byzantine, holders, strict=True):
+            honest = ~is_byzantine[member_holders[t - 1 - start]]
+            if not honest.any():  # Byzantine nodes hold all tokens, so there is no other model
+                honest = np.ones_like(honest)
+            honest_by_member.append(honest)
+        honest_rows = np.concatenate([honest_by_member[member] for member in stack.member_of_run])
+        selected = torch.from_numpy(honest_rows).to(x.device)
+        x = x[selected]
+        run = stack.run[selected]
         return Evaluated(x, run, *tk.consensus(x, run))
 
-    def _checked(self, found: object) -> dict[str, Tensor]:
+    def _validate_metrics(self, metrics: object) -> dict[str, Tensor]:
         """Return the metrics of the problem if each has a number for each run."""
-        if not isinstance(found, dict) or set(found) != set(self._metrics):
-            got = sorted(map(str, found)) if isinstance(found, dict) else repr(found)[:200]
+        if not isinstance(metrics, dict) or set(metrics) != set(self._metrics):
+            got = sorted(map(str, metrics)) if isinstance(metrics, dict) else repr(metrics)[:200]
             raise UserError(
                 f"evaluate of the problem must return the metrics {', '.join(self._metrics)}, got "
                 f"{got}: use the same names in `metrics` and in evaluate"
             )
-        checked, runs = {}, (self._context.stack.n_runs,)
+        checked = {}
+        shape = (self._context.stack.n_runs,)
         for name in self._metrics:
-            named = f"{name}, which evaluate of the problem returns,"
-            value = native.dense(named, found[name], self._context.stack.device)
-            if value.shape != runs or value.is_complex():
+            description = f"{name}, which evaluate of the problem returns,"
+            value = native.dense(description, metrics[name], self._context.stack.device)
+            if value.shape != shape or value.is_complex():
                 raise UserError(
-                    f"{named} must be real numbers of shape {runs}, one for each run, got "
+                    f"{description} must be real numbers of shape {shape}, one for each run, got "
                     f"{value.dtype} of shape {tuple(value.shape)}"
                 )
             checked[name] = value
         return checked
 
-    def _request(self, t: int, x: Tensor, name: str, values: Values) -> None:
-        """Add a metric after t rounds that is evaluated only on request, unless it is known."""
-        if name not in values:
-            stack = self._context.stack
-            tested, decay = self._models(t, x), self._context.run.objective_decay
-            rows = tested.x, tested.mean, tested.run
-            if name == OWN_CLASSES:  # row i is to be node i's
-                rows = x, tested.mean, stack.run
-            value = self._context.problem.requested(name, *rows, stack.world, decay)
-            values[name] = value.double().cpu().numpy()
+    def _add_requested(self, t: int, x: Tensor, name: str, values: Values) -> None:
+        """Add a metric that the problem only computes on request, unless it is in `values`."""
+        if name in values:
+            return
+        stack = self._context.stack
+        decay = self._context.run.objective_decay
+        models = self._models(t, x)
+        if name == OWN_CLASSES:  # row i must be the model of node i, so no row is left out
+            models = models._replace(x=x, run=stack.run)
+        value = self._context.problem.requested(
+            name, models.x, models.mean, models.run, stack.world, decay
+        )
+        values[name] = _to_numpy(value)
 
     def keep(self) -> dict[str, Any]:
         """Return the state for `restore`."""
@@ -423,7 +540,7 @@ class Recorder:
             "sent": self._sent.keep(),
             "over": self.over,
             "points": self._curves(),
-            "whose": np.array([each.whose for each in self.evaluations]),
+            "whose": np.array([evaluation.whose for evaluation in self.evaluations]),
             "diverged_at": self._diverged_at,
             "target": self._target and self._target.keep(),
         }
@@ -440,3 +557,13 @@ class Recorder:
         self._diverged_at = saved["diverged_at"].numpy()
         if self._target:
             self._target.restore(saved["target"])
+
+
+def _to_numpy(values: Tensor) -> NDArray[np.float64]:
+    """Copy the values of a metric to the host, as float64."""
+    return values.double().cpu().numpy()
+
+
+def _round_or_none(round_: int) -> int | None:
+    """Convert an entry of an array in which -1 means "never"."""
+    return int(round_) if round_ >= 0 else None

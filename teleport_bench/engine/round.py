@@ -1,4 +1,4 @@
-"""Rounds of a fleet in torch, one by one."""
+"""Computes the rounds of a fleet in PyTorch, one by one. The other engines derive from this one."""
 
 from __future__ import annotations
 
@@ -23,25 +23,34 @@ from teleport_bench.engine.clipping import clip_rows
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.draws import at, node_weights
 
-unwatched = torch._C.DisableTorchFunction  # the fastest way, for about forty blocks in a round
-"""Hides the operations of torch in a block from `native.Watch`, as they are the engine's own."""
+unwatched = torch._C.DisableTorchFunction  # private, but fast: a round enters it about 40 times
+"""A context in which `native.Watch` does not see torch operations. It watches for operations of the
+algorithm that a replay would miss, and those of the engine must not count as such."""
 
 
 class TorchRound:
-    """A `Round` for algorithms, computed in torch.
+    """The operations of one round, computed in PyTorch; `algorithms.Round` documents them.
 
-    t: the round, which decides its matrix. i: the round's place in its block; in a CUDA graph a
-    tensor, which is read when the graph runs.
+    The public methods check their arguments. The arithmetic is in private methods such as `_mix`
+    and `_gradient`, which other engines override.
+
+    Args:
+        context: The fleet's context.
+        t: The number of the round, which selects its mixing matrix.
+        i: The round's index in the current block. In a CUDA graph it is a tensor, which is read at
+            each launch.
     """
 
     def __init__(self, context: Context, t: int, i: int | Tensor) -> None:
-        self._context, self._t, self._i = context, t, i
+        self._context = context
+        self._t = t
+        self._i = i
         self.asked = False
         """Whether the algorithm has read the number of the round."""
-        self._mixes = 0
-        """Number of mixes so far, if messages have noise."""
-        self._own = True
-        """Whether the last gradients were not mixed yet."""
+        self._n_gossips = 0
+        """Number of gossips through the `Exchange` so far, each of which gets different noise."""
+        self._gradients_are_local = True
+        """Whether each row's last gradient still is its holder's alone, with that node's weight."""
 
     @property
     def t(self) -> int:
@@ -68,7 +77,7 @@ class TorchRound:
         grad = self._context.rows("the grad of r.unweighted", grad)
         if not self.uneven:
             return grad
-        self._own = False  # an optimiser has no weight to remove and restore
+        self._gradients_are_local = False  # an optimiser has no weight to remove and restore
         return self._combine([(1 / Rate(), grad)], self._context.draws.node_weight)
 
     def weighted(self, x: Tensor, y: Tensor) -> Tensor:
@@ -80,28 +89,31 @@ class TorchRound:
         return self._combine([(1, x), (Rate(), movement)], self._context.draws.step_weight)
 
     def fetch(self, state: Fetched) -> Fetched:
-        # tensors other than "x" lie in the rows of their tokens, wherever these are
+        # A token keeps its row when it moves, so other tensors of the state need no change.
         if not isinstance(state, dict):
             return self._moved(self._context.rows("the x of r.fetch", state))
         fetched = {"x": self._moved(self._context.rows("the x of r.fetch", state["x"]))}
         buffer = self._context.run.algorithm.momentum_buffer
         if "momentum" in state and buffer != "travels":
-            m = state["momentum"]
-            fetched["momentum"] = m[self.home] if buffer == "stays" else torch.zeros_like(m)
+            if buffer == "stays":
+                fetched["momentum"] = state["momentum"][self.home]
+            else:
+                fetched["momentum"] = torch.zeros_like(state["momentum"])
         return state | fetched
 
     def gradient(self, x: Tensor, step: int = 0) -> Tensor:
-        context, steps = self._context, self._context.draws.local_steps
+        context = self._context
+        steps = self._context.draws.local_steps
         x = context.rows("the x of r.gradient", x)
         try:
             step = operator.index(step)
         except TypeError:
-            raise UserError(f"a local step must be a whole number, got {step!r:.200}") from None
+            raise UserError(f"a local step must be an integer, got {step!r:.200}") from None
         if not 0 <= step < steps:
             raise UserError(f"a round has batches for the local steps 0..{steps - 1}, got {step}")
-        self._own = True
+        self._gradients_are_local = True
         gradient = self._gradient(x, step)
-        return self._clipped(gradient) if context.run.spec.clip else gradient
+        return self._clip(gradient) if context.run.spec.clip else gradient
 
     def sgd_step(self, x: Tensor, grad: Tensor, momentum: Tensor | None) -> Tensor:
         return self._sgd("sgd_step", x, grad, momentum, self._matrix(gossip=False))
@@ -114,21 +126,24 @@ class TorchRound:
     def mix(
         self, x: Tensor, direction: Tensor | None = None, *, along: str | None = None
     ) -> Tensor:
-        mixing, self._own = self._matrix(along=along), self._own and along is not None
-        x, step = self._context.rows("the x of r.mix", x), dict[str, Any]()
-        if direction is not None:
-            direction = self._context.rows("the direction of r.mix", direction)
-            step = {"grad": direction, "weight_decay": 0.0}
-        return self._exchange(x, mixing, **step)
+        mixing = self._matrix(along=along)
+        if along is None:
+            self._gradients_are_local = False
+        x = self._context.rows("the x of r.mix", x)
+        if direction is None:
+            return self._exchange(x, mixing)
+        direction = self._context.rows("the direction of r.mix", direction)
+        return self._exchange(x, mixing, grad=direction, weight_decay=0.0)
 
     def differences(self, x: Tensor, *, along: str | None = None) -> Tensor:
         mixing = self._matrix(along=along)
-        self._own = self._own and along is not None
+        if along is None:
+            self._gradients_are_local = False
         x = self._context.rows("the x of r.differences", x)
         if self._context.exchange is None:
             return self._differences(x, mixing)
-        self._mixes += 1
-        sent = self._sent(x, self._node, self._mixes)
+        self._n_gossips += 1
+        sent = self._sent(x, self._node, self._n_gossips)
         return self._received(x, sent, mixing, differences=True)
 
     def compress(self, x: Tensor) -> Tensor:
@@ -147,81 +162,86 @@ class TorchRound:
         return self._combine([(1, grad), (decay, x)]) if decay else grad
 
     def combine(self, *terms: tuple[float | Rate, Tensor]) -> Tensor:
-        checked = list[tuple[float | Rate, Tensor]]()
+        checked: list[tuple[float | Rate, Tensor]] = []
         for term in terms:
             if not isinstance(term, tuple | list) or len(term) != 2:
                 raise UserError(f"r.combine needs pairs (coefficient, tensor), got {term!r:.200}")
             x = self._context.rows("a tensor of r.combine", term[1])
-            checked.append((_coefficient(term[0]), x))
+            checked.append((_validate_coefficient(term[0]), x))
         if not checked:
             raise UserError("r.combine needs at least one pair (coefficient, tensor), got none")
         return self._combine(checked)
 
-    def _clipped(self, gradient: Tensor) -> Tensor:
+    def _clip(self, gradient: Tensor) -> Tensor:
         """Return the gradients with the run's limit on their norms."""
         context = self._context
         with context.phases("gradient"):
             weights = node_weights(context.problem, context.stack)
-            of_rows = None if weights is None else weights[self._node]
-            return clip_rows(gradient, context.run.spec.clip, of_rows)
+            row_weights = None if weights is None else weights[self._node]
+            return clip_rows(gradient, context.run.spec.clip, row_weights)
 
     def _sgd(
         self, name: str, x: Tensor, grad: Tensor, momentum: Tensor | None, mixing: tk.Mixing
     ) -> Tensor:
-        """`tk.sgd_mix` with the step sizes of this round and the settings of the run.
-
-        momentum: the state's "momentum"; see `Run.buffer`.
-        """
-        context, spec = self._context, self._context.run.spec
+        """Step with the run's optimiser and mix; `name` is the calling method, for errors."""
+        context = self._context
+        spec = self._context.run.spec
         x = context.rows(f"the x of r.{name}", x)
         grad = context.rows(f"the gradient of r.{name}", grad)
         step: dict[str, Any] = {"weight_decay": spec.weight_decay}
         if spec.optimizer["name"] != "sgd":
-            grad = self._directed(name, grad, momentum)
+            grad = self._optimizer_direction(name, grad, momentum)
         elif momentum is not None:
             momentum = context.rows(f"the momentum of r.{name}", momentum)
             step |= {"momentum": momentum, "beta": spec.momentum, "nesterov": spec.nesterov}
         return self._exchange(x, mixing, grad=grad, **step)
 
-    def _directed(self, name: str, grad: Tensor, kept: Tensor | None) -> Tensor:
-        """Return the direction of an optimiser other than SGD for a gradient. kept: the optimiser's
-        state."""
-        context, run = self._context, self._context.run
-        shape = context.shape[0], run.optimizer.vectors * context.shape[1] + 1
-        choice, device = run.spec.optimizer["name"], context.stack.device
-        kept = native.checked(f"the momentum of r.{name} ({choice})", kept, shape, device=device)
-        weight = self._weight
-        if weight is not None:  # most optimisers divide by the size of gradients: it scales steps
+    def _optimizer_direction(self, name: str, grad: Tensor, buffers: Tensor | None) -> Tensor:
+        """Turn a gradient into the direction of an optimiser other than SGD, updating `buffers`."""
+        context = self._context
+        n_rows, n_params = context.shape
+        choice = context.run.spec.optimizer["name"]
+        shape = n_rows, context.run.optimizer.vectors * n_params + 1  # the last column counts steps
+        description = f"the momentum of r.{name} ({choice})"
+        buffers = native.checked(description, buffers, shape, device=context.stack.device)
+        # Most optimisers normalise the gradient, which would cancel the node's weight. So the
+        # weight is removed from the gradient and put on the direction.
+        weight = self._holder_weight
+        if weight is not None:
             grad = grad / weight
-        direction = self._direction(grad, kept)
+        direction = self._direction(grad, buffers)
         if weight is not None:
             direction = direction * weight
         return context.rows(f"the direction of the optimizer '{choice}'", direction)
 
     def _exchange(self, x: Tensor, mixing: tk.Mixing, **step: Any) -> Tensor:
-        """`_mix` with the run's noise, Byzantine nodes and mixing rule."""
-        context = self._context
-        # without an exchange, the identity must not be made: operations of torch prevent a replay
-        if context.exchange is None or mixing is (alone := context.draws.identity):
+        """Do what `_mix` does, but with the run's noise, Byzantine nodes and mixing rule."""
+        if self._context.exchange is None:
+            # Return before the identity is built: its torch operations would prevent a replay.
+            return self._mix(x, mixing, **step)
+        identity = self._context.draws.identity
+        if mixing is identity:  # nothing is sent
             return self._mix(x, mixing, **step)
         if step:
-            x = self._mix(x, alone, **step)
-        self._mixes += 1
-        return self._received(x, self._sent(x, self._node, self._mixes), mixing)
+            x = self._mix(x, identity, **step)
+        self._n_gossips += 1
+        sent = self._sent(x, self._node, self._n_gossips)
+        return self._received(x, sent, mixing)
 
     def _moved(self, x: Tensor) -> Tensor:
-        """Return the tokens as their new holders receive them; unchanged if the holder is the
-        same."""
-        context, draws = self._context, self._context.draws
-        if context.exchange is None or not self._t or context.run.algorithm.activation == "all":
+        """Return the tokens as their new holders receive them, with any noise or forgery."""
+        context = self._context
+        draws = context.draws
+        if context.exchange is None or self._t == 0 or context.run.algorithm.activation == "all":
             return x
         assert isinstance(self._i, int)  # no graph is captured with an exchange
-        last = draws.node[self._i - 1] if self._i else draws.last_of(self._t // BLOCK - 1)
-        before = last.to(x.device)[context.stack.member_row]
-        return torch.where((before == self._node)[:, None], x, self._sent(x, before, 0))
+        previous = draws.node[self._i - 1] if self._i else draws.last_of(self._t // BLOCK - 1)
+        sender = previous.to(x.device)[context.stack.member_row]
+        stays = sender == self._node  # such a token is not sent
+        return torch.where(stays[:, None], x, self._sent(x, sender, 0))
 
     def _sent(self, x: Tensor, node: Tensor, number: int) -> Tensor:
-        """Return the messages of these nodes; number: as in `message_noise`."""
+        """Return the messages of these nodes; `number` is 0 for the teleport, then 1, 2, ..."""
         context = self._context
         assert context.exchange is not None
         with context.phases("mix"):
@@ -235,28 +255,28 @@ class TorchRound:
         with self._context.phases("mix"):
             return self._context.exchange.received(own, sent, mixing, differences=differences)
 
-    # What follows is computed here in torch, and otherwise by other engines.
+    # Other engines override the following operations.
 
     def _gradient(self, x: Tensor, step: int) -> Tensor:
-        """The gradients at x on the batches of a local step."""
+        """Compute the gradients at x on the batches of a local step."""
         context = self._context
-        products = multiplied(context.run.spec.precision, context.stack.device)
-        with context.phases("gradient"), products:
+        precision = multiplied(context.run.spec.precision, context.stack.device)
+        with context.phases("gradient"), precision:
             gradient = context.problem.gradient(x, self._node, self._data(step))
             return context.rows("the gradient of the problem", gradient)
 
-    def _direction(self, grad: Tensor, kept: Tensor) -> Tensor:
+    def _direction(self, grad: Tensor, buffers: Tensor) -> Tensor:
         """Return the optimiser's direction for a gradient, and update its state."""
         optimizer = self._context.run.optimizer
         with self._context.phases("mix"):
-            *vectors, step = torch.split(kept, [grad.shape[1]] * optimizer.vectors + [1], 1)
+            *vectors, step = torch.split(buffers, [grad.shape[1]] * optimizer.vectors + [1], 1)
             step += 1
             return optimizer.direction(grad, vectors, step)
 
     def _mix(
         self, x: Tensor, mixing: tk.Mixing, *, out: Tensor | None = None, **step: Any
     ) -> Tensor:
-        """W x, or W (x - eta u) with a step, which has the arguments of `tk.sgd_mix` except lr."""
+        """Return W x, or W (x - eta u) if `step` has arguments for `tk.sgd_mix`."""
         with self._context.phases("mix"):
             if not step:
                 return tk.gossip_mix(x, mixing, out=out)
@@ -264,11 +284,12 @@ class TorchRound:
             return tk.sgd_mix(x, mixing=mixing, lr=lr, out=out, **step)
 
     def _differences(self, x: Tensor, mixing: tk.Mixing) -> Tensor:
-        """sum_b W[a, b] (x_b - x_a) for each row a."""
+        """Return sum_b W[a, b] (x_b - x_a) for each row a."""
         with self._context.phases("mix"):
             return tk.gossip_mix(x, mixing, differences=True)
 
     def _compress(self, compressor: Compressor, x: Tensor) -> Tensor:
+        """Compress each row with its token's random key for this round."""
         context = self._context
         with context.phases("mix"):
             key = at(context.draws.key, self._i)[context.stack.member_row]
@@ -279,30 +300,35 @@ class TorchRound:
     def _combine(
         self, terms: list[tuple[float | Rate, Tensor]], factors: Tensor | None = None
     ) -> Tensor:
-        """The sum of the terms, from left to right. factors: (BLOCK, rows), the values that a
-        `Rate` stands for, if not the step sizes."""
-        factors = self._context.draws.lr if factors is None else factors
+        """Sum the terms from left to right; `factors`, (BLOCK, rows), replaces the step sizes."""
+        if factors is None:
+            factors = self._context.draws.lr
         with self._context.phases("mix"):
-            first, *others = ((self._by_row(c, factors), x) for c, x in terms)
-            out = first[0] * first[1]
-            for c, x in others:
-                out = out + c * x
-            return out
+            coefficient, x = terms[0]
+            total = self._by_row(coefficient, factors) * x
+            for coefficient, x in terms[1:]:
+                total = total + self._by_row(coefficient, factors) * x
+            return total
 
     def _matrix(self, *, gossip: bool = True, along: str | None = None) -> tk.Mixing:
+        """Return the relay named `along`, this round's mixing matrix, or else the identity."""
         draws = self._context.draws
         with unwatched():
             if along is not None:
                 return draws.relay(along)
             return draws.mixing(self._t, self._i) if gossip else draws.identity
 
-    def _by_row(self, c: float | Rate, factors: Tensor) -> float | Tensor:
-        """A coefficient as a number, or as (rows, 1) if it depends on the step size."""
-        if not isinstance(c, Rate) or not c.power:
-            return c.factor if isinstance(c, Rate) else c
+    def _by_row(self, coefficient: float | Rate, factors: Tensor) -> float | Tensor:
+        """Evaluate a coefficient: a number, or (rows, 1) if it depends on the step size."""
+        if not isinstance(coefficient, Rate):
+            return coefficient
+        if coefficient.power == 0:
+            return coefficient.factor
         lr = at(factors, self._i).unsqueeze(1)
-        factor = torch.full_like(lr, c.factor)
-        return factor * lr if c.power > 0 else torch.where(lr == 0, 0.0, factor / lr)
+        factor = torch.full_like(lr, coefficient.factor)
+        if coefficient.power > 0:
+            return factor * lr
+        return torch.where(lr == 0, 0.0, factor / lr)
 
     @functools.cached_property
     def _node(self) -> Tensor:
@@ -310,13 +336,14 @@ class TorchRound:
         return at(self._context.draws.node, self._i)[self._context.stack.member_row]
 
     @property
-    def _weight(self) -> Tensor | None:
-        """(rows, 1): the factors of the nodes' gradients, for an optimiser that only receives
-        gradients of one node; None if gradients are mixed, or if the optimiser's state moves
-        between nodes."""
-        weights, method = self._context.problem.weights, self._context.run.algorithm
-        moves = method.activation != "all" and method.momentum_buffer == "travels"
-        return None if weights is None or moves or not self._own else weights[self._node]
+    def _holder_weight(self) -> Tensor | None:
+        """(rows, 1): the node weights in the gradients; None unless an optimiser sees one node."""
+        weights = self._context.problem.weights
+        algorithm = self._context.run.algorithm
+        state_travels = algorithm.activation != "all" and algorithm.momentum_buffer == "travels"
+        if weights is None or state_travels or not self._gradients_are_local:
+            return None
+        return weights[self._node]
 
     @functools.cached_property
     def home(self) -> Tensor:
@@ -324,19 +351,20 @@ class TorchRound:
         return self._node + self._context.stack.home
 
     def _data(self, step: int) -> Tensor:
-        """(rows, ...): the random choices of each row for a local step."""
-        draws, stack = self._context.draws, self._context.stack
+        """Return the batch or noise of each row for a local step, (rows, ...)."""
+        draws = self._context.draws
+        stack = self._context.stack
         data = at(draws.data, self._i * draws.local_steps + step)
         return data[stack.member_row] if stack.shared else data
 
 
-def _coefficient(c: Any) -> float | Rate:
-    """A coefficient of `Round.combine`, in float32."""
-    factor, power = (c.factor, c.power) if isinstance(c, Rate) else (c, 0)
-    number = isinstance(factor, Real) or (
-        isinstance(factor, Tensor) and not factor.ndim and not factor.is_complex()
-    )
-    if not number or power not in (-1, 0, 1):
+def _validate_coefficient(c: Any) -> float | Rate:
+    """Check a coefficient of `Round.combine`, and round it to float32 as every engine does."""
+    factor = c.factor if isinstance(c, Rate) else c
+    power = c.power if isinstance(c, Rate) else 0
+    is_scalar_tensor = isinstance(factor, Tensor) and not factor.ndim and not factor.is_complex()
+    is_number = isinstance(factor, Real) or is_scalar_tensor
+    if not is_number or power not in (-1, 0, 1):
         raise UserError(
             f"a coefficient must be a number, or a multiple of r.lr or 1 / r.lr, got {c!r:.200}: "
             "multiply the tensor by values that differ between rows"
@@ -349,9 +377,14 @@ def _coefficient(c: Any) -> float | Rate:
 
 
 class TorchEngine:
-    """Computes each round in torch."""
+    """Computes each round by calling the algorithm's `step` with PyTorch operations.
+
+    Args:
+        context: The fleet's context.
+    """
 
     name: ClassVar[str] = "torch"
+    """The name of the engine in records."""
 
     busy = False
     """Whether rounds use all cores of this process."""
@@ -360,11 +393,30 @@ class TorchEngine:
         self.context = context
 
     def round(self, t: int, i: int | Tensor) -> TorchRound:
-        """Round t, which is round i of its block, for an algorithm."""
+        """Create the object on which an algorithm calls the operations of a round.
+
+        Args:
+            t: The number of the round.
+            i: Its index in the current block.
+
+        Returns:
+            The round.
+        """
         return TorchRound(self.context, t, i)
 
     def step(self, state: State, round_: TorchRound) -> State:
-        """The state after a round of the algorithm."""
+        """Let the algorithm take one step.
+
+        Args:
+            state: The state before the round.
+            round_: The operations of the round.
+
+        Returns:
+            The state after it. A momentum that stays at the nodes is written back to their rows.
+
+        Raises:
+            UserError: If the algorithm returns an invalid state.
+        """
         context = self.context
         after = context.checked(context.run.algorithm.step(state, round_), "step")
         if context.run.algorithm.momentum_buffer == "stays" and "momentum" in state:
@@ -374,12 +426,28 @@ class TorchEngine:
         return after
 
     def advance(self, state: State, start: int, first: int, last: int) -> State:
-        """Return the state after rounds first .. last - 1 of the block that begins with round
-        `start`."""
+        """Compute consecutive rounds of the current block.
+
+        Args:
+            state: The state before round `first`.
+            start: The first round of the block.
+            first: The first round to compute.
+            last: The round after the last one to compute.
+
+        Returns:
+            The state before round `last`.
+        """
         for t in range(first, last):
             state = self.step(state, self.round(t, t - start))
         return state
 
     def consensus(self, x: Tensor) -> tuple[Tensor, Tensor]:
-        """(runs, P) mean rows of the runs, and (runs,) sums of squared distances to them."""
+        """Measure how far the rows of each run are from agreeing.
+
+        Args:
+            x: The parameters, (rows, P).
+
+        Returns:
+            The mean row of each run, (runs, P), and the sum of squared distances to it, (runs,).
+        """
         return tk.consensus(x, self.context.stack.run)

@@ -42,18 +42,24 @@ def core_seconds(specs: Sequence[RunSpec], *, compiled: bool = False) -> float:
     problem = run.problem
     has_module = isinstance(problem, Supervised) and not isinstance(problem.untried_network, Chain)
     in_cpp = compiled and not has_module
-    gradient = problem.operations() / (COMPILED_RATE if in_cpp else TORCH_RATE)
-    evaluation = 0.0
+    gradient_seconds = problem.operations() / (COMPILED_RATE if in_cpp else TORCH_RATE)
+    evaluation_seconds = 0.0
     if isinstance(problem, Supervised):
-        prediction = gradient / (3 * problem.batch_size)  # a backward pass takes twice as long
+        prediction_seconds = gradient_seconds / (
+            3 * problem.batch_size
+        )  # a backward pass takes twice as long
         if has_module:
             footprint = problem.footprint
-            computing = problem.batch_size * footprint.gradient / BYTE_RATE
-            gradient = problem.operations() / MODULE_RATE + computing
-            prediction = footprint.operations / MODULE_RATE + footprint.evaluation / BYTE_RATE
-        evaluation = prediction * sum(problem.predictions(spec.n_active) for spec in specs)
-    steps = sum(spec.n_active for spec in specs) * run.algorithm.local_steps
-    round_ = steps * (gradient + problem.n_params * PARAMETER_SECONDS)
+            activation_seconds = problem.batch_size * footprint.gradient / BYTE_RATE
+            gradient_seconds = problem.operations() / MODULE_RATE + activation_seconds
+            prediction_seconds = (
+                footprint.operations / MODULE_RATE + footprint.evaluation / BYTE_RATE
+            )
+        evaluation_seconds = prediction_seconds * sum(
+            problem.predictions(spec.n_active) for spec in specs
+        )
+    gradients_per_round = sum(spec.n_active for spec in specs) * run.algorithm.local_steps
+    round_seconds = gradients_per_round * (gradient_seconds + problem.n_params * PARAMETER_SECONDS)
     if not in_cpp:
-        round_ += TORCH_ROUND_SECONDS
-    return run.spec.rounds * round_ + len(run.evaluations()) * evaluation
+        round_seconds += TORCH_ROUND_SECONDS
+    return run.spec.rounds * round_seconds + len(run.evaluations()) * evaluation_seconds

@@ -1,4 +1,4 @@
-"""The files of the trained models that runs keep."""
+"""Saves and loads the trained models of runs."""
 
 from __future__ import annotations
 
@@ -47,6 +47,13 @@ def save_models(record: Record, folder: str | Path) -> list[Path]:
 
     Raises:
         UserError: If the run has no models, or if the folder cannot be written.
+
+    Example:
+        >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+        >>> record = tb.run(spec, "cpu", keep="mean")
+        >>> paths = tb.save_models(record, "models")
+        >>> [path.name for path in paths] == [f"{record.id}.pt"]
+        True
     """
     mean = record.state_dict()
     module = _module_of(record)
@@ -78,6 +85,13 @@ def load_state_dict(path: str | Path) -> dict[str, Any]:
 
     Raises:
         UserError: If the file, or the one with its frozen parameters, is missing or damaged.
+
+    Example:
+        >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+        >>> record = tb.run(spec, "cpu", keep="mean")
+        >>> path = tb.save_models(record, "models")[0]
+        >>> tb.load_state_dict(path).keys() == record.state_dict().keys()
+        True
     """
     state = _read(Path(path), "choose a file RUN.pt in the folder models of a suite")
     if link := getattr(state, "_metadata", {}).pop(FROZEN, None):

@@ -1,10 +1,9 @@
-"""Estimates of memory, and checks whether runs fit into it."""
+"""Estimates the memory of a fleet, and checks whether it fits on a device."""
 
 from __future__ import annotations
 
 import contextlib
 import gc
-import itertools
 import math
 from collections.abc import Sequence
 
@@ -19,7 +18,8 @@ from teleport_bench.topologies import AnyTopology, Topology
 from teleport_kernels.backends.sizes import scratch_bytes
 
 CPU = torch.device("cpu")
-NEGLIGIBLE = 16 * 2**20  # bytes that are not checked: a check takes longer than a small run
+NEGLIGIBLE = 16 * 2**20
+"""Bytes that are assumed to be free, since asking the system takes longer than a small run."""
 
 
 class NoRoomError(MemoryError):
@@ -29,67 +29,97 @@ class NoRoomError(MemoryError):
 def needed(
     runs: Sequence[Run] | Sequence[RunSpec], device: torch.device = CPU, *, compiled: bool = False
 ) -> int:
-    """Estimate the bytes that a running fleet needs on the device. compiled: as in `Fleet`.
+    """Estimate the memory that a fleet needs while it runs.
 
-    The estimate counts the (rows, P) tensors of a round (see `_vectors`) and one more for metrics,
-    the mean models, the momentum of all nodes if it stays there, blocks of random choices, the
-    mixing matrices, and the problem's own estimate for data and activations; on CUDA also the
-    scratch of the kernels and the memory of captured rounds. It omits data sets that are in memory
-    already, torch with its libraries and allocators, and temporary tensors of an algorithm's own
-    operations. On two cores, fleets of 0.1 to 1 GB took 0.5 to 1.4 times the estimate.
+    The estimate counts the parameter-sized tensors, the blocks of random choices, the mixing
+    matrices, and the problem's own estimate for data and activations. On CUDA it adds the scratch
+    of the kernels and the memory of captured rounds. It omits data sets that are in memory already,
+    torch with its libraries and allocators, and temporary tensors of an algorithm's own operations.
+    On two cores, fleets of 0.1 to 1 GB took 0.5 to 1.4 times the estimate.
+
+    Args:
+        runs: The runs of the fleet, or their specs.
+        device: The device on which they would run.
+        compiled: Whether they would use C++ on the CPU, or graphs on CUDA.
+
+    Returns:
+        Bytes on that device.
     """
     specs = [run.spec if isinstance(run, Run) else run for run in runs]
     # building every run of a sweep would take seconds: one stands for all seeds and step sizes
-    families = list(map(family_of, specs))
-    one_of_each = dict[object, Run | RunSpec](zip(families, runs, strict=True))
-    built = {key: run.resolve() for key, run in one_of_each.items()}
-    runs = [built[key] for key in families]
-    spec, problem = specs[0], runs[0].problem  # the runs have these in common
-    rows, members = sum(s.n_active for s in specs), list(dict.fromkeys(map(member_of, specs)))
-    vectors = rows * (_vectors(runs[0]) + 1) + len(specs)
-    buffers = runs[0].optimizer.vectors  # `_vectors` counts one of them, like SGD's momentum
-    if spec.optimizer["name"] != "sgd":
-        vectors += rows * (buffers - 1 + 2)  # two more: the direction, and a tensor to compute it
-    if spec.remembers and runs[0].algorithm.momentum_buffer == "stays":
-        vectors += max(1, buffers) * sum(spec.nodes for spec in specs)
-    numbers = problem.drawn() * runs[0].algorithm.local_steps
-    block = block_bytes(numbers, sum(m.active for m in members))
-    # on the CPU the next blocks are held in parts and as a whole, besides the one in use
-    ahead = math.prod(drawn_ahead(block, torch.get_num_threads()))
-    ahead = min(ahead, -(-spec.rounds // BLOCK) - 1)
-    copies = max(2, 1 + 2 * ahead) if device.type == "cpu" else 1
-    choices = copies * block + 8 * BLOCK * rows
-    matrices = _matrices([run.graphs_after_faults for run in runs], spec.rounds, copies)
-    own = problem.memory(members, rows, device, compiled=compiled)
-    held = 4 * vectors * problem.n_params
+    families = [family_of(spec) for spec in specs]
+    one_of_each: dict[object, Run | RunSpec] = dict(zip(families, runs, strict=True))
+    resolved = {family: run.resolve() for family, run in one_of_each.items()}
+    first = resolved[families[0]]  # all runs have its problem, algorithm and optimiser
+    problem = first.problem
+    rounds = specs[0].rounds
+    rows = sum(spec.n_active for spec in specs)
+    members = list(dict.fromkeys(member_of(spec) for spec in specs))
+
+    numbers_per_round = problem.drawn() * first.algorithm.local_steps
+    block_size = block_bytes(numbers_per_round, sum(member.active for member in members))
+    n_blocks = _count_blocks(block_size, rounds, device)
+    choice_bytes = n_blocks * block_size + 8 * BLOCK * rows
+    topologies = [resolved[family].graphs_after_faults for family in families]
+    matrix_bytes = _matrix_bytes(topologies, rounds, n_blocks)
+    problem_bytes = problem.memory(members, rows, device, compiled=compiled)
+    tensor_bytes = 4 * _count_fleet_vectors(first, specs) * problem.n_params
+    graph_bytes = 0
     if device.type == "cuda":
-        held += scratch_bytes(rows, problem.n_params, torch.float32, device)
+        tensor_bytes += scratch_bytes(rows, problem.n_params, torch.float32, device)
         if compiled:  # a captured round keeps its memory, and evaluations cannot use it
-            held += held + own - problem.memory(members, 1, device, compiled=compiled)
-    return held + choices + matrices + own
+            activation_bytes = problem_bytes - problem.memory(members, 1, device, compiled=compiled)
+            graph_bytes = tensor_bytes + activation_bytes
+    return tensor_bytes + graph_bytes + choice_bytes + matrix_bytes + problem_bytes
 
 
-def _matrices(topologies: Sequence[AnyTopology], rounds: int, copies: int) -> int:
-    """Bytes of the rounds' mixing matrices. All matrices of periodic topologies are kept; matrices
-    that are drawn anew are held in as many blocks (`copies`) as other random choices."""
+def _count_fleet_vectors(run: Run, specs: Sequence[RunSpec]) -> int:
+    """Count the vectors of P parameters that a fleet holds at once; `run` is one of its runs."""
+    rows = sum(spec.n_active for spec in specs)
+    vectors = rows * (_count_round_tensors(run) + 1)  # one more for the metrics
+    vectors += len(specs)  # the mean models
+    buffers = run.optimizer.vectors
+    if run.spec.optimizer["name"] != "sgd":
+        vectors += rows * (buffers - 1)  # one is counted above, like SGD's momentum
+        vectors += rows * 2  # the direction, and a tensor to compute it
+    if run.spec.remembers and run.algorithm.momentum_buffer == "stays":
+        vectors += max(1, buffers) * sum(spec.nodes for spec in specs)
+    return vectors
+
+
+def _count_blocks(block_size: int, rounds: int, device: torch.device) -> int:
+    """Count the blocks of random choices, of this many bytes each, that a device holds at once."""
+    if device.type != "cpu":
+        return 1
+    threads, blocks_per_task = drawn_ahead(block_size, torch.get_num_threads())
+    later_blocks = math.ceil(rounds / BLOCK) - 1
+    ahead = min(threads * blocks_per_task, later_blocks)
+    # besides the block in use, each later one is held in parts and as a whole
+    return max(2, 1 + 2 * ahead)
+
+
+def _matrix_bytes(topologies: Sequence[AnyTopology], rounds: int, n_blocks: int) -> int:
+    """Estimate the bytes of the mixing matrices: a whole period, or `n_blocks` of random ones."""
     rows = sum(graphs.size for graphs in topologies)
     periodic = [graphs for graphs in topologies if isinstance(graphs, Topology)]
     if len(periodic) < len(topologies):
-        return copies * BLOCK * (12 * sum(g.most for g in topologies) + 8 * rows)
-    rounds = min(rounds, math.lcm(*(t.period for t in periodic)))
-    n_entries = sum(W.nnz * rounds // t.period for t in periodic for W in t.mixings)
+        entries_per_round = sum(graphs.most for graphs in topologies)
+        return n_blocks * BLOCK * (12 * entries_per_round + 8 * rows)
+    rounds = min(rounds, math.lcm(*(graphs.period for graphs in periodic)))
+    n_entries = sum(W.nnz * rounds // graphs.period for graphs in periodic for W in graphs.mixings)
     return 20 * n_entries + 24 * rows * rounds
 
 
-def _vectors(run: Run) -> int:
-    """Return the largest number of (rows, P) tensors that exist at a time in a round of the
-    algorithm. They are counted in rounds on single numbers; the first round may differ."""
-    r = Outline(run.spec.momentum, linear=True)
+def _count_round_tensors(run: Run) -> int:
+    """Count the (rows, P) tensors that the algorithm holds at once, in a dry run on scalars."""
+    outline = Outline(run.spec.momentum, linear=True)
     with contextlib.suppress(Exception):  # the user's own algorithm may need real rows
-        states = (state for _, state in dry_run(run, r))
-        _began = next(itertools.islice(states, 1, None))  # a block holds its first state
-        next(itertools.islice(states, 1, None))
-    return len(r.places)
+        states = (state for _, state in dry_run(run, outline))
+        next(states)  # the first round may differ from the others
+        _block_start = next(states)  # stays alive, as the first state of a block does in a fleet
+        next(states)
+        next(states)
+    return len(outline.places)
 
 
 def free(device: torch.device) -> int:
@@ -101,18 +131,40 @@ def free(device: torch.device) -> int:
 
 
 def check(runs: Sequence[Run] | Sequence[RunSpec], device: torch.device, *, compiled: bool) -> None:
-    """Raise NoRoomError if the runs do not fit. A single run cannot be split. Since its memory is
-    an estimate, it is only refused if less than half of the estimate is free."""
-    need = needed(runs, device, compiled=compiled) // (1 if len(runs) > 1 else 2)
+    """Refuse runs that would not fit into the free memory.
+
+    A fleet that is refused can be split, but a single run cannot. Since the need is only an
+    estimate, a single run is tried as long as half of it is free.
+
+    Args:
+        runs: The runs of a fleet, or their specs.
+        device: The device on which they would run.
+        compiled: Whether they would use C++ on the CPU, or graphs on CUDA.
+
+    Raises:
+        NoRoomError: If they do not fit.
+    """
+    need = needed(runs, device, compiled=compiled)
+    if len(runs) == 1:
+        need //= 2
     if need <= NEGLIGIBLE or need <= free(device):
         return
-    gc.collect()  # earlier fleets, which refer to themselves
+    gc.collect()  # reference cycles may keep the tensors of earlier fleets alive
     if need > free(device):
         raise NoRoomError("it does not fit")
 
 
 def shortage(runs: Sequence[Run], device: torch.device, *, compiled: bool) -> str:
-    """Return an error message with the needed memory, the free memory and a remedy."""
+    """Explain a lack of memory.
+
+    Args:
+        runs: The runs that did not fit.
+        device: The device on which they ran.
+        compiled: Whether they used C++ on the CPU, or graphs on CUDA.
+
+    Returns:
+        The end of a sentence that begins "the run", with the needed and free memory and a remedy.
+    """
     need = needed(runs, device, compiled=compiled)
     return (
         f"needs about {need / 2**20:.4g} MiB, but {free(device) / 2**20:.4g} MiB are free on "

@@ -1,4 +1,4 @@
-"""Follow runs: a bar on a terminal, lines in a log, and callbacks, as for TensorBoard or MLflow."""
+"""Shows the progress of runs, and passes their curves to callbacks such as TensorBoard."""
 
 from __future__ import annotations
 
@@ -22,60 +22,122 @@ from teleport_bench.engine.fleet import Tick
 from teleport_bench.record import Record
 from teleport_bench.spec.run import RunSpec
 
-LOG_SECONDS = 10.0  # between two lines of a log; later a twentieth of the time so far
+LOG_SECONDS = 10.0
+"""Least time between two lines of a log. It grows to a twentieth of the elapsed time."""
 
-SURE_SECONDS, SURE_SHARE = 3.0, 0.02
-"""Least time and share of the work after which the remaining time is shown."""
+SURE_SECONDS = 3.0
+"""Time before which the remaining time is too uncertain to be shown."""
+
+SURE_SHARE = 0.02
+"""Share of the work before which the remaining time is too uncertain to be shown."""
 
 BAR = "{desc} {percentage:3.0f}%|{bar}| {elapsed}{postfix}"
 """The bar fills the rest of the line, up to 80 columns."""
 
-METHODS = ("on_point", "on_record")  # the methods of a callback
+METHODS = ("on_point", "on_record")
+"""The methods that a callback must have."""
 
 
 class Callback(Protocol):
-    """Base class of callbacks, which `run`, `run_fleet` and `run_suite` call in their own
-    process."""
+    """Base class of the objects that follow runs, for instance to log their curves.
+
+    Pass them as `callbacks` to `run`, `run_fleet` or `run_suite`, which call them in the caller's
+    process. A callback that raises is removed with a warning, and the runs continue.
+
+    Example:
+        >>> class PrintStatus(tb.Callback):
+        ...     def on_record(self, record):
+        ...         print(record.status)
+        >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+        >>> record = tb.run(spec, "cpu", callbacks=[PrintStatus()])
+        finished
+    """
 
     def on_point(self, spec: RunSpec, point: Mapping[str, float]) -> None:
-        """Take an evaluation of a run: the value of each axis, such as "rounds", and metric.
+        """Receive one evaluation of a run.
 
-        The points of a run come in order. All points are repeated if a run starts over for lack of
+        The points of a run come in order. They are all repeated if the run starts over for lack of
         memory, or continues in another process.
+
+        Args:
+            spec: The settings of the run.
+            point: The value of each axis, such as "rounds", and of each metric.
+
+        Example:
+            >>> class PrintRounds(tb.Callback):
+            ...     def on_point(self, spec, point):
+            ...         print(int(point["rounds"]))
+            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=4)
+            >>> record = tb.run(spec.varied(eval_every=2), "cpu", callbacks=[PrintRounds()])
+            0
+            2
+            4
         """
 
     def on_record(self, record: Record) -> None:
-        """Take the record of a run that has ended, or was interrupted."""
+        """Receive the record of a run that has ended or was interrupted.
+
+        Args:
+            record: The record, whatever its status.
+
+        Example:
+            >>> class PrintStepSize(tb.Callback):
+            ...     def on_record(self, record):
+            ...         print(record.spec["lr"])
+            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+            >>> record = tb.run(spec, "cpu", callbacks=[PrintStepSize()])
+            0.1
+        """
 
 
 class Meter(AbstractContextManager["Meter"]):
     """Shows the progress of runs, and passes their curves and records on to callbacks.
 
-    It counts row rounds: one row in one round, a unit of work that takes about constant time. A
-    callback that raises an error is removed with a warning, and the runs continue.
+    A terminal or a notebook gets a bar, and a log gets a line from time to time. Work is counted in
+    *row rounds*, one active node in one round, each of which takes about the same time. A callback
+    that raises is removed with a warning, and the runs continue.
+
+    Args:
+        show: Whether to show the progress on stderr.
+        callbacks: The objects that receive the evaluations and the records.
+
+    Raises:
+        UserError: If a callback lacks one of the methods of `Callback`.
     """
 
     def __init__(self, *, show: bool = True, callbacks: Iterable[Callback] = ()) -> None:
-        self._show, self.callbacks = show, list(callbacks)
+        self._show = show
+        self.callbacks = list(callbacks)
         for callback in self.callbacks:
             if not all(callable(getattr(callback, name, None)) for name in METHODS):
                 raise UserError(f"a callback needs {' and '.join(METHODS)}, got {callback!r:.200}")
         self._notebook = type(sys.stderr).__module__.startswith("ipykernel")
         self._terminal = not self._notebook and sys.stderr.isatty()
         self._bar: tqdm[None] | None = None
-        self._done = self._total = 0
-        self._first: tuple[float, int] | None = None
+        self._work_done = 0
+        self._work_total = 0
+        self._first_step: tuple[float, int] | None = None
         """Time and work at the end of the first step, which takes longer than others."""
-        self._began = self._last = time.monotonic()
-        self._phase, self._fleets, self._fleet = "", 0, 0
-        self._runs = self._metric = ""
+        self._began = time.monotonic()
+        self._last_line = self._began
+        self._phase = ""
+        self._n_fleets = 0
+        self._fleet_number = 0
+        self._fleet_label = ""
+        self._metric_text = ""
         self._rounds = 0
-        self._later = Timer(0, print)
-        self.executed = 0  # number of runs started so far
+        self._stage_timer = Timer(0, print)
+        """Prints the name of a stage into a log, unless the stage ends soon. This first one is
+        never started."""
+        self.executed = 0
+        """Number of runs started so far."""
 
     def stage(self, text: str) -> None:
-        """Show the present task while no runs advance; a log only shows long ones."""
-        self._later.cancel()
+        """Show a task during which no runs advance, such as "reading data".
+
+        A log only shows it if it takes longer than `LOG_SECONDS`.
+        """
+        self._stage_timer.cancel()
         if not self._show or self._notebook:
             return
         if self._bar is not None:
@@ -83,26 +145,33 @@ class Meter(AbstractContextManager["Meter"]):
         elif self._terminal:
             print(f"\r\033[K{text} ...", end="", file=sys.stderr, flush=True)
         else:
-            self._later = Timer(LOG_SECONDS, print, [text], {"file": sys.stderr})
-            self._later.daemon = True
-            self._later.start()
+            self._stage_timer = Timer(LOG_SECONDS, print, [text], {"file": sys.stderr})
+            self._stage_timer.daemon = True
+            self._stage_timer.start()
 
     def start(self, specs: Sequence[RunSpec]) -> None:
-        """Add these runs to the total."""
-        self._total = self._done + sum(s.n_active * s.rounds for s in specs)
+        """Set the total work to the work so far plus that of these runs, and open the bar."""
+        self._work_total = self._work_done + sum(s.n_active * s.rounds for s in specs)
         if self._bar is not None:
-            self._bar.total = self._total
+            self._bar.total = self._work_total
         elif specs and self._show and self._notebook:
             with warnings.catch_warnings(action="ignore"):  # tqdm warns if ipywidgets are missing
                 from tqdm.auto import tqdm as notebook_tqdm
 
-                self._bar = notebook_tqdm(total=self._total, bar_format=BAR)
+                self._bar = notebook_tqdm(total=self._work_total, bar_format=BAR)
         elif specs and self._show and self._terminal:
-            self._bar = tqdm(total=self._total, dynamic_ncols=True, bar_format=BAR)
+            self._bar = tqdm(total=self._work_total, dynamic_ncols=True, bar_format=BAR)
 
     def phase(self, name: str, fleets: int) -> None:
-        """Show the purpose of the next fleets."""
-        self._phase, self._fleets, self._fleet = name, fleets, 0
+        """Begin a phase of a suite, in which fleets are labelled as in "tuning 2 of 5".
+
+        Args:
+            name: The name of the phase.
+            fleets: The number of its fleets.
+        """
+        self._phase = name
+        self._n_fleets = fleets
+        self._fleet_number = 0
 
     def note(self, text: str) -> None:
         """Print a line above the bar, or before there is one."""
@@ -112,27 +181,28 @@ class Meter(AbstractContextManager["Meter"]):
             print(text, file=sys.stderr)
 
     def fleet(self, specs: Sequence[RunSpec]) -> None:
-        """Name the runs that advance together from now on."""
-        self._rounds, self._metric = specs[0].rounds, ""
+        """Label the progress from now on with the fleet of these runs."""
+        self._rounds = specs[0].rounds
+        self._metric_text = ""
         self.executed += len(specs)
-        self._fleet += 1
-        self._runs = f"{specs[0].algorithm['name']} ×{len(specs)}"
+        self._fleet_number += 1
+        self._fleet_label = f"{specs[0].algorithm['name']} ×{len(specs)}"
         if self._phase:
-            of = f" of {self._fleets}" if self._fleet <= self._fleets else ""
-            self._runs = f"{self._phase} {self._fleet}{of}"
+            out_of = f" of {self._n_fleets}" if self._fleet_number <= self._n_fleets else ""
+            self._fleet_label = f"{self._phase} {self._fleet_number}{out_of}"
         if self._bar is not None:
-            self._bar.set_description_str(self._runs, refresh=False)
+            self._bar.set_description_str(self._fleet_label, refresh=False)
 
     def tick(self, tick: Tick) -> None:
         """Count a step of the round loop, and pass its points on to callbacks."""
         if tick.metric is not None and tick.value is not None:
-            known = METRICS.get(tick.metric)
-            name = known.label.partition(",")[0] if known else tick.metric
-            value = known.format.format(tick.value) if known else f"{tick.value:.3g}"
-            self._metric = f", {name} {value}"
+            metric = METRICS.get(tick.metric)
+            name = metric.label.partition(",")[0] if metric else tick.metric
+            value = metric.format.format(tick.value) if metric else f"{tick.value:.3g}"
+            self._metric_text = f", {name} {value}"
         # on a terminal there would be no room for the bar
         rounds = "" if self._bar is not None else f", round {tick.round}/{self._rounds}"
-        self.moved(tick.updates, f"{rounds}{self._metric}")
+        self.moved(tick.updates, f"{rounds}{self._metric_text}")
         if self.callbacks and tick.evaluation:
             for spec, point in tick.evaluation.points():
                 self._call("on_point", spec, point)
@@ -142,6 +212,7 @@ class Meter(AbstractContextManager["Meter"]):
         self._call("on_record", record)
 
     def _call(self, method: str, *arguments: object) -> None:
+        """Call a method of every callback, and remove those that raise."""
         for callback in self.callbacks.copy():
             try:
                 getattr(callback, method)(*arguments)
@@ -154,15 +225,22 @@ class Meter(AbstractContextManager["Meter"]):
                 )
 
     def ended(self, specs: Sequence[RunSpec], ran: Container[str], moved: int = 0) -> None:
-        """Count runs that advanced together elsewhere, and ended there. ran: the ids of those that
-        were executed. moved: number of their row rounds that are already counted."""
-        if specs := [spec for spec in specs if spec.id in ran]:
-            self.fleet(specs)
-            self.tick(Tick(sum(s.n_active * s.rounds for s in specs) - moved, specs[0].rounds))
+        """Count a fleet that another process has finished.
+
+        Args:
+            specs: The runs of the fleet.
+            ran: The ids of those that were executed; the others already had records.
+            moved: The row rounds of the fleet that have been counted already.
+        """
+        executed = [spec for spec in specs if spec.id in ran]
+        if executed:
+            self.fleet(executed)
+            work = sum(spec.n_active * spec.rounds for spec in executed)
+            self.tick(Tick(work - moved, executed[0].rounds))
 
     def close(self, *_: object) -> None:
         """End the bar, or remove the name of a stage from the terminal."""
-        self._later.cancel()
+        self._stage_timer.cancel()
         if self._bar is not None:
             self._bar.close()
         elif self._show and self._terminal:
@@ -171,33 +249,39 @@ class Meter(AbstractContextManager["Meter"]):
     __exit__ = close
 
     def moved(self, updates: int, text: str = "") -> None:
-        """Count row rounds, and show them with a text about the runs that made them."""
-        self._later.cancel()
-        self._done += updates
-        now = time.monotonic()
-        if self._first is None:
-            self._first = now, self._done
-        if self._bar is not None:
-            self._bar.set_postfix_str(f"{self._left(now)}{text}".removeprefix(", "), refresh=False)
-            self._bar.update(updates)
-        elif self._show and now - self._last >= max(LOG_SECONDS, (now - self._began) / 20):
-            self._last = now
-            share = self._done / max(self._total, self._done, 1)
-            print(f"{share:4.0%}{self._left(now)}: {self._runs}{text}", file=sys.stderr)
+        """Count work, and update the bar or the log.
 
-    def _left(self, now: float) -> str:
-        """Return `, 1:32 left`, or an empty text before it is known."""
-        began, before = self._first or (now, 0)
-        done = self._done - before
-        if now - began < SURE_SECONDS or done < SURE_SHARE * self._total:
+        Args:
+            updates: The row rounds since the last call; negative for work that was lost.
+            text: What to show after the remaining time, such as ", loss 0.3".
+        """
+        self._stage_timer.cancel()
+        self._work_done += updates
+        now = time.monotonic()
+        if self._first_step is None:
+            self._first_step = now, self._work_done
+        if self._bar is not None:
+            self._bar.set_postfix_str(
+                f"{self._time_left(now)}{text}".removeprefix(", "), refresh=False
+            )
+            self._bar.update(updates)
+        elif self._show and now - self._last_line >= max(LOG_SECONDS, (now - self._began) / 20):
+            self._last_line = now
+            share = self._work_done / max(self._work_total, self._work_done, 1)
+            print(f"{share:4.0%}{self._time_left(now)}: {self._fleet_label}{text}", file=sys.stderr)
+
+    def _time_left(self, now: float) -> str:
+        """Return a string such as ", 1:32 left", or "" while the estimate is too uncertain."""
+        began, earlier_work = self._first_step or (now, 0)
+        measured_work = self._work_done - earlier_work
+        if now - began < SURE_SECONDS or measured_work < SURE_SHARE * self._work_total:
             return ""
-        seconds = (now - began) * max(0, self._total - self._done) / done
+        seconds = (now - began) * max(0, self._work_total - self._work_done) / measured_work
         return f", {tqdm.format_interval(seconds)} left"
 
 
 def name_of(spec: RunSpec) -> str:
-    """Return the name of a run for files: `dsgd-ring-n32-k32-lr0.1-s0-<id>`, readable, and unique
-    by the id."""
+    """Name a run for files and dashboards, as in `dsgd-ring-n32-k32-lr0.1-s0-<id>`."""
     text = (
         f"{spec.algorithm['name']}-{spec.topology['name']}-n{spec.nodes}-k{spec.n_active}"
         f"-lr{spec.lr:g}-s{spec.seed}"
@@ -206,9 +290,19 @@ def name_of(spec: RunSpec) -> str:
 
 
 class TensorBoard:
-    """Writes event files, a folder for each run: `tensorboard --logdir FOLDER` shows them live.
+    """A callback that writes the curves as TensorBoard event files, one folder for each run.
 
-    Needs the package tensorboardX; see `Callback` for how it is used.
+    `tensorboard --logdir FOLDER` shows them while the runs advance.
+
+    Args:
+        folder: The folder in which the folders of the runs are created.
+
+    Raises:
+        UserError: If the package tensorboardX is missing.
+
+    Example:
+        >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+        >>> record = tb.run(spec, callbacks=[tb.TensorBoard("logs")])  # doctest: +SKIP
     """
 
     def __init__(self, folder: str | Path = "tensorboard") -> None:
@@ -230,24 +324,33 @@ class TensorBoard:
 
 
 class MLflow:
-    """Writes an MLflow run for each run, with its settings as parameters.
+    """A callback that logs each run to MLflow, with its settings as parameters.
 
-    experiment: the name of the experiment. uri: a server, a database or a folder, as in
-    `mlflow.set_tracking_uri`; None for MLflow's default. Needs the package mlflow or mlflow-skinny.
-    MLflow 3 only accepts a folder if MLFLOW_ALLOW_FILE_STORE=true is set.
+    Args:
+        experiment: The name of the experiment, which is created if it does not exist.
+        uri: A server, a database or a folder, as in `mlflow.set_tracking_uri`; None for MLflow's
+            default. MLflow 3 only accepts a folder if MLFLOW_ALLOW_FILE_STORE=true is set.
+
+    Raises:
+        UserError: If neither mlflow nor mlflow-skinny is installed, or the experiment was deleted.
+
+    Example:
+        >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+        >>> logger = tb.MLflow("rings", "sqlite:///mlflow.db")  # doctest: +SKIP
+        >>> record = tb.run(spec, callbacks=[logger])  # doctest: +SKIP
     """
 
     def __init__(self, experiment: str = "teleport-bench", uri: str | None = None) -> None:
         with needs("mlflow"):
             self._client = importlib.import_module("mlflow").MlflowClient(uri)
-        found = self._client.get_experiment_by_name(experiment)
-        if found and found.lifecycle_stage == "deleted":  # it would accept no runs
+        existing = self._client.get_experiment_by_name(experiment)
+        if existing and existing.lifecycle_stage == "deleted":  # it would accept no runs
             raise UserError(
                 f"the MLflow experiment '{experiment}' was deleted: restore it with `mlflow "
-                f"experiments restore -x {found.experiment_id}`, or choose another name"
+                f"experiments restore -x {existing.experiment_id}`, or choose another name"
             )
         self._experiment = (
-            found.experiment_id if found else self._client.create_experiment(experiment)
+            existing.experiment_id if existing else self._client.create_experiment(experiment)
         )
         self._runs: dict[str, str] = {}
 
@@ -262,15 +365,24 @@ class MLflow:
 
     def on_record(self, record: Record) -> None:
         if run := self._runs.pop(record.id, None):
-            ended = {"finished": "FINISHED", "interrupted": "KILLED"}.get(record.status, "FAILED")
+            status = {"finished": "FINISHED", "interrupted": "KILLED"}.get(record.status, "FAILED")
             self._client.set_tag(run, "status", record.status)
-            self._client.set_terminated(run, ended)
+            self._client.set_terminated(run, status)
 
 
 class WandB:
-    """Writes a Weights & Biases run for each run, with its settings as its configuration.
+    """A callback that logs each run to Weights & Biases, with its settings as its configuration.
 
-    options: arguments of `wandb.init`, such as `mode="offline"`. Needs the package wandb.
+    Args:
+        project: The name of the project.
+        **options: Further arguments of `wandb.init`, such as `mode="offline"`.
+
+    Raises:
+        UserError: If the package wandb is missing.
+
+    Example:
+        >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+        >>> record = tb.run(spec, callbacks=[tb.WandB(mode="offline")])  # doctest: +SKIP
     """
 
     def __init__(self, project: str = "teleport-bench", **options: Any) -> None:
@@ -293,13 +405,23 @@ class WandB:
 
 
 def _values(point: Mapping[str, float]) -> dict[str, float]:
-    """The point without its round, which is the step."""
+    """Return a point without its "rounds", which loggers take as the step."""
     return {name: value for name, value in point.items() if name != "rounds"}
 
 
 @contextmanager
 def needs(extra: str) -> Iterator[None]:
-    """Turn the error of a missing package into one with the extra that installs it."""
+    """Explain how to install an optional package whose import fails in this context.
+
+    Args:
+        extra: The extra of teleport-bench that installs the package.
+
+    Yields:
+        Nothing.
+
+    Raises:
+        UserError: In place of an ImportError.
+    """
     try:
         yield
     except ImportError as error:

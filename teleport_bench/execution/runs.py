@@ -44,10 +44,35 @@ def run(
 ) -> Record:
     """Execute one run and return its record, without writing files.
 
-    `RunSpec` has the settings, `run_fleet` the options.
+    Args:
+        spec: The settings of the run.
+        device: "cpu", "cuda", "cuda:N", or "auto" for CUDA if it is available.
+        compile: "on" for C++ on the CPU or graphs on CUDA, "off" for plain PyTorch, or "auto" to
+            use PyTorch with a warning if the C++ library is missing.
+        progress: Whether to show a progress bar, on a terminal or in a notebook.
+        callbacks: Objects that receive each evaluation and the record, such as `TensorBoard`.
+        keep: The trained models to keep for `Record.state_dict`: "mean" for the mean of all nodes'
+            models, "rows" for each active node's model too, or None.
+
+    Returns:
+        The record. A run that fails, diverges or is interrupted does not raise: its record has that
+        `status`.
+
+    Raises:
+        UserError: Before anything runs, if the device or a setting is invalid.
+
+    Example:
+        >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+        >>> record = tb.run(spec, "cpu")
+        >>> record.status
+        'finished'
+        >>> int(record.curves["rounds"][-1])
+        5
     """
-    options: Any = {"progress": progress, "callbacks": callbacks, "keep": keep}
-    return run_fleet([spec], device, compile=compile, **options)[0]
+    records = run_fleet(
+        [spec], device, compile=compile, progress=progress, callbacks=callbacks, keep=keep
+    )
+    return records[0]
 
 
 @default_settings()
@@ -61,60 +86,78 @@ def run_fleet(
     callbacks: Iterable[Callback] = (),
     keep: Keep | None = None,
 ) -> list[Record]:
-    """Execute runs, compatible ones in lockstep, and return their records in the order of the
-    specs.
+    """Execute several runs, batching compatible ones into one tensor program (a fleet).
 
-    specs: any iterable; equal specs are one run. device: as in `pick_device`. on_tick: called with
-    the progress. compile: as in `pick_engine`. progress: show a bar, on a terminal or in a
-    notebook. callbacks: follow the curves, see `Callback`. keep: the trained models that
-    `Record.state_dict` then returns: "mean" for the mean model, "rows" for the models of all rows,
-    too.
+    Args:
+        specs: The runs to execute. Duplicates are executed once.
+        device: "cpu", "cuda", "cuda:N", or "auto" for CUDA if it is available.
+        on_tick: Called with the progress after each block of rounds and each evaluation.
+        compile: "on" for C++ on the CPU or graphs on CUDA, "off" for plain PyTorch, or "auto" to
+            use PyTorch with a warning if the C++ library is missing.
+        progress: Whether to show a progress bar, on a terminal or in a notebook.
+        callbacks: Objects that receive each evaluation and each record, such as `TensorBoard`.
+        keep: The trained models to keep for `Record.state_dict`: "mean" for the mean of all nodes'
+            models, "rows" for each active node's model too, or None.
 
-    The record of a run has a status, such as "failed" or "diverged". After an interrupt (Ctrl-C, or
-    the notebook's stop button) all records are returned as well: unfinished runs have the status
-    "interrupted" and their curves so far. Raises UserError, before anything runs, for an unknown
-    device, invalid settings or a problem that does not exist for these nodes.
+    Returns:
+        One record per spec, in order. A run that fails or diverges does not raise: its record has
+        that `status`. After Ctrl-C or a notebook's stop button, unfinished runs have the status
+        "interrupted" and their curves so far.
+
+    Raises:
+        UserError: Before anything runs, if the device or a setting is invalid, or if a problem
+            cannot be built for a run's number of nodes.
+
+    Example:
+        >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+        >>> records = tb.run_fleet([spec.varied(lr=lr) for lr in (0.1, 0.01)], "cpu")
+        >>> [(record.spec["lr"], record.status) for record in records]
+        [(0.1, 'finished'), (0.01, 'finished')]
     """
     refresh_versions()
     _check_on_tick(on_tick)
     check_keep(keep)
-    wanted = _validated(specs)
-    distinct = list({spec.id: spec for spec in wanted}.values())
+    requested = _validate_specs(specs)
+    distinct = list({spec.id: spec for spec in requested}.values())
     for spec in distinct:
         spec.check()
-    on = pick_device(device)
+    torch_device = pick_device(device)
     limit_threads()
-    compiled = pick_engine(compile, on)
+    compiled = pick_engine(compile, torch_device)
     records: dict[str, Record] = {}
-    seen: list[Evaluation] = []
+    evaluations: list[Evaluation] = []  # of the running fleet, in case it is interrupted
     with Meter(show=progress, callbacks=callbacks) as meter:
 
-        def tick(step: Tick) -> None:
-            if step.evaluation:
-                seen.append(step.evaluation)
-            meter.tick(step)
-            on_tick(step)
+        def forward_tick(tick: Tick) -> None:
+            if tick.evaluation:
+                evaluations.append(tick.evaluation)
+            meter.tick(tick)
+            on_tick(tick)
 
         meter.start(distinct)
         try:
-            for fleet in group(distinct, fleet_bytes(on)):
+            for fleet in group(distinct, fleet_bytes(torch_device)):
                 meter.fleet(fleet)
-                for record in execute_fleet(fleet, on, tick, compiled, keep=keep):
+                for record in execute_fleet(fleet, torch_device, forward_tick, compiled, keep=keep):
                     records[record.id] = record
                     meter.record(record)
-                seen.clear()
+                evaluations.clear()
         except KeyboardInterrupt:
-            left = [spec for spec in distinct if spec.id not in records]
-            for record in _interrupted(left, seen, on):
+            unfinished = [spec for spec in distinct if spec.id not in records]
+            for record in _interrupted_records(unfinished, evaluations, torch_device):
                 records[record.id] = record
                 meter.record(record)
-            ended = f"{len(distinct) - len(left)} of {counted(len(distinct), 'run')} had finished"
-            print(f"interrupted: {ended}, the others have their curves so far", file=sys.stderr)
-    return [records[spec.id] for spec in wanted]
+            n_finished = len(distinct) - len(unfinished)
+            print(
+                f"interrupted: {n_finished} of {counted(len(distinct), 'run')} had finished, the "
+                "others have their curves so far",
+                file=sys.stderr,
+            )
+    return [records[spec.id] for spec in requested]
 
 
 def _check_on_tick(on_tick: object) -> None:
-    """Refuse what cannot be called, such as the mode that is the third argument of `run`."""
+    """Raise UserError unless it is callable; the third argument of `run` is easily passed here."""
     if callable(on_tick):
         return
     is_mode = isinstance(on_tick, str) and on_tick in COMPILE_MODES
@@ -125,39 +168,40 @@ def _check_on_tick(on_tick: object) -> None:
     )
 
 
-def _interrupted(
-    specs: Sequence[RunSpec], seen: Sequence[Evaluation], device: torch.device
+def _interrupted_records(
+    specs: Sequence[RunSpec], evaluations: Sequence[Evaluation], device: torch.device
 ) -> list[Record]:
-    """Return the records of interrupted runs. seen: the evaluations of the runs."""
+    """Build the records of interrupted runs, with the curves of their evaluations so far."""
     curves: dict[str, dict[str, list[float]]] = {}
-    for spec, point in (pair for evaluation in seen for pair in evaluation.points()):
-        if point["rounds"] == 0:  # also if a run started over
-            curves[spec.id] = {name: [] for name in point}
-        for name, value in point.items():
-            curves[spec.id][name].append(value)
-    changes = {"status": "interrupted", "error": None}
-    return [
-        record.model_copy(update=changes | {"curves": curves.get(record.id, {})})
-        for record in failures(specs, "interrupted", device)
-    ]
+    for evaluation in evaluations:
+        for spec, point in evaluation.points():
+            if point["rounds"] == 0:  # also drops the earlier points of a run that started over
+                curves[spec.id] = {name: [] for name in point}
+            for name, value in point.items():
+                curves[spec.id][name].append(value)
+    records = []
+    for record in failures(specs, "interrupted", device):
+        changes = {"status": "interrupted", "error": None, "curves": curves.get(record.id, {})}
+        records.append(record.model_copy(update=changes))
+    return records
 
 
-def _validated(specs: object) -> list[RunSpec]:
-    """Return the specs of any iterable, validated again, since `model_copy` and `model_construct`
-    do not."""
+def _validate_specs(specs: object) -> list[RunSpec]:
+    """Validate the specs again, since pydantic's `model_copy` and `model_construct` skip that."""
     expected = "expected a list of RunSpecs, as in run_fleet([spec]), got"
     # these can be iterated, too, but over their fields, keys or letters
     if isinstance(specs, RunSpec | Mapping | str) or not isinstance(specs, Iterable):
         raise UserError(f"{expected} {specs!r:.200}")
-    found, seen = [], dict[int | str, str]()
+    valid_specs = []
+    cache: dict[int | str, str] = {}  # shared, so that a user's module is hashed only once
     for i, spec in enumerate(specs):
         if not isinstance(spec, RunSpec):
             raise UserError(f"{expected} {type(spec).__name__} {spec!r:.200} at place {i}")
         try:
-            found.append(spec.validated(seen))
+            valid_specs.append(spec.validated(cache))
         except UserError as error:
             raise UserError(f"run {i}: {error}") from None
-    return found
+    return valid_specs
 
 
 @default_settings()
@@ -171,22 +215,39 @@ def execute_fleet(
     *,
     keep: Keep | None = None,
 ) -> list[Record]:
-    """Execute runs that advance in lockstep (see `group`), by halves if they do not fit into memory
-    together, and return their records. checkpoints: the folder for them; None to make none. note:
-    called with the reason if a checkpoint cannot be used. keep: see `run_fleet`."""
+    """Execute one fleet, splitting it in halves if it does not fit into memory.
+
+    Args:
+        specs: Runs that can advance together, as `group` returns them.
+        device: The device on which they run.
+        on_tick: Called with the progress after each block of rounds and each evaluation.
+        compiled: Whether to use C++ on the CPU, or graphs on CUDA, where possible.
+        checkpoints: The folder in which checkpoints are saved and looked for, or None for none.
+        note: Called with the reason if an existing checkpoint cannot be used.
+        keep: The trained models that the records keep: "mean", "rows" or None.
+
+    Returns:
+        One record per spec, in order. An error is not raised, but stored in the records.
+    """
+
+    def execute_separately(parts: Iterable[Sequence[RunSpec]]) -> list[Record]:
+        records = []
+        for part in parts:
+            records += execute_fleet(part, device, on_tick, compiled, checkpoints, note, keep=keep)
+        return records
+
     began = time.perf_counter()
-    options = device, on_tick, compiled, checkpoints, note
-    if keep and specs[0].stop and len(specs) > 1:  # in a fleet, a run trains on after its target
-        return [record for spec in specs for record in execute_fleet([spec], *options, keep=keep)]
+    if keep and specs[0].stop and len(specs) > 1:
+        # In a fleet, a run trains on after it has reached its target, which would change its model.
+        return execute_separately([spec] for spec in specs)
 
     result = _advance(specs, device, on_tick, compiled, checkpoints, note, keep)
     if result.short_of_memory:
-        gc.collect()  # the fleet's tensors refer to each other: free them before there are others
+        gc.collect()  # the failed fleet has reference cycles, which keep its tensors alive
         if len(specs) > 1:
             middle = len(specs) // 2
-            # built again, since an algorithm may keep values of the rounds that it has made
-            first = execute_fleet(specs[:middle], *options, keep=keep)
-            return first + execute_fleet(specs[middle:], *options, keep=keep)
+            # The halves are built anew, since an algorithm object may remember earlier rounds.
+            return execute_separately([specs[:middle], specs[middle:]])
     seconds = time.perf_counter() - began
     if tracing := trace.current():
         tracing.add(specs[0].algorithm["name"], began, seconds, 0, runs=[s.id for s in specs])
@@ -198,12 +259,20 @@ class FleetResult:
     """The runs of a fleet with their outcomes, or the error that ended it."""
 
     outcomes: list[tuple[Run, Outcome]] | None = None
-    models: list[list[dict[str, Any]]] | None = None  # from `Fleet.models`, if kept
+    """Each run with its curves; None if the fleet failed."""
+    models: list[list[dict[str, Any]]] | None = None
+    """For each run, the state dicts of its trained models; None unless they are kept."""
     error: str | None = None
+    """The message of the error that ended the fleet."""
     short_of_memory: bool = False
+    """Whether that error was a lack of memory, so that a smaller fleet may succeed."""
     engine: str | None = None
-    spent: float = 0.0  # seconds that the fleet had taken at the checkpoint from which it resumes
+    """The name of the engine that computed the rounds, such as "compiled" or "torch"."""
+    spent: float = 0.0
+    """Seconds that earlier processes had spent up to the checkpoint from which the fleet
+    resumed."""
     network: RealNetwork | None = None
+    """Measurements of the network, if the run was executed on real nodes."""
 
 
 def _advance(
@@ -215,27 +284,32 @@ def _advance(
     note: Callable[[str], None],
     keep: Keep | None,
 ) -> FleetResult:
-    """Advance the runs as one fleet. The result contains any error."""
-    result, runs, checkpoint, fleet = FleetResult(), list[Run](), None, None
+    """Advance the runs as one fleet; an error is returned in the result instead of raised."""
+    result = FleetResult()
+    runs: list[Run] = []
+    checkpoint: Checkpoint | None = None
+    fleet: Fleet | None = None
     try:
         runs = [spec.resolve() for spec in specs]
         memory.check(runs, device, compiled=compiled)
         fleet = Fleet(runs, device, compiled=compiled)
         result.engine = fleet.engine
         if checkpoints:
-            checkpoint = Checkpoint(checkpoints, specs, _made_by(fleet, device), note)
+            checkpoint = Checkpoint(checkpoints, specs, _describe_origin(fleet, device), note)
         outcomes = fleet.advance(on_tick, checkpoint)
-        result.models = fleet.models(rows=keep == "rows") if keep else None
+        if keep:
+            result.models = fleet.models(rows=keep == "rows")
         result.outcomes = list(zip(runs, outcomes, strict=True))
     except Exception as error:  # an outside component, or its data, may raise anything
         result.error = with_place(error)
         if runs and memory.is_shortage(error):
-            result.short_of_memory, result.engine = True, None
-            if fleet and len(runs) > 1:  # its rounds are made again
+            result.short_of_memory = True
+            result.engine = None
+            if fleet and len(runs) > 1:  # the halves repeat its rounds: take back the progress
                 on_tick(Tick(-fleet.made * fleet.stack.n_rows, 0))
             shortage = memory.shortage(runs, device, compiled=compiled)
             result.error = f"{result.error}: the run {shortage}"
-        if device.type == "cuda":  # "auto" chooses it without a word
+        if device.type == "cuda":  # the user may not know that "auto" has chosen CUDA
             remedy = 'to try the CPU, use --device cpu or device="cpu"'
             result.error += f"; it ran on CUDA ({device}): {remedy}"
     if checkpoint:
@@ -244,21 +318,40 @@ def _advance(
 
 
 def with_place(error: Exception) -> str:
-    """Return an error with its type and place."""
-    where = traceback.extract_tb(error.__traceback__)[-1]
-    return f"{type(error).__name__}: {error} ({Path(where.filename).name}:{where.lineno})"
+    """Format an error as "Type: message (file.py:line)", naming the line that raised it."""
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    return f"{type(error).__name__}: {error} ({Path(frame.filename).name}:{frame.lineno})"
 
 
 def failures(specs: Sequence[RunSpec], error: str, device: torch.device) -> list[Record]:
-    """Return the records of runs whose processes were killed before they could record a failure."""
+    """Build the records of runs that ended without recording their own failure.
+
+    Args:
+        specs: The runs, for instance those of a process that was killed.
+        error: The message for their records.
+        device: The device on which they ran.
+
+    Returns:
+        One record per spec, with the status "failed".
+    """
     return records_of(specs, FleetResult(error=error), device, 0.0)
 
 
 def records_of(
     specs: Sequence[RunSpec], result: FleetResult, device: torch.device, seconds: float
 ) -> list[Record]:
-    """Return the records of a fleet. seconds: the fleet's time in this process."""
-    made: dict[str, Any] = {
+    """Turn the result of a fleet into the records of its runs.
+
+    Args:
+        specs: The runs of the fleet.
+        result: Their outcomes, in the same order, or the error that ended the fleet.
+        device: The device on which they ran.
+        seconds: The time that the fleet took in this process.
+
+    Returns:
+        One record per spec, in order.
+    """
+    provenance: dict[str, Any] = {
         "date": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "seconds": seconds + result.spent,
         "fleet": {"runs": len(specs), "rows": sum(spec.n_active for spec in specs)},
@@ -266,51 +359,57 @@ def records_of(
         "environment": environment(device),
         "network": result.network,
     }
-    records = [
-        _record(spec, result.outcomes[i] if result.outcomes else None, result.error, made)
-        for i, spec in enumerate(specs)
-    ]
-    for record, models in zip(records, result.models or (), strict=False):
-        if record.status == "finished":
-            record._models = Models(models)
+    records = []
+    for i, spec in enumerate(specs):
+        run_and_outcome = result.outcomes[i] if result.outcomes else None
+        record = _build_record(spec, run_and_outcome, result.error, provenance)
+        if result.models and record.status == "finished":
+            record._models = Models(result.models[i])
+        records.append(record)
     return records
 
 
-def _record(
-    spec: RunSpec, ended: tuple[Run, Outcome] | None, error: str | None, made: Mapping[str, Any]
+def _build_record(
+    spec: RunSpec,
+    run_and_outcome: tuple[Run, Outcome] | None,
+    error: str | None,
+    provenance: Mapping[str, Any],
 ) -> Record:
-    """Return the record of one run. made: the common fields of `Made` for the run's fleet."""
+    """Build one run's record, given the fields of `Made` that its whole fleet shares."""
     settings = spec.model_dump(mode="json")
-    by = code() | ({"plugins": used} if (used := used_versions(settings)) else {})
-    if ended:
-        by |= ended[0].problem.model_origin()
-    common = {
-        "id": spec.id,
-        "spec": settings,
-        "made": Made(phases=ended[1].phases if ended else {}, code=by, **made),
-    }
-    if ended is None:
-        return Record(status="failed", error=error, **common)
-    run, outcome = ended
+    versions = dict(code())
+    if plugins := used_versions(settings):
+        versions["plugins"] = plugins
+    if run_and_outcome is None:
+        origin = Made(phases={}, code=versions, **provenance)
+        return Record(id=spec.id, spec=settings, made=origin, status="failed", error=error)
+
+    run, outcome = run_and_outcome
+    versions |= run.problem.model_origin()
+    origin = Made(phases=outcome.phases, code=versions, **provenance)
     try:
         problem = described(run.problem, spec.seed, spec.nodes)
     except UserError as fault:  # raised by a problem from outside the package
-        return Record(status="failed", error=str(fault), **common)
+        return Record(id=spec.id, spec=settings, made=origin, status="failed", error=str(fault))
     return Record(
+        id=spec.id,
+        spec=settings,
+        made=origin,
         status="finished" if outcome.diverged_at is None else "diverged",
         problem=problem,
         curves=outcome.curves,
         diverged_at=outcome.diverged_at,
         reached_at=outcome.reached_at,
-        **common,
     )
 
 
-def _made_by(fleet: Fleet, device: torch.device) -> dict[str, Any]:
-    """Return everything that determines a fleet's floats, except the settings of its runs."""
-    spec, machine = fleet.spec, environment(device)
+def _describe_origin(fleet: Fleet, device: torch.device) -> dict[str, Any]:
+    """Describe all that decides a fleet's results besides its settings; a checkpoint must match."""
+    spec = fleet.spec
+    machine = environment(device)
     if fleet.engine == "compiled":  # its results have the same bits with any number of threads
-        machine = {k: v for k, v in machine.items() if k not in ("id", "cores", "threads")}
+        irrelevant = ("id", "cores", "threads")
+        machine = {key: value for key, value in machine.items() if key not in irrelevant}
     return {
         "code": code(),
         "loaded": loaded(),
@@ -327,8 +426,17 @@ COMPILE_MODES = ("auto", "on", "off")
 
 
 def pick_device(device: str | torch.device) -> torch.device:
-    """Return the device with this name: auto (cuda if it exists), cpu, cuda or cuda:N. Raises
-    UserError for another name, and for a missing GPU."""
+    """Turn the name of a device into a device that exists on this machine.
+
+    Args:
+        device: "cpu", "cuda", "cuda:N", or "auto" for CUDA if it is available.
+
+    Returns:
+        The device.
+
+    Raises:
+        UserError: If the name is none of these, or the GPU does not exist.
+    """
     name = str(device)
     if name == "auto":
         return torch.device("cuda" if torch.cuda.is_available() else "cpu")
@@ -353,23 +461,40 @@ def pick_device(device: str | torch.device) -> torch.device:
 
 
 def limit_threads() -> None:
-    """Limit torch's threads to the cores that this process may use. By default torch ignores the
-    limits of the control group and the Slurm task, and threads would wait for each other."""
+    """Limit torch's threads to the cores that this process may use.
+
+    By default torch ignores the limits of the control group and the Slurm task, so its threads
+    would wait for each other.
+    """
     if torch.get_num_threads() > cores():
         torch.set_num_threads(cores())
 
 
 def be_deterministic() -> None:
-    """Restrict torch to deterministic algorithms from now on. Runs on the CPU always use
-    deterministic ones; on CUDA, a run fails if torch has none."""
+    """Restrict torch to deterministic algorithms from now on.
+
+    Runs on the CPU always use deterministic ones. On CUDA, a run then fails if it needs an
+    operation for which torch has none.
+    """
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # torch requires this
     torch.use_deterministic_algorithms(True)
     torch.backends.cudnn.benchmark = False
 
 
 def pick_engine(mode: str, device: torch.device) -> bool:
-    """Return whether rounds are compiled: as C++ on the CPU, as graphs on CUDA. mode: "on", "off"
-    or "auto"; without the C++ library, "on" raises UserError, and "auto" warns and uses torch."""
+    """Decide whether rounds should be compiled: as C++ on the CPU, as graphs on CUDA.
+
+    Args:
+        mode: "on", "off" or "auto". Without the C++ library, "auto" later falls back to PyTorch
+            with a warning.
+        device: The device of the runs.
+
+    Returns:
+        False for "off", otherwise True.
+
+    Raises:
+        UserError: If the mode is unknown, or if it is "on" on a CPU without the C++ library.
+    """
     if mode not in COMPILE_MODES:
         raise UserError(f"unknown compile mode '{mode}'{nearest(str(mode), COMPILE_MODES)}")
     if mode == "on" and device.type == "cpu" and not native.available():

@@ -6,6 +6,7 @@ import dataclasses
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 import torch
 
@@ -42,27 +43,46 @@ def run_suite(
     exhaustive: bool = False,
     update: bool = False,
 ) -> Records:
-    """Execute all runs of a suite that have no record yet, or a failed one, and return the records
-    of the runs by id. compile: as in `pick_engine`. rerun: execute all runs. tuning_only: skip the
-    reported runs. exhaustive: if the suite searches for k, also run each k separately. update:
-    also execute the runs whose records a later correction affects."""
+    """Execute the runs of a suite that have no record yet, or a failed one.
+
+    Args:
+        suite: The suite.
+        store: Its results folder, into which the records are written.
+        executor: Executes the units, here or on other machines.
+        meter: Shows the progress.
+        setup: The options of the processes that execute the runs.
+        compile: "on" for C++ or CUDA graphs, "off" for plain PyTorch, or "auto" to fall back to
+            PyTorch with a warning.
+        rerun: Whether to execute all runs, even those that have records.
+        tuning_only: Whether to stop after the tuning runs.
+        exhaustive: If the suite searches for the number of active nodes, whether to also run each
+            candidate separately.
+        update: Whether to also repeat the runs whose results a later release has corrected.
+
+    Returns:
+        The records of the suite's runs, by run id.
+
+    Raises:
+        UserError: If a run is invalid, or if the results folder cannot be used.
+    """
     refresh_versions()
-    setup = _checked(suite, meter, setup, compile)
+    setup = _prepare_setup(suite, meter, setup, compile)
     store.prepare()
     records = store.pack()
     if rerun:
         store.clear_checkpoints(of_all=True)
     store.keep(to_json(suite))
     if suite.spec.runs_from and not rerun:
-        _borrow(suite, store, records)
+        _borrow_records(suite, store, records)
     if update:
         records = without_outdated(records)
 
     sweep = _Sweep(suite, store, executor, meter, setup, Records() if rerun else records)
-    every_k = suite.exhaustive if exhaustive else None
-    trials = [*suite.tuning, *(every_k.tuning if every_k else ())]
+    trials = list(suite.tuning)
+    if exhaustive and suite.exhaustive:
+        trials += suite.exhaustive.tuning
     tuning = sweep.pending_of(trials)
-    # the reported runs, and thus their records, are only known after tuning
+    # The reported runs are only known after tuning. Until then the bar counts placeholders.
     planned = [run.spec for run in suite.planned()] if tuning and not tuning_only else []
     meter.start([*sweep.left(tuning), *planned])
     sweep.execute("tuning", tuning)
@@ -86,57 +106,91 @@ def run_shard(
     compile: str = "auto",  # noqa: A002
     tuning_only: bool = False,
 ) -> dict[int, int]:
-    """Execute the runs of one shard that have no record yet, in parallel with other shards. The
-    reported runs are only known when all tuning runs have records: if other shards have not
-    finished theirs, return the number of their remaining units, by index. Failed tuning runs are
-    repeated only with tuning_only, since another shard may already have tuned without them."""
-    setup = _checked(suite, meter, setup, compile)
+    """Execute one shard's share of the missing runs, while other processes execute the others.
+
+    The reported runs are only known once all shards have finished their tuning runs. If some have
+    not, this returns early and must be called again later.
+
+    Args:
+        suite: The suite.
+        store: Its results folder, which all shards share.
+        executor: Executes the units.
+        meter: Shows the progress.
+        setup: The options of the processes that execute the runs.
+        shard: The part to execute.
+        compile: "on" for C++ or CUDA graphs, "off" for plain PyTorch, or "auto" to fall back to
+            PyTorch with a warning.
+        tuning_only: Whether to stop after the tuning runs. Only then are failed tuning runs
+            repeated, since another shard may already have chosen step sizes without them.
+
+    Returns:
+        For each shard that this one is waiting for, its number of unfinished tuning units. The dict
+        is empty if this shard is done.
+
+    Raises:
+        UserError: If a run is invalid, or if the results folder cannot be used.
+    """
+    setup = _prepare_setup(suite, meter, setup, compile)
     sweep = _Sweep(suite, store, executor, meter, setup, store.read())
 
     tuning = units(suite, "tuning", setup)
-    shards = assign(tuning, shard.count)
-    mine = [unit for unit in tuning if shards[unit.id] == shard.index]
+    shard_of_unit = assign(tuning, shard.count)
+    assigned = [unit for unit in tuning if shard_of_unit[unit.id] == shard.index]
     if tuning_only:
-        sweep.run("tuning", sweep.pending(mine))
+        sweep.run("tuning", sweep.pending(assigned))
         return {}
-    sweep.run("tuning", [unit for unit in sweep.pending(mine) if sweep.lacks(unit)])
+    sweep.run("tuning", [unit for unit in sweep.pending(assigned) if sweep.lacks(unit)])
     sweep.records = store.read()  # other shards may have ended meanwhile
-    waiting = Counter(shards[unit.id] for unit in tuning if sweep.lacks(unit))
+    waiting = Counter(shard_of_unit[unit.id] for unit in tuning if sweep.lacks(unit))
     if not waiting:
         reported = units(suite, "reported", setup, sweep.records)
-        shards = assign(reported, shard.count)
-        mine = [unit for unit in reported if shards[unit.id] == shard.index]
-        sweep.run("reported", sweep.pending(mine))
+        shard_of_unit = assign(reported, shard.count)
+        assigned = [unit for unit in reported if shard_of_unit[unit.id] == shard.index]
+        sweep.run("reported", sweep.pending(assigned))
     return dict(sorted(waiting.items()))
 
 
-def _borrow(suite: Suite, store: Store, records: Records) -> None:
-    """Add the missing records that the suite named by `runs_from` has in the same output folder."""
+def output_folder(suite: Suite, folder: Path) -> Path:
+    """Find the output folder, as given by `--out`, in which a suite has its results.
+
+    Args:
+        suite: The suite. Its name, such as "paper/figure2", is the path of its results within the
+            output folder.
+        folder: Its results folder, or the folder of one of the reports in it.
+
+    Returns:
+        The output folder, as an absolute path.
+    """
+    results = Store(folder.absolute()).folder
+    return results.parents[suite.name.count("/")]
+
+
+def _borrow_records(suite: Suite, store: Store, records: Records) -> None:
+    """Copy missing records from the suite that `runs_from` names, in the same output folder."""
     assert suite.spec.runs_from
-    name = suite_name(suite.spec.runs_from, "small" if suite.scale_note else "full")
-    out = store.folder.absolute().parents[suite.name.count("/")]
-    other = without_outdated(Store(out / name).read())
-    wanted = [run.spec.id for run in (*suite.tuning, *decided(suite, other))]
+    source_name = suite_name(suite.spec.runs_from, "small" if suite.scale_note else "full")
+    out = output_folder(suite, store.folder)
+    source = without_outdated(Store(out / source_name).read())
+    run_ids = [run.spec.id for run in (*suite.tuning, *decided(suite, source))]
     usable = without_outdated(records)
-    if missing := [key for key in wanted if other.sound(key) and not usable.sound(key)]:
-        records.take(other.of(missing))
+    missing = [run_id for run_id in run_ids if source.sound(run_id) and not usable.sound(run_id)]
+    if missing:
+        records.take(source.of(missing))
         store.write(records)
 
 
-def _checked(suite: Suite, meter: Meter, setup: Setup, mode: str) -> Setup:
-    """Return the setup with the engine. Raises UserError if a problem does not exist for the nodes
-    of a run, or if its method does not support its graph. Reads the data."""
+def _prepare_setup(suite: Suite, meter: Meter, setup: Setup, mode: str) -> Setup:
+    """Check the runs, which reads their data, and return the setup with the chosen engine."""
+    # Only these settings decide whether a problem exists and a method supports its graph.
     keys = ("problem", "nodes", "algorithm", "topology", "active")
-    every = {tuple(getattr(r.spec, key) for key in keys): r for r in suite.all_runs()}
-    if any("data" in posed.spec.problem for posed in every.values()):
+    distinct = {tuple(getattr(run.spec, key) for key in keys): run for run in suite.all_runs()}
+    if any("data" in run.spec.problem for run in distinct.values()):
         meter.stage("reading data")
-    for posed in every.values():
+    for run in distinct.values():
         try:
-            posed.spec.check()
+            run.spec.check()
         except UserError as error:
-            raise UserError(
-                f"{suite.name}, {posed.label}, nodes {posed.spec.nodes}: {error}"
-            ) from None
+            raise UserError(f"{suite.name}, {run.label}, nodes {run.spec.nodes}: {error}") from None
     code()  # hashes the files as they are now: runs may take hours, in which somebody edits them
     compiled = pick_engine(mode, torch.device(setup.device))
     return dataclasses.replace(setup, compiled=compiled)
@@ -144,34 +198,37 @@ def _checked(suite: Suite, meter: Meter, setup: Setup, mode: str) -> Setup:
 
 @dataclass
 class _Sweep:
-    """The runs of a suite while they are executed, and their records so far. Runs without a record,
-    or with a failed one, are executed."""
+    """Executes those runs of a suite that have no record or a failed one, and collects records."""
 
     suite: Suite
+    """The suite."""
     store: Store
+    """Its results folder."""
     executor: Executor
+    """Executes the units."""
     meter: Meter
+    """Shows the progress."""
     setup: Setup
+    """The options of the units."""
     records: Records
+    """The records so far, which grow as units finish."""
 
     def pending_of(self, runs: Sequence[PlannedRun]) -> list[Unit]:
-        """Return the units of these runs that have runs left. Runs with records are included, so
-        that every process has the same units."""
+        """Cut runs into units, finished runs too so that all processes agree; keep the pending."""
         if all(self.records.sound(run.spec.id) for run in runs):
-            return self.pending([])  # cutting many takes as long as reading their records
+            return self.pending([])  # skips cutting, which takes as long as reading the records
         return self.pending(cut(runs, self.setup, alone=self.suite.spec.alone))
 
     def pending(self, units: Sequence[Unit]) -> list[Unit]:
-        """Return the units that have runs left."""
+        """Mark the finished runs of each unit, and return the units that have others."""
         for text in self.store.faults.say(lost=True):
             self.meter.note(f"{text}; repeating its runs")
-        known = [
-            dataclasses.replace(
-                unit, done=frozenset(s.id for s in unit.specs if self.records.sound(s.id))
-            )
-            for unit in units
-        ]
-        return [unit for unit in known if len(unit.done) < len(unit.specs)]
+        pending = []
+        for unit in units:
+            finished = frozenset(spec.id for spec in unit.specs if self.records.sound(spec.id))
+            if len(finished) < len(unit.specs):
+                pending.append(dataclasses.replace(unit, done=finished))
+        return pending
 
     def lacks(self, unit: Unit) -> bool:
         """Whether a run of the unit has no record; the record of a failure counts."""
@@ -193,20 +250,22 @@ class _Sweep:
             models = self.store.report.relative_to(self.store.folder) / MODELS_FOLDER
             units = [dataclasses.replace(unit, models=models.as_posix()) for unit in units]
         if len(units) > 1:
-            runs = [len(self.left([unit])) for unit in units]
-            each = f"{min(runs)} to {max(runs)}" if min(runs) < max(runs) else f"{min(runs)}"
-            most = fleet_bytes(torch.device(self.setup.device)) / 2**20
+            sizes = [len(self.left([unit])) for unit in units]
+            size_range = (
+                f"{min(sizes)} to {max(sizes)}" if min(sizes) < max(sizes) else f"{min(sizes)}"
+            )
+            max_mib = fleet_bytes(torch.device(self.setup.device)) / 2**20
             self.meter.note(
-                f"{sum(runs)} runs in {len(runs)} fleets of {each}, at most {most:.4g} MiB of "
+                f"{sum(sizes)} runs in {len(sizes)} fleets of {size_range}, at most {max_mib:.4g} MiB of "
                 "parameters each"
             )
-        self.executor.map(units, self.store.folder, self._done)
+        self.executor.map(units, self.store.folder, self._load_records)
 
-    def _done(self, unit: Unit, ran: Mapping[str, Status]) -> None:
+    def _load_records(self, unit: Unit, statuses: Mapping[str, Status]) -> None:
         """Load the records of a unit, including those that a killed process saved."""
         self.records.take(self.store.saved(unit.id))
-        if left := [spec for spec in unit.specs if spec.id not in self.records]:
+        if missing := [spec for spec in unit.specs if spec.id not in self.records]:
             raise UserError(
-                f"the records of {counted(len(left), 'run')} are not in {self.store.runs}, since "
+                f"the records of {counted(len(missing), 'run')} are not in {self.store.runs}, since "
                 "another process wrote them: choose a folder with --out that all machines share"
             )

@@ -1,4 +1,8 @@
-"""Units: fleets of a suite that any process on any machine can execute, and their progress."""
+"""Cuts a suite into units of work, executes one, and reports the progress of all.
+
+A *unit* is one fleet of a suite, in a form that any process on any machine can execute. A *shard*
+is the share of the units that one of several independent commands executes.
+"""
 
 from __future__ import annotations
 
@@ -34,26 +38,35 @@ from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.suite import Suite
 
 Phase = Literal["tuning", "reported"]
+"""The two phases of a suite: runs that choose step sizes, then the runs that its report shows."""
 
-MAX_KILLS = 3  # processes that a unit may kill, for lack of memory for instance, before it fails
+MAX_KILLS = 3
+"""Number of processes that may die on a unit, for instance for lack of memory, before it fails."""
 
 
 @dataclass(frozen=True)
 class Setup:
-    """How a process executes runs. compiled: see `pick_engine`. deterministic: see
-    `be_deterministic`. plugins: Python files. data: the folder of data sets; None for the folder in
-    the environment. keep: the trained models of reported runs that are saved; see `run_fleet`."""
+    """The options with which a process executes runs."""
 
     device: str = "cpu"
+    """The device: "cpu", "cuda" or "cuda:N"."""
     compiled: bool = False
+    """Whether to use C++ on the CPU, or graphs on CUDA, where possible."""
     deterministic: bool = False
+    """Whether torch may only use deterministic algorithms."""
     plugins: tuple[str, ...] = ()
+    """The Python files to load first, which register the user's components."""
     data: str | None = None
+    """The folder of the data sets; None to leave that to the environment variable."""
     keep: Keep | None = None
+    """The trained models of reported runs to save: "mean", "rows" or None."""
 
     def apply(self) -> None:
-        """Set up this process, before it executes its first unit. Raises UserError for a plugin
-        that cannot be loaded."""
+        """Configure this process, before it executes its first unit.
+
+        Raises:
+            UserError: If a plugin cannot be loaded.
+        """
         if self.data is not None:
             os.environ[DATA_VARIABLE] = self.data
         limit_threads()
@@ -65,14 +78,16 @@ class Setup:
 
 @dataclass(frozen=True)
 class Unit:
-    """A fleet of a suite, and how to execute it; can be pickled, and written as JSON by pydantic.
-    done: the ids of runs that have records and are not executed again. models: the folder for the
-    models that the setup keeps, relative to the results folder; None for tuning runs."""
+    """A fleet of a suite with its options. It can be pickled, and written as JSON by pydantic."""
 
     specs: tuple[RunSpec, ...]
+    """All runs of the fleet, including those that are done."""
     setup: Setup
+    """The options of the process that executes it."""
     done: frozenset[str] = frozenset()
+    """The ids of the runs that already have records, and are not executed again."""
     models: str | None = None
+    """The folder for the trained models, relative to the results folder; None to save none."""
 
     @functools.cached_property
     def id(self) -> str:
@@ -85,16 +100,21 @@ class Unit:
         return core_seconds(self.specs)
 
 
-Done = Callable[[Unit, dict[str, Status]], None]  # called with each result of `perform`
+Done = Callable[[Unit, dict[str, Status]], None]
+"""A callback for a finished unit, with the status of each run that was executed, by run id."""
 
 
 class Executor(Protocol):
-    """Executes units, here or on other machines: it moves them and calls `perform`, which writes
-    the records."""
+    """Gets units executed, here or on other machines, by a call of `perform` for each."""
 
     def map(self, units: Sequence[Unit], folder: Path, done: Done) -> None:
-        """Execute all units, in any order, and call `done` with the result of `perform` for
-        each."""
+        """Execute units in any order, and return when all have finished.
+
+        Args:
+            units: The units.
+            folder: The results folder, into which `perform` writes the records.
+            done: Called in this process with each finished unit and the result of its `perform`.
+        """
 
     def close(self) -> None:
         """Stop all processes that were started for units, also if units are still running."""
@@ -103,19 +123,38 @@ class Executor(Protocol):
 def units(
     suite: Suite, phase: Phase, setup: Setup, records: Mapping[str, Record] | None = None
 ) -> list[Unit]:
-    """Cut all runs of a phase into units, with records or not, so that machines with the same kind
-    of device have the same units. records: the records of the tuning runs, which choose the
-    reported runs."""
+    """Cut all runs of a phase into units, whether they have records or not.
+
+    Machines with the same kind of device therefore get the same units, whatever their progress.
+
+    Args:
+        suite: The suite.
+        phase: "tuning" or "reported".
+        setup: The options of the units.
+        records: The records of the tuning runs by id, which decide the reported runs.
+
+    Returns:
+        The units.
+    """
     runs = suite.tuning if phase == "tuning" else decided(suite, records or {})
     return cut(runs, setup, alone=suite.spec.alone)
 
 
 def cut(runs: Sequence[PlannedRun], setup: Setup, *, alone: bool = False) -> list[Unit]:
-    """Cut runs into units. alone: each run is a separate unit."""
+    """Group runs into units.
+
+    Args:
+        runs: The runs. Duplicates are executed once.
+        setup: The options of the units. Its device decides how large a unit may be.
+        alone: Whether each run gets a unit of its own.
+
+    Returns:
+        The units.
+    """
     # a tuned k may equal another method's fixed k: both have the same run
     specs = list({run.spec.id: run.spec for run in runs}.values())
-    most = fleet_bytes(torch.device(setup.device))
-    fleets = [[spec] for spec in specs] if alone else group(specs, most)
+    max_bytes = fleet_bytes(torch.device(setup.device))
+    fleets = [[spec] for spec in specs] if alone else group(specs, max_bytes)
     return [Unit(tuple(fleet), setup) for fleet in fleets]
 
 
@@ -127,37 +166,63 @@ def perform(
     note: Callable[[str], None] = lambda _: None,
     execute: Callable[..., list[Record]] = execute_fleet,
 ) -> dict[str, Status]:
-    """Execute the runs of a unit that have no record, or a failed one, save their records, and
-    return their status by run id. If a process ends early, another one resumes from the unit's
-    checkpoint; if MAX_KILLS were killed in a row, the runs count as failed. folder: the results
-    folder. begin: called with the runs before they are executed. execute: the function that
-    advances them."""
+    """Execute the runs of a unit that have no record or a failed one, and save their records.
+
+    If an earlier process ended during the unit, this one resumes from its checkpoint. After
+    `MAX_KILLS` processes in a row were killed, the runs are recorded as failed instead.
+
+    Args:
+        unit: The unit.
+        folder: The results folder of its suite.
+        begin: Called with the remaining runs, before they start.
+        on_tick: Called with the progress of the rounds.
+        note: Called with the reason if a checkpoint cannot be used.
+        execute: The function that executes the runs, with the signature of `execute_fleet`.
+
+    Returns:
+        The status of each run that was executed, by run id.
+    """
     store = Store(folder)
     with store.unit(unit.id, runs=len(unit.specs) - len(unit.done)) as (checkpoints, kills):
         saved = store.saved(unit.id)  # also those of a killed process
-        done = unit.done | (saved.keys() - saved.failed)
-        left = [spec for spec in unit.specs if spec.id not in done]
-        if not left:
+        finished_ids = unit.done | (saved.keys() - saved.failed)
+        remaining = [spec for spec in unit.specs if spec.id not in finished_ids]
+        if not remaining:
             return {}
-        begin(left)
+        begin(remaining)
         device = torch.device(unit.setup.device)
         if kills >= MAX_KILLS:
-            why = f"{kills} processes in a row were killed while they executed it"
-            records = failures(left, f"{why}: it may need more memory than there is", device)
+            error = (
+                f"{kills} processes in a row were killed while they executed it: it may need more "
+                "memory than there is"
+            )
+            records = failures(remaining, error, device)
         else:
             options = {"keep": unit.setup.keep} if unit.models else {}
             compiled = unit.setup.compiled
-            records = execute(left, device, on_tick, compiled, checkpoints, note, **options)
-        if unit.models:  # before the records, with which the runs would not be repeated
+            records = execute(remaining, device, on_tick, compiled, checkpoints, note, **options)
+        # Models are saved first: a run that has a record is not repeated to get its model.
+        if unit.models:
             refuse_link(folder / unit.models)
-            for record in (record for record in records if record.models):
-                save_models(record, folder / unit.models)
+            for record in records:
+                if record.models:
+                    save_models(record, folder / unit.models)
         store.save(*records, unit=unit.id)
     return {record.id: record.status for record in records}
 
 
 def perform_here(unit: Unit, folder: Path) -> dict[str, Status]:
-    """Apply the unit's setup to this process, and perform it. Other threads wait meanwhile."""
+    """Configure this process for a unit and execute it, as a task of Dask or Ray does.
+
+    Threads that call this take turns, since the configuration applies to the whole process.
+
+    Args:
+        unit: The unit.
+        folder: The results folder of its suite.
+
+    Returns:
+        The status of each run that was executed, by run id.
+    """
     with _ONE_AT_A_TIME:
         unit.setup.apply()
         return perform(unit, folder)
@@ -168,14 +233,26 @@ _ONE_AT_A_TIME = threading.Lock()
 
 @dataclass(frozen=True)
 class Shard:
-    """Part `index` of `count`, from 1 on."""
+    """One of several parts of a suite, as in `--shard 1/3`."""
 
     index: int
+    """The number of this part, from 1."""
     count: int
+    """The number of parts."""
 
     @classmethod
     def parse(cls, text: str) -> Shard:
-        """Read "I/N"; raises UserError unless 1 <= I <= N."""
+        """Parse the value of `--shard`.
+
+        Args:
+            text: "I/N", such as "1/3".
+
+        Returns:
+            Part I of N.
+
+        Raises:
+            UserError: Unless I and N are integers with 1 <= I <= N.
+        """
         match = re.fullmatch(r"([0-9]{1,6})/([0-9]{1,6})", text)
         if not match or not 1 <= int(match[1]) <= int(match[2]):
             raise UserError(f"--shard needs a part of all, such as 1/3, got {text!r}")
@@ -186,62 +263,100 @@ class Shard:
 
 
 def assign(units: Sequence[Unit], count: int) -> dict[str, int]:
-    """Assign units to shards, numbered from 1, in the same way on all machines. The longest
-    remaining unit goes to the shard with the least work, which takes at most 4/3 of the optimal
-    time (Graham, 1969)."""
+    """Distribute units among shards, in the same way on every machine.
+
+    The longest remaining unit goes to the shard with the least work. That takes at most 4/3 of the
+    optimal time (Graham, 1969).
+
+    Args:
+        units: The units.
+        count: The number of shards.
+
+    Returns:
+        For each unit's id, the number of its shard, from 1.
+    """
     loads = [(0.0, index) for index in range(1, count + 1)]
-    found = {}
+    shard_of_unit = {}
     for unit in sorted(units, key=lambda unit: (-unit.cost, unit.id)):
         load, index = loads[0]
-        found[unit.id] = index
+        shard_of_unit[unit.id] = index
         heapq.heapreplace(loads, (load + unit.cost, index))
-    return found
+    return shard_of_unit
 
 
-LOOKED_AT = 200  # number of records from which the remaining time is estimated
+LOOKED_AT = 200
+"""Number of records from which the remaining time is estimated."""
 
 
 @dataclass(frozen=True)
 class State:
-    """Numbers of the runs of a phase. left: without a record and a process. chosen: False for
-    reported runs whose step sizes have not been tuned yet."""
+    """The progress of one phase of a suite."""
 
     phase: Phase
+    """The phase: "tuning" or "reported"."""
     done: int
+    """Number of runs that have finished or diverged."""
     running: int
+    """Number of runs that a process is executing."""
     failed: int
+    """Number of runs whose record is a failure."""
     left: int
+    """Number of runs that have neither a record nor a process."""
     chosen: bool = True
+    """False for the reported runs as long as tuning has not chosen their step sizes."""
 
 
 def states(
     suite: Suite, records: Records, working: Mapping[str, Worker]
 ) -> tuple[list[State], float | None]:
-    """Return the state of each phase, and the estimated remaining seconds with the present number
-    of processes, at least one; None if nothing is finished yet. working: as in `Store.working`."""
-    tuned = all(run.spec.id in records for run in suite.tuning)
-    running = sum(int(worker.facts.get("runs", 0)) for worker in working.values())
-    reported = decided(suite, records) if tuned else suite.planned()
-    phases: list[tuple[Phase, Sequence[PlannedRun]]] = [("reported", reported)]
+    """Count the runs of a suite by their progress, and estimate the remaining time.
+
+    Args:
+        suite: The suite.
+        records: Its records so far.
+        working: The processes that are executing its units, from `Store.working`.
+
+    Returns:
+        The progress of each phase, and the remaining seconds with the present number of processes
+        (at least one). The seconds are None if no run has finished yet.
+    """
+    is_tuned = all(run.spec.id in records for run in suite.tuning)
+    current_phase = "reported" if is_tuned else "tuning"
+    n_in_processes = sum(int(worker.facts.get("runs", 0)) for worker in working.values())
+    phases: dict[Phase, Sequence[PlannedRun]] = {}
     if suite.tuning:
-        phases.insert(0, ("tuning", suite.tuning))
-    found, work = [], 0
-    for phase, runs in phases:
+        phases["tuning"] = suite.tuning
+    phases["reported"] = decided(suite, records) if is_tuned else suite.planned()
+
+    progress = []
+    remaining_work = 0  # rows times rounds
+    for phase, runs in phases.items():
         specs = {run.spec.id: run.spec for run in runs}
-        missing = [spec for key, spec in specs.items() if key not in records]
-        done = sum(records.sound(key) for key in specs)
-        now = min(running, len(missing)) if tuned == (phase == "reported") else 0
-        failed = len(specs) - len(missing) - done
-        chosen = phase == "tuning" or tuned
-        found.append(State(phase, done, now, failed, len(missing) - now, chosen))
-        work += sum(spec.n_active * spec.rounds for spec in missing)
-    pace = _pace(records) if work else 0.0
-    return found, None if pace is None else work * pace / max(1, len(working))
+        missing = [spec for run_id, spec in specs.items() if run_id not in records]
+        n_done = sum(records.sound(run_id) for run_id in specs)
+        n_running = min(n_in_processes, len(missing)) if phase == current_phase else 0
+        state = State(
+            phase,
+            done=n_done,
+            running=n_running,
+            failed=len(specs) - len(missing) - n_done,
+            left=len(missing) - n_running,
+            chosen=phase == "tuning" or is_tuned,
+        )
+        progress.append(state)
+        remaining_work += sum(spec.n_active * spec.rounds for spec in missing)
+    if not remaining_work:
+        return progress, 0.0
+    pace = _estimate_pace(records)
+    if pace is None:
+        return progress, None
+    return progress, remaining_work * pace / max(1, len(working))
 
 
-def _pace(records: Records) -> float | None:
-    """Return the seconds of one row round, or None if no run has finished."""
-    seconds, work = 0.0, 0.0
+def _estimate_pace(records: Records) -> float | None:
+    """Return the seconds that one row took for one round, or None if no run has finished."""
+    seconds = 0.0
+    work = 0.0
     for record in itertools.islice(records.values(), LOOKED_AT):
         if record.status == "finished":
             rows = record.spec["active"]

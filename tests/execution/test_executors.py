@@ -178,12 +178,12 @@ def test_a_process_that_is_killed_is_replaced(go, tmp_path, serial, monkeypatch)
 def test_each_process_has_its_own_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 3)
     monkeypatch.delenv(processes.VISIBLE, raising=False)
-    assert processes._places("cuda", None) == ["0", "1", "2"]
+    assert processes._assign_gpus("cuda", None) == ["0", "1", "2"]
     monkeypatch.setenv(processes.VISIBLE, "4,GPU-7f")  # as Slurm says which are the job's
-    assert processes._places("cuda", None) == ["4", "GPU-7f"]
-    assert processes._places("cuda:1", None) == ["GPU-7f"]
+    assert processes._assign_gpus("cuda", None) == ["4", "GPU-7f"]
+    assert processes._assign_gpus("cuda:1", None) == ["GPU-7f"]
     with pytest.raises(UserError, match="3 processes need a GPU each, but there are 2"):
-        processes._places("cuda", 3)
+        processes._assign_gpus("cuda", 3)
 
 
 def test_dask_makes_the_results_of_one_process(go, tmp_path, serial) -> None:

@@ -179,7 +179,7 @@ def test_the_estimated_rows_of_a_round_equal_those_of_the_engine(
     specs = specs_of(2, **changes)
     fleet = Fleet(specs, compiled=True)
     fleet.advance()
-    assert memory._vectors(specs[0].resolve()) == tensors
+    assert memory._count_round_tensors(specs[0].resolve()) == tensors
     if fleet.engine == "compiled":
         assert fleet.final is not None
         assert fleet.rounds.tapes
@@ -195,7 +195,7 @@ def test_an_algorithm_that_fails_on_estimates_is_counted_up_to_the_error(
         return {"x": r.mix(state["x"], r.gradient(state["x"])).view(4, 5)}
 
     monkeypatch.setattr(DSGD, "step", step)
-    assert memory._vectors(specs_of(1)[0].resolve()) == 3
+    assert memory._count_round_tensors(specs_of(1)[0].resolve()) == 3
 
 
 def test_shared_random_choices_are_counted_once() -> None:

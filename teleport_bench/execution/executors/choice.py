@@ -1,4 +1,4 @@
-"""The executors by name, and those of this process and of clusters of Dask or Ray."""
+"""Chooses an executor by its name, and has those for this process, Dask and Ray."""
 
 from __future__ import annotations
 
@@ -23,31 +23,45 @@ from teleport_bench.execution.units import (
 from teleport_bench.record import Record
 from teleport_bench.record.store import Store
 
-NAMES = {  # the value that may follow a name after a colon
+NAMES = {
     "local": "",
     "processes": "N",
     "slurm": "N",
     "dask": "ADDRESS",
     "ray": "ADDRESS",
 }
+"""The names of the executors, each with the kind of value that may follow it after a colon."""
 
 
 class Choice(NamedTuple):
     """An executor as `--executor NAME[:WHERE]` names it."""
 
     name: str
+    """One of `NAMES`."""
     where: str = ""
+    """The number of processes or shards, or the address of a cluster; "" for the default."""
 
     @classmethod
     def parse(cls, text: str) -> Choice:
-        """Parse the option. Raises UserError for an unknown executor."""
+        """Parse the value of `--executor`.
+
+        Args:
+            text: A string such as "local", "processes:4" or "dask:tcp://127.0.0.1:8786".
+
+        Returns:
+            The choice.
+
+        Raises:
+            UserError: If the name is unknown, or if the executor takes no such value.
+        """
         name, _, where = text.partition(":")
         if name not in NAMES:
             raise UserError(f"unknown executor {name!r}{nearest(name, NAMES)}")
         kind = NAMES[name]
-        if where and (not kind or (kind == "N" and not (where.isdecimal() and int(where)))):
-            expected = f"{name}:{kind}, as in {name}:4" if kind else name
-            raise UserError(f"--executor {text}: expected {expected}")
+        if where and not kind:
+            raise UserError(f"--executor {text}: expected {name}")
+        if where and kind == "N" and not (where.isdecimal() and int(where) > 0):
+            raise UserError(f"--executor {text}: expected {name}:N, as in {name}:4")
         return cls(name, where)
 
     @property
@@ -56,7 +70,7 @@ class Choice(NamedTuple):
         return int(self.where) if self.where else None
 
     def build(self, meter: Meter) -> Executor:
-        """Return the executor."""
+        """Create the executor, which reports its progress to the meter."""
         if self.name == "processes":
             return processes.ProcessesExecutor(meter, self.number)
         if self.name == "dask":
@@ -67,41 +81,57 @@ class Choice(NamedTuple):
 
 
 class LocalExecutor:
-    """Executes units in this process, with progress and callbacks in each round. execute: see
-    `perform`."""
+    """Executes units one after the other in this process, with live progress and callbacks.
+
+    Args:
+        meter: Receives the progress, the evaluations and the records.
+        execute: The function that executes a fleet, with the signature of `execute_fleet`.
+    """
 
     def __init__(
         self,
         meter: Meter,
         execute: Callable[..., list[Record]] = execute_fleet,
     ) -> None:
-        self._meter, self._execute = meter, execute
+        self._meter = meter
+        self._execute = execute
 
     def map(self, units: Sequence[Unit], folder: Path, done: Done) -> None:
-        meter, store = self._meter, Store(folder)
+        meter = self._meter
+        store = Store(folder)
         for unit in units:
-            ran = perform(unit, folder, meter.fleet, meter.tick, meter.note, self._execute)
-            done(unit, ran)
+            statuses = perform(unit, folder, meter.fleet, meter.tick, meter.note, self._execute)
+            done(unit, statuses)
             if meter.callbacks:  # only callbacks need the records
                 saved = store.saved(unit.id)
-                for key in ran:
-                    meter.record(saved[key])
+                for run_id in statuses:
+                    meter.record(saved[run_id])
 
     def close(self) -> None:
         """Do nothing, since nothing was started."""
 
 
 class DaskExecutor:
-    """Each worker executes one unit at a time. address: the scheduler's; without it, a worker for
-    each core is started on this machine."""
+    """Executes units on a Dask cluster, one at a time on each worker.
+
+    Args:
+        meter: Receives the progress whenever a unit has finished.
+        address: The address of the scheduler. Without one, a cluster with a worker for each core is
+            started on this machine.
+
+    Raises:
+        UserError: If Dask is missing, the cluster does not start, or no scheduler answers.
+    """
 
     def __init__(self, meter: Meter, address: str = "") -> None:
         with needs("dask"):
             import distributed
-        self._meter, self._dask, self._address = meter, distributed, address
-        self._open = contextlib.ExitStack()
+        self._meter = meter
+        self._dask = distributed
+        self._address = address
+        self._resources = contextlib.ExitStack()
         try:
-            where = address or self._open.enter_context(
+            cluster = address or self._resources.enter_context(
                 distributed.LocalCluster(
                     n_workers=cores(),
                     threads_per_worker=1,
@@ -117,7 +147,7 @@ class DaskExecutor:
                 "run the command again, or use --executor processes"
             ) from error
         try:
-            self._client = self._open.enter_context(distributed.Client(where))
+            self._client = self._resources.enter_context(distributed.Client(cluster))
         except (OSError, ValueError) as error:  # nobody answers, or the address is invalid
             self.close()
             raise UserError(
@@ -127,7 +157,11 @@ class DaskExecutor:
 
     def map(self, units: Sequence[Unit], folder: Path, done: Done) -> None:
         dask = self._dask
-        lost = dask.CancelledError, dask.client.ClosedClientError, dask.comm.CommClosedError
+        connection_errors = (
+            dask.CancelledError,
+            dask.client.ClosedClientError,
+            dask.comm.CommClosedError,
+        )
         try:
             self._meter.note(f"{len(self._client.scheduler_info()['workers'])} workers of Dask")
             futures = {
@@ -135,15 +169,16 @@ class DaskExecutor:
                 for unit in sorted(units, key=lambda unit: -unit.cost)
             }
             for future in dask.as_completed(futures):
-                unit, ran = futures[future], future.result()
-                self._meter.ended(unit.specs, ran)
-                done(unit, ran)
+                unit = futures[future]
+                statuses = future.result()
+                self._meter.ended(unit.specs, statuses)
+                done(unit, statuses)
         except dask.KilledWorker as error:
             raise UserError(
                 f"workers of Dask keep dying ({first_line(error)}): see their last output, "
                 "increase their memory, and run the command again"
             ) from error
-        except lost as error:
+        except connection_errors as error:
             where = f" at {self._address}" if self._address else ""
             raise UserError(
                 f"the scheduler of Dask{where} has stopped ({first_line(error)}): start it again, "
@@ -151,28 +186,37 @@ class DaskExecutor:
             ) from error
 
     def close(self) -> None:
-        self._open.close()
+        self._resources.close()
 
 
 class RayExecutor:
-    """Each unit uses one core, or one GPU if it runs on CUDA. address: the cluster's, or "auto" for
-    the cluster that this machine is part of; without it, Ray is started on this machine."""
+    """Executes units on a Ray cluster, each on one core, and on one GPU if it runs on CUDA.
+
+    Args:
+        meter: Receives the progress whenever a unit has finished.
+        address: The address of the cluster, or "auto" for the cluster that this machine is part of.
+            Without one, Ray is started on this machine.
+
+    Raises:
+        UserError: If Ray is missing or does not start, or if no cluster answers.
+    """
 
     def __init__(self, meter: Meter, address: str = "") -> None:
         with needs("ray"):
             import ray
-        self._meter, self._ray = meter, ray
+        self._meter = meter
+        self._ray = ray
         try:
             ray.init(address or "local", include_dashboard=False, log_to_driver=False)
         except Exception as error:  # Ray raises this class itself if a node does not start
-            said = first_line(error)
+            reason = first_line(error)
             if not address:
                 raise UserError(
-                    f"--executor ray cannot start Ray on this machine ({said}): see the logs in "
+                    f"--executor ray cannot start Ray on this machine ({reason}): see the logs in "
                     "/tmp/ray/session_latest, or use --executor processes"
                 ) from error
             raise UserError(
-                f"--executor ray:{address} finds no cluster ({said}): start one with `ray start "
+                f"--executor ray:{address} finds no cluster ({reason}): start one with `ray start "
                 "--head`, or remove the address"
             ) from error
 
@@ -187,11 +231,11 @@ class RayExecutor:
             (ready,), _ = self._ray.wait(list(tasks))
             unit = tasks.pop(ready)
             try:
-                ran = self._ray.get(ready)
+                statuses = self._ray.get(ready)
             except self._ray.exceptions.RayTaskError as error:  # its text is a traceback
                 raise error.cause from None
-            self._meter.ended(unit.specs, ran)
-            done(unit, ran)
+            self._meter.ended(unit.specs, statuses)
+            done(unit, statuses)
 
     def close(self) -> None:
         self._ray.shutdown()

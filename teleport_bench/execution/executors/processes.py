@@ -24,34 +24,48 @@ from teleport_bench.engine.fleet import Tick
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.units import MAX_KILLS, Done, Unit, perform
 
-EVERY = 0.5  # seconds from one message about progress to the next
-PATIENCE = 20.0  # seconds that a process has to end on request, before it is killed
-VISIBLE = "CUDA_VISIBLE_DEVICES"  # environment variable with the GPUs that a process may use
+EVERY = 0.5
+"""Seconds from one of a worker's messages about its progress to the next."""
+
+PATIENCE = 20.0
+"""Seconds that a process has to end on request, before it is killed."""
+
+VISIBLE = "CUDA_VISIBLE_DEVICES"
+"""The environment variable with the GPUs that a process may use."""
 
 
 class ProcessesExecutor:
-    """Each process executes one unit at a time, on its part of the cores and at most one GPU. If it
-    dies, another one resumes its unit. number: how many processes; None for one per core or GPU."""
+    """Executes units in worker processes, each with its share of the cores and at most one GPU.
+
+    If a process dies, a new one resumes its unit from the last checkpoint.
+
+    Args:
+        meter: Receives the progress.
+        number: The number of processes; None for one per core, or one per GPU on CUDA.
+    """
 
     def __init__(self, meter: Meter, number: int | None = None) -> None:
-        self._meter, self._number = meter, number
+        self._meter = meter
+        self._number = number
         self._workers: list[_Worker] = []
 
     def map(self, units: Sequence[Unit], folder: Path, done: Done) -> None:
         if not units:
             return
-        places = _places(units[0].setup.device, self._number)[: len(units)]
-        self._workers += [_Worker(folder, gpu) for gpu in places[len(self._workers) :]]
-        workers, threads = self._workers[: len(places)], max(1, native.cores() // len(places))
-        self._meter.note(f"{len(places)} processes, {threads} threads each")
-        ahead = deque(sorted(units, key=lambda unit: -unit.cost))
-        while ahead or any(worker.unit for worker in workers):
+        gpus = _assign_gpus(units[0].setup.device, self._number)[: len(units)]
+        # the workers of earlier calls are reused
+        self._workers += [_Worker(folder, gpu) for gpu in gpus[len(self._workers) :]]
+        workers = self._workers[: len(gpus)]
+        threads = max(1, native.cores() // len(gpus))
+        self._meter.note(f"{len(gpus)} processes, {threads} threads each")
+        queue = deque(sorted(units, key=lambda unit: -unit.cost))
+        while queue or any(worker.unit for worker in workers):
             for worker in workers:
-                if ahead and not worker.unit:
-                    worker.begin(ahead.popleft(), threads)
+                if queue and not worker.unit:
+                    worker.begin(queue.popleft(), threads)
             busy = {worker.connection: worker for worker in workers if worker.unit}
             for ready in wait(list(busy)):
-                self._receive(busy[ready], ahead, done)
+                self._receive(busy[ready], queue, done)
 
     def close(self) -> None:
         """End the processes, and their children."""
@@ -61,7 +75,7 @@ class ProcessesExecutor:
             worker.end()
         self._workers.clear()
 
-    def _receive(self, worker: _Worker, ahead: deque[Unit], done: Done) -> None:
+    def _receive(self, worker: _Worker, queue: deque[Unit], done: Done) -> None:
         """Handle a message of a process, or its death."""
         unit = worker.unit
         assert unit is not None
@@ -70,7 +84,7 @@ class ProcessesExecutor:
         except (EOFError, OSError):
             self._meter.moved(-worker.moved)
             self._meter.note(f"{worker.replace()}; another one continues with its fleet")
-            ahead.append(unit)  # executed last, when more memory may be free
+            queue.append(unit)  # executed last, when more memory may be free
             return
         if kind == "moved":
             worker.moved += value
@@ -85,12 +99,12 @@ class ProcessesExecutor:
             done(unit, value)
 
 
-def _places(device: str, number: int | None) -> list[str | None]:
+def _assign_gpus(device: str, number: int | None) -> list[str | None]:
     """Return the GPU of each process, None for units on the CPU."""
     if not device.startswith("cuda"):
         return [None] * (number or native.cores())
-    seen = os.environ.get(VISIBLE)
-    gpus = seen.split(",") if seen else [str(i) for i in range(torch.cuda.device_count())]
+    visible = os.environ.get(VISIBLE)
+    gpus = visible.split(",") if visible else [str(i) for i in range(torch.cuda.device_count())]
     if ":" in device:
         gpus = [gpus[int(device.partition(":")[2])]]
     if number and number > len(gpus):
@@ -105,37 +119,45 @@ class _Worker:
 
     def __init__(self, folder: Path, gpu: str | None) -> None:
         self._arguments = (folder, gpu)
-        self._in_vain = 0
+        self._deaths_without_progress = 0
         self._start()
 
     def _start(self) -> None:
+        """Start a new process, which waits for a unit."""
         self.unit: Unit | None = None
         self.moved = 0
+        """The row rounds of its unit that the process has reported."""
         context = forking(__name__)
-        self.connection, theirs = context.Pipe()
+        self.connection, child_end = context.Pipe()
         self.process: Any = context.Process(
-            target=_work, args=(theirs, *self._arguments), daemon=True
+            target=_work, args=(child_end, *self._arguments), daemon=True
         )
         self.process.start()
-        theirs.close()
+        child_end.close()
 
     def begin(self, unit: Unit, threads: int) -> None:
-        self.unit, self.moved = unit, 0
+        """Send the process a unit, and the number of threads to use for it."""
+        self.unit = unit
+        self.moved = 0
         with contextlib.suppress(OSError):  # it has died, which `recv` reports
             self.connection.send((unit, threads))
 
     def replace(self) -> str:
         """Replace a process that died, and return how it died."""
         self.end()
-        number, code = self.process.pid, self.process.exitcode
-        self._in_vain = 0 if self.moved else self._in_vain + 1
-        if self._in_vain > MAX_KILLS + 1:  # then a unit counts as failed, unless none has begun
+        pid = self.process.pid
+        code = self.process.exitcode
+        self._deaths_without_progress = 0 if self.moved else self._deaths_without_progress + 1
+        # By now a unit that kills its processes would have been recorded as failed. So they must
+        # be dying before they even begin it.
+        if self._deaths_without_progress > MAX_KILLS + 1:
             raise UserError(f"processes end before they execute anything, with exit code {code}")
         self._start()
-        how = signal.Signals(-code).name if code and code < 0 else f"exit code {code}"
-        return f"process {number} ended by {how}"
+        cause = signal.Signals(-code).name if code and code < 0 else f"exit code {code}"
+        return f"process {pid} ended by {cause}"
 
     def end(self) -> None:
+        """Wait for the process to end, and kill it if that takes too long."""
         self.process.join(PATIENCE)
         if self.process.is_alive():
             self.process.kill()
@@ -144,9 +166,18 @@ class _Worker:
 
 
 def forking(*modules: str) -> Any:
-    """Return a context of multiprocessing. On Linux it forks from a process without threads, in
-    which these modules are imported: so starts are quick, and CUDA works. Other systems spawn, as
-    is their default: the libraries of macOS are not safe after a fork."""
+    """Choose how `multiprocessing` starts processes on this system.
+
+    On Linux they are forked from a server process that has no threads and has not used CUDA, so
+    starts are quick and CUDA works. Other systems spawn them, as is their default: the libraries of
+    macOS are not safe after a fork.
+
+    Args:
+        *modules: The modules that the server imports once for all processes.
+
+    Returns:
+        A context of `multiprocessing`.
+    """
     if sys.platform != "linux":
         return multiprocessing.get_context("spawn")
     context = multiprocessing.get_context("forkserver")
@@ -160,32 +191,35 @@ def _work(connection: Connection, folder: Path, gpu: str | None) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # so that it does not count as killed
     if gpu is not None:
         os.environ[VISIBLE] = gpu
-    told, moved, ready = time.monotonic(), 0, False
+    last_report = time.monotonic()
+    unreported_work = 0
+    is_set_up = False
 
     def on_tick(tick: Tick) -> None:
-        nonlocal told, moved
-        moved += tick.updates
-        if time.monotonic() - told >= EVERY:
-            connection.send(("moved", moved))
-            told, moved = time.monotonic(), 0
+        nonlocal last_report, unreported_work
+        unreported_work += tick.updates
+        if time.monotonic() - last_report >= EVERY:
+            connection.send(("moved", unreported_work))
+            last_report = time.monotonic()
+            unreported_work = 0
 
     while True:
         unit, threads = connection.recv()
         torch.set_num_threads(threads)
-        moved = 0
-        if gpu is not None:  # the only one that is visible to it
+        unreported_work = 0
+        if gpu is not None:  # it is the only GPU that this process sees, whatever its number
             unit = dataclasses.replace(unit, setup=dataclasses.replace(unit.setup, device="cuda"))
         try:
-            if not ready:
+            if not is_set_up:
                 unit.setup.apply()
-                ready = True
-            ran = perform(
+                is_set_up = True
+            statuses = perform(
                 unit, folder, on_tick=on_tick, note=lambda text: connection.send(("note", text))
             )
         except Exception as error:
             connection.send(("error", error if isinstance(error, UserError) else repr(error)))
         else:
-            connection.send(("done", ran))
+            connection.send(("done", statuses))
 
 
 def follow_parent() -> None:
