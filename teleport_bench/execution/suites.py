@@ -256,8 +256,8 @@ class _Sweep:
             )
             max_mib = fleet_bytes(torch.device(self.setup.device)) / 2**20
             self.meter.note(
-                f"{sum(sizes)} runs in {len(sizes)} fleets of {size_range}, at most {max_mib:.4g} MiB of "
-                "parameters each"
+                f"{sum(sizes)} runs in {len(sizes)} fleets of {size_range}, at most "
+                f"{max_mib:.4g} MiB of parameters each"
             )
         self.executor.map(units, self.store.folder, self._load_records)
 
@@ -266,6 +266,7 @@ class _Sweep:
         self.records.take(self.store.saved(unit.id))
         if missing := [spec for spec in unit.specs if spec.id not in self.records]:
             raise UserError(
-                f"the records of {counted(len(missing), 'run')} are not in {self.store.runs}, since "
-                "another process wrote them: choose a folder with --out that all machines share"
+                f"the records of {counted(len(missing), 'run')} are not in {self.store.runs}, "
+                "since another process wrote them: choose a folder with --out that all machines "
+                "share"
             )

@@ -1,6 +1,7 @@
 """Records name the code and the machine that made them."""
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -27,7 +28,8 @@ def test_the_id_of_an_environment_is_a_hash_of_its_facts(monkeypatch):
 
 def test_an_environment_lists_everything_that_may_change_a_float():
     facts = environment(torch.device("cpu"))
-    assert facts["packages"]["torch"] == torch.__version__
+    # the metadata of PyPI's wheels has no "+cpu"
+    assert facts["packages"]["torch"].partition("+")[0] == torch.__version__.partition("+")[0]
     assert facts["packages"]["numpy"] == np.__version__
     assert facts["device"] == "cpu"
     assert facts["cuda"] is None
@@ -44,6 +46,7 @@ def test_without_git_a_record_has_a_version_and_no_commit(monkeypatch: pytest.Mo
     assert provenance._version("no-such-package") is None
 
 
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
 def test_git_variables_of_the_environment_are_ignored(monkeypatch, tmp_path):
     other = tmp_path / "other"
     other.mkdir()
