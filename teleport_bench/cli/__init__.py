@@ -22,10 +22,15 @@ from teleport_bench.core import shell
 from teleport_bench.core.errors import FULL, UserError
 
 OK = 0
-SOME_FAILED = 1  # some runs failed, a report differs from its records, or output was lost
+"""Exit code: the command has succeeded."""
+SOME_FAILED = 1
+"""Exit code: some runs failed, a report differs from its records, or output was lost."""
 BAD_INPUT = 2
-WAITING = 3  # runs are missing, which other processes must make
-INTERRUPTED = 130  # ended by Ctrl-C
+"""Exit code: an option, a suite or a file is invalid."""
+WAITING = 3
+"""Exit code: runs are missing, which other processes must execute."""
+INTERRUPTED = 130
+"""Exit code: the command was stopped by Ctrl-C."""
 
 _NOWHERE = Path(os.devnull)
 
@@ -38,20 +43,42 @@ def warn(text: str) -> None:
 def run_command(
     options: argparse.Namespace, suite: str, scale: str, overrides: Iterable[str]
 ) -> str:
-    """Return the `run` command for a suite with the options of this command, quoted for a shell."""
-    used: list[tuple[str, object]] = [("--set", override) for override in overrides]
-    used += [("--plugin", path) for path in getattr(options, "plugins", ())]
-    used += [("--scale", scale)] if scale != "full" else []
+    """Build the `teleport-bench run` command that a message suggests to the user.
+
+    Args:
+        options: The options of the present command. Its plugins, folders and device are repeated.
+        suite: The name or path of the suite.
+        scale: "full" or "small".
+        overrides: The values of `--set`.
+
+    Returns:
+        The command, quoted for the user's shell.
+    """
+    words = ["teleport-bench", "run", suite]
+    for override in overrides:
+        words += ["--set", str(override)]
+    for path in getattr(options, "plugins", ()):
+        words += ["--plugin", str(path)]
+    if scale != "full":
+        words += ["--scale", scale]
     for name, default in (("out", Path("results")), ("data", None), ("device", "auto")):
         value = getattr(options, name, default)
-        used += [(f"--{name}", value)] if value != default else []
-    words = [str(word) for pair in used for word in pair]
-    return shell.join(["teleport-bench", "run", suite, *words])
+        if value != default:
+            words += [f"--{name}", str(value)]
+    return shell.join(words)
 
 
 class Stream:
-    """A text stream that never raises. Characters that its encoding lacks are escaped; after a
-    failed write, whose reason is in `error`, later writes are ignored."""
+    """Wraps a text stream so that writing never raises, and so cannot end a long run.
+
+    Characters that the stream's encoding lacks are escaped.
+
+    Args:
+        stream: Standard output or standard error.
+
+    Attributes:
+        error: The error of the first failed write, after which writes are ignored; or None.
+    """
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -83,11 +110,11 @@ class Stream:
             # this flushes the stream
             self._attempt(lambda: stream.reconfigure(encoding=encoding, errors=errors))
 
-    def _attempt(self, do: Callable[[], object]) -> None:
+    def _attempt(self, action: Callable[[], object]) -> None:
         if self.error:
             return
         try:
-            do()
+            action()
         except (OSError, ValueError) as error:  # ValueError: it is closed
             self.error = error
             # the process would try to write what is still buffered when it ends: send it nowhere
@@ -100,27 +127,33 @@ class Stream:
 
 @contextlib.contextmanager
 def unfailing() -> Iterator[Stream]:
-    """Replace standard output and error by two `Stream`s in this block, and yield the stream for
-    output.
+    """Replace standard output and standard error by `Stream`s in this context.
 
-    If the process was started with a closed stream (`2>&-`), a stream to nowhere is opened first:
+    If the process was started with a closed stream (`2>&-`), it is opened on the null device first:
     otherwise the next opened file would receive the output.
+
+    Yields:
+        The stream for standard output.
     """
     for descriptor in (0, 1, 2):
         try:
             os.fstat(descriptor)
         except OSError:
             os.open(os.devnull, os.O_RDWR)  # gets the lowest number that is free: this one
-    before = sys.stdout, sys.stderr
+    original_out = sys.stdout
+    original_err = sys.stderr
     with _NOWHERE.open("w", encoding="utf-8") as nowhere:
-        out, err = (Stream(stream or nowhere) for stream in before)
-        sys.stdout, sys.stderr = cast("TextIO", out), cast("TextIO", err)
+        out = Stream(original_out or nowhere)
+        err = Stream(original_err or nowhere)
+        sys.stdout = cast("TextIO", out)
+        sys.stderr = cast("TextIO", err)
         try:
             yield out
         finally:
             err.release()
             out.release()  # last, as it was changed first: both may be the same stream
-            sys.stdout, sys.stderr = before
+            sys.stdout = original_out
+            sys.stderr = original_err
 
 
 FORBIDDEN = errno.EACCES, errno.EPERM, errno.EROFS
@@ -128,16 +161,25 @@ FORBIDDEN = errno.EACCES, errno.EPERM, errno.EROFS
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run a command and return its exit code."""
+    """Run a command.
+
+    Args:
+        arguments: The command line without the program's name; by default that of this process.
+
+    Returns:
+        The exit code.
+    """
     with unfailing() as output:
         try:
             code = _main(arguments)
-        except SystemExit as leave:  # argparse: --help, and mistakes
-            code = int(leave.code or 0)
+        except SystemExit as exit_request:  # argparse: --help, and mistakes
+            code = int(exit_request.code or 0)
         output.flush()
-        lost = output.error
-        if lost and not isinstance(lost, BrokenPipeError):  # the reader left, like `head`
-            reason = getattr(lost, "strerror", None) or lost
+        write_error = output.error
+        if write_error and not isinstance(
+            write_error, BrokenPipeError
+        ):  # the reader left, like `head`
+            reason = getattr(write_error, "strerror", None) or write_error
             warn(
                 f"cannot write the output: {reason}; the results are saved: run "
                 "the same command again to see them"
@@ -147,6 +189,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _main(arguments: Sequence[str] | None) -> int:
+    """Parse the arguments, call the command's handler, and turn errors into exit codes."""
     options = build_parser().parse_args(arguments)
     options.arguments = list(sys.argv[1:] if arguments is None else arguments)
     try:

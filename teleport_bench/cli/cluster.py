@@ -1,4 +1,4 @@
-"""Remaining runs, and processes that share them: `--dry-run`, shards, `merge`, `status`."""
+"""Commands for work that several processes share: shards, Slurm, `merge`, `status`, `--dry-run`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from teleport_bench.execution.executors.choice import Choice
 from teleport_bench.execution.executors.slurm import Chain, Job
 from teleport_bench.execution.kept import copy_models
 from teleport_bench.execution.progress import Meter
-from teleport_bench.execution.suites import run_shard
+from teleport_bench.execution.suites import output_folder, run_shard
 from teleport_bench.execution.units import Setup, Shard, cut, states
 from teleport_bench.record import Records, Store
 from teleport_bench.record.store import SUITE_FILE
@@ -34,7 +34,20 @@ from teleport_bench.suite.suite import Suite, from_json, is_built_in, to_json
 
 
 def shard(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) -> int:
-    """Execute one shard of a suite; `merge` writes the report into `folder`."""
+    """Execute one shard of a suite. The command `merge` writes the report afterwards.
+
+    Args:
+        options: The parsed command line, with `--shard`.
+        setup: The options of the processes that execute the runs.
+        suite: The suite.
+        folder: Its results folder.
+
+    Returns:
+        The exit code: `WAITING` if other shards must finish their tuning runs first.
+
+    Raises:
+        UserError: For `--rerun` and `--update`, which cannot be divided into shards.
+    """
     if options.rerun:
         raise UserError(
             "--rerun would repeat the runs each time a shard restarts: delete the results, or "
@@ -44,12 +57,13 @@ def shard(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path)
         raise UserError(
             "--update cannot be divided into shards: use --executor processes, dask or ray"
         )
-    part, store = Shard.parse(options.shard), Store(folder)
-    how = {"compile": options.compile, "tuning_only": options.tuning_only}
+    part = Shard.parse(options.shard)
+    store = Store(folder)
+    run_options = {"compile": options.compile, "tuning_only": options.tuning_only}
     with Meter() as meter, closing(Choice.parse(options.executor).build(meter)) as executor:
         store.join()
         store.keep(to_json(suite))
-        waiting = run_shard(suite, store, executor, meter, setup, part, **how)
+        waiting = run_shard(suite, store, executor, meter, setup, part, **run_options)
     print(f"shard {part}: made {counted(meter.executed, 'run')}", file=sys.stderr)
     if waiting:
         names = first_few([f"{i}/{part.count} ({counted(n, 'fleet')})" for i, n in waiting.items()])
@@ -59,58 +73,87 @@ def shard(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path)
         )
         return WAITING
     if not options.tuning_only:
-        place = shell.quote(str(folder))
-        print(f"when all shards have finished, run: teleport-bench merge {place}", file=sys.stderr)
+        quoted_folder = shell.quote(str(folder))
+        command = f"teleport-bench merge {quoted_folder}"
+        print(f"when all shards have finished, run: {command}", file=sys.stderr)
     return OK
 
 
 def submit(options: argparse.Namespace, suite: Suite, folder: Path) -> int:
-    """Submit a suite to Slurm, and print how to follow it."""
+    """Submit a suite to Slurm, and print how to follow and stop its jobs.
+
+    Args:
+        options: The parsed command line.
+        suite: The suite.
+        folder: Its results folder.
+
+    Returns:
+        The exit code.
+
+    Raises:
+        UserError: If another process uses the folder, or if Slurm is missing or refuses a job.
+    """
     jobs = chain(options, suite, folder)
     with Store(folder) as store:
         store.prepare()  # raises if another process runs
         store.keep(to_json(suite))
     ids = jobs.submit()
     print(f"submitted as jobs {', '.join(ids)}; scripts and logs: {jobs.folder}")
-    place = shell.quote(str(folder))
-    print(f"follow them:  teleport-bench status {place}\nstop them:    scancel {' '.join(ids)}")
+    quoted_folder = shell.quote(str(folder))
+    print(f"follow them:  teleport-bench status {quoted_folder}")
+    print(f"stop them:    scancel {' '.join(ids)}")
     return OK
 
 
 def chain(options: argparse.Namespace, suite: Suite, folder: Path) -> Chain:
-    """Return the Slurm jobs for this suite: the given command, in shards."""
+    """Turn the present command into Slurm jobs that execute it in shards.
+
+    Args:
+        options: The parsed command line.
+        suite: The suite.
+        folder: Its results folder.
+
+    Returns:
+        An array of shards for each phase of the suite, then a job that writes the report.
+
+    Raises:
+        UserError: For `--profile`, which cannot trace other processes.
+    """
     if getattr(options, "profile", None):
         raise UserError(
             "--profile can only trace this process, but Slurm runs others: remove --profile or "
             "--executor slurm"
         )
-    folder, shards = folder.absolute(), Choice.parse(options.executor).number or 8
-    merge = ["merge", str(folder)]
+    folder = folder.absolute()
+    shards = Choice.parse(options.executor).number or 8
+    merge_arguments = ["merge", str(folder)]
     for plugin in options.plugins:
-        merge += ["--plugin", str(Path(plugin).absolute())]
+        merge_arguments += ["--plugin", str(Path(plugin).absolute())]
     for style in options.styles:
-        merge += ["--style", style]
-    name, origin = _origin(folder, suite, options)
+        merge_arguments += ["--style", style]
+    name, origin = _recover_command(folder, suite, options)
     if not is_built_in(name):
         name = options.suite
     command, *words = (word for word in options.arguments if not word.startswith("--dry"))
     words[words.index(options.suite)] = name  # one suite of a folder
     # of repeated options, the last one is used
-    each = (*words, "--scale", origin.scale, "--executor", "processes")
-    jobs = [Job("reported", ("run", *each), shards)] if command == "run" else []
+    shard_arguments = (*words, "--scale", origin.scale, "--executor", "processes")
+    jobs = []
     if suite.tuning:
-        jobs.insert(0, Job("tuning", ("tune", *each), shards))
-    jobs.append(Job("report", tuple(merge)))
+        jobs.append(Job("tuning", ("tune", *shard_arguments), shards))
+    if command == "run":
+        jobs.append(Job("reported", ("run", *shard_arguments), shards))
+    jobs.append(Job("report", tuple(merge_arguments)))
     return Chain(tuple(jobs), folder / "slurm", tuple(options.slurm_options))
 
 
-def _origin(
+def _recover_command(
     folder: Path, suite: Suite, options: argparse.Namespace
 ) -> tuple[str, argparse.Namespace]:
     """Return the name and options with which a suite was run into a folder."""
     scale = "small" if suite.scale_note else "full"
     name = suite.name.removesuffix("-small") if suite.scale_note else suite.name
-    out = Store(folder.absolute()).folder.parents[name.count("/")]
+    out = output_folder(suite, folder)
     options = argparse.Namespace(**(vars(options) | {"scale": scale, "out": out}))
     return name if is_built_in(name) else f"{name}.toml", options
 
@@ -129,15 +172,15 @@ def merge(options: argparse.Namespace) -> int:
             added = merge_records(store, records, other)
             print(f"{counted(added, 'record')} of {other}", file=sys.stderr)
             report.warn_of_faults(records)
-            for at in Store(other).reports():
-                merged = _added(at, store)
-                copy_models(at, merged)
+            for other_report in Store(other).reports():
+                merged = _add_report(other_report, store)
+                copy_models(other_report, merged)
                 changed.add(merged)
         suite, records = folders.open_report(first)
         missing = sum(state.left for state in states(suite, records, {})[0])
         if not missing:
             store.clear_checkpoints()
-        origin = _origin(first, suite, options)
+        origin = _recover_command(first, suite, options)
         for folder in sorted(changed - {first}):
             report.finish(folder, *origin, shown=())
         code = report.finish(first, *origin)
@@ -149,28 +192,29 @@ def merge(options: argparse.Namespace) -> int:
     return WAITING if missing else code
 
 
-def _added(at: Path, store: Store) -> Path:
-    """Add the suite of another report, and return the folder of the report with its runs."""
-    theirs, ours = ((folder / SUITE_FILE).read_text("utf-8") for folder in (at, store.report))
-    if theirs == ours:
+def _add_report(report_folder: Path, store: Store) -> Path:
+    """Add the suite of another folder's report, and return the folder that reports its runs."""
+    incoming_json = (report_folder / SUITE_FILE).read_text("utf-8")
+    existing_json = (store.report / SUITE_FILE).read_text("utf-8")
+    if incoming_json == existing_json:
         return store.report
-    suite, own = from_json(theirs), from_json(ours)
-    if {run.spec.id for run in own.all_runs()}.issuperset(run.spec.id for run in suite.all_runs()):
+    incoming = from_json(incoming_json)
+    existing_ids = {run.spec.id for run in from_json(existing_json).all_runs()}
+    if all(run.spec.id in existing_ids for run in incoming.all_runs()):
         return store.report
-    folder, _ = folders.place_of(suite, store.folder)
+    folder, _ = folders.place_of(incoming, store.folder)
     folder.mkdir(exist_ok=True)
-    Store(folder).keep(theirs)
+    Store(folder).keep(incoming_json)
     return folder
 
 
 def status(options: argparse.Namespace) -> int:
-    """Print the progress of the runs in a folder, their processes, the remaining time, and the
-    runs that a later correction affects."""
+    """Print the progress of a folder's runs, the remaining time, and any outdated results."""
     suite, records = folders.open_report(options.folder)
     report.warn_of_faults(records)
     working = Store(options.folder).working()
-    found, seconds = states(suite, records, working)
-    for state in found:
+    phases, seconds = states(suite, records, working)
+    for state in phases:
         print(
             f"{state.phase:9}{state.done} runs done, {state.running} running, {state.failed} "
             f"failed, {state.left} left"
@@ -180,19 +224,29 @@ def status(options: argparse.Namespace) -> int:
         hosts = Counter(worker.host for worker in working.values())
         print("running on", ", ".join(f"{host} ({count})" for host, count in hosts.items()))
     if seconds:
-        with_ = f"with {counted(max(1, len(working)), 'process')}"
-        print(f"about {tqdm.format_interval(seconds)} left {with_}")
+        processes = f"with {counted(max(1, len(working)), 'process')}"
+        print(f"about {tqdm.format_interval(seconds)} left {processes}")
     if outdated := of_suite(suite, records):
         print(f"outdated {counted(len(outdated.faults), 'run')}, by a later correction")
-        name, origin = _origin(options.folder, suite, options)
+        name, origin = _recover_command(options.folder, suite, options)
         if suite.file:
             name = os.path.normpath(options.folder / suite.file)
         report.warn_of_outdated(outdated, run_command(origin, name, origin.scale, suite.overrides))
-    return OK if not any(state.left or state.running for state in found) else WAITING
+    return OK if not any(state.left or state.running for state in phases) else WAITING
 
 
 def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) -> int:
-    """Print the runs without a record, their time and memory, and the folder of the report."""
+    """Print what a command would execute, with its time and memory, for `--dry-run`.
+
+    Args:
+        options: The parsed command line.
+        setup: The options of the processes that would execute the runs.
+        suite: The suite.
+        folder: Its results folder.
+
+    Returns:
+        The exit code.
+    """
     if not suite.all_runs():
         print(f"{suite.name} has only theory, and no runs: its report would go to {folder}.")
         return OK
@@ -206,26 +260,27 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
         chosen = choose(suite, records)
         untuned = [run for run in suite.planned() if suite.spec.tune and run.cell not in chosen]
         phases["reported"] = [*decided(suite, records), *untuned]
-    left = {
+    missing = {
         phase: [run for run in runs if not records.sound(run.spec.id)]
         for phase, runs in phases.items()
     }
-    counts = [Counter(run.label for run in runs) for runs in left.values()]
+    counts = [Counter(run.label for run in runs) for runs in missing.values()]
     labels = dict.fromkeys(run.label for run in suite.all_runs())
     rows: list[list[Cell]] = [[label, *(count[label] for count in counts)] for label in labels]
-    rows.append(["all", *map(len, left.values())])
-    heads = ["method", *(f"{phase} runs" for phase in left)]
+    rows.append(["all", *map(len, missing.values())])
+    heads = ["method", *(f"{phase} runs" for phase in missing)]
     report.show([Table("plan", f"{suite.name}: runs without a record", heads, heads, rows)])
 
-    if not any(left.values()):
+    if not any(missing.values()):
         print(f"All runs are finished: the results are in {folder}.")
         return OK
-    units = [unit for runs in left.values() for unit in cut(runs, setup, alone=suite.spec.alone)]
+    units = [unit for runs in missing.values() for unit in cut(runs, setup, alone=suite.spec.alone)]
     device = torch.device(setup.device)
     seconds = sum(core_seconds(unit.specs, compiled=compiled) for unit in units) / 2
-    unlike = {(len(unit.specs), unit.cost): unit.specs for unit in units}.values()
-    most = max(memory.needed(specs, device, compiled=compiled) for specs in unlike)
-    size, free = (tqdm.format_sizeof(number, "iB", 1024) for number in (most, memory.free(device)))
+    distinct_fleets = {(len(unit.specs), unit.cost): unit.specs for unit in units}.values()
+    peak_bytes = max(memory.needed(specs, device, compiled=compiled) for specs in distinct_fleets)
+    size = tqdm.format_sizeof(peak_bytes, "iB", 1024)
+    free = tqdm.format_sizeof(memory.free(device), "iB", 1024)
     print(
         f"They are {counted(len(units), 'fleet')}: about {tqdm.format_interval(seconds)} on two "
         f"cores, estimated from their arithmetic.\nThe largest needs about {size} of memory "

@@ -35,24 +35,33 @@ from teleport_bench.record.provenance import code as present_code
 from teleport_bench.suite.styles import given_style
 from teleport_bench.suite.suite import Suite, is_built_in, suite_name, to_json
 
-Build = Callable[[Meter, Setup], Executor]  # creates another executor than that of the options
+Build = Callable[[Meter, Setup], Executor]
+"""A function that creates an executor, in place of the one that `--executor` names."""
 
 
 def run(options: argparse.Namespace, build: Build | None = None) -> int:
-    """Execute the runs without a record, and write the report. build: see `Build`."""
+    """Execute the runs that have no record, and write the report.
+
+    Args:
+        options: The parsed command line.
+        build: Creates the executor; by default `--executor` chooses it.
+
+    Returns:
+        The exit code.
+    """
     options.tuning_only = False
     with _profiled(options.profile), _stoppable():
-        return _each(options, build)
+        return _execute_all(options, build)
 
 
 def tune(options: argparse.Namespace) -> int:
     """Execute only the tuning runs, and print the chosen settings."""
     options.tuning_only = True
     with _stoppable():
-        return _each(options)
+        return _execute_all(options)
 
 
-def _each(options: argparse.Namespace, build: Build | None = None) -> int:
+def _execute_all(options: argparse.Namespace, build: Build | None = None) -> int:
     """Execute a suite, or all suites in a folder, and then print the claims of the folder."""
     setup = setup_of(options)
     given_style(options.styles)  # so that its mistakes are reported before hours are spent
@@ -72,27 +81,37 @@ def _each(options: argparse.Namespace, build: Build | None = None) -> int:
             "status FOLDER`"
         )
     setup.apply()
-    chosen = suites_of(options)
+    suites = suites_of(options)
     code = OK
-    for name, scale in chosen:
+    for name, scale in suites:
         try:
             suite = Suite.load(name, options.overrides, scale)
             code = max(code, _execute(options, setup, name, suite, build))
         except UserError as error:
-            if len(chosen) == 1:
+            if len(suites) == 1:
                 raise
             # other suites of the folder may not need the missing part
             warn(str(error))
             code = BAD_INPUT
-    if len(chosen) > 1 and not options.dry_run:
+    if len(suites) > 1 and not options.dry_run:
         from teleport_bench.cli.report import show_claims
 
-        show_claims([options.out / suite_name(*each) for each in chosen], options)
+        show_claims([options.out / suite_name(name, scale) for name, scale in suites], options)
     return code
 
 
 def setup_of(options: argparse.Namespace) -> Setup:
-    """Return the setup of a process from the options."""
+    """Collect the options that each process needs to execute runs.
+
+    Args:
+        options: The parsed command line.
+
+    Returns:
+        The setup, with absolute paths.
+
+    Raises:
+        UserError: If the data folder, the executor or the device is invalid.
+    """
     data = options.data
     if data:
         if not os.path.isdir(data):  # noqa: PTH112 - pathlib raises for a name too long
@@ -100,10 +119,10 @@ def setup_of(options: argparse.Namespace) -> Setup:
                 f"--data needs a folder with data sets, but {data!r} is not a folder: choose "
                 "another one, or remove --data"
             )
-        data = str(Path(data).absolute())  # a ~ of this machine is replaced by the folder
+        data = str(Path(data).absolute())  # workers may start in another folder
     if Choice.parse(options.executor).name in ("local", "processes"):
         device = str(pick_device(options.device))
-    else:  # other machines have other paths
+    else:  # the devices of this machine say nothing about those of the workers
         device = "cpu" if options.device == "auto" else options.device
     return Setup(
         device=device,
@@ -117,7 +136,7 @@ def setup_of(options: argparse.Namespace) -> Setup:
 def _execute(
     options: argparse.Namespace, setup: Setup, name: str, suite: Suite, build: Build | None
 ) -> int:
-    """Execute a suite's runs and write its report; name: the suite's name or path."""
+    """Execute a suite's runs and write its report; `name` is its name or path as typed."""
     tuning_only = options.tuning_only
     if tuning_only and not suite.tuning:
         raise UserError(f"{suite.name} has no [tune], so there is nothing to choose: use `run`")
@@ -135,7 +154,8 @@ def _execute(
         suite.file = path_from(folder, name)
     for note in suite.notes():
         warn(f"{suite.name}: {note}")
-    choice, meter = Choice.parse(options.executor), Meter()
+    choice = Choice.parse(options.executor)
+    meter = Meter()
     if options.dry_run or options.shard or choice.name == "slurm":
         from teleport_bench.cli import cluster
 
@@ -144,24 +164,28 @@ def _execute(
         if options.shard:
             return cluster.shard(options, setup, suite, folder)
         return cluster.submit(options, suite, folder)
-    how = {"compile": options.compile, "rerun": options.rerun, "tuning_only": tuning_only}
-    how["update"] = options.update
-    how["exhaustive"] = tuning_only and options.exhaustive
+    run_options = {
+        "compile": options.compile,
+        "rerun": options.rerun,
+        "tuning_only": tuning_only,
+        "update": options.update,
+        "exhaustive": tuning_only and options.exhaustive,
+    }
     with Store(folder) as store:
         try:
             executor = build(meter, setup) if build else choice.build(meter)
             page = watching(folder) if options.watch else contextlib.nullcontext()
             with page, contextlib.closing(executor):
-                records = run_suite(suite, store, executor, meter, setup, **how)
+                records = run_suite(suite, store, executor, meter, setup, **run_options)
         except KeyboardInterrupt:
             meter.close()
-            print(f"\n{_so_far(suite, store, tuning_only)}", file=sys.stderr)
+            print(f"\n{_describe_progress(suite, store, tuning_only)}", file=sys.stderr)
             raise
         finally:
             meter.close()
         print(f"{counted(len(records), 'run')}, {meter.executed} of them new", file=sys.stderr)
-        made = (record.made.code.get("plugins", {}) for record in records.values())
-        for text in (*outdated(made), *changed_weights(records.values())):
+        plugin_versions = (record.made.code.get("plugins", {}) for record in records.values())
+        for text in (*outdated(plugin_versions), *changed_weights(records.values())):
             warn(f"{text}; use --rerun to repeat all of them")
         if setup.keep and not tuning_only:
             reported = (records[run.spec.id] for run in decided(suite, records))
@@ -170,33 +194,36 @@ def _execute(
                     f"the models of {counted(unkept, 'run')} were not kept; use --rerun to repeat "
                     "all of them"
                 )
-        # suites of a folder have one table at its end
-        shown = None if name == options.suite else ()
-        tables = ("step-sizes", "tuning-cost", "search")
-        return report.finish(folder, name, options, tables if tuning_only else shown)
+        if tuning_only:
+            return report.finish(folder, name, options, ("step-sizes", "tuning-cost", "search"))
+        if name != options.suite:  # for a folder of suites, one table is printed after the last
+            return report.finish(folder, name, options, shown=())
+        return report.finish(folder, name, options)
 
 
-def _so_far(suite: Suite, store: Store, tuning_only: bool) -> str:
+def _describe_progress(suite: Suite, store: Store, tuning_only: bool) -> str:
     """Return the number of a suite's runs with records, as a sentence."""
     from teleport_bench.report.folders import load_records
 
     phases, _ = states(suite, load_records(suite, store), {})
-    found = phases[:1] if tuning_only else phases
-    saved, missing = sum(s.done for s in found), sum(s.failed + s.left for s in found)
+    if tuning_only:
+        phases = phases[:1]
+    saved = sum(phase.done for phase in phases)
+    missing = sum(phase.failed + phase.left for phase in phases)
     return f"{saved} of {saved + missing} runs are saved in {store.folder}, {missing} are missing"
 
 
 @contextlib.contextmanager
 def _stoppable() -> Iterator[None]:
     """Handle SIGTERM like Ctrl-C in this block: schedulers send it to a job before they kill it."""
-    before = None
+    previous_handler = None
     with contextlib.suppress(ValueError):  # only the main thread can set handlers
-        before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+        previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         yield
     finally:
-        if before is not None:
-            signal.signal(signal.SIGTERM, before)
+        if previous_handler is not None:
+            signal.signal(signal.SIGTERM, previous_handler)
 
 
 @contextlib.contextmanager
@@ -211,18 +238,29 @@ def _profiled(path: Path | None) -> Iterator[None]:
         raise UserError(
             f"cannot write the trace to {path}: {error.strerror or error}; choose another file"
         ) from error
-    with trace.taking() as taken:
+    with trace.taking() as recording:
         try:
             yield
         finally:
-            taken.write(path)
-            more = f", the first {trace.MAX_EVENTS:,} spans" if taken.dropped else ""
-            print(f"trace: {path}{more}", file=sys.stderr)
+            recording.write(path)
+            truncation = f", the first {trace.MAX_EVENTS:,} spans" if recording.dropped else ""
+            print(f"trace: {path}{truncation}", file=sys.stderr)
 
 
 def launch(options: argparse.Namespace) -> int:
-    """Execute a suite's runs on the nodes of several processes, then write its report. Without
-    torchrun, this process starts the others."""
+    """Execute a suite's runs on real nodes in several processes, then write its report.
+
+    Without torchrun, this process starts the others.
+
+    Args:
+        options: The parsed command line.
+
+    Returns:
+        The exit code.
+
+    Raises:
+        UserError: If the options name several suites, or an unusable number of processes.
+    """
     from teleport_bench.distributed.executor import NodesExecutor, serve
 
     chosen = suites_of(options)
@@ -233,8 +271,8 @@ def launch(options: argparse.Namespace) -> int:
         )
     name, scale = chosen[0]
     suite = Suite.load(name, options.overrides, scale)
-    world = _world(options, suite)
-    # all processes must have the same ones
+    world = _find_world(options, suite)
+    # The processes compare this digest, to be sure that they run the same suite and code.
     common = json.dumps([options.form, to_json(suite), present_code().get("sources")])
     settings = hashlib.sha256(common.encode()).hexdigest()
     if world.rank:
@@ -248,32 +286,35 @@ def launch(options: argparse.Namespace) -> int:
     return run(options, build)
 
 
-def _world(options: argparse.Namespace, suite: Suite) -> World:
-    """Return this process as a member of a world, which torchrun has started or this process will
-    start."""
-    world, asked = World.of_environment(), options.processes
-    if world is None and not asked:
+def _find_world(options: argparse.Namespace, suite: Suite) -> World:
+    """Return this process's rank and the number of processes, from torchrun or --processes."""
+    world = World.of_environment()
+    requested = options.processes
+    if world is None and not requested:
         raise UserError(
             "launch needs a number of processes: add --processes, as in --processes 8, or use "
             "torchrun"
         )
-    if world is not None and asked and world.size != asked:
+    if world is not None and requested and world.size != requested:
         raise UserError(
-            f"torchrun has started {counted(world.size, 'process')}, but --processes is {asked}: "
-            "remove --processes"
+            f"torchrun has started {counted(world.size, 'process')}, but --processes is "
+            f"{requested}: remove --processes"
         )
-    world = world or World(0, asked)
-    fewest = min(run.spec.nodes for run in suite.all_runs())
-    if not 1 <= world.size <= fewest:
+    world = world or World(0, requested)
+    min_nodes = min(run.spec.nodes for run in suite.all_runs())
+    if not 1 <= world.size <= min_nodes:
         raise UserError(
-            f"{counted(world.size, 'process')} cannot share {counted(fewest, 'node')}, since each "
-            f"needs one: use 1 to {fewest} processes"
+            f"{counted(world.size, 'process')} cannot share {counted(min_nodes, 'node')}, since "
+            f"each needs one: use 1 to {min_nodes} processes"
         )
     return world
 
 
-MIN_PAUSE = 5.0  # seconds between two pages of a running suite
-MAX_SHARE = 0.2  # share of a core's time that is spent on these pages
+MIN_PAUSE = 5.0
+"""Least seconds between two updates of a running suite's page."""
+
+MAX_SHARE = 0.2
+"""Limit on the share of one core's time that these updates take."""
 
 
 @contextlib.contextmanager
@@ -281,21 +322,23 @@ def watching(folder: Path) -> Iterator[None]:
     """Keep the report in the folder up to date in this block, from another thread."""
     from teleport_bench.report import folders
 
-    page, ended = folder / folders.PAGE, threading.Event()
+    page = folder / folders.PAGE
+    ended = threading.Event()
 
     def refresh() -> None:
         """Write the report whenever there are more records."""
         from teleport_bench.report.build import build  # loads matplotlib
 
-        pause, known = MIN_PAUSE, -1
+        pause = MIN_PAUSE
+        n_drawn = -1
         while not ended.wait(pause):
             began = time.thread_time()
             with contextlib.suppress(UserError):  # the suite is not there yet
                 suite, records = folders.open_report(folder)
-                if len(records) > known:
+                if len(records) > n_drawn:
                     _, content = build(suite, records, refresh=max(1, round(pause)))
                     folders.write(folder, content, folders.earlier_files(folder))
-                    known = len(records)
+                    n_drawn = len(records)
             pause = max(MIN_PAUSE, (time.thread_time() - began) / MAX_SHARE)
 
     print(f"The page, updated while it runs: {page}", file=sys.stderr)

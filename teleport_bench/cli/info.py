@@ -53,15 +53,18 @@ def components(options: argparse.Namespace) -> int:
     words = [word.lower() for word in options.words]
     listed = {"suites": _suites()}
     listed |= {kind.kind: _components(kind, in_full=words) for kind in registry.KINDS}
-    shown = 0
+    n_matches = 0
     for kind, entries in listed.items():
-        found = [e for e in entries if all(w in f"{kind} {e[0]} {e[1]}".lower() for w in words)]
-        if found:
-            print(("\n" if shown else "") + kind)
-        for name, *texts in found:
-            _print_entry(name, texts)
-        shown += len(found)
-    if not shown:
+        heading = f"\n{kind}" if n_matches else kind
+        for name, summary, *details in entries:
+            if not all(word in f"{kind} {name} {summary}".lower() for word in words):
+                continue
+            if heading:  # only above the first match of its kind
+                print(heading)
+                heading = ""
+            _print_entry(name, [summary, *details])
+            n_matches += 1
+    if not n_matches:
         names = [name for entries in listed.values() for name, *_ in entries]
         sought = " ".join(options.words)
         raise UserError(f"no name or description contains '{sought}'{nearest(sought, names)}")
@@ -75,7 +78,8 @@ UNITS = {"second": "s", "minute": "min", "hour": "h"}
 def _print_suites() -> int:
     """Print a line for each built-in suite, and how to find everything else."""
     sources = {n: tomllib.loads(p.read_text("utf-8")) for n, p in built_in().items()}
-    width, room = max(map(len, sources)), shutil.get_terminal_size().columns
+    width = max(map(len, sources))
+    room = shutil.get_terminal_size().columns
     for name, source in sources.items():
         line = f"{name:<{width}}  {_duration(source):>7}  {source['title']}"
         print(line if len(line) <= room else f"{line[: room - 2].rstrip()} …")
@@ -89,22 +93,23 @@ def _print_suites() -> int:
 def _duration(source: Mapping[str, Any]) -> str:
     """Return the duration of a suite on the first machine that it names, as `9 min`."""
     text = next(iter(source.get("duration", {}).values()), "")
-    found = re.match(r"([\d.]+) ([a-z]+?)s?\b", re.sub(r"^an? ", "1 ", text))
-    return f"{found[1]} {UNITS.get(found[2], found[2])}" if found else ""
+    match = re.match(r"([\d.]+) ([a-z]+?)s?\b", re.sub(r"^an? ", "1 ", text))
+    return f"{match[1]} {UNITS.get(match[2], match[2])}" if match else ""
 
 
 def _suites() -> list[list[str]]:
     """Return the name of each built-in suite, its title, and its durations."""
-    found = []
+    entries = []
     for name, path in built_in().items():
         source = tomllib.loads(path.read_text("utf-8"))
-        times = [
-            f"{scale}: " + ", ".join(f"{time} on {place}" for place, time in duration.items())
-            for scale, at in (("full", source), ("small", source.get("small", {})))
-            if (duration := at.get("duration"))
-        ]
-        found.append([name, str(source.get("title", "")), *times])
-    return found
+        entry = [name, str(source.get("title", ""))]
+        for scale, settings in (("full", source), ("small", source.get("small", {}))):
+            durations = settings.get("duration")
+            if durations:
+                times = ", ".join(f"{time} on {machine}" for machine, time in durations.items())
+                entry.append(f"{scale}: {times}")
+        entries.append(entry)
+    return entries
 
 
 def _components(kind: registry.Registry[Any], in_full: Sequence[str]) -> list[list[str]]:
@@ -246,8 +251,11 @@ def _benchmark(name: str, options: argparse.Namespace) -> int:
     return SOME_FAILED if code else OK
 
 
-kernels = functools.partial(_benchmark, "kernels")  # next to plain copies
-rounds = functools.partial(_benchmark, "rounds")  # next to plain loops over modules
+kernels = functools.partial(_benchmark, "kernels")
+"""The command that times the mixing kernels, and plain copies for comparison."""
+
+rounds = functools.partial(_benchmark, "rounds")
+"""The command that times whole rounds, and plain loops over modules for comparison."""
 
 
 def _measure(source: str, path: Path, device: str, scale: str) -> int:

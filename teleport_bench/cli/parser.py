@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def _number(text: str) -> int | float | str:
-    """Return a text as a number, or the text itself for an error message."""
+    """Parse a string as a number, or return it unchanged so that validation can report it."""
     for kind in (int, float):
         with contextlib.suppress(ValueError):
             return kind(text)
@@ -31,10 +31,12 @@ SCALES: dict[str, Any] = {"default": "full", "choices": ("full", "small")}
 
 
 def _suite(text: str, **settings: Any) -> Option:
+    """Define the positional argument SUITE with this help text."""
     return "suite", {"metavar": "SUITE", "help": text, **settings}
 
 
 def _out(place: str) -> Option:
+    """Define the option --out for a command that writes to DIR/place."""
     text = f"write results to DIR/{place} (default: results)"
     return "--out", FOLDER | {"default": Path("results"), "help": text}
 
@@ -88,6 +90,7 @@ HELP = {
     "--json": "only draw these results of pytest-benchmark, without new measurements",
     "shell": 'as in `eval "$(teleport-bench completion bash)"`, in ~/.bashrc',
 }
+"""The help text of each option and positional argument."""
 
 VALUES: dict[str, dict[str, Any]] = {
     "--scale": SCALES,
@@ -121,6 +124,7 @@ VALUES: dict[str, dict[str, Any]] = {
 }
 """Arguments of `ArgumentParser.add_argument` for options with a value; the others are flags."""
 
+# Groups of options that several commands share.
 STYLE = ("--verbose", "--style")
 OF_RUNS = (*STYLE, "--set", "--compile", "--data", "--rerun", "--update", "--keep")
 EXECUTION = (
@@ -151,6 +155,7 @@ COMMANDS = {
     "env": "print the facts about machine and code in records",
     "completion": "print a script for tab completion in bash or zsh",
 }
+"""The help text of each command."""
 
 OPTIONS: dict[str, tuple[Any, ...]] = {
     "list": ("info.components", "words", "--plugin"),
@@ -173,6 +178,12 @@ The handler `execute.tune` is a function of `cli.execute`, which is only importe
 needed."""
 
 
+def _look_up(name: str) -> Option:
+    """Define an option from `VALUES` and `HELP`; one that takes no value is a flag."""
+    settings = VALUES.get(name, {"action": "store_true"})
+    return name, settings | {"help": HELP.get(name)}
+
+
 def build_parser() -> argparse.ArgumentParser:
     """Return the parser of all commands. Parsed options have the `handler` of their command."""
     parser = argparse.ArgumentParser(
@@ -182,13 +193,12 @@ def build_parser() -> argparse.ArgumentParser:
     parser.set_defaults(handler="info.first_steps")
     commands = parser.add_subparsers(metavar="COMMAND")
     for command, (handler, *options) in OPTIONS.items():
-        added = commands.add_parser(command, help=COMMANDS[command])
-        added.set_defaults(handler=handler)
+        subparser = commands.add_parser(command, help=COMMANDS[command])
+        subparser.set_defaults(handler=handler)
         for option in options:
-            if isinstance(option, str):
-                flag = {"action": "store_true"}
-                option = option, VALUES.get(option, flag) | {"help": HELP.get(option)}
-            added.add_argument(option[0], **option[1])
+            name, settings = _look_up(option) if isinstance(option, str) else option
+            subparser.add_argument(name, **settings)
+    # `launch` shares its code with `run`, so it needs values for the options that it lacks.
     off = dict.fromkeys(("dry_run", "watch", "deterministic", "slurm_options"), False)
     launch = commands.choices["launch"]
     launch.set_defaults(device="cpu", executor="local", shard=None, profile=None, **off)

@@ -46,14 +46,14 @@ def report(options: argparse.Namespace) -> int:
     code = OK
     for name, scale in chosen:
         for folder in Store(options.out / suite_name(name, scale)).reports():
-            to = options.to / folder.relative_to(options.out) if options.to else folder
+            target = options.to / folder.relative_to(options.out) if options.to else folder
             if options.check:
                 code = max(code, _check(folder, name, scale, options))
             elif options.only:
-                _write_item(folder, name, scale, options, to)
+                _write_item(folder, name, scale, options, target)
             else:
-                shown = () if len(chosen) > 1 else None
-                code = max(code, finish(folder, name, options, shown, scale, to))
+                table_names = () if len(chosen) > 1 else None
+                code = max(code, finish(folder, name, options, table_names, scale, target))
     if everything and not options.to:
         code = max(code, _benchmarks(options.out, check=options.check))
         if (options.out / folders.LEADERBOARD).is_file():  # it reads all records again
@@ -68,15 +68,15 @@ def _all_suites(out: Path) -> list[tuple[str, Scale]]:
     """The names and scales of the suites that were run into a folder."""
     from teleport_bench.report.overview import places  # loads matplotlib
 
-    found: list[tuple[str, Scale]] = []
+    names_and_scales: list[tuple[str, Scale]] = []
     for folder in places(out):
         name = folder.relative_to(out).as_posix()
         plain = name.removesuffix("-small")
         small = name != plain and is_built_in(plain)
-        found.append((plain, "small") if small else (name, "full"))
-    if not found:
+        names_and_scales.append((plain, "small") if small else (name, "full"))
+    if not names_and_scales:
         raise UserError(f"{out} has no results: run a suite first, or choose its folder with --out")
-    return found
+    return names_and_scales
 
 
 def export(options: argparse.Namespace) -> int:
@@ -109,21 +109,21 @@ def _benchmarks(out: Path, *, check: bool) -> int:
 def _compare(
     folder: Path, files: Mapping[str, bytes], source: str, faults: Sequence[str] = ()
 ) -> int:
-    """Compare the files of a folder with new ones from a source, such as "its samples", and print
-    the faults of the source and the differences. Returns 1 if there are any."""
-    wrong = [*faults, *folders.check(folder, files)]
-    for line in wrong:
+    """Print how a folder differs from files rebuilt from `source`, and return the exit code."""
+    problems = [*faults, *folders.check(folder, files)]
+    for line in problems:
         print(f"{folder}: {line}")
-    if not wrong:
+    if not problems:
         print(f"{len(files)} files in {folder} follow from {source} byte for byte")
-    return SOME_FAILED if wrong else OK
+    return SOME_FAILED if problems else OK
 
 
 def _page(folder: Path, name: str, *, check: bool) -> int:
     """Write or check a page over all results in a folder: its "index" or "leaderboard"."""
     from teleport_bench.report import overview  # loads matplotlib
 
-    path, content = folder / f"{name}.html", getattr(overview, name)(folder).encode()
+    path = folder / f"{name}.html"
+    content = getattr(overview, name)(folder).encode()
     if not check:
         write(folder, {path.name: content})
         print(f"The page: {path}")
@@ -138,19 +138,22 @@ def compare(options: argparse.Namespace) -> int:
     from teleport_bench.report.items.tables import comparison
     from teleport_bench.report.results import Results
 
-    both = {name: getattr(options, name) for name in ("first", "second")}
-    opened = [folders.open_report(folder) for folder in both.values()]
+    folders_by_name = {name: getattr(options, name) for name in ("first", "second")}
+    opened = [folders.open_report(folder) for folder in folders_by_name.values()]
     for _, records in opened:
         warn_of_faults(records)
     first, second = (Results.of(suite, records) for suite, records in opened)
-    for (name, folder), results in zip(both.items(), (first, second), strict=True):
-        made = Provenance(results)
-        texts = [made.code(), *(environment["title"] for environment in made.environments())]
-        _say(f"{name}: {folder}: {' '.join(texts)}")
+    for (name, folder), results in zip(folders_by_name.items(), (first, second), strict=True):
+        provenance = Provenance(results)
+        texts = [
+            provenance.code(),
+            *(environment["title"] for environment in provenance.environments()),
+        ]
+        _print_wrapped(f"{name}: {folder}: {' '.join(texts)}")
         for text in filter(None, [results.suite.warning, results.suite.test_set_warning]):
             warn(f"{folder}: {text}")
-    if differ := folders.differences(first.suite.source, second.suite.source):
-        _say(f"Their suites differ: {differ}")
+    if differences := folders.differences(first.suite.source, second.suite.source):
+        _print_wrapped(f"Their suites differ: {differences}")
     show(comparison(first, second))
     return OK
 
@@ -163,23 +166,34 @@ def finish(
     scale: Scale | None = None,
     to: Path | None = None,
 ) -> int:
-    """Write the report, print its answer and the name of the page. Returns 1 if runs failed. name:
-    the suite's name or path. shown: names of the tables to print in place of the answer. scale: as
-    in `_opened`. to: the folder for the report, by default that with the results."""
+    """Write a suite's report, and print its main result and the path of its page.
+
+    Args:
+        folder: The folder with the suite's results.
+        name: The name or path of the suite.
+        options: The parsed command line.
+        shown: The names of the tables to print instead of the main result; () to print neither.
+        scale: The scale at which the present tables and figures are read from the suite's file;
+            None to use those that were stored with the results.
+        to: The folder for the report; by default the one with the results.
+
+    Returns:
+        The exit code: `SOME_FAILED` if a run has failed.
+    """
     from teleport_bench.report.build import answer, build  # load matplotlib, unlike a run
 
     to = to or folder
     with Meter() as meter:
         meter.stage("drawing")
-        suite, records, files = _opened(folder, name, scale, _styles(options))
+        suite, records, files = _open_results(folder, name, scale, _styles(options))
         tables, content = build(suite, records)
     warn_of_faults(records)
     if outdated := of_suite(suite, records):
-        again = run_command(options, name, scale or options.scale, suite.overrides)
-        warn_of_outdated(outdated, again)
+        command = run_command(options, name, scale or options.scale, suite.overrides)
+        warn_of_outdated(outdated, command)
     if suite.test_set_warning:
         warn(suite.test_set_warning)
-    # the other folder has no results
+    # a changed suite file belongs with the records, so it is not written to another folder
     write(to, content if to != folder else files | content, folders.earlier_files(to))
     if shown is None and not options.verbose:
         width = shutil.get_terminal_size().columns
@@ -191,10 +205,10 @@ def finish(
     print(f"The page: {to / 'index.html'}")
     failed = [records[key] for key in records if key in records.failed]
     if failed:
-        again = run_command(options, name, scale or options.scale, suite.overrides)
+        command = run_command(options, name, scale or options.scale, suite.overrides)
         warn(
             f"{counted(len(failed), 'run')} failed, the first with "
-            f"{failed[0].error}\nThe page has the reason of each. To try again:\n  {again}"
+            f"{failed[0].error}\nThe page has the reason of each. To try again:\n  {command}"
         )
     return SOME_FAILED if failed else OK
 
@@ -206,11 +220,17 @@ def warn_of_faults(records: Records) -> None:
 
 
 def warn_of_outdated(outdated: Outdated, command: str) -> None:
-    """Name the runs that a later correction affects. command: the one that runs their suite."""
+    """Warn about runs whose results a later release has corrected.
+
+    Args:
+        outdated: Those runs.
+        command: The command that runs their suite, to which `--update` is appended.
+    """
     warn(f"{outdated.in_full}\nTo make them again:\n  {command} --update")
 
 
 def _styles(options: argparse.Namespace) -> Styles:
+    """Return the style from the user's configuration, and the one from --style."""
     return users_style(), given_style(options.styles)
 
 
@@ -220,15 +240,17 @@ def _write_item(
     """Write the files of one table or figure of a report, and print their names."""
     from teleport_bench.report.build import build
 
-    suite, records, _ = _opened(folder, name, scale, _styles(options))
+    suite, records, _ = _open_results(folder, name, scale, _styles(options))
     warn_of_faults(records)
-    figures, only = suite.spec.figure, options.only
-    own = suite.spec.model_copy(update={"figure": [of for of in figures if of.name == only]})
-    _, files = build(dataclasses.replace(suite, spec=own), records)  # each figure takes a second
+    figures = suite.spec.figure
+    only = options.only
+    selected = [figure for figure in figures if figure.name == only]  # each takes a second to draw
+    spec = suite.spec.model_copy(update={"figure": selected})
+    _, files = build(dataclasses.replace(suite, spec=spec), records)
     items = {path: PurePath(path).stem for path in files if "/" in path}
     if only not in items.values():
-        known = {*items.values(), *(figure.name for figure in figures)}
-        raise UserError(f"{folder} has no table or figure {only!r:.80}{nearest(only, known)}")
+        names = {*items.values(), *(figure.name for figure in figures)}
+        raise UserError(f"{folder} has no table or figure {only!r:.80}{nearest(only, names)}")
     chosen = {path: files[path] for path, item in items.items() if item == only}
     write(to, chosen)
     print("\n".join(str(to / path) for path in chosen))
@@ -238,13 +260,13 @@ def show(tables: Sequence[Table]) -> None:
     """Print tables with their captions and notes, in the width of the terminal (or `COLUMNS`)."""
     for table in tables:
         print()
-        _say(table.caption)
+        _print_wrapped(table.caption)
         print(table.terminal(shutil.get_terminal_size().columns))
         for note in table.notes:
-            _say(note)
+            _print_wrapped(note)
 
 
-def _say(text: str) -> None:
+def _print_wrapped(text: str) -> None:
     """Print a text in lines that fit the terminal."""
     print(textwrap.fill(text, shutil.get_terminal_size().columns))
 
@@ -258,8 +280,13 @@ def show_claims(folders: Sequence[Path], options: argparse.Namespace) -> None:
 
 
 def write(folder: Path, files: Mapping[str, bytes], old: Iterable[str] = ()) -> None:
-    """Write the files of a report, remove `old` ones, and print the names of files that belong to
-    no report."""
+    """Write the files of a report, and warn about other files in its folder.
+
+    Args:
+        folder: The folder of the report.
+        files: The content of each file, by its path within the folder.
+        old: The files of the previous report. Those that are not written again are removed.
+    """
     if removed := folders.write(folder, files, old):
         warn(f"removed files of an earlier report from {folder}: {', '.join(removed)}")
     if strays := folders.strays(folder, files):
@@ -278,24 +305,23 @@ def check_tables(suite: Suite) -> None:
 
 
 def _check(folder: Path, name: str, scale: Scale, options: argparse.Namespace) -> int:
-    """Compare a report with a new one from its records, in its own style unless the options set
-    another one."""
+    """Compare a report with one rebuilt from its records, in its stored style or --style."""
     from teleport_bench.report.build import build
 
     styles = _styles(options) if options.styles else None
-    suite, records, files = _opened(folder, name, scale, styles)
+    suite, records, files = _open_results(folder, name, scale, styles)
     files |= build(suite, records)[1]
     faults = [f"{name}: {fault.why}" for name, fault in records.faults.items()]
     return _compare(folder, files, counted(len(records), "record"), faults)
 
 
-def _opened(
+def _open_results(
     folder: Path, name: str, scale: Scale | None, styles: Styles | None
 ) -> tuple[Suite, Records, dict[str, bytes]]:
-    """Return the suite of a folder with its records, and its file if that has changed.
+    """Return a folder's suite, its records, and its new `SUITE_FILE` if the suite has changed.
 
-    scale: use the present tables and figures of the suite's file at this scale; None keeps the
-    stored ones. styles: as in `Suite`; None keeps the stored style.
+    With a scale, tables and figures come from the suite's present file. With styles, these replace
+    the stored ones.
     """
     stored, records = folders.open_report(folder)
     suite, note = folders.with_current_items(stored, name, scale) if scale else (stored, None)

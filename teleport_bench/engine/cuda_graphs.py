@@ -24,21 +24,26 @@ WARM = 2
 
 
 class GraphRound(TorchRound):
-    """A round in a graph. Its first mix, usually the new "x", is written to `spare`."""
+    """A round whose first mix, usually the new "x", is written into an existing tensor."""
 
     spare: Tensor | None = None
+    """The tensor for the result of the first mix; None to allocate one."""
 
     def _mix(self, x: Tensor, mixing: tk.Mixing, **step: Any) -> Tensor:
-        out, self.spare = self.spare, None
+        out = self.spare
+        self.spare = None
         return super()._mix(x, mixing, out=out, **step)
 
 
 class Captured(NamedTuple):
-    """A graph, and the place of the state after it."""
+    """A captured CUDA graph and the buffers that hold the state after it has run."""
 
     graph: torch.cuda.CUDAGraph
+    """The kernels of one round."""
     state: State
+    """The tensors that hold the state after the round."""
     spare: Tensor | None
+    """The tensor into which the following round writes its "x"."""
 
 
 class GraphEngine(TorchEngine):
@@ -48,6 +53,9 @@ class GraphEngine(TorchEngine):
     on the device has the number of the round in its block. "x" has two tensors, and a graph for
     each: a round reads one and writes the other, so that nothing is copied. Without a CUDA device,
     or once a capture has failed, nothing is captured, and the same rounds run one by one.
+
+    Args:
+        context: The fleet's context.
     """
 
     name: ClassVar[str] = "graph"
@@ -55,11 +63,12 @@ class GraphEngine(TorchEngine):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._state: State = {}
-        self._at = torch.zeros(1, dtype=torch.int64, device=context.stack.device)
+        self._index_in_block = torch.zeros(1, dtype=torch.int64, device=context.stack.device)
         self._spare: Tensor | None = None
         """The tensor of "x" that the next graph writes."""
         self._graphs: dict[tuple[Any, ...], Captured] = {}
-        self._seen: dict[tuple[Any, ...], int] = {}
+        self._occurrences: dict[tuple[Any, ...], int] = {}
+        """How often each kind of round has come up without a graph."""
         self._pool: Any = None
         self._captures = context.stack.device.type == "cuda" and can_capture(context)
         self.steady = True
@@ -73,46 +82,55 @@ class GraphEngine(TorchEngine):
                 self._state[name] = tensor.clone()
             elif self._state[name] is not tensor:
                 self._state[name].copy_(tensor)
-        self._at.fill_(first - start)
-        known, began, otherwise, launched = dict(phases), time.perf_counter(), 0.0, False
+        self._index_in_block.fill_(first - start)
+        earlier_phases = dict(phases)
+        began = time.perf_counter()
+        eager_seconds = 0.0  # of rounds without a graph, which time their own phases
+        launched = False
         for t in range(first, last):
             key = t % self.context.draws.period, self._state["x"].data_ptr(), *self._state
             if key not in self._graphs:
                 start_of_round = time.perf_counter()
-                self._make_or_capture(t, key)
-                otherwise += time.perf_counter() - start_of_round
+                self._compute_or_capture(t, key)
+                eager_seconds += time.perf_counter() - start_of_round
             if captured := self._graphs.get(key):
                 captured.graph.replay()
-                self._state, self._spare = dict(captured.state), captured.spare
+                self._state = dict(captured.state)
+                self._spare = captured.spare
                 launched = True
         if launched:
             torch.cuda.synchronize(self.context.stack.device)
-            self._divide(time.perf_counter() - began - otherwise, known)
+            self._attribute_time(time.perf_counter() - began - eager_seconds, earlier_phases)
         return dict(self._state)
 
-    def _make_or_capture(self, t: int, key: tuple[Any, ...]) -> None:
-        place, _, *names = key  # wherever "x" is
-        seen = self._seen[place, *names] = self._seen.get((place, *names), 0) + 1
-        warming = seen <= WARM
-        if self._captures and not warming and self.steady and (graph := self._captured(t)):
-            self._graphs[key] = Captured(graph, self._state, self._spare)
-            return
+    def _compute_or_capture(self, t: int, key: tuple[Any, ...]) -> None:
+        """Capture round t for the caller to launch, or compute it at once if it cannot be yet."""
+        position, _, *names = key
+        kind = position, *names  # the same for both tensors of "x"
+        self._occurrences[kind] = self._occurrences.get(kind, 0) + 1
+        warming = self._occurrences[kind] <= WARM
+        if self._captures and not warming and self.steady:
+            graph = self._try_capture(t)
+            if graph:
+                self._graphs[key] = Captured(graph, self._state, self._spare)
+                return
+        # A graph would miss a step that reads the round's number or changes Python variables.
         algorithm = self.context.run.algorithm
         before = remembered(algorithm) if warming else b""
-        asked = self._round(t, as_it_is=True).asked
+        reads_round_number = self._round(t, eager=True).asked
         after = remembered(algorithm) if warming else b""
-        self.steady &= not asked and before is not None and before == after
+        self.steady &= not reads_round_number and before is not None and before == after
 
-    def _round(self, t: int, *, as_it_is: bool = False) -> TorchRound:
-        """Compute a round that leaves the state in its tensors."""
-        round_ = GraphRound(self.context, t, self._at)
+    def _round(self, t: int, *, eager: bool = False) -> TorchRound:
+        """Compute a round into the state's fixed tensors; `eager` if it is not being captured."""
+        round_ = GraphRound(self.context, t, self._index_in_block)
         # outside of a graph a step may keep its tensors, which later rounds would overwrite
-        round_.spare = None if as_it_is else self._spare
-        state = {name: x.clone() if as_it_is else x for name, x in self._state.items()}
+        round_.spare = None if eager else self._spare
+        state = {name: x.clone() if eager else x for name, x in self._state.items()}
         after = self.step(state, round_)
         for name, tensor in self._state.items():
-            if name not in after or (found := after[name]).shape != tensor.shape:
-                got = "nothing" if name not in after else f"shape {tuple(found.shape)}"
+            if name not in after or after[name].shape != tensor.shape:
+                got = "nothing" if name not in after else f"shape {tuple(after[name].shape)}"
                 raise UserError(
                     f'state["{name}"] has shape {tuple(tensor.shape)}, but step returned {got}: '
                     "keep the tensors of a state on CUDA, or use --compile off"
@@ -125,22 +143,24 @@ class GraphEngine(TorchEngine):
             if name not in self._state:
                 self._state[name] = tensor.clone()
             elif name == "x" and tensor is self._spare:
-                self._spare, self._state[name] = self._state[name], tensor
+                self._spare = self._state[name]  # the two tensors of "x" swap roles
+                self._state[name] = tensor
             elif tensor is not self._state[name]:
                 self._state[name].copy_(tensor)
-        self._at.add_(1)
+        self._index_in_block.add_(1)
         return round_
 
-    def _captured(self, t: int) -> torch.cuda.CUDAGraph | None:
-        """Capture round t. If that fails, warn once and return None; the round then runs without a
-        graph."""
-        phases, state = dict(self.context.phases.seconds), dict(self._state)
+    def _try_capture(self, t: int) -> torch.cuda.CUDAGraph | None:
+        """Capture round t; if that fails, warn, give up on graphs, and return None."""
+        phases = dict(self.context.phases.seconds)
+        state = dict(self._state)
         try:
             return self._capture(t)
         except torch.OutOfMemoryError:  # the fleet is then advanced by halves
             raise
         except Exception as error:  # torch has no type for what cannot be captured
-            self._captures, self._state = False, state
+            self._captures = False
+            self._state = state
             reason = str(error).partition("\n")[0]
             warnings.warn(
                 "teleport_bench: running rounds one by one, several times slower, since they "
@@ -153,8 +173,11 @@ class GraphEngine(TorchEngine):
             self.context.phases.seconds |= phases  # a capture runs nothing yet
 
     def _capture(self, t: int) -> torch.cuda.CUDAGraph:
+        """Record the kernels of round t as a graph, without running them."""
         device = self.context.stack.device
-        self.context.draws.mixing(t, self._at)  # made, and moved to the device, before the capture
+        self.context.draws.mixing(
+            t, self._index_in_block
+        )  # made, and moved to the device, before the capture
         if self._spare is None:
             self._spare = torch.empty_like(self._state["x"])
         graph = torch.cuda.CUDAGraph()
@@ -170,11 +193,11 @@ class GraphEngine(TorchEngine):
         self._pool = graph.pool()
         return graph
 
-    def _divide(self, seconds: float, known: dict[str, float]) -> None:
+    def _attribute_time(self, seconds: float, earlier_phases: dict[str, float]) -> None:
         """Divide the time of launched rounds among the phases as in earlier rounds."""
-        total = known["gradient"] + known["mix"]
+        total = earlier_phases["gradient"] + earlier_phases["mix"]
         for name in ("gradient", "mix"):
-            share = known[name] / total if total else 0.5
+            share = earlier_phases[name] / total if total else 0.5
             self.context.phases.seconds[name] += seconds * share
 
 

@@ -1,4 +1,4 @@
-"""Checkpoints: the state of a running fleet on disk, so that a killed process loses a minute."""
+"""Saves the state of a running fleet, so that a killed process only loses about a minute."""
 
 from __future__ import annotations
 
@@ -17,8 +17,11 @@ import torch
 from teleport_bench.core.files import write_atomically
 from teleport_bench.spec.run import RunSpec
 
-EVERY = 60.0  # seconds from one checkpoint of a fleet to the next
-DIGEST = hashlib.sha256().digest_size  # bytes of a SHA-256
+EVERY = 60.0
+"""Seconds from one checkpoint of a fleet to the next."""
+
+DIGEST = hashlib.sha256().digest_size
+"""Bytes of a SHA-256 digest."""
 
 
 class Checkpoint:
@@ -27,9 +30,15 @@ class Checkpoint:
     The file begins with two SHA-256 digests of 32 bytes each: the first is of everything after it,
     the second is of `made_by`. The state follows, as `torch.save` writes it.
 
-    specs: the settings of the runs, whose ids name the file. made_by: everything else that
-    determines later floats, as a value for JSON; a state with another value is not used. note:
-    called with the reason if a file is not used.
+    Args:
+        folder: The folder of the file.
+        specs: The runs of the fleet, whose ids decide the file's name.
+        made_by: Everything else that decides the results, such as code and machine, as a JSON
+            value. A state that was saved with another value is not used.
+        note: Called with the reason if an existing file is not used.
+
+    Attributes:
+        spent: Seconds that earlier processes took to reach the state that was loaded.
     """
 
     def __init__(
@@ -43,8 +52,9 @@ class Checkpoint:
         self._path = folder / f"{hashlib.sha256(ids.encode()).hexdigest()[:20]}.pt"
         self._made_by = _digest(json.dumps([made_by, torch.__version__], sort_keys=True).encode())
         self._note = note
-        self._began = self._last = time.monotonic()
-        self.spent = 0.0  # seconds in earlier processes, up to the state that was loaded
+        self._began = time.monotonic()
+        self._last = self._began
+        self.spent = 0.0
 
     @property
     def due(self) -> bool:
@@ -52,27 +62,34 @@ class Checkpoint:
         return time.monotonic() - self._last >= EVERY
 
     def load(self) -> dict[str, Any] | None:
-        """Return the state that was saved last, with arrays as tensors; None if there is none, or
-        if it is damaged or has another `made_by`."""
+        """Read the state that was saved last.
+
+        Returns:
+            The state, with tensors in place of arrays. None if there is no file, or if it is
+            damaged or was saved with another `made_by`.
+        """
         if not self._path.is_file():
             return None
         content = b""
         with contextlib.suppress(OSError):
             content = self._path.read_bytes()
         if content[:DIGEST] != _digest(content[DIGEST:]):
-            why = "it is damaged"
+            reason = "it is damaged"
         elif content[DIGEST : 2 * DIGEST] != self._made_by:
-            why = "it belongs to other code, data or software, or to another machine"
+            reason = "it belongs to other code, data or software, or to another machine"
         else:
             saved = io.BytesIO(content[2 * DIGEST :])
             self.spent, state = torch.load(saved, "cpu", weights_only=True)
             return dict(state)
-        self._note(f"{self._path}: {why}; its runs start again")
+        self._note(f"{self._path}: {reason}; its runs start again")
         return None
 
     def save(self, state: dict[str, Any]) -> None:
-        """Save a state of nested dicts and lists of numbers, texts, arrays and tensors. If the disk
-        is full, the run continues, and the last saved state remains."""
+        """Replace the saved state. If that fails, as on a full disk, the earlier one remains.
+
+        Args:
+            state: Nested dicts and lists of numbers, strings, arrays and tensors.
+        """
         spent = self.spent + time.monotonic() - self._began
         out = io.BytesIO()
         torch.save((spent, _to_plain(state)), out)
@@ -87,8 +104,7 @@ def _digest(content: bytes) -> bytes:
 
 
 def _to_plain(value: Any) -> Any:
-    """Copy a state, with arrays as tensors. Without a copy, a part of a tensor would be saved with
-    the whole tensor."""
+    """Copy a state, with arrays as tensors; torch would save a view with all of its storage."""
     if isinstance(value, np.ndarray):
         return torch.tensor(value)
     if isinstance(value, torch.Tensor):

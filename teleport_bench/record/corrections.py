@@ -28,16 +28,14 @@ EARLIER_MODELS = ("logistic", "mlp", "lenet", "resnet20", "vgg11", "gpt")
 
 
 class Correction(NamedTuple):
-    """A correction of results.
-
-    number: Code with this number of `LATEST`, or a higher one, has the correction.
-    fault: What earlier code did wrong, as the end of "earlier rules, by which ..".
-    affects: Whether the fault may have changed a record of earlier code by more than rounding.
-    """
+    """A fault of earlier code that changed results, and has been corrected."""
 
     number: int
+    """Code whose `LATEST` is at least this number has the correction."""
     fault: str
+    """What earlier code did wrong, as the end of the sentence "earlier rules, by which ..."."""
     affects: Callable[[Record], bool]
+    """Tells whether the fault may have changed a record of earlier code by more than rounding."""
 
 
 def _is_before_numbers(record: Record) -> bool:
@@ -116,7 +114,8 @@ def _diverges_by_a_metric(record: Record) -> bool:
 
 
 def _weights_local_gradients(record: Record) -> bool:
-    spec, method = record.spec, record.spec["algorithm"]
+    spec = record.spec
+    method = record.spec["algorithm"]
     if not _has_unequal_weights(record):
         return False
     several_steps: bool = method.get("local_steps", 1) > 1
@@ -135,7 +134,8 @@ def _holds_out_whole_clients(record: Record) -> bool:
 
 def _has_periodic_graph(record: Record) -> bool:
     """Whether the first connected draw of `equi_static`, which earlier code kept, is periodic."""
-    graph, n = record.spec["topology"], record.spec["active"]
+    graph = record.spec["topology"]
+    n = record.spec["active"]
     if graph["name"] != "equi_static" or n <= 2:
         return False
     seed = record.spec["seed"] if graph.get("seed") is None else graph["seed"]

@@ -1,4 +1,4 @@
-"""The code and the machine that made a record."""
+"""Describes the code and the machine that produce a record."""
 
 from __future__ import annotations
 
@@ -37,8 +37,14 @@ PACKAGES = (  # packages whose versions are in records
 
 
 def environment(device: torch.device) -> dict[str, Any]:
-    """Return everything that can change floats or timings on this machine, with its hash as
-    "id"."""
+    """Describe everything about this machine that can change results or timings.
+
+    Args:
+        device: The device of the runs.
+
+    Returns:
+        The system, processor, device, threads and package versions, with their hash as "id".
+    """
     facts: dict[str, Any] = {
         "system": platform.system(),
         "machine": platform.machine(),
@@ -58,8 +64,13 @@ def environment(device: torch.device) -> dict[str, Any]:
 
 @functools.cache
 def code() -> dict[str, Any]:
-    """Return the package's version and a hash of its files at the time of the first call; in a
-    checkout also the commit, and whether the code differs from it ("dirty")."""
+    """Describe the code of this package, as it is at the first call.
+
+    Returns:
+        The "version", a hash of the "sources" and the number of the latest of the "corrections". In
+        a git checkout, "commit" and "dirty" tell the commit and whether the code differs from it;
+        otherwise they are None.
+    """
     root = Path(__file__).resolve().parents[2]
     facts: dict[str, Any] = {"version": _version("teleport-bench"), "commit": None, "dirty": None}
     if (root / ".git").exists():
@@ -70,13 +81,12 @@ def code() -> dict[str, Any]:
                 facts["dirty"] = bool(_git(root, "status", *CHANGES))
         except (OSError, subprocess.SubprocessError):
             pass  # git is missing or does not answer, or there is no commit: use only the version
-    return facts | {"sources": _digest(_own())[:12], "corrections": LATEST}
+    return facts | {"sources": _digest(_source_files())[:12], "corrections": LATEST}
 
 
 def loaded() -> str:
-    """Return a hash of the loaded code from outside this project: plugins, what they import, and
-    all modules that are not installed and so have no version."""
-    offered = {
+    """Hash the loaded code that has no version: plugins, and modules that are not installed."""
+    plugin_packages = {
         component.component.__module__.partition(".")[0]
         for kind in registry.KINDS
         for component in kind.entries().values()
@@ -85,12 +95,12 @@ def loaded() -> str:
     for name, module in list(sys.modules.items()):
         file = str(getattr(module, "__file__", None))
         is_code = isinstance(module, ModuleType) and file.endswith((".py", ".so", ".pyd"))
-        if is_code and (name.partition(".")[0] in offered or is_own(module)):
+        if is_code and (name.partition(".")[0] in plugin_packages or is_own(module)):
             files.add(Path(file))
     return _digest(files)
 
 
-def _own() -> Iterator[Path]:
+def _source_files() -> Iterator[Path]:
     """Yield the source files of both packages."""
     for package in (Path(__file__).parents[1], Path(teleport_kernels.__file__).parent):
         yield from (path for path in package.rglob("*") if path.suffix in SOURCES)
@@ -114,7 +124,7 @@ def _content(path: Path) -> str:
 def _git(root: Path, *arguments: str) -> str:
     """Return the output of git for that folder, even if the environment names another."""
     environment = {key: value for key, value in os.environ.items() if not key.startswith("GIT_")}
-    done = subprocess.run(
+    result = subprocess.run(
         ["git", "--no-optional-locks", "-c", "core.fsmonitor=false", *arguments],
         cwd=root,
         env=environment | {"LC_ALL": "C"},
@@ -125,7 +135,7 @@ def _git(root: Path, *arguments: str) -> str:
         check=True,
         timeout=GIT_TIMEOUT,
     )
-    return done.stdout.strip()
+    return result.stdout.strip()
 
 
 @functools.cache  # cached, as it reads the package's whole description

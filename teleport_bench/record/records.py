@@ -38,10 +38,12 @@ EDITED = "was changed after it was written: its checksum is wrong"
 
 
 class Fault(NamedTuple):
-    """A fault of a file with records. lost: True if records could not be read from it."""
+    """Something wrong with a file of records."""
 
     why: str
+    """The end of a sentence that begins with the file's name, such as "is not a record"."""
     lost: bool
+    """Whether some of its records could not be read."""
 
 
 class Faults(dict[str, Fault]):
@@ -50,15 +52,23 @@ class Faults(dict[str, Fault]):
     def __init__(self, folder: Path) -> None:
         super().__init__()
         self._folder = folder
-        self._said: set[str] = set()
+        self._reported: set[str] = set()
 
     def say(self, *, lost: bool) -> list[str]:
-        """Return messages for new faults of that kind: the first few, then the number of others."""
-        found = {name: fault.why for name, fault in self.items() if fault.lost == lost}
-        new = [f"{self._folder / n} {why}" for n, why in found.items() if n not in self._said]
-        self._said |= found.keys()
-        more = [f"and {len(new) - MAX_SHOWN:,} more files"] if len(new) > MAX_SHOWN else []
-        return new[:MAX_SHOWN] + more
+        """Describe the faults of one kind that have not been described before.
+
+        Args:
+            lost: Whether to describe the faults by which records were lost, or the others.
+
+        Returns:
+            A message for each of the first `MAX_SHOWN`, and one that counts the rest.
+        """
+        new = [name for name in self if self[name].lost == lost and name not in self._reported]
+        self._reported.update(new)
+        messages = [f"{self._folder / name} {self[name].why}" for name in new[:MAX_SHOWN]]
+        if len(new) > MAX_SHOWN:
+            messages.append(f"and {len(new) - MAX_SHOWN:,} more files")
+        return messages
 
     def messages(self) -> list[str]:
         """Return the messages of `say` for both kinds of faults."""
@@ -66,15 +76,25 @@ class Faults(dict[str, Fault]):
 
 
 class Records(MutableMapping[str, Record]):
-    """Records by run id. Each record is kept as a line of a few kB, and only parsed on request.
-    Earlier releases drew lost messages and random graphs by other rules, and QSGD had one scale for
-    a whole message: their runs had other ids. Such a record is also found by the present id of its
-    run, unless that id has a newer record. failed: the ids of failed runs."""
+    """A mapping from run ids to records, each kept as a line of JSON and parsed on request.
+
+    Some runs had other ids in earlier releases, which drew lost messages and random graphs by other
+    rules, and gave QSGD one scale for a whole message. Such a record is also found by the present
+    id of its run, unless that id has a newer record.
+
+    Args:
+        faults: Collects the faults of the files that are read; by default a new collection.
+
+    Attributes:
+        faults: The faults of the files that were read.
+        failed: The ids of the runs that have failed.
+        derived: A cache for values computed from the records, cleared whenever one changes.
+    """
 
     def __init__(self, faults: Faults | None = None) -> None:
         self.faults = Faults(Path()) if faults is None else faults
         self.failed: set[str] = set()
-        self.derived: dict[str, Any] = {}  # values computed from these records, until one changes
+        self.derived: dict[str, Any] = {}
         self._lines: dict[str, bytes] = {}
         self._edited: set[str] = set()
         self._old: set[str] = set()  # the records whose runs may have another id now
@@ -128,33 +148,39 @@ class Records(MutableMapping[str, Record]):
                 lines = [line for line in lines if _has_correct_digest(line)]
             if stream.damaged:
                 place = f"{name}, the part from byte {stream.start}"
-                self.faults[place] = _damage(stream, len(lines))
+                self.faults[place] = _describe_damage(stream, len(lines))
             for line in lines:
                 self._add(line, path, f"{name}, line {next(numbers)}", trusted=stream.sealed)
 
     def _add(self, line: bytes, path: Path, place: str, *, trusted: bool = False) -> None:
         """Add the record of a line, or note its fault under the name `place`."""
-        key, line, why = _checked(line, path, trusted=trusted)
+        key, line, why = _parse_line(line, path, trusted=trusted)
         if why:
             self.faults[place] = Fault(why, lost=key is None)
-        if key and (key not in self._lines or (key in self.failed and not _failed(line))):
+        if key and (key not in self._lines or (key in self.failed and not _is_failure(line))):
             self._put(key, line, edited=bool(why))
 
     def write(self, path: Path) -> None:
-        """Write all records into one file, a line each; equal records have equal bytes. The file is
-        sealed unless a record was changed by hand, so that this is reported again."""
+        """Write all records into one xz file, one per line; equal records give equal bytes.
+
+        The file gets the checksum that spares readers further checks, unless a record was edited by
+        hand: that is then reported again.
+
+        Args:
+            path: The file, which is replaced atomically.
+        """
         lines = [self._line(key) for key in sorted(self)]
         lines.sort(key=_settings_in)  # similar runs in one stream compress a third better
         write_atomically(path, xz_streams.compress(lines, sealed=not self._edited))
 
     def of(self, ids: Iterable[str]) -> Records:
         """Return the records of the runs with these ids."""
-        found = Records(self.faults)
-        keys = {key: stored for key in ids if (stored := self._stored(key))}
-        found._lines = {key: self._lines[stored] for key, stored in keys.items()}
-        found.failed = {key for key, stored in keys.items() if stored in self.failed}
-        found.derived = {**self.derived}
-        return found
+        subset = Records(self.faults)
+        stored_ids = {key: stored for key in ids if (stored := self._stored(key))}
+        subset._lines = {key: self._lines[stored] for key, stored in stored_ids.items()}
+        subset.failed = {key for key, stored in stored_ids.items() if stored in self.failed}
+        subset.derived = {**self.derived}
+        return subset
 
     def sound(self, key: str) -> bool:
         """Whether the run has a record and did not fail."""
@@ -190,8 +216,12 @@ class Records(MutableMapping[str, Record]):
     def _put(self, key: str, line: bytes, *, edited: bool = False) -> None:
         """Keep the line of a record."""
         self.derived.clear()
-        (self.failed.add if _failed(line) else self.failed.discard)(key)
-        (self._edited.add if edited else self._edited.discard)(key)
+        self.failed.discard(key)
+        if _is_failure(line):
+            self.failed.add(key)
+        self._edited.discard(key)
+        if edited:
+            self._edited.add(key)
         if b'"digest":' not in line[-50:] or ONE_SCALE.search(line):
             self._old.add(key)
             self._renamed = None
@@ -207,10 +237,10 @@ class Records(MutableMapping[str, Record]):
         content = from_json(self._line(key), cache_strings="keys")  # was checked
         content.pop("digest", None)
         content["curves"] = with_nan(content.get("curves", {}))
-        made = content.pop("made")
-        if network := made.get("network"):
-            made["network"] = RealNetwork.model_construct(**network)
-        return Record.model_construct(made=Made.model_construct(**made), **content)
+        provenance = content.pop("made")
+        if network := provenance.get("network"):
+            provenance["network"] = RealNetwork.model_construct(**network)
+        return Record.model_construct(made=Made.model_construct(**provenance), **content)
 
     def __delitem__(self, key: str) -> None:
         del self._lines[key]
@@ -229,7 +259,7 @@ class Records(MutableMapping[str, Record]):
         return len(self._lines)
 
 
-def _failed(line: bytes) -> bool:
+def _is_failure(line: bytes) -> bool:
     """Whether a stored line is the record of a failed run."""
     return b'"status":"failed"' in line[:200]
 
@@ -247,20 +277,22 @@ def _ids_today(record: Mapping[str, Any]) -> Iterator[str]:
         with contextlib.suppress(UserError):
             yield RunSpec.model_validate(settings).id
         return
-    today = settings | {
-        part: {k: v for k, v in settings[part].items() if (k, v) not in FIRST_DRAWS}
-        for part in ("algorithm", "topology")
-    }
-    rounds, every = settings["rounds"], settings["eval_every"]
-    between = {min(every, rounds)}
-    if every == usual_eval_every(rounds):  # at equal epochs, which now stretch the default, too
-        more = settings["nodes"]
-        fewer = settings["active"] * settings["algorithm"].get("local_steps", 1)
-        between.add(usual_eval_every(rounds * fewer // more) * more // fewer)
-    stops = [stop := settings.get("stop")]
-    if stop and of_test_set(stop["metric"]):  # at which runs that tune stop no longer
+    updated = dict(settings)
+    for part in ("algorithm", "topology"):
+        updated[part] = {k: v for k, v in settings[part].items() if (k, v) not in FIRST_DRAWS}
+    rounds = settings["rounds"]
+    intervals = {min(settings["eval_every"], rounds)}
+    if settings["eval_every"] == usual_eval_every(rounds):
+        # A suite that compares at equal epochs now stretches the default interval with the rounds.
+        nodes = settings["nodes"]
+        gradients = settings["active"] * settings["algorithm"].get("local_steps", 1)
+        intervals.add(usual_eval_every(rounds * gradients // nodes) * nodes // gradients)
+    stop = settings.get("stop")
+    stops = [stop]
+    if stop and of_test_set(stop["metric"]):  # tuning runs no longer stop at such a target
         stops.append(None)
-    for today["eval_every"], today["stop"] in itertools.product(between, stops):
+    for interval, target in itertools.product(intervals, stops):
+        today = updated | {"eval_every": interval, "stop": target}
         if today != settings or settings.get("loss") or has_one_scale(settings):
             with contextlib.suppress(UserError):  # today's release refuses it
                 yield RunSpec.model_validate(today).id
@@ -292,7 +324,7 @@ def _has_correct_digest(line: bytes) -> bool:
         return False
 
 
-def _damage(stream: xz_streams.Stream, recovered: int) -> Fault:
+def _describe_damage(stream: xz_streams.Stream, recovered: int) -> Fault:
     """Describe a damaged stream, from which so many records were recovered."""
     records = counted(recovered, "record")
     if stream.whole:
@@ -300,10 +332,12 @@ def _damage(stream: xz_streams.Stream, recovered: int) -> Fault:
     return Fault(f"is damaged: {records} of it could be read, any others are lost", lost=True)
 
 
-def _checked(line: bytes, path: Path, *, trusted: bool) -> tuple[str | None, bytes, str]:
-    """Return the run id of a record (None if the line is not a record), the line, and the fault, if
-    any. Every value is checked unless the digest is correct. Raises UserError if a later release
-    wrote it, since a rerun would replace a newer result."""
+def _parse_line(line: bytes, path: Path, *, trusted: bool) -> tuple[str | None, bytes, str]:
+    """Return a line's run id (None if it is no record), its normalised form, and any fault.
+
+    Every value is validated unless the digest is correct. A record of a later release raises
+    UserError, since running again would replace a newer result.
+    """
     line = line.strip()
     if trusted and line.startswith(BEGIN):
         return line[len(BEGIN) :].partition(b'"')[0].decode(), line, ""
@@ -321,8 +355,8 @@ def _checked(line: bytes, path: Path, *, trusted: bool) -> tuple[str | None, byt
         )
     try:
         digest = content.get("digest") if isinstance(content, dict) else None
-        written = digest is not None and digest == digest_of(content)
-        if written and line.startswith(BEGIN):
+        is_intact = digest is not None and digest == digest_of(content)
+        if is_intact and line.startswith(BEGIN):
             return content["id"], line, ""
         record = Record.model_validate(content)
     except (ValueError, RecursionError) as error:
@@ -332,4 +366,4 @@ def _checked(line: bytes, path: Path, *, trusted: bool) -> tuple[str | None, byt
     line = record.model_dump_json().encode()
     if digest is not None:  # the first releases wrote none
         line = line[:-1] + f',"digest":{json.dumps(digest)}}}'.encode()
-    return record.id, line, "" if written or digest is None else EDITED
+    return record.id, line, "" if is_intact or digest is None else EDITED

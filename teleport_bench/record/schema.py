@@ -64,34 +64,35 @@ def with_nan(curves: Any) -> Any:
 
 
 class Models(tuple[dict[str, Any], ...]):
-    """The state dicts of the mean model and then of the rows. Two objects are equal if they are the
-    same."""
+    """The state dicts of a run's mean model and then of its rows, compared by identity."""
 
     __slots__ = ()
     __hash__ = object.__hash__
 
     def __eq__(self, other: object) -> bool:
-        return self is other or not (self or other)  # a tuple's own would compare tensors
+        return self is other or not (self or other)  # tuple.__eq__ would compare tensors
 
 
 @with_config(ConfigDict(extra="allow"))
 class Code(TypedDict, total=False):
-    """The code that made a record.
-
-    sources: a hash of the package's files, C++ included. plugins: the version of each plugin that
-    the run used. corrections: the number of the last correction of results that the code had; see
-    `record.corrections`. weights: a digest of the weights that a registered model loaded.
-    libraries: the version of each package, except torch, that layers of the model come from.
-    """
+    """The code that produced a record."""
 
     version: str | None
+    """The version of teleport-bench."""
     commit: str | None
+    """The git commit; None outside a checkout."""
     dirty: bool | None
+    """Whether the code differed from that commit."""
     sources: str
+    """A hash of the package's source files, C++ included."""
     plugins: dict[str, str]
+    """The version of each plugin that the run used."""
     corrections: int
+    """The number of the latest correction of results in the code; see `record.corrections`."""
     weights: str
+    """A digest of the weights that a registered model loaded."""
     libraries: dict[str, str]
+    """The version of each package, except torch, that layers of the model come from."""
 
 
 @with_config(ConfigDict(extra="allow"))
@@ -99,8 +100,11 @@ class Environment(TypedDict):
     """The machine and its software; `provenance.environment` lists the other keys."""
 
     id: str
+    """A hash of all other keys."""
     device: str
+    """The name of the GPU, or "cpu"."""
     processor: str
+    """The model name of the CPU."""
 
 
 @with_config(ConfigDict(extra="allow"))
@@ -108,17 +112,24 @@ class ProblemFacts(TypedDict, total=False):
     """Facts about the problem and its data, as `Problem.describe` returns them."""
 
     data: dict[str, Any]
+    """Facts about the data set, such as its numbers of samples."""
     parameters: int
+    """The number of parameters of the model."""
     label_histogram: list[list[int]]
+    """How the samples of each class are spread over the nodes."""
 
 
 class RealNetwork(StrictModel):
     """Use of the real network by a run on real nodes."""
 
     processes: int
-    form: Literal["simple", "fused"]  # how tokens moved; see `conditions.network.Network`
-    seconds: float  # time of the rounds without evaluations, in the slowest process
-    bytes_sent: int  # bytes that rounds send to other processes; nodes of one process share memory
+    """The number of processes among which the nodes were divided."""
+    form: Literal["simple", "fused"]
+    """How tokens moved: after the gossip ("simple"), or in the same messages ("fused")."""
+    seconds: float
+    """The time of the rounds without evaluations, in the slowest process."""
+    bytes_sent: int
+    """The bytes that the rounds sent between processes. Nodes of one process share memory."""
 
 
 class Made(StrictModel):
@@ -128,40 +139,58 @@ class Made(StrictModel):
     """
 
     date: str
-    seconds: float  # wall time of the run's fleet
-    fleet: dict[str, int]  # numbers of runs and of rows that advanced together
+    """When the run ended, in UTC and ISO 8601."""
+    seconds: float
+    """The wall time of the whole fleet, the runs that were executed together with this one."""
+    fleet: dict[str, int]
+    """The numbers of "runs" and of "rows" in that fleet."""
     engine: Literal["compiled", "graph", "torch", "distributed"] | None = None
     """The engine of the rounds: C++, CUDA graphs, torch, or processes that exchange messages."""
     network: RealNetwork | None = Field(default=None, exclude_if=lambda network: network is None)
+    """Measurements of the network; only for a run on real nodes."""
     phases: dict[str, float]
     """Seconds in data, gradient, mix and metric: the fleet's time, divided among its runs by
     rows."""
     environment: Environment
+    """The machine and its software."""
     code: Code
+    """The version of this package and of plugins."""
 
 
 class Record(StrictModel):
-    """The record of one run: its settings, its status and its curves.
+    """The result of one run: its settings, its status and its curves.
 
-    curves: by name of an axis or metric, one value per evaluation. A failed run has none. A
-    diverged or interrupted run has curves up to its last finite evaluation, and no final value.
-    Only `run_fleet` returns interrupted runs; results folders have checkpoints instead.
+    In a file, each record has a digest, which reveals changes. Records of early releases have none.
 
-    In a file, each record has a digest (`to_line`), which reveals changes. Records of earlier
-    versions have none.
+    Example:
+        >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=4)
+        >>> record = tb.run(spec.varied(eval_every=2), "cpu")
+        >>> record.status, record.curves["rounds"]
+        ('finished', [0.0, 2.0, 4.0])
     """
 
     schema_version: Literal[1] = SCHEMA
+    """The version of the record's layout."""
     id: str
+    """The id of the run, a hash of its settings."""
     status: Status
+    """How the run ended: "finished", "diverged", "failed" or "interrupted". Interrupted runs are
+    only returned in Python; results folders have checkpoints instead."""
     spec: dict[str, Any]
+    """The settings of the run: its `RunSpec` as JSON values."""
     problem: ProblemFacts = {}
+    """Facts about the problem and its data, such as the number of parameters."""
     curves: dict[str, list[Value]] = {}
+    """For each axis (such as "rounds") and each metric, one value per evaluation. A failed run has
+    no curves. Those of a diverged or interrupted run end at its last finite evaluation."""
     diverged_at: Round | None = None
+    """The round at which the run was found to have diverged, or None."""
     reached_at: Round | None = None
     """The round in which the run reached its target (`spec.stop`), soon after which it ended."""
     error: str | None = None
+    """The error message of a failed run, or None."""
     made: Made
+    """When, where, how fast and by which code the run was executed."""
     _models: Sequence[dict[str, Any]] = PrivateAttr(default=())  # not stored in files
 
     @model_validator(mode="before")
@@ -182,9 +211,9 @@ class Record(StrictModel):
         if len(lengths) > 1:
             raise ValueError(f"curves must have one length, got {sorted(lengths)}")
         for name, values in self.curves.items():
-            if not all(map(math.isfinite, values)) and (
-                name in ALWAYS_FINITE or any(map(math.isinf, values))
-            ):
+            if all(map(math.isfinite, values)):
+                continue
+            if name in ALWAYS_FINITE or any(map(math.isinf, values)):  # other metrics may be NaN
                 raise ValueError(f"the curve {name} must have finite numbers")
         if self.status == "finished":
             if missing := [axis for axis in AXES if not self.curves.get(axis)]:
@@ -202,12 +231,37 @@ class Record(StrictModel):
         return self
 
     def to_line(self) -> bytes:
-        """Return the record as a line of JSON that ends with its digest."""
+        """Serialise the record as it is stored in files.
+
+        Returns:
+            One line of JSON, whose last key is the digest of the others.
+
+        Example:
+            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+            >>> tb.Record.model_validate_json(tb.run(spec, "cpu").to_line()).id == spec.id
+            True
+        """
         text = self.model_dump_json(indent=None)
         return f'{text[:-1]},"digest":"{digest_of(json.loads(text))}"}}\n'.encode()
 
     def final(self, metric: str) -> float:
-        """Return the metric's last value; KeyError unless the run finished."""
+        """Return the value of a metric at the end of the run.
+
+        Args:
+            metric: The name of a metric or an axis in `curves`.
+
+        Returns:
+            Its last value.
+
+        Raises:
+            KeyError: If the run did not finish, or has no such curve.
+
+        Example:
+            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+            >>> record = tb.run(spec, "cpu")
+            >>> record.final("consensus") == record.curves["consensus"][-1]
+            True
+        """
         if self.status != "finished":
             raise KeyError(f"run {self.id} has no final {metric}, since it is {self.status}")
         if metric not in self.curves:
@@ -215,23 +269,43 @@ class Record(StrictModel):
         return self.curves[metric][-1]
 
     def to_frame(self) -> pd.DataFrame:
-        """Return the curves as a table: a row for each evaluation, a column for each axis and
-        metric, and then for each setting. `teleport_bench.to_frame` takes several records."""
+        """Convert the curves to a data frame. `tb.to_frame` does so for several records.
+
+        Returns:
+            A row for each evaluation, and a column for each axis, metric and setting.
+
+        Example:
+            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=4)
+            >>> frame = tb.run(spec.varied(eval_every=2), "cpu").to_frame()
+            >>> frame["rounds"].tolist()
+            [0.0, 2.0, 4.0]
+        """
         import pandas as pd
 
         return pd.DataFrame(self.curves).assign(**self._settings)
 
     @property
     def models(self) -> Sequence[dict[str, Any]]:
-        """The state dicts of the models that the run kept: the mean model, then the models of the
-        rows."""
+        """The state dicts that the run kept: of the mean model, then of each row's model."""
         return self._models
 
     def state_dict(self, row: int | None = None) -> dict[str, Any]:
-        """Return the trained parameters, as in `module.load_state_dict(record.state_dict())`.
+        """Return a trained model, as in `module.load_state_dict(record.state_dict())`.
 
-        row: the row of a node's own model; None for the mean model. The parameters are from the
-        last evaluation. Raises UserError unless the run finished and had the option `keep`.
+        Args:
+            row: The index of an active node, for its local model; None for the mean model.
+
+        Returns:
+            The state dict at the last evaluation.
+
+        Raises:
+            UserError: If the run did not finish, or if its option `keep` did not keep this model.
+
+        Example:
+            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+            >>> record = tb.run(spec, "cpu", keep="rows")
+            >>> record.state_dict(row=3).keys() == record.state_dict().keys()
+            True
         """
         if self.status != "finished":
             raise UserError(f"run {self.id} has no trained model, since it is {self.status}")
@@ -250,10 +324,22 @@ class Record(StrictModel):
         return self._models[1 + row]
 
     def plot(self, metric: str | None = None, x: str = "rounds", ax: Axes | None = None) -> Axes:
-        """Draw a metric over an axis, and return matplotlib's axes.
+        """Draw one curve of the run with matplotlib.
 
-        metric: by default the metric that progress shows. ax: axes to draw on, for example together
-        with other runs. Raises UserError for a name that the curves do not have.
+        Args:
+            metric: The metric on the y-axis; by default the main one, which the progress bar shows.
+            x: The curve on the x-axis, such as "rounds" or "epochs".
+            ax: The axes to draw on, for example together with other runs; by default new ones.
+
+        Returns:
+            The axes.
+
+        Raises:
+            UserError: If the run has no curve of one of these names.
+
+        Example:
+            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+            >>> ax = tb.run(spec, "cpu").plot("consensus")  # doctest: +SKIP
         """
         metric = metric or self._headline
         for name in (metric, x):
@@ -262,9 +348,9 @@ class Record(StrictModel):
             if name not in self.curves:
                 raise UserError(f"no curve {name!r:.80}{nearest(str(name), self.curves)}")
         log = _metric(metric).log and not any(value <= 0 for value in self.curves[metric])
-        drawn: Axes = self.to_frame().plot(x=x, y=metric, label=self._name, logy=log, ax=ax)
-        drawn.set(xlabel=AXES.get(x, x), ylabel=_metric(metric).label)
-        return drawn
+        axes: Axes = self.to_frame().plot(x=x, y=metric, label=self._name, logy=log, ax=ax)
+        axes.set(xlabel=AXES.get(x, x), ylabel=_metric(metric).label)
+        return axes
 
     @property
     def _headline(self) -> str:
@@ -276,10 +362,12 @@ class Record(StrictModel):
     def _settings(self) -> dict[str, Any]:
         """The run's id, method, status and settings, as `LoadedResults.curves` names them."""
         settings = {k: str(v) if isinstance(v, list) else v for k, v in flat(self.spec).items()}
-        usual = {key: value_of(settings, key) for key in ("algorithm", "topology")}
-        named = {"id": self.id, "method": self._method, **usual, "status": self.status}
-        others = {k: v for k, v in settings.items() if k.removesuffix(".name") not in usual}
-        return {k: v for k, v in (named | others).items() if v is not None and k not in self.curves}
+        components = {key: value_of(settings, key) for key in ("algorithm", "topology")}
+        columns = {"id": self.id, "method": self._method, **components, "status": self.status}
+        for key, value in settings.items():
+            if key.removesuffix(".name") not in components:
+                columns[key] = value
+        return {k: v for k, v in columns.items() if v is not None and k not in self.curves}
 
     @property
     def _method(self) -> str:
@@ -305,11 +393,12 @@ class Record(StrictModel):
             return f"{self.status}: {self.error}"
         if not self.curves:
             return self.status
-        at = self.curves["rounds"][-1] if self.diverged_at is None else self.diverged_at
-        return f"{self.status} after {at:g} rounds"
+        last_round = self.curves["rounds"][-1] if self.diverged_at is None else self.diverged_at
+        return f"{self.status} after {last_round:g} rounds"
 
     def __repr__(self) -> str:
-        last, name = "", self._headline
+        last = ""
+        name = self._headline
         if self.curves:
             last = f", {name} {_metric(name).format.format(self.curves[name][-1])}"
         return f"<Record {self.id}: {self._name}, {self._state:.200}{last}>"
@@ -319,28 +408,52 @@ class Record(StrictModel):
     def _repr_html_(self) -> str:
         """Show the run in a notebook: how it ended, and each metric with a small curve."""
         rounds = self.curves.get("rounds", [])
-        rows = [
-            [m.label, m.format.format(y[0]), m.format.format(y[-1]), html.curve(rounds, y)]
-            for m, y in ((_metric(name), y) for name, y in self.curves.items() if name not in AXES)
-        ]
-        shown = html.table(["", "start", "end", ""], rows) if rows else ""
-        return html.titled(self._name, self._state, shown)
+        rows = []
+        for name, values in self.curves.items():
+            if name in AXES:
+                continue
+            metric = _metric(name)
+            start = metric.format.format(values[0])
+            end = metric.format.format(values[-1])
+            rows.append([metric.label, start, end, html.curve(rounds, values)])
+        table = html.table(["", "start", "end", ""], rows) if rows else ""
+        return html.titled(self._name, self._state, table)
 
     def result(self) -> dict[str, Any]:
-        """Return everything that the run's settings determine: the record without `made`."""
+        """Return the part of the record that the run's settings determine, to compare two runs.
+
+        Returns:
+            All fields except `made`, as a dict.
+
+        Example:
+            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+            >>> tb.run(spec, "cpu").result() == tb.run(spec, "cpu").result()
+            True
+        """
         return self.model_dump(exclude={"made"})
 
 
 def to_frame(records: Record | Iterable[Record]) -> pd.DataFrame:
-    """Return the curves of records as one table: a row for each evaluation, a column for each axis,
-    metric and setting.
+    """Convert the curves of several runs to one data frame, in the long form that seaborn takes.
 
-    This is the form that seaborn and plotly take: `hue="method"`. records: for example the result
-    of `run_fleet`. A run without curves, such as a failed one, has no row.
+    Args:
+        records: A record, or several, such as the result of `run_fleet`.
+
+    Returns:
+        A row for each evaluation of each run, and a column for each axis, metric and setting. The
+        column "method" suits `hue`. A run without curves, such as a failed one, has no row.
+
+    Example:
+        >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
+        >>> records = tb.run_fleet([spec, spec.varied(lr=0.01)], "cpu")
+        >>> tb.to_frame(records)["lr"].unique().tolist()
+        [0.1, 0.01]
     """
     import pandas as pd
 
-    frames = [one.to_frame() for one in ([records] if isinstance(records, Record) else records)]
+    if isinstance(records, Record):
+        records = [records]
+    frames = [record.to_frame() for record in records]
     return pd.concat(frames, ignore_index=True) if frames else pd.DataFrame()
 
 

@@ -37,19 +37,30 @@ KEPT = (
 
 
 class Store:
-    """The records of one suite, in all configurations that were run. Any number of processes can
-    save records at the same time, each unit in a new file of `folder/runs/`. A process that
-    prepared the folder has exclusive access until the end of its `with` block, and can `pack` them
-    into one file. folder: the results folder, or a folder inside with the report of one
-    configuration."""
+    """The results folder of a suite, with the records of all configurations that were run.
+
+    Any number of processes can save records at the same time, each unit (a fleet of runs) in a new
+    file in `runs/`. A process that has called `prepare` has exclusive access until the end of its
+    `with` block, and can `pack` those files into one.
+
+    Args:
+        folder: The results folder, or a folder inside it with the report of one configuration.
+
+    Attributes:
+        report: The folder as it was given, which has the report.
+        folder: The folder with the records.
+        faults: The faults of the files that were read last.
+        runs: The folder of the records that are not packed yet.
+        checkpoints: The folder of the checkpoints.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.report = folder
-        self.folder = folder = records_folder(folder)
-        self.faults = Faults(folder)  # the faults of the files that were read last
-        self.runs = folder / "runs"
-        self.checkpoints = folder / "checkpoints"
-        self._owner = folder / OWNER_FILE
+        self.folder = records_folder(folder)
+        self.faults = Faults(self.folder)
+        self.runs = self.folder / "runs"
+        self.checkpoints = self.folder / "checkpoints"
+        self._owner = self.folder / OWNER_FILE
         self._held: contextlib.ExitStack | None = None
         self._is_damaged = False  # whether RECORDS_FILE could not be read whole the last time
 
@@ -68,20 +79,26 @@ class Store:
             self._held = None
 
     def prepare(self) -> None:
-        """Make the folders, and lock them. Raises UserError if the folder cannot be written, or if
-        another process uses it."""
+        """Create the folders, and take exclusive access to them.
+
+        Raises:
+            UserError: If the folder cannot be written, or if another process uses it.
+        """
         with writing(self.folder):
             self._make_folders()
             self._lock()
             self._remove_unfinished()
 
     def join(self) -> None:
-        """Make the folders, for a process that saves records in parallel with others. Raises
-        UserError if the folder cannot be written, or if a process has exclusive access."""
+        """Create the folders, for a process that saves records in parallel with others.
+
+        Raises:
+            UserError: If the folder cannot be written, or if a process has exclusive access.
+        """
         with writing(self.folder):
             self._make_folders()
             if other := working(self._owner):
-                raise self._taken(other)
+                raise self._in_use_error(other)
             files.remove_abandoned(self.folder.rglob(f".*{PART}"))
             for path in self.checkpoints.glob("*/unsaved.jsonl"):  # a unit's process removes it
                 files.rename(path, self.runs / f"{path.parent.name}.0.jsonl")
@@ -89,6 +106,7 @@ class Store:
                     path.parent.rmdir()
 
     def _make_folders(self) -> None:
+        """Create the folders, and raise now for whatever would later prevent writing results."""
         if self.report != self.folder:
             refuse_link(self.report)
         for folder in (self.runs, self.report / "tables", self.report / "figures"):
@@ -96,8 +114,8 @@ class Store:
             folder.mkdir(parents=True, exist_ok=True)
             with tempfile.TemporaryFile(dir=folder):
                 pass
-        own = (self.folder / name for name in (RECORDS_FILE, LOCK_FILE, OWNER_FILE))
-        for path in (*own, self.report / SUITE_FILE, self.report / "index.html"):
+        store_files = (self.folder / name for name in (RECORDS_FILE, LOCK_FILE, OWNER_FILE))
+        for path in (*store_files, self.report / SUITE_FILE, self.report / "index.html"):
             if path.is_dir():
                 raise IsADirectoryError(f"{path.name} is a folder")
         for path in (self.folder / RECORDS_FILE, self.checkpoints, self._owner):
@@ -116,13 +134,13 @@ class Store:
                     held.callback(os.close, handle)
                 held.enter_context(Present(self._owner, exclusive=True))
             except BlockingIOError:
-                raise self._taken(files.read_worker(self._owner)) from None
-            for other in self.working().values():
-                raise self._taken(other)
+                raise self._in_use_error(files.read_worker(self._owner)) from None
+            if workers := list(self.working().values()):
+                raise self._in_use_error(workers[0])
             self._held = held.pop_all()
         weakref.finalize(self, self._held.close)
 
-    def _taken(self, by: Worker | None) -> UserError:
+    def _in_use_error(self, by: Worker | None) -> UserError:
         return UserError(
             f"another process already uses {self.folder}: wait until it ends, or choose another "
             f"folder with --out{f' (it is {by})' if by else ''}"
@@ -134,8 +152,8 @@ class Store:
         return {path.parent.name: worker for path in marks if (worker := working(path))}
 
     def _remove_unfinished(self) -> None:
-        """Remove the unfinished files of ended processes. Only the process with exclusive access
-        writes records; reports need no access."""
+        """Remove the half-written files of processes that have ended."""
+        # Nobody else writes records now, but another process may be writing a report.
         files.remove_abandoned(self.runs.glob(f".*{PART}"), age=0)
         files.remove_abandoned(self.folder.rglob(f".*{PART}"))
 
@@ -151,8 +169,12 @@ class Store:
         yield from sorted(path.parent for path in self.folder.glob(f"*=*/**/{SUITE_FILE}"))
 
     def clear_checkpoints(self, *, of_all: bool = False) -> None:
-        """Remove all checkpoints. Requires exclusive access. of_all: also if there are other
-        configurations, whose runs may resume from them."""
+        """Remove the checkpoints. This requires exclusive access.
+
+        Args:
+            of_all: Whether to do so even if the folder has other configurations, whose runs may
+                still resume from them.
+        """
         if of_all or [*self.reports()] == [self.folder]:
             shutil.rmtree(self.checkpoints, ignore_errors=True)
         with contextlib.suppress(OSError):  # the folder is missing, or not empty
@@ -160,18 +182,26 @@ class Store:
 
     @contextlib.contextmanager
     def unit(self, key: str, **facts: Any) -> Iterator[tuple[Path, int]]:
-        """Mark a unit as running in this block. Yields a folder for checkpoints, which is removed
-        if the block ends without an error, and the number of processes in a row that were killed
-        before they reached another checkpoint. facts: values that `working` returns."""
+        """Mark a unit as being executed by this process, in this context.
+
+        Args:
+            key: The id of the unit.
+            **facts: JSON values that other processes can read with `working`.
+
+        Yields:
+            A folder for checkpoints, which is removed if the context ends without an error, and the
+            number of processes in a row that were killed before they saved a new checkpoint.
+        """
         folder = self.checkpoints / key
         refuse_link(folder)
         with writing(self.folder):
             folder.mkdir(parents=True, exist_ok=True)
-        before = files.read_worker(folder / OWNER_FILE)
+        predecessor = files.read_worker(folder / OWNER_FILE)
         checkpoint_time = max((path.stat().st_mtime_ns for path in folder.glob("*.pt")), default=0)
         kills = 0
-        if before and before.facts.get("kept") == checkpoint_time:  # there was no checkpoint since
-            kills = before.facts.get("kills", 0) + 1
+        # A mark that was left behind means a kill. It counts if no checkpoint was saved since.
+        if predecessor and predecessor.facts.get("kept") == checkpoint_time:
+            kills = predecessor.facts.get("kills", 0) + 1
         with Present(folder / OWNER_FILE, kills=kills, kept=checkpoint_time, **facts):
             yield folder, kills
         shutil.rmtree(folder, ignore_errors=True)
@@ -182,7 +212,15 @@ class Store:
             write_atomically(self.report / SUITE_FILE, suite.encode())
 
     def save(self, *records: Record, unit: str = "") -> None:
-        """Write the records of a unit to a new file, atomically. Raises UserError if that fails."""
+        """Write records to a new file, atomically.
+
+        Args:
+            *records: The records.
+            unit: The id of their unit, which names the file; by default the id of the first run.
+
+        Raises:
+            UserError: If the file cannot be written.
+        """
         content = b"".join(record.to_line() for record in records)
         with writing(self.folder):
             for path in self._files_of(unit or records[0].id):
@@ -191,30 +229,30 @@ class Store:
 
     def saved(self, unit: str) -> Records:
         """Return the saved records of a unit since the last `pack`."""
-        found = Records(self.faults)
+        records = Records(self.faults)
         paths = itertools.takewhile(Path.exists, self._files_of(unit))
         for path in reversed([*paths]):
-            found.read(path, self._name(path))
-        return found
+            records.read(path, self._name(path))
+        return records
 
     def _files_of(self, unit: str) -> Iterator[Path]:
         """Yield the possible names of a unit's files, in order."""
         return (self.runs / f"{unit}.{number}.jsonl" for number in itertools.count(1))
 
     def read(self) -> Records:
-        """Read all records of the folder, from any release: the newest first, and the packed ones
-        last, since another process may pack meanwhile."""
+        """Read all records of the folder, whichever release wrote them."""
         return self._read([*self._loose()])
 
     def _read(self, loose: list[Path]) -> Records:
+        """Read these files, then the packed one, into which another process may move them."""
         refuse_link(self.runs)
         refuse_link(self.folder / RECORDS_FILE)
         self.faults.clear()
-        found = Records(self.faults)
+        records = Records(self.faults)
         for path in (*loose, self.folder / RECORDS_FILE):
-            found.read(path, self._name(path))
+            records.read(path, self._name(path))
         for name, fault in [*self.faults.items()]:
-            if fault.lost and name.endswith(".json") and name[-17:-5] in found:
+            if fault.lost and name.endswith(".json") and name[-17:-5] in records:
                 del self.faults[name]  # the run was made again
         self._is_damaged = any(
             name.startswith(RECORDS_FILE) and fault.why != EDITED
@@ -222,11 +260,11 @@ class Store:
         )
         for path in sorted(self.folder.glob(DAMAGED_FILE.format("*"))):
             self.faults[path.name] = Fault(KEPT, lost=False)
-        return found
+        return records
 
     def _loose(self) -> Iterator[Path]:
         """Yield the files with records that are not packed yet, the newest first."""
-        yield from sorted(self.runs.glob("*.jsonl"), key=_number, reverse=True)
+        yield from sorted(self.runs.glob("*.jsonl"), key=_file_number, reverse=True)
         for pattern in EARLIER_FILES:
             yield from sorted(self.folder.glob(pattern))
 
@@ -234,23 +272,27 @@ class Store:
         return path.relative_to(self.folder).as_posix()
 
     def pack(self) -> Records:
-        """Pack all records into one file, and return them. Requires exclusive access. Files that
-        cannot be read completely stay, and nothing is lost if the process is killed."""
+        """Move all records into one file. This requires exclusive access.
+
+        Files that cannot be read completely stay, and nothing is lost if the process is killed.
+
+        Returns:
+            All records of the folder.
+        """
         loose = [*self._loose()]
         records = self._read(loose)
         damaged = {name.partition(",")[0] for name, fault in self.faults.items() if fault.lost}
-        done = [path for path in loose if self._name(path) not in damaged]
-        if done or self._is_damaged:
+        intact = [path for path in loose if self._name(path) not in damaged]
+        if intact or self._is_damaged:
             self.write(records)
         with contextlib.suppress(OSError):  # it is a folder, or the folder has other files
-            for path in done:
+            for path in intact:
                 files.remove(path)
             self.runs.rmdir()
         return records
 
     def write(self, records: Records) -> None:
-        """Replace all packed records by the given ones. A file that could not be read whole is
-        kept under another name."""
+        """Replace the packed records; a damaged file is first kept under another name."""
         with writing(self.folder):
             if self._is_damaged:
                 self._keep_damaged()
@@ -258,15 +300,14 @@ class Store:
         self._is_damaged = False
 
     def _keep_damaged(self) -> None:
-        """Give the packed file a second name. It keeps its first until it is replaced, so that
-        neither a reader nor a crash finds the folder without records."""
+        """Give the packed file a second name; renaming would leave a moment without records."""
         packed = self.folder / RECORDS_FILE
         paths = (self.folder / DAMAGED_FILE.format(number) for number in itertools.count(1))
-        kept = next(path for path in paths if not os.path.lexists(path))
+        backup = next(path for path in paths if not os.path.lexists(path))
         try:
-            os.link(packed, kept)
+            os.link(packed, backup)
         except OSError:  # the file system has no links
-            write_atomically(kept, packed.read_bytes())
+            write_atomically(backup, packed.read_bytes())
 
     def load(self, spec: RunSpec) -> Record | None:
         """Return the record of a run, or None; `read` is faster for many."""
@@ -278,54 +319,71 @@ class Store:
 
 
 def merge(store: Store, records: Records, folder: Path) -> int:
-    """Add records of another folder that are missing or failed in this one, and return their
-    number. Raises UserError, before anything is written, if the folders belong to different suites,
-    or if two records of a run have different results. records: all records of this store."""
+    """Copy those records of another folder that are missing or have failed in this one.
+
+    Args:
+        store: The results folder that receives them.
+        records: All its records, to which the new ones are added.
+        folder: The other results folder.
+
+    Returns:
+        The number of records that were copied.
+
+    Raises:
+        UserError: Before anything is written, if the folders belong to different suites, or if they
+            have different results for one run.
+    """
     if not (folder / SUITE_FILE).is_file():
         raise UserError(f"{folder} has no results: choose folders with a {SUITE_FILE}")
-    suite, own = (folder / SUITE_FILE).read_bytes(), store.report / SUITE_FILE
-    present = own.read_bytes() if own.is_file() else suite
-    theirs, ours = (json.loads(text)["name"] for text in (suite, present))
-    if theirs != ours:
+    suite = (folder / SUITE_FILE).read_bytes()
+    suite_file = store.report / SUITE_FILE
+    present = suite_file.read_bytes() if suite_file.is_file() else suite
+    other_suite = json.loads(suite)["name"]
+    this_suite = json.loads(present)["name"]
+    if other_suite != this_suite:
         raise UserError(
-            f"{folder} has results of the suite {theirs}, but {store.folder} of {ours}: merge "
-            "folders of the same suite"
+            f"{folder} has results of the suite {other_suite}, but {store.folder} of "
+            f"{this_suite}: merge folders of the same suite"
         )
     other = Store(folder).read()
-    both = set(records) & set(other)
-    failed = records.failed - other.failed
-    new = other.of(key for key in other if key not in both or key in failed)
-    same = both - records.failed - other.failed
-    differ = [
+    common_ids = set(records) & set(other)
+    repaired_ids = records.failed - other.failed
+    new = other.of(key for key in other if key not in common_ids or key in repaired_ids)
+    comparable_ids = common_ids - records.failed - other.failed
+    conflicts = [
         key
-        for key in same
+        for key in comparable_ids
         if other[key] != records[key]
         and digest_of(other[key].result()) != digest_of(records[key].result())
     ]
-    if differ:
+    if conflicts:
         raise UserError(
-            f"{folder} and {store.folder} have different results of {len(differ)} runs "
-            f"({first_few(differ)}), from different code or processors: remove one of the folders"
+            f"{folder} and {store.folder} have different results of {len(conflicts)} runs "
+            f"({first_few(conflicts)}), from different code or processors: remove one of the "
+            "folders"
         )
     records.take(new)
     store.write(records)
-    if not own.is_file():
+    if not suite_file.is_file():
         with writing(store.folder):
-            write_atomically(own, suite)
+            write_atomically(suite_file, suite)
     origin = records_folder(folder).absolute()
     store.faults.update({str(origin / name): fault for name, fault in other.faults.items()})
     return len(new)
 
 
 def records_folder(report: Path) -> Path:
-    """Return the folder with the records of a report. This is the report's own folder, or the one
-    above if its name has "=", as in `results/demo/topology=torus`."""
+    """Return the folder with the records of a report.
+
+    That is the report's own folder, or one above it if its name has "=", as in
+    `results/demo/topology=torus`.
+    """
     while "=" in report.name and (report.parent / SUITE_FILE).is_file():
         report = report.parent
     return report
 
 
-def _number(path: Path) -> int:
+def _file_number(path: Path) -> int:
     """Return the number of a file among the files of its unit."""
     number = path.name.split(".")[-2]
     return int(number) if number.isdecimal() else 0

@@ -44,6 +44,7 @@ class Stream(NamedTuple):
     start: int
     """Its position in the file, in bytes."""
     text: bytes
+    """The decompressed bytes."""
     damaged: bool
     """Whether xz refuses the stream."""
     whole: bool

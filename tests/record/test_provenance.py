@@ -88,9 +88,9 @@ def test_sources_are_identified_by_their_content(tmp_path):
         (tmp_path / name / "package" / "x.py").write_text(content)
     a, b, c = (provenance._digest((tmp_path / n).rglob("*.py")) for n in "abc")
     assert a == b != c
-    names = {path.name for path in provenance._own()}
+    names = {path.name for path in provenance._source_files()}
     assert {"fleet.py", "rounds.cpp", "mixing.hpp", "cpu_mix.cpp", "ops.py"} <= names
-    assert provenance.code()["sources"] == provenance._digest(provenance._own())[:12]
+    assert provenance.code()["sources"] == provenance._digest(provenance._source_files())[:12]
 
 
 def test_code_from_outside_is_identified_by_its_content(tmp_path, monkeypatch):
