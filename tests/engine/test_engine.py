@@ -36,7 +36,7 @@ def test_without_a_compiler_on_is_an_error_and_auto_runs_in_torch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(native, "available", lambda: False)
-    with pytest.raises(UserError, match=r"needs the compiled C\+\+.*install g\+\+"):
+    with pytest.raises(UserError, match=r"needs the compiled C\+\+.*teleport_kernels.compile"):
         pick_engine("on", CPU)
     assert Fleet([spec()], compiled=True).engine == "torch"
 
