@@ -1,4 +1,4 @@
-"""Tables of the Hugging Face hub or of a folder: numbers and categories in columns."""
+"""The data set `table`: columns of numbers and categories, from the hub or a folder."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from teleport_bench.data.source import Source
 if TYPE_CHECKING:
     import pandas as pd
 
-MAX_CATEGORIES = 100  # limit on the values of a column of texts, since each becomes an input
+MAX_CATEGORIES = 100  # limit on the values of a string column, since each becomes an input
 
 
 @DATA.register("table")
@@ -55,61 +55,80 @@ def table(
 ) -> Dataset[Samples]:
     """Tables of the Hugging Face hub or of a folder (parquet, csv, json): predict one column.
 
-    source: its id, or the name of a folder in the --data folder. target: the column to predict.
-    classes: whether its values are classes. By default texts and truth values are classes, and
-    whole numbers with few different values: at most 20, and at most the square root of the number
-    of rows; with the loss `mse`, whole numbers are quantities. inputs: the columns that models see;
-    by default all others except `client`. standardise: scale the inputs, and a target that is a
-    quantity, to mean 0 and standard deviation 1, in which errors are then counted. client: a
-    column, such as the hospital, by which rows can be divided among nodes (partition "by_column").
-    test: a split; by default "test" if it exists, otherwise as many rows as for validation. Other
-    options: see `hub`.
-
-    Files may be separated by commas, semicolons, tabs, `|` or blanks, and have lines above the
+    Files may be separated by commas, semicolons, tabs, `|` or spaces, and have lines above the
     header. A column of which nearly all cells are numbers is numeric. `$5`, `12 %`, `80 km/h` and
     `1.234,5` are read if the whole column is written like this; any other cell is refused, with its
-    row. Dates such as 2024-12-31 become days since 1970. A column of texts, or one in `categories`,
-    becomes a column of 0 and 1 for each of its values; an empty cell is the value "missing".
-    Columns with more than 100 texts, or more than half as many as training rows, are refused. A
-    first column without a name, whose cells all differ, is ignored, since pandas and R write labels
-    of rows there. A column `index` that numbers the rows from 0 is ignored, too. Whole numbers of
-    three digits or more that begin with 0, such as 01067, are texts. A split `validation` is not
-    read.
+    row. Dates such as 2024-12-31 become days since 1970. In a numeric column, a cell is missing if
+    it is empty, `NA`, `N/A`, `NaN`, `null` or `None`, or has neither letters nor digits, like `?`
+    and `-`.
 
-    In a numeric column, a cell is missing if it is empty, `NA`, `N/A`, `NaN`, `null` or `None`, or
-    has neither letters nor digits, like `?` and `-`. missing: "refuse" such rows, insert the "mean"
-    of the training rows (only for inputs), or "leave_out" the row.
+    A column of strings is one-hot encoded; an empty cell is the value "missing". Columns with more
+    than 100 different strings, or more than half as many as there are training rows, are refused.
+    Integers of three digits or more that begin with 0, such as 01067, count as strings.
+
+    An unnamed first column whose cells all differ is ignored, since pandas and R write row labels
+    there. So is a column `index` that numbers the rows from 0. A split `validation` is not read.
+
+    Args:
+        source: The data set's id on the hub, or the name of a folder in the --data folder.
+        target: The column to predict.
+        inputs: The columns that models see; by default all except `target` and `client`.
+        client: A column, such as the hospital, by which the partition "by_column" can divide the
+            rows among nodes.
+        classes: Whether the targets are classes. By default strings and booleans are, and so are
+            integers with few different values: at most 20, and at most the square root of the
+            number of rows. With the loss `mse`, integers are regression targets.
+        standardise: Whether to scale the inputs, and a regression target, to mean 0 and standard
+            deviation 1. Errors are then reported on that scale.
+        subset: The data set's configuration; required if it has several.
+        train: The split to train on.
+        test: The split to test on. By default it is "test" if that exists; otherwise as many
+            training rows are held out as for validation.
+        revision: A commit, tag or branch of the hub's repository; None for its main branch.
+        validation: The number or fraction of the training rows to hold out for validation.
+        limit: The maximum number of rows to train on; None for all.
+        categories: Input columns to one-hot encode even if they contain numbers.
+        missing: What to do with a row that lacks a number: "refuse" the data set, insert the "mean"
+            of the training rows (only for inputs), or "leave_out" the row.
+
+    Returns:
+        Samples whose inputs are float32 vectors.
+
+    Raises:
+        UserError: If there is no copy of the data, or a file or cell cannot be interpreted.
     """
     import pandas as pd
 
-    named = {"target": target} | ({"client": client} if client else {})
-    copy = Source(source, subset, train=train, revision=revision)
-    splits, origin = frames(copy, named, inputs, test=test)
-    chosen = inputs or tuple(str(name) for name in splits[0] if name not in named.values())
-    if not chosen:
+    columns_by_option = {"target": target} | ({"client": client} if client else {})
+    location = Source(source, subset, train=train, revision=revision)
+    splits, origin = frames(location, columns_by_option, inputs, test=test)
+    reserved = columns_by_option.values()
+    input_columns = inputs or tuple(str(name) for name in splits[0] if name not in reserved)
+    if not input_columns:
         raise UserError(
             f"{source} has no column except '{target}', so there is nothing to predict it from: "
             "add columns"
         )
-    if target in chosen:
+    if target in input_columns:
         raise UserError(f"the inputs have the target '{target}', the column to predict: remove it")
     for column in categories:
-        if column not in chosen:
+        if column not in input_columns:
             raise UserError(
-                f"'categories' has '{column}', which is no input{nearest(column, chosen)}"
+                f"'categories' has '{column}', which is no input{nearest(column, input_columns)}"
             )
-    n_train, rows = len(splits[0]), pd.concat(splits)
-    del splits
-    owner = {client: owners(rows[client][:n_train])} if client else {}
-    targets, used = _targets(rows[target], n_train, classes, missing)
+    n_train = len(splits[0])
+    rows = pd.concat(splits)
+    del splits  # here and below, `del` keeps the peak memory low
+    client_columns = {client: owners(rows[client][:n_train])} if client else {}
+    targets, is_used = _read_targets(rows[target], n_train, classes, missing)
     encoded = list[NDArray[np.float64]]()
-    for column in chosen:
-        values = _encoded(rows[column], n_train, as_texts=column in categories)
-        lacking: NDArray[np.bool_] = np.any(np.isnan(values), axis=1)
+    for column in input_columns:
+        values = _encode_column(rows[column], n_train, as_texts=column in categories)
+        is_missing: NDArray[np.bool_] = np.any(np.isnan(values), axis=1)
         if missing == "leave_out":
-            used &= ~lacking
-        elif lacking.any() and (missing == "refuse" or lacking[:n_train].all()):
-            raise _lacks(rows[column], lacking)
+            is_used &= ~is_missing
+        elif is_missing.any() and (missing == "refuse" or is_missing[:n_train].all()):
+            raise _missing_values_error(rows[column], is_missing)
         if not standardise and too_fine(values).any():
             raise UserError(
                 f"the numbers of the column '{column}' are equal when rounded to float32: remove "
@@ -117,121 +136,139 @@ def table(
             )
         encoded.append(values)
     del rows
-    inputs_of_all = np.concatenate(encoded, 1)
+    all_inputs = np.concatenate(encoded, 1)
     del encoded
-    parts = [ids for ids in np.split(np.arange(len(used)), [n_train]) if len(ids)]
-    parts = [ids[used[ids]] for ids in parts]
+    ids_by_split = [ids for ids in np.split(np.arange(len(is_used)), [n_train]) if len(ids)]
+    ids_by_split = [ids[is_used[ids]] for ids in ids_by_split]
     dataset = dataset_of(
-        *(Samples.of_own(inputs_of_all[ids], targets[ids]) for ids in parts),
+        *(Samples.of_own(all_inputs[ids], targets[ids]) for ids in ids_by_split),
         name=source,
         held=validation,
         limit=limit,
-        columns={name: values[parts[0]] for name, values in owner.items()},
+        columns={name: values[ids_by_split[0]] for name, values in client_columns.items()},
     )
-    del inputs_of_all
+    del all_inputs
     dataset = dataclasses.replace(dataset, origin=origin)
-    if missing == "mean":
+    return _fill_and_scale(dataset, fill=missing == "mean", standardise=standardise)
+
+
+def _fill_and_scale(
+    dataset: Dataset[Samples], *, fill: bool, standardise: bool
+) -> Dataset[Samples]:
+    """Replace missing inputs by their means and standardise, by the training set's statistics."""
+    if fill:
         means = np.nanmean(dataset.train.inputs, 0)
-        dataset = _changed(dataset, lambda x, y: (np.where(np.isnan(x), means, x), y))
+        dataset = _map_sets(dataset, lambda x, y: (np.where(np.isnan(x), means, x), y))
     if not standardise:
-        return _changed(dataset, lambda x, y: (x, y))
-    scaled = _scaling(dataset.train.inputs)
+        return _map_sets(dataset, lambda x, y: (x, y))  # only converts to float32
+    scale_inputs = _fit_scaler(dataset.train.inputs)
     if dataset.n_classes is not None:
-        return _changed(dataset, lambda x, y: (scaled(x), y))
-    scaled_targets = _scaling(dataset.train.targets)
-    return _changed(dataset, lambda x, y: (scaled(x), scaled_targets(y)))
+        return _map_sets(dataset, lambda x, y: (scale_inputs(x), y))
+    scale_targets = _fit_scaler(dataset.train.targets)
+    return _map_sets(dataset, lambda x, y: (scale_inputs(x), scale_targets(y)))
 
 
-def _changed(
+def _map_sets(
     dataset: Dataset[Samples], change: Callable[[Any, Any], tuple[Any, Any]]
 ) -> Dataset[Samples]:
-    """Return the data set with other inputs and targets, as arrays of the types of `Samples`."""
+    """Apply a function to the inputs and targets of each set, and convert to `Samples`' dtypes."""
     parts = [getattr(dataset, name) for name in PARTS]
     changed: Any = [Samples(*change(part.inputs, part.targets)) for part in parts]
     return dataclasses.replace(dataset, **dict(zip(PARTS, changed, strict=True)))
 
 
-def _scaling(values: NDArray[Any]) -> Callable[[NDArray[Any]], NDArray[Any]]:
-    """Return the function that scales these values to mean 0 and standard deviation 1. It rounds to
-    float32 first, except for columns whose values would then be equal."""
-    fine = too_fine(values)
+def _fit_scaler(values: NDArray[Any]) -> Callable[[NDArray[Any]], NDArray[Any]]:
+    """Return a function that scales these values to mean 0 and standard deviation 1.
 
-    def rounded(array: NDArray[Any]) -> NDArray[Any]:
+    It rounds to float32 first, except for columns whose values would then be equal.
+    """
+    needs_float64 = too_fine(values)
+
+    def to_float32(array: NDArray[Any]) -> NDArray[Any]:
         single = array.astype(np.float32, copy=False)
-        return np.where(fine, array, single) if fine.any() else single
+        return np.where(needs_float64, array, single) if needs_float64.any() else single
 
-    values = rounded(values)
-    mean, std = values.mean(0, dtype=np.float64), values.std(0, dtype=np.float64)
+    values = to_float32(values)
+    mean = values.mean(0, dtype=np.float64)
+    std = values.std(0, dtype=np.float64)
     std = np.where(std == 0, 1, std)
-    return lambda array: (rounded(array) - mean) / std
+    return lambda array: (to_float32(array) - mean) / std
 
 
-def _targets(
+def _read_targets(
     cells: pd.Series[Any], n_train: int, classes: bool | None, missing: str
 ) -> tuple[NDArray[Any], NDArray[np.bool_]]:
-    """Return the target of each row, a class or a quantity, and whether the row has one."""
+    """Return each row's class number or regression target, and a mask of the rows that have one."""
     remedy = "correct it, or set classes = true"
-    found = None if classes else numbers(cells, remedy, codes=classes is None)
-    if found is None and classes is False:
+    numeric = None if classes else numbers(cells, remedy, codes=classes is None)
+    if numeric is None and classes is False:
         remedy = "choose another target, or remove classes"
         raise odd_cell(cells, 0, f", expected numbers for classes = false: {remedy}")
-    values = texts(cells) if found is None else found
-    lacking = values.isna().to_numpy()
-    if lacking.any() and missing != "leave_out":
-        raise _lacks(cells, lacking)
-    known = values[~lacking]
-    if found is not None and classes is None:
-        whole = known.dtype.kind in "iub" or (lacking.any() and (known % 1 == 0).all())
-        classes = bool(whole) and are_few(known.nunique(), len(known))
-    if found is not None and not classes:
-        return values.to_numpy(float), ~lacking
-    n_known = int((~lacking[:n_train]).sum())
-    parts = [part for part in (known[:n_known], known[n_known:]) if len(part)]
-    number = np.zeros(len(cells), np.int64)
-    number[~lacking] = np.concatenate(class_numbers(parts, str(cells.name)))
-    return number, ~lacking
-
-
-def _encoded(cells: pd.Series[Any], n_train: int, *, as_texts: bool) -> NDArray[np.float64]:
-    """Return the inputs of a column, (N, ..): the column itself, or one input for each category."""
-    values = None if as_texts else numbers(cells)
-    if values is not None:
-        found = values.to_numpy(float)[:, None]
-        if np.isinf(found).any():
-            remedy = "correct it, or remove the column with the option 'inputs'"
-            row = int(np.isinf(found).argmax())
-            raise odd_cell(cells, row, f", expected a finite number: {remedy}")
-        large = np.abs(found) > 2**53  # such as identifiers of 64 bits
-        if large.any() and len(np.unique(found)) < cells.nunique():
-            rest = ", and others with the same first 16 digits, which float64 cannot tell apart"
-            remedy = "subtract the first of them, or remove the column with the option 'inputs'"
-            raise odd_cell(cells, int(large.argmax()), f"{rest}: {remedy}")
-        return found
-    named = texts(cells).astype(object).fillna("missing").astype(str).to_numpy(object)
-    known = np.unique(named[:n_train])
-    most = MAX_CATEGORIES if as_texts else min(MAX_CATEGORIES, n_train // 2)
-    if len(known) > most:
-        raise UserError(
-            f"the column '{cells.name}' has {len(known)} different texts in {n_train} rows, such "
-            f"as {known[0]!s:.40}, expected at most {most} categories: remove it with the option "
-            "'inputs'"
+    values = texts(cells) if numeric is None else numeric
+    is_missing = values.isna().to_numpy()
+    if is_missing.any() and missing != "leave_out":
+        raise _missing_values_error(cells, is_missing)
+    present = values[~is_missing]
+    if numeric is not None and classes is None:
+        # pandas stores integers as floats if some are missing
+        are_integers = present.dtype.kind in "iub" or (
+            is_missing.any() and (present % 1 == 0).all()
         )
-    hot: NDArray[np.float64] = (named[:, None] == known).astype(float)
-    if len(hot) > n_train and not hot[n_train:].any():
+        classes = bool(are_integers) and are_few(present.nunique(), len(present))
+    if numeric is not None and not classes:
+        return values.to_numpy(float), ~is_missing
+    n_train_present = int((~is_missing[:n_train]).sum())
+    parts = [part for part in (present[:n_train_present], present[n_train_present:]) if len(part)]
+    labels = np.zeros(len(cells), np.int64)
+    labels[~is_missing] = np.concatenate(class_numbers(parts, str(cells.name)))
+    return labels, ~is_missing
+
+
+def _encode_column(cells: pd.Series[Any], n_train: int, *, as_texts: bool) -> NDArray[np.float64]:
+    """Return a column as inputs: (N, 1) for numbers, and one-hot (N, categories) for strings."""
+    values = None if as_texts else numbers(cells)
+    if values is None:
+        return _encode_one_hot(cells, n_train, declared=as_texts)
+    column = values.to_numpy(float)[:, None]
+    if np.isinf(column).any():
+        remedy = "correct it, or remove the column with the option 'inputs'"
+        row = int(np.isinf(column).argmax())
+        raise odd_cell(cells, row, f", expected a finite number: {remedy}")
+    is_large = np.abs(column) > 2**53  # such as identifiers of 64 bits
+    if is_large.any() and len(np.unique(column)) < cells.nunique():
+        problem = ", and others with the same first 16 digits, which float64 cannot tell apart"
+        remedy = "subtract the first of them, or remove the column with the option 'inputs'"
+        raise odd_cell(cells, int(is_large.argmax()), f"{problem}: {remedy}")
+    return column
+
+
+def _encode_one_hot(cells: pd.Series[Any], n_train: int, *, declared: bool) -> NDArray[np.float64]:
+    """Encode a column by its training values; `declared` means that it is in `categories`."""
+    strings = texts(cells).astype(object).fillna("missing").astype(str).to_numpy(object)
+    categories = np.unique(strings[:n_train])
+    max_categories = MAX_CATEGORIES if declared else min(MAX_CATEGORIES, n_train // 2)
+    if len(categories) > max_categories:
+        raise UserError(
+            f"the column '{cells.name}' has {len(categories)} different texts in {n_train} rows, "
+            f"such as {categories[0]!s:.40}, expected at most {max_categories} categories: remove "
+            "it with the option 'inputs'"
+        )
+    one_hot: NDArray[np.float64] = (strings[:, None] == categories).astype(float)
+    if len(one_hot) > n_train and not one_hot[n_train:].any():
         remedy = "write the texts alike, or remove the column with the option 'inputs'"
         raise odd_cell(
             cells, n_train, f", but no test row has a text of the training rows: {remedy}"
         )
-    return hot
+    return one_hot
 
 
-def _lacks(cells: pd.Series[Any], lacking: NDArray[np.bool_]) -> UserError:
+def _missing_values_error(cells: pd.Series[Any], is_missing: NDArray[np.bool_]) -> UserError:
     """Return an error for a column with missing values."""
-    row = int(lacking.argmax())
+    row = int(is_missing.argmax())
     cell = "" if cells.isna().iloc[row] else str(cells.iloc[row]).strip()
-    seen = f"the cell is {cell!r:.40}" if cell else "the cell is empty or NA"
+    description = f"the cell is {cell!r:.40}" if cell else "the cell is empty or NA"
     return UserError(
-        f"the column '{cells.name}' lacks {lacking.sum()} values: fill them in, remove the "
+        f"the column '{cells.name}' lacks {is_missing.sum()} values: fill them in, remove the "
         "column with the option 'inputs', or set missing = \"leave_out\"; the first is in "
-        f"{place(cells, row)}, where {seen}"
+        f"{place(cells, row)}, where {description}"
     )

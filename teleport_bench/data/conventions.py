@@ -74,7 +74,8 @@ def lacks_channels(dataset: Dataset[Any]) -> bool:
     Returns:
         True if they have this shape. They may also be sequences of vectors.
     """
-    inputs, targets = dataset.train.inputs, dataset.train.targets
+    inputs = dataset.train.inputs
+    targets = dataset.train.targets
     one_target = isinstance(targets, np.ndarray) and targets.ndim == 1
     return one_target and isinstance(inputs, np.ndarray) and inputs.ndim == 3
 

@@ -38,10 +38,18 @@ DESCRIBED = {"name", "train", "validation", "test", "classes", "shape", "sha256"
 
 
 class Split(Samples):
-    """Images (N, channels, height, width) of uint8 and their labels (N,) in 0..n_classes-1.
+    """Images with a class label each.
 
-    Labels of another integer type are converted. Both arrays are copied, so that later changes by
-    the caller do not reach the data set. `Dataset` checks them, and names itself in errors.
+    Both arrays are copied, so that later changes by the caller do not reach the data set. They are
+    validated by `Dataset`, whose error messages can name the data set.
+
+    Args:
+        images: Pixels of dtype uint8, (N, channels, height, width).
+        labels: Classes from 0 to n_classes - 1, (N,), of any integer dtype.
+
+    Attributes:
+        images: Another name for `inputs`.
+        labels: Another name for `targets`, as int64.
     """
 
     images: Images = property(lambda self: self.inputs)  # type: ignore[assignment]
@@ -51,8 +59,8 @@ class Split(Samples):
         if is_plain_array(images):
             images = np.array(images, order="C")
         if is_plain_array(labels):
-            whole = labels.dtype.kind in "iu" and not (labels > MAX_LABEL).any()
-            labels = np.array(labels, np.int64 if whole else labels.dtype, order="C")
+            fits_int64 = labels.dtype.kind in "iu" and not (labels > MAX_LABEL).any()
+            labels = np.array(labels, np.int64 if fits_int64 else labels.dtype, order="C")
         vars(self).update(inputs=images, targets=labels)
 
 
@@ -60,9 +68,13 @@ class _Settings(StrictModel):
     """The valid values of some arguments of `Dataset`."""
 
     name: Annotated[str, Field(min_length=1)]
+    """Any name that is not empty."""
     n_classes: Annotated[int, Field(ge=1, le=MAX_CLASSES)] | None
+    """The number of classes, or None for regression."""
     scale: PositiveFloat | None
+    """The pixel value of white, or None for the default."""
     origin: dict[str, str]
+    """The source of the data, as strings that a record can store."""
 
 
 S = TypeVar("S", Split, Samples, default=Split)
@@ -70,30 +82,47 @@ S = TypeVar("S", Split, Samples, default=Split)
 
 @dataclass(frozen=True, eq=False)
 class Dataset(Generic[S]):
-    """A data set cut into training, validation and test sets: images (`Split`) or other `Samples`.
+    """A data set in memory, divided into training, validation and test sets.
 
-    Step sizes are tuned on `validation`; `test` is only reported. n_classes: number of values if
-    the targets are classes or tokens, 0 to n_classes - 1; None if they are quantities. scale: the
-    white of images, 255 unless given; models see (image / scale - mean) / std, with mean and std of
-    each channel over `train`, and other samples unchanged. origin: the source of the data, for the
-    record, unless a package contains them. columns: further facts about the training samples, (N,)
-    each, such as their author; models do not see them, but a partition can use them ("by_column").
+    All three sets are images (`Split`), or all are other `Samples`. Models see images as (image /
+    scale - mean) / std, with each channel's mean and standard deviation over the training set. They
+    see other samples unchanged.
 
-    Raises UserError, which names the data set, the split and a remedy, if anything is inconsistent.
+    Raises:
+        UserError: If anything is inconsistent. The message names the data set, the set and a
+            remedy.
+
+    Example:
+        >>> from teleport_bench.data import split_by_class
+        >>> images = np.zeros((20, 1, 4, 4), np.uint8)
+        >>> labels = np.arange(20) % 2
+        >>> sets = split_by_class(images, labels, validation=0.2, test=0.2, seed=0)
+        >>> dataset = tb.Dataset("blank", *sets, n_classes=2)
+        >>> len(dataset.train), dataset.input_shape
+        (12, (1, 4, 4))
     """
 
     name: str
+    """The name that records and error messages use."""
     train: S
+    """The samples that are divided among the nodes."""
     validation: S
+    """The samples on which step sizes are tuned."""
     test: S
+    """The samples whose metrics are reported."""
     n_classes: int | None = None
+    """The number of classes or tokens, which are numbered from 0; None for regression."""
     scale: float | None = None
+    """The pixel value of white, 255 by default. Only for images."""
     origin: Mapping[str, str] = field(default_factory=dict)
+    """The source of the data, for the record; empty if an installed package contains them."""
     columns: Mapping[str, NDArray[Any]] = field(default_factory=dict)
+    """Metadata of the training samples, such as their author, (N,) each. Models do not see them,
+    but the partition "by_column" can divide the samples by them."""
 
     def __post_init__(self) -> None:
-        given = {field: getattr(self, field) for field in _Settings.model_fields}
-        settings = _Settings(**given)
+        arguments = {field: getattr(self, field) for field in _Settings.model_fields}
+        settings = _Settings(**arguments)
         if self.has_images and settings.n_classes is None:
             raise UserError(f"{self.name}: set n_classes, as in int(labels.max()) + 1")
         if settings.scale and not self.has_images:
@@ -101,10 +130,10 @@ class Dataset(Generic[S]):
                 f"{self.name}: scale = {self.scale!r} only works for images: scale the inputs "
                 "yourself, and remove it"
             )
-        if taken := settings.origin.keys() & DESCRIBED:
+        if reserved_keys := settings.origin.keys() & DESCRIBED:
             raise UserError(
-                f"{self.name}: origin has {', '.join(sorted(taken))}, which records use for the "
-                "images themselves: use other names"
+                f"{self.name}: origin has {', '.join(sorted(reserved_keys))}, which records use "
+                "for the images themselves: use other names"
             )
         object.__setattr__(self, "n_classes", settings.n_classes)
         object.__setattr__(self, "scale", settings.scale or (255.0 if self.has_images else None))
@@ -118,7 +147,8 @@ class Dataset(Generic[S]):
     def _check_splits(self) -> None:
         expected = Samples if type(self.train) is Samples else Split
         for part in PARTS:
-            split, where = getattr(self, part), f"{self.name}, {part}"
+            split = getattr(self, part)
+            where = f"{self.name}, {part}"
             if not isinstance(split, expected):
                 remedy = (
                     "Split(images, labels)" if expected is Split else "Samples(inputs, targets)"
@@ -150,12 +180,13 @@ class Dataset(Generic[S]):
         images = self.train.images
         counts = np.zeros((images.shape[1], 256), np.int64)
         for start in range(0, len(images), 1000):  # bincount converts its input to int64
-            for c, values in enumerate(images[start : start + 1000].swapaxes(0, 1)):
-                counts[c] += np.bincount(values.ravel(), minlength=256)
+            for channel, values in enumerate(images[start : start + 1000].swapaxes(0, 1)):
+                counts[channel] += np.bincount(values.ravel(), minlength=256)
         assert self.scale is not None
-        levels, shares = np.arange(256) / self.scale, counts / counts.sum(1, keepdims=True)
-        mean = shares @ levels
-        variance = (shares * (levels - mean[:, None]) ** 2).sum(1)
+        levels = np.arange(256) / self.scale
+        frequencies = counts / counts.sum(1, keepdims=True)
+        mean = frequencies @ levels
+        variance = (frequencies * (levels - mean[:, None]) ** 2).sum(1)
         return mean.astype(np.float32), np.sqrt(variance).astype(np.float32)
 
     @functools.cached_property
@@ -169,12 +200,24 @@ class Dataset(Generic[S]):
             else:
                 digest.update(split.digest())
         for column, values in sorted(self.columns.items()):
-            number = np.unique(values, return_inverse=True)[1]
-            digest.update(column.encode() + np.ascontiguousarray(number, "<i8").data)
+            codes = np.unique(values, return_inverse=True)[1]
+            digest.update(column.encode() + np.ascontiguousarray(codes, "<i8").data)
         return digest.hexdigest()
 
     def describe(self) -> dict[str, object]:
-        """Return the facts about the data that records contain."""
+        """Describe the data set for a run's record.
+
+        Returns:
+            The name, the sizes of the three sets, the number of classes if there are any, the shape
+            of an input, the checksum and the entries of `origin`.
+
+        Example:
+            >>> from teleport_bench.data import Samples
+            >>> samples = Samples(np.zeros((5, 3)), np.zeros(5))
+            >>> description = tb.Dataset("zeros", samples, samples, samples).describe()
+            >>> description["train"], description["shape"]
+            (5, [3])
+        """
         sizes = {part: len(getattr(self, part)) for part in PARTS}
         classes = {} if self.n_classes is None else {"classes": self.n_classes}
         shape = mapped(lambda array, _: list(array.shape[1:]), self.train.inputs)
@@ -183,7 +226,16 @@ class Dataset(Generic[S]):
 
 
 def check_facts(name: str, columns: Mapping[str, Any], size: int) -> None:
-    """Raise UserError unless each column has a value of one type for each training sample."""
+    """Validate the metadata columns of a data set (`Dataset.columns`).
+
+    Args:
+        name: The data set's name, for error messages.
+        columns: The values of each column, by its name.
+        size: The number of training samples.
+
+    Raises:
+        UserError: If a column has another length, values of several types, or NaN.
+    """
     for column, facts in columns.items():
         values = np.asarray(facts)
         if values.shape != (size,):
@@ -203,21 +255,30 @@ def check_facts(name: str, columns: Mapping[str, Any], size: int) -> None:
 def split_by_class(
     images: Images, labels: Labels, validation: float, test: float, seed: int
 ) -> tuple[Split, Split, Split]:
-    """Cut images into training, validation and test sets that have the same shares of each class.
+    """Divide images into training, validation and test sets with the same class proportions.
 
-    Of a class with m images, round(m * test) go to test and round(m * validation) to validation;
-    the choice depends only on the seed.
+    Args:
+        images: Pixels of dtype uint8, (N, channels, height, width).
+        labels: The class of each image, (N,).
+        validation: The fraction for validation: round(m * validation) of a class with m images.
+        test: The fraction for testing, rounded in the same way.
+        seed: Determines which images go to which set.
+
+    Returns:
+        The training, validation and test sets, each in the original order.
+
+    Raises:
+        UserError: If the fractions are negative or sum to more than 1, or the arrays do not match.
     """
-    if not (is_number(validation) and is_number(test)) or not (
-        0 <= validation <= 1 and 0 <= test <= 1 and validation + test <= 1
-    ):
+    are_numbers = is_number(validation) and is_number(test)
+    if not (are_numbers and 0 <= validation <= 1 and 0 <= test <= 1 and validation + test <= 1):
         raise UserError(
             f"split_by_class: got the shares validation = {validation!r} and test = {test!r}, "
             "expected numbers of at least 0, and at most 1 together"
         )
-    whole = Split(images, labels)
-    check_pairs("split_by_class", whole.images, whole.labels)
-    labels = whole.labels
+    all_images = Split(images, labels)
+    check_pairs("split_by_class", all_images.images, all_images.labels)
+    labels = all_images.labels
     rng = np.random.Generator(np.random.Philox(seed))
     parts: list[list[NDArray[np.int64]]] = [[], [], []]
     for label in np.unique(labels):
@@ -225,8 +286,10 @@ def split_by_class(
         ends = np.cumsum([round(len(members) * test), round(len(members) * validation)])
         for part, ids in zip(parts, np.split(members, ends), strict=True):
             part.append(ids)
-    tested, tuned, trained = (chosen(whole, np.sort(np.concatenate(part))) for part in parts)
-    return trained, tuned, tested
+    test_set, validation_set, train_set = (
+        chosen(all_images, np.sort(np.concatenate(part))) for part in parts
+    )
+    return train_set, validation_set, test_set
 
 
 def hold_out(
@@ -234,28 +297,32 @@ def hold_out(
 ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     """Choose samples for validation or test.
 
-    Classes keep their shares to within one sample. From a sequence the last samples are taken,
-    since neighbours are similar.
+    Classes keep their proportions to within one sample. From a sequence, such as a text, the last
+    samples are taken, since neighbouring samples are similar.
 
     Args:
         samples: The samples to choose from.
         size: The number of samples to choose.
-        owners: The client of each sample, (N,). Each client has a sequence of its own, from whose
-            end it gives its share. It keeps a sample for training, if `size` allows that.
+        owners: The client of each sample, (N,). Each client's samples form a separate sequence,
+            from whose end its share is taken. It keeps one for training, if `size` allows that.
         to_train: Whether the chosen samples are the ones for training.
 
     Returns:
         The ids of the other samples, and the chosen ids, both ascending.
+
+    Raises:
+        UserError: If no sample would be chosen, or none would be left.
     """
     if not 0 < size < len(samples):
         raise UserError(
             f"{size} of {len(samples)} samples would be held out, expected at least one, and at "
             "least one for training: add samples, or pass your own validation and test sets"
         )
-    targets, rng = samples.targets, np.random.Generator(np.random.Philox(0))
-    if _in_order(samples) and owners is not None:
-        held = _ends_of_owners(owners, size, to_train=to_train)
-    elif _in_order(samples):
+    targets = samples.targets
+    rng = np.random.Generator(np.random.Philox(0))
+    if _is_sequence(samples) and owners is not None:
+        held = _choose_last_of_owners(owners, size, to_train=to_train)
+    elif _is_sequence(samples):
         held = np.arange(len(samples) - size, len(samples))
     elif isinstance(targets, np.ndarray) and targets.ndim == 1 and targets.dtype == np.int64:
         held = stratified(np.unique(targets, return_inverse=True)[1], size, rng)
@@ -264,42 +331,52 @@ def hold_out(
     return np.delete(np.arange(len(samples)), held), held
 
 
-def _ends_of_owners(owners: NDArray[Any], size: int, *, to_train: bool) -> NDArray[np.int64]:
+def _choose_last_of_owners(owners: NDArray[Any], size: int, *, to_train: bool) -> NDArray[np.int64]:
     """Choose the last samples of each owner, in proportion to its number of samples."""
     _, owner, counts = np.unique(owners, return_inverse=True, return_counts=True)
     by_owner = np.argsort(owner, kind="stable")
     from_end = np.empty(len(owner), dtype=np.int64)
     from_end[by_owner] = np.repeat(np.cumsum(counts), counts) - 1 - np.arange(len(owner))
-    turn = (from_end + 0.5) / counts[owner]
+    priority = (from_end + 0.5) / counts[owner]
     if to_train:
-        turn[from_end == 0] -= 1  # every owner gets a sample before any gets two
+        priority[from_end == 0] -= 1  # every owner gets a sample before any gets two
     else:
-        turn[from_end == counts[owner] - 1] += 1  # an owner's only remaining sample goes last
+        priority[from_end == counts[owner] - 1] += 1  # an owner's only remaining sample goes last
     later_first = -np.arange(len(owner))
-    return np.sort(np.lexsort((later_first, turn))[:size])
+    return np.sort(np.lexsort((later_first, priority))[:size])
 
 
 def chosen(samples: S, ids: NDArray[np.int64]) -> S:
-    """Return the samples with these ids."""
+    """Return the samples at the positions `ids`, as an object of the same class."""
     return type(samples).of_own(*samples.take(ids))
 
 
-def _in_order(samples: Samples) -> bool:
-    """Whether samples are parts of a sequence, such as text: whole numbers with a target for each,
-    or without targets."""
-    inputs, targets = samples.inputs, samples.targets
+def _is_sequence(samples: Samples) -> bool:
+    """Tell whether samples are rows of tokens, without targets or with one for each token."""
+    inputs = samples.inputs
+    targets = samples.targets
     if not isinstance(inputs, np.ndarray) or inputs.dtype.kind not in "iu" or inputs.ndim != 2:
         return False
     return targets is None or (isinstance(targets, np.ndarray) and targets.shape == inputs.shape)
 
 
 def stratified(labels: Labels, size: int, rng: np.random.Generator) -> NDArray[np.int64]:
-    """Draw `size` ids of labels (N,) and return them ascending; each class keeps its share, rounded
-    so that the sum is `size` (largest remainders)."""
-    counts, rest = np.divmod(np.bincount(labels) * size, len(labels))
-    counts[np.argsort(-rest, kind="stable")[: size - counts.sum()]] += 1
-    chosen = [
+    """Draw samples without replacement so that each class keeps its proportion.
+
+    The counts of the classes are rounded by the largest remainder method.
+
+    Args:
+        labels: The class of each sample, (N,).
+        size: The number of samples to draw.
+        rng: The source of randomness.
+
+    Returns:
+        The positions of the drawn samples in ascending order, (size,).
+    """
+    counts, remainders = np.divmod(np.bincount(labels) * size, len(labels))
+    counts[np.argsort(-remainders, kind="stable")[: size - counts.sum()]] += 1
+    ids_by_class = [
         rng.permutation(np.flatnonzero(labels == label))[:count]
         for label, count in enumerate(counts)
     ]
-    return np.sort(np.concatenate(chosen))
+    return np.sort(np.concatenate(ids_by_class))

@@ -1,4 +1,4 @@
-"""Images in copies of data sets: they are decoded, and the result is cached."""
+"""Opens a local copy of a data set, decodes its images, and caches the result."""
 
 from __future__ import annotations
 
@@ -42,34 +42,45 @@ if TYPE_CHECKING:
 
 IMAGE_READERS = ("parquet", "arrow", "imagefolder", "webdataset")  # readers of `datasets`
 
-STORED = ("binary", "large_binary", "string", "large_string", "null")  # types with images or paths
+STORED = ("binary", "large_binary", "string", "large_string", "null")  # dtypes of images or paths
 
 BATCH = 1000  # rows that are decoded at a time
 
 CHANNELS = {"L": 1, "RGB": 3}  # channels of the modes of Pillow that are accepted
-FORMATS = ("PNG", "JPEG", "WEBP", "BMP", "PPM", "TIFF")  # all formats would take longer
+FORMATS = ("PNG", "JPEG", "WEBP", "BMP", "PPM", "TIFF")  # trying all of Pillow's would be slower
 Splits = tuple[Split, Split]  # training and test images, divided as in their source
 DAMAGED = (OSError, ValueError, RuntimeError, EOFError, KeyError, zipfile.BadZipFile)
-"""Errors for missing, damaged and shared files."""
+"""The errors that reading a missing, damaged or world-writable cache file can raise."""
 
 Kind = tuple[str, tuple[int, int]]  # (mode, (width, height)) of an image
 
 
 def pixels_of(cell: Any, where: str, links: Path, room: int) -> tuple[Kind, bytes]:
-    """Return the kind of an image and its bytes, with channels last, turned by its EXIF
-    orientation. links: the folder of files that cells may name. room: bytes that may be decoded."""
+    """Decode one image, and rotate it as its EXIF orientation says.
+
+    Args:
+        cell: The image as `datasets` stores it: a dict with "bytes" or "path".
+        where: The folder, split and row, for error messages.
+        links: The only folder into which a "path" may point.
+        room: The maximum number of bytes of the decoded image.
+
+    Returns:
+        The image's (mode, (width, height)), and its pixels with the channels last.
+
+    Raises:
+        UserError: If the image is missing, damaged, too large, or neither grey nor RGB.
+    """
     from PIL import ExifTags, Image, ImageOps, UnidentifiedImageError
 
     try:
-        with Image.open(_file(cell, where, links), formats=FORMATS) as image:
+        with Image.open(_locate_image(cell, where, links), formats=FORMATS) as image:
             _check_image(image, where, room)
             image.load()
-            # checking every image would take as long as decoding a small one
-            if (image.info or image.format == "TIFF") and image.getexif().get(
-                ExifTags.Base.Orientation
-            ):
-                turned = ImageOps.exif_transpose(image)
-                return (turned.mode, turned.size), turned.tobytes()
+            # reading the EXIF data of every image would take as long as decoding a small one
+            may_have_exif = image.info or image.format == "TIFF"
+            if may_have_exif and image.getexif().get(ExifTags.Base.Orientation):
+                upright = ImageOps.exif_transpose(image)
+                return (upright.mode, upright.size), upright.tobytes()
             return (image.mode, image.size), image.tobytes()
     except UserError:
         raise
@@ -82,9 +93,11 @@ def pixels_of(cell: Any, where: str, links: Path, room: int) -> tuple[Kind, byte
         raise UserError(f"{where}: the image cannot be decoded ({in_short(error)})") from error
 
 
-def _file(cell: Any, where: str, links: Path) -> io.BytesIO | str:
-    """The bytes or the file that hold the image of a cell."""
-    data, path = (cell.get("bytes"), cell.get("path")) if isinstance(cell, dict) else (None, None)
+def _locate_image(cell: Any, where: str, links: Path) -> io.BytesIO | str:
+    """Return the bytes of a cell's image as a stream, or the path of its file."""
+    fields = cell if isinstance(cell, dict) else {}
+    data = fields.get("bytes")
+    path = fields.get("path")
     if data:
         return io.BytesIO(data)
     if not path:
@@ -98,9 +111,9 @@ def _file(cell: Any, where: str, links: Path) -> io.BytesIO | str:
 
 
 def _check_image(image: Image.Image, where: str, room: int) -> None:
-    """Raise UserError for an image in another mode, for one that is too large, and for several
-    images."""
-    mode, size = image.mode, image.size
+    """Raise UserError if a file has several images, another mode, or more than `room` bytes."""
+    mode = image.mode
+    size = image.size
     if image.format == "TIFF" and getattr(image, "n_frames", 1) > 1:
         raise UserError(f"{where}: the file has several images: write a file for each")
     if mode not in CHANNELS:
@@ -116,32 +129,48 @@ def _check_image(image: Image.Image, where: str, room: int) -> None:
 
 
 def max_bytes() -> int:
-    """Limit on the bytes of data files, which briefly need up to four times as much memory."""
+    """Return the size limit for data: a quarter of the free memory, as reading makes copies."""
     return free_memory() // 4
 
 
 def words(kind: Kind) -> str:
-    """A kind in words, as in "RGB 32x32"."""
+    """Format the mode and size of an image, as in "RGB 32x32"."""
     mode, (width, height) = kind
     return f"{mode} {width}x{height}"
 
 
 class Copy(NamedTuple):
-    """An open copy of a data set, whose data files are of one kind. splits: names of the files of
-    each split. links: an empty folder."""
+    """An open local copy of a data set, whose data files all have one format."""
 
     folder: Path
+    """The folder that contains the copy."""
     files: Files
+    """All of its files, by their relative names."""
     card: Mapping[str, Any]
+    """The parsed YAML of its data set card."""
     kind: str
+    """The format of the data files, such as "parquet" or "imagefolder"."""
     splits: Mapping[str, list[str]]
+    """The names of the files of each split."""
     links: Path
+    """A temporary folder, at first empty, for links to the files that `datasets` may read."""
 
 
 @contextlib.contextmanager
 def opened(folder: Path, source: Source) -> Iterator[Copy]:
-    """Open a copy. Raises UserError if it cannot be read, also later in this block, and NoDataError
-    if it has no data files."""
+    """Open a copy of a data set, and turn errors inside the `with` block into UserError.
+
+    Args:
+        folder: The folder that contains the copy.
+        source: The subset and the splits to read.
+
+    Yields:
+        The copy. The libraries' progress bars and messages are off while it is open.
+
+    Raises:
+        UserError: If the copy cannot be read, on opening or later in the block.
+        NoDataError: If it has no data files for the splits.
+    """
     import datasets
 
     files = files_of(folder)
@@ -149,9 +178,9 @@ def opened(folder: Path, source: Source) -> Iterator[Copy]:
     card = read_card(files, folder)
     kind, splits = divided(files, card, folder, source.subset)
     if not splits or [] in (splits.get(source.train), splits.get(source.test)):
-        others = f" among {first_few(list(files))}" if files else ""
+        listing = f" among {first_few(list(files))}" if files else ""
         raise NoDataError(
-            f"{folder} has no data files{others}: add csv, json, parquet, txt or images"
+            f"{folder} has no data files{listing}: add csv, json, parquet, txt or images"
         )
     with no_progress_bars(datasets), no_messages(), tempfile.TemporaryDirectory() as temporary:
         links = Path(temporary).resolve() / "data"
@@ -165,32 +194,46 @@ def opened(folder: Path, source: Source) -> Iterator[Copy]:
                 "in the folder of each split"
             ) from error
         except Exception as error:  # with any content, the libraries may raise anything
-            said = in_short(error).replace(str(links), str(folder))
-            raise UserError(f"{folder} cannot be read as a data set: {said}") from error
+            reason = in_short(error).replace(str(links), str(folder))
+            raise UserError(f"{folder} cannot be read as a data set: {reason}") from error
         finally:
             if kind == "imagefolder":  # its reader leaves metadata files open: Python would warn
                 gc.collect()
 
 
 def decode(folder: Path, source: Source) -> Splits:
-    """Return the training and test images of a copy; no test images if it has no splits. Raises
-    UserError if it is not an image classification set."""
+    """Decode the images of a copy of a data set.
+
+    Args:
+        folder: The folder that contains the copy.
+        source: The subset, splits and columns to read.
+
+    Returns:
+        The training and test images. The latter are empty if the copy has only a training split.
+
+    Raises:
+        UserError: If it is not an image classification data set.
+        NoDataError: If it has no data files for the splits.
+    """
     with opened(folder, source) as copy:
         if copy.kind not in IMAGE_READERS:
             raise UserError(
                 f"{folder} has data in {next(iter(copy.splits.values()))[0]}, expected "
                 "images, or parquet, arrow or tar files with them: unpack or convert it"
             )
-        rows = _streamed(copy)
-        train = _split(rows, source.train, copy, source)
+        rows = _stream_splits(copy)
+        train = _decode_split(rows, source.train, copy, source)
         if source.test == "test" and list(rows) == [source.train]:
             return train, Split.of_own(train.images[:0], train.labels[:0])
-        return train, _split(rows, source.test, copy, source)
+        return train, _decode_split(rows, source.test, copy, source)
 
 
-def _streamed(copy: Copy) -> datasets.IterableDatasetDict:
-    """Stream the rows of all splits. `datasets` only sees links to their files, so that it reads no
-    others; they are copied if the system refuses links."""
+def _stream_splits(copy: Copy) -> datasets.IterableDatasetDict:
+    """Stream the rows of all splits.
+
+    `datasets` only sees links to the splits' files, so that it reads no others. The files are
+    copied if the system refuses links.
+    """
     import datasets
 
     splits: dict[str, list[str]] = {}
@@ -205,51 +248,64 @@ def _streamed(copy: Copy) -> datasets.IterableDatasetDict:
                 link.symlink_to(copy.files[name].absolute())
             except OSError:  # Windows lets only administrators make links
                 shutil.copyfile(copy.files[name], link)
-    # it makes no second copy of the files, since they are streamed; only lock files
+    # the files are streamed, so `datasets` writes only lock files to this cache
     cache = str(copy.links.with_name("cache"))
-    every = f"{glob.escape(str(copy.links))}/**"
-    builder = datasets.load_dataset_builder(copy.kind, data_files=every, cache_dir=cache)
+    pattern = f"{glob.escape(str(copy.links))}/**"
+    builder = datasets.load_dataset_builder(copy.kind, data_files=pattern, cache_dir=cache)
     builder.config.data_files = splits
     if hasattr(builder.config, "batch_size"):  # parquet: by default whole groups
         builder.config.batch_size = BATCH
     return builder.as_streaming_dataset()
 
 
-def _split(splits: datasets.IterableDatasetDict, name: str, copy: Copy, source: Source) -> Split:
+def _decode_split(
+    splits: datasets.IterableDatasetDict, name: str, copy: Copy, source: Source
+) -> Split:
     """Decode one split. Threads do not help: with small images they wait for the GIL."""
     where = f"{copy.folder}, {name}"
-    rows = _rows(splits, name, where, source)
-    pixels, labels = bytearray(), list[Labels]()
-    first: Kind | None = None
-    done, room = 0, max_bytes()
+    rows = _select_rows(splits, name, where, source)
+    pixels = bytearray()
+    labels = list[Labels]()
+    first_kind: Kind | None = None
+    n_decoded = 0
+    room = max_bytes()
     with contextlib.closing(rows.iter(batch_size=BATCH)) as batches:
         for batch in batches:
             block: list[bytes] = []
-            for row, cell in enumerate(batch[source.image].to_pylist(), done):
+            for row, cell in enumerate(batch[source.image].to_pylist(), n_decoded):
                 kind, image = pixels_of(cell, f"{where}, row {row}", copy.links, room)
                 room -= len(image)
-                first = first or kind
-                if kind != first:
+                first_kind = first_kind or kind
+                if kind != first_kind:
                     raise UserError(
                         f"{where}: the image of row {row} is {words(kind)}, but that of "
-                        f"row 0 is {words(first)}: convert all to one size and mode"
+                        f"row 0 is {words(first_kind)}: convert all to one size and mode"
                     )
                 block.append(image)
-            assert first
-            width, height = first[1]
+            assert first_kind
+            width, height = first_kind[1]
             array = np.frombuffer(b"".join(block), np.uint8)
             array = array.reshape(len(block), height, width, -1).transpose(0, 3, 1, 2)
             pixels += array.tobytes()
-            labels.append(_labels(batch[source.label], source.label, where))
-            done += len(block)
-    if not first:
+            labels.append(_read_labels(batch[source.label], source.label, where))
+            n_decoded += len(block)
+    if not first_kind:
         raise UserError(f"{where} has no rows")
-    array = np.frombuffer(pixels, np.uint8).reshape(done, -1, height, width)
+    array = np.frombuffer(pixels, np.uint8).reshape(n_decoded, -1, height, width)
     return Split.of_own(array, np.concatenate(labels))
 
 
 def check_columns(chosen: Mapping[str, str], columns: Collection[str], where: str) -> None:
-    """Raise UserError if a column that an option names is missing. chosen: columns by option."""
+    """Check that the columns which the user's options name exist.
+
+    Args:
+        chosen: The name of a column, by the option that names it.
+        columns: The names of the existing columns.
+        where: The file or split, for the error message.
+
+    Raises:
+        UserError: If a column is missing. The message suggests a similar name.
+    """
     for option, column in chosen.items():
         if column not in columns:
             raise UserError(
@@ -258,7 +314,7 @@ def check_columns(chosen: Mapping[str, str], columns: Collection[str], where: st
             )
 
 
-def _rows(
+def _select_rows(
     splits: datasets.IterableDatasetDict, name: str, where: str, source: Source
 ) -> datasets.IterableDataset:
     """Return the rows of a split with encoded images. Raises UserError if columns are missing."""
@@ -269,10 +325,13 @@ def _rows(
     if list(rows.features) == ["image"]:
         raise KeyError(source.label)  # images beside each other, in no folder of a class
     check_columns({"image": source.image, "label": source.label}, rows.features, where)
-    kind = rows.features[source.image]
-    if not isinstance(kind, datasets.Image | dict) and getattr(kind, "dtype", "") not in STORED:
+    feature = rows.features[source.image]
+    if (
+        not isinstance(feature, datasets.Image | dict)
+        and getattr(feature, "dtype", "") not in STORED
+    ):
         raise ValueError(
-            f"{name}: the column '{source.image}' has {kind}, expected images; set the option "
+            f"{name}: the column '{source.image}' has {feature}, expected images; set the option "
             "'image' to another column"
         )
     rows = rows.select_columns([source.image, source.label])
@@ -280,15 +339,15 @@ def _rows(
     return rows.with_format("arrow")
 
 
-def _labels(found: Any, column: str, where: str) -> Labels:
-    """Return the labels of an arrow column."""
-    if found.null_count or not str(found.type).startswith(("int", "uint")):
+def _read_labels(cells: Any, column: str, where: str) -> Labels:
+    """Convert an Arrow column to int64 labels, and refuse missing or non-integer ones."""
+    if cells.null_count or not str(cells.type).startswith(("int", "uint")):
         raise UserError(
-            f"{where}: the labels in the column '{column}' are {found.type} with "
-            f"{found.null_count} missing, expected a whole number for every image: correct them, "
+            f"{where}: the labels in the column '{column}' are {cells.type} with "
+            f"{cells.null_count} missing, expected a whole number for every image: correct them, "
             "or choose another column with 'label'"
         )
-    labels: NDArray[np.integer] = found.to_numpy()
+    labels: NDArray[np.integer] = cells.to_numpy()
     if len(labels) and labels.max() >= 2**63:
         raise UserError(
             f"{where}: the column '{column}' has the label {labels.max()}, expected 0 to C-1 for "
@@ -298,11 +357,18 @@ def _labels(found: Any, column: str, where: str) -> Labels:
 
 
 def cached(key: str, decode: Callable[[], Splits]) -> Splits:
-    """Return the cached value of `key`; if there is none, call `decode` and cache its result.
+    """Return decoded images from the cache, decoding and storing them if necessary.
 
-    A file has four arrays in NumPy's .npz format, which contains a checksum for each. It is written
-    atomically, so that processes may decode the same set at once. A damaged file, or a file that
-    others can write, is ignored.
+    A cache file has four arrays in NumPy's .npz format, which contains a checksum for each. It is
+    written atomically, so that processes may decode the same set at once. A damaged file, or one
+    that other users can write, is ignored.
+
+    Args:
+        key: The name of the cache file. It must change whenever the images would.
+        decode: Produces the images if the cache lacks them.
+
+    Returns:
+        The training and test images.
     """
     with contextlib.suppress(*DAMAGED):
         return _read_cached(cache_folder() / key)
@@ -313,10 +379,16 @@ def cached(key: str, decode: Callable[[], Splits]) -> Splits:
 
 
 def cache_folder() -> Path:
-    """Return `teleport-bench/data` in the user's cache, an absolute $XDG_CACHE_HOME or ~/.cache.
-    Raises RuntimeError for a user without a home."""
-    named = Path(os.environ.get("XDG_CACHE_HOME", ""))
-    cache = named if named.is_absolute() else Path.home() / ".cache"
+    """Return the folder of decoded images.
+
+    Returns:
+        `teleport-bench/data` in $XDG_CACHE_HOME if that is an absolute path, otherwise in ~/.cache.
+
+    Raises:
+        RuntimeError: If the user has no home folder.
+    """
+    configured = Path(os.environ.get("XDG_CACHE_HOME", ""))
+    cache = configured if configured.is_absolute() else Path.home() / ".cache"
     return cache / "teleport-bench" / "data"
 
 

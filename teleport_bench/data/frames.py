@@ -1,4 +1,7 @@
-"""Columns of texts and numbers, read from copies of hub data sets."""
+"""Reads a data set's tables into data frames, and interprets cells as numbers or categories.
+
+The frames are indexed by (file, row), so that an error can point to the cell that caused it.
+"""
 
 from __future__ import annotations
 
@@ -38,10 +41,10 @@ if TYPE_CHECKING:
 
 
 MISSING = ("", "na", "n/a", "#n/a", "nan", "null", "none", "<na>")
-"""Cells that count as missing in a column of numbers, in small letters. Cells without a letter or
+"""Cells that count as missing in a column of numbers, in lower case. Cells without a letter or
 digit, such as ? and -, also count as missing."""
 
-MAX_FEW = 20  # limit on the values of whole numbers that are classes, unless an option says so
+MAX_FEW = 20  # integers with more distinct values are not classes, unless an option says so
 NEARLY_ALL = 3  # least number of numeric cells for each other cell in a column of numbers
 
 SIGN = r"[^\w\s.,:;/()+-]"
@@ -63,47 +66,67 @@ DATE = (  # such as 2024-12-31 10:00, 31 Dec 2024 and December 31, 2024
 
 
 def place(cells: pd.Series[Any], row: int) -> str:
-    """Return the place of a cell, as in "row 8 of prices.csv"."""
+    """Format the file and row of the cell at position `row`, as in "row 8 of prices.csv"."""
     file, number = cells.index[row]
     return f"row {number + 1} of {file}"
 
 
 def odd_cell(cells: pd.Series[Any], row: int, rest: str, what: str = "") -> UserError:
-    """Return an error that names a cell and its place, as in "the column 'area' has 5 m in row 8 of
-    flats.csv". rest: the end of the sentence, with the remedy. what: a text before the cell."""
+    """Build an error such as "the column 'area' has 5 m in row 8 of flats.csv, but ...".
+
+    Args:
+        cells: A column, indexed by file and row.
+        row: The position of the offending cell in the column.
+        rest: The end of the sentence, with the remedy.
+        what: Words to put before the cell's value, such as "the date ".
+
+    Returns:
+        The error, for the caller to raise.
+    """
     return UserError(
         f"the column '{cells.name}' has {what}{cells.iloc[row]!s:.40} in {place(cells, row)}{rest}"
     )
 
 
 def are_few(values: int, rows: int) -> bool:
-    """Whether numbers with so few different values are classes."""
+    """Tell whether `values` distinct numbers in `rows` rows are few enough to be classes."""
     return values <= max(2.0, min(MAX_FEW, math.sqrt(rows)))
 
 
 def texts(cells: pd.Series[Any]) -> pd.Series[Any]:
-    """Return a column with NaN for empty texts, and without blanks around other texts. Raises
-    UserError if two texts only differ in capitals, in the width of letters or blanks, in characters
-    that are not printed, or in a period at the end."""
+    """Normalise a column of strings; numeric and categorical columns are returned unchanged.
+
+    Args:
+        cells: A column, indexed by file and row.
+
+    Returns:
+        The strings in Unicode's NFC form, without surrounding whitespace; NaN for empty ones.
+
+    Raises:
+        UserError: If two strings differ only in case, character width, invisible characters or a
+            final period, since they probably mean the same category.
+    """
     if getattr(cells.dtype, "kind", "O") in "iufb" or hasattr(cells, "cat"):
         return cells
-    found = _stripped(cells).str.normalize("NFC")
-    found = found.mask(found == "")
-    known = found.drop_duplicates().dropna()
-    known = known[known.str.len() > MAX_SYMBOL]
-    alike = known.str.normalize("NFKC").str.casefold().str.replace(UNSEEN, "", regex=True)
-    if (again := alike.duplicated()).any():
-        second = int(again.to_numpy().argmax())
-        first = int((alike == alike.iloc[second]).to_numpy().argmax())
+    strings = _strip_cells(cells).str.normalize("NFC")
+    strings = strings.mask(strings == "")
+    distinct = strings.drop_duplicates().dropna()
+    distinct = distinct[distinct.str.len() > MAX_SYMBOL]
+    folded = distinct.str.normalize("NFKC").str.casefold().str.replace(UNSEEN, "", regex=True)
+    is_duplicate = folded.duplicated()
+    if is_duplicate.any():
+        second = int(is_duplicate.to_numpy().argmax())
+        first = int((folded == folded.iloc[second]).to_numpy().argmax())
         raise UserError(
-            f"the column '{cells.name}' has both {known.iloc[first]!s:.40} and "
-            f"{known.iloc[second]!s:.40}, the latter in {place(known, second)}: write them alike"
+            f"the column '{cells.name}' has both {distinct.iloc[first]!s:.40} and "
+            f"{distinct.iloc[second]!s:.40}, the latter in {place(distinct, second)}: "
+            "write them alike"
         )
-    return found
+    return strings
 
 
-def _stripped(cells: pd.Series[Any]) -> pd.Series[str]:
-    """Return cells as texts without surrounding blanks."""
+def _strip_cells(cells: pd.Series[Any]) -> pd.Series[str]:
+    """Return cells as strings without surrounding whitespace."""
     return cells.map(str, na_action="ignore").str.strip()
 
 
@@ -115,10 +138,22 @@ LEAVE_OUT = (
 def numbers(
     cells: pd.Series[Any], remedy: str = LEAVE_OUT, *, codes: bool = True
 ) -> pd.Series[Any] | None:
-    """Return the numbers of a column, with NaN for missing ones, or None for a column of texts.
-    Signs, units, decimal commas and marks between thousands are read if the whole column has them;
-    dates become days since 1970. codes: whether a `CODE` is a text. Raises UserError for an odd
-    cell, with `remedy`."""
+    """Interpret a column as numbers, if it is numeric.
+
+    Currency signs, units, decimal commas and thousands separators are read if the whole column has
+    them. Dates become days since 1970.
+
+    Args:
+        cells: A column, indexed by file and row.
+        remedy: The advice with which an error message ends.
+        codes: Whether integers with a leading zero, such as the postal code 01067, are strings.
+
+    Returns:
+        The numbers, with NaN for missing ones; None if the column has categories.
+
+    Raises:
+        UserError: If a numeric column has a cell that is no number, or an ambiguous one.
+    """
     import pandas as pd
 
     if isinstance(cells.dtype, pd.CategoricalDtype):
@@ -126,104 +161,118 @@ def numbers(
     if cells.dtype.kind in "iufb":
         return cells
     if cells.dtype.kind in "mM":
-        return _days(cells)
-    code, known = pd.factorize(_stripped(cells))
-    texts = pd.Series(known, dtype=str)
-    missing = texts.str.lower().isin(MISSING) | ~texts.str.contains(r"\w")
-    count = np.bincount(code[code >= 0], minlength=len(texts))
+        return _to_days(cells)
+    # Each distinct string is parsed once. `string_ids` maps rows to strings, and NaN to -1.
+    string_ids, distinct = pd.factorize(_strip_cells(cells))
+    strings = pd.Series(distinct, dtype=str)
+    missing = strings.str.lower().isin(MISSING) | ~strings.str.contains(r"\w")
+    counts = np.bincount(string_ids[string_ids >= 0], minlength=len(strings))
 
-    def first(chosen: Any) -> int:
-        """Return the first row that has one of these texts."""
-        return int(np.isin(code, np.flatnonzero(chosen)).argmax())
+    def first_row(mask: Any) -> int:
+        """Return the first row whose string is selected by this mask."""
+        return int(np.isin(string_ids, np.flatnonzero(mask)).argmax())
 
-    if codes and (padded := texts.str.fullmatch(CODE)).any():
-        if are_few(len(texts), len(cells)):
+    padded = strings.str.fullmatch(CODE)
+    if codes and padded.any():
+        if are_few(len(strings), len(cells)):
             return None
         rest = f", which may be a code or a number, as it begins with 0: {remedy}"
-        raise odd_cell(cells, first(padded), rest)
-    values = pd.to_numeric(texts.mask(missing), errors="coerce")
+        raise odd_cell(cells, first_row(padded), rest)
+    values = pd.to_numeric(strings.mask(missing), errors="coerce")
     if (values.isna() & ~missing).any():
-        if len(texts) and texts[~missing].str.fullmatch(DATE).all():
-            return _dates(cells, texts.mask(missing))
-        spelled = _respelled(cells, code, texts[~missing], len(cells))
-        if spelled is None:
+        if len(strings) and strings[~missing].str.fullmatch(DATE).all():
+            return _parse_dates(cells, strings.mask(missing))
+        formatted = _parse_formatted(cells, string_ids, strings[~missing], len(cells))
+        if formatted is None:
             return None
-        values = spelled.reindex(texts.index)
-    others = values.isna() & ~missing
-    if others.any():
-        numeric = ~others & ~missing
-        rare = count[others].sum() * NEARLY_ALL <= count[numeric].sum()
-        if not rare and (are_few(numeric.sum(), len(cells)) or _are_words(texts[others])):
+        values = formatted.reindex(strings.index)
+    unparsed = values.isna() & ~missing
+    if unparsed.any():
+        numeric = ~unparsed & ~missing
+        rare = counts[unparsed].sum() * NEARLY_ALL <= counts[numeric].sum()
+        if not rare and (are_few(numeric.sum(), len(cells)) or _are_words(strings[unparsed])):
             return None
-        raise odd_cell(cells, first(others), f", but numbers elsewhere: {remedy}")
+        raise odd_cell(cells, first_row(unparsed), f", but numbers elsewhere: {remedy}")
     if not len(values):
         return pd.Series(np.nan, cells.index, name=cells.name)
-    found = values.to_numpy()[code]
-    found = np.where(code < 0, np.nan, found) if (code < 0).any() else found
-    return pd.Series(found, cells.index, name=cells.name)
+    row_values = values.to_numpy()[string_ids]
+    if (string_ids < 0).any():
+        row_values = np.where(string_ids < 0, np.nan, row_values)
+    return pd.Series(row_values, cells.index, name=cells.name)
 
 
 def _are_words(texts: pd.Series[str]) -> bool:
-    """Whether texts next to many numbers are categories. They are not if they are a single word for
-    missing numbers, such as "unknown", or numbers in another spelling, such as (5) and <0.1."""
+    """Tell whether the non-numbers in a column of many numbers make it a column of categories.
+
+    They do not if they are one word for a missing number, such as "unknown", or numbers in another
+    notation, such as (5) and <0.1.
+    """
     return len(texts) > 1 and bool(texts.str.contains(r"[^\W\d_]").any())
 
 
-def _respelled(
-    cells: pd.Series[Any], code: Any, texts: pd.Series[str], rows: int
+def _parse_formatted(
+    cells: pd.Series[Any], string_ids: Any, strings: pd.Series[str], rows: int
 ) -> pd.Series[float] | None:
-    """Parse numbers in the spelling that most texts have; the others become NaN. Returns None for
-    categories. Raises UserError if a comma may separate thousands or decimals."""
+    """Parse numbers in the notation that most strings have; the others become NaN.
+
+    Returns None for categories. Raises UserError if a comma may separate thousands or decimals.
+    """
     import pandas as pd
 
-    plain = texts.str.replace("\N{MINUS SIGN}", "-")
+    plain = strings.str.replace("\N{MINUS SIGN}", "-")
     plain = plain.str.replace(r"(?<=\d)['’\s](?=\d{3}(?!\d))", "", regex=True)
-    exponent = pd.to_numeric(plain, errors="coerce")
+    plain_numbers = pd.to_numeric(plain, errors="coerce")
     parts = plain.str.extract(SPELLED)
     affixes = parts["before"] + "|" + parts["after"].str.strip()
     if not affixes.notna().any():
         return None
-    usual = affixes.mode()[0]
-    if usual != "|" and are_few(len(texts), rows):
+    usual_affixes = affixes.mode()[0]
+    if usual_affixes != "|" and are_few(len(strings), rows):
         return None
-    spelled = parts["number"].where(affixes == usual)
-    alike = spelled.dropna()
-    point, comma = (alike.str.fullmatch(style) for style in (WITH_POINT, WITH_COMMA))
-    if point.all() and comma.all() and (marked := alike.str.contains("[.,]")).any():
-        row = int(np.flatnonzero(code == marked.idxmax())[0])
+    spelled = parts["number"].where(affixes == usual_affixes)
+    numerals = spelled.dropna()
+    fits_point = numerals.str.fullmatch(WITH_POINT)
+    fits_comma = numerals.str.fullmatch(WITH_COMMA)
+    if (
+        fits_point.all()
+        and fits_comma.all()
+        and (has_separator := numerals.str.contains("[.,]")).any()
+    ):
+        row = int(np.flatnonzero(string_ids == has_separator.idxmax())[0])
         remedy = "remove the commas, as in 1234.5"
         raise odd_cell(cells, row, f", whose comma may separate thousands or decimals: {remedy}")
-    with_point = point.sum() >= comma.sum()
-    style, thousands, decimal = (point, ",", ".") if with_point else (comma, ".", ",")
-    digits = alike[style].str.replace(thousands, "").str.replace(decimal, ".")
+    if fits_point.sum() >= fits_comma.sum():
+        digits = numerals[fits_point].str.replace(",", "")
+    else:
+        digits = numerals[fits_comma].str.replace(".", "").str.replace(",", ".")
     values = pd.to_numeric(parts["sign"] + digits, errors="coerce")
-    return values.fillna(exponent) if usual == "|" else values
+    return values.fillna(plain_numbers) if usual_affixes == "|" else values
 
 
-def _dates(cells: pd.Series[Any], texts: pd.Series[str]) -> pd.Series[float]:
+def _parse_dates(cells: pd.Series[Any], texts: pd.Series[str]) -> pd.Series[float]:
     """Return dates as days. Raises UserError unless they are written as 2024-12-31."""
     import pandas as pd
 
-    dates = _stripped(cells)
+    dates = _strip_cells(cells)
     dates = dates.where(dates.isin(texts.dropna()))
-    found = pd.to_datetime(dates, format="ISO8601", utc=True, errors="coerce")
-    others = (found.isna() & dates.notna()).to_numpy()
-    if others.any():
+    timestamps = pd.to_datetime(dates, format="ISO8601", utc=True, errors="coerce")
+    unparsed = (timestamps.isna() & dates.notna()).to_numpy()
+    if unparsed.any():
         remedy = "convert the dates, or remove the column with the option 'inputs'"
         rest = f", expected dates such as 2024-12-31: {remedy}"
-        raise odd_cell(cells, int(others.argmax()), rest, "the date ")
-    return _days(found)
+        raise odd_cell(cells, int(unparsed.argmax()), rest, "the date ")
+    return _to_days(timestamps)
 
 
-def _days(dates: pd.Series[Any]) -> pd.Series[float]:
+def _to_days(dates: pd.Series[Any]) -> pd.Series[float]:
     """Return the days since 1970 of dates, or the days of durations, with NaN for missing ones."""
     import pandas as pd
 
     if dates.dtype.kind == "m":
-        since = dates
+        durations = dates
     else:  # in seconds, since nanoseconds do not reach the year 9999
-        since = dates - pd.Timestamp(0, tz=dates.dt.tz).as_unit("s")
-    days: pd.Series[float] = since / pd.Timedelta(days=1)  # type: ignore[operator]
+        durations = dates - pd.Timestamp(0, tz=dates.dt.tz).as_unit("s")
+    days: pd.Series[float] = durations / pd.Timedelta(days=1)  # type: ignore[operator]
     return days
 
 
@@ -235,10 +284,23 @@ def frames(
     test: str | None = None,
     undivided: bool = False,
 ) -> tuple[list[pd.DataFrame], dict[str, str]]:
-    """Return the training and test rows of a data set, indexed by file and row, and its origin.
-    named: columns by the option that names them. others: further columns; None for all. test: a
-    split; None for "test" if it exists. undivided: whether a file of lines is one row. Classes with
-    names become categories."""
+    """Read the training and test rows of a data set of tables or texts.
+
+    Args:
+        source: The data set, and its subset, training split and revision.
+        named: The columns to read, by the option that names each, as in {"target": "price"}.
+        others: Further columns to read; None for all.
+        test: The test split; None for "test" if it exists.
+        undivided: Whether a text file is a single row, instead of a row per line.
+
+    Returns:
+        A frame of training rows followed by one of test rows, if there are any, and the data's
+        origin for the record. Frames are indexed by file and row. Columns for which the data set
+        lists class names are categorical.
+
+    Raises:
+        UserError: If there is no copy, or its files cannot be read or do not fit together.
+    """
     source = replace(source, test=test or "test")
 
     def read(folder: Path, origin: Mapping[str, str]) -> list[pd.DataFrame]:
@@ -248,12 +310,14 @@ def frames(
                     f"{folder} has images, but no tables or texts: use the data set 'hub'"
                 )
             tables = _Tables(copy, named, others, undivided, source.subset)
-            held = [test or "test"] if test or "test" in copy.splits else []
-            own = "files" in origin  # the user's folder, not one of the hub
-            rows = [tables.split(name) for name in (source.train, *held)]
-            if own:
-                tables.check_others([str(column) for column in rows[0]], divided=bool(held))
-        if own and not held and "validation" in copy.splits and source.train != "validation":
+            has_test = bool(test) or "test" in copy.splits
+            split_names = [source.train, source.test] if has_test else [source.train]
+            is_users_folder = "files" in origin  # a copy from the hub has a revision instead
+            rows = [tables.split(name) for name in split_names]
+            if is_users_folder:
+                tables.check_others([str(column) for column in rows[0]], divided=has_test)
+        ignores_validation = "validation" in copy.splits and source.train != "validation"
+        if is_users_folder and not has_test and ignores_validation:
             warnings.warn(
                 f"teleport_bench: {folder} has no split 'test', so test rows are taken from the "
                 "training rows, and its split 'validation' is not read: set test = \"validation\" "
@@ -267,13 +331,18 @@ def frames(
 
 @dataclass
 class _Tables:
-    """The tables of a copy, joined by the names of their columns. Other arguments: see `frames`."""
+    """Reads the table files of a copy, and concatenates them by the names of their columns."""
 
     copy: Copy
+    """The open copy of the data set."""
     named: Mapping[str, str]
+    """The columns to read, by the option that names each."""
     others: Sequence[str] | None
+    """Further columns to read; None for all."""
     undivided: bool
+    """Whether a text file is a single row, instead of a row per line."""
     subset: str | None
+    """The data set's configuration."""
 
     def __post_init__(self) -> None:
         self.folder = self.copy.folder
@@ -283,40 +352,54 @@ class _Tables:
         """Names of the files that were read, by their number of rows and a hash of the first."""
 
     def check_others(self, columns: Sequence[str], *, divided: bool) -> None:
-        """Raise UserError if a file that is not read is a table with the same columns, or if a file
-        for testing is not recognised. divided: whether there is a test split, so that similar files
-        may belong to no split."""
-        read = sorted(name for names in self.copy.splits.values() for name in names)
-        for name in () if divided else read:
-            if (other := re.sub("(?i)train", "test", name)) != name and other in read:
+        """Raise UserError if a file seems to be ignored, or used for training, by mistake.
+
+        Args:
+            columns: The columns of the training rows.
+            divided: Whether there is a test split. Similar files may then belong to no split.
+        """
+        used_files = sorted(name for names in self.copy.splits.values() for name in names)
+        if not divided:
+            self._check_unrecognised_test(used_files)
+        candidates = unlisted(self.copy.files, self.copy.card, self.subset)
+        for name, kind in data_files(candidates).items():
+            same_format = kind == self.copy.kind
+            if (
+                name in used_files
+                or kind not in ("csv", "json", "parquet")
+                or (divided and same_format)
+            ):
+                continue
+            if not has_columns(
+                self.copy.files[name], kind, columns if same_format else self.wanted
+            ):
+                continue
+            if same_format:
+                raise UserError(
+                    f"{self.folder}: {name} has the same columns as {used_files[0]}, but its name "
+                    "says neither train nor test: rename or remove it"
+                )
+            raise UserError(
+                f"{self.folder} has tables of different kinds, {used_files[0]} and {name}: convert "
+                "one of them, or remove it"
+            )
+
+    def _check_unrecognised_test(self, names: Sequence[str]) -> None:
+        """Raise UserError for a pair such as mytrain.csv and mytest.csv among training files."""
+        for name in names:
+            other = re.sub("(?i)train", "test", name)
+            if other != name and other in names:
                 raise UserError(
                     f"{self.folder}: {name} and {other} seem to be for training and testing, but "
                     "train and test are not separate words there: rename them, as in my_test.csv"
                 )
-        for name, kind in data_files(
-            unlisted(self.copy.files, self.copy.card, self.subset)
-        ).items():
-            same = kind == self.copy.kind
-            if name in read or kind not in ("csv", "json", "parquet") or (divided and same):
-                continue
-            if not has_columns(self.copy.files[name], kind, columns if same else self.wanted):
-                continue
-            if same:
-                raise UserError(
-                    f"{self.folder}: {name} has the same columns as {read[0]}, but its name says "
-                    "neither train nor test: rename or remove it"
-                )
-            raise UserError(
-                f"{self.folder} has tables of different kinds, {read[0]} and {name}: convert one "
-                "of them, or remove it"
-            )
 
-    def _check_copy(self, frame: pd.DataFrame, name: str) -> None:
+    def _check_duplicate(self, frame: pd.DataFrame, name: str) -> None:
         """Raise UserError if an earlier file had the same rows, such as a packed copy."""
         import pandas as pd
 
-        start = pd.util.hash_pandas_object(frame[:1000], index=False)
-        first = self.names.setdefault((len(frame), int(start.sum())), name)
+        row_hashes = pd.util.hash_pandas_object(frame[:1000], index=False)
+        first = self.names.setdefault((len(frame), int(row_hashes.sum())), name)
         if first != name and len(frame) > 1:
             raise UserError(
                 f"{self.folder}: {name} has the same rows as {first}: remove one of them"
@@ -327,31 +410,33 @@ class _Tables:
         import pandas as pd
 
         check_split(split, self.copy.splits, f"{self.folder}, {split}")
-        names, most = self.copy.splits[split], max_bytes()
+        names = self.copy.splits[split]
+        max_size = max_bytes()
         size = 0
         for name in names:
-            size += self._size(name, most - size)
-            if size > most:
+            size += self._content_size(name, max_size - size)
+            if size > max_size:
                 raise UserError(
                     f"{self.folder}, {split} has at least {size / 2**20:,.0f} MiB when it is "
-                    f"unpacked, expected at most {most / 2**20:,.0f} MiB, a quarter of the free "
-                    "memory: use a smaller set, or free memory"
+                    f"unpacked, expected at most {max_size / 2**20:,.0f} MiB, a quarter of the "
+                    "free memory: use a smaller set, or free memory"
                 )
         parts: dict[str, pd.DataFrame] = {}
         columns: list[str] = []
         for name in names:
             frame = without_labels(self._read(name), name, self.wanted)
-            known = [str(column) for column in frame]
-            if known:
+            file_columns = [str(column) for column in frame]
+            if file_columns:
                 inputs = {f"inputs[{i}]": column for i, column in enumerate(self.others or ())}
-                check_columns({**self.named, **inputs}, known, f"{self.folder / name}")
+                check_columns({**self.named, **inputs}, file_columns, f"{self.folder / name}")
             if not len(frame):
                 continue
-            more = known if self.others is None else []
-            columns = columns or list(dict.fromkeys([*self.wanted, *more]))
-            if self.others is None and (odd := set(columns) ^ set(known)):
-                first, column = next(iter(parts)), min(odd)
-                has, lacks = (name, first) if column in known else (first, name)
+            other_columns = file_columns if self.others is None else []
+            columns = columns or list(dict.fromkeys([*self.wanted, *other_columns]))
+            if self.others is None and (unshared := set(columns) ^ set(file_columns)):
+                first = next(iter(parts))
+                column = min(unshared)
+                has, lacks = (name, first) if column in file_columns else (first, name)
                 raise UserError(
                     f"{self.folder}: {has} has the column '{column}', but {lacks} does not: add "
                     "it, remove one of the files, or list columns of both with the option "
@@ -359,27 +444,27 @@ class _Tables:
                 )
             parts[name] = frame[columns]
             _check_cells(parts[name], name)
-            self._check_copy(parts[name], name)
+            self._check_duplicate(parts[name], name)
         if not parts:
             raise UserError(f"{self.folder}, {split} has no rows")
         frame = pd.concat(parts)
         for column in columns:
             if column in self.classes:
-                frame[column] = _named_classes(frame[column], self.classes[column])
+                frame[column] = _name_classes(frame[column], self.classes[column])
         return frame
 
-    def _size(self, name: str, most: int) -> int:
+    def _content_size(self, name: str, most: int) -> int:
         """Return the bytes of the content of a file; any number above `most` if there are more."""
         import pyarrow.parquet as pq
 
         path = self.copy.files[name]
         if self.copy.kind != "parquet":
             return unpacked_size(path, most)
-        groups = pq.read_metadata(path)
-        encoded = sum(groups.row_group(i).total_byte_size for i in range(groups.num_row_groups))
-        columns = groups.num_columns if self.others is None else len(self.wanted)
+        metadata = pq.read_metadata(path)
+        encoded = sum(metadata.row_group(i).total_byte_size for i in range(metadata.num_row_groups))
+        columns = metadata.num_columns if self.others is None else len(self.wanted)
         # repeated values take almost no space in the file, but each becomes a float32 at least
-        return int(max(encoded, 4 * groups.num_rows * columns))
+        return int(max(encoded, 4 * metadata.num_rows * columns))
 
     def _read(self, name: str) -> pd.DataFrame:
         """Return the columns of a file."""
@@ -387,7 +472,8 @@ class _Tables:
         import pandas as pd
         import pyarrow.parquet as pq
 
-        path, kind = self.copy.files[name], self.copy.kind
+        path = self.copy.files[name]
+        kind = self.copy.kind
         if kind == "json":
             return read_json(path, name)
         if kind == "text" and set(self.wanted) <= {"text"}:
@@ -400,7 +486,8 @@ class _Tables:
             rows = datasets.Dataset.from_file(str(path))
         else:
             names = pq.read_schema(path).names
-            columns = None if self.others is None or {*self.wanted} - {*names} else self.wanted
+            lacks_a_column = not set(self.wanted) <= set(names)  # reported later, with all names
+            columns = None if self.others is None or lacks_a_column else self.wanted
             rows = datasets.Dataset(pq.read_table(path, columns=columns))
         self.classes = names_in(rows.features) | self.classes
         frame: pd.DataFrame = rows.to_pandas()
@@ -420,7 +507,7 @@ def _check_cells(frame: pd.DataFrame, name: str) -> None:
             )
 
 
-def _named_classes(cells: pd.Series[Any], names: list[str]) -> pd.Series[Any]:
+def _name_classes(cells: pd.Series[Any], names: list[str]) -> pd.Series[Any]:
     """Return cells as categories; a cell is the name or the number of its category."""
     import pandas as pd
 
@@ -431,35 +518,49 @@ def _named_classes(cells: pd.Series[Any], names: list[str]) -> pd.Series[Any]:
 
 
 def filled(cells: pd.Series[Any]) -> pd.Series[Any]:
-    """Return the texts of a column. Raises UserError if one is missing."""
-    found = texts(cells)
-    if found.isna().any():
-        row = int(found.isna().to_numpy().argmax())
+    """Return a column normalised by `texts`, and raise UserError if a cell is empty."""
+    strings = texts(cells)
+    if strings.isna().any():
+        row = int(strings.isna().to_numpy().argmax())
         raise UserError(
             f"the column '{cells.name}' is empty in {place(cells, row)}: fill it in, or remove the "
             "row"
         )
-    return found
+    return strings
 
 
 def owners(cells: pd.Series[Any]) -> NDArray[Any]:
-    """Return the client of each row as a text. Raises UserError if one is missing."""
+    """Return the client of each row as a string, and raise UserError if a cell is empty."""
     return filled(cells).astype(str).to_numpy()
 
 
 def class_numbers(splits: Sequence[pd.Series[Any]], column: str) -> list[NDArray[np.int64]]:
-    """Return the number of each row's class, in the data set's own order or sorted."""
+    """Number the classes of a column from 0: in the data set's order if it has one, else sorted.
+
+    Args:
+        splits: The column in each split, beginning with the training split.
+        column: The column's name, for error messages.
+
+    Returns:
+        The class number of each row, as one array per split.
+
+    Raises:
+        UserError: If a later split has a class that the training split lacks.
+    """
     import pandas as pd
 
-    first = splits[0]
-    known = first.cat.categories if isinstance(first.dtype, pd.CategoricalDtype) else None
-    kind = pd.CategoricalDtype(sorted(first.dropna().unique()) if known is None else known)
-    found = [np.array(rows.astype(kind).cat.codes, np.int64) for rows in splits]
-    for rows, codes in zip(splits, found, strict=True):
-        if (wrong := np.flatnonzero(codes < 0)).size:
+    train = splits[0]
+    if isinstance(train.dtype, pd.CategoricalDtype):
+        dtype = pd.CategoricalDtype(train.cat.categories)
+    else:
+        dtype = pd.CategoricalDtype(sorted(train.dropna().unique()))
+    labels = [np.array(rows.astype(dtype).cat.codes, np.int64) for rows in splits]
+    for rows, codes in zip(splits, labels, strict=True):
+        wrong = np.flatnonzero(codes < 0)
+        if wrong.size:
             raise UserError(
                 f"the column '{column}' has {rows.iloc[wrong[0]]!s:.40} in {len(wrong)} rows, "
                 f"first in {place(rows, wrong[0])}, but not in the training rows: remove those "
                 "rows, or choose another column"
             )
-    return found
+    return labels

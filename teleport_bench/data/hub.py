@@ -34,7 +34,7 @@ from teleport_bench.data.source import (
     refuse_script,
 )
 
-Held = PositiveInt | Annotated[float, Field(gt=0, lt=1)]  # a number of training images, or a share
+Held = PositiveInt | Annotated[float, Field(gt=0, lt=1)]  # a number or fraction of the samples
 
 Id = Annotated[str, Field(pattern=r"^\w[\w.-]*(/\w[\w.-]*)?$")]
 
@@ -61,16 +61,30 @@ def hub(
 ) -> Dataset:
     """Any image classification set of the Hugging Face hub, all images of one size and mode.
 
-    source: its id, as in "uoft-cs/cifar100". subset: its configuration, required if there are
-    several. image, label: the columns; labels are 0..C-1. train, test: the splits; if there is only
-    `train`, as many of its images are used for testing as for validation. revision: a commit, tag
-    or branch of the hub's repository; None for its main branch. validation: number of training
-    images, or their share, that are kept for validation; a split of that name is not read. limit:
-    number of the remaining images that are trained on; None for all. They are drawn with seed 0,
-    and each class keeps its share to within one image.
+    The images for `validation` and `limit` are drawn with seed 0, and each class keeps its
+    proportion to within one image.
+
+    Args:
+        source: The data set's id on the hub, as in "uoft-cs/cifar100".
+        subset: The data set's configuration; required if it has several.
+        image: The column of images.
+        label: The column of labels, which are 0..C-1 for C classes.
+        train: The split to train on.
+        test: The split to test on. If the data set has only a training split, as many of its images
+            are held out for testing as for validation.
+        revision: A commit, tag or branch of the hub's repository; None for its main branch.
+        validation: The number or fraction of the training images to hold out for validation. A
+            split called "validation" is not read.
+        limit: How many of the remaining images to train on; None for all.
+
+    Returns:
+        The decoded images, which are cached for later runs.
+
+    Raises:
+        UserError: If there is no copy of the data, or it is not an image classification set.
     """
-    place = Source(source, subset, image, label, train, test, revision)
-    return from_hub(source, place, validation, limit)
+    location = Source(source, subset, image, label, train, test, revision)
+    return from_hub(source, location, validation, limit)
 
 
 @DATA.register("mnist")
@@ -116,10 +130,24 @@ SIZES: dict[str, Sizes] = {
 def from_hub(
     name: str, source: Source, validation: Held, limit: int | None, expected: Sizes | None = None
 ) -> Dataset:
-    """Read a set, and keep a part of its training images for validation. validation, limit: see
-    `hub`. expected: sizes that a copy must have to be complete."""
+    """Read an image data set, and hold out a part of its training images for validation.
+
+    Args:
+        name: The name of the resulting data set.
+        source: Its id on the hub, and the splits and columns to read.
+        validation: The number or fraction of the training images to hold out.
+        limit: How many of the remaining images to train on; None for all.
+        expected: The sizes that a complete copy has; None to accept any.
+
+    Returns:
+        The data set. If the source has no test split, test images are held out as well.
+
+    Raises:
+        UserError: If there is no valid copy, or it has too few images for `validation` and `limit`.
+    """
     splits, origin = read(source)
-    n_classes, (train, test) = _check(source, splits, expected), splits
+    n_classes = _check_and_count_classes(source, splits, expected)
+    train, test = splits
     n_held = validation if isinstance(validation, int) else round(validation * len(train))
     if n_held < 1 or n_held + (limit or 1) > len(train):
         raise UserError(
@@ -128,42 +156,62 @@ def from_hub(
             f"'{source.train}': change 'validation' or 'limit'"
         )
     if not len(test):
-        rest, cut = hold_out(train, n_held)
-        train, test = chosen(train, rest), chosen(train, cut)
+        train_ids, test_ids = hold_out(train, n_held)
+        test = chosen(train, test_ids)
+        train = chosen(train, train_ids)
     rng = np.random.Generator(np.random.Philox(0))
-    held = stratified(train.labels, n_held, rng)
-    used = np.delete(np.arange(len(train)), held)
+    validation_ids = stratified(train.labels, n_held, rng)
+    used_ids = np.delete(np.arange(len(train)), validation_ids)
     if limit:
-        used = used[stratified(train.labels[used], limit, rng)]
-    parts = chosen(train, used), chosen(train, held), test
+        used_ids = used_ids[stratified(train.labels[used_ids], limit, rng)]
+    parts = chosen(train, used_ids), chosen(train, validation_ids), test
     return Dataset(name, *parts, n_classes, origin=origin)
 
 
 def read(source: Source) -> tuple[Splits, dict[str, str]]:
-    """Return training and test images, and their origin, from the first copy or the cache. Raises
-    UserError if there is no copy, or if it is not an image classification set."""
+    """Read the images of a data set from its first available copy, or from the cache.
+
+    Args:
+        source: Its id on the hub, and the splits and columns to read.
+
+    Returns:
+        The pair of training and test images, and their origin for the record.
+
+    Raises:
+        UserError: If there is no copy, or it is not an image classification set.
+    """
     options = (source.subset, source.image, source.label, source.train, source.test)
 
-    def splits(folder: Path, origin: Mapping[str, str]) -> Splits:
-        text = json.dumps([VERSION, origin, options])
-        key = hashlib.sha256(text.encode()).hexdigest()[:32]
+    def read_copy(folder: Path, origin: Mapping[str, str]) -> Splits:
+        identity = json.dumps([VERSION, origin, options])
+        key = hashlib.sha256(identity.encode()).hexdigest()[:32]
 
-        def decoded() -> Splits:
-            found = decode(folder, source)
+        def decode_unchanged() -> Splits:
+            splits = decode(folder, source)
             if origin.get("files") not in (None, fingerprint(files_of(folder))):
                 raise UserError(f"{folder} changed while it was read: run the command again")
-            return found
+            return splits
 
-        return cached(key, decoded)
+        return cached(key, decode_unchanged)
 
-    return of_first_copy(source, splits)
+    return of_first_copy(source, read_copy)
 
 
 def of_first_copy(
     source: Source, read: Callable[[Path, Mapping[str, str]], T]
 ) -> tuple[T, dict[str, str]]:
-    """Call `read` with the folder and origin of the first copy that has data, and return the result
-    and the origin. Raises UserError if there is no copy."""
+    """Read the first copy of a data set that has data, trying them in the order of `copies`.
+
+    Args:
+        source: The data set to look for.
+        read: Called with a copy's folder and origin. It raises NoDataError to skip that copy.
+
+    Returns:
+        The result of `read`, and the origin of that copy.
+
+    Raises:
+        UserError: If the id is invalid or there is no copy. The message says where it looked.
+    """
     parts = source.id.split("/") if isinstance(source.id, str) else [""]
     if not all(part.strip() and part not in (".", "..") for part in parts):
         raise UserError(
@@ -185,9 +233,21 @@ def of_first_copy(
 
 
 def copies(source: Source, missing: list[str]) -> Iterator[tuple[Path, dict[str, str]]]:
-    """Yield folders in the hub's layout with their origin: from TELEPORT_BENCH_DATA, the hub's
-    cache, and the hub, from which missing files are fetched. If a place has no copy, the reason is
-    appended to `missing`. Raises UserError if the hub refuses the set."""
+    """Look for copies of a data set: in the --data folder, in the hub's cache, then on the hub.
+
+    Files are only downloaded when the caller has rejected all local copies.
+
+    Args:
+        source: The data set to look for.
+        missing: For each place that has no copy, the reason is appended to this list.
+
+    Yields:
+        A folder in the hub's layout, and its origin: the id, with a checksum of the files or the
+        hub's revision.
+
+    Raises:
+        UserError: If the hub refuses access to the data set, or does not know it.
+    """
     from huggingface_hub import snapshot_download, utils
     from huggingface_hub.errors import HfHubHTTPError
 
@@ -201,53 +261,56 @@ def copies(source: Source, missing: list[str]) -> Iterator[tuple[Path, dict[str,
         for name in dict.fromkeys((source.id, source.id.rpartition("/")[2])):
             folder = Path(expanded) / name
             if os.path.isdir(folder):  # noqa: PTH112 - pathlib raises for a name too long
-                files = fingerprint(files_of(folder))
-                yield folder, {"source": source.id, "files": files}
+                checksum = fingerprint(files_of(folder))
+                yield folder, {"source": source.id, "files": checksum}
             else:
                 missing.append(f"{folder} is not a folder")
     else:
         missing.append(f"neither --data nor {DATA_VARIABLE} is set")
-    cached: Path | None = None
+    snapshot: Path | None = None
     fetch = functools.partial(snapshot_download, source.id, repo_type="dataset")
     with suppress(OSError, ValueError), no_progress_bars(utils):
         # without the empty list, a folder that lacks other files would be refused
-        cached = Path(fetch(revision=source.revision, local_files_only=True, allow_patterns=[]))
-    lost, known = lacking(cached, source) if cached else (["all"], True)
-    if cached is None:
+        snapshot = Path(fetch(revision=source.revision, local_files_only=True, allow_patterns=[]))
+    if snapshot:
+        missing_files, is_certain = lacking(snapshot, source)
+    else:
+        missing_files = []
+        is_certain = False
+    if snapshot is None:
         missing.append("the hub's cache does not contain it")
-    elif lost:
-        missing.append(f"{cached} lacks {len(lost)} files, such as {lost[0]}")
-    elif known:
-        yield cached, {"source": source.id, "revision": cached.name}
+    elif missing_files:
+        missing.append(f"{snapshot} lacks {len(missing_files)} files, such as {missing_files[0]}")
+    elif is_certain:
+        yield snapshot, {"source": source.id, "revision": snapshot.name}
     try:
-        folder = _fetched(source, cached.name if cached else None)
+        folder = _download(source, snapshot.name if snapshot else None)
     except UserError:
         raise
     except Exception as error:  # a network or a server can cause any error
-        answer = error.response.status_code if isinstance(error, HfHubHTTPError) else None
-        words = " ".join(str(error if answer else error.__cause__ or error).split())
-        missing.append(f"it cannot be downloaded from the hub ({words})")
-        if cached is None and answer in (401, 403, 404):
+        status = error.response.status_code if isinstance(error, HfHubHTTPError) else None
+        reason = " ".join(str(error if status else error.__cause__ or error).split())
+        missing.append(f"it cannot be downloaded from the hub ({reason})")
+        if snapshot is None and status in (401, 403, 404):
             raise UserError(
-                f"the hub refuses the data set {source.id}: {words} Or use a folder with a copy "
+                f"the hub refuses the data set {source.id}: {reason} Or use a folder with a copy "
                 "of it with --data"
             ) from error
     else:
         yield folder, {"source": source.id, "revision": folder.name}
         return
-    if cached and not lost and not known:
+    if snapshot and not missing_files and not is_certain:
         warnings.warn(
             f"teleport_bench: the copy of {source.id} in the hub's cache may be incomplete, since "
             "the hub's list of files cannot be downloaded",
             RuntimeWarning,
             stacklevel=2,
         )
-        yield cached, {"source": source.id, "revision": cached.name}
+        yield snapshot, {"source": source.id, "revision": snapshot.name}
 
 
-def _fetched(source: Source, revision: str | None) -> Path:
-    """Fetch the needed files that the hub's cache lacks. revision: the revision of an incomplete
-    copy."""
+def _download(source: Source, revision: str | None) -> Path:
+    """Download the needed files that the hub's cache lacks, at an incomplete copy's `revision`."""
     from huggingface_hub import HfApi, snapshot_download, utils
 
     revision = revision or source.revision
@@ -265,39 +328,42 @@ def _fetched(source: Source, revision: str | None) -> Path:
         }
     else:
         files = [glob.escape(name) for name in files]
-    shown = sys.stderr.isatty() or "ipykernel" in sys.modules
-    with nullcontext() if shown else no_progress_bars(utils):
+    is_interactive = sys.stderr.isatty() or "ipykernel" in sys.modules
+    with nullcontext() if is_interactive else no_progress_bars(utils):
         return Path(fetch(allow_patterns=list(files)))
 
 
-def _check(source: Source, splits: Splits, expected: Sizes | None) -> int:
+def _check_and_count_classes(source: Source, splits: Splits, expected: Sizes | None) -> int:
     """Return the number of classes. Raises UserError unless the splits have the expected sizes."""
     train, test = splits
-    got = (len(train), len(test), train.images.shape[1:], test.images.shape[1:])
-    if expected and got != (*expected, expected[2]):
+    train_shape = train.images.shape[1:]
+    test_shape = test.images.shape[1:]
+    if expected and (len(train), len(test), train_shape, test_shape) != (*expected, expected[2]):
+        n_train, n_test, shape = expected
         raise UserError(
-            f"{source.id}: got {got[0]} training and {got[1]} test images of shape {got[2]} and "
-            f"{got[3]}, expected {expected[0]} and {expected[1]} of {expected[2]}: the copy is "
-            "incomplete, or another data set; get it again"
+            f"{source.id}: got {len(train)} training and {len(test)} test images of shape "
+            f"{train_shape} and {test_shape}, expected {n_train} and {n_test} of {shape}: "
+            "the copy is incomplete, or another data set; get it again"
         )
-    found = np.unique(train.labels)
-    n_classes = 10 if expected else int(found[-1]) + 1
-    if not np.array_equal(found, np.arange(len(found))) or len(found) != n_classes:
+    classes = np.unique(train.labels)
+    n_classes = 10 if expected else int(classes[-1]) + 1
+    if not np.array_equal(classes, np.arange(len(classes))) or len(classes) != n_classes:
         raise UserError(
-            f"{source.id}: the labels of '{source.train}' are {_some(found)}, expected 0 to "
-            f"{max(n_classes - 1, 0)} without gaps: renumber the classes, or choose another "
-            "column with 'label'"
+            f"{source.id}: the labels of '{source.train}' are {_format_labels(classes)}, "
+            f"expected 0 to {max(n_classes - 1, 0)} without gaps: renumber the classes, or choose "
+            "another column with 'label'"
         )
-    strange = np.setdiff1d(test.labels, found)
-    if len(strange):
+    unknown_labels = np.setdiff1d(test.labels, classes)
+    if len(unknown_labels):
         raise UserError(
-            f"{source.id}: '{source.test}' has labels {_some(strange)}, which '{source.train}' "
-            f"does not have, expected 0 to {n_classes - 1}: choose other splits with 'train' and "
-            "'test'"
+            f"{source.id}: '{source.test}' has labels {_format_labels(unknown_labels)}, which "
+            f"'{source.train}' does not have, expected 0 to {n_classes - 1}: choose other splits "
+            "with 'train' and 'test'"
         )
     return n_classes
 
 
-def _some(labels: np.ndarray[tuple[int], np.dtype[np.int64]]) -> str:
+def _format_labels(labels: np.ndarray[tuple[int], np.dtype[np.int64]]) -> str:
+    """Format the first twelve labels for an error message."""
     first = ", ".join(map(str, labels[:12]))
     return f"{first}, .." if len(labels) > 12 else first

@@ -47,7 +47,8 @@ def with_next_tokens(samples: Samples, *, shift: bool) -> tuple[Tree, Tree]:
     Raises:
         UserError: If there are no targets, and the inputs are not such sequences.
     """
-    inputs, targets = samples.inputs, samples.targets
+    inputs = samples.inputs
+    targets = samples.targets
     if targets is not None:
         return inputs, _shifted(targets) if shift else targets
     if isinstance(inputs, np.ndarray) and inputs.ndim > 1:

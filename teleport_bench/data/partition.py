@@ -1,9 +1,15 @@
 """Partitions: how the training samples are divided among the nodes, a shard each.
 
-A partition is a registered function of (labels, n_nodes, shard_size, rng) that returns the sample
-ids of every shard, (n_nodes, shard_size). Rows of smaller shards end in NONE. Shards are disjoint,
-except for a partition with an option `samples`, the shard size. labels: the target of each sample,
-(N,), or (N, 0) for samples without one number each; with an option `column`, the values there.
+A partition is a registered function of four positional arguments, and of its options:
+
+- `labels`: the target of each sample, (N,), or an empty array (N, 0) if a target is not a single
+  number. A partition with an option `column` gets the values of that column instead.
+- `n_nodes`: the number of shards to make.
+- `shard_size`: N // n_nodes, or the option `samples` if the partition has one.
+- `rng`: the only source of randomness that it may use.
+
+It returns the sample ids of every shard, (n_nodes, shard_size). Rows of smaller shards are padded
+with NONE. Shards are disjoint, except for a partition with an option `samples`.
 
 Nodes minimise f = (1/n) sum_i w_i f_i, where f_i is the mean loss on shard i, of |D_i| samples. The
 option `weights` of partitions with several sizes sets w_i: n |D_i| / N for "samples", so that f is
@@ -38,18 +44,32 @@ def deal(
     seed: int,
     columns: Mapping[str, NDArray[Any]] | None = None,
 ) -> Shards:
-    """Divide the samples among the nodes and return their ids, (n_nodes, largest shard).
+    """Divide the training samples among the nodes.
 
-    They depend only on the seed, the partition, the number of nodes, and the labels or the column
-    that the partition uses. Raises UserError if there are more nodes than samples, and
-    ComponentError if the user's own partition returns invalid ids.
+    The result depends only on the seed, the partition, the number of nodes, and the labels or the
+    column that the partition uses.
+
+    Args:
+        choice: The partition's name and options.
+        labels: The targets of the samples, from `labels_of`.
+        n_nodes: The number of nodes.
+        seed: The run's seed.
+        columns: The data set's metadata columns, for partitions with an option `column`.
+
+    Returns:
+        The sample ids of each node, (n_nodes, largest shard), padded with NONE.
+
+    Raises:
+        UserError: If there are more nodes than samples, or the column does not exist.
+        ComponentError: If a user-defined partition returns invalid ids.
     """
     shard_size = check_split(choice, len(labels), n_nodes)
     if "column" in choice:
-        name, columns = choice["column"], columns or {}
+        name = choice["column"]
+        columns = columns or {}
         if name not in columns:
-            known = nearest(name, columns) if columns else ": the data set has none"
-            raise UserError(f"no column '{name}' to divide the samples by{known}")
+            hint = nearest(name, columns) if columns else ": the data set has none"
+            raise UserError(f"no column '{name}' to divide the samples by{hint}")
         labels = columns[name]
     rng = generator(seed, "partition", nodes=n_nodes)
     shards: Shards = PARTITIONS.build(choice, labels, n_nodes, shard_size, rng)
@@ -64,7 +84,7 @@ def labels_of(targets: Any, n_samples: int) -> NDArray[Any]:
 
 
 def classes_of(labels: NDArray[Any], partition: str) -> Labels:
-    """Return labels that are whole numbers, and raise UserError for others."""
+    """Return integer labels; for others, raise a UserError that names `partition`."""
     if labels.ndim != 1 or labels.dtype.kind not in "iu":
         what = f"quantities ({kind_of(labels)})" if labels.ndim == 1 else "no single numbers"
         raise UserError(
@@ -94,17 +114,17 @@ def _check_shards(shards: Any, what: str, shape: tuple[int, int], n_samples: int
     if not isinstance(shards, np.ndarray):
         got = "None" if shards is None else type(shards).__name__
         raise ComponentError(f"{what} returns {got}, expected an array of sample ids")
-    whole = np.issubdtype(shards.dtype, np.integer)
-    if whole and shards.ndim == 2 and len(shards) == shape[0] and (shards == NONE).any():
+    are_integers = np.issubdtype(shards.dtype, np.integer)
+    if are_integers and shards.ndim == 2 and len(shards) == shape[0] and (shards == NONE).any():
         sizes = shard_sizes(shards)
-        filled = np.arange(shards.shape[1]) < sizes[:, None]
-        if not sizes.all() or ((shards != NONE) != filled).any():
+        is_sample = np.arange(shards.shape[1]) < sizes[:, None]
+        if not sizes.all() or ((shards != NONE) != is_sample).any():
             raise ComponentError(
                 f"{what} returns shards without samples, or with {NONE} before a sample: assign "
                 f"at least one sample to each node, with {NONE} only at the end of a row"
             )
-        shards = shards[filled]
-    elif shards.shape != shape or not whole:
+        shards = shards[is_sample]
+    elif shards.shape != shape or not are_integers:
         raise ComponentError(
             f"{what} returns {shards.dtype} of shape {shards.shape}, expected {shape} integers"
         )
@@ -114,7 +134,19 @@ def _check_shards(shards: Any, what: str, shape: tuple[int, int], n_samples: int
 
 
 def check_split(choice: Choice, n_samples: int, n_nodes: int) -> int:
-    """Return the shard size: the option `samples`, or N // n_nodes. Raises UserError if it is 0."""
+    """Check that a partition is possible, and compute its shard size.
+
+    Args:
+        choice: The partition's name and options.
+        n_samples: The number of training samples.
+        n_nodes: The number of nodes.
+
+    Returns:
+        The option `samples` if the partition has one; otherwise n_samples // n_nodes.
+
+    Raises:
+        UserError: If shards would be empty, or have more than MAX_SAMPLES samples together.
+    """
     if "samples" in choice:
         samples = int(choice["samples"])
         if samples * n_nodes > MAX_SAMPLES:
@@ -132,16 +164,35 @@ def check_split(choice: Choice, n_samples: int, n_nodes: int) -> int:
 
 
 def label_histogram(labels: Labels, shards: Shards, n_classes: int) -> NDArray[np.int64]:
-    """Count the samples of each class at each node: (n_nodes, n_classes)."""
+    """Count the samples of each class at each node.
+
+    Args:
+        labels: The class of each sample, (N,).
+        shards: The sample ids of each node, padded with NONE.
+        n_classes: The number of classes.
+
+    Returns:
+        The counts, (n_nodes, n_classes).
+    """
     offsets = np.arange(len(shards))[:, None] * n_classes
-    held = (labels[shards] + offsets)[shards != NONE]
-    flat = np.bincount(held, minlength=len(shards) * n_classes)
-    return flat.reshape(len(shards), n_classes)
+    bins = (labels[shards] + offsets)[shards != NONE]
+    counts = np.bincount(bins, minlength=len(shards) * n_classes)
+    return counts.reshape(len(shards), n_classes)
 
 
 @PARTITIONS.register("iid")
 def iid(labels: Labels, n_nodes: int, shard_size: int, rng: np.random.Generator) -> Shards:
-    """Shards drawn uniformly: every node sees the distribution of the whole set."""
+    """Shards drawn uniformly: every node sees the distribution of the whole set.
+
+    Args:
+        labels: The target of each sample; only their number matters.
+        n_nodes: The number of shards.
+        shard_size: The number of samples in each shard.
+        rng: The source of randomness.
+
+    Returns:
+        Disjoint sample ids, (n_nodes, shard_size).
+    """
     return rng.permutation(len(labels))[: n_nodes * shard_size].reshape(n_nodes, shard_size)
 
 
@@ -160,24 +211,36 @@ def dirichlet(
     2019 (whose concentration is alpha times the number of classes here). With alpha -> 0 a node
     has one class; with alpha -> infinity and balanced classes the shards are iid. Nodes choose in a
     random order, so that no node is always left with the remainder.
+
+    Args:
+        labels: The class of each sample, (N,).
+        n_nodes: The number of shards.
+        shard_size: The number of samples in each shard.
+        rng: The source of randomness.
+        alpha: The concentration. The smaller it is, the fewer classes a node has.
+
+    Returns:
+        Disjoint sample ids, (n_nodes, shard_size).
     """
     labels = classes_of(labels, "dirichlet")
     n_classes = int(labels.max()) + 1
-    pools = [rng.permutation(np.flatnonzero(labels == c)) for c in range(n_classes)]
-    left = np.array([len(pool) for pool in pools])
+    pools = [rng.permutation(np.flatnonzero(labels == label)) for label in range(n_classes)]
+    n_left = np.array([len(pool) for pool in pools])
     shards = np.empty((n_nodes, shard_size), dtype=np.int64)
     for node in rng.permutation(n_nodes):
         log_q, unit = _log_dirichlet(rng, alpha, n_classes)
-        filled = 0
-        while filled < shard_size:
-            shares = _shares(np.where(left > 0, log_q, -np.inf), unit)
-            wanted = rng.multinomial(shard_size - filled, shares)
-            for c in np.flatnonzero(wanted):
-                take = min(int(wanted[c]), int(left[c]))
-                pool = pools[c]
-                shards[node, filled : filled + take] = pool[left[c] - take : left[c]]
-                left[c] -= take
-                filled += take
+        n_filled = 0
+        while n_filled < shard_size:
+            shares = _normalise_shares(np.where(n_left > 0, log_q, -np.inf), unit)
+            counts = rng.multinomial(shard_size - n_filled, shares)
+            for label in np.flatnonzero(counts):
+                n_taken = min(int(counts[label]), int(n_left[label]))
+                pool = pools[label]
+                shards[node, n_filled : n_filled + n_taken] = pool[
+                    n_left[label] - n_taken : n_left[label]
+                ]
+                n_left[label] -= n_taken
+                n_filled += n_taken
     return shards
 
 
@@ -206,18 +269,26 @@ def dirichlet_groups(
     This is the protocol of the code of Lin et al. 2021 ("Quasi-Global Momentum") and of later work.
     There the draws are repeated until they succeed, which may never happen for a small alpha. Here
     the order of the classes is random, so that no class is always first.
+
+    Args:
+        labels: The class of each sample, (N,).
+        n_nodes: The number of shards.
+        shard_size: The number of samples in each shard.
+        rng: The source of randomness.
+        alpha: The concentration. The smaller it is, the fewer nodes of a group share a class.
+
+    Returns:
+        Disjoint sample ids, (n_nodes, shard_size).
     """
     labels = classes_of(labels, "dirichlet_groups")
     order = rng.permutation(len(labels))[: n_nodes * shard_size]
-    whole = n_nodes // GROUP * GROUP
-    shards = [
-        _deal_groups(labels, part.reshape(-1, nodes * shard_size), nodes, alpha, rng)
-        for part, nodes in (
-            (order[: whole * shard_size], GROUP),
-            (order[whole * shard_size :], n_nodes - whole),
-        )
-        if len(part)
-    ]
+    n_in_full_groups = n_nodes // GROUP * GROUP
+    full_groups, last_group = np.split(order, [n_in_full_groups * shard_size])
+    shards = []
+    for ids, group_size in ((full_groups, GROUP), (last_group, n_nodes - n_in_full_groups)):
+        if len(ids):
+            parts = ids.reshape(-1, group_size * shard_size)
+            shards.append(_deal_groups(labels, parts, group_size, alpha, rng))
     return np.concatenate(shards).reshape(n_nodes, shard_size)
 
 
@@ -226,23 +297,27 @@ def _deal_groups(
 ) -> Shards:
     """Divide each part (groups, samples) among `n_nodes` nodes; return ids in order of nodes."""
     n_groups, size = parts.shape
-    target, n_classes = size // n_nodes, int(labels.max()) + 1
+    target = size // n_nodes
+    n_classes = int(labels.max()) + 1
     sizes = label_histogram(labels, parts, n_classes)
-    # (groups, classes) and (groups, classes in that order, nodes)
+    # The best draw of each group so far: the position of each class in its order of classes, the
+    # samples of each class (in that order) at each node, and the size of its smallest shard.
     ranks = np.empty((n_groups, n_classes), dtype=np.int64)
     dealt = np.zeros((n_groups, n_classes, n_nodes), dtype=np.int64)
-    poorest = np.full(n_groups, -1)
-    poor = np.arange(n_groups)
+    best_smallest = np.full(n_groups, -1)
+    pending = np.arange(n_groups)
     for _ in range(MAX_DRAWS):
-        rank = rng.permuted(np.tile(np.arange(n_classes), (len(poor), 1)), axis=1)
-        in_order = np.take_along_axis(sizes[poor], np.argsort(rank, axis=1), axis=1)
-        drawn = _deal_classes(in_order, n_nodes, target, alpha, rng)
-        least = drawn.sum(1).min(1)
-        better = least > poorest[poor]
-        at = poor[better]
-        ranks[at], dealt[at], poorest[at] = rank[better], drawn[better], least[better]
-        poor = poor[poorest[poor] < target // 2]
-        if not len(poor):
+        rank = rng.permuted(np.tile(np.arange(n_classes), (len(pending), 1)), axis=1)
+        ordered_sizes = np.take_along_axis(sizes[pending], np.argsort(rank, axis=1), axis=1)
+        drawn = _deal_classes(ordered_sizes, n_nodes, target, alpha, rng)
+        smallest = drawn.sum(1).min(1)
+        better = smallest > best_smallest[pending]
+        improved = pending[better]
+        ranks[improved] = rank[better]
+        dealt[improved] = drawn[better]
+        best_smallest[improved] = smallest[better]
+        pending = pending[best_smallest[pending] < target // 2]
+        if not len(pending):
             break
     by_class = np.argsort(np.take_along_axis(ranks, labels[parts], axis=1), axis=1, kind="stable")
     nodes = np.repeat(np.tile(np.arange(n_nodes), n_groups * n_classes), dealt.ravel())
@@ -253,16 +328,21 @@ def _deal_groups(
 def _deal_classes(
     sizes: NDArray[np.int64], n_nodes: int, target: int, alpha: float, rng: np.random.Generator
 ) -> NDArray[np.int64]:
-    """Draw how many samples of each class each node gets, (groups, classes, nodes). sizes: number
-    of samples, (groups, classes). A node with `target` samples receives no more."""
+    """Draw how many samples of each class each node gets, (groups, classes, nodes).
+
+    `sizes` counts the samples, (groups, classes). A node with `target` samples receives no more.
+    """
     dealt = np.zeros((*sizes.shape, n_nodes), dtype=np.int64)
-    held = np.zeros((len(sizes), n_nodes), dtype=np.int64)
-    for c, m in enumerate(sizes.T):
-        log_q, unit = _log_dirichlet(rng, alpha, held.shape)
-        log_q[(held >= target) & (m[:, None] > 0)] = -np.inf  # m remain: some node has less
-        cuts = np.rint(np.cumsum(_shares(log_q, unit), axis=1) * m[:, None]).astype(np.int64)
+    totals = np.zeros((len(sizes), n_nodes), dtype=np.int64)
+    for c, counts in enumerate(sizes.T):
+        log_q, unit = _log_dirichlet(rng, alpha, totals.shape)
+        # while samples remain, some node is below the target, so not all shares become zero
+        log_q[(totals >= target) & (counts[:, None] > 0)] = -np.inf
+        cuts = np.rint(np.cumsum(_normalise_shares(log_q, unit), axis=1) * counts[:, None]).astype(
+            np.int64
+        )
         dealt[:, c] = np.diff(cuts, axis=1, prepend=0)
-        held += dealt[:, c]
+        totals += dealt[:, c]
     return dealt
 
 
@@ -284,13 +364,24 @@ def overlapping(
     Labels come from the node's own class shares q ~ Dirichlet(alpha, .., alpha), or from the shares
     of the whole set if alpha is None; images are drawn uniformly from their class. This models
     networks with more devices than any data set has images. It takes 4 * n_nodes * samples bytes.
+
+    Args:
+        labels: The target of each sample. They must be classes if `alpha` is set.
+        n_nodes: The number of shards.
+        shard_size: Equal to `samples`.
+        rng: The source of randomness.
+        samples: The number of samples at each node.
+        alpha: The concentration of the nodes' class proportions; None for uniform draws.
+
+    Returns:
+        Sample ids, (n_nodes, samples), which may repeat.
     """
     if alpha is None and (labels.ndim != 1 or labels.dtype.kind not in "iu"):
         return rng.integers(len(labels), size=(n_nodes, shard_size), dtype=np.int32)
     labels = classes_of(labels, "overlapping")
     order = np.argsort(labels, kind="stable").astype(np.int32)
     sizes = np.bincount(labels)
-    first = np.cumsum(sizes) - sizes
+    class_starts = np.cumsum(sizes) - sizes
     shards = np.empty((n_nodes, shard_size), dtype=np.int32)
     step = max(1, MAX_AT_ONCE // max(shard_size, len(sizes)))
     for start in range(0, n_nodes, step):
@@ -300,29 +391,42 @@ def overlapping(
             continue
         log_q, unit = _log_dirichlet(rng, alpha, (len(part), len(sizes)))
         log_q[:, sizes == 0] = -np.inf
-        counts = rng.multinomial(shard_size, _shares(log_q, unit))
+        counts = rng.multinomial(shard_size, _normalise_shares(log_q, unit))
         classes = np.repeat(np.tile(np.arange(len(sizes)), len(part)), counts.ravel())
-        place = (rng.random(len(classes)) * sizes[classes]).astype(np.int64)
-        part[:] = order[first[classes] + place].reshape(part.shape)
+        offsets = (rng.random(len(classes)) * sizes[classes]).astype(np.int64)
+        part[:] = order[class_starts[classes] + offsets].reshape(part.shape)
     return shards
 
 
 def _log_dirichlet(
     rng: np.random.Generator, alpha: float, n: int | tuple[int, int]
 ) -> tuple[NDArray[np.float64], float]:
-    """Draw an unnormalised q ~ Dirichlet(alpha, ..) and return (unit * log q, unit), finite for any
-    alpha by Gamma(a) = Gamma(a + 1) U^(1/a): log q may be too large for a float."""
+    """Draw an unnormalised q ~ Dirichlet(alpha, ..), and return (unit * log q, unit).
+
+    It uses Gamma(a) = Gamma(a + 1) U^(1/a). For a tiny alpha even log q overflows, but its product
+    with unit = min(alpha, 1) stays finite.
+    """
     unit = min(alpha, 1.0)
-    log_gamma, log_u = np.log(rng.standard_gamma(alpha + 1, n)), np.log(rng.random(n))
+    log_gamma = np.log(rng.standard_gamma(alpha + 1, n))
+    log_u = np.log(rng.random(n))
     return unit * log_gamma + unit / alpha * log_u, unit
 
 
 def dirichlet_shares(rng: np.random.Generator, alpha: float, n: int) -> NDArray[np.float64]:
-    """Draw q ~ Dirichlet(alpha, .., alpha), (n,), for any alpha."""
-    return _shares(*_log_dirichlet(rng, alpha, n))
+    """Draw from a symmetric Dirichlet distribution, without underflow for a tiny alpha.
+
+    Args:
+        rng: The source of randomness.
+        alpha: The concentration of each component.
+        n: The number of components.
+
+    Returns:
+        Proportions that sum to 1, (n,).
+    """
+    return _normalise_shares(*_log_dirichlet(rng, alpha, n))
 
 
-def _shares(log_q: NDArray[np.float64], unit: float) -> NDArray[np.float64]:
+def _normalise_shares(log_q: NDArray[np.float64], unit: float) -> NDArray[np.float64]:
     """Normalise one or several draws of `_log_dirichlet`."""
     with np.errstate(over="ignore"):  # the result may be -inf, a share of zero
         shares = np.exp((log_q - log_q.max(-1, keepdims=True)) / unit)

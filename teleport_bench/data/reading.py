@@ -1,4 +1,4 @@
-"""Reads one file of texts: CSV and its relatives, JSON, or lines."""
+"""Reads one table file into a data frame: CSV and its relatives, or JSON."""
 
 from __future__ import annotations
 
@@ -24,40 +24,52 @@ if TYPE_CHECKING:
 
 MAX_ABOVE = 30  # limit on the lines above a header
 
-MIN_SUMMED = 10  # rows of a table whose last one may be their sum; in smaller ones by chance
+MIN_SUMMED = 10  # in tables with fewer rows, the last may equal the sum of the others by chance
 
 NUMERIC = tuple("iufb")  # kinds of columns that pandas reads as numbers
 CODE = r"0\d\d+"
 """A code, such as 01067; shorter ones, such as 09, may be hours or months, and are numbers."""
-MAY_BE_CODE = re.compile(rb"(?:^|[\s,;|\"])" + CODE.encode())  # at the begin of a cell
+MAY_BE_CODE = re.compile(rb"(?:^|[\s,;|\"])" + CODE.encode())  # at the start of a cell
 
 BLANKS = r"\s+"
 SEPARATORS = (",", ";", "\t", "|", BLANKS)
 
 
 def read_csv(path: Path, name: str, wanted: Collection[str]) -> pd.DataFrame:
-    """Return the columns of a file of separated values: numbers, or unchanged texts. Its header is
-    the first line with all `wanted` names."""
+    """Read a file of separated values, detecting its encoding, separator and header.
+
+    Args:
+        path: The file, which may be compressed.
+        name: The file's name in error messages.
+        wanted: Columns that it must have. The header is the first line with all of them.
+
+    Returns:
+        The table without empty rows and empty unnamed columns. A column has numbers if pandas can
+        parse them, and otherwise the unchanged strings.
+
+    Raises:
+        UserError: If the file is malformed, repeats its header, or ends in a row of totals.
+    """
     content = in_utf8(unpacked(path), name)
-    layout = _layout(content[:HEAD].decode(errors="ignore"), name, wanted)
+    layout = _detect_layout(content[:HEAD].decode(errors="ignore"), name, wanted)
     frame = _parse(content, layout, name)
     n_columns = len(frame.columns)
-    blank = frame.apply(_are_blank)  # such as commas that spreadsheets write around a table
-    filled = ~blank.all(axis=1).to_numpy(bool)
-    if n_columns > 1 and not filled.all():
-        # an empty cell turns whole numbers and truth values into other types, so parse again
-        cells = _read(content, layout, dtype=str, keep_default_na=False)[filled]
+    is_blank = frame.apply(_are_blank)  # such as commas that spreadsheets write around a table
+    has_values = ~is_blank.all(axis=1).to_numpy(bool)
+    if n_columns > 1 and not has_values.all():
+        # an empty cell turns integers and booleans into other types, so parse again
+        cells = _read(content, layout, dtype=str, keep_default_na=False)[has_values]
         content = cells.to_csv(index=False, quoting=csv.QUOTE_ALL).encode()
         frame = _parse(content, {"sep": ","}, name).set_axis(cells.index)
     frame.columns = frame.columns.str.strip()
-    used = ~frame.columns.str.startswith("Unnamed: ") | ~blank.all().to_numpy(bool)
-    table: pd.DataFrame = frame.loc[:, used]
+    is_used = ~frame.columns.str.startswith("Unnamed: ") | ~is_blank.all().to_numpy(bool)
+    table: pd.DataFrame = frame.loc[:, is_used]
     _check_total(table, name)
-    header = table.eq(table.columns.to_numpy()).all(axis=1).to_numpy()
-    if n_columns > 1 and header.any():
+    repeats_header = table.eq(table.columns.to_numpy()).all(axis=1).to_numpy()
+    if n_columns > 1 and repeats_header.any():
         raise UserError(
-            f"{name}: row {int(header.argmax()) + 1} repeats the names of the columns, as in files "
-            "that were joined: remove it"
+            f"{name}: row {int(repeats_header.argmax()) + 1} repeats the names of the columns, as "
+            "in files that were joined: remove it"
         )
     return table
 
@@ -70,7 +82,7 @@ def _are_blank(cells: pd.Series[Any]) -> pd.Series[bool]:
 
 
 def _read(content: bytes, layout: Mapping[str, Any], **options: Any) -> pd.DataFrame:
-    """Call pandas on the content of a file with this `_layout`."""
+    """Call pandas on the content of a file with this `_detect_layout`."""
     import pandas as pd
 
     frame: pd.DataFrame = pd.read_csv(
@@ -80,7 +92,7 @@ def _read(content: bytes, layout: Mapping[str, Any], **options: Any) -> pd.DataF
 
 
 def _parse(content: bytes, layout: Mapping[str, Any], name: str) -> pd.DataFrame:
-    """Return all rows and columns of separated values: numbers, or unchanged texts."""
+    """Parse separated values into columns of numbers, or of unchanged strings."""
     import pandas as pd
 
     read = functools.partial(_read, content, layout)
@@ -88,16 +100,19 @@ def _parse(content: bytes, layout: Mapping[str, Any], name: str) -> pd.DataFrame
         with warnings.catch_warnings():
             warnings.simplefilter("error", pd.errors.ParserWarning)
             frame = read()
-            # a column without values has no kind: its cells may be texts, such as None
+            # a column without values has no dtype: its cells may be strings, such as None
             kinds = ["" if cells.isna().all() else cells.dtype.kind for _, cells in frame.items()]
-            if floats := [i for i, kind in enumerate(kinds) if kind == "f"]:
-                _check_points(read(usecols=floats, dtype=str, nrows=1000), name)
-            padded = MAY_BE_CODE.search(content)
-            if again := [i for i, kind in enumerate(kinds) if padded or kind not in NUMERIC]:
-                texts = read(usecols=again, dtype=str, keep_default_na=False)
+            float_columns = [i for i, kind in enumerate(kinds) if kind == "f"]
+            if float_columns:
+                _check_points(read(usecols=float_columns, dtype=str, nrows=1000), name)
+            # pandas drops leading zeros and turns "NA" into NaN, so read such columns again
+            may_have_codes = MAY_BE_CODE.search(content)
+            reread = [i for i, kind in enumerate(kinds) if may_have_codes or kind not in NUMERIC]
+            if reread:
+                strings = read(usecols=reread, dtype=str, keep_default_na=False)
                 if layout["sep"] == "\t":
-                    _check_quotes(texts, name)
-                for i, (_, cells) in zip(again, texts.items(), strict=True):
+                    _check_quotes(strings, name)
+                for i, (_, cells) in zip(reread, strings.items(), strict=True):
                     if kinds[i] not in NUMERIC or cells.str.fullmatch(rf"\s*{CODE}\s*").any():
                         frame.isetitem(i, cells.array)
     except pd.errors.ParserWarning as error:
@@ -108,10 +123,10 @@ def _parse(content: bytes, layout: Mapping[str, Any], name: str) -> pd.DataFrame
     except pd.errors.EmptyDataError as error:
         raise UserError(f"{name} is empty: remove it") from error
     except pd.errors.ParserError as error:
-        said = str(error).rpartition("error: ")[2].strip().replace("fields", "values")
-        said = said.replace("EOF inside string starting at", "No end of a quote that begins in")
+        reason = str(error).rpartition("error: ")[2].strip().replace("fields", "values")
+        reason = reason.replace("EOF inside string starting at", "No end of a quote that begins in")
         raise UserError(
-            f"{name}: {said[:1].lower()}{said[1:]}: put texts with a separator in quotes"
+            f"{name}: {reason[:1].lower()}{reason[1:]}: put texts with a separator in quotes"
         ) from error
     return frame
 
@@ -143,22 +158,26 @@ def _check_quotes(cells: pd.DataFrame, name: str) -> None:
 
 
 def _check_points(texts: pd.DataFrame, name: str) -> None:
-    """Raise UserError if points separate thousands, as in 950 and 1.300, which pandas would read as
-    decimals. Decimals would not end in 0, unless all numbers had three of them."""
+    """Raise UserError if points separate thousands, as in a column with 950 and 1.300.
+
+    pandas would read them as decimals. But decimals would not end in 0, unless all numbers had
+    three of them.
+    """
     for column, cells in texts.items():
-        found = cells.dropna().str.strip()
-        pointed = found[found.str.contains(".", regex=False)]
-        zeros = pointed[pointed.str.endswith("0")]
-        whole = found.drop(pointed.index)
+        numerals = cells.dropna().str.strip()
+        with_point = numerals[numerals.str.contains(".", regex=False)]
+        ending_in_zero = with_point[with_point.str.endswith("0")]
+        without_point = numerals.drop(with_point.index)
         if (
-            len(zeros)
-            and len(whole)
-            and whole.str.fullmatch(r"[-+]?\d{1,3}").all()
-            and pointed.str.fullmatch(r"[-+]?[1-9]\d{0,2}\.\d{3}").all()
+            len(ending_in_zero)
+            and len(without_point)
+            and without_point.str.fullmatch(r"[-+]?\d{1,3}").all()
+            and with_point.str.fullmatch(r"[-+]?[1-9]\d{0,2}\.\d{3}").all()
         ):
             raise UserError(
-                f"{name}: the column '{str(column).strip()}' has {zeros.iloc[0]} in row "
-                f"{zeros.index[0] + 1}, whose point seems to separate thousands: remove the points"
+                f"{name}: the column '{str(column).strip()}' has {ending_in_zero.iloc[0]} in row "
+                f"{ending_in_zero.index[0] + 1}, whose point seems to separate thousands: remove "
+                "the points"
             )
 
 
@@ -167,26 +186,50 @@ NUMBERED = ("index", "level_0")  # names that pandas gives to them when it makes
 
 
 def without_labels(frame: pd.DataFrame, name: str, wanted: Collection[str]) -> pd.DataFrame:
-    """Drop the columns with row labels that pandas or R wrote, unless they are wanted. Raises
-    UserError if it is unclear whether a column without a name has labels."""
+    """Drop the columns of row labels that pandas or R wrote.
+
+    Args:
+        frame: The table of one file.
+        name: The file's name in error messages.
+        wanted: Columns to keep in any case.
+
+    Returns:
+        The table without those columns.
+
+    Raises:
+        UserError: If an unnamed column has repeated integers, which may or may not be row labels.
+    """
     labels = []
     for column, cells in frame.items():
-        counted = column in NUMBERED and np.array_equal(cells, np.arange(len(cells)))
-        if column in wanted or not (counted or LABELS.fullmatch(str(column))):
+        numbers_rows = column in NUMBERED and np.array_equal(cells, np.arange(len(cells)))
+        if column in wanted or not (numbers_rows or LABELS.fullmatch(str(column))):
             continue
-        if counted or str(column).startswith("__") or (cells.dtype.kind != "f" and cells.is_unique):
+        if (
+            numbers_rows
+            or str(column).startswith("__")
+            or (cells.dtype.kind != "f" and cells.is_unique)
+        ):
             labels.append(column)
         elif cells.dtype.kind in "iu":
-            again = cells[cells.duplicated()].iloc[0]
+            repeated = cells[cells.duplicated()].iloc[0]
             raise UserError(
-                f"{name}: the first column has no name, and several rows have {again} there: "
+                f"{name}: the first column has no name, and several rows have {repeated} there: "
                 "remove it if it numbers the rows, or name it"
             )
     return frame.drop(columns=labels)
 
 
 def has_columns(path: Path, kind: str, wanted: Collection[str]) -> bool:
-    """Whether a file of this kind seems to contain a table with these columns."""
+    """Guess from the start of a file whether it is a table with certain columns.
+
+    Args:
+        path: The file to inspect.
+        kind: Its format: "parquet", "json" or "csv".
+        wanted: The names of the columns.
+
+    Returns:
+        True if all names occur; False otherwise, or if the file cannot be read.
+    """
     import pyarrow.parquet as pq
 
     try:
@@ -199,17 +242,18 @@ def has_columns(path: Path, kind: str, wanted: Collection[str]) -> bool:
         return False
     if kind == "json":
         return all(json.dumps(column, ensure_ascii=False) in text for column in wanted)
-    rows = (row for separator in SEPARATORS for row, _ in _rows(text, separator))
+    rows = (row for separator in SEPARATORS for row, _ in _first_rows(text, separator))
     return any(set(wanted) <= {cell.strip() for cell in row} for row in rows)
 
 
-def _layout(head: str, name: str, wanted: Collection[str]) -> dict[str, Any]:
-    """Return, for pandas, the separator of a file and the number of lines above its header."""
+def _detect_layout(head: str, name: str, wanted: Collection[str]) -> dict[str, Any]:
+    """Detect a file's separator and header line, and return them as options of `pd.read_csv`."""
     for separator in SEPARATORS:
-        above = 0
-        for row, lines in _rows(head, separator):
+        n_above = 0
+        for row, lines in _first_rows(head, separator):
             cells = [cell.strip() for cell in row]
-            if set(wanted) <= set(cells) and (not above or not any(map(_is_number, cells))):
+            may_be_header = not n_above or not any(map(_is_number, cells))
+            if set(wanted) <= set(cells) and may_be_header:
                 for column in wanted:
                     if cells.count(column) > 1:
                         raise UserError(
@@ -218,14 +262,14 @@ def _layout(head: str, name: str, wanted: Collection[str]) -> dict[str, Any]:
                         )
                 if cells[0] == "#":  # before the names, as by np.savetxt
                     return {"sep": separator, "skiprows": lines, "names": cells[1:]}
-                blank = all(cell.startswith(" ") for cell in row[1:])
-                return {"sep": separator, "skiprows": above, "skipinitialspace": blank}
-            above = lines
+                spaced = all(cell.startswith(" ") for cell in row[1:])
+                return {"sep": separator, "skiprows": n_above, "skipinitialspace": spaced}
+            n_above = lines
     # no line has all names; a later error lists the existing ones
-    first: dict[str, list[str]] = {
-        separator: next(_rows(head, separator), ([], 0))[0] for separator in SEPARATORS[:-1]
+    first_rows: dict[str, list[str]] = {
+        separator: next(_first_rows(head, separator), ([], 0))[0] for separator in SEPARATORS[:-1]
     }
-    separator, cells = max(first.items(), key=lambda item: len(item[1]))
+    separator, cells = max(first_rows.items(), key=lambda item: len(item[1]))
     if any(map(_is_number, cells)):
         raise UserError(
             f"{name} begins with {', '.join(cells)!s:.60}, expected the names of its columns, "
@@ -234,7 +278,7 @@ def _layout(head: str, name: str, wanted: Collection[str]) -> dict[str, Any]:
     return {"sep": separator}
 
 
-def _rows(head: str, separator: str) -> Any:
+def _first_rows(head: str, separator: str) -> Any:
     """Yield the first rows of a text, and the number of lines up to the end of each."""
     if separator == BLANKS:
         rows = (
@@ -256,16 +300,28 @@ def _is_number(cell: str) -> bool:
 
 
 def read_json(path: Path, name: str) -> pd.DataFrame:
-    """Return the rows of a JSON file: one per line, a list of rows, or columns by name."""
+    """Read a JSON file that has an object per line, a list of rows, or columns by name.
+
+    Args:
+        path: The file, which may be compressed.
+        name: The file's name in error messages.
+
+    Returns:
+        The table. A plain list of strings becomes the column "text".
+
+    Raises:
+        UserError: If the file is not JSON, or not a table.
+    """
     import pandas as pd
     import pyarrow as pa
     import pyarrow.json
 
     text = in_utf8(unpacked(path), name)
     if text.lstrip()[:1] == b"{":
-        whole = pa.json.ReadOptions(block_size=min(len(text) + 1, 2**31 - 1))
-        with contextlib.suppress(pa.ArrowInvalid):  # one column has cells of several types, or ..
-            table = pa.json.read_json(io.BytesIO(text), read_options=whole)
+        in_one_block = pa.json.ReadOptions(block_size=min(len(text) + 1, 2**31 - 1))
+        # Arrow is fast, but fails on a column of mixed types, for example: `json` reads those
+        with contextlib.suppress(pa.ArrowInvalid):
+            table = pa.json.read_json(io.BytesIO(text), read_options=in_one_block)
             if len(table) > 1 or not any(map(pa.types.is_nested, table.schema.types)):
                 frame: pd.DataFrame = table.to_pandas()
                 return frame
@@ -275,10 +331,12 @@ def read_json(path: Path, name: str) -> pd.DataFrame:
         rows = list(_json_lines(text, name))
     names = None
     if isinstance(rows, dict) and rows.keys() - {"index"} == {"columns", "data"}:
-        rows, names = rows["data"], rows["columns"]  # written by pandas with orient="split"
+        names = rows["columns"]  # written by pandas with orient="split"
+        rows = rows["data"]
     if isinstance(rows, dict):  # columns by name, or rows under a name of their own
         lists = [value for value in rows.values() if isinstance(value, list)]
-        rows = lists[0] if len(lists) == 1 and lists[0] and isinstance(lists[0][0], dict) else rows
+        if len(lists) == 1 and lists[0] and isinstance(lists[0][0], dict):
+            rows = lists[0]
     elif isinstance(rows, list) and rows and isinstance(rows[0], str):
         rows = {"text": rows}
     try:

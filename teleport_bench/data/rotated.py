@@ -28,6 +28,16 @@ def rotated(*, data: DATA.field(), angles: PositiveInt = 8) -> Dataset:  # type:
 
     each node has its own angle, and the test set has all angles. Pixels are interpolated linearly,
     and corners from outside the image are black.
+
+    Args:
+        data: The image data set to rotate, by name or with its options.
+        angles: The number of evenly spaced angles, beginning at 0.
+
+    Returns:
+        The rotated data set, with the additional column "angle".
+
+    Raises:
+        UserError: If `data` has no images.
     """
     base = load(data)
     if not base.has_images:
@@ -35,27 +45,29 @@ def rotated(*, data: DATA.field(), angles: PositiveInt = 8) -> Dataset:  # type:
             f"only images can be rotated, and {base.name} has none: use another data set"
         )
     parts: dict[str, Any] = {}
-    turned = {}
+    degrees = {}
     for part in PARTS:
         split = getattr(base, part)
         step = generator(0, "rotated", part=part).permutation(len(split)) % angles
-        parts[part] = Split.of_own(_turned(split.images, step, angles), split.labels)
-        turned[part] = step * 360 / angles
+        parts[part] = Split.of_own(_rotate_images(split.images, step, angles), split.labels)
+        degrees[part] = step * 360 / angles
     return dataclasses.replace(
         base,
         name=f"{base.name}, rotated",
-        columns={**base.columns, "angle": turned["train"]},
+        columns={**base.columns, "angle": degrees["train"]},
         **parts,
     )
 
 
-def _turned(images: Images, step: NDArray[np.int64], angles: int) -> Images:
+def _rotate_images(images: Images, step: NDArray[np.int64], angles: int) -> Images:
     """Turn image i by step[i] / angles of a full turn."""
     from scipy.ndimage import rotate  # imported here, since few runs need it
 
-    out = images.copy()
-    for one in range(1, angles):
-        chosen = step == one
-        seen = images[chosen].astype(np.float32)
-        out[chosen] = np.rint(rotate(seen, 360 * one / angles, (3, 2), reshape=False, order=1))
-    return out
+    rotated_images = images.copy()
+    for multiple in range(1, angles):
+        selected = step == multiple
+        pixels = images[selected].astype(np.float32)
+        rotated_images[selected] = np.rint(
+            rotate(pixels, 360 * multiple / angles, (3, 2), reshape=False, order=1)
+        )
+    return rotated_images

@@ -30,17 +30,24 @@ class Source:
     """A data set's id on the hub, and which of its columns, splits and revisions are read."""
 
     id: str
+    """The id on the hub, such as "uoft-cs/cifar10", or the name of a folder under --data."""
     subset: str | None = None
+    """The configuration; None for the default one."""
     image: str = "image"
+    """The column of images."""
     label: str = "label"
+    """The column of the images' labels."""
     train: str = "train"
+    """The split to train on."""
     test: str = "test"
+    """The split to test on."""
     revision: str | None = None
+    """A commit, tag or branch of the hub's repository; None for its main branch."""
 
 
 CARDS = ("README.md", ".huggingface.yaml")  # small files whose YAML may list the data files
 
-MAX_WRITTEN = 300_000  # limit on the values and marks of a card in JSON
+MAX_WRITTEN = 300_000  # limit on the JSON tokens of a card, after its YAML aliases are expanded
 
 PICTURES = (".png", ".jpg", ".jpeg", ".webp", ".bmp", ".ppm", ".pgm", ".tif", ".tiff", ".gif")
 METADATA = ("metadata.csv", "metadata.jsonl", "metadata.parquet")  # tables of the pictures there
@@ -67,34 +74,44 @@ class NoDataError(Exception):
 
 
 def files_of(folder: Path) -> Files:
-    """Return all files that may be read as data, by name; hidden ones are omitted, and links are
-    followed. Raises UserError for a link to nothing, or to a folder that was read already."""
-    found: dict[str, Path] = {}
-    seen: dict[str, str] = {}
+    """List the files in a folder and below it, following links and skipping hidden files.
+
+    Args:
+        folder: A copy of a data set.
+
+    Returns:
+        The path of each file by its relative name, sorted by name.
+
+    Raises:
+        UserError: For an unreadable folder or name, a broken link, or two links to one folder.
+    """
+    files: dict[str, Path] = {}
+    visited: dict[str, str] = {}
 
     def refuse(error: OSError) -> None:
         raise UserError(f"{folder} cannot be read: {error}") from error
 
     for here, folders, names in os.walk(folder, onerror=refuse, followlinks=True):
-        if (first := seen.setdefault(os.path.realpath(here), here)) != here:
+        first = visited.setdefault(os.path.realpath(here), here)
+        if first != here:
             raise UserError(f"{here} is the same folder as {first}: remove the link")
         folders[:] = [name for name in folders if not name.startswith(".")]
         for path in (Path(here, name) for name in names):
             name = path.relative_to(folder).as_posix()
             if path.name.startswith(".") and name not in CARDS:
                 continue
-            if strange := re.search(r"::|\n", name):
+            if forbidden := re.search(r"::|\n", name):
                 raise UserError(
-                    f"{path!s:.300}: a file name with {strange[0]!r} cannot be read: rename it"
+                    f"{path!s:.300}: a file name with {forbidden[0]!r} cannot be read: rename it"
                 )
             if path.is_file():
-                found[name] = path
+                files[name] = path
             elif path.is_symlink():
                 raise UserError(
                     f"{path} is a link to {path.readlink()}, which does not exist: get the file, "
                     "or remove the link"
                 )
-    return dict(sorted(found.items()))
+    return dict(sorted(files.items()))
 
 
 def fingerprint(files: Files) -> str:
@@ -111,55 +128,76 @@ def fingerprint(files: Files) -> str:
 
 
 def data_files(names: Collection[str]) -> dict[str, str]:
-    """Return the kind of each data file, by name."""
-    found: dict[str, str] = {}
-    for kinds in (KINDS, RARE):
-        for name in () if found else sorted(names):
-            *_, before, end = ["", "", *PurePath(name.lower()).suffixes]
-            kind = kinds.get(before if end in PACKED and before in kinds else end)
-            if kind and (kinds is RARE or not NOTES.search(name)):
-                found[name] = kind
-    return found
+    """Return the format of each data file among `names`, such as "csv", by the file's name."""
+    formats = _match_formats(names, KINDS)
+    formats = {name: kind for name, kind in formats.items() if not NOTES.search(name)}
+    return formats or _match_formats(names, RARE)  # rare formats are only a fallback
+
+
+def _match_formats(names: Collection[str], kinds: Mapping[str, str]) -> dict[str, str]:
+    """Look up each name's suffix in `kinds`, skipping a suffix of compression such as .gz."""
+    formats: dict[str, str] = {}
+    for name in sorted(names):
+        *_, inner, suffix = ["", "", *PurePath(name.lower()).suffixes]
+        if suffix in PACKED and inner in kinds:
+            suffix = inner
+        if suffix in kinds:
+            formats[name] = kinds[suffix]
+    return formats
 
 
 def divided(
     names: Collection[str], card: Mapping[str, Any], where: object, subset: str | None
 ) -> tuple[str, dict[str, list[str]]]:
-    """Return the kind of a data set's files, and the names of those in each split. They are listed
-    in its card, or named after the split, or in a folder that is.
+    """Assign the files of a data set to its splits.
 
-    where: names the data set in errors. Raises UserError if the card is not valid or lacks the
-    subset, and if splits have files of different kinds.
+    The card's list is used if there is one. Otherwise a file belongs to the split after which it,
+    or its folder, is named.
+
+    Args:
+        names: The names of all files of the data set.
+        card: Its parsed card, from `read_card`.
+        where: Names the data set in error messages.
+        subset: The configuration; None for the default one.
+
+    Returns:
+        The format of the data files, and the names of each split's files. Both are empty if there
+        are no data files.
+
+    Raises:
+        UserError: If the card is invalid or lacks the subset, or the splits have different formats.
     """
     if not data_files(names):
         return "", {}
-    config = _config(card, where, subset)
-    start = _folder_of(config)
-    inside = {name.removeprefix(start): name for name in names if name.startswith(start)}
-    kinds = data_files(inside)
+    config = _select_config(card, where, subset)
+    prefix = _folder_of(config)
+    full_names = {name.removeprefix(prefix): name for name in names if name.startswith(prefix)}
+    kinds = data_files(full_names)
     if patterns := config.get("data_files"):
-        splits = _listed(patterns, kinds, where)
+        splits = _splits_from_card(patterns, kinds, where)
     else:
-        splits = _by_names(kinds)
-    used = {_usual(kinds[name] for name in found) for found in splits.values() if found}
-    if len(used) > 1:
+        splits = _splits_from_names(kinds)
+    split_kinds = {
+        _most_common_kind(kinds[name] for name in files) for files in splits.values() if files
+    }
+    if len(split_kinds) > 1:
         raise UserError(
             f"{where} has training and test data in different kinds of files: convert one"
         )
-    kind = used.pop() if used else ""
-    pictures = kind == "imagefolder"
+    kind = split_kinds.pop() if split_kinds else ""
+
+    def is_data(name: str) -> bool:
+        is_metadata = kind == "imagefolder" and PurePath(name).name in METADATA
+        return kinds[name] == kind or is_metadata
+
     return kind, {
-        split: [
-            inside[name]
-            for name in found
-            if kinds[name] == kind or (pictures and PurePath(name).name in METADATA)
-        ]
-        for split, found in splits.items()
+        split: [full_names[name] for name in files if is_data(name)]
+        for split, files in splits.items()
     }
 
 
 def unlisted(names: Collection[str], card: Mapping[str, Any], subset: str | None) -> list[str]:
-    """Find the files of which only their names decide whether they are read.
+    """Find the files that are assigned to splits by their names, and not by the card.
 
     Args:
         names: The names of all files of a data set.
@@ -169,7 +207,7 @@ def unlisted(names: Collection[str], card: Mapping[str, Any], subset: str | None
     Returns:
         No files if the card lists those of the subset; otherwise all in the subset's folder.
     """
-    config = _config(card, "the card", subset)
+    config = _select_config(card, "the card", subset)
     if config.get("data_files"):
         return []
     return [name for name in names if name.startswith(_folder_of(config))]
@@ -180,15 +218,25 @@ def _folder_of(config: Mapping[str, Any]) -> str:
     return f"{posixpath.normpath(str(config['data_dir']))}/" if config.get("data_dir") else ""
 
 
-def _usual(kinds: Iterable[str]) -> str:
-    """Return the kind of most files; of equally many, the first one in KINDS."""
+def _most_common_kind(kinds: Iterable[str]) -> str:
+    """Return the most common format; in a tie, the one that is first in KINDS."""
     count = Counter(kinds)
     return max(KINDS.values(), key=lambda kind: count[kind]) if count else ""
 
 
 def read_card(names: Collection[str], cards: Path) -> dict[str, Any]:
-    """Parse the YAML of a data set's cards: between --- and --- at the top of README.md, and all of
-    .huggingface.yaml."""
+    """Parse a data set's card: the YAML front matter of README.md, and .huggingface.yaml.
+
+    Args:
+        names: The names of all files of the data set.
+        cards: A folder that contains those two files, if the data set has them.
+
+    Returns:
+        The merged YAML of both; empty if there is none.
+
+    Raises:
+        UserError: If the YAML cannot be read.
+    """
     card: dict[str, Any] = {}
     for path in (cards / name for name in CARDS if name in names):
         try:
@@ -196,48 +244,50 @@ def read_card(names: Collection[str], cards: Path) -> dict[str, Any]:
             if path.name == CARDS[0]:
                 block = re.match(r"\s*---[\r\n]+([\S\s]*?)[\r\n]+---\s", f"{text}\n")
                 text = block[1] if block else ""
-            card |= _parsed(text)
+            card |= _parse_yaml(text)
         except Exception as error:  # with any text, PyYAML may raise anything
             where = getattr(error, "problem_mark", None)
             line = f", line {where.line + 1}" if where else ""
-            said = getattr(error, "problem", None) or str(error)[:100] or type(error).__name__
-            raise UserError(f"{path}{line}: cannot read the YAML of the card: {said}") from error
+            reason = getattr(error, "problem", None) or str(error)[:100] or type(error).__name__
+            raise UserError(f"{path}{line}: cannot read the YAML of the card: {reason}") from error
     return card
 
 
-def _parsed(text: str) -> dict[str, Any]:
+def _parse_yaml(text: str) -> dict[str, Any]:
     """Parse YAML. Raises an error if its aliases stand for millions of values."""
     import yaml
 
     class Loader(yaml.SafeLoader):  # type: ignore[misc]
         def flatten_mapping(self, node: Any) -> None:
-            """Refuse to merge tables, which could take any amount of memory."""
+            """Refuse to merge mappings, which could take any amount of memory."""
 
     card: dict[str, Any] = yaml.load(text, Loader) or {}
-    written = json.JSONEncoder(default=str).iterencode(card)
-    if next(itertools.islice(written, MAX_WRITTEN, None), ""):
+    json_tokens = json.JSONEncoder(default=str).iterencode(card)
+    if next(itertools.islice(json_tokens, MAX_WRITTEN, None), ""):
         raise ValueError("it has too many values")
     return card
 
 
-def _config(card: Mapping[str, Any], where: object, subset: str | None) -> dict[str, Any]:
+def _select_config(card: Mapping[str, Any], where: object, subset: str | None) -> dict[str, Any]:
     """Return the chosen configuration of a card; an empty one if it has none."""
     configs: list[dict[str, Any]] = card.get("configs") or [{}]
-    if not isinstance(configs, list) or not all(isinstance(one, dict) for one in configs):
+    if not isinstance(configs, list) or not all(isinstance(config, dict) for config in configs):
         raise UserError(f"{where}: 'configs' in the card is not a list of tables: correct the card")
-    names = [str(one.get("config_name", "default"))[:80] for one in configs]
-    named = [one for one, name in zip(configs, names, strict=True) if name == (subset or "default")]
+    names = [str(config.get("config_name", "default"))[:80] for config in configs]
+    matches = [
+        config for config, name in zip(configs, names, strict=True) if name == (subset or "default")
+    ]
     if subset is None:
-        named = [one for one in configs if one.get("default")] or named or configs
-    if len(named) != 1:
-        what = f"no configuration '{subset}'" if subset else "several configurations"
+        matches = [config for config in configs if config.get("default")] or matches or configs
+    if len(matches) != 1:
+        problem = f"no configuration '{subset}'" if subset else "several configurations"
         raise UserError(
-            f"{where}: the data set has {what}; choose one {names} with the option 'subset'"
+            f"{where}: the data set has {problem}; choose one {names} with the option 'subset'"
         )
-    return named[0]
+    return matches[0]
 
 
-def _listed(patterns: Any, names: Collection[str], where: object) -> dict[str, list[str]]:
+def _splits_from_card(patterns: Any, names: Collection[str], where: object) -> dict[str, list[str]]:
     """Return the files of each split that a card lists. Raises UserError for data elsewhere."""
     from datasets.data_files import sanitize_patterns
 
@@ -247,18 +297,18 @@ def _listed(patterns: Any, names: Collection[str], where: object) -> dict[str, l
         raise UserError(
             f"{where}: 'data_files' in the card is not valid: {error!s:.300}"
         ) from error
-    found: dict[str, list[str]] = {}
-    for split, each in listed.items():
-        for pattern in map(str, each):
+    splits: dict[str, list[str]] = {}
+    for split, split_patterns in listed.items():
+        for pattern in map(str, split_patterns):
             if re.search(r"^/|::|://|(^|/)\.\.(/|$)", pattern):
                 raise UserError(
                     f"the card of {where} refers to the data {pattern!r}, but only files in its "
                     "own folder are part of its checksum: copy them there"
                 )
-            style = re.compile(glob_translate(posixpath.normpath(pattern)))
-            more = [name for name in names if style.match(name)]
-            found[split] = list(dict.fromkeys(found.get(split, []) + more))
-    return found
+            regex = re.compile(glob_translate(posixpath.normpath(pattern)))
+            matches = [name for name in names if regex.match(name)]
+            splits[split] = list(dict.fromkeys(splits.get(split, []) + matches))
+    return splits
 
 
 def class_names(card: Mapping[str, Any], subset: str | None) -> dict[str, list[str]]:
@@ -267,12 +317,12 @@ def class_names(card: Mapping[str, Any], subset: str | None) -> dict[str, list[s
     from huggingface_hub import DatasetCardData
 
     infos = DatasetInfosDict.from_dataset_card_data(DatasetCardData(**card))
-    known = infos.get(subset or "default")
-    return names_in(known.features or {}) if known else {}
+    info = infos.get(subset or "default")
+    return names_in(info.features or {}) if info else {}
 
 
 def names_in(features: Mapping[str, Any]) -> dict[str, list[str]]:
-    """Return the names of the classes by column."""
+    """Return the class names of each column of `datasets` features that has them."""
     return {column: kind.names for column, kind in features.items() if hasattr(kind, "names")}
 
 
@@ -280,36 +330,47 @@ def split_of(name: str) -> str | None:
     """Return the split that a file or folder is named after, as in train-1, Test or TrainSet."""
     from datasets.data_files import NON_WORDS_CHARS, SPLIT_KEYWORDS
 
-    words = {word: str(split) for split, known in SPLIT_KEYWORDS.items() for word in known}
-    in_words = re.sub("(?<=[a-z])(?=set|data)", "-", name.lower())
-    parts = re.split(f"[{NON_WORDS_CHARS}]", in_words)
-    return next((words[part] for part in parts if part in words), None)
+    split_by_word = {
+        word: str(split) for split, keywords in SPLIT_KEYWORDS.items() for word in keywords
+    }
+    separated = re.sub("(?<=[a-z])(?=set|data)", "-", name.lower())
+    parts = re.split(f"[{NON_WORDS_CHARS}]", separated)
+    return next((split_by_word[part] for part in parts if part in split_by_word), None)
 
 
-def _by_names(kinds: Mapping[str, str]) -> dict[str, list[str]]:
-    """Return the files of each split by their names. Folders around all files do not count, and a
-    folder of pictures next to others is a class, even if its name is `train`."""
-    places = {name: name.split("/") for name in kinds}
-    while len({place[0] for place in places.values()}) == 1 and all(
-        len(place) > 1 and not split_of(place[0]) for place in places.values()
+def _splits_from_names(kinds: Mapping[str, str]) -> dict[str, list[str]]:
+    """Assign files to splits by the names of the files or of their folders.
+
+    Folders that enclose all files do not count. A folder of images among others is a class, even if
+    its name is `train`.
+    """
+    paths = {name: name.split("/") for name in kinds}
+    while len({parts[0] for parts in paths.values()}) == 1 and all(
+        len(parts) > 1 and not split_of(parts[0]) for parts in paths.values()
     ):
-        places = {name: place[1:] for name, place in places.items()}
-    parts = (re.match(r"data/([\w.]+)-\d{5}-of-\d{5}", name) for name in kinds)
-    shards = {part.string: part[1] for part in parts if part}
-    folders = {n: next(filter(None, map(split_of, p[:-1])), None) for n, p in places.items()}
-    ways: list[Mapping[str, str | None]]
-    ways = [shards, folders, {name: split_of(place[-1]) for name, place in places.items()}]
-    if _usual(kinds.values()) == "imagefolder":
-        ways = [folders] if _above_classes(places.values()) else []
-    splits = next((way for way in ways if any(way.values())), dict.fromkeys(kinds, "train"))
-    found: dict[str, list[str]] = {}
-    for name, split in splits.items():
+        paths = {name: parts[1:] for name, parts in paths.items()}
+    matches = (re.match(r"data/([\w.]+)-\d{5}-of-\d{5}", name) for name in kinds)
+    by_shard = {match.string: match[1] for match in matches if match}
+    by_folder = {name: _first_split(parts[:-1]) for name, parts in paths.items()}
+    by_file = {name: split_of(parts[-1]) for name, parts in paths.items()}
+    conventions: list[Mapping[str, str | None]] = [by_shard, by_folder, by_file]
+    if _most_common_kind(kinds.values()) == "imagefolder":
+        conventions = [by_folder] if _has_split_folders(paths.values()) else []
+    all_train = dict.fromkeys(kinds, "train")
+    split_by_name = next((rule for rule in conventions if any(rule.values())), all_train)
+    splits: dict[str, list[str]] = {}
+    for name, split in split_by_name.items():
         if split:
-            found.setdefault(split, []).append(name)
-    return found
+            splits.setdefault(split, []).append(name)
+    return splits
 
 
-def _above_classes(places: Collection[list[str]]) -> bool:
+def _first_split(folders: Iterable[str]) -> str | None:
+    """Return the split of the first folder that is named after one."""
+    return next(filter(None, map(split_of, folders)), None)
+
+
+def _has_split_folders(places: Collection[list[str]]) -> bool:
     """Whether there are folders of splits that have folders of classes inside."""
     depths = dict[str, int]()
     for top, *below in places:
@@ -321,10 +382,11 @@ def _above_classes(places: Collection[list[str]]) -> bool:
 
 
 def check_classes(names: Collection[str]) -> None:
-    """Raise UserError if two folders of pictures have the same name, which is that of a class."""
+    """Raise UserError if two image folders have the same name, which would merge their classes."""
+    if any(name.endswith(METADATA) for name in names):
+        return  # the classes are in the metadata, and the folders mean nothing
     first: dict[str, PurePath] = {}
-    has_table = any(name.endswith(METADATA) for name in names)
-    for folder in () if has_table else (PurePath(name).parent for name in names):
+    for folder in (PurePath(name).parent for name in names):
         if first.setdefault(folder.name, folder) != folder:
             raise UserError(
                 f"{first[folder.name]} and {folder} have the same name, so that the classes of "
@@ -336,7 +398,16 @@ SHARD = re.compile(r"(.*-)([0-9]+)-of-([0-9]+)(\..*)")  # as in "data/train-0000
 
 
 def refuse_script(names: Collection[str], source: Source, where: str) -> None:
-    """Raise UserError for a data set with its own Python script."""
+    """Refuse a data set that is loaded by a Python script, since such scripts are never run.
+
+    Args:
+        names: The names of all files of the data set.
+        source: The data set, after whose id the script would be named.
+        where: Names the data set in the error message.
+
+    Raises:
+        UserError: If there is such a script.
+    """
     script = f"{source.id.rpartition('/')[2]}.py"
     if script in names:
         raise UserError(
@@ -346,41 +417,73 @@ def refuse_script(names: Collection[str], source: Source, where: str) -> None:
 
 
 def needed(names: Collection[str], cards: Path, source: Source) -> list[str]:
-    """Return the files of the chosen subset and splits. names: the names of all files. cards: a
-    folder with the CARDS. Raises UserError for an unknown subset or split."""
+    """Select the files that have to be downloaded.
+
+    Args:
+        names: The names of all files of the data set.
+        cards: A folder that contains its card.
+        source: The chosen subset and splits.
+
+    Returns:
+        The names of the card's files, and of the files of the training and test splits.
+
+    Raises:
+        UserError: If the subset or the training split does not exist.
+    """
     _, splits = divided(names, read_card(names, cards), source.id, source.subset)
     if splits:
         check_split(source.train, splits, source.id)
-    files = (splits.get(split, ()) for split in dict.fromkeys((source.train, source.test)))
-    return [name for name in CARDS if name in names] + [name for each in files for name in each]
+    files = [name for name in CARDS if name in names]
+    for split in dict.fromkeys((source.train, source.test)):
+        files += splits.get(split, [])
+    return files
 
 
 def lacking(folder: Path, source: Source) -> tuple[list[str], bool]:
-    """Return needed files that are missing from a folder in the hub's cache, and whether all are
-    known. They follow from the cached list of the repository's files or, without one, from names
-    such as `part-1-of-3`."""
+    """Find the needed files that a snapshot in the hub's cache lacks, without using the network.
+
+    They follow from the cached list of the repository's files or, without one, from names such as
+    `part-1-of-3`.
+
+    Args:
+        folder: The snapshot, which is named after its revision.
+        source: The chosen subset and splits.
+
+    Returns:
+        The names of the missing files, and whether that list is certainly complete.
+    """
     import huggingface_hub
 
-    files, names = files_of(folder), list[str]()
-    tree = getattr(huggingface_hub, "get_cached_repo_tree", None)  # only in version 1 and later
+    files = files_of(folder)
+    names = list[str]()
+    get_tree = getattr(huggingface_hub, "get_cached_repo_tree", None)  # only in version 1 and later
     with contextlib.suppress(Exception):  # there is no list
-        found = tree and tree(source.id, repo_type="dataset", revision=folder.name)
-        names = [file.path for file in found or ()]
+        entries = get_tree and get_tree(source.id, repo_type="dataset", revision=folder.name)
+        names = [file.path for file in entries or ()]
     if names:
-        cards = [name for name in CARDS if name in names and name not in files]
-        return cards or [n for n in needed(names, folder, source) if n not in files], True
+        missing_cards = [name for name in CARDS if name in names and name not in files]
+        return missing_cards or [n for n in needed(names, folder, source) if n not in files], True
     shards = [SHARD.fullmatch(name) for name in data_files(files)]
-    parts = {(match[1], len(match[2]), int(match[3]), match[4]) for match in shards if match}
-    every = (
+    series = {(match[1], len(match[2]), int(match[3]), match[4]) for match in shards if match}
+    shard_names = (
         f"{start}{i:0{width}}-of-{count:0{width}}{end}"
-        for start, width, count, end in sorted(parts)
+        for start, width, count, end in sorted(series)
         for i in range(count)
     )
-    return [name for name in every if name not in files], bool(shards) and all(shards)
+    return [name for name in shard_names if name not in files], bool(shards) and all(shards)
 
 
 def check_split(name: str, splits: Collection[str], where: str) -> None:
-    """Raise UserError if there is no split with this name."""
+    """Check that a split exists.
+
+    Args:
+        name: The split that the user asked for.
+        splits: The names of the existing splits.
+        where: Names the data set in the error message.
+
+    Raises:
+        UserError: If there is no such split. The message suggests a similar name.
+    """
     if name not in splits:
         raise UserError(
             f"{where} has no split '{name}'{nearest(name, splits)}; set the options 'train' and "
@@ -391,12 +494,12 @@ def check_split(name: str, splits: Collection[str], where: str) -> None:
 @contextlib.contextmanager
 def no_progress_bars(package: ModuleType) -> Iterator[None]:
     """Switch off the progress bars of `datasets` or `huggingface_hub.utils` in this block."""
-    shown = not package.are_progress_bars_disabled()
+    were_enabled = not package.are_progress_bars_disabled()
     package.disable_progress_bars()
     try:
         yield
     finally:
-        if shown:
+        if were_enabled:
             package.enable_progress_bars()
 
 

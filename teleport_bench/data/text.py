@@ -52,43 +52,63 @@ def text(
 ) -> Dataset[Samples]:
     """Texts of the Hugging Face hub or of a folder (parquet, csv, json, txt), for next tokens.
 
-    source: its id, or the name of a folder in the --data folder. Without `label`, all texts are
-    joined by line breaks and cut into sequences of `length` tokens, which are their own targets
-    (loss "next_token"). label: a column of classes; each text is then one sample, cut or padded
-    with 0 to `length`. client: a column, such as the author, by which samples can be divided among
-    nodes (partition "by_column"); sequences are then held out from the end of each client's text.
-    tokens: "bytes" of UTF-8, 0..255, or "characters" of the training texts, from 1, with 0 for
-    others. test: a split; by default "test" if it exists, otherwise as many samples as for
-    validation. Other options: see `hub`.
+    Without `label`, all texts are joined by line breaks and cut into sequences, for the loss
+    "next_token". With `label`, each text is one sample to classify.
 
-    tokenizer: the id or folder of a pretrained model, whose tokens replace bytes; the model
-    `pretrained` sets it to its own source. tokenizer_revision: its commit, tag or branch.
+    Args:
+        source: The data set's id on the hub, or the name of a folder in the --data folder.
+        column: The column of texts.
+        label: A column of classes. Each text is then cut, or padded with 0, to `length`.
+        client: A column, such as the author, by which the partition "by_column" can divide the
+            samples among nodes. Sequences are then held out from the end of each client's text.
+        length: The number of tokens in a sequence.
+        tokens: "bytes" of UTF-8, 0..255, or the "characters" of the training texts, numbered from
+            1, with 0 for all others.
+        subset: The data set's configuration; required if it has several.
+        train: The split to train on.
+        test: The split to test on. By default it is "test" if that exists; otherwise as many
+            training samples are held out as for validation.
+        revision: A commit, tag or branch of the hub's repository; None for its main branch.
+        validation: The number or fraction of the training samples to hold out for validation.
+        limit: The maximum number of samples to train on; None for all.
+        tokenizer: The id or folder of a pretrained model whose tokens replace bytes. The model
+            `pretrained` sets it to its own source.
+        tokenizer_revision: A commit, tag or branch of that model.
+
+    Returns:
+        Sequences of tokens, (N, length), with classes if `label` is set.
+
+    Raises:
+        UserError: If there is no copy of the data, a column is unsuitable, or all texts are shorter
+            than `length`.
     """
     if tokenizer and tokens != "bytes":
         raise UserError(f"tokens = '{tokens}' has no effect with a tokenizer: remove it")
     subwords = Tokenizer(tokenizer, tokenizer_revision) if tokenizer else None
-    named = {"column": column, "label": label, "client": client}
+    columns_by_option = {"column": column, "label": label, "client": client}
     splits, origin = frames(
         Source(source, subset, train=train, revision=revision),
-        {k: v for k, v in named.items() if v},
+        {option: name for option, name in columns_by_option.items() if name},
         test=test,
         undivided=tokens == "bytes" and not (label or client or tokenizer),
     )
-    texts = [_texts(rows, column) for rows in splits]
-    alphabet = None if tokens == "bytes" else np.unique(_points("".join(texts[0])))
+    texts = [_read_texts(rows, column) for rows in splits]
+    alphabet = None if tokens == "bytes" else np.unique(_code_points("".join(texts[0])))
     authors = [owners(rows[client]) if client else None for rows in splits]
-    classes = _classes([filled(rows[label]) for rows in splits], label) if label else []
+    classes = _read_classes([filled(rows[label]) for rows in splits], label) if label else []
     del splits
     if label:
         inputs = [
-            subwords.padded(part, length) if subwords else _filled(part, length, alphabet)
+            subwords.padded(part, length) if subwords else _encode_padded(part, length, alphabet)
             for part in texts
         ]
         samples = [Samples.of_own(*pair) for pair in zip(inputs, classes, strict=True)]
     else:
-        encode = subwords.joined if subwords else functools.partial(_lines, alphabet=alphabet)
-        joined = [_joined(*part, length, encode) for part in zip(texts, authors, strict=True)]
-        samples = [Samples.of_own(cut) for cut, _ in joined]
+        encode = (
+            subwords.joined if subwords else functools.partial(_encode_lines, alphabet=alphabet)
+        )
+        joined = [_cut_by_owner(*part, length, encode) for part in zip(texts, authors, strict=True)]
+        samples = [Samples.of_own(sequences) for sequences, _ in joined]
         authors = [author for _, author in joined]
         del joined
     del texts
@@ -106,20 +126,31 @@ def text(
 
 
 def encoded(text: str | bytes, alphabet: NDArray[Any] | None = None) -> Tokens:
-    """Return the bytes of a text, or the place of each character in a sorted alphabet, from 1, in
-    the smallest sufficient type."""
+    """Convert a text to tokens of the smallest sufficient dtype.
+
+    Args:
+        text: A string, or bytes, which are used as they are.
+        alphabet: Sorted Unicode code points; None to use the bytes of UTF-8.
+
+    Returns:
+        The bytes, or each character's position in the alphabet, from 1, with 0 for unknown ones.
+    """
     if isinstance(text, bytes) or alphabet is None:
-        whole = text if isinstance(text, bytes) else text.encode(errors="replace")
-        return np.frombuffer(whole, np.uint8)
-    points = _points(text)
-    place = np.searchsorted(alphabet, points).clip(max=len(alphabet) - 1)
-    return np.where(alphabet[place] == points, place + 1, 0).astype(_smallest(alphabet))
+        utf8 = text if isinstance(text, bytes) else text.encode(errors="replace")
+        return np.frombuffer(utf8, np.uint8)
+    code_points = _code_points(text)
+    positions = np.searchsorted(alphabet, code_points).clip(max=len(alphabet) - 1)
+    return np.where(alphabet[positions] == code_points, positions + 1, 0).astype(
+        _smallest_dtype(alphabet)
+    )
 
 
-def _smallest(alphabet: NDArray[Any] | None) -> type[np.integer[Any]]:
-    """Return the smallest type of torch that can represent all places in the alphabet."""
+def _smallest_dtype(alphabet: NDArray[Any] | None) -> type[np.integer[Any]]:
+    """Return the smallest integer dtype that torch supports and that can number the alphabet."""
     size = 0 if alphabet is None else len(alphabet)
-    return np.uint8 if size < 2**8 else np.int16 if size < 2**15 else np.int32
+    if size < 2**8:
+        return np.uint8
+    return np.int16 if size < 2**15 else np.int32
 
 
 def stretches(tokens: Tokens, length: int) -> Tokens:
@@ -127,22 +158,22 @@ def stretches(tokens: Tokens, length: int) -> Tokens:
     return tokens[: len(tokens) // length * length].reshape(-1, length)
 
 
-def _points(text: str) -> NDArray[np.uint32]:
+def _code_points(text: str) -> NDArray[np.uint32]:
     return np.frombuffer(text.encode("utf-32-le", errors="replace"), "<u4")
 
 
-def _texts(rows: pd.DataFrame, column: str) -> list[Any]:
+def _read_texts(rows: pd.DataFrame, column: str) -> list[Any]:
     texts = rows[column].fillna("").tolist()
-    for each in texts:
-        if not isinstance(each, str | bytes):
+    for cell in texts:
+        if not isinstance(cell, str | bytes):
             raise UserError(
-                f"the column '{column}' has {each!r:.40}, expected texts: choose another one with "
+                f"the column '{column}' has {cell!r:.40}, expected texts: choose another one with "
                 "the option 'column'"
             )
     return texts
 
 
-def _classes(labels: Sequence[pd.Series[Any]], column: str) -> list[NDArray[np.int64]]:
+def _read_classes(labels: Sequence[pd.Series[Any]], column: str) -> list[NDArray[np.int64]]:
     """Return the class of each text. Raises UserError if the labels are quantities."""
     first = labels[0]
     if first.dtype.kind == "f" and (first % 1).any() and not are_few(first.nunique(), len(first)):
@@ -153,35 +184,36 @@ def _classes(labels: Sequence[pd.Series[Any]], column: str) -> list[NDArray[np.i
     return class_numbers(labels, column)
 
 
-def _filled(texts: list[str], length: int, alphabet: NDArray[Any] | None) -> Tokens:
+def _encode_padded(texts: list[str], length: int, alphabet: NDArray[Any] | None) -> Tokens:
     """Return a row of `length` tokens for each text, (N, length), cut or padded with 0."""
-    rows = np.zeros((len(texts), length), _smallest(alphabet))
+    rows = np.zeros((len(texts), length), _smallest_dtype(alphabet))
     for row, text in zip(rows, texts, strict=True):
-        found = encoded(text, alphabet)[:length]
-        row[: len(found)] = found
+        tokens = encoded(text, alphabet)[:length]
+        row[: len(tokens)] = tokens
     return rows
 
 
-def _lines(texts: list[Any], alphabet: NDArray[Any] | None) -> Tokens:
+def _encode_lines(texts: list[Any], alphabet: NDArray[Any] | None) -> Tokens:
     """Return the bytes or characters of texts, with a line break between them."""
     separator = "\n" if isinstance(texts[0], str) else b"\n"
     return encoded(texts[0] if len(texts) == 1 else separator.join(texts), alphabet)
 
 
-def _joined(
+def _cut_by_owner(
     texts: list[str],
     owners: NDArray[Any] | None,
     length: int,
     encode: Callable[[list[Any]], Tokens],
 ) -> tuple[Tokens, NDArray[Any]]:
-    """Join the texts of each owner, and cut them into rows, (N, length); return these, and the
-    owner of each row."""
+    """Join each owner's texts and cut them into rows; return the rows and the owner of each."""
     by_owner: dict[str, list[Any]] = {}
     for text, owner in zip(texts, repeat("") if owners is None else owners, strict=False):
         by_owner.setdefault(owner, []).append(text)
-    cut = [stretches(encode(own), length) for own in by_owner.values()]
-    if not sum(map(len, cut)):
+    sequences = [stretches(encode(owner_texts), length) for owner_texts in by_owner.values()]
+    counts = [len(rows) for rows in sequences]
+    if not sum(counts):
         raise UserError(f"no text has {length} tokens: set a smaller 'length'")
-    return cut[0] if len(cut) == 1 else np.concatenate(cut), np.repeat(
-        np.array(list(by_owner)), list(map(len, cut))
-    )
+    row_owners = np.repeat(np.array(list(by_owner)), counts)
+    if len(sequences) == 1:
+        return sequences[0], row_owners  # saves a copy of a text that may be large
+    return np.concatenate(sequences), row_owners

@@ -26,9 +26,22 @@ def by_class(
 ) -> Shards:
     """Samples are sorted by class and cut into equal pieces, of which each node gets a few.
 
-    pieces: number of pieces at each node, which then has samples of few classes, or of few ranges
-    of a quantity. All shards have one size. Source: McMahan et al. 2017, with 2 pieces of 300 MNIST
-    images at each of 100 nodes.
+    All shards have the same size. Source: McMahan et al. 2017, with 2 pieces of 300 MNIST images at
+    each of 100 nodes.
+
+    Args:
+        labels: The class or regression target of each sample, (N,).
+        n_nodes: The number of shards.
+        shard_size: The number of samples in each shard.
+        rng: The source of randomness.
+        pieces: The number of pieces at each node. With few pieces, a node has few classes, or few
+            ranges of a regression target.
+
+    Returns:
+        Disjoint sample ids, (n_nodes, shard_size).
+
+    Raises:
+        UserError: If a target is not a single number, or a shard has fewer samples than pieces.
     """
     if labels.ndim != 1:
         raise UserError(
@@ -42,7 +55,7 @@ def by_class(
         )
     ids = rng.permutation(len(labels))[: n_nodes * shard_size]
     ids = ids[np.argsort(labels[ids], kind="stable")]
-    # piece j of each node has the same size, so that the shards have
+    # piece j has the same size at every node, so that all shards have the same size
     node, piece = np.divmod(rng.permutation(n_nodes * pieces), pieces)
     sizes = shard_size // pieces + (piece < shard_size % pieces)
     return ids[np.argsort(np.repeat(node, sizes), kind="stable")].reshape(n_nodes, shard_size)
@@ -61,15 +74,29 @@ def by_column(
     """Samples with one value in a column of the data, such as their author, are at one node.
 
     If there are more values than nodes, each node has the same number of values, to within one.
-    weights: whether the mean loss is over all samples, or over nodes.
+
+    Args:
+        labels: Each sample's value in the column, (N,).
+        n_nodes: The number of shards.
+        shard_size: Unused, since the sizes follow from the data.
+        rng: The source of randomness.
+        column: The name of a metadata column of the data set.
+        weights: Whether the objective is the mean loss over all "samples", or over the "nodes".
+
+    Returns:
+        Disjoint sample ids, (n_nodes, largest shard), padded with NONE.
+
+    Raises:
+        UserError: If the column has fewer values than there are nodes.
     """
-    values, value = np.unique(labels, return_inverse=True)
+    values, value_ids = np.unique(labels, return_inverse=True)
     if len(values) < n_nodes:
         raise UserError(
             f"column '{column}' has only {len(values)} values for {n_nodes} nodes: use at most "
             f"{len(values)} nodes, or another partition"
         )
-    return _of_nodes((rng.permutation(len(values)) % n_nodes)[value], n_nodes)
+    node_of_value = rng.permutation(len(values)) % n_nodes
+    return _group_by_node(node_of_value[value_ids], n_nodes)
 
 
 @PARTITIONS.register("by_size")
@@ -85,16 +112,29 @@ def by_size(
 ) -> Shards:
     """Shards of several sizes, of samples drawn uniformly; every node has at least one.
 
-    shares: relative sizes, assigned to the nodes in turn: [1, 9] gives every second node nine times
-    as many samples. alpha: draw the sizes instead, as N q with q ~ Dirichlet(alpha, .., alpha) (Li
-    et al. 2022, "quantity skew").
+    Nodes minimise f = (1/n) sum_i w_i f_i, where f_i is the mean loss on the samples D_i of node i.
+    The weight multiplies a node's gradients or, with optimisers such as AdamW, its steps; models
+    are mixed as usual. With several local steps, it multiplies the node's whole movement in a round
+    instead, unless the optimiser's state travels with a token. An average over all nodes is then
+    the weighted mean of their models, as FedAvg's is over the active ones.
 
-    weights: nodes minimise f = (1/n) sum_i w_i f_i, where f_i is the mean loss on the samples D_i
-    of node i. With "samples", w_i = n |D_i| / N, so that f is the mean loss over all N samples;
-    with "nodes", w_i = 1. The weight multiplies a node's gradients or, with optimisers such as
-    AdamW, its steps; models are mixed as usual. With several local steps, it multiplies the node's
-    whole movement in a round instead, unless the optimiser's state travels with a token. An average
-    over all nodes is then the weighted mean of their models, as FedAvg's is over the active ones.
+    Args:
+        labels: The target of each sample; only their number N matters.
+        n_nodes: The number of shards.
+        shard_size: Unused, since the sizes differ.
+        rng: The source of randomness.
+        shares: Relative sizes, assigned to the nodes in turn: [1, 9] gives every second node nine
+            times as many samples.
+        alpha: Draw the sizes instead, as N q with q ~ Dirichlet(alpha, .., alpha) (Li et al. 2022,
+            "quantity skew").
+        weights: With "samples", w_i = n |D_i| / N, so that f is the mean loss over all N samples.
+            With "nodes", w_i = 1.
+
+    Returns:
+        Disjoint sample ids, (n_nodes, largest shard), padded with NONE.
+
+    Raises:
+        UserError: Unless exactly one of `shares` and `alpha` is set.
     """
     if (shares is None) == (alpha is None):
         raise UserError(
@@ -111,10 +151,10 @@ def by_size(
     for node in np.flatnonzero(sizes == 0):
         sizes[sizes.argmax()] -= 1
         sizes[node] = 1
-    return _of_nodes(rng.permutation(np.repeat(np.arange(n_nodes), sizes)), n_nodes)
+    return _group_by_node(rng.permutation(np.repeat(np.arange(n_nodes), sizes)), n_nodes)
 
 
-def _of_nodes(node: NDArray[np.int64], n_nodes: int) -> Shards:
+def _group_by_node(node: NDArray[np.int64], n_nodes: int) -> Shards:
     """Return the shards where sample i is at node[i]; every node must have one."""
     sizes = np.bincount(node, minlength=n_nodes)
     largest = int(sizes.max())

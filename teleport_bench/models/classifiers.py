@@ -35,11 +35,21 @@ def logistic(input_shape: tuple[int, ...], n_classes: int) -> Chain:
 def mlp(
     input_shape: tuple[int, ...], n_classes: int, *, hidden: tuple[PositiveInt, ...] = (64,)
 ) -> Chain:
-    """Fully connected layers of the given widths with ReLU between them."""
+    """Fully connected layers of the given widths with ReLU between them.
+
+    Args:
+        input_shape: The shape of one sample, which is flattened.
+        n_classes: The number of outputs.
+        hidden: The width of each hidden layer.
+
+    Returns:
+        The model, with PyTorch's default initialization.
+    """
+    widths = (math.prod(input_shape), *hidden)
     layers: list[Layer] = [Flatten()]
-    for inputs, outputs in pairwise((math.prod(input_shape), *hidden)):
+    for inputs, outputs in pairwise(widths):
         layers += [Linear(inputs, outputs), ReLU()]
-    return Chain([*layers, Linear((math.prod(input_shape), *hidden)[-1], n_classes)])
+    return Chain([*layers, Linear(widths[-1], n_classes)])
 
 
 @MODELS.register("lenet")
@@ -54,16 +64,10 @@ def lenet(input_shape: tuple[int, ...], n_classes: int) -> Chain:
             f"lenet needs images of at least 16x16, got {height}x{width}: use logistic or mlp"
         )
     flat = 16 * (((height - 4) // 2 - 4) // 2) * (((width - 4) // 2 - 4) // 2)
-    return Chain(
-        [
-            *(Conv2d(channels, 6, 5), ReLU(), MaxPool2d(2), GroupNorm(2, 6)),
-            *(Conv2d(6, 16, 5), ReLU(), MaxPool2d(2), GroupNorm(4, 16)),
-            Flatten(),
-            *(Linear(flat, 120), ReLU()),
-            *(Linear(120, 84), ReLU()),
-            Linear(84, n_classes),
-        ]
-    )
+    layers: list[Layer] = [Conv2d(channels, 6, 5), ReLU(), MaxPool2d(2), GroupNorm(2, 6)]
+    layers += [Conv2d(6, 16, 5), ReLU(), MaxPool2d(2), GroupNorm(4, 16)]
+    layers += [Flatten(), Linear(flat, 120), ReLU(), Linear(120, 84), ReLU()]
+    return Chain([*layers, Linear(84, n_classes)])
 
 
 @MODELS.register("resnet20")
@@ -76,21 +80,22 @@ def resnet20(input_shape: tuple[int, ...], n_classes: int) -> Chain:
     a norm over several channels does not undo them. Initialization is PyTorch's default.
     """
     layers: list[Layer] = [Conv2d(input_shape[0], 16, 3, padding=1), GroupNorm(GROUPS, 16), ReLU()]
-    for channels, filters in pairwise((16, *(16,) * 3, *(32,) * 3, *(64,) * 3)):
+    for channels, filters in pairwise((16, 16, 16, 16, 32, 32, 32, 64, 64, 64)):
         layers += [_block(channels, filters), ReLU()]
     return Chain([*layers, GlobalAvgPool2d(), Linear(64, n_classes)])
 
 
 def _block(channels: int, filters: int) -> Residual:
+    """Build a basic block, which halves the image if it changes the number of channels."""
     stride = 1 if filters == channels else 2
-    return Residual(
-        [
-            Conv2d(channels, filters, 3, padding=1, stride=stride),
-            *(GroupNorm(GROUPS, filters), ReLU()),
-            *(Conv2d(filters, filters, 3, padding=1), GroupNorm(GROUPS, filters)),
-        ],
-        stride,
-    )
+    body = [
+        Conv2d(channels, filters, 3, padding=1, stride=stride),
+        GroupNorm(GROUPS, filters),
+        ReLU(),
+        Conv2d(filters, filters, 3, padding=1),
+        GroupNorm(GROUPS, filters),
+    ]
+    return Residual(body, stride)
 
 
 @MODELS.register("vgg11")
@@ -105,6 +110,17 @@ def vgg11(
     w, M, 2w, M, 4w, 4w, M, 8w, 8w, M, 8w, 8w, M and one linear layer, where a number is the filters
     of Conv3x3-GroupNorm(8 groups)-ReLU, M a maximum over 2x2, and w the width. Configuration A of
     Simonyan and Zisserman (2015), for CIFAR with one linear layer instead of three.
+
+    Args:
+        input_shape: The (channels, height, width) of an image.
+        n_classes: The number of outputs.
+        width: The number of filters in the first layer, w; a multiple of 8.
+
+    Returns:
+        The model, with PyTorch's default initialization.
+
+    Raises:
+        UserError: If images are smaller than 32x32.
     """
     channels, height, width_of_image = input_shape
     if height < 32 or width_of_image < 32:

@@ -1,4 +1,4 @@
-"""The GPT for next tokens."""
+"""A small GPT that predicts the next token."""
 
 from __future__ import annotations
 
@@ -15,7 +15,12 @@ SCALE = 0.1
 
 
 class Block(nn.Module):
-    """Causal self-attention, then a network at each place; both are added to the input."""
+    """A transformer block: causal self-attention, then an MLP, each with a residual connection.
+
+    Args:
+        width: The size of a token's embedding.
+        heads: The number of attention heads, which must divide `width`.
+    """
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
@@ -33,18 +38,29 @@ class Block(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         heads = self.attention(self.norm(x)).unflatten(-1, (3, self.heads, -1))
         query, key, value = heads.transpose(1, 3).unbind(2)  # (batch, heads, length, ..)
-        seen = F.scaled_dot_product_attention(query, key, value, is_causal=True)
-        x = x + self.joined(seen.transpose(1, 2).flatten(2))
+        attended = F.scaled_dot_product_attention(query, key, value, is_causal=True)
+        x = x + self.joined(attended.transpose(1, 2).flatten(2))
         y: Tensor = x + self.network(x)
         return y
 
 
 class GPT(nn.Module):
-    """Blocks between the embeddings of tokens and places, and the scores of the next token."""
+    """A decoder-only transformer with learned position embeddings.
+
+    It maps tokens (batch, length) to the logits of each next token, (batch, length, n_tokens).
+
+    Args:
+        length: The largest number of tokens in an input.
+        n_tokens: The size of the vocabulary.
+        width: The size of a token's embedding.
+        layers: The number of transformer blocks.
+        heads: The number of attention heads, which must divide `width`.
+    """
 
     def __init__(self, length: int, n_tokens: int, width: int, layers: int, heads: int) -> None:
         super().__init__()
-        self.tokens, self.places = nn.Embedding(n_tokens, width), nn.Embedding(length, width)
+        self.tokens = nn.Embedding(n_tokens, width)
+        self.places = nn.Embedding(length, width)
         for embedding in (self.tokens, self.places):
             nn.init.normal_(embedding.weight, std=SCALE)
         self.blocks = nn.Sequential(*(Block(width, heads) for _ in range(layers)))
@@ -57,8 +73,7 @@ class GPT(nn.Module):
 
 
 def _norm(width: int) -> nn.LayerNorm:
-    """Return a norm without parameters: with them, a gradient would take a third longer and learn
-    no more."""
+    """Return a LayerNorm without parameters, which would cost a third more time for no gain."""
     return nn.LayerNorm(width, elementwise_affine=False)
 
 
@@ -73,9 +88,22 @@ def gpt(
 ) -> nn.Module:
     """A GPT for next tokens, with 17,376 parameters for 64 characters in sequences of 32.
 
-    Each of its layers normalises before causal self-attention with `heads` heads, and before a
-    network of 4 width units with GELU (Radford et al. 2019). There is no dropout, and linear layers
-    and norms have no biases and scales (as in OLMo, Groeneveld et al. 2024), which saves time.
+    Each block normalises before causal self-attention, and before an MLP of 4 * width units with
+    GELU (Radford et al. 2019). There is no dropout, and linear layers and norms have no biases and
+    scales (as in OLMo, Groeneveld et al. 2024), which saves time.
+
+    Args:
+        input_shape: (length,) of a sequence, whose last token is only a target.
+        n_classes: The size of the vocabulary.
+        width: The size of a token's embedding.
+        layers: The number of transformer blocks.
+        heads: The number of attention heads, which must divide `width`.
+
+    Returns:
+        The untrained module.
+
+    Raises:
+        UserError: If the inputs are not sequences, or `heads` does not divide `width`.
     """
     if len(input_shape) != 1:
         raise UserError(

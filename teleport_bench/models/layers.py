@@ -1,8 +1,8 @@
-"""Layers over rows: every layer works on (rows, batch, ...) activations, with one set of weights
-per row.
+"""Layers that compute many models at once, and `Chain`, a sequence of them.
 
-The parameters of a model are one flat row of P numbers; a layer sees views of it. Layers keep no
-state, so a model is a function of its parameters and nothing leaks between samples or rows.
+The parameters of a model are one flat row of P numbers, of which a layer sees views. Every layer
+works on activations (rows, batch, ...), with one set of weights per row. Layers keep no state, so a
+model is a function of its parameters and nothing leaks between samples or rows.
 """
 
 from __future__ import annotations
@@ -28,8 +28,10 @@ longer for LeNet."""
 
 
 def side_by_side(x: Tensor) -> Tensor:
-    """Return (batch, rows x channels, height, width) of activations. The result of an earlier call
-    is only viewed, so that activations are copied once, before the first layer."""
+    """Rearrange (rows, batch, channels, height, width) to (batch, rows * channels, height, width).
+
+    For a result of `apart` this is a view, so activations are only copied before the first layer.
+    """
     return x.transpose(0, 1).flatten(1, 2)
 
 
@@ -49,12 +51,11 @@ class Layer:
         return iter(())
 
     def __call__(self, x: Tensor, *params: Tensor) -> Tensor:
-        """x: (rows, batch, ...); each parameter (rows, *shape)."""
+        """Apply the layer to x, (rows, batch, ...), with parameters (rows, *shape) each."""
         raise NotImplementedError
 
     def output(self, shape: Shape) -> Shape:
-        """Return the shape of one sample after the layer, given the shape before it: (channels,
-        height, width) each."""
+        """Map a sample's (channels, height, width) before the layer to those after it."""
         return shape
 
     def products(self, shape: Shape) -> int:
@@ -62,7 +63,7 @@ class Layer:
         return 0
 
 
-def _uniform(
+def _draw_uniform(
     rng: np.random.Generator, shapes: Sequence[Shape], fan_in: int
 ) -> Iterator[NDArray[np.floating]]:
     """Draw weights and biases from U(-1/sqrt(fan_in), 1/sqrt(fan_in)), PyTorch's default."""
@@ -72,16 +73,18 @@ def _uniform(
 
 @dataclass
 class Linear(Layer):
-    """y = x A + b with A (inputs, outputs)."""
+    """A fully connected layer: y = x A + b, with A of shape (inputs, outputs)."""
 
     inputs: int
+    """The number of input features."""
     outputs: int
+    """The number of output features."""
 
     def __post_init__(self) -> None:
         self.shapes = ((self.inputs, self.outputs), (self.outputs,))
 
     def init(self, rng: np.random.Generator) -> Iterator[NDArray[np.floating]]:
-        return _uniform(rng, self.shapes, self.inputs)
+        return _draw_uniform(rng, self.shapes, self.inputs)
 
     def __call__(self, x: Tensor, *params: Tensor) -> Tensor:
         weight, bias = params
@@ -99,29 +102,56 @@ class Conv2d(Layer):
     """Convolution with a square kernel: row by row, or rows as groups of one convolution."""
 
     channels: int
+    """The number of input channels."""
     filters: int
+    """The number of output channels."""
     kernel: int
+    """The height and width of the kernel."""
     padding: int = 0
+    """The number of zeros that are added on each side of an image."""
     stride: int = 1
+    """The distance between neighbouring positions of the kernel."""
 
     def __post_init__(self) -> None:
         self.shapes = ((self.filters, self.channels, self.kernel, self.kernel), (self.filters,))
 
     def init(self, rng: np.random.Generator) -> Iterator[NDArray[np.floating]]:
-        return _uniform(rng, self.shapes, self.channels * self.kernel**2)
+        return _draw_uniform(rng, self.shapes, self.channels * self.kernel**2)
 
     def __call__(self, x: Tensor, *params: Tensor) -> Tensor:
-        return (self.grouped if x.device.type in GROUPED else self.row_by_row)(x, *params)
+        if x.device.type in GROUPED:
+            return self.grouped(x, *params)
+        return self.row_by_row(x, *params)
 
     def row_by_row(self, x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
-        """Convolve with one call for each row."""
+        """Convolve with one call for each row, which is faster on the CPU.
+
+        Args:
+            x: Activations, (rows, batch, channels, height, width).
+            weight: Kernels, (rows, filters, channels, kernel, kernel).
+            bias: (rows, filters).
+
+        Returns:
+            Activations, (rows, batch, filters, new height, new width).
+        """
         rows = zip(x, weight, bias, strict=True)
         images = [F.conv2d(*row, self.stride, self.padding) for row in rows]
         return torch.stack(images, dim=1).transpose(0, 1)
 
     def grouped(self, x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
-        """Convolve all rows with one call, in which each row is a group."""
-        rows, images, weights = len(x), side_by_side(x), weight.flatten(0, 1)
+        """Convolve all rows with one grouped convolution, in which each row is a group.
+
+        Args:
+            x: Activations, (rows, batch, channels, height, width).
+            weight: Kernels, (rows, filters, channels, kernel, kernel).
+            bias: (rows, filters).
+
+        Returns:
+            Activations, (rows, batch, filters, new height, new width).
+        """
+        rows = len(x)
+        images = side_by_side(x)
+        weights = weight.flatten(0, 1)
         y = F.conv2d(images, weights, bias.flatten(), self.stride, self.padding, groups=rows)
         return apart(y, rows)
 
@@ -140,7 +170,9 @@ class GroupNorm(Layer):
     """Group normalization (Wu and He 2018): each sample normalized over groups of its channels."""
 
     groups: int
+    """The number of groups, which must divide `channels`."""
     channels: int
+    """The number of channels, each with a trained scale and shift."""
 
     def __post_init__(self) -> None:
         self.shapes = ((self.channels,), (self.channels,))
@@ -155,7 +187,7 @@ class GroupNorm(Layer):
 
 
 class ReLU(Layer):
-    """max(x, 0)."""
+    """The rectifier, max(x, 0)."""
 
     def __call__(self, x: Tensor, *params: Tensor) -> Tensor:
         return x.relu()
@@ -166,6 +198,7 @@ class MaxPool2d(Layer):
     """Maximum over squares of size x size."""
 
     size: int
+    """The side of a square, which is also the stride."""
 
     def __call__(self, x: Tensor, *params: Tensor) -> Tensor:
         return apart(F.max_pool2d(side_by_side(x), self.size), len(x))
@@ -195,8 +228,15 @@ class Flatten(Layer):
 
 
 def traced(layers: Sequence[Layer], shape: Shape) -> Iterator[tuple[Layer, Shape]]:
-    """Yield each layer of a chain with the shape of a sample before it; a residual follows the
-    layers of its body."""
+    """Follow the shape of a sample through layers.
+
+    Args:
+        layers: Layers in the order in which they are applied.
+        shape: The shape of a sample before the first.
+
+    Yields:
+        Each layer, and the shape of its input. A `Residual` comes after the layers of its body.
+    """
     for layer in layers:
         if isinstance(layer, Residual):
             yield from traced(layer.body, shape)
@@ -205,23 +245,34 @@ def traced(layers: Sequence[Layer], shape: Shape) -> Iterator[tuple[Layer, Shape
 
 
 def applied(layers: Sequence[Layer], x: Tensor, params: Sequence[Tensor]) -> Tensor:
-    """Apply a chain of layers, which take their parameters in order."""
-    rest = iter(params)
+    """Apply layers one after the other.
+
+    Args:
+        layers: The layers, in order.
+        x: The input of the first, (rows, batch, ...).
+        params: The parameters of all layers in order, (rows, *shape) each.
+
+    Returns:
+        The output of the last layer.
+    """
+    remaining = iter(params)
     for layer in layers:
-        x = layer(x, *(next(rest) for _ in layer.shapes))
+        x = layer(x, *(next(remaining) for _ in layer.shapes))
     return x
 
 
 @dataclass
 class Residual(Layer):
-    """y = body(x) + shortcut(x), with the shortcut A of He et al. (2016), which has no parameters.
+    """A residual block: y = body(x) + shortcut(x), with the shortcut A of He et al. (2016).
 
-    The shortcut takes every stride-th place of x, and adds missing channels with zeros, half of
-    them before the channels of x and half after.
+    The shortcut has no parameters. It takes every stride-th pixel of x, and adds missing channels
+    with zeros, half of them before the channels of x and half after.
     """
 
     body: Sequence[Layer]
+    """The layers of the block."""
     stride: int = 1
+    """The factor by which the body shrinks the height and width."""
 
     def __post_init__(self) -> None:
         self.shapes = [shape for layer in self.body for shape in layer.shapes]
@@ -231,10 +282,10 @@ class Residual(Layer):
 
     def __call__(self, x: Tensor, *params: Tensor) -> Tensor:
         y = applied(self.body, x, params)
-        more = y.shape[2] - x.shape[2]
+        n_added = y.shape[2] - x.shape[2]
         shortcut = x[..., :: self.stride, :: self.stride]
-        if more:
-            shortcut = F.pad(shortcut, (0, 0, 0, 0, more // 2, more - more // 2))
+        if n_added:
+            shortcut = F.pad(shortcut, (0, 0, 0, 0, n_added // 2, n_added - n_added // 2))
         return y + shortcut
 
     def output(self, shape: Shape) -> Shape:
@@ -243,27 +294,30 @@ class Residual(Layer):
         return shape
 
 
-def _names(layers: Sequence[Layer], prefix: str = "") -> Iterator[str]:
+def _parameter_names(layers: Sequence[Layer], prefix: str = "") -> Iterator[str]:
     """Yield the names that `nn.Sequential` gives to the parameters of its layers."""
     for i, layer in enumerate(layers):
         if isinstance(layer, Residual):
-            yield from _names(layer.body, f"{prefix}{i}.")
+            yield from _parameter_names(layer.body, f"{prefix}{i}.")
         elif layer.shapes:
             yield from (f"{prefix}{i}.weight", f"{prefix}{i}.bias")
 
 
 @dataclass
 class Chain:
-    """Layers one after the other, whose parameters are one flat row.
+    """A sequential model of built-in layers, whose parameters are one flat row.
 
-    start: draws the initial parameters, (P,), if they differ from the layers' own. load: returns
-    the `state_dict` of the module that the chain stands for, given the values of its parameters.
+    It is trained with the cross-entropy, and can also be computed in C++ or in a CUDA graph.
     """
 
     layers: Sequence[Layer]
+    """The layers, in the order in which they are applied."""
     start: Callable[[np.random.Generator], NDArray[np.float32]] | None = None
+    """Draws the initial parameters, (P,); None for each layer's default."""
     load: Callable[[Sequence[Tensor]], dict[str, Any]] | None = None
+    """If the chain replaces a user's module: turns parameters into that module's `state_dict`."""
     sizes: list[int] = field(init=False)
+    """The number of elements of each parameter."""
     draws: ClassVar[bool] = False
     """Whether gradients take random numbers, as those of a module may."""
 
@@ -273,6 +327,7 @@ class Chain:
 
     @property
     def n_params(self) -> int:
+        """The number of parameters, P."""
         return sum(self.sizes)
 
     def init(self, rng: np.random.Generator) -> NDArray[np.float32]:
@@ -283,8 +338,11 @@ class Chain:
         return np.concatenate(values).astype(np.float32)
 
     def operations(self, input_shape: Shape) -> int:
-        """Return the floating-point operations of the gradient on one sample: two for each product,
-        once forward, once for the weights and, except in the first layer, once for the input."""
+        """Count the floating-point operations of the gradient on one sample of this shape.
+
+        Each product counts as two. It is computed once forward, once for the gradient of the
+        weights and, except in the first layer, once for the gradient of the input.
+        """
         products = [layer.products(shape) for layer, shape in traced(self.layers, input_shape)]
         first = next((p for p in products if p), 0)
         return 2 * (3 * sum(products) - first)
@@ -302,25 +360,39 @@ class Chain:
         ]
 
     def state_dict(self, row: Tensor) -> dict[str, Any]:
-        """Return the parameters of a row, (P,), in torch's form: for the module that the chain
-        stands for, or for an `nn.Sequential` of the same layers."""
+        """Convert parameters to torch's form.
+
+        Args:
+            row: The parameters of one model, (P,).
+
+        Returns:
+            A `state_dict` for the module that the chain replaces, or else for an `nn.Sequential` of
+            the same layers.
+        """
         views = [view[0].detach().cpu() for view in self.views(row[None])]
         values = [view.T.contiguous() if view.ndim == 2 else view.clone() for view in views]
         if self.load:
             return self.load(values)
-        return dict(zip(_names(self.layers), values, strict=True))
+        return dict(zip(_parameter_names(self.layers), values, strict=True))
 
     def logits(self, params: Sequence[Tensor], inputs: Tensor) -> Tensor:
         """Return (rows, batch, classes) for images (rows, batch, channels, height, width)."""
         return applied(self.layers, inputs, params)
 
     def gradients(self, x: Tensor, inputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the gradient of each row's mean cross-entropy, (rows, P).
+        """Compute the gradient of each row's mean cross-entropy.
 
-        inputs, labels: (rows, batch, ...), or (batch, ...) for all rows.
+        Args:
+            x: The models, (rows, P).
+            inputs: A batch for each row, (rows, batch, ...), or one for all, (batch, ...).
+            labels: The classes, (rows, batch) or (batch,).
+
+        Returns:
+            The gradients, (rows, P).
         """
         if labels.ndim == 1:
-            inputs, labels = (t.expand(len(x), *t.shape) for t in (inputs, labels))
+            inputs = inputs.expand(len(x), *inputs.shape)
+            labels = labels.expand(len(x), *labels.shape)
         leaves = [view.detach().requires_grad_() for view in self.views(x)]
         with torch.enable_grad():
             scores = self.logits(leaves, inputs).flatten(0, 1)
@@ -330,9 +402,15 @@ class Chain:
         return torch.cat([g.flatten(1) for g in gradients], dim=1)
 
     def scores(self, x: Tensor, inputs: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
-        """Return each row's mean cross-entropy and accuracy, (rows,) float64 each.
+        """Evaluate every row on the same batch.
 
-        inputs, labels: (batch, ...), the same for all rows.
+        Args:
+            x: The models, (rows, P).
+            inputs: The batch, (batch, ...).
+            labels: Its classes, (batch,).
+
+        Returns:
+            Each row's mean cross-entropy, and its accuracy, (rows,) of float64 each.
         """
         scores = self.logits(self.views(x), inputs.expand(len(x), *inputs.shape))
         labels = labels.expand(scores.shape[:2])

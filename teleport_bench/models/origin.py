@@ -45,7 +45,8 @@ def origin_of(make: Callable[[], Any], earlier: Origin | None = None) -> Origin:
     module = seeded(make, 0)
     if not isinstance(module, nn.Module):
         return Origin()
-    libraries, tensors = libraries_of(module), _digests(module)
+    libraries = libraries_of(module)
+    tensors = _digests(module)
     del module  # a large module is not held twice
     if earlier and earlier.tensors == tensors:
         return earlier

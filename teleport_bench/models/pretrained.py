@@ -79,11 +79,24 @@ def pretrained(
 ) -> nn.Module:
     """A language model of the Hugging Face hub or of a folder, for next tokens or for classes.
 
-    source: its id, as in "distilbert/distilgpt2", or a folder that `save_pretrained` has written.
-    revision: a commit, tag or branch on the hub. lora: an adapter, as in `{ rank = 4 }`, with the
-    keys rank, alpha, dropout, targets and layers; without it, all parameters are trained. The data
-    sets `text` and `kjv` use the model's tokenizer. For texts with a `label`, the model gets a head
-    with a score for each class. Needs the extra `pretrained`.
+    The data sets `text` and `kjv` use the model's tokenizer. For texts with a `label`, the model
+    gets a head with a score for each class. Needs the extra `pretrained`.
+
+    Args:
+        input_shape: The shape of a sequence of tokens; for classification, a dict of shapes with
+            the key "input_ids".
+        n_classes: The number of classes, or of different tokens in the data.
+        source: The model's id, as in "distilbert/distilgpt2", or a folder that `save_pretrained`
+            has written.
+        revision: A commit, tag or branch on the hub.
+        lora: An adapter, as in `{ rank = 4 }`, with the keys rank, alpha, dropout, targets and
+            layers. Without it, all parameters are trained.
+
+    Returns:
+        The module with its pretrained weights.
+
+    Raises:
+        UserError: If the model cannot be loaded, or does not fit the data.
     """
     classifies = isinstance(input_shape, dict) and "input_ids" in input_shape
     shape = input_shape["input_ids"] if classifies else input_shape
@@ -95,7 +108,8 @@ def pretrained(
     if classifies:
         model, new_layers = _classifier(source, revision, n_classes)
     else:
-        model, new_layers = _language_model(source, revision, n_classes), []
+        model = _language_model(source, revision, n_classes)
+        new_layers = []
     length = shape[0] if classifies else shape[0] - 1  # the last token is only a target
     positions = getattr(model.config, "max_position_embeddings", None)
     if positions and 0 < positions < length:

@@ -1,7 +1,9 @@
-"""Problem, which the nodes minimise, and FleetProblem, its functions for the rows of many runs.
+"""The interfaces of a problem: `Problem` defines it, and `FleetProblem` computes it.
 
-A world is a pair (seed, number of nodes), which determines the functions f_i of the nodes, for
-example the partition of the data.
+A *fleet* is a batch of runs that advance together. All of their models are the *rows* of one
+tensor, (rows, P), where P is the number of parameters. A *world* is a pair (seed, number of nodes),
+which determines the functions f_i of the nodes, for example through the partition of the data.
+Random choices are drawn for a *block* of BLOCK rounds at a time.
 """
 
 from __future__ import annotations
@@ -24,19 +26,36 @@ from teleport_bench.native.calls import Call, Rows
 class Member(NamedTuple):
     """The settings on which the random choices of a run depend: active nodes, batches and noise.
 
-    Runs of a fleet with the same member make the same choices, which are drawn once: two step sizes
-    have the same nodes, samples and noise. share: (first, among), the part of a larger draw of
-    nodes that the run takes; None for a separate draw.
+    Runs of a fleet with the same member make the same choices, which are drawn once. For example,
+    runs that differ only in their step size see the same nodes, samples and noise.
     """
 
     seed: int
+    """The run's seed."""
     nodes: int
+    """The number of nodes in the network, n."""
     active: int
+    """The number of nodes that are active in a round, k."""
     share: tuple[int, int] | None = None
+    """(first, among) if the run takes its active nodes from a larger draw of `among` nodes,
+    beginning at position `first`; None for a draw of its own."""
 
 
 class FleetProblem(ABC):
-    """The functions of a problem for the stacked rows of a fleet, on one device."""
+    """Computes a problem's gradients and metrics for all models of a batch of runs, on one device.
+
+    The models are the rows of one tensor, (rows, P). A subclass implements `initial`, `draw`,
+    `gradient` and `evaluate`, and `Problem.fleet` builds it. The other methods are optional.
+
+    Example:
+        >>> from teleport_bench.problems.base import Member
+        >>> from teleport_bench.problems.quadratic import Quadratic
+        >>> problem = Quadratic(dim=3, sigma2=0.0)
+        >>> fleet = problem.fleet([Member(seed=0, nodes=4, active=4)], torch.device("cpu"))
+        >>> x = fleet.initial(seed=0).repeat(4, 1)
+        >>> fleet.gradient(x, node=torch.arange(4), data=torch.empty(4, 0)).shape
+        torch.Size([4, 3])
+    """
 
     in_order: bool = True
     """True if a block of random choices depends on earlier ones, so that a run resumed from a
@@ -47,32 +66,58 @@ class FleetProblem(ABC):
     not read them on the host. None means True only for the classes of this package."""
 
     weights: Tensor | None = None
-    """(nodes of all worlds, 1): the factors of each node's gradients in `gradient`; None if all are
-    1."""
+    """The factor by which `gradient` multiplies each node's gradient, (nodes of all worlds, 1);
+    None if all are 1."""
 
     @abstractmethod
     def initial(self, seed: int) -> Tensor:
-        """Return the initial parameters of all nodes, (P,), which depend only on the seed."""
+        """Create the model with which all nodes start.
+
+        Args:
+            seed: The run's seed, on which alone the result may depend.
+
+        Returns:
+            The parameters, (P,).
+        """
 
     @abstractmethod
     def draw(self, member: int, block: int, holders: NDArray[np.int64]) -> NDArray[Any]:
-        """Draw the random choices of one member for a block of rounds, (BLOCK s, k, ...).
+        """Draw the randomness of the gradients, such as sample ids or noise, for a block of rounds.
 
-        Blocks come in order, from 0. holders: (BLOCK s, k), the active nodes; each round comes s
-        times, once for each local step of the algorithm. Step 0 draws from the same stream for any
-        s.
+        If the algorithm takes s local steps per round, each round appears s times. The first step
+        must draw from the same random stream for every s.
+
+        Args:
+            member: An index into the members for which this object was built.
+            block: The number of the block, from 0. Blocks are requested in order.
+            holders: The k active nodes of each step, (BLOCK * s, k).
+
+        Returns:
+            The random choices, (BLOCK * s, k, ...), which `gradient` later receives as `data`.
         """
 
     @abstractmethod
     def gradient(self, x: Tensor, node: Tensor, data: Tensor) -> Tensor:
-        """Return the stochastic gradient of f_node[a] at x[a] for each row a, (rows, P).
+        """Compute a stochastic gradient for each row.
 
-        data: (rows, ...), the random choices."""
+        Args:
+            x: The models, (rows, P).
+            node: The node whose function each row uses, (rows,). The nodes of all worlds are
+                numbered consecutively.
+            data: Each row's random choices from `draw`, (rows, ...).
+
+        Returns:
+            The gradient of f_node[a] at x[a] for each row a, (rows, P).
+        """
 
     def flip_labels(self, nodes: Sequence[NDArray[np.bool_]]) -> None:
-        """Let some nodes learn from wrong labels, before anything is drawn or compiled.
+        """Let some nodes learn from wrong labels; called before anything is drawn or compiled.
 
-        nodes: which ones, (n,) for each of `worlds_of(members)`.
+        Args:
+            nodes: A mask of those nodes, (n,), for each of `worlds_of(members)`.
+
+        Raises:
+            UserError: If the problem has no class labels, which is the default.
         """
         raise UserError(
             "label_flip needs samples with one class each, which this problem does not have"
@@ -89,26 +134,54 @@ class FleetProblem(ABC):
         """
 
     def compile(self, rows: Rows) -> bool:
-        """Prepare `call` for these rows; return False if the C++ library lacks the problem."""
+        """Prepare to compute gradients in C++, through `call`.
+
+        Args:
+            rows: The layout of the fleet's rows, for the C++ library.
+
+        Returns:
+            False if the library does not implement this problem, which is the default.
+        """
         return False
 
     def call(self, x: Tensor, grad: Tensor, node: Tensor, data: Tensor) -> Call:
-        """Return the C++ call that writes the result of `gradient` into grad. Requires `compile`.
+        """Describe the C++ call that does the work of `gradient`. `compile` must have succeeded.
 
-        node: (member rows,), data: (member rows, ...), as drawn.
+        Args:
+            x: The models, (rows, P).
+            grad: The buffer into which the call writes the gradients, (rows, P).
+            node: The active nodes, (member rows,): once per member, and not per run that shares it.
+            data: Their random choices from `draw`, (member rows, ...).
+
+        Returns:
+            The call, which the engine records and replays.
         """
         raise NotImplementedError
 
     @abstractmethod
     def evaluate(self, x: Tensor, mean: Tensor, run: Tensor, world: Tensor) -> dict[str, Tensor]:
-        """Return the values of each metric, (runs,).
+        """Compute the metrics of each run.
 
-        x: (rows, P). run: (rows,), the run of each row, ascending. mean: (runs, P), the mean row of
-        each run. world: (runs,), the index of each run's world."""
+        Args:
+            x: The models of all runs, (rows, P).
+            mean: The mean model of each run, (runs, P).
+            run: The run to which each row belongs, (rows,), in ascending order.
+            world: The index of each run's world, (runs,).
+
+        Returns:
+            A tensor (runs,) for each name in `Problem.metrics`.
+        """
 
     def at_mean(self, metric: str, mean: Tensor) -> Tensor | None:
-        """Return a metric that depends only on the mean rows, (runs,), with the same bits as
-        `evaluate`; None for other metrics. So the check of a target needs no pass over all rows."""
+        """Compute one metric from the mean models alone, so that checking a target is cheap.
+
+        Args:
+            metric: The metric's name.
+            mean: The mean model of each run, (runs, P).
+
+        Returns:
+            The same bits as `evaluate` gives, (runs,); None if the metric needs all rows.
+        """
         return None
 
     def objective_from(
@@ -143,36 +216,79 @@ class FleetProblem(ABC):
     def requested(
         self, name: str, x: Tensor, mean: Tensor, run: Tensor, world: Tensor, decay: float
     ) -> Tensor:
-        """Return a metric of `on_request`, (runs,). Arguments: as for `evaluate`, and the weight
-        decay."""
+        """Compute an expensive metric, by default with the method of the same name.
+
+        Args:
+            name: One of `Problem.on_request`.
+            x: The models of all runs, (rows, P).
+            mean: The mean model of each run, (runs, P).
+            run: The run to which each row belongs, (rows,), in ascending order.
+            world: The index of each run's world, (runs,).
+            decay: The weight decay of the runs.
+
+        Returns:
+            The metric of each run, (runs,).
+        """
         value: Tensor = getattr(self, name)(mean, decay)
         return value
 
     def gradient_norm2(self, mean: Tensor, decay: float) -> Tensor:
-        """Return ||grad f(x) + decay x||^2 at the rows of mean, (runs,), for problems whose
-        `on_request` names it: the gradient of the objective on all data, l2 regulariser decay/2
-        ||x||^2 included."""
+        """Compute the squared norm of the full gradient, if `Problem.on_request` names this metric.
+
+        Args:
+            mean: The mean model of each run, (runs, P).
+            decay: The weight decay of the runs.
+
+        Returns:
+            ||grad f(x) + decay x||^2 on all data at each mean model, (runs,).
+        """
         raise NotImplementedError
 
     def state_dicts(self, x: Tensor) -> list[dict[str, Any]]:
-        """Return each row of parameters as a `state_dict` of the model, on the CPU."""
+        """Convert models to the form in which they are saved.
+
+        Args:
+            x: The models, (rows, P).
+
+        Returns:
+            A `state_dict` on the CPU for each row; by default {"x": row}.
+        """
         return [{"x": row} for row in x.cpu()]
 
 
 class Problem(ABC):
-    """A problem with its options."""
+    """An objective f = (1/n) sum_i f_i that n nodes minimise together.
+
+    A problem holds its options, and is independent of the seed, the number of nodes and the device.
+    `fleet` builds the object that computes gradients and metrics. To add a problem, subclass this
+    class, and register it with `tb.PROBLEMS.register`; the keyword arguments of its constructor are
+    its options in a suite.
+
+    Example:
+        >>> from teleport_bench.problems.quadratic import Quadratic
+        >>> problem = Quadratic(dim=3)
+        >>> isinstance(problem, tb.Problem), problem.n_params
+        (True, 3)
+        >>> problem.metrics
+        ('objective_gap', 'gradient_norm2')
+        >>> problem.epochs(n_nodes=4, gradients=100)
+        25.0
+    """
 
     @property
     @abstractmethod
     def n_params(self) -> int:
-        """P, the length of a parameter row."""
+        """The number of trained parameters of a model, P."""
 
     @property
     @abstractmethod
     def metrics(self) -> tuple[str, ...]:
-        """Metrics that `evaluate` returns: first the function that nodes minimise, without weight
-        decay, then the main result, which the progress bar shows. Runs also have the metric
-        `objective`; see `FleetProblem.objective_from`."""
+        """The names of the metrics that `FleetProblem.evaluate` returns.
+
+        The first is the function that nodes minimise, without weight decay. The second is the main
+        result, which the progress bar shows. Runs also have the metric `objective`; see
+        `FleetProblem.objective_from`.
+        """
 
     on_request: tuple[str, ...] = ()
     """Metrics that take long, and so are evaluated only for runs whose target they are, or that ask
@@ -184,32 +300,63 @@ class Problem(ABC):
 
     @abstractmethod
     def check(self, n_nodes: int) -> None:
-        """Raise UserError if the problem does not exist for n nodes."""
+        """Check that the problem is defined for a number of nodes.
+
+        Args:
+            n_nodes: The number of nodes.
+
+        Raises:
+            UserError: If it is not, for example because there are fewer samples than nodes.
+        """
 
     @abstractmethod
     def operations(self) -> int:
         """Return the floating-point operations of one stochastic gradient."""
 
     def drawn(self) -> int:
-        """Return the approximate number of four-byte values that an active node draws in a
-        round."""
+        """Estimate the size of one node's random choices in a round, in four-byte values."""
         return 0
 
     def memory(
         self, members: Sequence[Member], rows: int, device: torch.device, *, compiled: bool
     ) -> int:
-        """Estimate the bytes that `fleet(members, device)` needs for a number of rows: the
-        problem's own tensors, and the tensors of a gradient of all rows or an evaluation, except
-        (rows, P) ones."""
+        """Estimate the memory that `fleet(members, device)` needs.
+
+        Args:
+            members: The distinct random settings of the runs.
+            rows: The number of models of all runs.
+            device: The device of the fleet.
+            compiled: Whether the compiled engine will be used.
+
+        Returns:
+            The bytes of the problem's tensors, and of the temporary tensors of a gradient or an
+            evaluation. Tensors of shape (rows, P) are counted by the caller.
+        """
         return 0
 
     @abstractmethod
     def fleet(self, members: Sequence[Member], device: torch.device) -> FleetProblem:
-        """Build the functions of the problem for the distinct members of a fleet."""
+        """Build the object that computes gradients and metrics for a batch of runs.
+
+        Args:
+            members: The distinct random settings of the runs: seed, nodes and active nodes.
+            device: The device on which it computes.
+
+        Returns:
+            A new object, whose `draw` takes an index into `members`.
+        """
 
     @abstractmethod
     def describe(self, seed: int, n_nodes: int) -> dict[str, Any]:
-        """Describe the problem for a record: data and partition, or constants."""
+        """Describe the problem for a run's record, such as its data and partition, or constants.
+
+        Args:
+            seed: The run's seed.
+            n_nodes: The run's number of nodes.
+
+        Returns:
+            A dict that JSON can represent.
+        """
 
     def model_origin(self) -> dict[str, Any]:
         """Return the `weights` and `libraries` of the last fleet's model, for its records."""
@@ -217,7 +364,15 @@ class Problem(ABC):
 
     @abstractmethod
     def epochs(self, n_nodes: int, gradients: int) -> float:
-        """Convert a number of gradients into epochs."""
+        """Convert a number of stochastic gradients into passes over the data.
+
+        Args:
+            n_nodes: The run's number of nodes.
+            gradients: The number of gradients that all nodes have computed together.
+
+        Returns:
+            The number of epochs.
+        """
 
 
 def usual_metrics(problem: Problem) -> tuple[str, ...]:
@@ -271,53 +426,68 @@ def check_metrics(problem: Problem) -> tuple[str, ...]:
 
 
 def described(problem: Problem, seed: int, n_nodes: int) -> dict[str, Any]:
-    """Return the problem's description, which records contain.
+    """Call a problem's `describe`, and check that a record can store the result.
 
-    Raises ComponentError if `describe` fails, or returns anything except a table of plain values.
+    Args:
+        problem: Any problem, possibly a user's.
+        seed: The run's seed.
+        n_nodes: The run's number of nodes.
+
+    Returns:
+        The description.
+
+    Raises:
+        ComponentError: If `describe` fails, or returns anything except a dict of JSON values.
     """
-    what = f"problem '{type(problem).__name__}': describe"
+    context = f"problem '{type(problem).__name__}': describe"
     try:
-        said = problem.describe(seed, n_nodes)
+        description = problem.describe(seed, n_nodes)
     except (UserError, MemoryError):
         raise
     except Exception as error:
-        raise ComponentError(f"{what} raises {type(error).__name__}: {error}") from error
-    if not isinstance(said, dict):
-        raise ComponentError(f"{what} returns a {type(said).__name__}, expected a dict")
-    if fault := _not_plain(said):
+        raise ComponentError(f"{context} raises {type(error).__name__}: {error}") from error
+    if not isinstance(description, dict):
+        raise ComponentError(f"{context} returns a {type(description).__name__}, expected a dict")
+    fault = _find_non_json(description)
+    if fault:
         raise ComponentError(
-            f"{what} returns {fault}, expected texts, numbers, truth values, None, and lists and "
-            "dicts of them, as in JSON: convert it, as by float(..) or .tolist()"
+            f"{context} returns {fault}, expected texts, numbers, truth values, None, and lists "
+            "and dicts of them, as in JSON: convert it, as by float(..) or .tolist()"
         )
     expected = {"data": dict, "parameters": int, "label_histogram": list}
     for key, kind in expected.items():
-        if key in said and not isinstance(said[key], kind):
-            message = f"{said[key]!r:.80} as {key}, expected: {kind.__name__}"
-            raise ComponentError(f"{what} returns {message}")
-    for row in said.get("label_histogram", ()):
+        if key in description and not isinstance(description[key], kind):
+            message = f"{description[key]!r:.80} as {key}, expected: {kind.__name__}"
+            raise ComponentError(f"{context} returns {message}")
+    for row in description.get("label_histogram", ()):
         if not isinstance(row, list | tuple) or not all(isinstance(n, int) for n in row):
             message = f"{row!r:.80} in label_histogram, expected lists of whole numbers"
-            raise ComponentError(f"{what} returns {message}")
-    return said
+            raise ComponentError(f"{context} returns {message}")
+    return description
 
 
-def _not_plain(value: Any, key: str = "", depth: int = 0) -> str | None:
+def _find_non_json(value: Any, key: str = "", depth: int = 0) -> str | None:
     """Name the first value that JSON cannot represent, or return None."""
-    at = f" as {key}" if key else ""
+    location = f" as {key}" if key else ""
     if isinstance(value, float) and not math.isfinite(value):
-        return f"{value}{at}"
+        return f"{value}{location}"
     if value is None or isinstance(value, str | int | float):
         return None
     if depth > MAX_DEPTH or not isinstance(value, dict | list | tuple):
-        return f"{type(value).__name__} {value!r:.80}{at}"
+        return f"{type(value).__name__} {value!r:.80}{location}"
     if isinstance(value, dict):
-        for inner, one in value.items():
-            if not isinstance(inner, str):
-                return f"the key {inner!r:.80}{at}"
-            if fault := _not_plain(one, f"{key}.{inner}" if key else inner, depth + 1):
+        for name, item in value.items():
+            if not isinstance(name, str):
+                return f"the key {name!r:.80}{location}"
+            fault = _find_non_json(item, f"{key}.{name}" if key else name, depth + 1)
+            if fault:
                 return fault
         return None
-    return next((f for one in value if (f := _not_plain(one, key, depth + 1))), None)
+    for item in value:
+        fault = _find_non_json(item, key, depth + 1)
+        if fault:
+            return fault
+    return None
 
 
 MAX_DEPTH = 20

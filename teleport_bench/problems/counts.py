@@ -1,4 +1,9 @@
-"""How the values of a loss or metric on parts of a set combine to its value on the whole set."""
+"""How the values of a loss or metric on parts of a set combine to its value on the whole set.
+
+A `Count` is the rule for this: a mean over samples, a mean over targets that are not padding, or a
+sum. For a user's function the rule is found by trying which one gives the same value for two
+different divisions of a set.
+"""
 
 from __future__ import annotations
 
@@ -98,7 +103,7 @@ class Division(NamedTuple):
     """A set cut into parts, and the values of a function on them."""
 
     values: Tensor
-    """(parts,)"""
+    """The function's value on each part, (parts,)."""
     weights: dict[Count, list[float]]
     """The total weight of each part, by candidate."""
 

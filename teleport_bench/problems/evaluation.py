@@ -31,7 +31,7 @@ class EvaluatedModels(FleetProblem):
         self.scorer = scorer
         self.sets = scorer.sets
         self._shards = shards
-        self._objectives = [Objective(scorer, dealt) for dealt in shards]
+        self._objectives = [Objective(scorer, world_shards) for world_shards in shards]
 
     def scores(self, x: Tensor, wanted: Mapping[str, Sequence[str]]) -> dict[str, Tensor]:
         """Compute metrics of every row on whole sets.
@@ -44,29 +44,37 @@ class EvaluatedModels(FleetProblem):
             (metrics, rows) of float64, by set.
         """
         statistics = self.scorer.statistics(x)
-        return {name: self.scorer.values(x, statistics, name, of) for name, of in wanted.items()}
+        return {
+            name: self.scorer.values(x, statistics, name, measures)
+            for name, measures in wanted.items()
+        }
 
     def at_mean(self, metric: str, mean: Tensor) -> Tensor | None:
         name, _, measure = metric.partition("_")
         measures = self.problem.measures
-        known = {"train": ("loss",), "validation": measures, "test": measures}.get(name, ())
-        return self._scores_of_mean(mean, {name: [measure]})[name][0] if measure in known else None
+        available = {"train": ("loss",), "validation": measures, "test": measures}
+        if measure not in available.get(name, ()):
+            return None
+        return self._scores_of_mean(mean, {name: [measure]})[name][0]
 
     def evaluate(self, x: Tensor, mean: Tensor, run: Tensor, world: Tensor) -> dict[str, Tensor]:
         names = self.problem.measures
-        wanted = {"test": names, "train": ["loss"], "validation": names}
-        of_mean = self._scores_of_mean(mean, wanted)
-        own = of_mean["test"][:, run]
+        measures_by_set = {"test": names, "train": ["loss"], "validation": names}
+        mean_scores = self._scores_of_mean(mean, measures_by_set)
+        row_scores = mean_scores["test"][:, run]
         # at the start, or after an exact average, all rows equal their mean, which has been scored
-        differ = (x != mean[run]).any(1)
-        rows = torch.bincount(run, minlength=len(mean))
-        for part, tested in self._test_parts(run, rows, differ).items():
-            own[:, tested] = self.scores(x[tested], {part: names})[part]
-        values = {"train_loss": of_mean["train"][0]}
+        differs_from_mean = (x != mean[run]).any(1)
+        rows_per_run = torch.bincount(run, minlength=len(mean))
+        for part, tested in self._test_parts(run, rows_per_run, differs_from_mean).items():
+            row_scores[:, tested] = self.scores(x[tested], {part: names})[part]
+        values = {"train_loss": mean_scores["train"][0]}
         for i, name in enumerate(names):
-            sums = torch.zeros_like(of_mean["test"][i]).index_add_(0, run, own[i])
-            values |= {f"test_{name}": of_mean["test"][i], f"test_{name}_rows": sums / rows}
-            values[f"validation_{name}"] = of_mean["validation"][i]
+            sums = torch.zeros_like(mean_scores["test"][i]).index_add_(0, run, row_scores[i])
+            values |= {
+                f"test_{name}": mean_scores["test"][i],
+                f"test_{name}_rows": sums / rows_per_run,
+            }
+            values[f"validation_{name}"] = mean_scores["validation"][i]
         return values
 
     def _scores_of_mean(
@@ -74,7 +82,7 @@ class EvaluatedModels(FleetProblem):
     ) -> dict[str, Tensor]:
         """Return `scores` of the mean models, on as many samples as `eval_samples` allows."""
         self.scorer.remember(mean)
-        parts = {name: self._part(name, models=1) for name in wanted}
+        parts = {name: self._subset_for(name, models=1) for name in wanted}
         scores = self.scores(mean, {parts[name]: measures for name, measures in wanted.items()})
         return {name: scores[part] for name, part in parts.items()}
 
@@ -85,13 +93,13 @@ class EvaluatedModels(FleetProblem):
         runs = run.tolist()
         parts: dict[str, list[int]] = {}
         for row in tested.nonzero()[:, 0].tolist():
-            part = self._part("test", counts[runs[row]], row - starts[runs[row]])
+            part = self._subset_for("test", counts[runs[row]], row - starts[runs[row]])
             parts.setdefault(part, []).append(row)
         return parts
 
-    def _part(self, name: str, models: int, index: int = 0) -> str:
+    def _subset_for(self, name: str, models: int, index: int = 0) -> str:
         """Name the samples of a set for one of several models that share `eval_samples`."""
-        step = self._step(name, models)
+        step = self._stride(name, models)
         if step <= 1:
             return name
         first = index % step
@@ -100,9 +108,10 @@ class EvaluatedModels(FleetProblem):
             self.scorer.add_subset(part, name, self.scorer.ids(name)[first::step])
         return part
 
-    def _step(self, name: str, models: int) -> int:
+    def _stride(self, name: str, models: int) -> int:
         """Return m, if each of these models is evaluated on every m-th sample of a set."""
-        limit, size = self.problem.eval_samples, self.sets.size(name)
+        limit = self.problem.eval_samples
+        size = self.sets.size(name)
         return 1 if limit is None else min(size, math.ceil(models * size / limit))
 
     def objective_from(
@@ -110,12 +119,15 @@ class EvaluatedModels(FleetProblem):
     ) -> Tensor:
         if "train_loss" not in metrics:  # a subclass with other metrics
             return super().objective_from(metrics, mean, world, decay)
-        statistics, step = self.scorer.statistics(mean), self._step("train", models=1)
+        statistics = self.scorer.statistics(mean)
+        step = self._stride("train", models=1)
         values = metrics["train_loss"].double().clone()
         for index in set(world.tolist()):
             runs = world == index
-            own = {name: buffer[runs] for name, buffer in statistics.items()}
-            values[runs] = self._objectives[index].value(mean[runs], own, values[runs], step)
+            run_statistics = {name: buffer[runs] for name, buffer in statistics.items()}
+            values[runs] = self._objectives[index].value(
+                mean[runs], run_statistics, values[runs], step
+            )
         return values + penalty(mean, decay)
 
     def gradient_norm2(self, mean: Tensor, decay: float, world: Tensor | None = None) -> Tensor:
@@ -138,8 +150,8 @@ class EvaluatedModels(FleetProblem):
             gradient = torch.empty_like(mean, dtype=torch.float64)
             for index in set(world.tolist()):
                 runs = world == index
-                own = {name: buffer[runs] for name, buffer in statistics.items()}
-                gradient[runs] = self._objectives[index].gradient(mean[runs], own)
+                run_statistics = {name: buffer[runs] for name, buffer in statistics.items()}
+                gradient[runs] = self._objectives[index].gradient(mean[runs], run_statistics)
         return ((gradient + decay * mean.double()) ** 2).sum(1)
 
     def requested(
@@ -149,53 +161,57 @@ class EvaluatedModels(FleetProblem):
             case "gradient_norm2":
                 return self.gradient_norm2(mean, decay, world)
             case "test_accuracy_worst":
-                own, start = self._accuracy(x, "test"), torch.ones(len(mean), device=x.device)
-                return start.double().scatter_reduce(0, run, own, "amin")
+                accuracy = self._accuracy(x, "test")
+                upper_bound = torch.ones(len(mean), dtype=torch.float64, device=x.device)
+                return upper_bound.scatter_reduce(0, run, accuracy, "amin")
             case "test_accuracy_local":
-                by_class = self._by_class(x)
+                by_class = self._accuracy_by_class(x)
                 values = [
-                    self._local(by_class[run == r], int(w)) for r, w in enumerate(world.tolist())
+                    self._local_accuracy(by_class[run == r], int(w))
+                    for r, w in enumerate(world.tolist())
                 ]
                 return torch.stack(values)
         return super().requested(name, x, mean, run, world, decay)
 
-    def _local(self, accuracy: Tensor, world: int) -> Tensor:
-        """Return the accuracy of the models of one run on the nodes' own classes, mean over nodes.
+    def _local_accuracy(self, accuracy: Tensor, world: int) -> Tensor:
+        """Return the mean over nodes of the accuracy under each node's class proportions.
 
-        accuracy: (rows, C), by class. If every node has a model, row i is the model of node i;
-        otherwise a node may get any of them.
+        `accuracy` is (rows, C), for the models of one run. If every node has a model, row i is the
+        model of node i; otherwise a node may get any of them.
         """
-        shares = self._shares[world]
+        shares = self._class_proportions[world]
         if len(accuracy) != len(shares):
-            accuracy, shares = accuracy.mean(0, keepdim=True), shares.mean(0, keepdim=True)
+            accuracy = accuracy.mean(0, keepdim=True)
+            shares = shares.mean(0, keepdim=True)
         return (accuracy * shares).sum(1).mean()
 
     @functools.cached_property
-    def _shares(self) -> list[Tensor]:
-        """The shares of classes at each node, (n, C) by world, among the classes with test
-        samples."""
-        found = []
+    def _class_proportions(self) -> list[Tensor]:
+        """Each node's class proportions, (n, C) per world, among the classes with test samples."""
+        proportions = []
         n_classes = int(self.problem.dataset.n_classes or 0)
-        tested = torch.bincount(self.sets.pairs["test"][1], minlength=n_classes) > 0
+        is_tested = torch.bincount(self.sets.pairs["test"][1], minlength=n_classes) > 0
         for shards in self._shards:
             counts = label_histogram(self.problem.labels, shards, n_classes)
-            tested_counts = torch.from_numpy(counts).to(tested.device).double() * tested
-            found.append(tested_counts / tested_counts.sum(1, keepdim=True).clamp(min=1))
-        return found
+            tested_counts = torch.from_numpy(counts).to(is_tested.device).double() * is_tested
+            proportions.append(tested_counts / tested_counts.sum(1, keepdim=True).clamp(min=1))
+        return proportions
 
-    def _by_class(self, x: Tensor) -> Tensor:
+    def _accuracy_by_class(self, x: Tensor) -> Tensor:
         """Return each row's accuracy on each class, (rows, C); 0 without test samples."""
-        sets = [self._of_class(c) for c in range(int(self.problem.dataset.n_classes or 0))]
-        none = torch.zeros(len(x), dtype=torch.float64, device=x.device)
-        columns = [self._accuracy(x, name) if self.sets.size(name) else none for name in sets]
+        sets = [
+            self._class_subset(label) for label in range(int(self.problem.dataset.n_classes or 0))
+        ]
+        zeros = torch.zeros(len(x), dtype=torch.float64, device=x.device)
+        columns = [self._accuracy(x, name) if self.sets.size(name) else zeros for name in sets]
         return torch.stack(columns, dim=1)
 
-    def _of_class(self, c: int) -> str:
+    def _class_subset(self, label: int) -> str:
         """Return the name of the set with the test samples of a class."""
-        name = f"test {c}"
+        name = f"test {label}"
         if name not in self.sets.pairs:
             labels = self.sets.pairs["test"][1]
-            self.scorer.add_subset(name, "test", (labels == c).nonzero()[:, 0])
+            self.scorer.add_subset(name, "test", (labels == label).nonzero()[:, 0])
         return name
 
     def _accuracy(self, x: Tensor, name: str) -> Tensor:

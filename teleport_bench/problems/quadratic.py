@@ -25,19 +25,22 @@ from teleport_bench.problems.base import FleetProblem, Member, Problem, worlds_o
 
 @dataclass(frozen=True, eq=False)
 class World:
-    """The functions of all nodes, fixed by seed and n, in float64:
+    """The functions of all nodes for one seed and number of nodes, in float64.
 
     f_i(x) = 1/2 (x - x*)^T H_i (x - x*) + v_i^T (x - x*) + f* with sum_i v_i = 0.
 
-    hessian: (n, 1) where H_i = h_i I, else (n, d, d); v: (n, d), gradients at x*; optimum: (d,);
-    minimum: f*. Up to constants this is every set of quadratics whose mean is strictly convex, and
+    Up to constants this is every set of quadratics whose mean is strictly convex, and
     f(x) - f* = 1/2 (x - x*)^T H (x - x*) with H the mean of the H_i.
     """
 
     hessian: NDArray[np.float64]
+    """The Hessians H_i, (n, d, d), or their factors h_i, (n, 1), if H_i = h_i I."""
     v: NDArray[np.float64]
+    """The gradient v_i of each node at the optimum, (n, d)."""
     optimum: NDArray[np.float64]
+    """The minimiser x* of the mean function, (d,)."""
     minimum: float = 0.0
+    """The value f* of the mean function there."""
 
 
 @PROBLEMS.register("quadratic")
@@ -55,6 +58,17 @@ class Quadratic(Problem):
     exactly.
 
     With weight decay, all metrics refer to f(x) + weight_decay/2 ||x||^2 and to its minimum.
+
+    Args:
+        family: Which of the three families the nodes' functions come from.
+        dim: The dimension d of the parameters.
+        zeta2: The heterogeneity of the nodes; with 0, all have the same minimiser.
+        sigma2: The variance of the gradient noise, summed over all coordinates.
+        mu: The smallest curvature, in the family "spectrum".
+        L: The largest curvature, in the family "spectrum".
+
+    Raises:
+        UserError: If mu exceeds L.
     """
 
     knows_optimum = True
@@ -73,8 +87,12 @@ class Quadratic(Problem):
             raise UserError(
                 f"mu, the smallest curvature, must not exceed L, the largest, got mu={mu} > L={L}"
             )
-        self.family, self.dim, self.zeta2, self.sigma2 = family, dim, zeta2, sigma2
-        self.mu, self.L = mu, L
+        self.family = family
+        self.dim = dim
+        self.zeta2 = zeta2
+        self.sigma2 = sigma2
+        self.mu = mu
+        self.L = L
 
     @property
     def n_params(self) -> int:
@@ -106,20 +124,28 @@ class Quadratic(Problem):
     def memory(
         self, members: Sequence[Member], rows: int, device: torch.device, *, compiled: bool
     ) -> int:
-        """Count the nodes' functions, in float64 twice and in float32 once, and in torch the
-        Hessian of each row with its products."""
-        nodes = sum(n for _, n in worlds_of(members))
-        of_node = self.dim * (self.dim if self.family == "spectrum" else 1)
-        return of_node * (
-            (20 if device.type == "cpu" else 12) * nodes + (0 if compiled else 8 * rows)
-        )
+        n_nodes = sum(n for _, n in worlds_of(members))
+        hessian_size = self.dim * (self.dim if self.family == "spectrum" else 1)
+        # on the CPU, a node's Hessian is held twice in float64 and once in float32
+        bytes_per_node = 20 if device.type == "cpu" else 12
+        # torch gathers the Hessian of each row, and its elementwise product with the row
+        bytes_per_row = 0 if compiled else 8
+        return hessian_size * (bytes_per_node * n_nodes + bytes_per_row * rows)
 
     def fleet(self, members: Sequence[Member], device: torch.device) -> FleetQuadratic:
         return FleetQuadratic(self, members, device)
 
     @functools.lru_cache(maxsize=64)  # noqa: B019 - problems live as long as the process
     def world(self, seed: int, n_nodes: int) -> World:
-        """Build the functions of all nodes, which only depend on seed and n."""
+        """Build the functions of all nodes.
+
+        Args:
+            seed: The run's seed.
+            n_nodes: The number of nodes.
+
+        Returns:
+            The functions, which depend only on these arguments and on the problem's options.
+        """
         rng = generator(seed, "quadratic", family=self.family, nodes=n_nodes, dim=self.dim)
         if self.family != "spectrum":
             i = np.arange(1, n_nodes + 1)[:, None]
@@ -141,12 +167,20 @@ class Quadratic(Problem):
 
 
 class FleetQuadratic(FleetProblem):
-    """Quadratics on stacked rows; nodes are numbered consecutively in all worlds."""
+    """Computes quadratics for stacked rows; the nodes of all worlds are numbered consecutively.
+
+    Args:
+        problem: The family and its constants.
+        members: The distinct random settings of the runs.
+        device: The device on which it computes.
+    """
 
     in_order = False
 
     def __init__(self, problem: Quadratic, members: Sequence[Member], device: torch.device) -> None:
-        self.problem, self.members, self.device = problem, members, device
+        self.problem = problem
+        self.members = members
+        self.device = device
         self._native: NativeQuadratic | None = None
         worlds = [problem.world(*world) for world in worlds_of(members)]
 
@@ -155,21 +189,23 @@ class FleetQuadratic(FleetProblem):
 
         self.hessian = stack([w.hessian for w in worlds]).float()
         # grad f_i(x) = H_i x - h_i with h_i = H_i x* - v_i, subtracted in float64 here, once
-        self.linear = stack([_times(w.hessian, w.optimum) - w.v for w in worlds]).float()
+        self.linear = stack([_apply_hessian(w.hessian, w.optimum) - w.v for w in worlds]).float()
         self.optimum = torch.stack([torch.from_numpy(w.optimum) for w in worlds]).to(device)
-        if len(self.hessian) != (n := sum(n for _, n in worlds_of(members))):
+        n_nodes = sum(n for _, n in worlds_of(members))
+        if len(self.hessian) != n_nodes:
             raise UserError(
-                f"a world needs a function for each node, {n} of them, got {len(self.hessian)}"
+                f"a world needs a function for each node, {n_nodes} of them, got "
+                f"{len(self.hessian)}"
             )
-        self.mean_hessian = torch.stack([torch.from_numpy(w.hessian.mean(0)) for w in worlds]).to(
-            device
-        )
+        mean_hessians = [torch.from_numpy(w.hessian.mean(0)) for w in worlds]
+        self.mean_hessian = torch.stack(mean_hessians).to(device)
         self._minimum = self.optimum.new_tensor([w.minimum for w in worlds])
 
     def add_weight_decay(self, decay: float) -> None:
         # the sum of two quadratics is one with the Hessian H + decay I, and another minimum
-        hessian, optimum = self.mean_hessian, self.optimum
-        pull = _times(hessian, optimum)
+        hessian = self.mean_hessian
+        optimum = self.optimum
+        pull = _apply_hessian(hessian, optimum)
         if hessian.ndim == 2:
             self.mean_hessian = hessian + decay
             self.optimum = pull / self.mean_hessian
@@ -183,7 +219,7 @@ class FleetQuadratic(FleetProblem):
         return torch.from_numpy(x.astype(np.float32)).to(self.device)
 
     def draw(self, member: int, block: int, holders: NDArray[np.int64]) -> NDArray[np.float32]:
-        m = self.members[member]
+        settings = self.members[member]
         if not self.problem.sigma2:
             return np.zeros((*holders.shape, 0), dtype=np.float32)
         shape = (BLOCK, holders.shape[1], self.problem.dim)
@@ -192,19 +228,20 @@ class FleetQuadratic(FleetProblem):
         return by_step(
             lambda rng: normals(rng, shape, scale, compiled=compiled),
             len(holders) // BLOCK,
-            m.seed,
+            settings.seed,
             "noise",
-            nodes=m.nodes,
-            active=m.active,
+            nodes=settings.nodes,
+            active=settings.active,
             block=block,
         )
 
     def gradient(self, x: Tensor, node: Tensor, data: Tensor) -> Tensor:
-        exact: Tensor = _times(self.hessian[node], x) - self.linear[node]
+        exact: Tensor = _apply_hessian(self.hessian[node], x) - self.linear[node]
         return exact + (data if self.problem.sigma2 else 0.0)
 
     def compile(self, rows: Rows) -> bool:
-        self._rows, self._native = rows, NativeQuadratic(self.hessian, self.linear)
+        self._rows = rows
+        self._native = NativeQuadratic(self.hessian, self.linear)
         return True
 
     def call(self, x: Tensor, grad: Tensor, node: Tensor, data: Tensor) -> Call:
@@ -212,10 +249,10 @@ class FleetQuadratic(FleetProblem):
         return self._native.gradient(self._rows, x, grad, node, data)
 
     def evaluate(self, x: Tensor, mean: Tensor, run: Tensor, world: Tensor) -> dict[str, Tensor]:
-        away = mean.double() - self.optimum[world]
-        gradient = _times(self.mean_hessian[world], away)
+        offset = mean.double() - self.optimum[world]
+        gradient = _apply_hessian(self.mean_hessian[world], offset)
         return {
-            "objective_gap": 0.5 * (away * gradient).sum(1),
+            "objective_gap": 0.5 * (offset * gradient).sum(1),
             "gradient_norm2": (gradient**2).sum(1),
         }
 
@@ -230,7 +267,7 @@ class FleetQuadratic(FleetProblem):
         return (mean.double() - self.optimum[world]).square().sum(1)
 
 
-def _times(hessian: Any, x: Any) -> Any:
+def _apply_hessian(hessian: Any, x: Any) -> Any:
     """Compute H_i x_i for each i. hessian: (m, 1) or (m, d, d); x: (m, d), or one (d,) for all."""
     if hessian.ndim == 2:
         return hessian * x

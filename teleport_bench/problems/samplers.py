@@ -1,4 +1,4 @@
-"""Samples of a data set on a device: the choice of samples for batches, and of their views."""
+"""Draws the samples of batches, and holds a data set on a device as inputs of models."""
 
 from __future__ import annotations
 
@@ -21,18 +21,33 @@ from teleport_bench.native.random import Ids, batches
 
 
 class Replacement:
-    """Sampler that draws each sample of a batch uniformly from the holder's shard."""
+    """Draws each sample of a batch uniformly from the node's shard, with replacement.
+
+    Args:
+        shards: The sample ids of each node, (n, largest shard), padded at the end.
+        seed: The run's seed.
+        batch_size: The number of samples in a batch.
+    """
 
     def __init__(self, shards: Shards, seed: int, batch_size: int) -> None:
-        self.shards, self.seed = np.ascontiguousarray(shards, np.int32), seed
+        self.shards = np.ascontiguousarray(shards, np.int32)
+        self.seed = seed
         self.batch_size = batch_size
         sizes = shard_sizes(shards)
         self.sizes = None if (sizes == shards.shape[1]).all() else sizes.astype(np.int32)
-        """(n,); None if all are the same, which is drawn faster."""
+        """The size of each shard, (n,); None if all are equal, for which drawing is faster."""
 
     def block(self, block: int, holders: NDArray[np.int64], *, compiled: bool = False) -> Ids:
-        """Draw sample ids, (BLOCK s, k, batch), for holders (BLOCK s, k): s local steps per
-        round. compiled: use the C++ library, which draws the same."""
+        """Draw the batches of a block of rounds, each with s local steps.
+
+        Args:
+            block: The number of the block.
+            holders: The k active nodes of each step, (BLOCK * s, k).
+            compiled: Whether to use the C++ library, which draws the same ids faster.
+
+        Returns:
+            Sample ids, (BLOCK * s, k, batch).
+        """
         steps = len(holders) // BLOCK
         return by_step(
             lambda rng: batches(
@@ -48,58 +63,80 @@ class Replacement:
 
 
 class Shuffle:
-    """Sampler that goes through each shard in epochs, each in a new random order."""
+    """Goes through each node's shard in epochs, each in a new random order.
+
+    Args:
+        shards: The sample ids of each node, (n, largest shard), padded at the end.
+        seed: The run's seed.
+        batch_size: The number of samples in a batch.
+    """
 
     def __init__(self, shards: Shards, seed: int, batch_size: int) -> None:
-        self.shards, self.seed, self.batch_size = shards.copy(), seed, batch_size
+        self.shards = shards.copy()
+        self.seed = seed
+        self.batch_size = batch_size
         self.sizes = shard_sizes(shards)
         self.epoch = np.zeros(len(shards), dtype=np.int64)
         self.rest = [shard[:0] for shard in self.shards]
         """The samples of each node's epoch that are not used yet."""
 
     def block(self, block: int, holders: NDArray[np.int64]) -> NDArray[np.int64]:
-        """Draw sample ids, (rounds, k, batch), for holders (rounds, k); blocks must come in
-        order."""
-        out = np.empty((holders.size, self.batch_size), dtype=np.int64)
+        """Take the next batches of the active nodes.
+
+        Args:
+            block: The number of the block. It is unused, since blocks must be requested in order.
+            holders: The k active nodes of each step, (steps, k).
+
+        Returns:
+            Sample ids, (steps, k, batch).
+        """
+        batch_ids = np.empty((holders.size, self.batch_size), dtype=np.int64)
         visits = np.argsort(holders, axis=None, kind="stable")
         nodes, counts = np.unique(holders, return_counts=True)
         for node, places in zip(nodes, np.split(visits, np.cumsum(counts)), strict=False):
-            ids = self._next(int(node), len(places) * self.batch_size)
-            out[places] = ids.reshape(-1, self.batch_size)
-        return out.reshape(*holders.shape, self.batch_size)
+            ids = self._take_next(int(node), len(places) * self.batch_size)
+            batch_ids[places] = ids.reshape(-1, self.batch_size)
+        return batch_ids.reshape(*holders.shape, self.batch_size)
 
-    def _next(self, node: int, count: int) -> NDArray[np.integer]:
+    def _take_next(self, node: int, count: int) -> NDArray[np.integer]:
         """Return the next samples of a node, from as many epochs as they need."""
-        ahead: NDArray[np.integer] = self.rest[node]
+        upcoming: NDArray[np.integer] = self.rest[node]
         shard = self.shards[node, : self.sizes[node]]
-        while len(ahead) < count:
+        while len(upcoming) < count:
             rng = generator(self.seed, "shuffle", node=node, epoch=int(self.epoch[node]))
             self.epoch[node] += 1
             rng.shuffle(shard)
-            ahead = np.concatenate([ahead, shard])
-        self.rest[node] = ahead[count:]
-        return ahead[:count]
+            upcoming = np.concatenate([upcoming, shard])
+        self.rest[node] = upcoming[count:]
+        return upcoming[:count]
 
 
 MARGIN = 4
 """Black pixels around an image before it is cropped, as is usual for CIFAR (He et al. 2016)."""
 
 SIDE = 2 * MARGIN + 1
-"""Number of places of a crop along one axis."""
+"""The number of positions of a crop along one axis."""
 
 VIEWS = {"crop": SIDE**2, "crop_flip": 2 * SIDE**2}
-"""Number of views of an image. View (flip SIDE + top) SIDE + left is the window at (top,
-left) of the image with its margin, mirrored left to right if flip is 1."""
+"""The number of augmented views of an image. View number (flip * SIDE + top) * SIDE + left is the
+window at (top, left) of the padded image, mirrored left to right if flip is 1."""
 
 
 def seen(images: Tensor, views: Tensor) -> Tensor:
-    """Return the given view of each image, in the same size and dtype.
+    """Augment images by cropping and flipping them.
 
-    images: (rows, batch, channels, height, width); views: (rows, batch).
+    Args:
+        images: (rows, batch, channels, height, width).
+        views: The number of each image's view, (rows, batch); see `VIEWS`.
+
+    Returns:
+        The augmented images, of the same shape and dtype.
     """
     height, width = images.shape[-2:]
     views = views.long()[..., None]
-    top, left, flip = views // SIDE % SIDE, views % SIDE, views // SIDE**2
+    top = views // SIDE % SIDE
+    left = views % SIDE
+    flip = views // SIDE**2
     across = torch.arange(width, device=images.device)
     across = torch.where(flip == 1, across.flip(0), across) + left
     down = torch.arange(height, device=images.device) + top
@@ -116,9 +153,13 @@ Pair = tuple[Tree, Tree]
 
 
 class Sets:
-    """Training, validation and test samples on a device, as inputs of models.
+    """The training, validation and test samples on a device, ready to be given to models.
 
-    shape: the shape of an input for the model, if it differs from the data's.
+    Args:
+        dataset: The data set to copy to the device.
+        loss: The name of the loss; "next_token" derives targets from the inputs.
+        device: Where the samples are kept.
+        shape: The shape of an input for the model, if it differs from the data's.
     """
 
     def __init__(
@@ -128,12 +169,14 @@ class Sets:
         device: torch.device,
         shape: tuple[int, ...] | None = None,
     ) -> None:
-        self._loss, self._device, self._shape = loss, device, shape
+        self._loss = loss
+        self._device = device
+        self._shape = shape
         self._has_images = dataset.has_images
         self._shifts = loss == "next_token" and has_unshifted_labels(dataset.train)
-        self.scale, self.shift = (
-            torch.from_numpy(each)[:, None, None].to(device) for each in normalisation(dataset)
-        )
+        scale, shift = normalisation(dataset)
+        self.scale = torch.from_numpy(scale)[:, None, None].to(device)
+        self.shift = torch.from_numpy(shift)[:, None, None].to(device)
         self.pairs: dict[str, Pair] = {}
         """Inputs and targets by set, before they are normalised."""
         for name in ("train", "validation", "test"):
@@ -141,7 +184,7 @@ class Sets:
 
     def add(self, name: str, samples: Any) -> None:
         """Copy another set of samples to the device."""
-        inputs, targets = _pair(samples, self._loss, self._device, shift=self._shifts)
+        inputs, targets = _move_to_device(samples, self._loss, self._device, shift=self._shifts)
         if self._shape:
             inputs = inputs.reshape(-1, *self._shape).contiguous()
         self.pairs[name] = inputs, targets
@@ -151,12 +194,21 @@ class Sets:
         return len(tree_leaves(self.pairs[name])[0])
 
     def take(self, name: str, ids: Tensor | slice, views: Tensor | None = None) -> Pair:
-        """Return inputs and targets of these samples. Images are normalised as for all models."""
+        """Gather a batch.
+
+        Args:
+            name: The name of a set, such as "train".
+            ids: The samples; a tensor of ids may have any shape.
+            views: For images, the augmented view of each, (rows, batch); None for no augmentation.
+
+        Returns:
+            Inputs and targets. Images are normalised to float32, and other integers become int64.
+        """
         inputs, targets = (mapped(lambda t, _: t[ids], tree) for tree in self.pairs[name])
         if self._has_images:
             images = inputs if views is None else seen(inputs, views)
             return images.float().mul_(self.scale).add_(self.shift), targets
-        return mapped(_widened, inputs), mapped(_widened, targets)
+        return mapped(_to_int64, inputs), mapped(_to_int64, targets)
 
     def targets(self, name: str, ids: Tensor) -> Tree:
         """Return the targets of samples, without copying their inputs.
@@ -168,7 +220,7 @@ class Sets:
         Returns:
             The targets, as `take` returns them.
         """
-        return mapped(lambda t, at: _widened(t[ids], at), self.pairs[name][1])
+        return mapped(lambda t, at: _to_int64(t[ids], at), self.pairs[name][1])
 
     def spread(self, batch: int = SCORED, step: int = 1) -> Iterator[Tree]:
         """Cut the training inputs into batches that are spread over the set, which may be sorted.
@@ -186,28 +238,36 @@ class Sets:
             yield self.take("train", slice(first * step, None, n_batches * step))[0]
 
 
-def _pair(samples: Any, loss: str, device: torch.device, *, shift: bool) -> Pair:
+def _move_to_device(samples: Any, loss: str, device: torch.device, *, shift: bool) -> Pair:
     """Move samples to a device. Without targets, these are the inputs, or the next tokens."""
-    inputs, targets = samples.inputs, samples.targets
+    inputs = samples.inputs
+    targets = samples.targets
     if loss == "next_token":
         inputs, targets = with_next_tokens(samples, shift=shift)
     elif targets is None:
         targets = inputs
 
-    def moved(array: NDArray[Any], _: str) -> Tensor:  # parts of an array are views
-        return torch.from_numpy(np.require(array, requirements="W")).to(device)
+    def to_device(array: NDArray[Any], _: str) -> Tensor:
+        writable = np.require(array, requirements="W")  # torch warns about read-only arrays
+        return torch.from_numpy(writable).to(device)
 
-    return mapped(moved, inputs), mapped(moved, targets)
+    return mapped(to_device, inputs), mapped(to_device, targets)
 
 
-def _widened(tensor: Tensor, _: str) -> Tensor:
-    """Return whole numbers as int64, which modules expect; texts keep their tokens as bytes."""
+def _to_int64(tensor: Tensor, _: str) -> Tensor:
+    """Convert integers to int64, which modules expect; tokens are stored in smaller dtypes."""
     return tensor.long() if tensor.dtype in (torch.uint8, torch.int16, torch.int32) else tensor
 
 
 def normalisation(dataset: Dataset) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
-    """Return scale and shift of each channel: models see scale * image + shift. A constant channel
-    becomes zero, and samples other than images do not change."""
+    """Compute the affine map that standardises images: models see scale * image + shift.
+
+    Args:
+        dataset: Any data set. For samples other than images, the map is the identity.
+
+    Returns:
+        The scale and the shift, (channels,) each. A constant channel is mapped to zero.
+    """
     if not dataset.has_images:
         return np.ones(1, np.float32), np.zeros(1, np.float32)
     mean, std = (values.copy() for values in dataset.mean_std)

@@ -494,7 +494,7 @@ def test_a_lack_of_memory_is_explained(make: Make, monkeypatch: pytest.MonkeyPat
         raise MemoryError
 
     folder = make()
-    monkeypatch.setattr(decoding, "_labels", none)
+    monkeypatch.setattr(decoding, "_read_labels", none)
     with pytest.raises(UserError, match=rf"{folder} cannot be read as a data set: MemoryError"):
         tiny()
 

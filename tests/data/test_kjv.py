@@ -67,7 +67,7 @@ def test_a_changed_or_missing_text_is_refused(monkeypatch):
 
 @pytest.mark.parametrize("options", [{"validation": 10}, {"validation": 0.6}, {"length": 30_000}])
 def test_sets_without_a_sequence_of_each_book_are_refused(options, books, monkeypatch):
-    monkeypatch.setattr(module, "_texts", lambda: books)
+    monkeypatch.setattr(module, "_read_books", lambda: books)
     with pytest.raises(UserError, match="leave some for training"):
         module.kjv(**options)
 
