@@ -237,11 +237,19 @@ def silent_port() -> Iterator[int]:
 def restored() -> Iterator[None]:
     """Remove everything that a test registers."""
     from teleport_bench.core import registry
+    from teleport_bench.core.metrics import METRICS
+    from teleport_bench.problems.losses import MEASURES
 
     before = [(kind, kind.names() and kind.entries()) for kind in registry.KINDS]
+    metrics = set(METRICS)
+    measures = set(MEASURES)
     yield
     for kind, entries in before:
         kind.restore(entries)
+    for name in MEASURES.keys() - measures:
+        del MEASURES[name]
+    for name in METRICS.keys() - metrics:
+        del METRICS[name]
 
 
 @pytest.fixture

@@ -24,7 +24,9 @@ class Row(NamedTuple):
     """The cells of a line, with its number in the file."""
 
     line: int
+    """The number of the line, from 1."""
     cells: list[str]
+    """Its cells, without surrounding whitespace."""
 
 
 def read_latencies(path: Path) -> list[list[float]]:
@@ -96,9 +98,9 @@ def _has_heading(rows: list[Row]) -> bool:
     names = rows[0].cells[-(len(rows) - 1) :]
     if all(map(_is_name, names)):
         return True
-    counts = any(names == [str(first + i) for i in range(len(names))] for first in (0, 1))
+    are_numbered = any(names == [str(first + i) for i in range(len(names))] for first in (0, 1))
     first_column = [row.cells[0] for row in rows[1:]]
-    return counts and (len(rows[1].cells) == len(names) or first_column == names)
+    return are_numbered and (len(rows[1].cells) == len(names) or first_column == names)
 
 
 def _is_name(cell: str) -> bool:

@@ -344,7 +344,7 @@ def _read_labels(cells: Any, column: str, where: str) -> Labels:
     if cells.null_count or not str(cells.type).startswith(("int", "uint")):
         raise UserError(
             f"{where}: the labels in the column '{column}' are {cells.type} with "
-            f"{cells.null_count} missing, expected a whole number for every image: correct them, "
+            f"{cells.null_count} missing, expected an integer for every image: correct them, "
             "or choose another column with 'label'"
         )
     labels: NDArray[np.integer] = cells.to_numpy()

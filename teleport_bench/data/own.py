@@ -25,25 +25,32 @@ EXPECTED = (
 
 
 def samples_of(value: Any) -> Samples:
-    """Return the samples of any supported kind of data.
+    """Convert any supported kind of data to `Samples`.
 
-    value: a pair (inputs, targets) of arrays, tensors or trees of them; only inputs; a
-    `torch.utils.data.Dataset` whose items are (input, .., target), or only inputs, each of which is
-    read once; a `datasets.Dataset`, whose column "labels" or "label" has the targets; or `Samples`,
-    which stay. Images of uint8, (N, channels, height, width), or of Pillow become a `Split` if each
-    has a class.
+    Args:
+        value: A pair (inputs, targets) of arrays, tensors or trees of them; only inputs; a
+            `torch.utils.data.Dataset` whose items are (input, .., target) or only inputs, each of
+            which is read once; a `datasets.Dataset`, whose column "labels" or "label" has the
+            targets; or `Samples`, which are returned unchanged.
+
+    Returns:
+        The samples. Images with a class each become a `Split`, if they are Pillow's or of uint8,
+        (N, channels, height, width).
+
+    Raises:
+        UserError: If the value is none of these, or does not contain finite numbers.
     """
     if isinstance(value, Samples):
         return value
     if is_hugging_face(value):
-        transforms = value.format["type"] == "custom" and len(value)
-        value = arrays_of(value, _transformed(value) if transforms else None)
+        has_transform = value.format["type"] == "custom" and len(value)
+        value = arrays_of(value, _read_transformed(value) if has_transform else None)
     elif _is_torch_dataset(value):
-        value = _collated(value)
+        value = _collate(value)
     pair = value if isinstance(value, tuple | list) and len(value) == 2 else (value, None)
     if value is None or isinstance(value, str | type):
         raise UserError(f"got {kind_of(value)}, {EXPECTED}")
-    images, labels = (_plain(part) for part in pair)
+    images, labels = (_integers_to_numpy(part) for part in pair)
     has_classes = _is_array(labels, 1, "iu") and not are_signs([labels])
     if has_classes and _is_array(images, 4, "u") and images.dtype == np.uint8:
         return Split(images, labels)
@@ -62,49 +69,68 @@ def dataset_of(
     columns: Mapping[str, Any] | None = None,
     client: str | None = None,
 ) -> Dataset[Any]:
-    """Make a data set of data that `samples_of` accepts; missing splits are cut off from `train`.
+    """Build a data set, holding out the missing sets from the training data.
 
-    held: size of each missing split, as a number or a share of the samples of `train`. Samples are
-    drawn with seed 0, so that classes keep their shares. Samples of a sequence, whose targets are
-    sequences or missing, are taken from its end, since neighbours are similar. limit: maximum
-    number of the remaining samples. n_classes: by default one more than the highest target, if each
-    sample has a whole number. columns: see `Dataset`; a value for each sample of `train`. client:
-    the column that tells whose sequence a sample is part of, by default the first. Each client then
-    gives its share from the end of its own sequence.
+    Held-out samples are drawn with seed 0, and classes keep their proportions. Samples of a
+    sequence, whose targets are sequences or missing, are taken from its end, since neighbours are
+    similar.
+
+    Args:
+        train: The training data, in any form that `samples_of` accepts.
+        test: The test data; None to hold them out.
+        validation: The validation data; None to hold them out.
+        name: The data set's name in records and messages.
+        n_classes: The number of classes. By default it is one more than the highest target, if each
+            sample has one integer.
+        held: The size of each held-out set, as a number or a fraction of the samples of `train`.
+        limit: The maximum number of the remaining samples to train on.
+        columns: Metadata for partitions, with a value for each sample of `train`.
+        client: The column that tells whose sequence a sample is part of, by default the first. Each
+            client then gives its share from the end of its own sequence.
+
+    Returns:
+        The data set.
+
+    Raises:
+        UserError: If the data are invalid or inconsistent, or too few to hold some out.
     """
     _check_frames(train, {"test": test, "validation": validation})
-    first: Any = samples_of(train)
+    train_set: Any = samples_of(train)
     check_order(train, columns)
-    parts, trained = dict[str, Samples](), first.targets
-    size = held if isinstance(held, int) else max(1, round(held * len(first)))
-    known = {name: np.asarray(values) for name, values in (columns or {}).items()}
-    check_facts(name, known, len(first))
-    if not isinstance(client, str) or client not in known:
-        client = next(iter(known), "")
+    parts = dict[str, Samples]()
+    train_targets = train_set.targets
+    size = held if isinstance(held, int) else max(1, round(held * len(train_set)))
+    metadata = {name: np.asarray(values) for name, values in (columns or {}).items()}
+    check_facts(name, metadata, len(train_set))
+    if not isinstance(client, str) or client not in metadata:
+        client = next(iter(metadata), "")
     for part, split in (("test", test), ("validation", validation)):
         if split is None:
-            rest, ids = hold_out(first, size, known.get(client))
-            first, parts[part] = chosen(first, rest), chosen(first, ids)
-            known = {name: values[rest] for name, values in known.items()}
+            remaining, ids = hold_out(train_set, size, metadata.get(client))
+            parts[part] = chosen(train_set, ids)
+            train_set = chosen(train_set, remaining)
+            metadata = {name: values[remaining] for name, values in metadata.items()}
         else:
             parts[part] = samples_of(split)
-    if limit and limit < len(first):
-        _, ids = hold_out(first, limit, known.get(client), to_train=True)
-        first, known = chosen(first, ids), {name: v[ids] for name, v in known.items()}
-    targets = [part.targets for part in (first, *parts.values())]
+    if limit and limit < len(train_set):
+        _, ids = hold_out(train_set, limit, metadata.get(client), to_train=True)
+        train_set = chosen(train_set, ids)
+        metadata = {name: column_values[ids] for name, column_values in metadata.items()}
+    targets = [part.targets for part in (train_set, *parts.values())]
     if n_classes is None and are_signs(targets):  # the loss decides whether they are classes
-        first = _with_float_targets(first)
+        train_set = _with_float_targets(train_set)
         parts = {part: _with_float_targets(samples) for part, samples in parts.items()}
     elif n_classes is None and all(_is_array(values, 1, "iu") for values in targets):
         n_classes = int(max(values.max(initial=0) for values in targets)) + 1
-        if len(unknown := np.setdiff1d(parts["test"].targets, trained)):
+        unknown = np.setdiff1d(parts["test"].targets, train_targets)
+        if len(unknown):
             warnings.warn(
                 f"teleport_bench: no training sample of {name} has the class {unknown[0]}, but "
                 "test samples do: check that classes have the same numbers in both",
                 RuntimeWarning,
                 stacklevel=2,
             )
-    return Dataset(name, first, parts["validation"], parts["test"], n_classes, columns=known)
+    return Dataset(name, train_set, parts["validation"], parts["test"], n_classes, columns=metadata)
 
 
 def _with_float_targets(samples: Samples) -> Samples:
@@ -113,19 +139,20 @@ def _with_float_targets(samples: Samples) -> Samples:
 
 
 def _check_frames(train: Any, others: Mapping[str, Any]) -> None:
-    """Raise UserError if frames of pandas have other columns than `train`, or in another order,
-    since arrays would not show this."""
+    """Raise UserError if data frames differ from `train` in their columns or in their order."""
 
     def columns(value: Any) -> dict[str, list[Any]]:
-        return {at: list(leaf.columns) for at, leaf in leaves(value) if hasattr(leaf, "columns")}
+        return {
+            path: list(leaf.columns) for path, leaf in leaves(value) if hasattr(leaf, "columns")
+        }
 
     expected = columns(train)
     for part, value in others.items():
-        for at, found in columns(value).items():
-            if found != expected.get(at, found):
+        for path, actual in columns(value).items():
+            if actual != expected.get(path, actual):
                 raise UserError(
-                    f"the columns of {part} are {found!s:.80}, but those of train "
-                    f"{expected[at]!s:.80}: use the same columns in the same order, as in "
+                    f"the columns of {part} are {actual!s:.80}, but those of train "
+                    f"{expected[path]!s:.80}: use the same columns in the same order, as in "
                     "test[train.columns]"
                 )
 
@@ -139,15 +166,17 @@ def load(choice: Mapping[str, Any]) -> Dataset[Any]:
 def _load(choice: Choice) -> Dataset[Any]:
     built = DATA.build(choice)
     try:
-        return _made(choice["name"], built)
+        return _to_dataset(choice["name"], built)
     except UserError as error:
         raise ComponentError(f"data set '{choice['name']}': {error}") from error
 
 
-def _made(name: str, value: Any) -> Dataset[Any]:
-    """Turn the result of a registered function into a `Dataset`: it may be a `Dataset`, data for
-    `dataset_of`, a tuple (train, test) or (train, validation, test) of such data, or a dict with
-    these keys."""
+def _to_dataset(name: str, value: Any) -> Dataset[Any]:
+    """Turn the result of a registered function into a `Dataset`.
+
+    It may be a `Dataset`, data for `dataset_of`, a tuple (train, test) or (train, validation, test)
+    of such data, or a dict with these keys.
+    """
     if isinstance(value, Dataset):
         return value
     if isinstance(value, dict) and "train" in value and value.keys() <= set(PARTS):
@@ -170,7 +199,7 @@ def _is_torch_dataset(value: Any) -> bool:
     return isinstance(value, TorchDataset)
 
 
-def _collated(dataset: Any) -> Any:
+def _collate(dataset: Any) -> Any:
     """Read a data set of torch: (inputs, targets), or only inputs."""
     from torch.utils.data import TensorDataset, default_collate
 
@@ -187,27 +216,29 @@ def _collated(dataset: Any) -> Any:
             return _without_pillow(dataset[index])
 
         try:
-            every = [read(index) for index in range(len(dataset))]
-            items = default_collate(every)
+            all_items = [read(index) for index in range(len(dataset))]
+            items = default_collate(all_items)
         except (RuntimeError, TypeError) as error:
-            said = first_line(error)
+            reason = first_line(error)
             raise UserError(
-                f"the items of {kind_of(dataset)} cannot be stacked into arrays ({said}), "
+                f"the items of {kind_of(dataset)} cannot be stacked into arrays ({reason}), "
                 "expected numbers of one shape: pad or cut them, and remove everything else"
             ) from error
-        warn_if_random(type(dataset).__name__, read, every)
+        warn_if_random(type(dataset).__name__, read, all_items)
     if not isinstance(items, tuple | list):
         return items
-    *inputs, targets = items if len(items) > 1 else (*items, None)
+    if len(items) == 1:
+        return items[0], None
+    *inputs, targets = items
     return (inputs[0] if len(inputs) == 1 else tuple(inputs)), targets
 
 
-def _transformed(dataset: Any) -> dict[str, Any]:
+def _read_transformed(dataset: Any) -> dict[str, Any]:
     """Read a `datasets.Dataset` that has a transform, item by item, and return its columns."""
     # torch stacks lists of numbers the other way round: a tensor for each place
     return {
         name: np.stack(column, 1) if isinstance(column, list) and _is_tensor(column[0]) else column
-        for name, column in _collated(dataset).items()
+        for name, column in _collate(dataset).items()
     }
 
 
@@ -232,10 +263,11 @@ def _without_pillow(item: Any) -> Any:
     return pixels[None] if pixels.ndim == 2 else pixels.transpose(2, 0, 1)
 
 
-def _plain(value: Any) -> Any:
-    """Return a tensor of whole numbers as an array, and other values unchanged."""
-    whole = hasattr(value, "detach") and not value.is_floating_point() and not value.is_complex()
-    return value.detach().cpu().numpy() if whole else value
+def _integers_to_numpy(value: Any) -> Any:
+    """Convert a tensor of integers or booleans to an array; return other values unchanged."""
+    if not _is_tensor(value) or value.is_floating_point() or value.is_complex():
+        return value
+    return value.detach().cpu().numpy()
 
 
 def _is_array(value: Any, ndim: int, kinds: str) -> bool:
@@ -244,6 +276,14 @@ def _is_array(value: Any, ndim: int, kinds: str) -> bool:
 
 @DATA.register("given")
 def own_data(*, of: str, sha256: Digest) -> Dataset[Any]:
-    """The data set that a script passed to `tb.from_module`."""
+    """The data set that a script passed to `tb.from_module`.
+
+    Args:
+        of: The name of the data set, for messages.
+        sha256: The digest under which `tb.from_module` has stored it in this process.
+
+    Returns:
+        A new `Dataset` that refers to the same arrays.
+    """
     dataset: Dataset[Any] = held("data set", of, sha256)
     return dataclasses.replace(dataset)  # a new object, with statistics of the present arrays

@@ -21,13 +21,13 @@ Labels = NDArray[np.int64]  # (N,), from 0 to n_classes - 1
 TYPES = {"f": np.float32, "c": np.complex64, "i": np.int64, "u": np.int64, "b": np.bool_}
 """The types that modules of torch expect, by the kind of an array's dtype before conversion."""
 
-MAX_EXACT = 2**24  # up to here, float32 has all whole numbers
+MAX_EXACT = 2**24  # float32 represents all integers up to here
 
 NUMBERED = (
     "for classes use np.unique(values, return_inverse=True)[1], the number of each one's class, "
     "before you divide the values into training and test sets"
 )
-"""A remedy for texts: different sets may lack different classes."""
+"""The advice for string labels. They are numbered first, since a set may lack some classes."""
 
 WAYS = {
     "toarray": ".toarray()",  # sparse matrices
@@ -43,36 +43,47 @@ HASHED = 10_000  # samples that are converted at a time for the digest
 class Samples:
     """Inputs and targets of N samples: one array (N, ...) each, or a dict, tuple or list of arrays.
 
-    targets: numbers of classes, values to predict, or None if the inputs are their own targets.
-    Whole numbers become int64 and other numbers float32. Truth values stay as inputs, and become
-    the classes 0 and 1 as targets. Arrays are NumPy's, tensors, or pandas', and are copied. A frame
-    of inputs becomes float32 (N, columns).
+    Arrays may be NumPy's, tensors, or pandas', and are copied. Integers become int64 and other
+    numbers float32. Booleans stay booleans as inputs, and become the classes 0 and 1 as targets. A
+    data frame of inputs becomes float32 (N, columns).
 
-    Raises UserError for values that are not finite numbers, and for arrays of different lengths.
+    Raises:
+        UserError: For values that are not finite numbers, and for arrays of different lengths.
     """
 
     inputs: Tree
+    """What the model receives."""
     targets: Tree = None
+    """Class numbers, values to predict, or None if the inputs are their own targets."""
 
     def __post_init__(self) -> None:
         check_order(self.inputs, self.targets)
         for part in ("inputs", "targets"):
-            object.__setattr__(self, part, mapped(_array, getattr(self, part), part))
-        found = list(self.arrays())
-        if not found or not found[0][0].startswith("inputs"):
+            object.__setattr__(self, part, mapped(_to_array, getattr(self, part), part))
+        arrays = list(self.arrays())
+        if not arrays or not arrays[0][0].startswith("inputs"):
             raise UserError("Samples: inputs is empty, expected at least one array")
-        first, size = found[0][0], len(found[0][1])
-        for at, array in found:
+        first_path = arrays[0][0]
+        size = len(arrays[0][1])
+        for path, array in arrays:
             if len(array) != size:
                 raise UserError(
-                    f"Samples: {first} has {size} samples, but {at} has {len(array)}: use equally "
-                    "many; the first axis counts samples"
+                    f"Samples: {first_path} has {size} samples, but {path} has {len(array)}: use "
+                    "equally many; the first axis counts samples"
                 )
 
     @classmethod
     def of_own(cls, inputs: Tree, targets: Tree = None) -> Self:
-        """Make samples of checked arrays without a copy; nobody else may refer to the arrays. Whole
-        numbers may have a smaller type than int64; batches are converted to int64."""
+        """Wrap arrays as samples, without copying or checking them.
+
+        Args:
+            inputs: Valid arrays that nobody else will change. Integers may have a smaller dtype
+                than int64; batches are converted to int64.
+            targets: The same for the targets.
+
+        Returns:
+            The samples, which take ownership of the arrays.
+        """
         samples = object.__new__(cls)
         vars(samples).update(inputs=inputs, targets=targets)
         return samples
@@ -88,16 +99,16 @@ class Samples:
 
     def digest(self) -> bytes:
         """Return the SHA-256 over the places, types, shapes and values of all arrays."""
-        whole = hashlib.sha256()
-        for at, array in self.arrays():
-            kind = np.dtype("<i8") if array.dtype.kind in "iu" else array.dtype.newbyteorder("<")
-            whole.update(json.dumps([at, kind.str, array.shape]).encode())
+        checksum = hashlib.sha256()
+        for path, array in self.arrays():
+            dtype = np.dtype("<i8") if array.dtype.kind in "iu" else array.dtype.newbyteorder("<")
+            checksum.update(json.dumps([path, dtype.str, array.shape]).encode())
             for start in range(0, len(array), HASHED):
-                whole.update(np.ascontiguousarray(array[start : start + HASHED], kind).data)
-        return whole.digest()
+                checksum.update(np.ascontiguousarray(array[start : start + HASHED], dtype).data)
+        return checksum.digest()
 
     def arrays(self) -> Iterator[tuple[str, NDArray[Any]]]:
-        """Yield the place and the value of each array, as in "inputs['age']"."""
+        """Yield the path of each array, such as "inputs['age']", and the array."""
         yield from leaves(self.inputs, "inputs")
         yield from leaves(self.targets, "targets")
 
@@ -113,29 +124,49 @@ def outline(samples: Samples) -> str:
 
 
 def check_samples(where: str, samples: Samples, n_classes: int | None) -> None:
-    """Raise UserError unless there are samples, with targets in 0..n_classes-1 if n_classes is
-    given."""
+    """Check that a set is not empty, and that its classes are in range.
+
+    Args:
+        where: Names the set in error messages.
+        samples: The set.
+        n_classes: The number of classes; None if the targets are not classes.
+
+    Raises:
+        UserError: If there are no samples, or a target is not an integer in 0..n_classes-1.
+    """
     if not len(samples):
         raise UserError(f"{where} has no samples, expected at least one: increase its share")
     if n_classes is None:
         return
-    for at, array in leaves(samples.targets, "targets"):
+    for path, array in leaves(samples.targets, "targets"):
         if array.dtype != np.int64:
             raise UserError(
-                f"{where}: {at} is {kind_of(array)}, expected whole numbers for n_classes = "
+                f"{where}: {path} is {kind_of(array)}, expected integers for n_classes = "
                 f"{n_classes}: remove n_classes if they are quantities"
             )
-        low, high = array.min(initial=0), array.max(initial=0)
+        low = array.min(initial=0)
+        high = array.max(initial=0)
         if low < 0 or high >= n_classes:
-            remedy = f"use {at} - 1" if array.min() == 1 and high == n_classes else "renumber them"
+            remedy = (
+                f"use {path} - 1" if array.min() == 1 and high == n_classes else "renumber them"
+            )
             raise UserError(
-                f"{where}: {at} has values {array.min()}..{array.max()}, expected "
+                f"{where}: {path} has values {array.min()}..{array.max()}, expected "
                 f"0..{n_classes - 1} for n_classes = {n_classes}: {remedy}, or change n_classes"
             )
 
 
 def mapped(change: Callable[[Any, str], Any], tree: Tree, at: str = "") -> Tree:
-    """Return the tree with change(leaf, place) for each leaf; a place is as in "inputs['age']"."""
+    """Apply a function to each leaf of nested dicts, tuples and lists.
+
+    Args:
+        change: Called with a leaf and its path, such as "inputs['age']".
+        tree: The nested containers, or a single leaf. None stays None.
+        at: The path of `tree` itself, such as "inputs".
+
+    Returns:
+        The results in the same structure, with the keys of dicts sorted.
+    """
     if tree is None:
         return None
     if isinstance(tree, Mapping):
@@ -147,34 +178,35 @@ def mapped(change: Callable[[Any, str], Any], tree: Tree, at: str = "") -> Tree:
 
 
 def leaves(tree: Tree, at: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield the place and the value of each leaf, in the order of `mapped`."""
-    found: list[tuple[str, Any]] = []
-    mapped(lambda leaf, place: found.append((place, leaf)), tree, at)
-    return iter(found)
+    """Yield the path and the value of each leaf, in the order of `mapped`."""
+    pairs: list[tuple[str, Any]] = []
+    mapped(lambda leaf, path: pairs.append((path, leaf)), tree, at)
+    return iter(pairs)
 
 
 def check_order(*trees: Tree) -> None:
-    """Raise UserError if columns or frames of pandas have the same rows in another order, since
-    arrays would not show this."""
-    first, *others = [leaf for _, leaf in leaves(trees) if hasattr(leaf, "iloc")] or [None]
-    for frame in others:
-        one, other = first.index, frame.index
-        if not other.equals(one) and other.sort_values().equals(one.sort_values()):
+    """Raise UserError if pandas objects have the same rows in different orders.
+
+    After their conversion to arrays, this mistake could no longer be noticed.
+    """
+    indexes = [leaf.index for _, leaf in leaves(trees) if hasattr(leaf, "iloc")]
+    for other in indexes[1:]:
+        if not other.equals(indexes[0]) and other.sort_values().equals(indexes[0].sort_values()):
             raise UserError(
                 "Samples: by their index, targets or columns have the rows of the inputs in "
                 "another order: use .loc[inputs.index], or reset_index(drop=True) if they are right"
             )
 
 
-def _array(value: Any, at: str) -> NDArray[Any]:
+def _to_array(value: Any, at: str) -> NDArray[Any]:
     """Return a leaf as an array of one of TYPES."""
     array = _from_torch_or_pandas(value, at)
     if not isinstance(array, np.ndarray) or isinstance(array, np.ma.MaskedArray):
-        whole = at.partition("[")[0]
-        way = next((whole + way for name, way in WAYS.items() if hasattr(value, name)), None)
+        root = at.partition("[")[0]
+        way = next((root + way for name, way in WAYS.items() if hasattr(value, name)), None)
         raise UserError(
             f"Samples: {at} is {kind_of(value)}, expected an array or a tensor (N, ...): use "
-            f"{way or f'np.array({whole})'}"
+            f"{way or f'np.array({root})'}"
         )
     if not array.ndim:
         raise UserError(f"Samples: {at} is one number, expected an array (N, ...)")
@@ -188,13 +220,13 @@ def _array(value: Any, at: str) -> NDArray[Any]:
     if array.dtype.kind == "b" and at.startswith("targets"):
         array = array.astype(np.int64)  # the classes 0 and 1
     with np.errstate(over="ignore"):  # values that are too large are refused below
-        found: NDArray[Any] = np.array(array, TYPES[array.dtype.kind], order="C")
-    if found.dtype.kind in "fc" and not (finite := np.isfinite(found)).all():
-        samples = np.flatnonzero(~finite.reshape(len(found), -1).all(1))
+        converted: NDArray[Any] = np.array(array, TYPES[array.dtype.kind], order="C")
+    if converted.dtype.kind in "fc" and not np.isfinite(converted).all():
+        samples = np.flatnonzero(~np.isfinite(converted).reshape(len(converted), -1).all(1))
         raise UserError(
             f"Samples: {at} is not finite (NaN, or beyond float32) in {len(samples)} of "
-            f"{len(found)} samples, first in sample {samples[0]}: remove those samples, or fill "
-            "them in"
+            f"{len(converted)} samples, first in sample {samples[0]}: remove those samples, or "
+            "fill them in"
         )
     if array.dtype == np.float64 and array.ndim <= 2 and len(array):
         lost = too_fine(array) & (np.abs(array).max(0) > MAX_EXACT)  # such as times in seconds
@@ -203,7 +235,7 @@ def _array(value: Any, at: str) -> NDArray[Any]:
                 f"Samples: numbers of {at} are equal when rounded to float32, such as those of "
                 f"column {int(lost.argmax())}: subtract their mean, and scale them"
             )
-    return found
+    return converted
 
 
 def _from_torch_or_pandas(value: Any, at: str) -> Any:
@@ -214,15 +246,22 @@ def _from_torch_or_pandas(value: Any, at: str) -> Any:
         return (value.float() if value.is_floating_point() else value).numpy()
     if package != "pandas" or not hasattr(value, "to_numpy"):
         return value
-    frame, inputs = value.to_frame() if value.ndim == 1 else value, at.startswith("inputs")
+    frame = value.to_frame() if value.ndim == 1 else value
+    is_input = at.startswith("inputs")
     kinds = [getattr(kind, "kind", "O") for kind in frame.dtypes]
-    if wrong := [str(name) for name, kind in zip(frame, kinds, strict=True) if kind not in TYPES]:
+    if non_numeric := [
+        str(name) for name, kind in zip(frame, kinds, strict=True) if kind not in TYPES
+    ]:
         raise UserError(
-            f"Samples: {at} has columns without numbers, {', '.join(wrong[:9])}: "
-            + ("remove them, or encode them with pandas.get_dummies(frame)" if inputs else NUMBERED)
+            f"Samples: {at} has columns without numbers, {', '.join(non_numeric[:9])}: "
+            + (
+                "remove them, or encode them with pandas.get_dummies(frame)"
+                if is_input
+                else NUMBERED
+            )
         )
-    whole = value.ndim == 1 or not inputs
-    if whole and not set(kinds) - {"i", "u", "b"} and not frame.isna().any(axis=None):
+    keeps_integers = value.ndim == 1 or not is_input
+    if keeps_integers and not set(kinds) - {"i", "u", "b"} and not frame.isna().any(axis=None):
         return value.to_numpy(np.int64)
     return value.to_numpy(np.float64, na_value=np.nan)
 
@@ -236,7 +275,16 @@ def too_fine(values: NDArray[Any]) -> NDArray[np.bool_]:
 
 
 def check_pairs(where: str, images: object, labels: object) -> None:
-    """Raise UserError unless these are images with one label each."""
+    """Check that two arrays are images and their labels.
+
+    Args:
+        where: Names the data in error messages.
+        images: Should be uint8, (N, channels, height, width).
+        labels: Should be int64, (N,).
+
+    Raises:
+        UserError: If they are not, or if the channels seem to be the last dimension.
+    """
     if (
         not is_plain_array(images)
         or images.dtype != np.uint8
@@ -245,7 +293,7 @@ def check_pairs(where: str, images: object, labels: object) -> None:
     ):
         raise UserError(
             f"{where}: images are {kind_of(images)}, expected uint8 (N, channels, height, width): "
-            "use an array of whole numbers from 0 to 255 in this shape"
+            "use an array of integers from 0 to 255 in this shape"
         )
     channels, height, width = images.shape[1:]
     if channels > 4 and width <= 4 and (channels == height or width >= 3):
@@ -255,7 +303,7 @@ def check_pairs(where: str, images: object, labels: object) -> None:
         )
     if not is_plain_array(labels) or labels.dtype != np.int64 or labels.ndim != 1:
         raise UserError(
-            f"{where}: labels are {kind_of(labels)}, expected whole numbers (N,): use an array "
+            f"{where}: labels are {kind_of(labels)}, expected integers (N,): use an array "
             "with the number of each image's class, as np.unique(.., return_inverse=True)[1]"
         )
     if len(images) != len(labels):
@@ -280,6 +328,6 @@ def is_plain_array(value: object) -> TypeGuard[NDArray[Any]]:
 
 
 def is_number(value: object) -> bool:
-    """Whether a value is a number of Python or NumPy, but not a truth value."""
+    """Whether a value is a number of Python or NumPy, but not a boolean."""
     number = isinstance(value, int | float | np.integer | np.floating)
     return number and not isinstance(value, bool)

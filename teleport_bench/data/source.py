@@ -272,7 +272,9 @@ def _select_config(card: Mapping[str, Any], where: object, subset: str | None) -
     """Return the chosen configuration of a card; an empty one if it has none."""
     configs: list[dict[str, Any]] = card.get("configs") or [{}]
     if not isinstance(configs, list) or not all(isinstance(config, dict) for config in configs):
-        raise UserError(f"{where}: 'configs' in the card is not a list of tables: correct the card")
+        raise UserError(
+            f"{where}: 'configs' in the card is not a list of mappings: correct the card"
+        )
     names = [str(config.get("config_name", "default"))[:80] for config in configs]
     matches = [
         config for config, name in zip(configs, names, strict=True) if name == (subset or "default")

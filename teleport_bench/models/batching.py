@@ -1,6 +1,6 @@
-"""Forms of torch's functions for `vmap` on the CPU, if torch has a slow one or none.
+"""Replacements for torch's functions under `vmap` on the CPU, where it is slow or unsupported.
 
-Each computes the same as torch's function, to rounding, and calls it for unusual arguments.
+Each computes the same as torch's function, up to rounding, and calls it for unusual arguments.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ class Replacing(TorchFunctionMode):
 
     def __init__(self, forms: Forms) -> None:
         super().__init__()
-        self._forms, self.called = forms, set[Function]()
+        self._forms = forms
+        self.called = set[Function]()
 
     def __torch_function__(
         self, func: Function, types: Any, args: Sequence[Any] = (), kwargs: Any = None
@@ -51,8 +52,10 @@ def forms_for(called: set[Function]) -> Forms:
 
 
 class _AllRows(torch.autograd.Function):
-    """Calls a function inside of `vmap` with the tensors of all rows, (rows, ...) each. Autograd
-    records the function's own operations, so that this class needs no `backward`."""
+    """Calls a function inside of `vmap` with the tensors of all rows, (rows, ...) each.
+
+    Autograd records the function's own operations, so that this class needs no `backward`.
+    """
 
     @staticmethod
     def setup_context(ctx: Any, inputs: Any, output: Any) -> None:
@@ -98,12 +101,14 @@ def _attention(query: Tensor, key: Tensor, value: Tensor, *args: Any, **options:
 
 
 def _as_channels(function: Function, x: Tensor, *parameters: Tensor | None) -> Tensor:
-    """Call function(rows, images, *parameters) once, with the channels of all rows side by side,
-    and last in memory: torch then computes several channels in each vector register."""
+    """Call function(rows, images, *parameters) once, with the channels of all rows side by side.
 
-    def joined(x: Tensor, *own: Tensor) -> Tensor:
+    The channels are last in memory, so that torch computes several in each vector register.
+    """
+
+    def joined(x: Tensor, *stacked_parameters: Tensor) -> Tensor:
         images = x.transpose(0, 1).flatten(1, 2).contiguous(memory_format=torch.channels_last)
-        flat = (p.flatten(0, 1) for p in own)
+        flat = (p.flatten(0, 1) for p in stacked_parameters)
         y: Tensor = function(len(x), images, *(p if p is None else next(flat) for p in parameters))
         return torch.unflatten(y, 1, (len(x), -1)).transpose(0, 1)
 
@@ -133,8 +138,11 @@ def _conv2d(
 def _group_norm(
     x: Tensor, groups: int, weight: Tensor | None, bias: Tensor | None, eps: float
 ) -> Tensor:
-    """Normalise without torch's kernel. With channels last, it loses the variance of values far
-    from zero, and crashes if they need no gradient."""
+    """Normalise without torch's kernel.
+
+    With channels last, that kernel loses the variance of values far from zero, and crashes if they
+    need no gradient.
+    """
 
     def normalise(rows: int, x: Tensor, weight: Tensor | None, bias: Tensor | None) -> Tensor:
         def mean(values: Tensor) -> Tensor:
@@ -175,51 +183,73 @@ def _recurrent(kind: Function, x: Tensor, start: Any, weights: Any, *options: An
     if not isinstance(biased, bool):  # packed sequences have other arguments
         return kind(x, start, weights, *options)
     states = start if kind is torch.lstm else (start,)
-    ways = 1 + both_ways
-    each = len(weights) // (layers * ways)
-    scan = (
-        functools.partial(_lstm, biased) if kind is torch.lstm else functools.partial(_scan, kind)
-    )
-    x, ends = x.transpose(0, 1) if batch_first else x, []
+    n_directions = 1 + both_ways
+    n_weights = len(weights) // (layers * n_directions)  # of one layer in one direction
+    scan: Function
+    if kind is torch.lstm:
+        scan = functools.partial(_lstm, biased)
+    else:
+        scan = functools.partial(_scan, kind)
+    if batch_first:
+        x = x.transpose(0, 1)
+    last_states = []
     for layer in range(layers):
-        x, outputs = F.dropout(x, dropout, training) if layer else x, []
-        for backward in range(ways):
-            i = layer * ways + backward
-            own = *(state[i] for state in states), *weights[i * each : (i + 1) * each]
-            y, *end = _of_all_rows(scan, x.flip(0) if backward else x, *own)
+        if layer:
+            x = F.dropout(x, dropout, training)
+        outputs = []
+        for backward in range(n_directions):
+            i = layer * n_directions + backward
+            first_states = [state[i] for state in states]
+            layer_weights = weights[i * n_weights : (i + 1) * n_weights]
+            sequence = x.flip(0) if backward else x
+            y, *last = _of_all_rows(scan, sequence, *first_states, *layer_weights)
             outputs.append(y.flip(0) if backward else y)
-            ends.append(end)
+            last_states.append(last)
         x = torch.cat(outputs, 2) if both_ways else outputs[0]
-    return x.transpose(0, 1) if batch_first else x, *map(torch.stack, zip(*ends, strict=True))
+    if batch_first:
+        x = x.transpose(0, 1)
+    return x, *map(torch.stack, zip(*last_states, strict=True))
 
 
 def _dropout(x: Tensor, **options: Any) -> Tensor:
-    """Draw in the order of memory, as torch does without `vmap`: outputs with `batch_first` are
-    transposed."""
+    """Draw the mask in memory order, as torch does without `vmap`.
+
+    This matters for the outputs of a layer with `batch_first`, which are transposed.
+    """
     if x.ndim == 3 and x.stride(0) < x.stride(1):
         return F.dropout(x.transpose(0, 1), **options).transpose(0, 1)
     return F.dropout(x, **options)
 
 
 def _scan(
-    kind: Function, x: Tensor, h: Tensor, of_input: Tensor, of_state: Tensor, *biases: Tensor
+    kind: Function,
+    x: Tensor,
+    h: Tensor,
+    input_weight: Tensor,
+    state_weight: Tensor,
+    *biases: Tensor,
 ) -> tuple[Tensor, Tensor]:
     """Return all states and the last one of a GRU or a plain recurrent layer.
 
     x: (rows, steps, batch, inputs); h: (rows, batch, width). In the loop, samples are the last
     dimension, so that each gate of a row is contiguous.
     """
-    first, second = (b[..., None] for b in biases or h.new_zeros(2, 1, 1))
-    inputs = torch.baddbmm(first, of_input, x.flatten(1, 2).mT)
-    sizes, h, states = [2 * h.shape[2], h.shape[2]], h.mT, []
-    for new in torch.unflatten(inputs, 2, x.shape[1:3]).movedim(2, 0).contiguous():
-        old = torch.baddbmm(second, of_state, h)
+    input_bias, state_bias = (b[..., None] for b in biases or h.new_zeros(2, 1, 1))
+    inputs = torch.baddbmm(input_bias, input_weight, x.flatten(1, 2).mT)
+    sizes = [2 * h.shape[2], h.shape[2]]
+    h = h.mT
+    states = []
+    for from_input in torch.unflatten(inputs, 2, x.shape[1:3]).movedim(2, 0).contiguous():
+        from_state = torch.baddbmm(state_bias, state_weight, h)
         if kind is torch.gru:
-            (gates, new), (old_gates, old) = torch.split(new, sizes, 1), torch.split(old, sizes, 1)
-            reset, update = (gates + old_gates).sigmoid_().chunk(2, 1)
-            h = torch.addcmul(new, reset, old).tanh_().lerp(h, update)
+            input_gates, from_input = torch.split(from_input, sizes, 1)
+            state_gates, from_state = torch.split(from_state, sizes, 1)
+            reset, update = (input_gates + state_gates).sigmoid_().chunk(2, 1)
+            h = torch.addcmul(from_input, reset, from_state).tanh_().lerp(h, update)
+        elif kind is torch.rnn_tanh:
+            h = (from_input + from_state).tanh_()
         else:
-            h = (new + old).tanh_() if kind is torch.rnn_tanh else (new + old).relu_()
+            h = (from_input + from_state).relu_()
         states.append(h)
     return torch.stack(states, 1).mT.contiguous(), h.mT.contiguous()
 

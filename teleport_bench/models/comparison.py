@@ -63,9 +63,9 @@ def first_difference(
     sizes = [math.prod(shape) for shape in shapes.values()]
     noise = NOISE * _largest(expected)
     pairs = zip(torch.split(actual, sizes, 1), torch.split(expected, sizes, 1), strict=True)
-    for name, (ours, theirs) in zip(shapes, pairs, strict=True):
-        tolerance = factor * (RELATIVE * _largest(theirs) + noise)
-        if not torch.allclose(ours, theirs, rtol=0, atol=tolerance, equal_nan=True):
+    for name, (actual_part, expected_part) in zip(shapes, pairs, strict=True):
+        tolerance = factor * (RELATIVE * _largest(expected_part) + noise)
+        if not torch.allclose(actual_part, expected_part, rtol=0, atol=tolerance, equal_nan=True):
             return name
     return None
 

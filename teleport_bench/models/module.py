@@ -33,8 +33,8 @@ from teleport_bench.models.plain import trained as trained
 from teleport_bench.models.seeding import RowByRow, seeded, seeding, seeding_all
 
 GROUPED = 2**21
-"""Numbers that a row keeps for the backward pass, from which the CPU computes convolutions row by
-row. `vmap` makes grouped convolutions instead, which are only faster below this limit."""
+"""The CPU computes convolutions row by row if a row saves this many numbers for the backward pass.
+`vmap` turns them into grouped convolutions, which are only faster below this limit."""
 
 PASS = 3 * 2**22
 """Limit on these numbers for all rows of a call on the CPU. Larger tensors leave the cache, and
@@ -50,7 +50,11 @@ class ModuleRows:
     `trial.settle` has found that it agrees with plain torch. Otherwise rows are computed one by
     one, as in a plain loop.
 
-    Raises UserError for a module that has nothing to train, or trains parameters of another dtype.
+    Args:
+        make: Returns the module. It is called again with other seeds for initial parameters.
+
+    Raises:
+        UserError: If the module has nothing to train, or trains parameters that are not float32.
     """
 
     def __init__(self, make: Callable[[], nn.Module]) -> None:
@@ -79,7 +83,7 @@ class ModuleRows:
         }
         """The name in `shapes` of each parameter, by its name in every layer that has it. torch can
         tie them itself, but not if a module has one layer under two names."""
-        self.norms = _tracking(self.module)
+        self.norms = _tracking_norms(self.module)
         """Layers whose running statistics follow the training, after the prefix of their names. In
         training they normalise by the batch and track nothing: `statistics` finds what evaluations
         need. A BatchNorm that trains in evaluation mode is not among them, and keeps its own."""
@@ -114,6 +118,7 @@ class ModuleRows:
 
     @property
     def n_params(self) -> int:
+        """The number of trained parameters, P."""
         return sum(self.sizes)
 
     def prepare(self, device: torch.device) -> None:
@@ -131,7 +136,9 @@ class ModuleRows:
             self.initial = torch.from_numpy(_row_of(module))
             self.plain = PlainModule(module)
             self.plain.set_mode(training=True)
-            self.norms = [(prefix, norm) for prefix, norm in _tracking(module) if norm.training]
+            self.norms = [
+                (prefix, norm) for prefix, norm in _tracking_norms(module) if norm.training
+            ]
             for _, norm in self.norms:
                 norm.track_running_stats = False
                 norm.momentum = None  # if it tracks statistics, they are plain means over batches
@@ -179,16 +186,24 @@ class ModuleRows:
         targets: Tree,
         statistics: Mapping[str, Tensor] | None = None,
     ) -> Tensor:
-        """Return head(outputs, targets) of every row in evaluation mode, (rows, ..).
+        """Evaluate a function of the outputs for every row, in evaluation mode.
 
-        inputs, targets: (batch, ..), the same for all rows. statistics: the method's result.
+        Args:
+            head: A function of (outputs, targets), such as a loss.
+            x: Parameters, (rows, P).
+            inputs: A batch, (batch, ..), the same for all rows.
+            targets: Its targets.
+            statistics: The result of the method `statistics`.
+
+        Returns:
+            The stacked results of `head`, (rows, ..).
         """
         with torch.no_grad():
-            if self._together(x, inputs, own=False):
+            if self._together(x, inputs, per_row=False):
                 return self._vmapped(head, x, statistics, inputs, targets)
             values = []
             for row in range(len(x)):
-                with self._loaded(x, row, statistics):
+                with self._load_row(x, row, statistics):
                     values.append(head(self.plain(inputs), targets))
         return torch.stack(values)
 
@@ -203,11 +218,11 @@ class ModuleRows:
         Yields:
             The module's outputs for one row after the other.
         """
-        if self.batch_first and self._together(x, inputs, own=False):
+        if self.batch_first and self._together(x, inputs, per_row=False):
             with torch.no_grad():
-                every = self._vmapped(lambda outputs, _: outputs, x, statistics, inputs, ())
+                stacked = self._vmapped(lambda outputs, _: outputs, x, statistics, inputs, ())
             for row in range(len(x)):
-                yield tree_map(operator.itemgetter(row), every)
+                yield tree_map(operator.itemgetter(row), stacked)
             return
         parameters = {p.untyped_storage().data_ptr() for p in trained(self.module).values()}
 
@@ -217,7 +232,7 @@ class ModuleRows:
             return leaf.detach().clone() if is_view else leaf
 
         for row in range(len(x)):
-            with torch.no_grad(), self._loaded(x, row, statistics):
+            with torch.no_grad(), self._load_row(x, row, statistics):
                 outputs = tree_map(lasting, self.plain(inputs))
             yield outputs
 
@@ -232,13 +247,21 @@ class ModuleRows:
         *,
         compiled: bool = False,
     ) -> Tensor:
-        """Return the gradient of every row's loss, (rows, P).
+        """Compute the gradient of every row's loss.
 
-        seeds: seeds of each row's random numbers in training; inputs and targets are then (rows,
-        batch, ..), else (batch, ..), and the module is in evaluation mode. compiled: use
-        `torch.compile` in training, if all rows are computed at once.
+        Args:
+            loss: The loss function.
+            x: Parameters, (rows, P).
+            inputs: (rows, batch, ..) in training, else (batch, ..), the same for all rows.
+            targets: As the inputs.
+            seeds: The seeds of each row's random numbers in training; None in evaluation mode.
+            statistics: The result of the method `statistics`, in evaluation mode.
+            compiled: Whether to use `torch.compile` in training, if one call computes all rows.
+
+        Returns:
+            The gradients, (rows, P).
         """
-        if compiled and seeds is not None and self._together(x, inputs, own=True):
+        if compiled and seeds is not None and self._together(x, inputs, per_row=True):
             self.plain.set_mode(training=True)
             return self._compiled(loss, x, inputs, targets)(x, inputs, targets)
         return self.losses_and_gradients(loss, x, inputs, targets, seeds, statistics)[1]
@@ -266,7 +289,7 @@ class ModuleRows:
         Returns:
             The losses, (rows,), and the gradients, (rows, P).
         """
-        if not self._together(x, inputs, own=seeds is not None):
+        if not self._together(x, inputs, per_row=seeds is not None):
             return self._one_by_one(loss, x, inputs, targets, seeds, statistics)
 
         def at_once(x: Tensor, *data: Any) -> tuple[Tensor, Tensor]:
@@ -280,7 +303,8 @@ class ModuleRows:
         if seeds is None or numbers <= PASS:
             return at_once(x, statistics, inputs, targets, seeds)
         rows = math.ceil(len(x) / math.ceil(numbers / PASS))
-        losses, gradients = x.new_empty(len(x)), torch.empty_like(x)
+        losses = x.new_empty(len(x))
+        gradients = torch.empty_like(x)
         for part in (slice(a, a + rows) for a in range(0, len(x), rows)):
             data = tree_map(operator.itemgetter(part), (statistics or {}, inputs, targets))
             losses[part], gradients[part] = at_once(x[part], *data, seeds[part])
@@ -296,22 +320,25 @@ class ModuleRows:
         statistics: Mapping[str, Tensor] | None,
     ) -> tuple[Tensor, Tensor]:
         """Return `losses_and_gradients` as a plain loop computes them."""
-        losses, gradients = [], x.new_empty(x.shape)
+        losses = []
+        gradients = x.new_empty(x.shape)
         for row in range(len(x)):
             batch = inputs, targets
             if seeds is not None:
                 batch = tree_map(operator.itemgetter(row), batch)
-            with self._loaded(x, row, statistics, None if seeds is None else seeds[row]):
+            with self._load_row(x, row, statistics, None if seeds is None else seeds[row]):
                 losses.append(self.plain.differentiate(loss, *batch, gradients[row]))
             if seeds is not None:
                 self.plain.store(x[row])
         return torch.stack(losses), gradients
 
-    def _loaded(
+    def _load_row(
         self, x: Tensor, row: int, statistics: Mapping[str, Tensor] | None, seed: int | None = None
     ) -> AbstractContextManager[object]:
-        """Load a row into the module, and return the block in which to call it. seed: that of the
-        row in training; None for evaluation mode."""
+        """Load a row into the module, and return the context in which to call it.
+
+        `seed` is the row's seed in training, and None in evaluation mode.
+        """
         buffers = {name: buffer[row] for name, buffer in (statistics or {}).items()}
         self.plain.load(x[row], buffers, training=seed is not None)
         if self.draws_on_host:
@@ -319,24 +346,38 @@ class ModuleRows:
         return seeding(x.device, seed or 0) if self.draws else nullcontext()
 
     def together(self, device: torch.device, rows: int, samples: int) -> bool:
-        """Whether one call computes all rows, with so many samples each; see `GROUPED`."""
+        """Decide whether one `vmap` call computes all rows, instead of a loop over them.
+
+        Args:
+            device: The device of the rows.
+            rows: The number of rows.
+            samples: The number of samples for each row.
+
+        Returns:
+            True if `vmap` is correct for this module, and expected to be faster; see `GROUPED`.
+        """
         if not self.at_once or (self.recurrent and not _replaces(device)):
             return False
         large = self.convolves and samples * self.activations >= GROUPED
         return device.type != "cpu" or (rows >= self.fewest_rows and not large)
 
-    def _together(self, x: Tensor, inputs: Tree, *, own: bool) -> bool:
-        return self.together(x.device, len(x), tree_leaves(inputs)[0].shape[int(own)])
+    def _together(self, x: Tensor, inputs: Tree, *, per_row: bool) -> bool:
+        """Call `together` for a batch; `per_row` means that each row has a batch of its own."""
+        batch_dim = 1 if per_row else 0
+        return self.together(x.device, len(x), tree_leaves(inputs)[0].shape[batch_dim])
 
     def _compiled(
         self, loss: Head, x: Tensor, inputs: Tree, targets: Tree
     ) -> Callable[..., Tensor]:
-        """Return a compiled function of rows, inputs and targets: the gradient of each row. A new
-        one is compared with plain torch on these samples, since other shapes would compile anew."""
+        """Return a compiled function of rows, inputs and targets that gives each row's gradient.
+
+        A new one is compared with plain torch on these samples, since other shapes would compile
+        anew.
+        """
         if (loss, x.device.type) in self._programs:
             return self._programs[loss, x.device.type]
-        each = vmap(grad(self._function(loss)), (0, None, 0, 0))
-        program = torch.compile(lambda *data: each(data[0], {}, *data[1:]), fullgraph=True)
+        row_gradients = vmap(grad(self._function(loss)), (0, None, 0, 0))
+        program = torch.compile(lambda *data: row_gradients(data[0], {}, *data[1:]), fullgraph=True)
 
         def gradients(*arguments: Any) -> Tensor:
             with _batchable():
@@ -382,8 +423,10 @@ class ModuleRows:
         targets: Tree,
         seeds: Sequence[int] | None = None,
     ) -> Tensor:
-        """Return the head of all rows from one call. seeds: the seeds of rows with separate data,
-        in training; None if all rows have the same data, in evaluation mode."""
+        """Compute `head` for all rows in one call.
+
+        With `seeds`, each row trains on its own batch. Without, all rows evaluate the same batch.
+        """
         self.plain.set_mode(training=seeds is not None)
         with ExitStack() as stack, warnings.catch_warnings(), _batchable():
             warnings.simplefilter("ignore")  # "there is a performance drop", row by row
@@ -391,9 +434,9 @@ class ModuleRows:
                 stack.enter_context(Replacing(self.forms))
             if self.draws:
                 stack.enter_context(RowByRow([0] * len(x) if seeds is None else seeds, x.device))
-            at = None if seeds is None else 0
-            every = vmap(self._function(head), (0, 0, at, at), randomness="different")
-            return every(x, dict(statistics or {}), inputs, targets)
+            data_dim = None if seeds is None else 0
+            batched = vmap(self._function(head), (0, 0, data_dim, data_dim), randomness="different")
+            return batched(x, dict(statistics or {}), inputs, targets)
 
     def present_statistics(self) -> dict[str, Tensor]:
         """Return the buffers of `norms` by name, with the values that the module has now."""
@@ -404,18 +447,24 @@ class ModuleRows:
         }
 
     def statistics(self, x: Tensor, batches: Callable[[], Any]) -> dict[str, Tensor]:
-        """Return the running statistics of every row on the whole training set, by buffer.
+        """Compute the running statistics of every row on the training set.
 
         They are means over the batches, like those of `torch.optim.swa_utils.update_bn`. They are
         computed anew, since a row is a mean of models or was just mixed, so that earlier statistics
-        do not fit it. batches: yields inputs, batch by batch. The result is empty for a module
-        without such layers.
+        do not fit it.
+
+        Args:
+            x: Parameters, (rows, P).
+            batches: Yields the training inputs, batch by batch.
+
+        Returns:
+            (rows, ..) by the name of each buffer; empty for a module without such layers.
         """
         if not self.norms:
             return {}
         rows = []
         for row in range(len(x)):
-            with torch.no_grad(), self._loaded(x, row, None), self._tracking_anew():
+            with torch.no_grad(), self._load_row(x, row, None), self._tracking_anew():
                 for inputs in batches():
                     self.plain(inputs)
             rows.append({name: b.clone() for name, b in self.present_statistics().items()})
@@ -436,7 +485,7 @@ class ModuleRows:
                 norm.eval()
 
 
-def _tracking(module: nn.Module) -> list[tuple[str, _BatchNorm]]:
+def _tracking_norms(module: nn.Module) -> list[tuple[str, _BatchNorm]]:
     """Return the layers with running statistics that are not frozen, after their prefixes."""
     return [
         (f"{name}.".lstrip("."), layer)
@@ -453,8 +502,11 @@ def _row_of(module: nn.Module) -> NDArray[np.float32]:
 
 @contextmanager
 def _batchable() -> Iterator[None]:
-    """Keep torch from its fused kernels of attention. Under `vmap`, tensors do not show that they
-    need gradients, so these kernels would not prepare a backward pass."""
+    """Keep torch from its fused kernels of attention.
+
+    Under `vmap`, tensors do not show that they need gradients, so these kernels would not prepare
+    a backward pass.
+    """
     fused = torch.backends.mha.get_fastpath_enabled()
     torch.backends.mha.set_fastpath_enabled(fused and not torch.is_grad_enabled())
     try:
@@ -477,7 +529,17 @@ def outline(tree: Tree) -> str:
 
 @MODELS.register("given")
 def own_module(input_shape: Any, n_classes: int, *, of: str, sha256: Digest) -> nn.Module:  # noqa: ARG001
-    """The module from a script's call of `tb.from_module`."""
+    """The module from a script's call of `tb.from_module`.
+
+    Args:
+        input_shape: Unused, since the module is already defined.
+        n_classes: Unused, for the same reason.
+        of: The name of the module, for messages.
+        sha256: The digest under which `tb.from_module` has stored it in this process.
+
+    Returns:
+        A new module, or a copy that shares the frozen parameters of the user's.
+    """
     make = held("model", of, sha256)
     module: nn.Module = copy_of(make, share_frozen=True) if isinstance(make, nn.Module) else make()
     return module

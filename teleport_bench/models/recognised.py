@@ -42,14 +42,19 @@ SAME: dict[type[nn.Module], Callable[[Any], Layer]] = {
 
 
 def recognised(make: Callable[[], nn.Module], input_shape: Shape) -> Chain | None:
-    """Return the chain of layers that is equivalent to the module that `make` returns.
+    """Convert a module to an equivalent chain of layers, which C++ can compute.
 
-    Its rows begin with the module's own initial parameters. Returns None unless the module is an
-    `nn.Sequential` of such layers, without hooks, frozen or shared parameters, and both compute the
-    same in float64: a layer with other options does not.
+    Args:
+        make: Returns the module. The chain takes its initial parameters from new calls.
+        input_shape: The (channels, height, width) of a sample; (features, 1, 1) for a vector.
+
+    Returns:
+        The chain; or None unless the module is an `nn.Sequential` of supported layers, without
+        hooks, frozen or shared parameters, and both compute the same in float64. A layer with
+        unusual options fails that comparison.
     """
     module = seeded(make, 0)
-    parts = list(_parts(module))
+    parts = list(_flatten_layers(module))
     parameters = [p for part in parts for p in part.parameters()]
     if not all(type(part) in SAME for part in parts) or not parameters:
         return None
@@ -59,46 +64,48 @@ def recognised(make: Callable[[], nn.Module], input_shape: Shape) -> Chain | Non
         return None
     if any(map(hooks_of, parameters)):
         return None
-    vector = input_shape[1:] == (1, 1)  # it is passed as an image of one pixel
+    is_vector = input_shape[1:] == (1, 1)  # it is passed as an image of one pixel
 
     def start(rng: np.random.Generator) -> NDArray[np.float32]:
-        return _row(seeded(make, int(rng.integers(2**63))))
+        return _to_row(seeded(make, int(rng.integers(2**63))))
 
     def load(values: Sequence[Tensor]) -> dict[str, Any]:
         loaded = copy_of(seeded(make, 0)).cpu()  # `make` may return layers that the user holds
-        parameters = (p for part in _parts(loaded) for p in part.parameters())
+        parameters = (p for part in _flatten_layers(loaded) for p in part.parameters())
         for p, value in zip(parameters, values, strict=True):
             p.data = value
         state: dict[str, Any] = loaded.state_dict()
         return state
 
     layers = [SAME[type(part)](part) for part in parts]
-    chain = Chain([Flatten(), *layers] if vector else layers, start, load)
+    chain = Chain([Flatten(), *layers] if is_vector else layers, start, load)
     rng = np.random.default_rng(0)
     samples = torch.from_numpy(rng.standard_normal((1, 2, *input_shape)))
-    moved = copy_of(module).cpu().double()
+    perturbed = copy_of(module).cpu().double()
     with torch.no_grad():
-        for p in moved.parameters():  # which may begin with zeros, that hide what is before them
+        for (
+            p
+        ) in perturbed.parameters():  # which may begin with zeros, that hide what is before them
             p.add_(torch.from_numpy(rng.normal(scale=0.1, size=tuple(p.shape))))
         try:
-            found = chain.logits(chain.views(torch.from_numpy(_row(moved))[None]), samples)
-            exact = moved(samples[0].flatten(1) if vector else samples[0])
+            actual = chain.logits(chain.views(torch.from_numpy(_to_row(perturbed))[None]), samples)
+            expected = perturbed(samples[0].flatten(1) if is_vector else samples[0])
         except Exception:  # the options of a layer, or the samples, do not fit
             return None
-    if not isinstance(exact, Tensor) or exact.ndim != 2 or exact.shape != found[0].shape:
+    if not isinstance(expected, Tensor) or expected.ndim != 2 or expected.shape != actual[0].shape:
         return None
     # any other option, such as an epsilon of 1e-6, changes more
-    return chain if torch.allclose(found[0], exact, rtol=1e-9, atol=1e-12) else None
+    return chain if torch.allclose(actual[0], expected, rtol=1e-9, atol=1e-12) else None
 
 
-def _parts(module: nn.Module) -> Iterator[nn.Module]:
+def _flatten_layers(module: nn.Module) -> Iterator[nn.Module]:
     """Yield the layers of nested sequences in order, except those without effect."""
     hooks = module._forward_hooks or module._forward_pre_hooks or module._backward_hooks
     if hooks or module._backward_pre_hooks or "forward" in vars(module):
         yield nn.Module()  # an unknown module, which no layer here can replace
     elif type(module) is nn.Sequential:
         for part in module:
-            yield from _parts(part)
+            yield from _flatten_layers(part)
     elif not (type(module) is nn.Identity or (type(module) is nn.Dropout and not module.p)):
         yield module
 
@@ -108,10 +115,11 @@ def _side(size: Any) -> Any:
     return size[0] if isinstance(size, tuple) else size
 
 
-def _row(module: nn.Module) -> NDArray[Any]:
-    """Return a module's parameters as a row; here, the shape of linear layers is (inputs,
-    outputs)."""
-    values = (p.detach().cpu().numpy() for part in _parts(module) for p in part.parameters())
+def _to_row(module: nn.Module) -> NDArray[Any]:
+    """Flatten a module's parameters into a row, with linear weights as (inputs, outputs)."""
+    values = (
+        p.detach().cpu().numpy() for part in _flatten_layers(module) for p in part.parameters()
+    )
     return np.concatenate(
         [value.T.ravel() if value.ndim == 2 else value.ravel() for value in values]
     )
@@ -124,7 +132,8 @@ class ChainModule(nn.Module):
         super().__init__()
         seed = int(torch.randint(2**62, ()))
         row = torch.from_numpy(chain.init(np.random.default_rng(seed)))[None]
-        self._chain, self.layers = chain, chain.layers
+        self._chain = chain
+        self.layers = chain.layers
         self.weights = nn.ParameterList(view[0].clone() for view in chain.views(row))
 
     def forward(self, x: Tensor) -> Tensor:

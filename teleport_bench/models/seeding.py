@@ -15,8 +15,15 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 
 def seeded(make: Callable[[], Any], seed: int) -> Any:
-    """Call a function with the global generators of torch, NumPy and Python set to this seed, and
-    restore them afterwards."""
+    """Call a function with seeded global generators of torch, NumPy and Python, then restore them.
+
+    Args:
+        make: The function. It is called again if the first call initialises CUDA.
+        seed: The seed of each generator.
+
+    Returns:
+        The function's result.
+    """
     generators = torch.cuda.default_generators  # empty until CUDA is first used
     with ExitStack() as stack:
         stack.enter_context(seeding_all(torch.device("cpu"), seed))
@@ -98,8 +105,7 @@ class RowByRow(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
-        """Mark this class so that torch does not load its compiler for it, which takes two
-        seconds."""
+        """Keep torch from loading its compiler for this class, which takes two seconds."""
         return False
 
     def __torch_dispatch__(
@@ -112,17 +118,18 @@ class RowByRow(TorchDispatchMode):  # type: ignore[no-untyped-call]
         kwargs = kwargs or {}
         if torch.Tag.nondeterministic_seeded not in func.tags:
             return func(*args, **kwargs)
-        before, parts = self._generator.get_state(), []
+        before = self._generator.get_state()
+        parts = []
         for row, state in enumerate(self._states):
             self._generator.set_state(state)
-            parts.append(func(*self._part(func, args, row), **kwargs))
+            parts.append(func(*self._arguments_of_row(func, args, row), **kwargs))
             self._states[row] = self._generator.get_state()
         self._generator.set_state(before)
         if isinstance(parts[0], tuple):  # dropout on CUDA also returns its mask
             return tuple(map(torch.stack, zip(*parts, strict=True)))
         return args[0] if func._schema.is_mutable else torch.stack(parts)
 
-    def _part(self, func: Any, args: tuple[Any, ...], row: int) -> tuple[Any, ...]:
+    def _arguments_of_row(self, func: Any, args: tuple[Any, ...], row: int) -> tuple[Any, ...]:
         """Return the arguments for one row: the first tensor (rows, ..), or shape, has its part."""
         rows = len(self._states)
         for i, value in enumerate(args):

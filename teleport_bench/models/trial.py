@@ -153,7 +153,8 @@ class _Trial:
         """Compute the reference on a separate module, which has never been called."""
         device = self.x.device
         twin = self.network.twin(device)
-        losses, gradients = [], torch.empty_like(self.x)
+        losses = []
+        gradients = torch.empty_like(self.x)
         for row, seed in enumerate(SEEDS):
             twin.load(self.x[row], {}, training=True)
             with seeding_all(device, seed):
@@ -192,10 +193,12 @@ class _Trial:
             "the loss": (actual.losses, expected.losses),
             "the loss in evaluation mode": (actual.evaluated, expected.evaluated),
         }
-        for name, (ours, theirs) in losses.items():
-            if ours is None or theirs is None:
+        for name, (actual_loss, expected_loss) in losses.items():
+            if actual_loss is None or expected_loss is None:
                 continue
-            if not torch.allclose(ours, theirs[:rows], LOSS_ERROR * factor, 1e-6, equal_nan=True):
+            if not torch.allclose(
+                actual_loss, expected_loss[:rows], LOSS_ERROR * factor, 1e-6, equal_nan=True
+            ):
                 return name
         return None
 
@@ -275,7 +278,7 @@ def _explained(network: ModuleRows, inputs: Tree, targets: Tree) -> Iterator[Non
     except Exception as error:
         mixed = "dtype" in str(error)  # for example, bytes of pixels times weights
         has_integers = mixed and any(t.dtype == torch.int64 for t in tree_leaves(inputs))
-        remedy = "; whole numbers are not converted: use floats for quantities"
+        remedy = "; integers are not converted: use floats for quantities"
         raise UserError(
             f"the module {type(network.module).__name__} fails on samples of the data "
             f"({type(error).__name__}: {first_line(error)}): inputs are "
@@ -338,8 +341,10 @@ def _other_leaves(module: nn.Module, value: Tensor) -> list[Tensor]:
 
 
 def _widen_frozen(module: nn.Module, error: Exception) -> bool:
-    """Convert frozen parameters to float32 after an error about types, and tell whether there were
-    any. Samples are float32 whatever they were before, so a module may not expect that."""
+    """Convert frozen parameters to float32 after an error about types, and tell if there were any.
+
+    Samples are converted to float32, which a module of another dtype may not expect.
+    """
     floats = {p.dtype for p in module.parameters() if p.is_floating_point()}
     if floats == {torch.float32} or "type" not in str(error):
         return False

@@ -451,7 +451,7 @@ def described(problem: Problem, seed: int, n_nodes: int) -> dict[str, Any]:
     fault = _find_non_json(description)
     if fault:
         raise ComponentError(
-            f"{context} returns {fault}, expected texts, numbers, truth values, None, and lists "
+            f"{context} returns {fault}, expected strings, numbers, booleans, None, and lists "
             "and dicts of them, as in JSON: convert it, as by float(..) or .tolist()"
         )
     expected = {"data": dict, "parameters": int, "label_histogram": list}
@@ -461,7 +461,7 @@ def described(problem: Problem, seed: int, n_nodes: int) -> dict[str, Any]:
             raise ComponentError(f"{context} returns {message}")
     for row in description.get("label_histogram", ()):
         if not isinstance(row, list | tuple) or not all(isinstance(n, int) for n in row):
-            message = f"{row!r:.80} in label_histogram, expected lists of whole numbers"
+            message = f"{row!r:.80} in label_histogram, expected lists of integers"
             raise ComponentError(f"{context} returns {message}")
     return description
 

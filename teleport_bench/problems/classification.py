@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal
@@ -19,48 +18,72 @@ from teleport_bench.core.strict import ADDED
 from teleport_bench.data.partition import node_weights
 from teleport_bench.data.samples import Samples, mapped
 from teleport_bench.models import Chain
-from teleport_bench.models.module import PASS, ModuleRows
-from teleport_bench.models.states import state_dicts
+from teleport_bench.models.module import ModuleRows
 from teleport_bench.native.calls import Call, Rows
-from teleport_bench.native.chain import NativeNetwork
+from teleport_bench.problems.backend import Backend
 from teleport_bench.problems.base import Member, worlds_of
+from teleport_bench.problems.chain_backend import ChainBackend
 from teleport_bench.problems.evaluation import EvaluatedModels
 from teleport_bench.problems.learning import Learning
-from teleport_bench.problems.samplers import SCORED, VIEWS, Replacement, Sets, Shuffle
-from teleport_bench.problems.scorer import (
-    CHUNK,
-    FEWEST_SAMPLES,
-    Scorer,
-    pass_bytes,
-    statistics_batch,
-)
+from teleport_bench.problems.module_backend import ModuleBackend
+from teleport_bench.problems.samplers import VIEWS, Replacement, Sets, Shuffle
+from teleport_bench.problems.scorer import Scorer
 
 SEEDS = 2
-"""Numbers of 31 random bits from which a row's gradient draws, as in dropout."""
+"""How many random 31-bit integers form the seed of a row's gradient, as for its dropout."""
+
+
+def _choose_backend(problem: Learning, network: Chain | ModuleRows) -> Backend:
+    """Wrap a model of either kind in the interface that the two have in common."""
+    if isinstance(network, Chain):
+        return ChainBackend(problem, network)
+    return ModuleBackend(problem, network)
 
 
 @PROBLEMS.register("supervised")
 class Supervised(Learning):
-    """f_i = mean loss of any model on the samples of node i: of images, texts, tables, ..
+    """f_i = mean loss of any model on the samples of node i: images, texts, tables and others.
 
-    loss: a function of outputs and targets. metrics: names of further functions, which are
-    evaluated on the validation and the test set; the default depends on the loss.
+    `train_loss` is the loss on the whole training set. `objective` is (1/n) sum_i w_i f_i +
+    weight_decay/2 ||x||^2, with the weights w_i of the partition. `gradient_norm2` is the squared
+    norm of the gradient of `objective` at the mean model. It is only evaluated on request, as for
+    runs whose target it is (`stop`).
 
-    `gradient_norm2` is only evaluated for runs whose target it is (`stop`): the squared norm of the
-    gradient of `objective` at the mean model.
+    Args:
+        model: The model: a registered name, or a dict with the name and options.
+        data: The data set, in the same form.
+        partition: How the training samples are divided among the nodes.
+        batch_size: The number of samples in one stochastic gradient.
+        batches: "replacement" draws each sample of a batch uniformly from the node's shard, as
+            theory assumes. "shuffle" goes through the shard in a random order, epoch after epoch,
+            and continues where the node stopped when it is active again (a batch may reach into the
+            next epoch).
+        augment: The augmentation of training images. "crop" takes a window of the image's size, at
+            a uniformly random place, out of the image with 4 black pixels on each side. "crop_flip"
+            also mirrors it left to right with probability 1/2.
+        loss: A registered function of outputs and targets.
+        metrics: The names of further such functions, which are evaluated on the validation and the
+            test set. The default depends on the loss.
+        compile: Whether to compute the gradients of a torch module by `torch.compile`. The first
+            round then takes up to a minute, and later ones of a small MLP half of the time;
+            convolutions get slower.
+        own_metrics: The digest of user-defined metrics, which `tb.from_module` sets.
+        eval_samples: Limits the cost of an evaluation to about this many predictions for each
+            metric. The mean model is evaluated on every m-th sample of a larger set. The local
+            models divide the test samples among them: model i takes every m-th sample from the i-th
+            on, so that their mean still covers the test set. The statistics of BatchNorm come from
+            the evaluated training samples. Metrics on request use whole sets.
     """
 
     on_request: tuple[str, ...] = ("gradient_norm2",)
 
+    @property
+    def model_backend(self) -> Backend:
+        """The model for estimates of costs, which does not wait for the trial of a module."""
+        return _choose_backend(self, self.untried_network)
+
     def operations(self) -> int:
-        """Return the operations of a gradient. A module propagates it back through all layers, and
-        computes it for the share of its parameters that it trains."""
-        network = self.untried_network
-        if isinstance(network, Chain):
-            return self.batch_size * network.operations(self.input_shape)
-        trained = network.n_params / sum(p.numel() for p in network.module.parameters())
-        products = round((2 + trained) * self.footprint.operations)
-        return self.batch_size * max(products, 6 * network.n_params)  # fused layers hide products
+        return self.batch_size * self.model_backend.operations()
 
     def predictions(self, rows: int) -> int:
         """Count the outputs for single samples that an evaluation of one run computes.
@@ -78,37 +101,12 @@ class Supervised(Learning):
     def memory(
         self, members: Sequence[Member], rows: int, device: torch.device, *, compiled: bool
     ) -> int:
-        """Count shards (on a GPU samples) and activations. In torch, these are the activations of
-        every row, with the largest counted twice, or of one layer in a pass of `scores`; in C++,
-        the activations of one row for each thread. For a module, see `_module_memory`."""
         data = self.dataset
-        samples = sum(split.nbytes for split in (data.train, data.validation, data.test))
-        shards = sum(8 * n * self._shard_size(n) for _, n in worlds_of(members))
-        laid_out = shards if device.type == "cpu" else samples
-        network = self.untried_network
-        if not isinstance(network, Chain):
-            return laid_out + self._module_memory(network, rows, device)
-        numbers = network.activations(self.input_shape)
-        if compiled and device.type == "cpu" and NativeNetwork.supports(network):
-            at_once = torch.get_num_threads()
-            return laid_out + 4 * at_once * self.batch_size * 2 * sum(numbers)
-        step = rows * (self.batch_size * (sum(numbers) + max(numbers)) + self.n_params)
-        passes = min(rows, max(1, CHUNK // (SCORED * numbers[0])))
-        score = passes * SCORED * max(a + b for a, b in itertools.pairwise(numbers))
-        return laid_out + 4 * max(step, score)
-
-    def _module_memory(self, network: ModuleRows, rows: int, device: torch.device) -> int:
-        """Count a module's own tensors, and the larger of a gradient and an evaluation."""
-        module, footprint = network.module, self.footprint
-        weights = sum(t.nbytes for t in itertools.chain(module.parameters(), module.buffers()))
-        at_once = rows
-        if device.type == "cpu":  # see `ModuleRows.gradients`
-            at_once = min(rows, max(1, 4 * PASS // max(1, self.batch_size * footprint.saved)))
-        step = at_once * self.batch_size * footprint.gradient + 4 * rows * self.n_params
-        evaluation = max(pass_bytes(), FEWEST_SAMPLES * footprint.evaluation)
-        if any(getattr(layer, "running_mean", None) is not None for layer in module.modules()):
-            evaluation = max(evaluation, statistics_batch(self) * footprint.evaluation)
-        return weights + max(step, evaluation)
+        sample_bytes = sum(split.nbytes for split in (data.train, data.validation, data.test))
+        shard_bytes = sum(8 * n * self._shard_size(n) for _, n in worlds_of(members))
+        # the CPU uses the data set's arrays in place; a GPU holds a copy of them, but no shards
+        data_bytes = shard_bytes if device.type == "cpu" else sample_bytes
+        return data_bytes + self.model_backend.memory(rows, device, compiled=compiled)
 
     def fleet(self, members: Sequence[Member], device: torch.device) -> FleetLearning:
         return FleetLearning(self, members, device)
@@ -118,9 +116,19 @@ class Supervised(Learning):
 class Classification(Supervised):
     """f_i = mean cross-entropy of a model on the shard of node i.
 
-    Batches, augmentation, `eval_samples` and `gradient_norm2` work as in "supervised". The accuracy
-    of the worst node's model, and the accuracy on a node's own classes, are evaluated on request
-    (`metrics`).
+    This is the problem "supervised" with a fixed loss; see there for details of the options.
+    `gradient_norm2`, the accuracy of the worst node's model, and the accuracy on a node's own
+    classes are evaluated on request (`metrics`).
+
+    Args:
+        model: The model: a registered name, or a dict with the name and options.
+        data: The data set, in the same form.
+        partition: How the training samples are divided among the nodes.
+        batch_size: The number of samples in one stochastic gradient.
+        batches: Whether batches are drawn with "replacement", or by epochs ("shuffle").
+        augment: The augmentation of training images: a random "crop", or "crop_flip", which also
+            mirrors half of them.
+        eval_samples: Limits an evaluation to about this many predictions for each metric.
     """
 
     on_request = ("gradient_norm2", "test_accuracy_worst", "test_accuracy_local")
@@ -149,41 +157,51 @@ class Classification(Supervised):
 
 
 class FleetLearning(EvaluatedModels):
-    """A model on stacked rows of its parameters: a chain of layers, also in C++, or a module."""
+    """Trains the models of a batch of runs on the samples of their nodes.
+
+    Args:
+        problem: The model, data, loss and partition.
+        members: The distinct random settings of the runs.
+        device: The device on which it computes.
+    """
 
     def __init__(self, problem: Learning, members: Sequence[Member], device: torch.device) -> None:
-        self.members, self.device = members, device
+        self.members = members
+        self.device = device
         self.network = problem.network_on(device)
-        self.captured, shape = isinstance(self.network, Chain), None  # a module may use the host
-        if isinstance(self.network, Chain):
-            shape = problem.input_shape
-        sets = Sets(problem.dataset, problem.loss["name"], device, shape)
+        self.backend = _choose_backend(problem, self.network)
+        self.captured = self.backend.capturable
+        sets = Sets(problem.dataset, problem.loss["name"], device, self.backend.input_shape)
         shards = {world: problem.shards(*world) for world in worlds_of(members)}
-        super().__init__(problem, Scorer(problem, sets, device), list(shards.values()))
+        scorer = Scorer(problem, sets, device, self.backend)
+        super().__init__(problem, scorer, list(shards.values()))
         self.in_order = problem.batches == "shuffle"
         sampler = Shuffle if self.in_order else Replacement
         self.samplers = [
             sampler(shards[m.seed, m.nodes], m.seed, problem.batch_size) for m in members
         ]
-        weights = [node_weights(problem.partition, dealt) for dealt in shards.values()]
+        weights = [
+            node_weights(problem.partition, world_shards) for world_shards in shards.values()
+        ]
         if any(w is not None for w in weights):
-            every = [
-                np.ones(len(dealt), np.float32) if w is None else w
-                for w, dealt in zip(weights, shards.values(), strict=True)
+            filled_weights = [
+                np.ones(len(world_shards), np.float32) if w is None else w
+                for w, world_shards in zip(weights, shards.values(), strict=True)
             ]
-            self.weights = torch.from_numpy(np.concatenate(every))[:, None].to(device)
+            self.weights = torch.from_numpy(np.concatenate(filled_weights))[:, None].to(device)
         self.trained_on = "train"
         """The set from which gradients take samples."""
         self._flipped: dict[tuple[int, int], NDArray[np.bool_]] = {}
-        """(n,) by world: the nodes with wrong labels."""
+        """For each world, a mask (n,) of the nodes with wrong labels."""
 
     def flip_labels(self, nodes: Sequence[NDArray[np.bool_]]) -> None:
         if not self.problem.has_classes:
             return super().flip_labels(nodes)
-        train, last = self.problem.dataset.train, int(self.problem.dataset.n_classes or 0) - 1
-        # the same samples again with their wrong labels, so that a sample's number says its label
+        train = self.problem.dataset.train
+        last_class = int(self.problem.dataset.n_classes or 0) - 1
+        # Append a copy of all samples with wrong labels: `draw` then only has to add N to an id.
         inputs = mapped(lambda array, _: np.concatenate([array, array]), train.inputs)
-        labels = np.concatenate([train.targets, last - train.targets])
+        labels = np.concatenate([train.targets, last_class - train.targets])
         self.trained_on = "batches"
         self.sets.add("batches", Samples.of_own(inputs, labels))
         self._flipped = dict(zip(worlds_of(self.members), nodes, strict=True))
@@ -198,20 +216,21 @@ class FleetLearning(EvaluatedModels):
         return torch.from_numpy(self.network.init(rng)).to(self.device)
 
     def draw(self, member: int, block: int, holders: NDArray[np.int64]) -> NDArray[np.int32]:
-        """Draw sample ids, (BLOCK, k, batch); with augmentation ids and views, (BLOCK, k, 2,
-        batch). For a module that draws random numbers, all of these and its seeds are side by
-        side."""
-        sampler, m = self.samplers[member], self.members[member]
+        # The result has sample ids, (steps, k, batch), or with augmentation ids and views,
+        # (steps, k, 2, batch). For a module that draws random numbers, those are flattened, and
+        # followed by its seeds: (steps, k, .. + SEEDS).
+        sampler = self.samplers[member]
+        settings = self.members[member]
         if isinstance(sampler, Replacement):
             ids = sampler.block(block, holders, compiled=bool(self.scorer.images))
         else:
             ids = sampler.block(block, holders).astype(np.int32)
         if self._flipped:
-            wrong = self._flipped[m.seed, m.nodes][holders]
-            ids += np.int32(len(self.problem.dataset.train)) * wrong[:, :, None]
-        choices = {"nodes": m.nodes, "active": m.active, "block": block}
+            is_flipped = self._flipped[settings.seed, settings.nodes][holders]
+            ids += np.int32(len(self.problem.dataset.train)) * is_flipped[:, :, None]
+        choices = {"nodes": settings.nodes, "active": settings.active, "block": block}
         if self.problem.augment != "none":
-            rng = generator(m.seed, "augment", **choices)
+            rng = generator(settings.seed, "augment", **choices)
             views = rng.integers(VIEWS[self.problem.augment], size=ids.shape, dtype=np.int32)
             ids = np.stack([ids, views], axis=2)
         if not self.network.draws:
@@ -219,14 +238,16 @@ class FleetLearning(EvaluatedModels):
         seeds = by_step(
             lambda rng: rng.integers(2**31, size=(BLOCK, holders.shape[1], SEEDS), dtype=np.int32),
             len(holders) // BLOCK,
-            m.seed,
+            settings.seed,
             "module",
             **choices,
         )
         return np.concatenate([ids.reshape(*holders.shape, -1), seeds], axis=2)
 
     def gradient(self, x: Tensor, node: Tensor, data: Tensor) -> Tensor:
-        batch, views, seeds = self.problem.batch_size, None, [0] * len(x)
+        batch = self.problem.batch_size
+        views = None
+        seeds = [0] * len(x)
         data = data.flatten(1)
         if self.problem.augment != "none":
             views = data[:, batch : 2 * batch]
@@ -236,7 +257,7 @@ class FleetLearning(EvaluatedModels):
         return self.weighted(self.scorer.batch_gradients(x, *samples, seeds), node)
 
     def compile(self, rows: Rows) -> bool:
-        if not (isinstance(self.network, Chain) and NativeNetwork.supports(self.network)):
+        if self.backend.native_chain is None:
             return False
         self._rows = rows
         self.scorer.compile()
@@ -249,6 +270,4 @@ class FleetLearning(EvaluatedModels):
         return network.gradient(self._rows, x, grad, data, images, node, weights)
 
     def state_dicts(self, x: Tensor) -> list[dict[str, Any]]:
-        if isinstance(self.network, Chain):
-            return [self.network.state_dict(row) for row in x]
-        return state_dicts(self.network, x, self.scorer.statistics(x))
+        return self.backend.state_dicts(x, self.scorer.statistics(x))

@@ -35,23 +35,10 @@ def from_module(
 ) -> Choice:
     """Turn a module, data and a loss into a problem; the data are divided among the nodes.
 
-    Pass it wherever a problem's name is accepted, as in `RunSpec(problem=from_module(..), ..)`.
-    make: a module, with whose parameters all runs begin, or a function that returns a new module;
-    then the initial parameters depend on the seed of a run. train, test, validation: tensors or
-    arrays (inputs, targets), a dict of them with "labels", a `torch.utils.data.Dataset`, a
-    `datasets.Dataset`, or `Samples`. Without `validation`, a tenth of `train` is held out for it.
-    Images of uint8 are normalised as for the built-in models.
-    The module receives other inputs unchanged: a dict as keyword arguments, a tuple as positional
-    ones. loss: "cross_entropy", "mse", "next_token" or a function of (outputs, targets). metrics:
-    names or functions that `teleport_bench.metric` has registered. partition_by: the partition of
-    the samples among the nodes. columns: further facts about the samples of `train`, such as their
-    authors, for the partition "by_column". name: name of the data in records. options: options of
-    the problem "supervised", such as batch_size.
-
     A run uses these objects in their state at its start; arrays and tensors are copied now. Each
     has a digest of its content, including the code and values that it reads, so that runs with
     different objects have different ids. Records can be read without the objects; to repeat a run,
-    call this again. Raises UserError if the parts do not fit together.
+    call this again.
 
     A classifier of images or vectors runs in C++ if it is an `nn.Sequential` of `Linear`, `ReLU`,
     `Flatten`, `Conv2d`, `MaxPool2d`, `GroupNorm` and `AdaptiveAvgPool2d(1)` before `Flatten`, with
@@ -59,19 +46,51 @@ def from_module(
     `dilation`, `groups`, `padding="same"` or another padding mode, pooling with a stride other than
     its size, `ceil_mode`, a `GroupNorm` with `eps` other than 1e-5, hooks, and shared or frozen
     parameters.
+
+    Args:
+        make: A module, with whose parameters all runs begin; or a function that returns a new
+            module, whose initial parameters then depend on the seed of a run.
+        train: The training data: tensors or arrays (inputs, targets), a dict of them with "labels",
+            a `torch.utils.data.Dataset`, a `datasets.Dataset`, or `Samples`. Images of uint8 are
+            normalised as for the built-in models. The module receives other inputs unchanged: a
+            dict as keyword arguments, a tuple as positional ones.
+        test: The test data, in any of these forms.
+        validation: The data on which step sizes are tuned; by default a tenth of `train` is held
+            out.
+        loss: "cross_entropy", "mse", "next_token", or a function of (outputs, targets).
+        metrics: Names of metrics, or functions that `tb.metric` has registered.
+        partition_by: How the training samples are divided among the nodes: a partition's name, or a
+            dict with its name and options.
+        columns: Metadata of the samples of `train`, such as their authors, for the partition
+            "by_column".
+        name: The name of the data in records.
+        **options: Further options of the problem "supervised", such as `batch_size`.
+
+    Returns:
+        The problem. Pass it wherever a problem's name is accepted, as in `RunSpec(problem=...)`.
+
+    Raises:
+        UserError: If the parts do not fit together.
+
+    Example:
+        >>> inputs = torch.linspace(-1, 1, 100)[:, None]
+        >>> data = (inputs, 3 * inputs)
+        >>> problem = tb.from_module(torch.nn.Linear(1, 1), data, data, loss="mse", batch_size=8)
+        >>> problem["name"], problem["batch_size"]
+        ('supervised', 8)
     """
     if isinstance(loss, type):
         raise UserError(f"the loss {name_of(loss)} is a class: use {name_of(loss)}(), a function")
-    module = _made(make, 0)
-    name_of_model = (
-        name_of(make) if name_of(make).isidentifier() else name_of(module)
-    )  # the name of a lambda
+    module = _build_module(make, 0)
+    name_of_model = name_of(make)
+    if not name_of_model.isidentifier():  # such as "<lambda>"
+        name_of_model = name_of(module)
     client = partition_by.get("column") if isinstance(partition_by, Mapping) else None
     if isinstance(loss, str | nn.CrossEntropyLoss):  # another may expect forward to take labels
         train, test, validation = map(split_labels, (train, test, validation))
     data = dataset_of(train, test, validation, name=name or "given", columns=columns, client=client)
     copied = not any(isinstance(part, Samples) for part in (train, test, validation))
-    names = _names([metrics] if isinstance(metrics, str) or callable(metrics) else metrics)
+    names = _metric_names([metrics] if isinstance(metrics, str) or callable(metrics) else metrics)
     settings = {
         "name": "supervised",
         "model": objects.refer(make, name_of_model, None if make is module else _with_module),
@@ -81,9 +100,12 @@ def from_module(
         "metrics": names,
         **options,
     }
-    own = {name: MEASURES[name] for name in names if name in MEASURES and _is_own(MEASURES[name])}
-    if own:
-        settings["own_metrics"] = objects.refer(own, "metrics")["sha256"]
+    registered = {name: MEASURES[name] for name in names if name in MEASURES}
+    user_metrics = {
+        name: measure for name, measure in registered.items() if _is_user_defined(measure)
+    }
+    if user_metrics:
+        settings["own_metrics"] = objects.refer(user_metrics, "metrics")["sha256"]
     problem: Choice = PROBLEMS.resolve(settings)
     return problem
 
@@ -93,27 +115,29 @@ def name_of(value: Any) -> str:
     return str(getattr(value, "__name__", type(value).__name__))
 
 
-def _names(metrics: Sequence[str | Callable[..., Tensor]]) -> list[str]:
+def _metric_names(metrics: Sequence[str | Callable[..., Tensor]]) -> list[str]:
     """Return the registered names of metrics."""
-    known = {measure.function: name for name, measure in MEASURES.items()}
+    name_by_function = {measure.function: name for name, measure in MEASURES.items()}
     for function in metrics:
-        if not isinstance(function, str) and function not in known:
+        if not isinstance(function, str) and function not in name_by_function:
             raise UserError(
                 f"the metric {name_of(function)} needs a direction: write "
                 '@teleport_bench.metric(better="higher"), or "lower", above it'
             )
-    return [each if isinstance(each, str) else known[each] for each in metrics]
+    return [metric if isinstance(metric, str) else name_by_function[metric] for metric in metrics]
 
 
-def _is_own(measure: Measure) -> bool:
+def _is_user_defined(measure: Measure) -> bool:
     return not of_this_package(measure.function)
 
 
 def _with_module(make: nn.Module | Callable[[], nn.Module]) -> Any:
-    """Return the content that identifies a function that makes modules: the function, and one of
-    its modules, since the function may read files. Initial values that depend on the seed are
-    omitted, since processors round them differently."""
-    first, second = (_made(make, seed) for seed in (0, 1))
+    """Return what identifies a function that makes modules: the function and one of its modules.
+
+    The module is included since the function may read files. Initial values that depend on the seed
+    are omitted, since processors round them differently.
+    """
+    first, second = (_build_module(make, seed) for seed in (0, 1))
     others = dict(itertools.chain(second.named_parameters(), second.named_buffers()))
     for name, tensor in itertools.chain(first.named_parameters(), first.named_buffers()):
         if not torch.equal(tensor, others[name]):
@@ -121,7 +145,8 @@ def _with_module(make: nn.Module | Callable[[], nn.Module]) -> Any:
     return make, first
 
 
-def _made(make: nn.Module | Callable[[], nn.Module], seed: int) -> nn.Module:
+def _build_module(make: nn.Module | Callable[[], nn.Module], seed: int) -> nn.Module:
+    """Return `make` if it is a module; otherwise call it with this seed, and check the result."""
     if isinstance(make, nn.Module):
         return make
     if not callable(make):

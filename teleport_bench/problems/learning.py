@@ -64,35 +64,21 @@ TRIED = 8
 """Limit on the samples of the batch with which a module is tried."""
 
 DESCRIBED = 1000
-"""Number of first nodes whose label histogram is in the record."""
+"""A record has the label histograms of at most this many nodes, the first ones."""
 
 
 class Learning(Problem):
-    """f_i = mean loss of a model on the shard of node i.
+    """The base of supervised problems: f_i = mean loss of a model on the shard of node i.
 
-    A model is a chain of layers or any module of torch. The loss and the metrics are functions of
-    its outputs and the targets; metrics are evaluated on the validation and the test set.
+    It loads the data, builds the model, and checks that they fit each other. A model is a chain of
+    layers or any module of torch. The loss and the metrics are functions of its outputs and the
+    targets; metrics are evaluated on the validation and the test set.
 
     `train_loss` is the loss on the whole training set. `objective` is (1/n) sum_i w_i f_i +
     weight_decay/2 ||x||^2, with the weights w_i of the partition: samples that no node has do not
     count, and those that several nodes have count several times.
 
-    Batches: "replacement" draws each sample of a batch uniformly from the shard, as theory assumes;
-    "shuffle" goes through the shard in a random order, epoch after epoch, and continues where the
-    node stopped when it is active again (a batch may reach into the next epoch).
-
-    Augmentation of training batches: "crop" takes a window of the image's size, at a uniformly
-    random place, out of the image with 4 black pixels on each side; "crop_flip" also mirrors it
-    left to right with probability 1/2.
-
-    compile: compute the gradients of a torch module by `torch.compile`. The first round then takes
-    up to a minute, and later ones of a small MLP half of the time; convolutions get slower.
-
-    eval_samples: limits the cost of an evaluation to about this many predictions for each metric.
-    The mean model is evaluated on every m-th sample of a larger set. The models of a run's rows
-    divide the test samples among them: row i takes every m-th sample from the i-th on, so that the
-    mean over the rows still covers the test set. The statistics of BatchNorm come from the
-    evaluated training samples. Metrics on request use whole sets.
+    The arguments are described in the subclass `classification.Supervised`.
     """
 
     def __init__(
@@ -137,8 +123,8 @@ class Learning(Problem):
     def dataset(self) -> Dataset:
         """The data, in the form that the loss and the model need."""
         dataset = load(self.data)
-        left_open = self.data.get("classes", False) is None and dataset.n_classes is not None
-        if self.loss["name"] == "mse" and left_open:
+        guessed_classes = self.data.get("classes", False) is None and dataset.n_classes is not None
+        if self.loss["name"] == "mse" and guessed_classes:
             with contextlib.suppress(UserError):  # texts stay classes for any loss
                 dataset = load(Choice(self.data | {"classes": False}))
         if self._loss_takes_classes():
@@ -160,7 +146,7 @@ class Learning(Problem):
         inputs, _ = Sets(dataset, self.loss["name"], CPU).take("train", torch.zeros(2).long())
 
         def call() -> None:
-            model = self._built(dataset)
+            model = self._build_model(dataset)
             module = ChainModule(model) if isinstance(model, Chain) else model
             with contextlib.suppress(UserError):  # a module that cannot be copied is a new one
                 module = copy_of(module)
@@ -219,7 +205,7 @@ class Learning(Problem):
             libraries = libraries_of(network.module) if isinstance(network, ModuleRows) else {}
             origin = Origin(libraries=libraries)
         else:
-            origin = origin_of(lambda: self._built(self.dataset), self.origin)
+            origin = origin_of(lambda: self._build_model(self.dataset), self.origin)
         if self.origin not in (None, origin):
             for name in ("untried_network", "network", "footprint", "_traced_footprint"):
                 vars(self).pop(name, None)
@@ -239,7 +225,8 @@ class Learning(Problem):
             return self._traced_footprint
         network = self.network  # its trial explains a failure, or else measures the module
         assert isinstance(network, ModuleRows)
-        saved, outputs = 4 * network.activations, 4 * network.output_size
+        saved = 4 * network.activations
+        outputs = 4 * network.output_size
         return Footprint(saved, saved + outputs, outputs, operations=2 * network.n_params)
 
     @functools.cached_property
@@ -256,7 +243,7 @@ class Learning(Problem):
     @functools.cached_property
     def untried_network(self) -> Chain | ModuleRows:
         """The model before its trial, which takes minutes for a large module. Estimates use it."""
-        make = functools.partial(self._built, self.dataset)
+        make = functools.partial(self._build_model, self.dataset)
         built = seeded(make, 0)
         if self._classifies_arrays():
             chain = built if isinstance(built, Chain) else recognised(make, self.input_shape)
@@ -269,7 +256,7 @@ class Learning(Problem):
         del built  # a large module is not held twice
         return ModuleRows(make)
 
-    def _built(self, data: Dataset) -> Any:
+    def _build_model(self, data: Dataset) -> Any:
         """Return a new model for these data."""
         shape = mapped(lambda array, _: tuple(array.shape[1:]), data.train.inputs)
         n_outputs = data.n_classes
@@ -286,12 +273,17 @@ class Learning(Problem):
             ) from error
 
     def _classifies_arrays(self) -> bool:
-        """Whether chains of layers support the loss, the metrics and the samples of the problem:
-        images or vectors with a class each."""
-        data, inputs = self.dataset, self.dataset.train.inputs
-        floats = isinstance(inputs, np.ndarray) and inputs.dtype == np.float32
-        arrays = data.has_images or (floats and inputs.ndim in (2, 4) and self.has_classes)
-        return arrays and (self.loss["name"], self.measures) == USUAL_LOSS
+        """Tell whether a chain of layers can do the task: to classify images or vectors.
+
+        It must also have the usual loss and metrics.
+        """
+        data = self.dataset
+        inputs = self.dataset.train.inputs
+        are_floats = isinstance(inputs, np.ndarray) and inputs.dtype == np.float32
+        has_suitable_samples = data.has_images or (
+            are_floats and inputs.ndim in (2, 4) and self.has_classes
+        )
+        return has_suitable_samples and (self.loss["name"], self.measures) == USUAL_LOSS
 
     @property
     def input_shape(self) -> tuple[int, ...]:
@@ -331,11 +323,10 @@ class Learning(Problem):
         self._settled_on = device
 
     def _check_fit(self, outputs: Any, targets: Any) -> None:
-        """Raise UserError if classes have no output, or if the loss or a metric does not fit the
-        outputs of a module for a few samples."""
+        """Raise UserError if a class has no output, or the loss or a metric rejects the outputs."""
         logits = logits_of(outputs)
-        scores = isinstance(logits, Tensor) and logits.ndim > 1
-        if self.loss["name"] == "cross_entropy" and self.has_classes and scores:
+        are_scores = isinstance(logits, Tensor) and logits.ndim > 1
+        if self.loss["name"] == "cross_entropy" and self.has_classes and are_scores:
             self._check_outputs(logits.shape[1])
         check_shapes(
             f"the loss {self.loss.get('of', self.loss['name'])}", self.loss_of, outputs, targets
@@ -358,10 +349,10 @@ class Learning(Problem):
         """Return a metric by name; "loss" is the loss that the nodes train with."""
         if name == "loss":
             return Measure(self.loss_of)
-        own: dict[str, Measure] = {}
+        user_metrics: dict[str, Measure] = {}
         if self._own_metrics is not None:
-            own = held("metric", name, self._own_metrics)
-        chosen = own[name] if name in own else measure(name)
+            user_metrics = held("metric", name, self._own_metrics)
+        chosen = user_metrics[name] if name in user_metrics else measure(name)
         if of_this_package(chosen.function):
             return chosen
         return dataclasses.replace(chosen, function=adapted(chosen.function))
@@ -370,9 +361,11 @@ class Learning(Problem):
     def loss_of(self) -> Callable[[Any, Any], Tensor]:
         """The mean loss of a batch, as a function of outputs and targets."""
         options = {key: value for key, value in self.loss.items() if key != "name"}
-        own = self.loss["name"] == "given"  # a lookup in every call could not be compiled
-        component = held("loss", **options) if own else LOSSES[self.loss["name"]].component
-        function = functools.partial(component, **options) if options and not own else component
+        is_users = self.loss["name"] == "given"  # a lookup in every call could not be compiled
+        component = held("loss", **options) if is_users else LOSSES[self.loss["name"]].component
+        function = (
+            functools.partial(component, **options) if options and not is_users else component
+        )
         if not of_this_package(component):
             function = adapted(function)
 
@@ -427,42 +420,51 @@ class Learning(Problem):
         return check_split(self.partition, len(self.dataset.train), n_nodes)
 
     def shards(self, seed: int, n_nodes: int) -> Shards:
-        """Divide the training samples among the nodes: ids, (n, shard_size); see
-        `data.partition`."""
+        """Divide the training samples among the nodes.
+
+        Args:
+            seed: The run's seed.
+            n_nodes: The number of nodes.
+
+        Returns:
+            The sample ids of each node, (n_nodes, largest shard), padded with -1.
+        """
         return deal(self.partition, self.labels, n_nodes, seed, self.dataset.columns)
 
     @property
     def has_classes(self) -> bool:
         """Whether each sample has one class."""
         targets = self.dataset.train.targets
-        one = isinstance(targets, np.ndarray) and targets.ndim == 1
-        return one and self.dataset.n_classes is not None
+        has_one_target = isinstance(targets, np.ndarray) and targets.ndim == 1
+        return has_one_target and self.dataset.n_classes is not None
 
     @property
     def labels(self) -> NDArray[Any]:
-        """Return the training samples' targets for partitions: (N,) if each is one number, else (N,
-        0)."""
+        """The training targets for partitions: (N,) if each is one number, else (N, 0)."""
         return labels_of(self.dataset.train.targets, len(self.dataset.train))
 
     def describe(self, seed: int, n_nodes: int) -> dict[str, Any]:
         shards = self.shards(seed, n_nodes)
-        first, n_classes = shards[:DESCRIBED], self.dataset.n_classes
-        sizes = shard_sizes(first).tolist()
-        said: dict[str, Any] = {
+        first_shards = shards[:DESCRIBED]
+        n_classes = self.dataset.n_classes
+        sizes = shard_sizes(first_shards).tolist()
+        description: dict[str, Any] = {
             "data": self.dataset.describe(),
             "parameters": self.n_params,
             "shard_size": shards.shape[1],
         }
         if len(set(sizes)) > 1:
-            said["shard_sizes"] = sizes
+            description["shard_sizes"] = sizes
         if n_classes is not None and self.labels.ndim == 1:
-            said["label_histogram"] = label_histogram(self.labels, first, n_classes).tolist()
-        return said
+            description["label_histogram"] = label_histogram(
+                self.labels, first_shards, n_classes
+            ).tolist()
+        return description
 
     def epochs(self, n_nodes: int, gradients: int) -> float:
         uneven = "weights" in self.partition  # such shards leave no sample out
-        used = len(self.dataset.train) if uneven else self._shard_size(n_nodes) * n_nodes
-        return gradients * self.batch_size / used
+        n_used = len(self.dataset.train) if uneven else self._shard_size(n_nodes) * n_nodes
+        return gradients * self.batch_size / n_used
 
     def drawn(self) -> int:
         return self.batch_size * (1 if self.augment == "none" else 2)

@@ -35,27 +35,38 @@ CHOICES = (torch.take_along_dim, Tensor.take_along_dim)
 
 
 def check_shapes(name: str, function: Callable[..., Any], outputs: Any, targets: Any) -> None:
-    """Raise UserError if a function of these outputs and targets fails or broadcasts them, and warn
-    if the result is a sum over the batch.
+    """Try a loss or metric on one batch, to find mistakes that would silently give wrong values.
 
-    name: the function's name in messages. A function may slice, squeeze or expand them itself.
+    The function may slice, squeeze or expand outputs and targets itself, but must not let torch
+    broadcast them against each other. If it sums over the batch, a RuntimeWarning is issued.
+
+    Args:
+        name: The function's name in messages.
+        function: A function of (outputs, targets).
+        outputs: A model's outputs for a small batch.
+        targets: The targets of that batch.
+
+    Raises:
+        UserError: If the function fails, or broadcasts outputs and targets.
     """
     try:
-        function(_marked(outputs, "outputs"), _marked(targets, "targets"))
+        function(_mark(outputs, "outputs"), _mark(targets, "targets"))
     except UserError as error:
         raise UserError(f"{name}: {error}") from error
     except Exception:  # raised by the function, or since it cannot take marked tensors
         try:
             function(outputs, targets)
         except Exception as error:
-            if _fit(logits := logits_of(outputs), targets):
-                raise UserError(f"{name}: {_of_two_shapes(logits, targets)}") from error
-            said = first_line(error)
+            logits = logits_of(outputs)
+            if _broadcast_shape(logits, targets):
+                raise UserError(f"{name}: {_explain_shapes(logits, targets)}") from error
+            reason = first_line(error)
             with contextlib.suppress(Exception):
                 function(outputs, tree_map(Tensor.float, targets))
-                said += ": use floats as targets"
+                reason += ": use floats as targets"
             raise UserError(
-                f"{name} fails on outputs {_shapes(outputs)} and targets {_shapes(targets)}: {said}"
+                f"{name} fails on outputs {_format_shapes(outputs)} and targets "
+                f"{_format_shapes(targets)}: {reason}"
             ) from error
     if _is_sum(function, outputs, targets):
         warnings.warn(
@@ -70,13 +81,14 @@ def check_shapes(name: str, function: Callable[..., Any], outputs: Any, targets:
 def _is_sum(function: Callable[..., Any], *batch: Any) -> bool:
     """Whether a function is twice as large for a batch in which each sample occurs twice."""
     with contextlib.suppress(Exception):  # it may only take batches of one size
-        double = tree_map(lambda tensor: torch.cat([tensor, tensor]), batch)
-        once, twice = (function(*each).double().mean() for each in (batch, double))
+        doubled = tree_map(lambda tensor: torch.cat([tensor, tensor]), batch)
+        once = function(*batch).double().mean()
+        twice = function(*doubled).double().mean()
         return bool(torch.isclose(twice, 2 * once) and not torch.isclose(twice, once))
     return False
 
 
-def _shapes(tree: Any) -> str:
+def _format_shapes(tree: Any) -> str:
     """Describe the shapes of tensors; other parts are named by their types."""
 
     def shape(leaf: Any) -> object:
@@ -85,10 +97,13 @@ def _shapes(tree: Any) -> str:
     return str(tree_map(shape, dict(tree) if isinstance(tree, dict) else tree))
 
 
-def _marked(tree: Any, side: str) -> Any:
+def _mark(tree: Any, side: str) -> Any:
+    """Mark each tensor of a tree as belonging to one side, "outputs" or "targets"."""
+
     def mark(tensor: Tensor) -> _Marked:
         marked = tensor.detach().as_subclass(_Marked)
-        marked.side, marked.alone = side, isinstance(tree, Tensor)
+        marked.side = side
+        marked.alone = isinstance(tree, Tensor)
         return marked
 
     return tree_map(mark, tree)
@@ -98,6 +113,7 @@ class _Marked(Tensor):
     """A tensor with a mark: whether it depends on the outputs, on the targets, or on both."""
 
     side = ""
+    """What the tensor depends on: "outputs", "targets" or "both"."""
     alone = True
     """Whether this is the only tensor of outputs or targets."""
 
@@ -110,7 +126,7 @@ class _Marked(Tensor):
         with torch._C.DisableTorchFunctionSubclass():
             sides = {x.side: x for x in marked}
             if {"outputs", "targets"} <= sides.keys():
-                _check(function, sides["outputs"], sides["targets"], args, kwargs)
+                _check_operation(function, sides["outputs"], sides["targets"], args, kwargs)
         result = super().__torch_function__(function, types, args, kwargs)  # type: ignore[no-untyped-call]
         for x in tree_leaves(result):
             if isinstance(x, cls):
@@ -119,49 +135,57 @@ class _Marked(Tensor):
         return result
 
 
-def _check(function: Any, outputs: _Marked, targets: _Marked, args: Any, kwargs: Any) -> None:
+def _check_operation(
+    function: Any, outputs: _Marked, targets: _Marked, args: Any, kwargs: Any
+) -> None:
     """Raise UserError if an operation broadcasts outputs and targets, or has only one class."""
     if function in OF_CLASSES and outputs.shape[min(1, outputs.ndim - 1)] == 1:
         raise UserError(one_output(outputs))
-    both = _fit(outputs, targets)
-    whole = targets.alone or both not in (outputs.shape, targets.shape)  # not a weight among others
-    if both and whole and _stretches(function, args, kwargs):
-        raise UserError(_of_two_shapes(outputs, targets))
+    shape = _broadcast_shape(outputs, targets)
+    # one of several target tensors that fits into the other side may be a weight or a mask
+    may_be_weight = not targets.alone and shape in (outputs.shape, targets.shape)
+    if shape and not may_be_weight and _broadcasts(function, args, kwargs):
+        raise UserError(_explain_shapes(outputs, targets))
 
 
-def _fit(outputs: Any, targets: Any) -> tuple[int, ...] | None:
+def _broadcast_shape(outputs: Any, targets: Any) -> tuple[int, ...] | None:
     """Return the shape to which torch broadcasts both; None if it cannot, or if they are equal."""
-    both = isinstance(outputs, Tensor) and isinstance(targets, Tensor)
-    if both and outputs.shape != targets.shape:
+    are_tensors = isinstance(outputs, Tensor) and isinstance(targets, Tensor)
+    if are_tensors and outputs.shape != targets.shape:
         with contextlib.suppress(ValueError):
             return np.broadcast_shapes(outputs.shape, targets.shape)
     return None
 
 
-def _of_two_shapes(outputs: Tensor, targets: Tensor) -> str:
-    ours, theirs = tuple(outputs.shape), tuple(targets.shape)
+def _explain_shapes(outputs: Tensor, targets: Tensor) -> str:
+    """Explain that outputs and targets have different shapes, and suggest a remedy."""
+    output_shape = tuple(outputs.shape)
+    target_shape = tuple(targets.shape)
     remedy = "use as many outputs as targets in the module, or expand these in the loss"
     if targets.numel() == len(outputs) and not targets.is_floating_point():
         remedy = "use classes of shape (N,)"
     elif outputs.numel() == targets.numel():
-        wanted = f"(N, {', '.join(map(str, ours[1:]))})" if ours[1:] else "(N,)"
-        remedy = f"use targets of shape {wanted}"
+        suggestion = f"(N, {', '.join(map(str, output_shape[1:]))})" if output_shape[1:] else "(N,)"
+        remedy = f"use targets of shape {suggestion}"
     return (
-        f"outputs are {ours} and targets {theirs}, so they cannot be compared one by one: {remedy}"
+        f"outputs are {output_shape} and targets {target_shape}, so they cannot be compared "
+        f"one by one: {remedy}"
     )
 
 
-def _stretches(function: Any, args: Any, kwargs: Any) -> bool:
-    """Whether an operation broadcasts outputs and targets of these shapes. Differences do; choosing
-    the score of a class does not."""
+def _broadcasts(function: Any, args: Any, kwargs: Any) -> bool:
+    """Tell whether an operation broadcasts outputs and targets, by trying it on small tensors.
+
+    A difference does; choosing the score of a class does not.
+    """
 
     def probe(x: Any, shapes: dict[str, tuple[int, ...]]) -> Any:
         if not isinstance(x, _Marked):
             return x
         return torch.zeros(shapes.get(x.side, ()), dtype=x.dtype, device=x.device)
 
-    for ours, theirs in (((5, 1, 1), (1, 7, 1)), ((5, 7, 1), (5, 1, 1))):
-        shapes: dict[str, tuple[int, ...]] = {"outputs": ours, "targets": theirs}
+    for output_shape, target_shape in (((5, 1, 1), (1, 7, 1)), ((5, 7, 1), (5, 1, 1))):
+        shapes: dict[str, tuple[int, ...]] = {"outputs": output_shape, "targets": target_shape}
         with contextlib.suppress(Exception), warnings.catch_warnings():
             warnings.simplefilter("ignore")  # some losses of torch warn
             probes = tree_map(functools.partial(probe, shapes=shapes), (args, kwargs))
@@ -175,7 +199,7 @@ def one_output(outputs: Tensor) -> str:
     """Return a remedy for a single score that should distinguish classes."""
     return (
         f"outputs are {tuple(outputs.shape)}, one for two classes or more: use an output for each "
-        "class, and whole numbers (N,) as targets"
+        "class, and integers (N,) as targets"
     )
 
 
@@ -184,10 +208,12 @@ Function = TypeVar("Function", bound=Callable[..., Tensor])
 
 @dataclass(frozen=True)
 class Measure:
-    """A metric of outputs and targets. final: a function of the mean over a set, such as a root."""
+    """A metric of a model's outputs and the targets."""
 
     function: Callable[..., Tensor]
+    """Computes the metric from (outputs, targets)."""
     final: Callable[[Tensor], Tensor] | None = None
+    """Is applied to the value on the whole set, such as a square root; None for nothing."""
 
 
 MEASURES: dict[str, Measure] = {}
@@ -206,34 +232,55 @@ def metric(
 ) -> Callable[[Function], Function]:
     """Register a function of (outputs, targets) as a metric of modules, as a decorator.
 
-    better: "higher" or "lower". name: by default the function's; curves are then called test_NAME
-    and validation_NAME, of the mean model, and test_NAME_rows, the mean over own models. label,
-    unit, format, log: how tables and figures show it. final: a function of the mean over the whole
-    set, such as torch.sqrt. Raises UserError for a name that is taken by another metric.
-
     The value of the metric is that of the function on the outputs and targets of a whole set, so it
     need not be a mean over samples: F1 and AUC work. A value that is not finite is recorded as NaN.
+    Runs get the curves test_NAME and validation_NAME, of the mean model, and test_NAME_rows, the
+    mean over the local models.
+
+    Args:
+        better: Whether "higher" or "lower" values are better.
+        name: The metric's NAME; by default that of the function.
+        label: Its name in tables and figures; by default NAME with spaces for underscores.
+        unit: A unit to show after the label.
+        format: The format string of a value in tables.
+        log: Whether figures use a logarithmic axis.
+        final: A function to apply to the value on the whole set, such as `torch.sqrt`.
+
+    Returns:
+        A decorator, which returns the function unchanged.
+
+    Raises:
+        UserError: If another metric has the name.
+
+    Example:
+        >>> @tb.metric(better="lower")
+        ... def largest_error(outputs, targets):
+        ...     return (outputs - targets).abs().max()
+        >>> float(largest_error(torch.tensor([1.0, 2.0]), torch.tensor([1.0, 5.0])))
+        3.0
     """
 
     def register(function: Function) -> Function:
-        called = name or function.__name__
-        shown = (label or called.replace("_", " ")) + (f" [{unit}]" if unit else "")
-        _announce(called, shown, better, format, log=log)
-        MEASURES[called] = Measure(function, final)
+        metric_name = name or function.__name__
+        full_label = (label or metric_name.replace("_", " ")) + (f" [{unit}]" if unit else "")
+        _register_curves(metric_name, full_label, better, format, log=log)
+        MEASURES[metric_name] = Measure(function, final)
         return function
 
     return register
 
 
-def _announce(name: str, shown: str, better: str, form: str, *, log: bool) -> None:
+def _register_curves(
+    name: str, full_label: str, better: str, number_format: str, *, log: bool
+) -> None:
     """Register the curves of a metric for tables and figures."""
     labels = {
-        f"test_{name}": f"test {shown}, mean model",
-        f"test_{name}_rows": f"test {shown}, mean over own models",
-        f"validation_{name}": f"validation {shown}, mean model",
+        f"test_{name}": f"test {full_label}, mean model",
+        f"test_{name}_rows": f"test {full_label}, mean over own models",
+        f"validation_{name}": f"validation {full_label}, mean model",
     }
     for curve, label in labels.items():
-        METRICS[curve] = Metric(label, better, form, log=log)
+        METRICS[curve] = Metric(label, better, number_format, log=log)
 
 
 def measure(name: str) -> Measure:
@@ -252,7 +299,7 @@ def cross_entropy(outputs: Tensor, targets: Tensor) -> Tensor:
     outputs = _scores(outputs)
     if targets.is_floating_point() and targets.shape != outputs.shape:
         raise UserError(
-            "cross_entropy needs classes, but targets are quantities: use whole numbers (for a "
+            "cross_entropy needs classes, but targets are quantities: use integers (for a "
             "table, set classes = true), or the loss 'mse'"
         )
     return F.cross_entropy(outputs, targets)
@@ -270,39 +317,59 @@ def next_token(outputs: Tensor, targets: Tensor) -> Tensor:
 @LOSSES.register("mse")
 def mse(outputs: Tensor, targets: Tensor) -> Tensor:
     """Mean squared error."""
-    return (_alike(outputs, targets) - targets).square().mean()
+    return (_reshape_to_targets(outputs, targets) - targets).square().mean()
 
 
 @LOSSES.register("given")
 def own_loss(outputs: Any, targets: Any, *, of: str, sha256: Digest) -> Tensor:
-    """The loss function from a script's call of `tb.from_module`."""
+    """The loss function from a script's call of `tb.from_module`.
+
+    Args:
+        outputs: The module's outputs for a batch.
+        targets: The targets of the batch.
+        of: The name of the function, for messages.
+        sha256: The digest under which `tb.from_module` has stored it in this process.
+
+    Returns:
+        The function's result.
+    """
     loss: Tensor = held("loss", of, sha256)(outputs, targets)
     return loss
 
 
 @metric(better="higher", format="{:.3f}")
 def accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Share of samples whose target class has the highest score. Scores of classes are in the last
-    dimension, or in the second as in torch. If targets are probabilities, the most probable class
-    counts. Targets of -100 are left out, as in the loss."""
+    """The fraction of samples whose target class has the highest score.
+
+    Args:
+        outputs: Scores, with the classes in the last dimension, or in the second as in torch.
+        targets: Classes, of which -100 is left out as in the loss; or probabilities, of which the
+            highest counts.
+
+    Returns:
+        The accuracy, from 0 to 1.
+
+    Raises:
+        UserError: If the targets are regression targets, or there is only one score per sample.
+    """
     outputs = _scores(outputs)
     if targets.is_floating_point():
         if outputs.shape != targets.shape or outputs.ndim < 2:
             raise UserError("accuracy needs classes, but targets are quantities: use 'mae'")
         _check_scores(outputs, 1)
         targets = targets.argmax(1)
-    scores = -1 if outputs.shape[:-1] == targets.shape else 1
-    _check_scores(outputs, scores)
-    return (outputs.argmax(scores) == targets).sum() / (targets != IGNORED).sum()
+    class_dim = -1 if outputs.shape[:-1] == targets.shape else 1
+    _check_scores(outputs, class_dim)
+    return (outputs.argmax(class_dim) == targets).sum() / (targets != IGNORED).sum()
 
 
 @metric(better="lower", label="mean absolute error", log=True)
 def mae(outputs: Tensor, targets: Tensor) -> Tensor:
     """Mean absolute error."""
-    return (_alike(outputs, targets) - targets).abs().mean()
+    return (_reshape_to_targets(outputs, targets) - targets).abs().mean()
 
 
-_announce("loss", "loss", "lower", "{:.4g}", log=True)  # every problem has this metric
+_register_curves("loss", "loss", "lower", "{:.4g}", log=True)  # every problem has this metric
 metric(better="lower", name="rmse", label="root mean squared error", final=torch.sqrt)(mse)
 metric(better="lower", name="perplexity", final=torch.exp)(next_token)
 
@@ -312,8 +379,8 @@ def _scores(outputs: Any) -> Tensor:
     scores = logits_of(outputs)
     if not isinstance(scores, Tensor):
         raise UserError(
-            f"outputs are {_shapes(outputs)}, expected a tensor or an object with .logits: return "
-            "that from forward, or use your own function"
+            f"outputs are {_format_shapes(outputs)}, expected a tensor or an object with .logits: "
+            "return that from forward, or use your own function"
         )
     return scores.float() if scores.dtype in (torch.float16, torch.bfloat16) else scores
 
@@ -325,7 +392,7 @@ def _check_scores(outputs: Tensor, dim: int) -> None:
         )
 
 
-def _alike(outputs: Tensor, targets: Tensor) -> Tensor:
+def _reshape_to_targets(outputs: Tensor, targets: Tensor) -> Tensor:
     """Return outputs in the shape of the targets: (batch, 1) minus (batch,) would be a matrix."""
     outputs = _scores(outputs)
     if outputs.numel() != targets.numel():

@@ -142,7 +142,8 @@ class Objective:
 
     def _target_weights(self, counts: NDArray[np.float64]) -> NDArray[np.float64]:
         """Return the weight in f of a target of each sample, (N,), up to a common factor."""
-        weights, of_nodes = np.zeros(len(counts)), self._node_weights()
+        weights = np.zeros(len(counts))
+        of_nodes = self._node_weights()
         n_nodes = max(1, AT_ONCE // self._shards.shape[1])
         for start in range(0, len(self._shards), n_nodes):
             nodes = slice(start, start + n_nodes)

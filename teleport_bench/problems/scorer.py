@@ -5,8 +5,8 @@ from __future__ import annotations
 import ctypes
 import functools
 import math
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
@@ -16,10 +16,10 @@ from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflat
 from teleport_bench.core.registry import LOSSES
 from teleport_bench.core.seeds import generator
 from teleport_bench.data.samples import mapped
-from teleport_bench.models import Chain
 from teleport_bench.models.module import Head, ModuleRows
-from teleport_bench.native.calls import pool_alone
 from teleport_bench.native.chain import NativeNetwork
+from teleport_bench.problems.backend import Backend
+from teleport_bench.problems.backend import Statistics as Statistics
 from teleport_bench.problems.counts import BUILT_IN, SAMPLES, Count, Division, agreeing, candidates
 from teleport_bench.problems.learning import Learning
 from teleport_bench.problems.samplers import SCORED, Sets
@@ -33,15 +33,8 @@ FEWEST_SAMPLES = 2
 HELD = 2**24
 """Limit on the outputs that are kept for a user's function, unless it needs them all at once."""
 
-SMALL = 2**24
-"""Approximate number of products below which a pass uses one thread: several threads would mostly
-wait for each other, and on a busy machine for a core."""
-
 FEWEST_PARTS = 16
 """Parts into which a set is cut to find the count of a function: a few might be alike by chance."""
-
-Statistics = Mapping[str, Tensor]
-"""The running statistics of a module's layers, (rows, ..) by buffer."""
 
 
 def pass_bytes() -> int:
@@ -79,15 +72,19 @@ class Scorer:
         problem: The problem, with its model, loss and metrics.
         sets: Its samples.
         device: The device of the samples and the rows.
+        backend: Computes the model.
     """
 
-    def __init__(self, problem: Learning, sets: Sets, device: torch.device) -> None:
+    def __init__(
+        self, problem: Learning, sets: Sets, device: torch.device, backend: Backend
+    ) -> None:
         self.problem = problem
         self.sets = sets
         self.device = device
         self.images: dict[str, ctypes.Structure] = {}
         """The sets of samples in C++; empty if torch computes the model."""
         self._network = problem.network
+        self._backend = backend
         self._native: dict[int, NativeNetwork] = {}
         self._counts: dict[tuple[str, Count], Tensor] = {}
         self._remembered: tuple[Tensor, Statistics] | None = None
@@ -95,9 +92,9 @@ class Scorer:
         """The number of samples in a pass."""
         self._backward_pass = SCORED
         """The same for gradients, which keep their activations."""
-        if isinstance(self._network, ModuleRows):
-            self._pass = _samples_of_a_pass(problem.footprint.evaluation)
-            self._backward_pass = _samples_of_a_pass(problem.footprint.gradient)
+        if backend.footprint is not None:
+            self._pass = _samples_of_a_pass(backend.footprint.evaluation)
+            self._backward_pass = _samples_of_a_pass(backend.footprint.gradient)
 
     def compile(self) -> None:
         """Compute the model in C++ from now on."""
@@ -114,10 +111,12 @@ class Scorer:
             The model, the same object for the same batch size.
         """
         if batch not in self._native:
-            assert isinstance(self._network, Chain)
-            scale, shift = self.sets.scale, self.sets.shift
+            chain = self._backend.native_chain
+            assert chain is not None  # the fleet only compiles a model that C++ supports
             shape = self.problem.input_shape
-            self._native[batch] = NativeNetwork(self._network, shape, batch, scale, shift)
+            self._native[batch] = NativeNetwork(
+                chain, shape, batch, self.sets.scale, self.sets.shift
+            )
         return self._native[batch]
 
     def ids(self, name: str) -> Tensor:
@@ -168,18 +167,20 @@ class Scorer:
         Returns:
             The statistics of every row; empty for a model without such layers.
         """
-        if isinstance(self._network, Chain) or not self._network.norms:
+        if not self._backend.has_statistics:
             return {}
         if self._remembered and _same_bits(x, self._remembered[0]):
             return self._remembered[1]
         batch = statistics_batch(self.problem)
-        batches = functools.partial(self.sets.spread, batch, self._train_step(batch))
+        batches = functools.partial(self.sets.spread, batch, self._train_stride(batch))
         with self._threads(1, batch):
-            return self._network.statistics(x, batches)
+            return self._backend.statistics(x, batches)
 
-    def _train_step(self, fewest: int) -> int:
-        """Return m, if `eval_samples` leaves every m-th training sample for a task that needs about
-        `fewest` of them."""
+    def _train_stride(self, fewest: int) -> int:
+        """Return the stride through the training set that `eval_samples` asks for.
+
+        It leaves at least about `fewest` samples.
+        """
         limit = self.problem.eval_samples
         return 1 if limit is None else math.ceil(self.sets.size("train") / max(limit, fewest))
 
@@ -194,21 +195,22 @@ class Scorer:
 
     @functools.cached_property
     def loss_count(self) -> Count | None:
-        """The count of the loss on the training set; None if it is no mean or sum."""
-        if count := self._built_in_count("loss"):
+        """How the loss averages over the training set; None if it is neither a mean nor a sum."""
+        count = self._built_in_count("loss")
+        if count is not None:
             return count
-        known = self.problem.loss_counts
-        if self.device not in known:
+        count_by_device = self.problem.loss_counts
+        if self.device not in count_by_device:
             rng = generator(0, "loss_count")
             initial = self._network.init(rng)
             # initial values may be zeros, for which all samples have the same loss
             noise = 0.05 * rng.standard_normal(initial.shape, dtype=initial.dtype)
             x = torch.from_numpy(initial + noise)[None].to(self.device)
             loss = self.problem.loss_of
-            ids = self.ids("train")[:: self._train_step(4 * FEWEST_PARTS)]
-            first, second, _ = self._divided(x, self.statistics(x), "train", [loss], ids)
-            known[self.device] = agreeing(first[0], second[0])
-        return known[self.device]
+            ids = self.ids("train")[:: self._train_stride(4 * FEWEST_PARTS)]
+            first, second, _ = self._divide_twice(x, self.statistics(x), "train", [loss], ids)
+            count_by_device[self.device] = agreeing(first[0], second[0])
+        return count_by_device[self.device]
 
     def values(
         self,
@@ -254,8 +256,9 @@ class Scorer:
         Returns:
             (rows, P) of float64.
         """
-        if (count := self.loss_count) is None:
-            rows = self._parts(x, statistics, 1)
+        count = self.loss_count
+        if count is None:
+            rows = self._split_rows(x, statistics, 1)
             return torch.cat([self._whole_gradient(*row, ids) for row in rows]).double()
         passes = torch.split(ids, self._backward_pass)
         gradients = (self._pass_gradient(x, statistics, part) for part in passes)
@@ -281,13 +284,8 @@ class Scorer:
         Returns:
             (rows, P).
         """
-        if isinstance(self._network, Chain):
-            return self._network.gradients(x, inputs, targets)
-        loss, compiled = self.problem.loss_of, self.problem.compile
         with self._threads(len(x), self.problem.batch_size if seeds else self._pass):
-            return self._network.gradients(
-                loss, x, inputs, targets, seeds, statistics, compiled=compiled
-            )
+            return self._backend.gradients(x, inputs, targets, seeds, statistics)
 
     # Means, pass by pass
 
@@ -315,22 +313,18 @@ class Scorer:
         self, x: Tensor, statistics: Statistics, name: str, measures: Sequence[str], ids: Tensor
     ) -> Tensor:
         """Return metrics whose counts are known, (measures, rows)."""
-        functions = [self.problem.measure(m).function for m in measures]
-
-        def head(outputs: Any, targets: Any) -> Tensor:
-            return torch.stack([f(outputs, targets).float().mean() for f in functions])
-
-        def of_pass(rows: Tensor, own: Statistics, part: Tensor) -> Tensor:
-            batch = self.sets.take(name, part)
-            if isinstance(self._network, Chain):
-                both = self._network.scores(rows, *batch)
-                return torch.stack([both[m == "accuracy"] for m in measures], dim=1)
-            with self._threads(len(rows), self._pass):
-                return self._network.values(head, rows, *batch, own)
-
         passes = self._passes(ids)
-        parts = self._parts(x, statistics, self._rows_of_a_pass())
-        values = torch.cat([torch.stack([of_pass(*rows, p) for p in passes], 2) for rows in parts])
+        by_rows = []
+        for rows, row_statistics in self._split_rows(x, statistics, self._rows_of_a_pass()):
+            by_pass = []
+            for part in passes:
+                inputs, targets = self.sets.take(name, part)
+                with self._threads(len(rows), self._pass):
+                    by_pass.append(
+                        self._backend.means(rows, inputs, targets, measures, row_statistics)
+                    )
+            by_rows.append(torch.stack(by_pass, 2))
+        values = torch.cat(by_rows)  # (rows, measures, passes)
         means = []
         for i, measure in enumerate(measures):
             count = self._known_count(measure, name) or SAMPLES
@@ -342,27 +336,33 @@ class Scorer:
         if self.images:
             return self.native(len(ids)).gradients(x, ids[None], self.images["train"])
         batch = self.sets.take("train", ids)
-        parts = self._parts(x, statistics, self._rows_of_a_pass())
-        return torch.cat([self.batch_gradients(rows, *batch, None, own) for rows, own in parts])
+        parts = self._split_rows(x, statistics, self._rows_of_a_pass())
+        gradients = [
+            self.batch_gradients(rows, *batch, None, row_statistics)
+            for rows, row_statistics in parts
+        ]
+        return torch.cat(gradients)
 
     # Users' functions, which need not be means
 
     @property
     def _module(self) -> ModuleRows:
-        assert isinstance(self._network, ModuleRows)  # chains only have built-in functions
-        return self._network
+        module = self._backend.module_rows
+        assert module is not None  # chains only have built-in functions
+        return module
 
     def _of_whole_set(
         self, x: Tensor, statistics: Statistics, name: str, functions: Sequence[Head], ids: Tensor
     ) -> Tensor:
         """Return the values of any functions, (functions, rows)."""
         module = self._module
-        held = module.output_size + (0 if module.batch_first else module.activations)
-        fitting = HELD // (held * len(ids))
-        if fitting or len(ids) <= self._pass:
-            parts = self._parts(x, statistics, max(1, min(fitting, self._rows_of_a_pass())))
+        sample_size = module.output_size + (0 if module.batch_first else module.activations)
+        n_rows_fitting = HELD // (sample_size * len(ids))
+        if n_rows_fitting or len(ids) <= self._pass:
+            n_rows = max(1, min(n_rows_fitting, self._rows_of_a_pass()))
+            parts = self._split_rows(x, statistics, n_rows)
             return torch.cat([self._at_once(*rows, name, functions, ids) for rows in parts], dim=1)
-        rows = self._parts(x, statistics, 1)
+        rows = self._split_rows(x, statistics, 1)
         return torch.stack([self._of_large_set(*row, name, functions, ids) for row in rows], dim=1)
 
     def _at_once(
@@ -370,44 +370,52 @@ class Scorer:
     ) -> Tensor:
         """Call each function once for each row, with all outputs; return (functions, rows)."""
         targets = self.sets.targets(name, ids)
-        every = self._outputs(x, statistics, name, ids)
-        return torch.stack([self._called(functions, outputs, targets) for outputs in every], dim=1)
+        outputs_by_row = self._outputs(x, statistics, name, ids)
+        return torch.stack(
+            [self._call_functions(functions, outputs, targets) for outputs in outputs_by_row], dim=1
+        )
 
     def _of_large_set(
         self, row: Tensor, statistics: Statistics, name: str, functions: Sequence[Head], ids: Tensor
     ) -> Tensor:
         """Return the values of one row, (functions,), if possible without keeping its outputs."""
-        first, second, has_nan = self._divided(row, statistics, name, functions, ids)
+        first, second, has_nan = self._divide_twice(row, statistics, name, functions, ids)
         counts = [agreeing(*pair) for pair in zip(first, second, strict=True)]
         if None in counts and not has_nan:  # a model that has diverged is not worth the memory
             return self._at_once(row, statistics, name, functions, ids)[:, 0]
         pairs = zip(first, counts, strict=True)
         return torch.stack([division.value(count or SAMPLES) for division, count in pairs])
 
-    def _divided(
+    def _divide_twice(
         self, row: Tensor, statistics: Statistics, name: str, functions: Sequence[Head], ids: Tensor
     ) -> tuple[list[Division], list[Division], bool]:
-        """Evaluate functions on a set in its order, and again in smaller, random parts. Return both
-        divisions for each function, and whether an output was NaN."""
+        """Evaluate functions on a set in its order, and again in smaller, random parts.
+
+        Returns both divisions for each function, and whether an output was NaN.
+        """
         order = generator(0, "division", samples=len(ids)).permutation(len(ids))
         shuffled = ids[torch.from_numpy(order).to(ids.device)]
         passes = self._passes(ids)
         n_parts = min(max(FEWEST_PARTS, 2 * len(passes)), max(2, len(ids) // 2), len(ids))
-        possible = candidates(self.sets.targets(name, shuffled[:SCORED]))
+        possible_counts = candidates(self.sets.targets(name, shuffled[:SCORED]))
         has_nan = False
         divisions = []
         for parts in (passes, shuffled.tensor_split(n_parts)):
             values = []
             for part in parts:
                 (outputs,) = self._outputs(row, statistics, name, part)
-                values.append(self._called(functions, outputs, self.sets.targets(name, part)))
+                values.append(
+                    self._call_functions(functions, outputs, self.sets.targets(name, part))
+                )
                 tensors = (t for t in tree_leaves(outputs) if isinstance(t, Tensor))
                 has_nan |= any(bool(t.isnan().any()) for t in tensors)
-            weights = {count: self._weights(name, count, parts) for count in possible}
-            divisions.append([Division(each, weights) for each in torch.stack(values, dim=1)])
+            weights = {count: self._weights(name, count, parts) for count in possible_counts}
+            divisions.append(
+                [Division(part_values, weights) for part_values in torch.stack(values, dim=1)]
+            )
         return divisions[0], divisions[1], has_nan
 
-    def _called(self, functions: Sequence[Head], outputs: Any, targets: Any) -> Tensor:
+    def _call_functions(self, functions: Sequence[Head], outputs: Any, targets: Any) -> Tensor:
         """Return the value of each function, (functions,)."""
         values = [torch.as_tensor(f(outputs, targets), device=self.device) for f in functions]
         return torch.stack([value.detach().double().mean() for value in values])
@@ -425,8 +433,11 @@ class Scorer:
         return [tree_map(lambda *t: torch.cat(t), *row) for row in zip(*by_pass, strict=True)]
 
     def _whole_gradient(self, row: Tensor, statistics: Statistics, ids: Tensor) -> Tensor:
-        """Return the gradient of a loss that is no mean, (1, P): the gradient by all outputs at
-        once, which is then propagated back pass by pass."""
+        """Return the gradient of a loss that is not a mean, (1, P).
+
+        The loss is differentiated with respect to all outputs at once, and that gradient is then
+        propagated back through the model pass by pass.
+        """
         if not self._module.batch_first or len(ids) <= self._backward_pass:
             return self._pass_gradient(row, statistics, ids)
         leaves, structure = tree_flatten(self._outputs(row, statistics, "train", ids)[0])
@@ -436,11 +447,11 @@ class Scorer:
             loss = self.problem.loss_of(tree_unflatten(leaves, structure), targets)
             slopes = torch.autograd.grad(loss, floats, materialize_grads=True)
         total = torch.zeros_like(row, dtype=torch.float64)
-        for part, *own in zip(
+        for part, *part_slopes in zip(
             *(torch.split(t, self._backward_pass) for t in (ids, *slopes)), strict=True
         ):
             inputs, _ = self.sets.take("train", part)
-            total += self._module.gradients(_linear, row, inputs, own, None, statistics)
+            total += self._module.gradients(_linear, row, inputs, part_slopes, None, statistics)
         return total
 
     # Passes
@@ -456,28 +467,19 @@ class Scorer:
 
     def _rows_of_a_pass(self) -> int:
         """Return the number of rows that a pass computes at once."""
-        if isinstance(self._network, Chain):
-            numbers = math.prod(self.problem.input_shape)
-        else:
-            numbers = self._network.activations + self._network.output_size
-            numbers = max(numbers, self.problem.footprint.evaluation // 4)
-        return max(1, CHUNK // (self._pass * numbers))
+        return max(1, CHUNK // (self._pass * self._backend.sample_size()))
 
     @staticmethod
-    def _parts(x: Tensor, statistics: Statistics, size: int) -> Iterator[tuple[Tensor, Statistics]]:
+    def _split_rows(
+        x: Tensor, statistics: Statistics, size: int
+    ) -> Iterator[tuple[Tensor, Statistics]]:
         """Yield `size` rows at a time, with their running statistics."""
         for part in (slice(a, a + size) for a in range(0, len(x), size)):
             yield x[part], {name: buffer[part] for name, buffer in statistics.items()}
 
     def _threads(self, rows: int, samples: int) -> AbstractContextManager[None]:
-        """Let torch use one thread for a pass of a module over few rows and samples."""
-        network = self._network
-        if isinstance(network, Chain) or self.device.type != "cpu":
-            return nullcontext()
-        at_once = rows if network.together(self.device, rows, samples) else 1
-        # convolutions and sequences use a parameter many times, which only activations show
-        products = at_once * samples * (network.n_params + 16 * network.activations)
-        return pool_alone() if products < SMALL else nullcontext()
+        """Return the context that limits torch's threads for a pass of this size."""
+        return self._backend.threads(self.device, rows, samples)
 
 
 def _linear(outputs: Any, slopes: Sequence[Tensor]) -> Tensor:

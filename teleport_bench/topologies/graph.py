@@ -1,4 +1,4 @@
-"""The user's own graphs: lists of links, files in the usual formats, or graphs of networkx."""
+"""The topology `graph`: a user's graph, from a list of links, a file, or networkx."""
 
 from __future__ import annotations
 
@@ -29,18 +29,22 @@ MAX_BYTES = 2**27  # limit on a file: with long attributes, such a graph needs h
 Link = TypeVar("Link", bound=Sequence[Hashable])
 
 Found = tuple[Collection[Hashable], Iterable[Sequence[Hashable]]]
-"""The nodes of a graph, empty if a format does not list them, and its links, which begin with two
-nodes. A link of a node to itself only adds the node."""
+"""A parsed graph: its nodes (empty if the format does not list them) and its links, each of which
+begins with two nodes. A link from a node to itself only adds the node."""
 
-_MORE = "it has more than one graph, or links of more than two nodes: save a single plain graph"
-_LESS = "it has no complete graph: save or download it again"
+_SEVERAL_GRAPHS = (
+    "it has more than one graph, or links of more than two nodes: save a single plain graph"
+)
+_INCOMPLETE_GRAPH = "it has no complete graph: save or download it again"
 
 
 class Line(NamedTuple):
-    """A line of a file, without surrounding blanks."""
+    """A line of a graph's file."""
 
     number: int
+    """The line's number, from 1."""
     text: str
+    """Its content, without surrounding whitespace."""
 
     def wrong(self, expected: str, remedy: str) -> UserError:
         """Return an error for this line, with the expected content."""
@@ -50,7 +54,17 @@ class Line(NamedTuple):
 
 
 def links_of(graph: Any) -> Any:
-    """Return the links of a file or a networkx graph as pairs of numbers, and pairs unchanged."""
+    """Convert the option `edges` to a list of links.
+
+    Args:
+        graph: A graph of networkx, the path of a file, or a list of links.
+
+    Returns:
+        The links as pairs of node numbers. A list is returned unchanged, for pydantic to validate.
+
+    Raises:
+        UserError: If the file cannot be read, or the graph is too large or has an isolated node.
+    """
     if hasattr(graph, "adjacency"):
         return numbered(list(graph.nodes), graph.edges())
     if not isinstance(graph, str | Path):
@@ -69,7 +83,7 @@ def links_of(graph: Any) -> Any:
         raise UserError(f"{path}: {error}") from None
 
 
-def _too_many() -> UserError:
+def _too_many_links_error() -> UserError:
     return UserError(f"it has more than the maximum of {MAX_LINKS:,} links: use a part of it")
 
 
@@ -83,11 +97,12 @@ class _Limit:
     def count(self, *nodes: Hashable) -> None:
         """Count a node, or the link between two. Raises UserError if there are too many."""
         self._nodes.update(nodes)
-        if len(link := frozenset(nodes)) == 2:
+        link = frozenset(nodes)
+        if len(link) == 2:
             self._links.add(link)
         # a heading may look like one more link
         if len(self._links) > MAX_LINKS + 1 or len(self._nodes) > MAX_LINKS + 3:
-            raise _too_many()
+            raise _too_many_links_error()
 
 
 def _limited(links: Iterable[Link]) -> Iterator[Link]:
@@ -99,79 +114,96 @@ def _limited(links: Iterable[Link]) -> Iterator[Link]:
 
 
 def numbered(nodes: Collection[Hashable], links: Iterable[Sequence[Hashable]]) -> Any:
-    """Return the links of a graph as sorted pairs of numbers, each once and without directions.
+    """Number the nodes of a graph from 0, and express its links by these numbers.
 
-    Nodes are sorted by their own numbers if all have one, and otherwise stay in their order. Raises
-    UserError if a node has no link, since no pair would contain it.
+    Nodes are sorted by their names if all are integers, and otherwise stay in their order.
+
+    Args:
+        nodes: The names of the nodes; empty to take them from the links.
+        links: Sequences that begin with the names of two nodes.
+
+    Returns:
+        The sorted pairs (i, j) with i < j, each once.
+
+    Raises:
+        UserError: If the graph is empty or too large, a node is listed twice or not at all, or a
+            node has no link, so that no pair would contain it.
     """
     pairs = [(link[0], link[1]) for link in _limited(links)]
-    known = list(dict.fromkeys(chain(nodes, *pairs)))
-    if not known:
+    names = list(dict.fromkeys(chain(nodes, *pairs)))
+    if not names:
         raise UserError("it has no links: write one on each line, as in `0 1`, or use GraphML")
-    with suppress(TypeError, ValueError):  # texts of a file, or any values of a script
-        known.sort(key=int)  # type: ignore[arg-type]
-    place = {node: i for i, node in enumerate(known)}
-    both = ((place[one], place[other]) for one, other in pairs if one != other)
-    found = {(min(pair), max(pair)) for pair in both}
-    if max(len(found), len(known) - 1) > MAX_LINKS:
-        raise _too_many()
+    with suppress(TypeError, ValueError):  # names may be any strings, or any values of a script
+        names.sort(key=int)  # type: ignore[arg-type]
+    number_of = {node: i for i, node in enumerate(names)}
+    numbered_pairs = ((number_of[one], number_of[other]) for one, other in pairs if one != other)
+    edges = {(min(pair), max(pair)) for pair in numbered_pairs}
+    if max(len(edges), len(names) - 1) > MAX_LINKS:
+        raise _too_many_links_error()
     if len({*nodes}) < len(nodes):
         twice = Counter(nodes).most_common(1)[0][0]
         raise UserError(f"it lists node {brief(twice)} twice: save the graph again")
-    if nodes and (lost := place.keys() - {*nodes}):
-        name = brief(lost.pop())
+    unlisted = number_of.keys() - {*nodes}
+    if nodes and unlisted:
+        name = brief(unlisted.pop())
         raise UserError(f"a link leads to {name}, which is not in the list of nodes: add it there")
-    alone = set(range(len(known))).difference(*found)
-    if alone and len(known) > 1:
+    isolated = set(range(len(names))).difference(*edges)
+    if isolated and len(names) > 1:
         raise UserError(
-            f"node {brief(known[min(alone)])} has no link, so that the graph is not connected: "
+            f"node {brief(names[min(isolated)])} has no link, so that the graph is not connected: "
             "use its largest component"
         )
-    return sorted(found)
+    return sorted(edges)
 
 
 def _read(path: Path) -> Found:
     """Read a file in any of the formats below, detected by its first line or name."""
     content = unpacked(path, MAX_BYTES + 1)
     if len(content) > MAX_BYTES:
-        raise _too_many()
+        raise _too_many_links_error()
     packed = path.suffix.lower() in (".gz", ".bz2", ".xz", ".zip")
     ending = (path.with_suffix("") if packed else path).suffix.lower()
     encoding = encoding_of(content[:1000])
     start = content[:1000].decode(encoding, "ignore").lstrip()
     if start[:1] == "<" or ending in (".graphml", ".gexf"):
         # bytes name their encoding, but not if an editor has saved them in another one
-        return _xml(content if encoding == "utf-8" else content.decode(encoding))
+        return _parse_xml(content if encoding == "utf-8" else content.decode(encoding))
     content = in_utf8(content, "it")
-    texts = (line.decode().strip() for line in io.BytesIO(content))
-    every = (Line(number, text) for number, text in enumerate(texts, 1))
-    comment = re.compile(r"#|%(?!%MatrixMarket)|$")
-    rest = (line for line in dropwhile(lambda line: comment.match(line.text), every) if line.text)
-    top = [*islice(rest, 1)]
-    first, lines = top[0].text if top else "", chain(top, rest)
-    if ending == ".gml" or re.match(
-        r"(?i)graph\s*(\[|$)|(creator|version|comment)\s+[\"\d]", first
-    ):
-        return _gml(content.decode())
+    lines = _content_lines(content)
+    top = list(islice(lines, 1))
+    first = top[0].text if top else ""
+    lines = chain(top, lines)  # put the first line back
+    begins_as_gml = re.match(r"(?i)graph\s*(\[|$)|(creator|version|comment)\s+[\"\d]", first)
+    if ending == ".gml" or begins_as_gml:
+        return _parse_gml(content.decode())
     if first.startswith("%%MatrixMarket"):
-        return _matrix_market(content)
+        return _parse_matrix_market(content)
     if re.match(r"(?i)\*(vertices|network)\b", first):
-        return _pajek(lines)
-    links = _adjacency(lines) if ending == ".adjlist" else _list(lines)
+        return _parse_pajek(lines)
+    links = _parse_adjacency_list(lines) if ending == ".adjlist" else _parse_edge_list(lines)
     _check_spelling(node for link in links for node in link[:2])
     return (), links
 
 
+def _content_lines(content: bytes) -> Iterator[Line]:
+    """Yield the lines that are not empty, beginning after the comments at the top."""
+    texts = (line.decode().strip() for line in io.BytesIO(content))
+    lines = (Line(number, text) for number, text in enumerate(texts, 1))
+    comment = re.compile(r"#|%(?!%MatrixMarket)|$")
+    return (line for line in dropwhile(lambda line: comment.match(line.text), lines) if line.text)
+
+
 def _check_spelling(names: Iterable[str]) -> None:
-    """Raise UserError for two names that a reader takes for one, as for the texts of a table."""
+    """Raise UserError for two names that probably mean one node, such as Bonn and bonn."""
     first_spellings: dict[str, str] = {}
     for name in dict.fromkeys(names):
         plain = name
-        if _WHOLE.fullmatch(name):
+        if _INTEGER.fullmatch(name):
             plain = name.partition(".")[0]
         elif len(name) > MAX_SYMBOL:
             plain = re.sub(UNSEEN, "", unicodedata.normalize("NFKC", name).casefold())
-        if (first := first_spellings.setdefault(plain, name)) != name:
+        first = first_spellings.setdefault(plain, name)
+        if first != name:
             raise UserError(
                 f"it has both {brief(first)} and {brief(name)}: write them alike if they are one "
                 "node, or rename one of them"
@@ -191,30 +223,30 @@ def _xml_root(document: bytes | str) -> ET.Element:
     return element  # the root ends last
 
 
-def _xml(document: bytes | str) -> Found:
+def _parse_xml(document: bytes | str) -> Found:
     """Return the nodes and links of GraphML or GEXF."""
     root = _xml_root(document)
     parts: dict[str, list[ET.Element]] = {"graph": [], "node": [], "edge": [], "hyperedge": []}
     for part in root.iter():
         parts.setdefault(part.tag.rpartition("}")[2], []).append(part)
     if len([part for part in root if part in parts["graph"]]) > 1 or parts["hyperedge"]:
-        raise UserError(_MORE)
+        raise UserError(_SEVERAL_GRAPHS)
     links = [(part.get("source"), part.get("target")) for part in parts["edge"]]
     return [part.get("id") for part in parts["node"]], links
 
 
-def _gml(text: str) -> Found:
+def _parse_gml(text: str) -> Found:
     """Return the nodes and links of GML, which nests lists of keys and values."""
     matches = re.finditer(r'"[^"]*"|#.*|[\[\]]|[^\s\[\]"]+', text)
     tokens = (match[0] for match in matches)
     rest = chain((token for token in tokens if token[0] != "#"), ["]"])
     try:
-        top = _gml_list(rest, _Limit())
+        top = _parse_gml_list(rest, _Limit())
         graphs = [part for key, part in top if key == "graph" and isinstance(part, list)]
     except StopIteration:  # the list has no end
         graphs = []
     if len(graphs) != 1 or next(rest, None):
-        raise UserError(_MORE if len(graphs) > 1 else _LESS)
+        raise UserError(_SEVERAL_GRAPHS if len(graphs) > 1 else _INCOMPLETE_GRAPH)
     parts = [(kind, dict(part)) for kind, part in graphs[0] if isinstance(part, list)]
     links = [(part.get("source"), part.get("target")) for kind, part in parts if kind == "edge"]
     return [part.get("id") for kind, part in parts if kind == "node"], links
@@ -224,7 +256,7 @@ _GML_NODES = {"node": ("id",), "edge": ("source", "target")}
 """The keys whose values are nodes, for each part of a graph."""
 
 
-def _gml_list(tokens: Iterator[str], limit: _Limit) -> list[tuple[str, Any]]:
+def _parse_gml_list(tokens: Iterator[str], limit: _Limit) -> list[tuple[str, Any]]:
     """Return keys and values up to the end of a list. Raises StopIteration if it has none."""
     entries = list[tuple[str, Any]]()
     while (key := next(tokens).lower()) != "]":
@@ -232,15 +264,17 @@ def _gml_list(tokens: Iterator[str], limit: _Limit) -> list[tuple[str, Any]]:
         if value != "[":
             entries.append((key, value.strip('"')))
             continue
-        inner = _gml_list(tokens, limit)
+        inner = _parse_gml_list(tokens, limit)
         limit.count(*(str(node) for name, node in inner if name in _GML_NODES.get(key, ())))
         entries.append((key, inner))
     return entries
 
 
-def _pajek(lines: Iterable[Line]) -> Found:
+def _parse_pajek(lines: Iterable[Line]) -> Found:
     """Return the nodes and links of Pajek, whose nodes are numbered from 1."""
-    section, nodes, links = "", range(0), list[tuple[str, str]]()
+    section = ""
+    nodes = range(0)
+    links = list[tuple[str, str]]()
     limit = _Limit()
     for line in lines:
         if line.text.startswith("*"):
@@ -255,13 +289,14 @@ def _pajek(lines: Iterable[Line]) -> Found:
             node, *others = line.text.split()
             if not others:
                 raise line.wrong("a link of two nodes", "correct or remove the line")
-            for other in others[: None if "list" in section else 1]:
+            neighbours = others if "list" in section else others[:1]  # the rest is a weight
+            for other in neighbours:
                 limit.count(node, other)
                 links.append((node, other))
     return [str(node) for node in nodes[: MAX_LINKS + 2]], links
 
 
-def _matrix_market(content: bytes) -> Found:
+def _parse_matrix_market(content: bytes) -> Found:
     """Return the links of a sparse matrix, one for each of its entries."""
     from scipy.io import mmread
 
@@ -275,7 +310,7 @@ def _matrix_market(content: bytes) -> Found:
     return nodes, zip(map(int, matrix.row), map(int, matrix.col), strict=True)
 
 
-def _adjacency(lines: Iterable[Line]) -> list[list[str]]:
+def _parse_adjacency_list(lines: Iterable[Line]) -> list[list[str]]:
     """Return the links of an adjacency list: a line for each node, followed by its neighbours."""
     rows = (re.split(r"[\s,;:]+", re.sub(r"#.*", "", line.text).strip(" ,;:")) for line in lines)
     return [*_limited([row[0], other] for row in rows if row[0] for other in row)]
@@ -287,7 +322,7 @@ _LEFT_OUT = re.compile(r"^(%|//).*|(^|\s)#.*|(?<=\S)\s+\{(['\"].*)?\}$")
 _ARROW = re.compile(
     r"\s+(<?[-=]+>|<?[-=]+|[→←↔])\s+|(?<=[\w\"])(<?[-=]+>|<[-=]+|--+|[→←↔])(?=[\w\"])"
 )
-_WHOLE = re.compile(r"[+-]?\d+(\.0*)?")
+_INTEGER = re.compile(r"[+-]?\d+(\.0*)?")
 _NODE_COUNT = re.compile(r"(\d{1,18})[\s,;]*(#.*)?")
 _DIMACS = re.compile(r"p\s+[a-z]+\s+\d+\s+\d+$")
 """The line before links that all begin with a letter."""
@@ -298,30 +333,30 @@ _NO_NODE = re.compile(r"|.*:|\d*\.\d*[1-9]\d*|[\d.]+([\s,;|]+[\d.]+)+|[(\[{<].*|
 
 _SOURCES = {"source", "src", "from", "fromnode", "sourcenode", "start", "node1", "nodea"}
 _TARGETS = {"target", "dst", "to", "tonode", "targetnode", "end", "node2", "nodeb"}
-"""Headings of the two columns of a link, in small letters and without `id`."""
+"""Headings of the two columns of a link, in lower case and without `id`."""
 
 _ROW_NUMBERS = {"", "index", "edge", "link", "key", "nr", "no"}
 """Headings of a first column that has no nodes, written in the same way."""
 
 
-def _list(lines: Iterator[Line]) -> list[list[str]]:
-    """Return the links of a list, whose lines have anything after the two nodes, such as a weight.
-    The number of nodes may stand above them, as in the files of decentralizepy.
+def _parse_edge_list(lines: Iterator[Line]) -> list[list[str]]:
+    """Parse an edge list, whose lines may have more after the two nodes, such as a weight.
+
+    The number of nodes may stand above the links, as in the files of decentralizepy.
 
     Raises UserError if a line is not a link, or if the list may be something else.
     """
     top = [*islice(lines, 1)]
     count = _NODE_COUNT.fullmatch(top[0].text) if top else None
-    rows = [*_limited(_rows(lines if count else chain(top, lines)))]
+    rows = [*_limited(_split_lines(lines if count else chain(top, lines)))]
     heading = rows.pop(0) if rows and _is_heading(rows) else []
-    if count and int(count[1]) != (n_nodes := len({node for row in rows for node in row[:2]})):
-        expected = f"a link, or the number of nodes that have links, {n_nodes}"
+    nodes = {node for row in rows for node in row[:2]}
+    if count and int(count[1]) != len(nodes):
+        expected = f"a link, or the number of nodes that have links, {len(nodes)}"
         raise top[0].wrong(expected, "add the missing links, or correct the line")
     if not heading:
         _check_unambiguous(rows, has_node_count=bool(count))
-    elif _plain(heading[0]) in _ROW_NUMBERS or {*heading[:2]} & {
-        n for row in rows for n in row[:2]
-    }:
+    elif _normalise_heading(heading[0]) in _ROW_NUMBERS or not nodes.isdisjoint(heading[:2]):
         raise UserError(
             f"{brief(' '.join(heading))} does not say which columns are the two nodes: name them "
             "source and target"
@@ -329,25 +364,24 @@ def _list(lines: Iterator[Line]) -> list[list[str]]:
     return rows
 
 
-def _rows(lines: Iterable[Line]) -> Iterator[list[str]]:
-    """Yield the cells of each line, the two nodes first. Raises UserError for a line without two
-    nodes."""
-    separator, columns = "", list[int]()
+def _split_lines(lines: Iterable[Line]) -> Iterator[list[str]]:
+    """Yield the cells of each line, the two nodes first; refuse a line without two nodes."""
+    separator = ""
+    columns = list[int]()
     for line in lines:
         text = line.text
         if re.search(r"^/|[#%}]", text):
             text = _LEFT_OUT.sub("", text)
         if re.search(r"[-=←→↔]", text):
             text = _ARROW.sub("\t", text)
-        if not (text := text.rstrip(" ,;")):
+        text = text.rstrip(" ,;")
+        if not text:
             continue
-        first = not separator
+        is_first = not separator
         separator = separator or next((mark for mark in ";\t," if mark in text), " ")
-        cells = _cells(text, separator)
-        if first:
-            names = [_plain(cell) for cell in cells]
-            found = [i for known in (_SOURCES, _TARGETS) for i, n in enumerate(names) if n in known]
-            columns = found if len(found) == 2 else []
+        cells = _split_cells(text, separator)
+        if is_first:
+            columns = _find_node_columns(cells)
         if columns:
             cells = [cells[i] for i in columns if i < len(cells)]
         if len(cells) < 2 or any(map(_NO_NODE.fullmatch, cells[:2])) or _DIMACS.match(line.text):
@@ -357,19 +391,31 @@ def _rows(lines: Iterable[Line]) -> Iterator[list[str]]:
         yield cells
 
 
+def _find_node_columns(cells: Sequence[str]) -> list[int]:
+    """Return the source and target columns that a heading names; empty if it does not."""
+    names = [_normalise_heading(cell) for cell in cells]
+    sources = [i for i, name in enumerate(names) if name in _SOURCES]
+    targets = [i for i, name in enumerate(names) if name in _TARGETS]
+    columns = sources + targets
+    return columns if len(columns) == 2 else []
+
+
 def _is_heading(rows: Sequence[list[str]]) -> bool:
-    """Whether the first row has headings: known words, texts above numbers, or two names that no
-    other row has. As a link, these would not be connected to the rest."""
+    """Tell whether the first row is a heading.
+
+    It is if it has the usual words, strings above numbers, or two names that no other row has: as a
+    link, these would not be connected to the rest.
+    """
     first, *later = rows
-    if _plain(first[0]) in _SOURCES and _plain(first[1]) in _TARGETS:
+    if _normalise_heading(first[0]) in _SOURCES and _normalise_heading(first[1]) in _TARGETS:
         return True
-    if not later or any(map(_WHOLE.fullmatch, first[:2])):
+    if not later or any(map(_INTEGER.fullmatch, first[:2])):
         return False
     others = {node.casefold() for row in later for node in row[:2]}
     return _are_numbers(later[0][:2]) or others.isdisjoint(map(str.casefold, first[:2]))
 
 
-def _cells(text: str, separator: str) -> list[str]:
+def _split_cells(text: str, separator: str) -> list[str]:
     """Split a line; cells may stand in quotes."""
     if re.fullmatch(r"[\d\s]+", text):
         return text.split()
@@ -382,39 +428,48 @@ def _cells(text: str, separator: str) -> list[str]:
     return [unicodedata.normalize("NFC", cell.strip()) for cell in cells]
 
 
-def _plain(heading: str) -> str:
+def _normalise_heading(heading: str) -> str:
+    """Return a heading in lower case, without `id` and punctuation."""
     return re.sub(r"id|[\W_]", "", heading.lower())
 
 
 def _are_numbers(cells: Sequence[str]) -> bool:
-    return all(map(_WHOLE.fullmatch, cells))
+    return all(map(_INTEGER.fullmatch, cells))
 
 
 def _check_unambiguous(rows: Sequence[list[str]], *, has_node_count: bool) -> None:
-    """Raise UserError if whole numbers may be anything else than links with weights, such as a
-    matrix or an adjacency list, whose rows belong to different nodes."""
-    count = len(rows)
-    if count < 2 or not _are_numbers(rows[0][:2]):
+    """Raise UserError if rows of integers may be something other than links with weights.
+
+    They may be a matrix, an adjacency list, or links below a line with the size of the graph.
+    """
+    n_rows = len(rows)
+    if n_rows < 2 or not _are_numbers(rows[0][:2]):
         return
     first, *later = rows
     widths = {len(row) for row in later}
-    even = widths == {len(first)}
+    equally_wide = widths == {len(first)}
     diagonal = {cell for i, row in enumerate(rows) for cell in row[i : i + 1]}
-    if even and count == len(first) > 2 and len(diagonal) == 1:
+    if equally_wide and n_rows == len(first) > 2 and len(diagonal) == 1:
         raise UserError("its lines look like a matrix: write a line for each link, as in `0 1`")
-    nodes, number = map(float, first[:2])
+    # the first line may give the numbers of nodes and links
+    first_number, second_number = map(float, first[:2])
     ends = {node for row in later for node in row[:2]}
-    links = len({frozenset(row[:2]) for row in rows if row[0] != row[1]})
-    counts = not has_node_count and nodes >= len(ends) and number in (count - 1, links, links - 1)
-    others = {cell for row in rows for cell in row[2:]}
-    lists = others and (not even or others <= ends | {*first[:2]})
-    distinct = all(len({*row}) == len(row) and _are_numbers(row) for row in rows)
-    if lists and not counts and distinct and len({row[0] for row in rows}) == count:
+    n_links = len({frozenset(row[:2]) for row in rows if row[0] != row[1]})
+    counts_links = second_number in (n_rows - 1, n_links, n_links - 1)
+    may_be_sizes = not has_node_count and first_number >= len(ends) and counts_links
+    # in an adjacency list, further cells are nodes, and each line begins with another node
+    further_cells = {cell for row in rows for cell in row[2:]}
+    may_list_neighbours = further_cells and (
+        not equally_wide or further_cells <= ends | {*first[:2]}
+    )
+    has_distinct_integers = all(len({*row}) == len(row) and _are_numbers(row) for row in rows)
+    one_line_per_node = len({row[0] for row in rows}) == n_rows
+    if may_list_neighbours and not may_be_sizes and has_distinct_integers and one_line_per_node:
         raise UserError(
             "its lines look like an adjacency list: rename the file to end in .adjlist, or remove "
             "everything after the two nodes of a link"
         )
-    if counts or (len(first) > max(widths) and _are_numbers(first)):
+    if may_be_sizes or (len(first) > max(widths) and _are_numbers(first)):
         raise UserError(
             f"its first line, {' '.join(first)!r}, is either a link or the numbers of nodes and "
             "links: remove it, or move it down if it is a link"
@@ -432,15 +487,26 @@ GivenLinks = Annotated[
 def graph(n_nodes: int, *, edges: GivenLinks) -> Topology:
     """Your own graph, such as a real network; undirected, with Metropolis-Hastings weights.
 
-    edges: pairs of nodes, numbered from 0; a graph of networkx; or the path of a file: a list with
-    one link per line (`0 1`), GML, GraphML, GEXF, Pajek, Matrix Market, or an adjacency list with a
-    name that ends in .adjlist. A list may begin with a heading, or with the number of nodes.
     Directions and weights are ignored. A file is read once, and its links become the setting.
+
+    Args:
+        n_nodes: The number of nodes that mix, which must be that of the graph.
+        edges: Pairs of nodes, numbered from 0; a graph of networkx; or the path of a file: a list
+            with one link per line (`0 1`), GML, GraphML, GEXF, Pajek, Matrix Market, or an
+            adjacency list with a name that ends in .adjlist. A list may begin with a heading, or
+            with the number of nodes.
+
+    Returns:
+        A topology with the same mixing matrix in every round.
+
+    Raises:
+        UserError: If the graph has another number of nodes, or is not connected.
     """
     import networkx as nx  # takes half a second, and few runs need it
 
     network = nx.Graph(edges)
-    if edges and (n := max(map(max, edges)) + 1) != n_nodes:
+    n = max(map(max, edges)) + 1 if edges else n_nodes
+    if n != n_nodes:
         raise UserError(f"the graph has {n} nodes, but {n_nodes} are to mix on it: set {n}")
     if n_nodes > 1 and (len(network) < n_nodes or not nx.is_connected(network)):
         raise UserError(

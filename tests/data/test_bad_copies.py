@@ -342,7 +342,7 @@ def test_the_error_names_a_column_without_images(
 
 
 LABELS = {
-    "doubles": (pa.array([0.0, 1.0] * 2), r"are double with 0 missing, expected a whole number"),
+    "doubles": (pa.array([0.0, 1.0] * 2), r"are double with 0 missing, expected an integer"),
     "texts": (pa.array(["cat", "dog"] * 2), r"are string with 0 missing"),
     "gaps": (pa.array([0, None] * 2), r"are int64 with 2 missing"),
     "lists": (pa.array([[0]] * 4), r"are list<element: int64>"),

@@ -228,7 +228,7 @@ WRONG_IMAGES = [
     (X[:5], r"got 5 images and 6 labels, expected a label for each image"),
 ]
 WRONG_LABELS = [
-    (Y.astype(float), r"labels are float64 \(6,\), expected whole numbers \(N,\): use an array"),
+    (Y.astype(float), r"labels are float64 \(6,\), expected integers \(N,\): use an array"),
     (torch.from_numpy(Y), r"labels are a Tensor"),
     (np.ma.masked_array(Y), r"labels are a masked array of int64"),
     (Y[:, None], r"labels are int64 \(6, 1\)"),

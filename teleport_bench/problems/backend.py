@@ -1,0 +1,153 @@
+"""One interface for the two kinds of model: chains of built-in layers, and modules of torch."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from teleport_bench.models import Chain
+from teleport_bench.models.footprint import Footprint
+from teleport_bench.models.module import ModuleRows
+
+Statistics = Mapping[str, Tensor]
+"""The running statistics of a module's layers, (rows, ..) by buffer."""
+
+
+class Backend(ABC):
+    """Computes the model of a supervised problem for many rows of parameters, (rows, P).
+
+    Training, evaluation and cost estimates go through this interface, and so need not know whether
+    the model is a `Chain` (see `ChainBackend`) or a module (see `ModuleBackend`).
+    """
+
+    capturable: bool = False
+    """Whether a CUDA graph may replay `gradients`, which then must not use the host."""
+
+    @property
+    def native_chain(self) -> Chain | None:
+        """The model, if the C++ library can compute it."""
+        return None
+
+    @property
+    def module_rows(self) -> ModuleRows | None:
+        """The model, if it can be used with losses and metrics that are not built in."""
+        return None
+
+    @property
+    def input_shape(self) -> tuple[int, ...] | None:
+        """The shape to which a sample is converted for the model; None to leave it unchanged."""
+        return None
+
+    @property
+    def footprint(self) -> Footprint | None:
+        """The measured costs of a sample; None if they follow from the layers."""
+        return None
+
+    @property
+    def has_statistics(self) -> bool:
+        """Whether evaluation needs running statistics, as with BatchNorm."""
+        return False
+
+    @abstractmethod
+    def operations(self) -> int:
+        """Estimate the floating-point operations of the gradient on one sample."""
+
+    @abstractmethod
+    def sample_size(self) -> int:
+        """Estimate how many numbers an evaluation holds for one sample of one row."""
+
+    @abstractmethod
+    def memory(self, rows: int, device: torch.device, *, compiled: bool) -> int:
+        """Estimate the memory of the model, and of the larger of a gradient and an evaluation.
+
+        Args:
+            rows: The number of models.
+            device: The device on which they are computed.
+            compiled: Whether the compiled engine will be used.
+
+        Returns:
+            Bytes, without the samples and the rows themselves.
+        """
+
+    def statistics(self, x: Tensor, batches: Callable[[], Any]) -> Statistics:
+        """Compute the running statistics of every row.
+
+        Args:
+            x: Models, (rows, P).
+            batches: Yields the training inputs, batch by batch.
+
+        Returns:
+            The statistics; empty unless the model `has_statistics`.
+        """
+        return {}
+
+    @abstractmethod
+    def gradients(
+        self,
+        x: Tensor,
+        inputs: Any,
+        targets: Any,
+        seeds: Sequence[int] | None,
+        statistics: Statistics | None,
+    ) -> Tensor:
+        """Compute the gradient of every row's loss on one batch, by torch.
+
+        Args:
+            x: Models, (rows, P).
+            inputs: (rows, batch, ..) in training, else (batch, ..), the same for all rows.
+            targets: As the inputs.
+            seeds: The seeds of each row's random numbers in training; None in evaluation mode.
+            statistics: The running statistics, in evaluation mode.
+
+        Returns:
+            The gradients, (rows, P).
+        """
+
+    @abstractmethod
+    def means(
+        self, x: Tensor, inputs: Any, targets: Any, measures: Sequence[str], statistics: Statistics
+    ) -> Tensor:
+        """Compute metrics of every row on one batch, in evaluation mode.
+
+        Args:
+            x: Models, (rows, P).
+            inputs: (batch, ..), the same for all rows.
+            targets: As the inputs.
+            measures: The names of the metrics; "loss" is the problem's loss.
+            statistics: The running statistics of the rows.
+
+        Returns:
+            The mean of each metric over the batch, (rows, measures).
+        """
+
+    @abstractmethod
+    def state_dicts(self, x: Tensor, statistics: Statistics) -> list[dict[str, Any]]:
+        """Convert models to the form in which they are saved.
+
+        Args:
+            x: Models, (rows, P).
+            statistics: Their running statistics.
+
+        Returns:
+            A `state_dict` on the CPU for each row.
+        """
+
+    def threads(
+        self, device: torch.device, rows: int, samples: int
+    ) -> AbstractContextManager[None]:
+        """Choose how many threads torch uses for one call of the model.
+
+        Args:
+            device: The device of the call.
+            rows: The number of models that it computes.
+            samples: The number of samples for each.
+
+        Returns:
+            The context in which to make the call; by default it changes nothing.
+        """
+        return nullcontext()

@@ -1,0 +1,79 @@
+"""The backend for a model that is a chain of built-in layers."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from teleport_bench.models import Chain
+from teleport_bench.native.chain import NativeNetwork
+from teleport_bench.problems.backend import Backend, Statistics
+from teleport_bench.problems.learning import Learning
+from teleport_bench.problems.samplers import SCORED
+from teleport_bench.problems.scorer import CHUNK
+
+
+class ChainBackend(Backend):
+    """Computes a `Chain`, whose loss is the cross-entropy, and whose metric is the accuracy.
+
+    Args:
+        problem: The problem, with its data and batch size.
+        chain: Its model.
+    """
+
+    capturable = True
+
+    def __init__(self, problem: Learning, chain: Chain) -> None:
+        self._problem = problem
+        self._chain = chain
+
+    @property
+    def native_chain(self) -> Chain | None:
+        return self._chain if NativeNetwork.supports(self._chain) else None
+
+    @property
+    def input_shape(self) -> tuple[int, ...]:
+        return self._problem.input_shape
+
+    def operations(self) -> int:
+        return self._chain.operations(self.input_shape)
+
+    def sample_size(self) -> int:
+        return math.prod(self.input_shape)
+
+    def memory(self, rows: int, device: torch.device, *, compiled: bool) -> int:
+        batch_size = self._problem.batch_size
+        activations = self._chain.activations(self.input_shape)
+        if compiled and device.type == "cpu" and self.native_chain is not None:
+            # each thread holds the activations of one row, and their gradients
+            return 4 * torch.get_num_threads() * batch_size * 2 * sum(activations)
+        # a gradient holds all activations of every row, and the largest one twice
+        step = rows * (batch_size * (sum(activations) + max(activations)) + self._chain.n_params)
+        # an evaluation holds the input and the output of one layer
+        rows_per_pass = min(rows, max(1, CHUNK // (SCORED * activations[0])))
+        largest_layer = max(before + after for before, after in itertools.pairwise(activations))
+        return 4 * max(step, rows_per_pass * SCORED * largest_layer)
+
+    def gradients(
+        self,
+        x: Tensor,
+        inputs: Any,
+        targets: Any,
+        seeds: Sequence[int] | None,
+        statistics: Statistics | None,
+    ) -> Tensor:
+        return self._chain.gradients(x, inputs, targets)
+
+    def means(
+        self, x: Tensor, inputs: Any, targets: Any, measures: Sequence[str], statistics: Statistics
+    ) -> Tensor:
+        loss, accuracy = self._chain.scores(x, inputs, targets)
+        return torch.stack([accuracy if name == "accuracy" else loss for name in measures], dim=1)
+
+    def state_dicts(self, x: Tensor, statistics: Statistics) -> list[dict[str, Any]]:
+        return [self._chain.state_dict(row) for row in x]

@@ -1,0 +1,113 @@
+"""The backend for a model that is any module of torch."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from teleport_bench.models.footprint import Footprint
+from teleport_bench.models.module import PASS, ModuleRows
+from teleport_bench.models.states import state_dicts
+from teleport_bench.native.calls import pool_alone
+from teleport_bench.problems.backend import Backend, Statistics
+from teleport_bench.problems.learning import Learning
+from teleport_bench.problems.scorer import FEWEST_SAMPLES, pass_bytes, statistics_batch
+
+SMALL = 2**24
+"""Approximate number of products below which a pass uses one thread: several threads would mostly
+wait for each other, and on a busy machine for a core."""
+
+
+class ModuleBackend(Backend):
+    """Computes a module of torch, with any loss and metrics.
+
+    Args:
+        problem: The problem, with its data, loss and metrics.
+        network: Its model. Estimates of costs do not need it to have been tried.
+    """
+
+    def __init__(self, problem: Learning, network: ModuleRows) -> None:
+        self._problem = problem
+        self._network = network
+
+    @property
+    def module_rows(self) -> ModuleRows:
+        return self._network
+
+    @property
+    def footprint(self) -> Footprint:
+        return self._problem.footprint
+
+    @property
+    def has_statistics(self) -> bool:
+        return bool(self._network.norms)
+
+    def operations(self) -> int:
+        n_trained = self._network.n_params
+        n_all = sum(parameter.numel() for parameter in self._network.module.parameters())
+        # all layers are passed forward and backward, but only trained ones get weight gradients
+        traced = round((2 + n_trained / n_all) * self.footprint.operations)
+        return max(traced, 6 * n_trained)  # fused layers hide their products from the trace
+
+    def sample_size(self) -> int:
+        n_numbers = self._network.activations + self._network.output_size
+        return max(n_numbers, self.footprint.evaluation // 4)
+
+    def memory(self, rows: int, device: torch.device, *, compiled: bool) -> int:
+        module = self._network.module
+        footprint = self.footprint
+        batch_size = self._problem.batch_size
+        weights = sum(t.nbytes for t in itertools.chain(module.parameters(), module.buffers()))
+        rows_at_once = rows
+        if device.type == "cpu":  # see `ModuleRows.losses_and_gradients`
+            rows_at_once = min(rows, max(1, 4 * PASS // max(1, batch_size * footprint.saved)))
+        step = rows_at_once * batch_size * footprint.gradient + 4 * rows * self._network.n_params
+        evaluation = max(pass_bytes(), FEWEST_SAMPLES * footprint.evaluation)
+        if any(getattr(layer, "running_mean", None) is not None for layer in module.modules()):
+            evaluation = max(evaluation, statistics_batch(self._problem) * footprint.evaluation)
+        return weights + max(step, evaluation)
+
+    def statistics(self, x: Tensor, batches: Callable[[], Any]) -> Statistics:
+        return self._network.statistics(x, batches)
+
+    def gradients(
+        self,
+        x: Tensor,
+        inputs: Any,
+        targets: Any,
+        seeds: Sequence[int] | None,
+        statistics: Statistics | None,
+    ) -> Tensor:
+        problem = self._problem
+        return self._network.gradients(
+            problem.loss_of, x, inputs, targets, seeds, statistics, compiled=problem.compile
+        )
+
+    def means(
+        self, x: Tensor, inputs: Any, targets: Any, measures: Sequence[str], statistics: Statistics
+    ) -> Tensor:
+        functions = [self._problem.measure(name).function for name in measures]
+
+        def head(outputs: Any, targets: Any) -> Tensor:
+            return torch.stack([f(outputs, targets).float().mean() for f in functions])
+
+        return self._network.values(head, x, inputs, targets, statistics)
+
+    def state_dicts(self, x: Tensor, statistics: Statistics) -> list[dict[str, Any]]:
+        return state_dicts(self._network, x, statistics)
+
+    def threads(
+        self, device: torch.device, rows: int, samples: int
+    ) -> AbstractContextManager[None]:
+        if device.type != "cpu":
+            return nullcontext()
+        network = self._network
+        rows_at_once = rows if network.together(device, rows, samples) else 1
+        # convolutions and sequences use a parameter many times, which only activations show
+        products = rows_at_once * samples * (network.n_params + 16 * network.activations)
+        return pool_alone() if products < SMALL else nullcontext()
