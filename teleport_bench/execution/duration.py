@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from teleport_bench.models import Chain
 from teleport_bench.problems.classification import Supervised
 from teleport_bench.spec.run import RunSpec
 
@@ -40,7 +39,7 @@ def core_seconds(specs: Sequence[RunSpec], *, compiled: bool = False) -> float:
     """
     run = specs[0].resolve()  # all runs have the same problem, algorithm and rounds
     problem = run.problem
-    has_module = isinstance(problem, Supervised) and not isinstance(problem.untried_network, Chain)
+    has_module = isinstance(problem, Supervised) and problem.model_backend.module_rows is not None
     in_cpp = compiled and not has_module
     gradient_seconds = problem.operations() / (COMPILED_RATE if in_cpp else TORCH_RATE)
     evaluation_seconds = 0.0
