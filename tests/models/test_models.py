@@ -21,7 +21,7 @@ from teleport_bench.core.registry import MODELS
 from teleport_bench.models import Chain, Network, layers
 
 MNIST = (1, 28, 28)
-REGISTERED = [name for name in MODELS.names() if name != "gpt"]  # it is for texts
+REGISTERED = [name for name in MODELS.names() if name not in ("gpt", "pretrained")]  # for texts
 
 
 def plain_lenet():
