@@ -354,15 +354,15 @@ MUTATIONS = [
     Mutation(
         "a censored seed wins whatever the other has",
         STATISTICS,
-        "wins += y.censored and sign * (x.value - y.value) >= 0",
-        "wins += y.censored",
+        'return "win" if gain >= 0 else "unknown"',
+        'return "win"',
         "report/test_statistics.py",
     ),
     Mutation(
         "an effect is clear without its interval",
         STATISTICS,
-        "return True if self.low > neutral",
-        "return True if (self.effect or 0) > neutral",
+        "if self.low > margin:",
+        "if (self.effect or 0) > margin:",
         "report/test_claims.py",
     ),
     Mutation(
@@ -375,8 +375,8 @@ MUTATIONS = [
     Mutation(
         "a method that fails with every seed has not lost",
         CLAIMS,
-        "judged = every if a_fails == b_fails else",
-        "judged = every if True else",
+        "if method.always_fails != baseline.always_fails:",
+        "if False:",
         "report/test_claims.py",
     ),
 ]

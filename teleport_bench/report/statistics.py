@@ -1,39 +1,69 @@
-"""Summaries over seeds, and comparisons of methods on their common seeds."""
+"""Summaries over seeds, and paired comparisons of two methods on their common seeds."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-NO_STEP_SIZE = "no step size"
-STATES = ("diverged", "failed", NO_STEP_SIZE, "missing")
-"""Reasons for a run to have no result, most severe first.
+CONFIDENCE = 0.95
+"""The confidence level of all intervals. Tests are significant below 1 - CONFIDENCE."""
 
-"no step size": no value of the grid worked for its method.
-"""
+NO_STEP_SIZE = "no step size"
+"""The status of a run if tuning found no working step size for its method."""
+
+STATES = ("diverged", "failed", NO_STEP_SIZE, "missing")
+"""The reasons for a run to have no result, most severe first."""
+
+
+class Result(NamedTuple):
+    """The result of one run: an exact value, a bound, or a range."""
+
+    value: float
+    """The measured value; the worse end if only a range is known."""
+    censored: bool = False
+    """Whether the true value is worse than `value` by an unknown amount, as for the rounds to a
+    target that the run never reached."""
+    best: float | None = None
+    """The better end of the range, if the true value lies between two known ones, such as a time
+    between two evaluations. This end is excluded from the range."""
+
+    @property
+    def most(self) -> float:
+        """The most favourable value that the true one may have."""
+        return self.value if self.best is None else self.best
 
 
 @dataclass(frozen=True)
 class Summary:
-    """A metric over the seeds of one cell. mean and std (of the sample) are None unless every run
-    finished, since a mean over the surviving runs would favour the method. They are also None if a
-    run is censored, that is, if its true value is larger; then `bound`, the mean of all values, is
-    a lower bound."""
+    """A metric over the seeds of one cell, that is, of one method at one set of settings."""
 
     n: int
+    """The number of runs."""
     states: tuple[tuple[str, int], ...]
-    """Pairs of a status and the number of runs that ended so, for runs that did not finish."""
+    """For runs without a result: each status, with the number of runs that have it."""
     mean: float | None
+    """The mean. None if any run is censored or has no result, since a mean over the surviving runs
+    would favour the method."""
     std: float | None
+    """The sample standard deviation; None without a mean, and for a single run."""
     bound: float | None = None
+    """If runs are censored: the mean of all values, which is a lower bound of the true mean."""
     censored: int = 0
+    """The number of censored runs."""
 
     def text(self, form: str, scale: float = 1.0) -> str:
-        """Format the summary as `0.912 ± 0.004`, as the mean for a single run, as `> 3120 (2 of 5
-        not reached)` for censored runs, or as the status of other unfinished runs. scale: a factor
-        on the values."""
+        """Format the summary for a table.
+
+        Args:
+            form: The format of a number, such as "{:.3f}".
+            scale: A factor by which the numbers are multiplied.
+
+        Returns:
+            `0.912 ± 0.004`, or only the mean for a single run; `> 3120 (2 of 5 not reached)` if
+            runs are censored; `diverged (2 of 5)` if runs have no result.
+        """
         if self.bound is not None:
             missed = f"{self.censored} of {self.n} " if self.censored < self.n else ""
             return f"> {form.format(scale * self.bound)} ({missed}not reached)"
@@ -42,89 +72,102 @@ class Summary:
                 state if count == self.n else f"{state} ({count} of {self.n})"
                 for state, count in self.states
             )
-        return " ± ".join(form.format(scale * v) for v in (self.mean, self.std) if v is not None)
+        mean = form.format(scale * self.mean)
+        if self.std is None:
+            return mean
+        return f"{mean} ± {form.format(scale * self.std)}"
 
 
 def summarise(results: Sequence[Result], states: Sequence[str] = ()) -> Summary:
-    """Summarise the runs of a cell by their results, and their status unless all have finished."""
-    n, values = len(results), [result.value for result in results]
-    # the record of a finished run may lack the metric
-    missing = ["missing" if v != v else "finished" for v in values]
-    states = [s if s != "finished" else m for s, m in zip(states or missing, missing, strict=True)]
-    bad = tuple((state, count) for state in STATES if (count := sum(s == state for s in states)))
-    if bad or n == 0:
-        return Summary(n, bad or (("missing", 0),), None, None)
+    """Summarise the runs of one cell.
+
+    Args:
+        results: The result of each run.
+        states: The status of each run. By default, all have finished.
+
+    Returns:
+        The summary. A finished run whose value is NaN counts as "missing": its record lacks the
+        metric.
+    """
+    n = len(results)
+    if n == 0:
+        return Summary(n, (("missing", 0),), mean=None, std=None)
+
+    values = [result.value for result in results]
+    statuses = [
+        "missing" if status == "finished" and math.isnan(value) else status
+        for status, value in zip(states or ["finished"] * n, values, strict=True)
+    ]
+    unfinished = tuple((state, statuses.count(state)) for state in STATES if state in statuses)
+    if unfinished:
+        return Summary(n, unfinished, mean=None, std=None)
+
     mean = _mean(values)
-    if censored := sum(result.censored for result in results):
-        return Summary(n, (), None, None, mean, censored)
-    return Summary(n, (), mean, None if n == 1 else math.sqrt(_variance(values)))
-
-
-def _sum(values: Sequence[float]) -> float:
-    """Return the sum, rounded once; infinite if it is too large for a float."""
-    try:
-        return math.fsum(values)
-    except OverflowError:
-        return math.copysign(math.inf, sum(values))
-
-
-CONFIDENCE = 0.95  # confidence level of all intervals
-
-
-class Result(NamedTuple):
-    """The result of a run. censored: the true value is worse than `value`, by an unknown amount.
-    best: if the true value lies between two known ones, such as a time between two evaluations,
-    `value` is the worse and `best` the better of these; `best` itself is excluded."""
-
-    value: float
-    censored: bool = False
-    best: float | None = None
-
-    @property
-    def most(self) -> float:
-        """The best that the true value may be."""
-        return self.value if self.best is None else self.best
+    n_censored = sum(result.censored for result in results)
+    if n_censored:
+        return Summary(n, (), mean=None, std=None, bound=mean, censored=n_censored)
+    std = math.sqrt(_variance(values)) if n > 1 else None
+    return Summary(n, (), mean, std)
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """Method a compared with method b on their common seeds.
+    """Method a compared with method b, seed by seed.
 
-    wins, ties, losses: seeds on which a is better, equal, worse. unknown: undecided seeds, for
-    example because both runs are censored. p: the p-value of the exact two-sided sign test without
-    ties.
-
-    effect: by how much a is better: the mean difference or, if `ratio`, the geometric mean of the
-    factor. Above 0, or above 1 for a factor, a is better. low, high: the 95 % interval of the
-    effect, by Student's t on the differences (for a factor, on their logarithms).
-
-    If only seeds of b are censored, `effect` and `low` are lower bounds and `high` is infinite; if
-    only seeds of a are, `effect` and `high` are upper bounds. All three are None if both sides have
-    censored seeds, a run has no value, or there are fewer than two seeds.
+    If only b has censored seeds, `effect` and `low` are lower bounds and `high` is infinite. If
+    only a has, `effect` and `high` are upper bounds. All three are None if both methods have
+    censored seeds, if a run has no finite value, or if there are fewer than two seeds.
     """
 
     n: int
+    """The number of common seeds."""
     wins: int
+    """The number of seeds on which a is better."""
     ties: int
+    """The number of seeds on which both are equal."""
     losses: int
+    """The number of seeds on which a is worse."""
     ratio: bool
+    """Whether the effect is a factor, and not a difference."""
     p: float
+    """The p-value of the exact two-sided sign test on the wins and losses."""
     effect: float | None = None
+    """The advantage of a: the mean difference, or the geometric mean of the factor. Method a is
+    better if a difference is above 0, or a factor above 1."""
     low: float | None = None
+    """The lower end of the effect's 95 % interval, by Student's t on the paired differences (for a
+    factor, on the differences of logarithms)."""
     high: float | None = None
+    """The upper end of that interval."""
 
     @property
     def unknown(self) -> int:
+        """The number of undecided seeds, such as those on which both runs are censored."""
         return self.n - self.wins - self.ties - self.losses
 
     def exceeds(self, margin: float | None = None) -> bool | None:
-        """Return whether the effect is above a margin, 0 (or a factor of 1) by default, or None if
-        that is open. Without an interval and a margin, the sign test decides."""
-        if self.low is not None and self.high is not None:
-            neutral = (1.0 if self.ratio else 0.0) if margin is None else margin
-            return True if self.low > neutral else False if self.high < neutral else None
-        if margin is None and self.p < 1 - CONFIDENCE:
-            return self.wins > self.losses
+        """Test whether a is better than b by more than a margin.
+
+        Args:
+            margin: The claimed advantage. By default a difference of 0, or a factor of 1.
+
+        Returns:
+            True if the interval lies above the margin, False if it lies below, and None if it
+            contains the margin. Without an interval the sign test decides, but only if no margin
+            is given, since it says nothing about the size of the effect.
+        """
+        if self.low is None or self.high is None:
+            is_significant = self.p < 1 - CONFIDENCE
+            if margin is None and is_significant:
+                return self.wins > self.losses
+            return None
+
+        if margin is None:
+            margin = 1.0 if self.ratio else 0.0
+        if self.low > margin:
+            return True
+        if self.high < margin:
+            return False
         return None
 
     def is_within(self, margin: float) -> bool | None:
@@ -138,25 +181,37 @@ class Comparison:
         """
         if self.low is None or self.high is None:
             return None
-        least = 1 / margin if self.ratio else -margin
-        if least < self.low and self.high < margin:
+        lower_margin = 1 / margin if self.ratio else -margin
+        if lower_margin < self.low and self.high < margin:
             return True
-        return False if self.high < least or self.low > margin else None
+        if self.high < lower_margin or self.low > margin:
+            return False
+        return None
 
     @property
     def distance_from_equal(self) -> float:
-        """The size of the effect in either direction: of a factor, of its logarithm."""
+        """The absolute difference, or the absolute logarithm of a factor; infinite if unknown."""
         if self.effect is None or (self.ratio and self.effect == 0):
             return math.inf
         return abs(math.log(self.effect) if self.ratio else self.effect)
 
 
 def compare(a: Sequence[Result], b: Sequence[Result], better: str, log: bool = False) -> Comparison:
-    """Compare two methods seed by seed. better: whether "higher" or "lower" values are. log:
-    compare by ratio, not by difference, if all values are positive. A run without a value, such as
-    a diverged one, must be given as the worst possible value, censored. If a true value lies
-    between two known ones, a seed is a win if it is a win for every value in between, and each end
-    of the interval uses the values that favour the effect least."""
+    """Compare two methods seed by seed.
+
+    If a result is only known to lie in a range, a seed is a win only if it is one for every value
+    in the range, and each end of the interval uses the values that make the interval widest.
+
+    Args:
+        a: The results of the first method. A run without a value, such as a diverged one, must be
+            given as the worst possible value, censored.
+        b: The results of the second method, for the same seeds in the same order.
+        better: Whether "higher" or "lower" values are better.
+        log: Compare by ratio and not by difference, provided that all values are positive.
+
+    Returns:
+        The counts of wins and losses, and the advantage of a with its interval.
+    """
     return compare_choices([(1.0, a, b)], better, log)
 
 
@@ -165,118 +220,227 @@ def compare_choices(
     better: str,
     log: bool = False,
 ) -> Comparison:
-    """Compare two methods like `compare`, over several settings that might have been chosen:
-    (weight, a, b) for each pair. Wins, ties, losses and p belong to the first pair, which was
-    chosen. The effect is the weighted mean; low and high are quantiles of the weighted mixture of
-    the single t distributions, so the interval includes the choice's share of the uncertainty."""
+    """Compare two methods like `compare`, including the uncertainty of their tuning.
+
+    Args:
+        choices: `(weight, results of a, results of b)` for each pair of settings that tuning might
+            have chosen. The pair that it did choose comes first.
+        better: Whether "higher" or "lower" values are better.
+        log: Compare by ratio and not by difference, provided that all values are positive.
+
+    Returns:
+        A comparison whose wins, ties, losses and p-value are those of the first pair. Its effect is
+        the weighted mean over all pairs, and its interval is that of the weighted mixture of their
+        t distributions.
+    """
     sign = 1 if better == "higher" else -1
-    values = [r.value for _, *sides in choices for side in sides for r in side]
-    log = log and not any(v <= 0 and math.isfinite(v) for v in values)
-    _, a, b = choices[0]
-    wins, ties, losses = _counted(a, b, sign)
-    n, few = wins + losses, min(wins, losses)
-    # the probability of a split at least as uneven if either side were equally likely
-    p = min(1.0, math.fsum(math.comb(n, i) for i in range(few + 1)) / 2.0 ** (n - 1))
-    counts = (len(a), wins, ties, losses, log, p)
-    found = [_gains(mine, theirs, sign, log) for _, mine, theirs in choices]
-    gains = [one for one in found if one]
-    if len(a) < 2 or len(gains) < len(found):
-        return Comparison(*counts)
-    total = math.fsum(weight for weight, *_ in choices)
-    weights = [weight / total for weight, *_ in choices]
-    back = _exp if log else float
-    effect = _sum([w * _mean(middle) for w, (middle, *_) in zip(weights, gains, strict=True)])
-    ends = [-math.inf, math.inf]
-    for side in (0, 1):
-        sure = [t_interval(gain[1 + side]) for gain in gains if gain[1 + side]]
-        if len(sure) == len(gains):
-            ends[side] = _quantile(weights, sure, side, len(a))
-    return Comparison(*counts, back(effect), back(ends[0]), back(ends[1]))
+    values = [result.value for _, a, b in choices for result in (*a, *b)]
+    by_ratio = log and not any(value <= 0 and math.isfinite(value) for value in values)
+
+    _, chosen_a, chosen_b = choices[0]
+    n_seeds = len(chosen_a)
+    wins, ties, losses = _count_wins(chosen_a, chosen_b, sign)
+    counts_only = Comparison(n_seeds, wins, ties, losses, by_ratio, _sign_test(wins, losses))
+    if n_seeds < 2:
+        return counts_only
+
+    gains = []
+    for _, a, b in choices:
+        gain = _paired_gains(a, b, sign, by_ratio)
+        if gain is None:
+            return counts_only
+        gains.append(gain)
+
+    total_weight = math.fsum(weight for weight, _, _ in choices)
+    weights = [weight / total_weight for weight, _, _ in choices]
+    means = [_mean(gain.measured) for gain in gains]
+    effect = _sum([weight * mean for weight, mean in zip(weights, means, strict=True)])
+    low = _interval_end(weights, [gain.at_least for gain in gains], upper=False)
+    high = _interval_end(weights, [gain.at_most for gain in gains], upper=True)
+    if by_ratio:
+        return replace(counts_only, effect=_exp(effect), low=_exp(low), high=_exp(high))
+    return replace(counts_only, effect=float(effect), low=float(low), high=float(high))
 
 
 def outlasts(
     a: Sequence[Result], b: Sequence[Result], better: str, margin: float | None
 ) -> bool | None:
-    """Return whether a wins because b fails with every seed: it diverges, ends without a result or,
-    unless a margin is claimed, misses its target. None unless one method fails with every seed, and
-    the other one less often by Fisher's exact test."""
-    c, n = compare(a, b, better), len(a)
-    for wins, ahead, lost in ((True, c.wins, b), (False, c.losses, a)):
-        fails = all(r.censored and (margin is None or math.isinf(r.value)) for r in lost)
-        if fails and 2 * math.comb(n, ahead) / math.comb(2 * n, ahead) < 1 - CONFIDENCE:
-            return wins
+    """Decide a comparison in which one method fails with every seed, and so has no interval.
+
+    Args:
+        a: The results of the first method.
+        b: The results of the second method, for the same seeds.
+        better: Whether "higher" or "lower" values are better.
+        margin: The claimed advantage, if any. A run fails if it diverges or has no result. Without
+            a margin, a run that misses its target fails too.
+
+    Returns:
+        True if b fails with every seed and a significantly less often, by Fisher's exact test;
+        False if it is the other way round; None otherwise.
+    """
+
+    def always_fails(results: Sequence[Result]) -> bool:
+        if margin is None:
+            return all(result.censored for result in results)
+        return all(result.censored and math.isinf(result.value) for result in results)
+
+    comparison = compare(a, b, better)
+    if always_fails(b) and _fisher_test(comparison.wins, comparison.n) < 1 - CONFIDENCE:
+        return True
+    if always_fails(a) and _fisher_test(comparison.losses, comparison.n) < 1 - CONFIDENCE:
+        return False
     return None
 
 
-def _counted(a: Sequence[Result], b: Sequence[Result], sign: int) -> tuple[int, int, int]:
-    """Count the wins, ties and losses of a."""
-    wins = ties = losses = 0
-    for x, y in zip(a, b, strict=True):
-        if x.censored and y.censored:
-            continue
-        least, most = sign * (x.value - y.most), sign * (x.most - y.value)
-        if x.censored or y.censored:  # decided only if the other is no worse
-            wins += y.censored and sign * (x.value - y.value) >= 0
-            losses += x.censored and sign * (x.value - y.value) <= 0
-        elif least == most:
-            wins, ties, losses = wins + (least > 0), ties + (least == 0), losses + (least < 0)
-        else:  # the better end is excluded, so equality with it is a win or a loss
-            wins += least > 0 or (least == 0 and y.best is not None)
-            losses += most < 0 or (most == 0 and x.best is not None)
-    return wins, ties, losses
+def _sign_test(wins: int, losses: int) -> float:
+    """Return the probability of a split at least this uneven, if both were equally likely."""
+    n = wins + losses
+    splits_in_one_tail = math.fsum(math.comb(n, i) for i in range(min(wins, losses) + 1))
+    return min(1.0, splits_in_one_tail / 2.0 ** (n - 1))  # two tails, of 2**n splits in all
 
 
-def _gains(a: Sequence[Result], b: Sequence[Result], sign: int, log: bool) -> list[list[float]]:
-    """Return the advantage of a on each seed: by the values, its lower bounds, and its upper bounds
-    (empty: unknown). Nothing if values are not numbers, or if both sides are censored."""
-    below, above = (any(r.censored for r in side) for side in (b, a))
-    values = [r.value for r in (*a, *b)]
-    if not all(map(math.isfinite, values)) or (below and above):
-        return []
+def _fisher_test(successes: int, n: int) -> float:
+    """Return Fisher's two-sided p-value for `successes` of n against 0 of n; it may exceed 1."""
+    return 2 * math.comb(n, successes) / math.comb(2 * n, successes)
 
-    def scale(value: float) -> float:
-        return (math.log(value) if value > 0 else -math.inf) if log else value
+
+def _count_wins(a: Sequence[Result], b: Sequence[Result], sign: int) -> tuple[int, int, int]:
+    """Count the seeds on which a wins, ties and loses; `sign` is 1 if higher is better, else -1."""
+    outcomes = [_judge_seed(x, y, sign) for x, y in zip(a, b, strict=True)]
+    return outcomes.count("win"), outcomes.count("tie"), outcomes.count("loss")
+
+
+def _judge_seed(a: Result, b: Result, sign: int) -> str:
+    """Return "win", "tie", "loss" or "unknown" for a against b on one seed."""
+    if a.censored and b.censored:
+        return "unknown"
+
+    # A censored run is worse than its value, so it loses to any run that is no worse than that.
+    gain = sign * (a.value - b.value)
+    if b.censored:
+        return "win" if gain >= 0 else "unknown"
+    if a.censored:
+        return "loss" if gain <= 0 else "unknown"
+
+    least_gain = sign * (a.value - b.most)
+    most_gain = sign * (a.most - b.value)
+    if least_gain == 0 and most_gain == 0:
+        return "tie"
+    # The better end of a range is excluded, so a result equal to that end beats the whole range.
+    if least_gain > 0 or (least_gain == 0 and b.best is not None):
+        return "win"
+    if most_gain < 0 or (most_gain == 0 and a.best is not None):
+        return "loss"
+    return "unknown"
+
+
+class _Gains(NamedTuple):
+    """The advantage of method a over method b on each seed."""
+
+    measured: list[float]
+    """The advantage according to the measured values."""
+    at_least: list[float]
+    """Lower bounds of the true advantage; empty if any seed has none."""
+    at_most: list[float]
+    """Upper bounds of the true advantage; empty if any seed has none."""
+
+
+def _paired_gains(a: Sequence[Result], b: Sequence[Result], sign: int, log: bool) -> _Gains | None:
+    """Return the gains of a; None if a value is not finite, or if both methods are censored."""
+    a_is_censored = any(result.censored for result in a)
+    b_is_censored = any(result.censored for result in b)
+    if a_is_censored and b_is_censored:
+        return None
+    if not all(math.isfinite(result.value) for result in (*a, *b)):
+        return None
+
+    def gain(of_a: float, of_b: float) -> float:
+        if log:
+            return sign * (_log(of_a) - _log(of_b))
+        return sign * (of_a - of_b)
 
     pairs = list(zip(a, b, strict=True))
-    middle = [sign * (scale(x.value) - scale(y.value)) for x, y in pairs]
-    low = [sign * (scale(x.value) - scale(y.most)) for x, y in pairs]
-    high = [sign * (scale(x.most) - scale(y.value)) for x, y in pairs]
-    bounds = ((low, above), (high, below))
-    return [middle, *([] if lost or not all(map(math.isfinite, b)) else b for b, lost in bounds)]
+    measured = [gain(x.value, y.value) for x, y in pairs]
+    at_least = [gain(x.value, y.most) for x, y in pairs]
+    at_most = [gain(x.most, y.value) for x, y in pairs]
+    # A censored run may be arbitrarily bad, which leaves the advantage unbounded on that side.
+    if a_is_censored or not all(map(math.isfinite, at_least)):
+        at_least = []
+    if b_is_censored or not all(map(math.isfinite, at_most)):
+        at_most = []
+    return _Gains(measured, at_least, at_most)
 
 
-def _quantile(
-    weights: Sequence[float], parts: Sequence[tuple[float, float]], side: int, n: int
+def _interval_end(
+    weights: Sequence[float], samples: Sequence[Sequence[float]], *, upper: bool
 ) -> float:
-    """Return the lower (side 0) or upper end of the interval of a mixture of t distributions with n
-    - 1 degrees of freedom. parts: mean and half the width of the interval of each."""
+    """Return one end of the interval of a weighted mixture of the samples' t distributions.
+
+    All samples have the same size. If one is empty, which means unbounded, the end is infinite.
+    """
+    if not all(samples):
+        return math.inf if upper else -math.inf
+
     from scipy.special import stdtr, stdtrit
 
-    ends = [mean + (half if side else -half) for mean, half in parts]
-    if len(parts) == 1:
+    intervals = [t_interval(sample) for sample in samples]
+    ends = [mean + half if upper else mean - half for mean, half in intervals]
+    if len(ends) == 1:
         return ends[0]
-    unit = float(stdtrit(n - 1, (1 + CONFIDENCE) / 2))
-    goal = (1 + CONFIDENCE) / 2 if side else (1 - CONFIDENCE) / 2
 
-    def below(value: float) -> float:
-        shares = [
-            float(stdtr(n - 1, (value - mean) * unit / half)) if half else float(value >= mean)
-            for mean, half in parts
-        ]
-        return math.fsum(w * share for w, share in zip(weights, shares, strict=True))
+    degrees_of_freedom = len(samples[0]) - 1
+    t_quantile = float(stdtrit(degrees_of_freedom, (1 + CONFIDENCE) / 2))
 
-    low, high = min(ends), max(ends)
-    for _ in range(100):  # the quantile of a mixture lies between those of its parts
+    def cdf(value: float, mean: float, half_width: float) -> float:
+        if half_width == 0:  # all seeds agree: the distribution is a single point
+            return float(value >= mean)
+        return float(stdtr(degrees_of_freedom, (value - mean) * t_quantile / half_width))
+
+    def mixture_cdf(value: float) -> float:
+        parts = zip(weights, intervals, strict=True)
+        return math.fsum(weight * cdf(value, *interval) for weight, interval in parts)
+
+    # The quantile of a mixture lies between those of its parts, so bisection finds it.
+    level = (1 + CONFIDENCE) / 2 if upper else (1 - CONFIDENCE) / 2
+    low = min(ends)
+    high = max(ends)
+    for _ in range(100):
         middle = low + (high - low) / 2
-        low, high = (low, middle) if below(middle) >= goal else (middle, high)
+        if mixture_cdf(middle) >= level:
+            high = middle
+        else:
+            low = middle
     return high
 
 
+def t_interval(values: Sequence[float]) -> tuple[float, float]:
+    """Return the mean of two or more values, and the half-width of its 95 % interval."""
+    from scipy.special import stdtrit
+
+    n = len(values)
+    quantile = float(stdtrit(n - 1, (1 + CONFIDENCE) / 2))
+    return _mean(values), quantile * math.sqrt(_variance(values) / n)
+
+
+def _log(value: float) -> float:
+    """Return the logarithm, or minus infinity if the value is not positive."""
+    return math.log(value) if value > 0 else -math.inf
+
+
 def _exp(value: float) -> float:
+    """Return the exponential, or infinity if it is too large for a float."""
     try:
         return math.exp(value)
-    except OverflowError:  # the interval of two seeds that are far apart
+    except OverflowError:  # happens for the interval of two seeds that are far apart
         return math.inf
+
+
+def _sum(values: Sequence[float]) -> float:
+    """Return the sum, rounded once; infinite if it is too large for a float."""
+    try:
+        return math.fsum(values)
+    except OverflowError:
+        return math.copysign(math.inf, sum(values))
 
 
 def _mean(values: Sequence[float]) -> float:
@@ -284,14 +448,6 @@ def _mean(values: Sequence[float]) -> float:
 
 
 def _variance(values: Sequence[float]) -> float:
+    """Return the sample variance, with n - 1 in the denominator."""
     mean = _mean(values)
     return _sum([(v - mean) * (v - mean) for v in values]) / (len(values) - 1)
-
-
-def t_interval(values: Sequence[float]) -> tuple[float, float]:
-    """Return the mean, and half the width of its interval."""
-    from scipy.special import stdtrit
-
-    n = len(values)
-    quantile = float(stdtrit(n - 1, (1 + CONFIDENCE) / 2))
-    return _mean(values), quantile * math.sqrt(_variance(values) / n)

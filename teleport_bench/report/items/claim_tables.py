@@ -1,4 +1,4 @@
-"""The tables of claims: verdicts, all cases, and a file for programs."""
+"""Presents judged claims: a table of verdicts, tables of their cases, and claims.json."""
 
 from __future__ import annotations
 
@@ -31,32 +31,62 @@ COUNTED = {
     "open": "open in some",
     "holds": "hold in all cases",
 }
-"""Columns that count claims. A claim counts in the first column whose state one of its cases
-has."""
+"""The columns of the summary over suites, by state.
+
+A claim is counted in the first column whose state one of its cases has.
+"""
 
 
 def content(results: Results, verdicts: Sequence[Verdict]) -> list[Part]:
-    """Return tables of claims by network, and a summary of all verdicts at the end."""
+    """Return claims.json, the tables of claims by network, and last the table of all verdicts."""
     if not verdicts:
         return []
-    summary = claims_table(verdicts)
-    summary.notes.extend(mixed_origins(results))
-    data = {CLAIMS_FILE: to_json(results, verdicts).encode()}
-    return [data, *filter(None, map(network_table, verdicts)), summary]
+    verdict_table = claims_table(verdicts)
+    verdict_table.notes.extend(mixed_origins(results))
+    files = {CLAIMS_FILE: to_json(results, verdicts).encode()}
+    network_tables = [table for table in map(network_table, verdicts) if table]
+    return [files, *network_tables, verdict_table]
 
 
 def claims_table(verdicts: Sequence[Verdict]) -> Table:
     """Return a table with a row for each claim: its sentence, its source, and the verdict."""
-    rows: list[dict[str, Cell]] = []
-    for v in verdicts:
-        worst, c = v.worst, v.worst.comparison
-        seeds = f"{c.wins} of {c.n} seeds better" if c else worst.reason
-        numbers = ", ".join(filter(None, [_effect(v.claim.measured, worst), seeds]))
-        source = ", ".join(filter(None, [v.claim.origin, v.claim.section]))
-        row = {"claim": v.claim.name, "sentence": v.claim.sentence, "source": source}
-        row["verdict"] = v.verdict + ("; settings uncertain" if v.fragile else "")
-        best = BEST_CASE if v.claim.cases == "best" else ""
-        rows.append({**row, "cases": len(v.cases), "worst": f"{best}{worst.name}: {numbers}"})
+    holding = []
+    for verdict in verdicts:
+        n_holding = sum(case.state == "holds" for case in verdict.cases)
+        holding.append(f"{n_holding} of {len(verdict.cases)}")
+    # For programs. Readers find both facts in the sentence and the verdict.
+    csv_only = {"metric": [verdict.measured.label for verdict in verdicts], "holds": holding}
+    return Table.of(
+        "claims",
+        "Claims, each compared on common seeds",
+        [_verdict_row(verdict) for verdict in verdicts],
+        {"worst": "worst case"},
+        notes=_verdict_notes(verdicts),
+        texts=(0, 1, 2, 3, 5),
+        csv_only=csv_only,
+    )
+
+
+def _verdict_row(verdict: Verdict) -> dict[str, Cell]:
+    """Return the row of one claim, which ends with the numbers of its deciding case."""
+    claim = verdict.claim
+    deciding = verdict.worst
+    comparison = deciding.comparison
+    seeds = f"{comparison.wins} of {comparison.n} seeds better" if comparison else deciding.reason
+    numbers = ", ".join(filter(None, [_format_effect(claim.measured, deciding), seeds]))
+    prefix = BEST_CASE if claim.cases == "best" else ""
+    return {
+        "claim": claim.name,
+        "sentence": claim.sentence,
+        "source": ", ".join(filter(None, [claim.origin, claim.section])),
+        "verdict": verdict.verdict + ("; settings uncertain" if verdict.fragile else ""),
+        "cases": len(verdict.cases),
+        "worst": f"{prefix}{deciding.name}: {numbers}",
+    }
+
+
+def _verdict_notes(verdicts: Sequence[Verdict]) -> list[str]:
+    """Return the notes that explain the table of verdicts."""
     notes = [
         "A claim holds in a case if the 95 % interval of the paired advantage excludes anything "
         "less. It is contradicted if the interval excludes the claim, and open if the interval "
@@ -80,15 +110,7 @@ def claims_table(verdicts: Sequence[Verdict]) -> Table:
     if any(v.fragile for v in verdicts):
         notes.append("Uncertain settings: other tuning seeds might have led to other settings.")
     notes += [f"{v.claim.name}: {v.tuning}." for v in verdicts if v.tuning]
-    caption, heads = "Claims, each compared on common seeds", {"worst": "worst case"}
-    holding = [sum(case.state == "holds" for case in v.cases) for v in verdicts]
-    csv_only = {  # for programs; readers have both in the sentence and the verdict
-        "metric": [v.measured.label for v in verdicts],
-        "holds": [f"{n} of {len(v.cases)}" for n, v in zip(holding, verdicts, strict=True)],
-    }
-    return Table.of(
-        "claims", caption, rows, heads, notes=notes, texts=(0, 1, 2, 3, 5), csv_only=csv_only
-    )
+    return notes
 
 
 CASE_HEADS = {
@@ -100,49 +122,71 @@ CASE_HEADS = {
     "resamples": "by resamples",
     "state": "the claim",
 }
+"""The headings of a table of cases, by the key of the column."""
 
 
 def case_table(v: Verdict) -> Table:
-    """Return a table with a row for each case of a claim."""
-    claim, metric, rows = v.claim, v.measured, []
-    for case in v.cases:
-        c = case.comparison
-        row: dict[str, Cell] = {"better": case.better, "than": case.than}
-        row |= {key: show(value) for key, value in case.settings.items()}
-        row["seeds"] = c.n if c else ""
-        if claim.kind == "time_to":
-            row |= {"took_better": _took(case.results[0]), "took_than": _took(case.results[1])}
-        if claim.kind in ("equal", "drop"):
-            means = (summarise(results).text(metric.format) for results in case.results)
-            row |= dict(zip(("mean_better", "mean_than"), means, strict=True))
-        row |= {"advantage": _effect(metric, case), "counts": "", "p": ""}
-        if c:
-            unknown = f" ({c.unknown} open)" if c.unknown else ""
-            row |= {"counts": f"{c.wins} / {c.ties} / {c.losses}{unknown}", "p": f"{c.p:.3g}"}
-        if v.tuning_seeds > 1:
-            row["resamples"] = "" if case.sure is None else percent(case.sure)
-        rows.append(row | {"state": ": ".join(filter(None, [case.state, case.reason]))})
+    """Return a table with a row for each case of the verdict `v`."""
+    rows = [_case_row(v, case) for case in v.cases]
     return Table.of(
-        f"claim-{claim.name}",
-        f"{v.verdict[0].upper()}{v.verdict[1:]}: {claim.sentence}",
+        f"claim-{v.claim.name}",
+        f"{_capitalise(v.verdict)}: {v.claim.sentence}",
         rows,
         CASE_HEADS,
-        notes=_notes(v, metric),
-        item=claim,
+        notes=_case_notes(v),
+        item=v.claim,
         texts=(0, 1, len(rows[0]) - 1),
     )
 
 
-def _notes(v: Verdict, metric: Metric) -> list[str]:
-    claim, ratios = v.claim, [c.comparison.ratio for c in v.cases if c.comparison]
-    margin = "" if claim.margin is None else f" by more than {claim.margin:g}"
-    if claim.kind == "equal":
-        margin = ""
+def _capitalise(text: str) -> str:
+    """Capitalise the first letter and, unlike `str.capitalize`, leave the others as they are."""
+    return text[0].upper() + text[1:]
+
+
+def _case_row(verdict: Verdict, case: Case) -> dict[str, Cell]:
+    """Return the row of one case. Its columns depend on the kind of claim."""
+    metric = verdict.measured
+    comparison = case.comparison
+    of_method, of_baseline = case.results
+
+    row: dict[str, Cell] = {"better": case.better, "than": case.than}
+    row |= {key: show(value) for key, value in case.settings.items()}
+    row["seeds"] = comparison.n if comparison else ""
+    if verdict.claim.kind == "time_to":
+        row["took_better"] = _format_median_cost(of_method)
+        row["took_than"] = _format_median_cost(of_baseline)
+    if verdict.claim.kind in ("equal", "drop"):
+        row["mean_better"] = summarise(of_method).text(metric.format)
+        row["mean_than"] = summarise(of_baseline).text(metric.format)
+    row["advantage"] = _format_effect(metric, case)
+    if comparison:
+        undecided = f" ({comparison.unknown} open)" if comparison.unknown else ""
+        row["counts"] = f"{comparison.wins} / {comparison.ties} / {comparison.losses}{undecided}"
+        row["p"] = f"{comparison.p:.3g}"
+    else:
+        row["counts"] = ""
+        row["p"] = ""
+    if verdict.tuning_seeds > 1:
+        row["resamples"] = "" if case.sure is None else percent(case.sure)
+    row["state"] = f"{case.state}: {case.reason}" if case.reason else case.state
+    return row
+
+
+def _case_notes(verdict: Verdict) -> list[str]:
+    """Return the notes that explain a table of cases."""
+    claim = verdict.claim
+    metric = verdict.measured
+    ratios = [case.comparison.ratio for case in verdict.cases if case.comparison]
+    is_ratio = any(ratios) if ratios else metric.log
+    scale = " on logarithms (a ratio)" if is_ratio else ""
+    margin = ""
+    if claim.margin is not None and claim.kind != "equal":
+        margin = f" by more than {claim.margin:g}"
     notes = [
         f"{metric.label}, {metric.better} is better{margin}: the mean advantage over seeds with "
-        "its 95 % interval by Student's t"
-        + (" on logarithms (a ratio)." if any(ratios) or (metric.log and not ratios) else ".")
-        + " Seeds: better / equal / worse. p: exact two-sided sign test."
+        f"its 95 % interval by Student's t{scale}. Seeds: better / equal / worse. p: exact "
+        "two-sided sign test."
     ]
     if claim.kind == "equal":
         notes.append(
@@ -176,43 +220,59 @@ def _notes(v: Verdict, metric: Metric) -> list[str]:
             "where that happens on one side only the advantage is a bound, on both sides it has "
             "no interval. Times are medians over seeds."
         )
-    if v.tuning_seeds == 1 and v.tuning:
-        notes.append(f"{v.tuning[0].upper()}{v.tuning[1:]}.")
-    elif v.tuning:
-        notes.append(
-            f"{v.tuning[0].upper()}{v.tuning[1:]}. by resamples: how often both methods' settings "
-            "would be chosen again if the tuning seeds were drawn again from these. "
-            + (
-                "Every other choice of at least 5 % was run too: the advantage is the mean over "
-                "the choices, its interval that of the mixture of their t distributions."
-                if v.runners_up
-                else ""
-            )
-        )
+    if verdict.tuning:
+        notes.append(_tuning_note(verdict))
     return [note.strip() for note in notes]
 
 
-def _took(results: Sequence[Result]) -> str:
-    """Format the median over seeds: `2390`, or `> 240 (not reached)`."""
+def _tuning_note(verdict: Verdict) -> str:
+    """Say how certain the tuned settings are, and explain the column "by resamples"."""
+    note = f"{_capitalise(verdict.tuning)}."
+    if verdict.tuning_seeds == 1:
+        return note
+    note += (
+        " by resamples: how often both methods' settings would be chosen again if the tuning seeds "
+        "were drawn again from these."
+    )
+    if verdict.runners_up:
+        note += (
+            " Every other choice of at least 5 % was run too: the advantage is the mean over the "
+            "choices, its interval that of the mixture of their t distributions."
+        )
+    return note
+
+
+def _format_median_cost(results: Sequence[Result]) -> str:
+    """Format the median cost of reaching a value: `2390`, or `> 240 (not reached)`."""
     if not results:
         return ""
-    times = [math.inf if r.censored else r.value for r in results]
-    missed = sum(r.censored for r in results)
-    median = statistics.median_high(times)
+    costs = [math.inf if result.censored else result.value for result in results]
+    n_missed = sum(result.censored for result in results)
+    median = statistics.median_high(costs)
     if median < math.inf:
-        return f"{median:.4g}" + (f" ({missed} of {len(times)} not reached)" if missed else "")
-    ended = [r.value for r in results if r.censored and math.isfinite(r.value)]
-    part = f"{missed} of {len(times)} " if missed < len(times) else ""
-    return (f"> {max(ended):.4g} " if ended else "") + f"({part}not reached)"
+        remark = f" ({n_missed} of {len(costs)} not reached)" if n_missed else ""
+        return f"{median:.4g}{remark}"
+
+    costs_at_end = [r.value for r in results if r.censored and math.isfinite(r.value)]
+    bound = f"> {max(costs_at_end):.4g} " if costs_at_end else ""
+    count = f"{n_missed} of {len(costs)} " if n_missed < len(costs) else ""
+    return f"{bound}({count}not reached)"
 
 
 def network_table(v: Verdict) -> Table | None:
-    """Return a table of the networks on which a claim holds, with a column for each value of tau,
-    or of the first setting if tau is not among them; None unless the claim has several."""
+    """Tabulate the simulated networks on which a claim holds.
+
+    Args:
+        v: The verdict on the claim.
+
+    Returns:
+        A table with a column for each value of the network's `tau`, or of the alphabetically first
+        setting if the claim does not vary `tau`. None if the claim varies no network setting.
+    """
     claim = v.claim
     if not claim.networks:
         return None
-    # the first by name: a suite that is read from its results has its keys sorted
+    # Alphabetical, because a suite that is loaded from its results folder has its keys sorted.
     across = "network." + ("tau" if "tau" in claim.networks else min(claim.networks))
     columns = list(dict.fromkeys(case.settings[across] for case in v.cases))
     keys = [k for k in v.cases[0].settings if k not in (across, "value")]
@@ -223,7 +283,7 @@ def network_table(v: Verdict) -> Table | None:
         row = {"better": first.better, "than": first.than}
         row |= {key: show(first.settings[key]) for key in keys}
         for head, at in heads.items():
-            row[head] = _where([c for c in (first, *others) if c.settings[across] == at])
+            row[head] = _list_states([c for c in (first, *others) if c.settings[across] == at])
         rows.append(row)
     note = "whether the claim holds."
     if claim.values:
@@ -239,58 +299,86 @@ def network_table(v: Verdict) -> Table | None:
     )
 
 
-def _where(cases: Sequence[Case]) -> str:
-    """Return the values for which a claim holds, as `holds: 0.6, 0.7; contradicted: 0.8`, or the
-    state of the only case."""
+def _list_states(cases: Sequence[Case]) -> str:
+    """List target values by state, as `holds: 0.6, 0.7; contradicted: 0.8`, or a single state."""
     if len(cases) == 1 and "value" not in cases[0].settings:
         return cases[0].state
     parts = []
     for state in STATES:
-        at = [show(case.settings["value"]) for case in cases if case.state == state]
-        if at and state != "open":
-            parts.append(f"{state}: {', '.join(at)}" if len(at) < len(cases) else f"{state}: all")
+        values = [show(case.settings["value"]) for case in cases if case.state == state]
+        if values and state != "open":
+            listed = ", ".join(values) if len(values) < len(cases) else "all"
+            parts.append(f"{state}: {listed}")
     return "; ".join(parts) or "open"
 
 
 def to_json(results: Results, verdicts: Sequence[Verdict]) -> str:
-    """Return claims.json: all verdicts and cases; an open end of an interval is null."""
-    suite, claims = results.suite, []
-    for v in verdicts:
-        timed = v.claim.kind == "time_to"
-        named = v.claim.model_dump(include={"name", "text", "source", "metric", "margin"})
-        named["source"] = v.claim.origin
-        named |= v.claim.model_dump(include={"kind", "section"}, exclude_defaults=True)
-        if timed:
-            named |= v.claim.model_dump(include={"values", "x", "window"})
-        if v.claim.cases != "all":
-            named["about_cases"] = v.claim.cases
-        if v.caveat:
-            named["caveat"] = v.caveat
-        named |= {"sentence": v.claim.sentence, "verdict": v.verdict, "tuning": v.tuning}
-        named |= {"fragile": v.fragile, "reason": v.reason, "worst": v.worst.name}
-        cases = []
-        for case in v.cases:
-            names = ("better", "than", "settings", "state", "reason", "sure")
-            cases.append({name: getattr(case, name) for name in names})
-            if c := case.comparison:
-                ends = {k: x if x is None or math.isfinite(x) else None for k, x in vars(c).items()}
-                cases[-1] |= ends | {"unknown": c.unknown}
-            if timed:  # null for a seed that did not reach the value
-                for name, side in zip(("took_better", "took_than"), case.results, strict=True):
-                    cases[-1][name] = [None if r.censored else r.value for r in side]
-        claims.append(named | {"cases": cases})
-    content = {"suite": suite.name, "title": suite.spec.title, "note": suite.note}
-    text = json.dumps(content | {"claims": claims}, indent=2, ensure_ascii=False, allow_nan=False)
-    return text + "\n"
+    """Return the content of claims.json, with all verdicts and their cases."""
+    suite = results.suite
+    document = {
+        "suite": suite.name,
+        "title": suite.spec.title,
+        "note": suite.note,
+        "claims": [_dump_verdict(verdict) for verdict in verdicts],
+    }
+    return json.dumps(document, indent=2, ensure_ascii=False, allow_nan=False) + "\n"
+
+
+def _dump_verdict(verdict: Verdict) -> dict[str, Any]:
+    """Return the entry of one claim in claims.json."""
+    claim = verdict.claim
+    entry = claim.model_dump(include={"name", "text", "source", "metric", "margin"})
+    entry["source"] = claim.origin
+    entry |= claim.model_dump(include={"kind", "section"}, exclude_defaults=True)
+    if claim.kind == "time_to":
+        entry |= claim.model_dump(include={"values", "x", "window"})
+    if claim.cases != "all":
+        entry["about_cases"] = claim.cases
+    if verdict.caveat:
+        entry["caveat"] = verdict.caveat
+    return entry | {
+        "sentence": claim.sentence,
+        "verdict": verdict.verdict,
+        "tuning": verdict.tuning,
+        "fragile": verdict.fragile,
+        "reason": verdict.reason,
+        "worst": verdict.worst.name,
+        "cases": [_dump_case(case, with_costs=claim.kind == "time_to") for case in verdict.cases],
+    }
+
+
+def _dump_case(case: Case, *, with_costs: bool) -> dict[str, Any]:
+    """Return the entry of one case, with null for infinite numbers and for values not reached."""
+    names = ("better", "than", "settings", "state", "reason", "sure")
+    entry = {name: getattr(case, name) for name in names}
+    if case.comparison:
+        for name, number in vars(case.comparison).items():
+            entry[name] = number if number is not None and math.isfinite(number) else None
+        entry["unknown"] = case.comparison.unknown
+    if with_costs:
+        for name, results in zip(("took_better", "took_than"), case.results, strict=True):
+            entry[name] = [None if result.censored else result.value for result in results]
+    return entry
 
 
 def stored_verdict(claim: Mapping[str, Any]) -> str:
-    """Return the verdict on a claim of claims.json in today's words, without its caveat."""
+    """Return the verdict on an entry of claims.json in the current wording, without its caveat."""
     return in_words((case["state"] for case in claim["cases"]), claim.get("about_cases", "all"))
 
 
 def summary(folders: Sequence[Path]) -> Table:
-    """Count the claims of the suites in these folders by their verdicts."""
+    """Count the claims of several suites by their verdicts.
+
+    Args:
+        folders: The results folder of each suite. Folders without claims.json are skipped.
+
+    Returns:
+        A table with a row for each suite and one for the total. Its notes name the claims that do
+        not hold.
+
+    Raises:
+        UserError: If a claims.json is damaged.
+    """
     rows: list[list[Cell]] = []
     notes: list[str] = []
     total: Counter[str] = Counter()
@@ -299,36 +387,59 @@ def summary(folders: Sequence[Path]) -> Table:
         try:
             content = json.loads(path.read_text("utf-8"))
             check_plain(content, SourceMap(str(path), ""))
-            name, found = str(content["suite"]), Counter[str]()
+            name = str(content["suite"])
+            counts: Counter[str] = Counter()
             for claim in content["claims"]:
                 verdict = stored_verdict(claim)
-                found[next(state for state in COUNTED if state in verdict)] += 1
+                column = next(state for state in COUNTED if state in verdict)
+                counts[column] += 1
                 if claim["reason"]:
                     notes.append(f"{name}, {claim['name']}: {verdict}: {claim['reason']}.")
         except FileNotFoundError:
             continue
         except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
             raise UserError(f"{path} cannot be read ({error}): report the suite again") from None
-        total.update(found)
-        rows.append([name, *(found[state] for state in COUNTED)])
+        total.update(counts)
+        rows.append([name, *(counts[state] for state in COUNTED)])
     rows.append(["all", *(total[state] for state in COUNTED)])
     columns = ["suite", *COUNTED.values()]
     return Table("summary", "Claims of all suites", columns, columns, rows, notes)
 
 
-def _effect(metric: Metric, case: Case) -> str:
-    """Format an effect with its interval, `×3.1 [2.2, 4.4]`, or as a bound if it is censored, `at
-    least ×3.1 [≥ 2.2]`."""
-    c = case.comparison
-    if c is None or c.effect is None or c.low is None or c.high is None:
+def _format_effect(metric: Metric, case: Case) -> str:
+    """Format an effect with its interval: `×3.1 [2.2, 4.4]`, or `at least ×3.1 [≥ 2.2]`."""
+    comparison = case.comparison
+    if comparison is None or comparison.effect is None:
         return ""
-    form = "{:.3g}" if c.ratio else metric.format
-    sign = "×" if c.ratio else "+" * (c.effect > 0)
-    above, below = (any(r.censored for r in results) for results in case.results)
-    bound = "at least " if below else "at most " if above else ""
-    low, high = map(form.format, (c.low, c.high))
-    no_low, no_high = c.low == (0.0 if c.ratio else -math.inf), c.high == math.inf
-    interval = f"≥ {low}" if no_high else f"≤ {high}" if no_low else f"{low}, {high}"
-    if no_low and no_high:
+    if comparison.low is None or comparison.high is None:
+        return ""
+
+    of_method, of_baseline = case.results
+    if any(result.censored for result in of_baseline):
+        qualifier = "at least "
+    elif any(result.censored for result in of_method):
+        qualifier = "at most "
+    else:
+        qualifier = ""
+
+    if comparison.ratio:
+        form = "{:.3g}"
+        symbol = "×"
+        has_low = comparison.low != 0.0
+    else:
+        form = metric.format
+        symbol = "+" if comparison.effect > 0 else ""
+        has_low = comparison.low != -math.inf
+    has_high = comparison.high != math.inf
+
+    low = form.format(comparison.low)
+    high = form.format(comparison.high)
+    if has_low and has_high:
+        interval = f"{low}, {high}"
+    elif has_low:
+        interval = f"≥ {low}"
+    elif has_high:
+        interval = f"≤ {high}"
+    else:
         interval = "no bounds"
-    return f"{bound}{sign}{form.format(c.effect)} [{interval}]"
+    return f"{qualifier}{symbol}{form.format(comparison.effect)} [{interval}]"

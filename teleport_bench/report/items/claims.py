@@ -1,4 +1,9 @@
-"""Claims: sentences, each judged by the records, method against method."""
+"""Judges the claims of a suite by its results.
+
+A claim says that some methods beat, or equal, some baselines. It is split into cases, each of which
+compares one method with one baseline at equal settings. Every case gets a state, such as "holds" or
+"open", and the verdict on the claim sums these up.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +11,9 @@ import functools
 import math
 import statistics
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Literal
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
@@ -24,68 +29,98 @@ from teleport_bench.suite.items import ClaimSpec
 from teleport_bench.suite.settings import Scalar, order, value_of
 
 SURE = 1 - RUNNER_UP
-"""A choice of settings is sure if this share of the resampled tuning seeds leads to it."""
+"""Tuned settings count as certain if this share of the tuning seeds' resamples chooses them."""
 
 State = Literal["contradicted", "not reproduced", "open", "not tested", "holds"]
+"""The state of one case.
+
+- "holds": the results support the claim.
+- "contradicted": they exclude it.
+- "not reproduced": they exclude it, but at settings that the suite had to assume.
+- "open": they do not decide.
+- "not tested": runs are missing, or there are too few seeds.
+"""
+
 STATES: tuple[State, ...] = ("holds", "contradicted", "not reproduced", "open", "not tested")
 """All states, in the order in which a verdict names them."""
 
 BY_SUPPORT: tuple[State, ...] = ("contradicted", "not reproduced", "open", "not tested", "holds")
 """All states, from the least support for a claim to the most."""
 
-Key = tuple[tuple[str, Scalar | None], ...]  # the settings of a case
+Key = tuple[tuple[str, Scalar | None], ...]
+"""The settings that identify a case, as pairs of name and value."""
 
 
 @dataclass(frozen=True)
 class Case:
-    """Two methods compared at equal settings, which may include the value to be reached and
-    settings of the network. comparison: None if runs are missing or if there are too few seeds.
-    reason: why the case is not tested, or which method fails with every seed. sure: the share of
-    the resampled tuning seeds that lead to the same settings of both methods; None if nothing was
-    tuned. results: the results of each method, by seed."""
+    """One method compared with one baseline at equal settings."""
 
     settings: dict[str, Scalar | None]
+    """The settings of the case. They may include those of the simulated network ("network.KEY")
+    and the value of the metric that must be reached ("value")."""
     better: str
+    """The label of the method that is claimed to be better."""
     than: str
+    """The label of the baseline."""
     comparison: Comparison | None
+    """The statistics; None if the case is not tested."""
     state: State
+    """Whether the claim holds in this case."""
     reason: str = ""
+    """Why the case is not tested, or which method fails with every seed."""
     sure: float | None = None
+    """The share of the tuning seeds' resamples that choose the same settings for both methods as
+    tuning did; None if nothing was tuned."""
     results: Sequence[Sequence[Result]] = ((), ())
+    """The results of the method and those of the baseline, each in the order of the seeds."""
 
     @property
     def name(self) -> str:
-        """`n = 8, TELEPORTATION, k=2 against D-SGD`."""
+        """The case in words, such as `n = 8, TELEPORTATION, k=2 against D-SGD`."""
         settings = [equation(key, value) for key, value in self.settings.items()]
         return ", ".join([*settings, f"{self.better} against {self.than}"])
 
 
 def in_words(states: Iterable[str], cases: str = "all") -> str:
-    """Return the states of all cases in words: `holds in 49 of 60, 11 open`. cases: as in
-    `ClaimSpec`; a claim about the "best" case has the state of that case."""
-    # "undecided" is the word for "open" in claims.json of the first releases
-    found = Counter("open" if state == "undecided" else state for state in states)
+    """Sum up the states of a claim's cases.
+
+    Args:
+        states: The state of each case.
+        cases: Whether the claim is about "all" cases, or only about the "best" one.
+
+    Returns:
+        Counts such as `holds in 49 of 60, 11 open`. A single state if all cases have it, or if the
+        claim is about the best case.
+    """
+    # The first releases wrote "undecided" for "open" into claims.json.
+    counts = Counter("open" if state == "undecided" else state for state in states)
     if cases == "best":
-        return next(state for state in reversed(BY_SUPPORT) if found[state])
-    (first, n), *others = [(s, found[s]) for s in STATES if found[s]]
+        return next(state for state in reversed(BY_SUPPORT) if counts[state])
+
+    first, *others = [state for state in STATES if counts[state]]
     if not others:
         return first
-    return ", ".join([f"{first} in {n} of {found.total()}", *(f"{n} {s}" for s, n in others)])
+    parts = [f"{first} in {counts[first]} of {counts.total()}"]
+    parts += [f"{counts[state]} {state}" for state in others]
+    return ", ".join(parts)
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """The verdict of the records on a claim, case by case."""
+    """The verdict on a claim, with all of its cases."""
 
     claim: ClaimSpec
+    """The claim as the suite states it."""
     cases: list[Case]
-    tuning_seeds: int = 0  # 0 if nothing was tuned
+    """Its judged cases, ordered by their settings."""
+    tuning_seeds: int = 0
+    """The number of seeds that tuning used; 0 if nothing was tuned."""
     runners_up: bool = False
     """Whether the other settings that tuning might have chosen were run as well."""
     axis: str = ""
-    """The label of the axis on which a claim of the kind "time_to" counts."""
+    """The label of the axis on which a claim of the kind "time_to" counts the cost."""
     tuned_on_test_set: bool = False
-    """Whether the test set chose the settings of a method that is compared."""
+    """Whether the settings of a compared method were chosen on the test set."""
 
     @property
     def measured(self) -> Metric:
@@ -96,47 +131,62 @@ class Verdict:
         return replace(self.claim.measured, label=label)
 
     @property
+    def _certainties(self) -> list[float]:
+        """`Case.sure` of all cases with tuned settings."""
+        return [case.sure for case in self.cases if case.sure is not None]
+
+    @property
+    def _states_in_words(self) -> str:
+        return in_words((case.state for case in self.cases), self.claim.cases)
+
+    @property
     def fragile(self) -> bool:
         """Whether other tuning seeds might have led to other settings, which were not run."""
-        if 0 < self.tuning_seeds < MIN_SEEDS and any(case.comparison for case in self.cases):
+        is_tested = any(case.comparison for case in self.cases)
+        if is_tested and 0 < self.tuning_seeds < MIN_SEEDS:
             return True  # resamples of so few seeds say little
-        sure = [case.sure for case in self.cases if case.sure is not None]
-        return not self.runners_up and any(share < SURE for share in sure)
+        if self.runners_up:
+            return False  # the intervals include the other settings
+        return any(share < SURE for share in self._certainties)
 
     @property
     def tuning(self) -> str:
-        """The certainty of the tuned settings in words; empty if nothing was tuned."""
-        sure = [case.sure for case in self.cases if case.sure is not None]
-        if not sure:
+        """How certain the tuned settings are, in words; empty if nothing was tuned."""
+        shares = self._certainties
+        if not shares:
             return ""
         if self.tuning_seeds == 1:
             return "tuned on one seed; the intervals do not include other choices"
-        same = " to ".join(dict.fromkeys([percent(min(sure)), percent(max(sure))]))
+
+        lowest = percent(min(shares))
+        highest = percent(max(shares))
+        span = lowest if lowest == highest else f"{lowest} to {highest}"
         text = (
-            f"tuned on {counted(self.tuning_seeds, 'seed')}, of whose resamples {same} make the "
+            f"tuned on {counted(self.tuning_seeds, 'seed')}, of whose resamples {span} make the "
             "same choice"
         )
-        if not (unsure := sum(share < SURE for share in sure)):
+        n_uncertain = sum(share < SURE for share in shares)
+        if not n_uncertain:
             return text
-        text += f" (fewer than {percent(SURE)} in {unsure} of {len(self.cases)} cases)"
+        text += f" (fewer than {percent(SURE)} in {n_uncertain} of {len(self.cases)} cases)"
         if self.runners_up:
             return f"{text}; the intervals include the other choices"
         return f"{text}; the intervals do not include the others (runners_up = true does)"
 
     @property
     def verdict(self) -> str:
-        """The verdict in words, as `in_words` has it, followed by its `caveat`."""
-        states = in_words((case.state for case in self.cases), self.claim.cases)
-        return f"{states}; {self.caveat}" if self.caveat else states
+        """The states of the cases in words (see `in_words`), followed by the `caveat`."""
+        if self.caveat:
+            return f"{self._states_in_words}; {self.caveat}"
+        return self._states_in_words
 
     @property
     def caveat(self) -> str:
-        """The assumptions that decide the verdict, and tuning on the test set, in words; empty if
-        there is neither."""
+        """A warning if the verdict depends on assumed settings, or on tuning on the test set."""
         caveats = []
         if self.claim.decided_by:
             caveats.append(f"decided by the assumed {self.claim.decided_by}")
-        elif "not reproduced" in in_words((case.state for case in self.cases), self.claim.cases):
+        elif "not reproduced" in self._states_in_words:
             caveats.append("some settings are assumed")
         if self.tuned_on_test_set:
             caveats.append("tuned on the test set")
@@ -144,48 +194,83 @@ class Verdict:
 
     @property
     def reason(self) -> str:
-        """The cases in which the claim does not hold, by state."""
+        """The cases in which the claim does not hold, by state; empty if the claim holds."""
         if self.claim.cases == "best" and self.worst.state == "holds":
             return ""
-        return "; ".join(
-            f"{state} in {len(found)} of {len(self.cases)} cases: "
-            + first_few([c.name + (f" ({c.reason})" if c.reason else "") for c in found])
-            for state in STATES[1:]
-            if (found := [case for case in self.cases if case.state == state])
-        )
+        parts = []
+        for state in STATES:
+            cases = [case for case in self.cases if case.state == state]
+            if state == "holds" or not cases:
+                continue
+            names = [f"{case.name} ({case.reason})" if case.reason else case.name for case in cases]
+            parts.append(f"{state} in {len(cases)} of {len(self.cases)} cases: {first_few(names)}")
+        return "; ".join(parts)
 
     @property
     def worst(self) -> Case:
-        """The case that decides: the one with the strongest evidence against the claim, or for a
-        claim about the best case, in its favour."""
+        """The deciding case: the least favourable one, or the best if the claim is about that."""
+        if self.claim.cases == "best":
+            return max(self.cases, key=self._rate_support)
+        return min(self.cases, key=self._rate_support)
 
-        def support(case: Case) -> tuple[int, float, float]:
-            rank = BY_SUPPORT.index(case.state)
-            c = case.comparison
-            if c is None:
-                return rank, 0.0, 0.0
-            if self.claim.kind == "equal":
-                return rank, -c.distance_from_equal, 0.0
-            known = c.wins + c.ties + c.losses
-            share = (c.wins - c.losses) / known if known else 0.0
-            # without a number for the effect, the number of seeds that agree replaces it
-            return rank, share * math.inf if c.effect is None and share else c.effect or 0.0, share
+    def _rate_support(self, case: Case) -> tuple[int, float, float]:
+        """Return a key that sorts cases by their support: by state, then effect, then seeds won."""
+        rank = BY_SUPPORT.index(case.state)
+        comparison = case.comparison
+        if comparison is None:
+            return rank, 0.0, 0.0
+        if self.claim.kind == "equal":
+            return rank, -comparison.distance_from_equal, 0.0
 
-        decide = max if self.claim.cases == "best" else min
-        return decide(self.cases, key=support)
+        n_decided = comparison.wins + comparison.ties + comparison.losses
+        net_wins = (comparison.wins - comparison.losses) / n_decided if n_decided else 0.0
+        if comparison.effect is not None:
+            effect = comparison.effect
+        elif net_wins:
+            # An effect that cannot be measured, as after divergence, outweighs any measured one.
+            effect = math.copysign(math.inf, net_wins)
+        else:
+            effect = 0.0
+        return rank, effect, net_wins
 
 
 @dataclass
 class _Side:
-    """One method of a case: its runs by setting and seed. The chosen setting is the first."""
+    """The runs of one of the two methods of a case."""
 
     label: str
+    """The label of the method."""
     cell: str
+    """The key of the method and its settings, under which the result of tuning is stored."""
     runs: dict[Candidate, dict[int, Outcome]]
+    """The runs by tuned settings (active nodes, step size), then by seed."""
 
     @property
-    def every(self) -> list[Outcome]:
-        return [run for of_seed in self.runs.values() for run in of_seed.values()]
+    def chosen(self) -> Candidate:
+        """The settings that tuning chose, which are the first in `runs`."""
+        return next(iter(self.runs))
+
+    @property
+    def all_runs(self) -> list[Outcome]:
+        return [run for by_seed in self.runs.values() for run in by_seed.values()]
+
+    @property
+    def always_fails(self) -> bool:
+        """Whether all runs were attempted, and none finished."""
+        return not any(run.status in ("finished", "missing") for run in self.all_runs)
+
+
+_SidesByCase = dict[Key, dict[str, _Side]]
+"""For the settings of each case, the methods on one side of a claim, by label."""
+
+
+class _Decision(NamedTuple):
+    """What the statistics say about one case."""
+
+    holds: bool | None
+    """Whether the claim holds; None if that is open."""
+    method_outlasts: bool | None
+    """True if the baseline fails with every seed, False if the method does, else None."""
 
 
 def judge_all(results: Results) -> list[Verdict]:
@@ -194,81 +279,137 @@ def judge_all(results: Results) -> list[Verdict]:
 
 
 def judge(results: Results, claim: ClaimSpec) -> Verdict:
-    """Compare the two sides of a claim in all of its cases."""
-    tune = results.suite.spec.tune
-    better, than = _sides(results, claim)
+    """Judge one claim in all of its cases.
 
-    @functools.cache  # runs are in several cases
-    def measure(run: Outcome, at: int, value: float | None) -> Result:
-        """Return the result of a run on a network; value: the value to be reached, if any."""
-        if run.status != "finished":
-            return Result(-claim.measured.sign * math.inf, censored=True)
-        if claim.simulated:
-            run = results.on_network(run, claim.on_networks[at])
-        if claim.kind in ("final", "equal"):
-            return run.result(claim.metric)
-        if claim.metric not in run.curves:
-            return Result(math.nan)
-        if value is None:
-            return Result(largest_drop(run.curves[claim.metric], METRICS[claim.metric]))
-        values, axis = run.curves[claim.metric], run.curves[claim.x]
-        return reached(values, axis, METRICS[claim.metric], value, claim.window)
+    Args:
+        results: The results of the suite.
+        claim: A claim about a single metric.
 
-    levels: Sequence[float | None] = claim.values or [None]
+    Returns:
+        The verdict. It has a case for each combination of settings, simulated network, value to be
+        reached, baseline and method.
+    """
+    methods, baselines = _collect_sides(results, claim)
+
+    @functools.cache  # a run takes part in several cases
+    def measure(run: Outcome, network_index: int, target: float | None) -> Result:
+        return _measure_run(results, claim, run, claim.on_networks[network_index], target)
+
+    common_keys = methods.keys() & baselines.keys()
+    targets: Sequence[float | None] = claim.values or [None]
     cases = []
-    for key in sorted(better.keys() & than.keys(), key=lambda k: [order(v) for _, v in k]):
-        pairs = [(a, b) for b in than[key].values() for a in better[key].values()]
-        for at, network in enumerate(claim.on_networks):
-            own = {f"network.{k}": network[k] for k in sorted(claim.networks)}
-            own = {k: v if isinstance(v, Scalar) else canonical(v) for k, v in own.items()}
-            for value in levels:
-                settings = dict(key) | own | ({} if value is None else {"value": value})
-                here = functools.partial(measure, at=at, value=value)
-                cases += [_case(results, claim, settings, a, b, here) for a, b in pairs]
-    compared = {label for case in cases for label in (case.better, case.than)}
+    for key in sorted(common_keys, key=lambda key: [order(value) for _, value in key]):
+        pairs = [(a, b) for b in baselines[key].values() for a in methods[key].values()]
+        for index, network in enumerate(claim.on_networks):
+            for target in targets:
+                settings = dict(key) | _network_settings(claim, network)
+                if target is not None:
+                    settings["value"] = target
+                measure_here = functools.partial(measure, network_index=index, target=target)
+                for method, baseline in pairs:
+                    case = _judge_case(results, claim, settings, method, baseline, measure_here)
+                    cases.append(case)
+
+    tune = results.suite.spec.tune
+    labels = {label for case in cases for label in (case.better, case.than)}
+    axis = results.axis_label(claim.x, claim.on_networks[0]) if claim.kind == "time_to" else ""
     return Verdict(
         claim,
         cases,
         tuning_seeds=len(tune.seeds) if tune else 0,
         runners_up=bool(tune and tune.runners_up),
-        axis=_axis(results, claim),
-        tuned_on_test_set=not compared.isdisjoint(results.suite.tuned_on_test_set),
+        axis=axis,
+        tuned_on_test_set=not labels.isdisjoint(results.suite.tuned_on_test_set),
     )
 
 
-def _axis(results: Results, claim: ClaimSpec) -> str:
-    """Return the label of the axis of a claim of the kind "time_to"; empty for other kinds."""
-    return results.axis_label(claim.x, claim.on_networks[0]) if claim.kind == "time_to" else ""
+def _network_settings(claim: ClaimSpec, network: Mapping[str, Any]) -> dict[str, Scalar]:
+    """Return the settings of a network that the claim varies, with lists and dicts as JSON."""
+    settings = {}
+    for name in sorted(claim.networks):
+        value = network[name]
+        settings[f"network.{name}"] = value if isinstance(value, Scalar) else canonical(value)
+    return settings
 
 
-def _sides(results: Results, claim: ClaimSpec) -> tuple[dict[Key, dict[str, _Side]], ...]:
-    """Return the methods of each case by label, for either side of a claim."""
-    every = zip(results.runs, *(other.runs for other in results.runners_up), strict=True)
-    shown = [runs for runs in every if claim.shows(runs[0].label, runs[0].settings)]
-    by = claim.groups([run.label for run, *_ in shown], [run.settings for run, *_ in shown])
-    sides: tuple[dict[Key, dict[str, _Side]], ...] = ({}, {})
-    for run, *others in shown:
-        key = tuple((k, value_of(run.settings, k)) for k in by)
-        for side, belongs in zip(sides, claim.sides_of(run.label), strict=True):
-            if belongs:
-                new = _Side(run.label, run.cell, {})
-                found = side.setdefault(key, {}).setdefault(run.label, new).runs
-                for one in (run, *(other for other in others if not other.untuned)):
-                    at = (one.spec.n_active, one.spec.lr)
-                    found.setdefault(at, {})[run.spec.seed] = one
-    return sides
+def _collect_sides(results: Results, claim: ClaimSpec) -> tuple[_SidesByCase, _SidesByCase]:
+    """Sort the runs of a claim by case: first those of its methods, then those of its baselines."""
+    # Each tuple has a reported run, followed by the same run at the runners-up of tuning.
+    variants = zip(results.runs, *(other.runs for other in results.runners_up), strict=True)
+    selected = [runs for runs in variants if claim.shows(runs[0].label, runs[0].settings)]
+    reported = [runs[0] for runs in selected]
+    case_settings = claim.groups([run.label for run in reported], [r.settings for r in reported])
+
+    methods: _SidesByCase = {}
+    baselines: _SidesByCase = {}
+    for run, *runners_up in selected:
+        key = tuple((name, value_of(run.settings, name)) for name in case_settings)
+        usable = [run, *(other for other in runners_up if not other.untuned)]
+        is_method, is_baseline = claim.sides_of(run.label)
+        if is_method:
+            _add_runs(methods.setdefault(key, {}), usable)
+        if is_baseline:
+            _add_runs(baselines.setdefault(key, {}), usable)
+    return methods, baselines
+
+
+def _add_runs(sides: dict[str, _Side], variants: Sequence[Outcome]) -> None:
+    """Add a reported run, which comes first, and its runners-up to the side of their method."""
+    reported = variants[0]
+    side = sides.setdefault(reported.label, _Side(reported.label, reported.cell, {}))
+    for run in variants:
+        candidate = (run.spec.n_active, run.spec.lr)
+        side.runs.setdefault(candidate, {})[reported.spec.seed] = run
+
+
+def _measure_run(
+    results: Results,
+    claim: ClaimSpec,
+    run: Outcome,
+    network: Mapping[str, Any],
+    target: float | None,
+) -> Result:
+    """Return the quantity that a claim compares, for one run on one simulated network."""
+    if run.status != "finished":
+        worst_value = -claim.measured.sign * math.inf
+        return Result(worst_value, censored=True)
+    if claim.simulated:
+        run = results.on_network(run, network)
+    if claim.kind in ("final", "equal"):
+        return run.result(claim.metric)
+    if claim.metric not in run.curves:
+        return Result(math.nan)
+
+    curve = run.curves[claim.metric]
+    metric = METRICS[claim.metric]
+    if target is None:  # a claim of the kind "drop"
+        return Result(largest_drop(curve, metric))
+    return reached(curve, run.curves[claim.x], metric, target, claim.window)
 
 
 def reached(
     values: Sequence[float], axis: Sequence[float], metric: Metric, value: float, window: int
 ) -> Result:
-    """Return the cost on an axis when a run reached a value, as `ClaimSpec` defines it; censored at
-    the end of the run if it never did."""
+    """Find the cost at which a curve first reaches a value.
+
+    Args:
+        values: The metric at each evaluation.
+        axis: The cost so far at each evaluation, such as rounds or seconds.
+        metric: Says whether higher or lower values are better.
+        value: The value to be reached.
+        window: Guards against noise: an evaluation only counts if the mean of this many
+            evaluations from there on (fewer at the end) reaches the value too.
+
+    Returns:
+        The range of costs between the previous evaluation and the first one that counts. If none
+        counts, the cost of the whole run, censored.
+    """
     goal = metric.sign * value
-    for j in range(len(values)):
-        mean = statistics.fmean(values[j : j + window])
-        if metric.sign * values[j] >= goal and metric.sign * mean >= goal:
-            return Result(float(axis[j]), best=float(axis[j - 1]) if j else None)
+    for i in range(len(values)):
+        window_mean = statistics.fmean(values[i : i + window])
+        if metric.sign * values[i] >= goal and metric.sign * window_mean >= goal:
+            previous_cost = float(axis[i - 1]) if i > 0 else None
+            return Result(float(axis[i]), best=previous_cost)
     return Result(float(axis[-1]), censored=True)
 
 
@@ -287,44 +428,47 @@ def largest_drop(values: Sequence[float], metric: Metric) -> float:
     return float((np.maximum.accumulate(scores) - scores).max())
 
 
-def _case(
+def _judge_case(
     results: Results,
     claim: ClaimSpec,
     settings: dict[str, Scalar | None],
-    a: _Side,
-    b: _Side,
+    method: _Side,
+    baseline: _Side,
     measure: Callable[[Outcome], Result],
 ) -> Case:
-    """Compare two methods over all pairs of settings that tuning might have chosen."""
-    chosen = (next(iter(a.runs)), next(iter(b.runs)))
-    shares = _shares(results, a, b)
-    joint = {(x, y): share for (x, y), share in shares.items() if x in a.runs and y in b.runs}
-    pairs = [chosen, *(pair for pair in joint if pair != chosen)]
-    sure = shares.get(chosen, 0.0) if shares else None
-    seeds = sorted(a.runs[chosen[0]].keys() & b.runs[chosen[1]].keys())
-    untested = Case(settings, a.label, b.label, None, "not tested", sure=sure)
-    if reason := _untestable(results, claim, a, b, len(seeds)):
-        return replace(untested, reason=reason)
-    compared = [
-        (
-            joint.get(pair, 0.0) if len(pairs) > 1 else 1.0,
-            [measure(a.runs[pair[0]][s]) for s in seeds],
-            [measure(b.runs[pair[1]][s]) for s in seeds],
-        )
-        for pair in pairs
-    ]
+    """Compare a method with a baseline, over all settings that tuning might have chosen."""
+    shares = _resampled_shares(results, method, baseline)
+    certainty = shares.get((method.chosen, baseline.chosen), 0.0) if shares else None
+    untested = Case(settings, method.label, baseline.label, None, "not tested", sure=certainty)
+
+    seeds = sorted(method.runs[method.chosen].keys() & baseline.runs[baseline.chosen].keys())
+    obstacle = _explain_untestable(results, claim, method, baseline, len(seeds))
+    if obstacle:
+        return replace(untested, reason=obstacle)
+
+    choices = []
+    for (of_method, of_baseline), weight in _weigh_choices(shares, method, baseline).items():
+        method_results = [measure(method.runs[of_method][seed]) for seed in seeds]
+        baseline_results = [measure(baseline.runs[of_baseline][seed]) for seed in seeds]
+        choices.append((weight, method_results, baseline_results))
+
     metric = claim.measured
-    comparison = compare_choices(compared, metric.better, metric.log)
+    comparison = compare_choices(choices, metric.better, metric.log)
     if claim.margin is not None and metric.log and not comparison.ratio:
         return replace(untested, reason="the margin is a factor, but not all values are positive")
-    holds, winner = _decide(claim, comparison, [(x, y) for _, x, y in compared])
-    if winner is not None:
-        reason = f"{(b if winner else a).label} fails with every seed"
-    failure: State = "not reproduced" if claim.rests_on_assumptions else "contradicted"
-    states: dict[bool | None, State] = {True: "holds", False: failure, None: "open"}
-    _, *both = compared[0]
+
+    decision = _decide(claim, comparison, [(a, b) for _, a, b in choices])
+    reason = ""
+    if decision.method_outlasts is not None:
+        loser = baseline if decision.method_outlasts else method
+        reason = f"{loser.label} fails with every seed"
+    _, *chosen_results = choices[0]
     return replace(
-        untested, comparison=comparison, state=states[holds], reason=reason, results=both
+        untested,
+        comparison=comparison,
+        state=_name_state(claim, decision.holds),
+        reason=reason,
+        results=chosen_results,
     )
 
 
@@ -332,40 +476,62 @@ def _decide(
     claim: ClaimSpec,
     comparison: Comparison,
     choices: Sequence[tuple[Sequence[Result], Sequence[Result]]],
-) -> tuple[bool | None, bool | None]:
-    """Return whether a claim holds in a case (None: open), and whether the first method wins
-    because the second fails with every seed (False: the reverse; None: neither).
-
-    choices: the results of both methods, for each pair of settings that tuning might have chosen.
-    """
+) -> _Decision:
+    """Decide a case, given both methods' results for each choice that tuning might have made."""
     metric = claim.measured
-    margin = None if claim.kind == "equal" else claim.margin
-    outlasting = [outlasts(x, y, metric.better, margin) for x, y in choices]
-    winner = outlasting[0] if len(set(outlasting)) == 1 else None
+    claimed_advantage = None if claim.kind == "equal" else claim.margin
+    outlasting = [outlasts(a, b, metric.better, claimed_advantage) for a, b in choices]
+    method_outlasts = _unanimous(outlasting)
+
     if claim.kind == "equal":
         assert claim.margin is not None
-        return (comparison.is_within(claim.margin) if winner is None else False), winner
+        if method_outlasts is not None:  # one of them always fails, so they are not equal
+            return _Decision(False, method_outlasts)
+        return _Decision(comparison.is_within(claim.margin), None)
+
+    # The usual way: there is an interval, and failures alone do not settle every choice.
     if comparison.low is not None and None in outlasting:
-        return comparison.exceeds(margin), None
-    each = {  # all choices must agree
-        compare(x, y, metric.better, metric.log).exceeds(margin) if wins is None else wins
-        for wins, (x, y) in zip(outlasting, choices, strict=True)
-    }
-    return (each.pop() if len(each) == 1 else None), winner
+        return _Decision(comparison.exceeds(claimed_advantage), None)
+
+    # Otherwise each choice is decided separately, and all of them must agree.
+    answers = []
+    for by_failures, (a, b) in zip(outlasting, choices, strict=True):
+        if by_failures is None:
+            answers.append(compare(a, b, metric.better, metric.log).exceeds(claimed_advantage))
+        else:
+            answers.append(by_failures)
+    return _Decision(_unanimous(answers), method_outlasts)
 
 
-def _untestable(results: Results, claim: ClaimSpec, a: _Side, b: _Side, n_seeds: int) -> str:
-    """Return the reason why two methods cannot be compared, or an empty text."""
-    every = [*a.every, *b.every]
-    a_fails, b_fails = (
-        not any(run.status in ("finished", "missing") for run in side.every) for side in (a, b)
-    )
-    # a method that fails with every seed has lost to one that does not
-    judged = every if a_fails == b_fails else b.every if a_fails else a.every
-    lost = Counter(run.status for run in every if run.status == "missing")
-    lost.update(run.status for run in judged if run.status == "failed")
-    if lost:
-        return ", ".join(f"{n} of {len(every)} runs {status}" for status, n in lost.items())
+def _unanimous(answers: Sequence[bool | None]) -> bool | None:
+    """Return the answer if all are the same, else None."""
+    return answers[0] if len(set(answers)) == 1 else None
+
+
+def _name_state(claim: ClaimSpec, holds: bool | None) -> State:
+    """Return the state of a tested case."""
+    if holds is None:
+        return "open"
+    if holds:
+        return "holds"
+    return "not reproduced" if claim.rests_on_assumptions else "contradicted"
+
+
+def _explain_untestable(
+    results: Results, claim: ClaimSpec, method: _Side, baseline: _Side, n_seeds: int
+) -> str:
+    """Return the reason why two methods cannot be compared, or an empty string if they can."""
+    all_runs = [*method.all_runs, *baseline.all_runs]
+    # A run that failed with an error normally prevents the test. But if only one of the two fails
+    # with every seed, it has lost, and only the runs of the other one must be free of errors.
+    must_not_fail = all_runs
+    if method.always_fails != baseline.always_fails:
+        must_not_fail = baseline.all_runs if method.always_fails else method.all_runs
+
+    unusable = Counter(run.status for run in all_runs if run.status == "missing")
+    unusable.update(run.status for run in must_not_fail if run.status == "failed")
+    if unusable:
+        return ", ".join(f"{n} of {len(all_runs)} runs {status}" for status, n in unusable.items())
     if n_seeds < claim.min_seeds:
         return f"common seeds: {n_seeds}, at least {claim.min_seeds} are needed"
     tune = results.suite.spec.tune
@@ -374,13 +540,32 @@ def _untestable(results: Results, claim: ClaimSpec, a: _Side, b: _Side, n_seeds:
     return ""
 
 
-def _shares(results: Results, a: _Side, b: _Side) -> dict[tuple[Candidate, Candidate], float]:
-    """Return the share of the resampled tuning seeds that leads to each pair of settings."""
-    mine, theirs = (results.choices.get(side.cell) for side in (a, b))
-    found: dict[tuple[Candidate, Candidate], float] = {}
-    if mine and theirs:
-        weights = resamples(mine.n_seeds)[1]
-        for x, y, weight in zip(mine.resampled, theirs.resampled, weights, strict=True):
-            if x is not None and y is not None:
-                found[x, y] = found.get((x, y), 0.0) + weight
-    return found
+_Shares = dict[tuple[Candidate, Candidate], float]
+"""A weight for each pair of tuned settings: those of the method, and those of the baseline."""
+
+
+def _resampled_shares(results: Results, method: _Side, baseline: _Side) -> _Shares:
+    """Return how often each pair of settings wins when the tuning seeds are bootstrapped."""
+    method_tuning = results.choices.get(method.cell)
+    baseline_tuning = results.choices.get(baseline.cell)
+    if not (method_tuning and baseline_tuning):
+        return {}
+
+    _, weights = resamples(method_tuning.n_seeds)
+    winners = zip(method_tuning.resampled, baseline_tuning.resampled, weights, strict=True)
+    shares: _Shares = {}
+    for of_method, of_baseline, weight in winners:
+        if of_method is not None and of_baseline is not None:
+            pair = (of_method, of_baseline)
+            shares[pair] = shares.get(pair, 0.0) + weight
+    return shares
+
+
+def _weigh_choices(shares: _Shares, method: _Side, baseline: _Side) -> _Shares:
+    """Return the weights of those pairs of settings that were run, with the chosen pair first."""
+    chosen = (method.chosen, baseline.chosen)
+    weights = {chosen: 0.0}
+    for (of_method, of_baseline), share in shares.items():
+        if of_method in method.runs and of_baseline in baseline.runs:
+            weights[of_method, of_baseline] = share
+    return weights if len(weights) > 1 else {chosen: 1.0}
