@@ -41,47 +41,62 @@ CLAIMS = "claims"  # name of the table that has a row for each claim; it is the 
 def build(
     suite: Suite, records: Mapping[str, Record], refresh: int = 0
 ) -> tuple[list[Table], dict[str, bytes]]:
-    """Return all tables, with the claims last, and all files by path. refresh: seconds after which
-    a browser loads the page again; 0 for never."""
+    """Build the report of a suite in memory.
+
+    Args:
+        suite: The suite.
+        records: Its records by run id. Runs without a record are shown as missing.
+        refresh: The seconds after which a browser reloads the page; 0 for never.
+
+    Returns:
+        The tables, with that of the claims last, and the content of every file by its path.
+    """
     results = Results.of(suite, records)
     suite = results.suite
     verdicts = judge_all(results)
-    cases = [claim_tables.case_table(verdict) for verdict in verdicts]
+    case_tables = [claim_tables.case_table(verdict) for verdict in verdicts]
     parts = parts_of(results, verdicts)
-    shown = [part for part in parts if isinstance(part, Table)]
+    main_tables = [part for part in parts if isinstance(part, Table)]
     drawings = [part for part in parts if isinstance(part, Drawing)]
+
     files = {RUNS_FILE: csv_of(results)} if suite.planned() else {}
     for part in parts:
-        if not isinstance(part, Table):
-            files |= part if isinstance(part, dict) else part.files()
-    for table in (*shown, *cases):
-        table.notes.extend(filter(None, [suite.note]))
+        if isinstance(part, Drawing):
+            files |= part.files()
+        elif isinstance(part, dict):
+            files |= part
+    for table in (*main_tables, *case_tables):
+        if suite.note:
+            table.notes.append(suite.note)
         files |= table.files(points=suite.style(table.item).points)
-    if warnings := _warnings(suite):
-        data = [name for name in files if name.endswith(".csv") and name != RUNS_FILE]
-        files |= {name: with_columns(files[name], warnings) for name in data}
-    own, summary = (shown[:-1], shown[-1]) if verdicts else (shown, None)
+    if warnings := _warning_columns(suite):
+        csv_names = [name for name in files if name.endswith(".csv") and name != RUNS_FILE]
+        files |= {name: with_columns(files[name], warnings) for name in csv_names}
+
+    # The table of claims has a section of its own on the page.
+    verdict_table = main_tables[-1] if verdicts else None
+    other_tables = main_tables[:-1] if verdicts else main_tables
     page = template("page.html.j2").render(
         suite=suite,
-        result=sentence(shown),
+        result=sentence(main_tables),
         refresh=refresh,
-        data=Markup(_data(results, drawings, own, files)),
+        data=Markup(_dump_page_data(results, drawings, other_tables, files)),
         has_records=bool(records),
-        tables=own,
-        summary=summary,
-        claims=[*zip(verdicts, cases, strict=True)],
+        tables=other_tables,
+        summary=verdict_table,
+        claims=[*zip(verdicts, case_tables, strict=True)],
         figures=drawings,
         taken={drawing.name for drawing in drawings},
-        settings_of=functools.partial(_settings, results),
+        settings_of=functools.partial(_list_settings, results),
         provenance=Provenance(results),
         problems=problems(results),
         source=to_json(suite.source),
         cells=to_json({results.name(m, s): s.model_dump(mode="json") for _, m, s in suite.cells()}),
     )
-    return shown, files | {PAGE: page.encode()}
+    return main_tables, files | {PAGE: page.encode()}
 
 
-def _warnings(suite: Suite) -> dict[str, str]:
+def _warning_columns(suite: Suite) -> dict[str, str]:
     """Return the warnings about a suite as columns, since CSV files have no place for notes."""
     columns = {OUTDATED: suite.warning, TUNED_ON_TEST: suite.test_set_warning}
     return {name: text for name, text in columns.items() if text}
@@ -96,7 +111,7 @@ def parts_of(results: Results, verdicts: Sequence[Verdict]) -> list[Part]:
 
 @functools.cache
 def template(name: str) -> jinja2.Template:
-    """Return a template next to this module, compiled once: that takes longer than a page."""
+    """Load a template of this package; cached, since compiling takes longer than rendering."""
     environment = jinja2.Environment(
         loader=jinja2.PackageLoader("teleport_bench.report", "."),
         autoescape=True,
@@ -108,14 +123,11 @@ def template(name: str) -> jinja2.Template:
 
 
 def _tone(verdict: str) -> str:
-    """Return the class of a verdict, which sets its colour; an open verdict is neutral."""
-    return (
-        "bad"
-        if "contradicted" in verdict
-        else "good"
-        if verdict.partition(";")[0] == "holds"
-        else ""
-    )
+    """Return the CSS class that colours a verdict; an open verdict has none."""
+    if "contradicted" in verdict:
+        return "bad"
+    states, _, _ = verdict.partition(";")
+    return "good" if states == "holds" else ""
 
 
 URL_SAFE = " !<>$'()*+,-./:;=?@[]^_`{|}~"
@@ -131,90 +143,99 @@ def address(path: PurePath) -> str:
     return quote(path.as_posix())
 
 
-def _settings(results: Results, item: Item | None) -> str:
+def _list_settings(results: Results, item: Item | None) -> str:
     """List the settings of the runs that an item shows, beginning with the common settings."""
-    if item is None or not (runs := results.view(item).runs):
+    runs = results.view(item).runs if item is not None else ()
+    if not runs:
         return ""
-    found = [{k: v for k, v in run.settings.items() if k not in run.untuned} for run in runs]
-    keys = dict.fromkeys(key for settings in found for key in settings)
-    values = {key: {s[key]: None for s in found if s.get(key) is not None} for key in keys}
-    one = [f"{key} = {show(*of)}" for key, of in values.items() if len(of) == 1]
-    several = {key: sorted(of, key=order) for key, of in values.items() if len(of) > 1}
-    many = [f"{key}: {', '.join(map(show, of))}" for key, of in several.items()]
-    return "\n".join([*one, "", "that differ between runs:", *many])
+    values_by_key: dict[str, dict[Any, None]] = {}  # the inner dicts serve as ordered sets
+    for run in runs:
+        for key, value in run.settings.items():
+            if key not in run.untuned:
+                values = values_by_key.setdefault(key, {})
+                if value is not None:
+                    values[value] = None
+
+    common = []
+    differing = []
+    for key, values in values_by_key.items():
+        if len(values) == 1:
+            common.append(f"{key} = {show(*values)}")
+        elif values:
+            differing.append(f"{key}: {', '.join(map(show, sorted(values, key=order)))}")
+    return "\n".join([*common, "", "that differ between runs:", *differing])
 
 
-def _data(
+def _dump_page_data(
     results: Results,
     drawings: Sequence[Drawing],
-    shown: Sequence[Table],
+    page_tables: Sequence[Table],
     files: Mapping[str, bytes],
 ) -> str:
-    """Return the data for the script of a page, as JSON that is safe in a script element: figures,
-    to be drawn on other axes, and the files of tables, to be copied."""
-    own = [drawing for drawing in drawings if isinstance(drawing.item, FigureSpec)]
+    """Return the JSON from which page.js redraws figures on other axes, and copies tables."""
+    of_suite = [drawing for drawing in drawings if isinstance(drawing.item, FigureSpec)]
     content = {
-        "figures": {drawing.name: _figure(results, drawing) for drawing in own},
+        "figures": {drawing.name: _dump_figure(results, drawing) for drawing in of_suite},
         "tables": {
             t.name: {form: files[f"tables/{t.name}.{form}"].decode() for form in ("csv", "tex")}
-            for t in shown
+            for t in page_tables
         },
     }
     text = json.dumps(content, ensure_ascii=False, separators=(",", ":"), allow_nan=False)
     return text.replace("<", "\\u003c")  # so that no text can end the script element
 
 
-def _figure(results: Results, drawing: Drawing) -> dict[str, Any]:
+def _dump_figure(results: Results, drawing: Drawing) -> dict[str, Any]:
     """Return the lines of each panel of a figure, their methods, and its axes."""
     spec: Any = drawing.item
     lines = figures.lines_of(results, spec)
-    number = {label: i for i, (_, labels) in enumerate(lines.values()) for label in labels}
+    line_index = {label: i for i, (_, labels) in enumerate(lines.values()) for label in labels}
     keys = [key for key in (spec.rows, spec.columns) if key]
 
     def title(point: Mapping[str, Any]) -> str:
         return ", ".join(figures.panel_name(key, point[key]) for key in keys)
 
-    shown = {}
+    def label_axis(name: str) -> str:
+        if name in AXIS_LABELS:
+            return results.axis_label(name, spec.network)
+        return setting(name).label
+
+    panels = []
     for name, points in grouped(drawing.points, title).items():
-        by_line = grouped(points, lambda point: number[point["method"]])
-        shown[name] = [{"method": i} | _line(by_line[i], spec.x) for i in sorted(by_line)]
+        by_line = grouped(points, lambda point: line_index[point["method"]])
+        panel_lines = [{"method": i} | _dump_line(by_line[i], spec.x) for i in sorted(by_line)]
+        panels.append({"title": name, "lines": panel_lines})
     axes = drawing.points[0]["axes"] if drawing.points else ()
     return {
         "methods": [
             {"label": name, "colour": s.colour, "marker": s.marker, "dashes": s.dashes}
             for name, (s, _) in lines.items()
         ],
-        "axes": {
-            name: results.axis_label(name, spec.network)
-            if name in AXIS_LABELS
-            else setting(name).label
-            for name in axes
-        },
+        "axes": {name: label_axis(name) for name in axes},
         "x": spec.x,
         "y": {"label": METRICS[spec.y].label, "log": METRICS[spec.y].log},
         "ylim": spec.ylim,
         "curve": spec.curve,
-        "panels": [{"title": title, "lines": lines} for title, lines in shown.items()],
+        "panels": panels,
     }
 
 
-def _line(points: Sequence[Mapping[str, Any]], x: str) -> dict[str, Any]:
-    """Return a line by columns: x on each axis, and y with its lowest and highest value, which are
-    null if only a lower bound of the mean is known."""
+def _dump_line(points: Sequence[Mapping[str, Any]], x: str) -> dict[str, Any]:
+    """Return a line as lists: x on each axis, y, and the range of y (null if y is only a bound)."""
     points = sorted(points, key=lambda point: order(point[x]))
     return {
-        "x": {name: [_short(p["axes"][name]) for p in points] for name in points[0]["axes"]},
-        "y": [_short(figures.height(point)) for point in points],
-        "low": [_short(point["min"]) for point in points],
-        "high": [_short(point["max"]) for point in points],
+        "x": {name: [_shorten(p["axes"][name]) for p in points] for name in points[0]["axes"]},
+        "y": [_shorten(figures.height(point)) for point in points],
+        "low": [_shorten(point["min"]) for point in points],
+        "high": [_shorten(point["max"]) for point in points],
     }
 
 
 DIGITS = 4  # significant digits that a page keeps of a number: more than its figures can show
 
 
-def _short(value: Any) -> Any:
-    """Return a number with a few digits, and None if it is not finite; a text does not change."""
+def _shorten(value: Any) -> Any:
+    """Round a number to `DIGITS` digits, or to None if it is not finite; strings pass unchanged."""
     if value is None or isinstance(value, str):
         return value
     if not math.isfinite(value):
@@ -224,17 +245,24 @@ def _short(value: Any) -> Any:
 
 
 def sentence(tables: Sequence[Table]) -> str:
-    """Return the result of a suite: the verdict on its first claim, or the best row of its first
-    table; empty if it has neither."""
+    """State the result of a suite in one sentence.
+
+    Args:
+        tables: The tables that `build` returns.
+
+    Returns:
+        The verdict on the first claim or, without claims, the best row of the first table. Empty if
+        there is neither.
+    """
     if not tables:
         return ""
     if tables[-1].name != CLAIMS:
-        return _best(tables[0])
+        return _best_row_sentence(tables[0])
     return _claim_sentence(tables[-1].rows[0])
 
 
 def _claim_sentence(row: Sequence[object]) -> str:
-    """Write a row of the table of claims as `Holds in both cases: A is faster than B.`"""
+    """Write a row of the table of claims as `Holds in both cases: A is faster than B`."""
     _, claim, _, verdict, cases, deciding = map(str, row)
     state, *caveats = verdict.split("; ")
     if " in " not in state and cases != "1" and not deciding.startswith(claim_tables.BEST_CASE):
@@ -242,30 +270,42 @@ def _claim_sentence(row: Sequence[object]) -> str:
     return f"{'; '.join([state.capitalize(), *caveats])}: {claim}"
 
 
-def _best(table: Table) -> str:
-    """Return a sentence with the best row of a table, by its first metric."""
-    found = [(i, c) for row in table.rows for i, c in enumerate(row) if isinstance(c, Stat)]
-    if not found:
+def _best_row_sentence(table: Table) -> str:
+    """Name the best row of a table, by the last column of its first metric."""
+    stats = [(i, c) for row in table.rows for i, c in enumerate(row) if isinstance(c, Stat)]
+    if not stats:
         return ""
-    metric = METRICS[found[0][1].metric]
-    at = max(i for i, cell in found if METRICS[cell.metric] == metric)
-    scored = [
-        (metric.sign * cell.summary.mean, row)
-        for row in table.rows
-        if isinstance(cell := row[at], Stat) and cell.summary.mean is not None
-    ]
+    _, first_stat = stats[0]
+    metric = METRICS[first_stat.metric]
+    column = max(i for i, cell in stats if METRICS[cell.metric] == metric)
+    scored = []
+    for row in table.rows:
+        cell = row[column]
+        if isinstance(cell, Stat) and cell.summary.mean is not None:
+            scored.append((metric.sign * cell.summary.mean, row))
     if not scored:
         return ""
-    _, row = max(scored, key=lambda pair: pair[0])
-    same = identifying([[str(cell) for cell in row] for row in table.rows])
-    names = [str(row[0]), *(f"{table.columns[i]} = {row[i]}" for i in same[1:])]
-    where = f", {table.short[at]}" if table.short else ""
-    return f"Best {metric.label}{where}: {', '.join(names)}, {row[at]}."
+
+    _, best = max(scored, key=lambda pair: pair[0])
+    key_columns = identifying([[str(cell) for cell in row] for row in table.rows])
+    names = [str(best[0]), *(f"{table.columns[i]} = {best[i]}" for i in key_columns[1:])]
+    where = f", {table.short[column]}" if table.short else ""
+    return f"Best {metric.label}{where}: {', '.join(names)}, {best[column]}."
 
 
 def answer(title: str, tables: Sequence[Table], width: int, most: int = 23) -> list[str]:
-    """Return the title, the first table, and a sentence for each claim or else for the best row,
-    in at most `most` lines of `width` letters, if the table allows that."""
+    """Summarise a report on one screen of a terminal.
+
+    Args:
+        title: The title of the suite.
+        tables: The tables that `build` returns.
+        width: The number of characters in a line, which is kept if the table allows it.
+        most: The largest number of lines. The table and the claims are cut to fit.
+
+    Returns:
+        The lines: the title, the first table, and a sentence for each claim or, without claims, for
+        the best row.
+    """
 
     def wrapped(text: str, indent: str = "") -> list[str]:
         return textwrap.wrap(text, width, subsequent_indent=indent, break_on_hyphens=False)
@@ -279,7 +319,7 @@ def answer(title: str, tables: Sequence[Table], width: int, most: int = 23) -> l
     else:
         above += wrapped(sentence(tables))
     table = [*wrapped(tables[0].caption), *tables[0].terminal(width).splitlines()]
-    room = most - len(above) - 3
+    room = most - len(above) - 3  # three lines are blank
     claims = clip(claims, max(room - len(table), room // 3))
     below = ["", *claims] if claims else []
     return [*above, "", *clip(table, room - len(claims)), *below, ""]

@@ -10,8 +10,11 @@ from collections.abc import Iterable, Mapping, Sequence
 import pandas as pd
 
 _FORMULA = re.compile(r"'*([=@\t\r\n＝＠]|[+＋-](?![\d., \[\]e∞+/=-]*$|inf$))")
-"""The start of a text that a spreadsheet would read as a formula: =, @ or a tab, or + or - unless
-it is a number. Apostrophes before it count, so that quoting can be undone."""
+"""The start of a string that a spreadsheet would read as a formula.
+
+That is =, @ or a tab, or + or - unless a number follows. Leading apostrophes are skipped, so that
+quoting can be undone.
+"""
 
 
 def to_csv(header: Sequence[str], rows: Iterable[Iterable[object]]) -> bytes:

@@ -1,4 +1,4 @@
-"""A figure as a value, the canvas that it is drawn on, and the content of a report."""
+"""Creates matplotlib figures in the reports' style, and renders them to reproducible bytes."""
 
 from __future__ import annotations
 
@@ -32,17 +32,28 @@ from teleport_bench.suite.styles import StyleSpec
 
 @dataclass(frozen=True)
 class Drawing:
-    """A figure in several forms: "svg", "png" and, for some, "csv". item: its entry in the suite;
-    None for a figure that the report adds. points: the drawn points, as in the CSV file."""
+    """A rendered figure. A notebook shows it."""
 
     name: str
+    """The name of its files, without their ending."""
     caption: str
+    """The text below it on the page."""
     forms: dict[str, bytes]
+    """The content of its files by format: "svg", those that the style asks for, and maybe "csv"."""
     item: Item | None = None
+    """Its entry in the suite; None for a figure that the report adds by itself."""
     points: Sequence[Mapping[str, Any]] = ()
+    """The drawn points, as in the CSV file."""
 
     def save(self, path: str | Path) -> None:
-        """Write the figure to a file, whose ending is one of its forms."""
+        """Write the figure to a file.
+
+        Args:
+            path: The file. Its ending selects the format.
+
+        Raises:
+            UserError: If the ending is not one of `forms`.
+        """
         path = Path(path)
         form = path.suffix.removeprefix(".")
         if form not in self.forms:
@@ -59,7 +70,7 @@ class Drawing:
         return self.forms["svg"].decode()
 
     def files(self) -> dict[str, bytes]:
-        """Return its files by path."""
+        """Return the content of each of its files, by the path within the report."""
         return {f"figures/{self.name}.{form}": content for form, content in self.forms.items()}
 
 
@@ -87,7 +98,20 @@ LOOK: dict[str, Any] = {
 
 @contextlib.contextmanager
 def canvas(name: str, width: float, height: float, look: StyleSpec = PLAIN) -> Iterator[Figure]:
-    """Yield an empty figure of `width` x `height` inches, around which `render` adds more."""
+    """Create an empty figure, with the reports' matplotlib settings active inside the block.
+
+    Args:
+        name: The name of the figure. It seeds the ids in the SVG file, which makes them repeatable.
+        width: The width of the panels in inches; `render` adds room for the legend.
+        height: Their height in inches.
+        look: The style, from which the font is taken.
+
+    Yields:
+        The figure, which must be rendered inside the block.
+
+    Raises:
+        UserError: If the font is not installed.
+    """
     if look.font not in ("sans-serif", "serif", "monospace") and not _has_font(look.font):
         message = "use serif, sans-serif or monospace, which always exist, or install it"
         raise UserError(f"this machine has no font {look.font!r}: {message}")
@@ -107,7 +131,7 @@ def canvas(name: str, width: float, height: float, look: StyleSpec = PLAIN) -> I
 
 def _has_font(name: str) -> bool:
     """Whether the machine has a font, even one newer than matplotlib's stored list."""
-    for _ in range(2):
+    for _ in range(2):  # look, add the system's fonts, and look again
         with contextlib.suppress(ValueError):
             findfont(name, fallback_to_default=False)
             return True
@@ -132,17 +156,30 @@ def panels(
     most: int = MAX_ACROSS,
     **options: Any,
 ) -> Iterator[tuple[Figure, list[Axes], int]]:
-    """Yield a figure, its `count` panels row by row, with a common y axis, and its number of
-    columns, by default one that nearly fills all rows. panel: width and height in inches. most:
-    panels in a row. options: options of `Figure.subplots`."""
+    """Create a figure with a grid of panels that share their y axis, like `canvas`.
+
+    Args:
+        name: The name of the figure.
+        count: The number of panels.
+        look: The style. If it sets the figure's width, that overrides `most` and the panel's width.
+        panel: The width and the largest height of a panel, in inches.
+        columns: The number of columns; 0 for one that fills all rows about equally.
+        most: The largest number of columns, if `columns` is 0.
+        **options: Passed on to `Figure.subplots`.
+
+    Yields:
+        The figure, its panels row by row, and the number of columns.
+    """
     if look.inches:
         most = max(1, int(look.inches / MIN_PANEL))
-    columns = columns or -(-count // -(-count // most))
-    rows = -(-count // columns)
+    if not columns:
+        fewest_rows = math.ceil(count / most)
+        columns = math.ceil(count / fewest_rows)
+    rows = math.ceil(count / columns)
     width = look.inches / columns if look.inches else panel[0]
     height = min(panel[1], 0.25 + 0.72 * width)
-    size = columns * width + 0.5 * (not look.inches), rows * height + 0.3
-    with canvas(name, *size, look) as figure:
+    margin = 0.0 if look.inches else 0.5
+    with canvas(name, columns * width + margin, rows * height + 0.3, look) as figure:
         grid = figure.subplots(rows, columns, squeeze=False, sharey=True, **options).ravel()
         for ax in grid[count:]:
             ax.set_visible(False)
@@ -170,19 +207,33 @@ def render(
     handles: Sequence[Any] = (),
     title: str | None = None,
 ) -> dict[str, bytes]:
-    """Return the figure by form: {"svg": .., "png": ..}. handles, title: the entries and the title
-    of the legend. note: small text at the bottom. The figure is made large enough for them, unless
-    the style sets its width."""
+    """Add a legend and a note to a figure, and render it.
+
+    The figure grows to make room for both, except that it keeps a width that the style sets.
+
+    Args:
+        figure: A figure from `canvas` or `panels`.
+        note: Small print at the bottom.
+        look: The style, which selects the formats and the place of the legend.
+        handles: The entries of the legend.
+        title: The title of the legend.
+
+    Returns:
+        The content of the figure's files by format, such as "svg" and "png".
+
+    Raises:
+        UserError: If the format "pgf" is asked for, and pdflatex is missing or fails.
+    """
     panels, height = figure.get_size_inches()
     title = title if look.titles else None
-    legend, place = _legend(figure, look, handles, title)
-    wide, high = _size(legend) if legend else (0.0, 0.0)
-    right = wide if place == "right" else 0.0
-    below = high + 0.05 if place == "below" else 0.0
+    legend, place = _add_legend(figure, look, handles, title)
+    legend_width, legend_height = _size(legend) if legend else (0.0, 0.0)
+    right = legend_width if place == "right" else 0.0
+    below = legend_height + 0.05 if place == "below" else 0.0
     width = look.inches or max(panels, MIN_PANELS_WIDTH) + right
     lines = textwrap.wrap(note or "", int(19 * width))  # letters of 6 points to an inch
     foot = 0.12 * len(lines) + 0.08 * bool(lines)
-    total = max(height, high if right else 0.0) + below + foot
+    total = max(height, legend_height if right else 0.0) + below + foot
     figure.set_size_inches(width, total)
     layout: Any = figure.get_layout_engine()
     layout.set(rect=(0, 1 - height / total, 1 - right / width, height / total))
@@ -195,7 +246,7 @@ def render(
         text.set(parse_math=False, in_layout=False)
     figure.draw_without_rendering()
     figure.set_layout_engine(None)  # the layout is final: no form repeats it
-    # the page has the SVG in it
+    # SVG is always rendered, because the page embeds it.
     return {form: save(figure, form) for form in FORMS if form in ("svg", *look.formats)}
 
 
@@ -203,8 +254,7 @@ FORMS = ("svg", "png", "pdf", "pgf")
 
 
 def _fit_labels(figure: Figure, width: float, height: float) -> None:
-    """Keep only the outer labels of axes, and break labels and titles that are longer than their
-    panel; all panels take width x height."""
+    """Remove inner axis labels, and wrap long ones; all panels take `width` x `height` inches."""
     letter = 0.6 * mpl.rcParams["font.size"] / 72
     panels = [ax for ax in figure.axes if ax.get_visible()]
     for i, ax in enumerate(panels):
@@ -220,30 +270,28 @@ def _fit_labels(figure: Figure, width: float, height: float) -> None:
             text.set_text(textwrap.fill(text.get_text(), max(letters, 12)))
 
 
-def _legend(
+def _add_legend(
     figure: Figure, look: StyleSpec, handles: Sequence[Any], title: str | None
 ) -> tuple[Legend | None, str]:
-    """Add the legend, and return it together with its place, "right" of the panels or "below" them;
-    None if there is none, or if it is inside a panel."""
+    """Add the legend, and return it with its place, "right" or "below", if it needs extra room."""
     if not handles or look.legend == "none":
         return None, ""
     options: dict[str, Any] = {"handles": handles, "title": title, "alignment": "left"}
     if look.legend == "inside":
-        _plain(figure.axes[0].legend(loc="best", **options))
+        _disable_math(figure.axes[0].legend(loc="best", **options))
         return None, ""
 
     def add(columns: int, **place: Any) -> Legend:
         for legend in figure.legends:
             legend.remove()
-        return _plain(figure.legend(ncols=columns, borderaxespad=0.3, **place, **options))
+        return _disable_math(figure.legend(ncols=columns, borderaxespad=0.3, **place, **options))
 
     legend = add(1, loc="upper right")
-    wide, high = _size(legend)
-    if look.legend != "below" and (
-        look.legend == "right" or not look.inches or wide <= MAX_LEGEND_SHARE * look.inches
-    ):
-        if high > MAX_LEGEND_HEIGHT:
-            legend = add(math.ceil(high / MAX_LEGEND_HEIGHT), loc="upper right")
+    legend_width, legend_height = _size(legend)
+    fits_beside = not look.inches or legend_width <= MAX_LEGEND_SHARE * look.inches
+    if look.legend == "right" or (look.legend != "below" and fits_beside):
+        if legend_height > MAX_LEGEND_HEIGHT:
+            legend = add(math.ceil(legend_height / MAX_LEGEND_HEIGHT), loc="upper right")
         return legend, "right"
     width = look.inches or figure.get_size_inches()[0]
     if title:
@@ -258,27 +306,42 @@ def _legend(
     return legend, "below"
 
 
-def _plain(legend: Legend) -> Legend:
+def _disable_math(legend: Legend) -> Legend:
     for text in legend.get_texts():
         text.set_parse_math(False)  # labels may contain a $
     return legend
 
 
 def _size(legend: Legend) -> tuple[float, float]:
-    """Width and height in inches, with some room around it."""
-    box, figure = legend.get_window_extent(), legend.get_figure(root=True)
+    """Return the width and height of a legend in inches, with some room around it."""
+    box = legend.get_window_extent()
+    figure = legend.get_figure(root=True)
     assert figure is not None
     return box.width / figure.dpi + 0.1, box.height / figure.dpi + 0.1
 
 
 def save(figure: Figure, form: str) -> bytes:
-    """Return the figure as "svg", "png", "pdf" or "pgf", which must be saved last, since it
-    replaces the texts of the figure by LaTeX."""
+    """Render a figure in one format.
+
+    Args:
+        figure: The finished figure.
+        form: "svg", "png", "pdf" or "pgf". Save "pgf" last, since that replaces the texts of the
+            figure by their LaTeX source.
+
+    Returns:
+        The content of the file.
+
+    Raises:
+        UserError: If pdflatex, which "pgf" needs, is missing or fails.
+    """
     out = io.BytesIO()
     # leave out the date and the renderer's version, so that the bytes only depend on the records
-    silent = {"svg": ("Date", "Creator"), "png": ("Software",)}
-    silent["pdf"] = ("CreationDate", "Creator", "Producer")
-    options: Any = {"metadata": dict.fromkeys(silent[form])} if form in silent else {}
+    omitted = {
+        "svg": ("Date", "Creator"),
+        "png": ("Software",),
+        "pdf": ("CreationDate", "Creator", "Producer"),
+    }
+    options: Any = {"metadata": dict.fromkeys(omitted[form])} if form in omitted else {}
     if form == "pgf":
         _set_in_latex(figure)
     try:
@@ -293,7 +356,7 @@ def save(figure: Figure, form: str) -> bytes:
             raise
         message = f"pdflatex cannot draw the figure ({cause[1]}): rename its labels, or remove pgf"
         raise UserError(message) from None
-    return _numbered(out.getvalue()) if form == "svg" else out.getvalue()
+    return _renumber_ids(out.getvalue()) if form == "svg" else out.getvalue()
 
 
 def _set_in_latex(figure: Figure) -> None:
@@ -321,9 +384,8 @@ def _set_in_latex(figure: Figure) -> None:
             text.set_text(source(text))
 
 
-def _numbered(svg: bytes) -> bytes:
-    """Number the ids that matplotlib hashes from coordinates: their last bits, which are not drawn,
-    differ between processors."""
+def _renumber_ids(svg: bytes) -> bytes:
+    """Number the ids that matplotlib hashes from coordinates, whose last bits vary by processor."""
     numbers: dict[bytes, int] = {}
 
     def number(match: re.Match[bytes]) -> bytes:

@@ -29,11 +29,21 @@ FORMS = {"tables": (".md", ".csv", ".tex"), "figures": (".svg", ".png", ".pdf", 
 """The subfolders of a report, each with the endings of its files."""
 
 NOT_COMMITTED = (".html", ".pdf", ".pgf", ".png", ".tex")
-"""Endings of files that a folder may lack, as a checkout does: a report makes them again."""
+"""Endings of files that may be absent, as in a git checkout, since reporting recreates them."""
 
 
 def open_report(folder: Path) -> tuple[Suite, Records]:
-    """Load the suite that was run into a folder, and its records."""
+    """Load the suite that was run into a folder, and its records.
+
+    Args:
+        folder: The results folder of one suite, such as `results/demo`.
+
+    Returns:
+        The suite as it was stored, and the records of its runs.
+
+    Raises:
+        UserError: If the folder has no results, or its stored suite cannot be read.
+    """
     path = folder / SUITE_FILE
     refuse_link(path)
     if not os.path.isfile(path):  # noqa: PTH113 - pathlib raises for a name too long
@@ -52,11 +62,12 @@ def open_report(folder: Path) -> tuple[Suite, Records]:
 
 def load_records(suite: Suite, store: Store) -> Records:
     """Load the records of the suite's runs, by run id; runs without a record are omitted."""
-    records = store.read()
-    found = records.of(run.spec.id for run in (*suite.tuning, *decided(suite, records)))
-    if len(found) < len(records) and (alone := suite.exhaustive):
-        found.take(records.of(run.spec.id for run in alone.tuning))
-    return found
+    stored = store.read()
+    records = stored.of(run.spec.id for run in (*suite.tuning, *decided(suite, stored)))
+    # A search for k is compared with separate runs of every k, if the store has those too.
+    if len(records) < len(stored) and (exhaustive := suite.exhaustive):
+        records.take(stored.of(run.spec.id for run in exhaustive.tuning))
+    return records
 
 
 NOT_OF_RUNS = (
@@ -67,8 +78,17 @@ NOT_OF_RUNS = (
 
 
 def with_current_items(stored: Suite, name: str, scale: Scale) -> tuple[Suite, str | None]:
-    """Return the stored suite with the present tables, figures, claims, texts and style of its
-    file, or `stored` and the reason why that is not possible."""
+    """Update the tables, figures, claims, texts and style of a stored suite from its file.
+
+    Args:
+        stored: The suite as it was stored with its results.
+        name: The name of a built-in suite, or the path of the suite file.
+        scale: The scale at which it was run.
+
+    Returns:
+        The updated suite and None. If the file is gone or now plans other runs, `stored` and a note
+        for the user. If there is nothing to update from, `stored` and None.
+    """
     try:
         path = find(name)
     except UserError:
@@ -82,63 +102,84 @@ def with_current_items(stored: Suite, name: str, scale: Scale) -> tuple[Suite, s
     # [small] does not show in a report of this scale
     if stored.source | {"small": None} == source | {"small": None}:
         return stored, None
-    today = Suite.load(name, stored.overrides, scale)
-    today = today.with_candidates(stored.candidates)
-    today.styles, today.file = stored.styles, stored.file
-    ids = [{run.spec.id for run in suite.all_runs()} for suite in (stored, today)]
-    if ids[0] != ids[1]:
+    current = Suite.load(name, stored.overrides, scale)
+    current = current.with_candidates(stored.candidates)
+    current.styles = stored.styles
+    current.file = stored.file
+    stored_ids = {run.spec.id for run in stored.all_runs()}
+    current_ids = {run.spec.id for run in current.all_runs()}
+    if stored_ids != current_ids:
         return stored, (
-            f"{path} has changed since it was run: {differences(stored.source, today.source)}; the "
-            "report shows the existing runs: use `run` to make the others"
+            f"{path} has changed since it was run: {differences(stored.source, current.source)}; "
+            "the report shows the existing runs: use `run` to make the others"
         )
-    return from_json(to_json(today)), None  # its keys in the order of a suite that is read again
+    # The round trip puts the keys into the order that they have when the suite is loaded again.
+    return from_json(to_json(current)), None
 
 
 def differences(was: Any, now: Any) -> str:
-    """Return the first few settings that differ, as `run.lr was 0.1 and is 0.2`."""
-    kept = ({k: v for k, v in source.items() if k not in NOT_OF_RUNS} for source in (was, now))
-    old, new = (flat(_numbered(source)) for source in kept)
-    found = []
+    """Name the first few changes between two suite sources, as `run.lr was 0.1 and is 0.2`."""
+    old = _flatten_run_keys(was)
+    new = _flatten_run_keys(now)
+    changes = []
     for key in dict.fromkeys([*old, *new]):
         if old.get(key) != new.get(key):
-            texts = [brief(side[key]) if key in side else "not there" for side in (old, new)]
-            found.append(f"{key} was {texts[0]} and is {texts[1]}")
-    return first_few(found)
+            before = brief(old[key]) if key in old else "not there"
+            after = brief(new[key]) if key in new else "not there"
+            changes.append(f"{key} was {before} and is {after}")
+    return first_few(changes)
+
+
+def _flatten_run_keys(source: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the keys of a suite file that affect its runs, with names such as `method.0.lr`."""
+    return flat(_numbered({key: value for key, value in source.items() if key not in NOT_OF_RUNS}))
 
 
 def _numbered(value: Any) -> Any:
-    """Return nested tables in which lists of tables are replaced by tables with numbers as keys."""
+    """Replace every list of dicts, at any depth, by a dict with the indices as keys."""
     if isinstance(value, list) and any(isinstance(one, dict) for one in value):
         value = dict(enumerate(value))
     return {k: _numbered(v) for k, v in value.items()} if isinstance(value, dict) else value
 
 
 FOLLOW = {"active": "nodes", "eval_every": "rounds"}
-"""Settings that mostly follow from another one, and are omitted if that one is named."""
+"""Settings that usually follow from another one. A folder name with that other one omits them."""
 
 MAX_NAMED = 3  # limit on the settings in the name of a folder
 MAX_LENGTH = 60  # limit on the characters of that name
 
 
 def place_of(suite: Suite, results: Path) -> tuple[Path, str | None]:
-    """Return the folder for the report of a suite, and a sentence on it if that is not `results`. A
-    new report only replaces an earlier one if it includes all its runs, as after adding seeds,
-    methods or nodes. Otherwise the new one gets a folder inside, named by the settings that differ,
-    as `topology=torus`."""
+    """Choose the folder for a suite's report, so that no report of other runs is overwritten.
+
+    A new report replaces an earlier one only if it includes all of its runs, as after adding seeds,
+    methods or nodes. Otherwise it gets a subfolder, named after the settings that differ, such as
+    `topology=torus`.
+
+    Args:
+        suite: The suite that is about to run.
+        results: Its results folder.
+
+    Returns:
+        The folder, and a note for the user if that is not `results`.
+    """
     folder = results
     specs = {run.spec.id: run.spec for run in suite.all_runs()}
     while earlier := _earlier_runs(suite, folder):
         if earlier.keys() <= specs.keys():
             break
-        folder /= _difference(earlier, specs)
+        folder /= _name_subfolder(earlier, specs)
     if folder == results:
         return results, None
     return folder, f"{results} keeps its report, which has other runs; the new one is in {folder}"
 
 
 def with_stored_candidates(suite: Suite, folder: Path) -> Suite:
-    """Return the suite with the values of k that were tried in its folder, if it was run there by
-    an earlier release. Its results then stay as they are, until the user updates them."""
+    """Keep the candidates for k with which an earlier release ran the suite into this folder.
+
+    The results then stay as they are, until the user updates them. Any other suite is returned
+    unchanged.
+    """
     if not suite.depends_on_candidates:
         return suite
     try:
@@ -150,9 +191,11 @@ def with_stored_candidates(suite: Suite, folder: Path) -> Suite:
 
 
 def _earlier_runs(suite: Suite, folder: Path) -> Mapping[str, RunSpec | None]:
-    """Return the runs of the suite that was run into a folder, by id; none if it is the same suite,
-    or if nothing is stored. A suite that cannot be loaded, as without its plugin, has one run
-    without settings."""
+    """Return the runs of a different suite that was run into a folder, by id.
+
+    Empty if it is the same suite, or if nothing is stored. A suite that cannot be loaded, as
+    without its plugin, yields one placeholder run, so that its report is not replaced.
+    """
     try:
         text = (folder / SUITE_FILE).read_text("utf-8")
         if json.loads(text)["suite"] == suite.source or Store(folder).is_empty:
@@ -164,21 +207,21 @@ def _earlier_runs(suite: Suite, folder: Path) -> Mapping[str, RunSpec | None]:
         return {}
 
 
-def _difference(earlier: Mapping[str, RunSpec | None], now: Mapping[str, RunSpec]) -> str:
+def _name_subfolder(earlier: Mapping[str, RunSpec | None], now: Mapping[str, RunSpec]) -> str:
     """Return a folder name with the settings in which runs differ from earlier ones."""
     lost = [settings_of(spec) for key, spec in earlier.items() if spec and key not in now]
     added = [settings_of(spec) for key, spec in now.items() if key not in earlier]
     runs = added or [settings_of(spec) for spec in now.values()]
-    differ: dict[str, list[str]] = {}
-    fewer: dict[str, list[str]] = {}
-    for name in {name: None for settings in (*lost, *runs) for name in settings}:
-        was = {show(settings.get(name)) for settings in lost}
-        has = dict.fromkeys(show(settings.get(name)) for settings in runs)
-        if was.isdisjoint(has):
-            differ[name] = [*has]
-        elif was - has.keys():
-            fewer[name] = [*has]
-    named = differ or fewer if lost else {}
+    replaced: dict[str, list[str]] = {}  # settings that have only new values
+    narrowed: dict[str, list[str]] = {}  # settings that have lost some of their values
+    for name in dict.fromkeys(name for settings in (*lost, *runs) for name in settings):
+        old_values = {show(settings.get(name)) for settings in lost}
+        new_values = list(dict.fromkeys(show(settings.get(name)) for settings in runs))
+        if old_values.isdisjoint(new_values):
+            replaced[name] = new_values
+        elif old_values.difference(new_values):
+            narrowed[name] = new_values
+    named = (replaced or narrowed) if lost else {}
     texts = [
         f"{name.removesuffix('.name')}={'+'.join(values)}"
         for name, values in named.items()
@@ -190,8 +233,11 @@ def _difference(earlier: Mapping[str, RunSpec | None], now: Mapping[str, RunSpec
 
 
 def earlier_files(folder: Path) -> set[str]:
-    """Return the files that an earlier report wrote into the folder: the files that its page links,
-    and files for programs. Without a page, files with these names may be the user's own."""
+    """Return the files that an earlier report wrote into the folder.
+
+    These are the files that its page links to, and claims.json and search.json. Without a page
+    there are none, since files with such names may then be the user's.
+    """
     path = folder / PAGE
     try:
         text = "" if path.is_symlink() else path.read_text("utf-8")
@@ -205,7 +251,19 @@ def earlier_files(folder: Path) -> set[str]:
 
 
 def write(folder: Path, files: Mapping[str, bytes], old: Iterable[str] = ()) -> list[str]:
-    """Write every file atomically, remove `old` ones, and return the names of the removed files."""
+    """Write the files of a report, each atomically, and remove those that it no longer has.
+
+    Args:
+        folder: The folder of the report.
+        files: The content of each file, by its path within the folder.
+        old: The files of the previous report, from `earlier_files`.
+
+    Returns:
+        The paths of the removed files.
+
+    Raises:
+        UserError: If a subfolder is a symbolic link, or the folder cannot be written.
+    """
     removed = []
     with writing(folder):
         for name in sorted(set(old) - files.keys()):
@@ -224,8 +282,16 @@ def write(folder: Path, files: Mapping[str, bytes], old: Iterable[str] = ()) -> 
 
 
 def check(folder: Path, files: Mapping[str, bytes]) -> list[str]:
-    """Return a line for every file of a folder that is missing (see `NOT_COMMITTED`), that differs,
-    or that looks like a part of a report but does not belong to this one."""
+    """Compare a stored report with a newly built one.
+
+    Args:
+        folder: The folder of the stored report.
+        files: The content of each file of the new one, by path.
+
+    Returns:
+        A message for each file that differs, is missing (except those of `NOT_COMMITTED`), or looks
+        like a part of a report but does not belong to this one.
+    """
     wrong = []
     for name, content in files.items():
         path = folder / name

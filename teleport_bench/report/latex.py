@@ -12,6 +12,7 @@ from typing import Any
 
 
 def _commands(characters: str, names: str) -> dict[str, str]:
+    """Map each character to the LaTeX command of the corresponding word in `names`."""
     return {c: rf"\{name} " for c, name in zip(characters, names.split(), strict=True)}
 
 
@@ -87,12 +88,12 @@ _JOIN = rf"(?: (?=[{re.escape(''.join(RELATIONS))}])|(?<=[{re.escape(''.join(REL
 _ALIKE = re.compile(rf"(?<!\S)(?!= )({_PART}+(?:{_JOIN}{_PART}+)*(?<![,.]))(?=[,.;:]*(?: |$))")
 """Words that look the same in a formula, joined by relations."""
 _FORMULA = re.compile(r"[^\x00-\x7f]|x0|f\*|[<>=]| \+ |^\d*[nkpTxf](\(.*)?$")
-"""What makes a formula of such words: `k`, `2T`, `k=4`, `f*`, `f(x0)`, but not `a` or `5`."""
+"""Marks such words as a formula: `k`, `2T`, `k=4`, `f*` and `f(x0)` are, `a` and `5` are not."""
 
 
 @functools.lru_cache(maxsize=10_000)
 def latex(text: str) -> str:
-    """Return a text as LaTeX source, with its formulas as formulas: `k = 4` is `$k = 4$`."""
+    """Convert a string to LaTeX source, with formulas in math mode: `k = 4` becomes `$k = 4$`."""
     parts = _ALIKE.split(unicodedata.normalize("NFC", text))
     return "".join(
         f"${_symbols(part)}$" if i % 2 and _FORMULA.search(part) else _plain(part)
@@ -141,8 +142,10 @@ def _plain(text: str) -> str:
 
 
 def _character(token: re.Match[str]) -> str:
-    """Return the source of a character in a text. A character without a LaTeX form, such as a
-    letter of another alphabet, stays unchanged, and needs a suitable font."""
+    """Return the source of a character outside formulas.
+
+    One without a LaTeX form, such as a Cyrillic letter, is kept and needs a suitable font.
+    """
     character = token[0]
     if token["apostrophe"]:
         return character
@@ -170,37 +173,69 @@ class Formula(str):
         return _symbols(re.sub(r"log|max|min", r"\\\g<0>", text))
 
 
-FONT, LINE, SPACE = 8, 9.5, 4
-"""Size of a table's font, distance of its lines, and half the space between columns, in points."""
+FONT = 8  # the size of a table's font, in points
+LINE = 9.5  # the distance between its lines, in points
+SPACE = 4  # half the space between its columns, in points
 PAGE = 520  # height of a table on a page, in points; a longer one continues on the next page
 
 
 def tabular(table: Any, rows: Sequence[Sequence[str]], stub: int, points: float) -> str:
-    """Return a table at most `points` wide, for documents with booktabs. LaTeX breaks the texts of
-    columns that are too wide; the remaining columns continue in a second table below, which begins
-    with the same `stub` columns. table: a `report.table.Table`. rows: its cells as texts."""
+    """Typeset a table for documents that load booktabs.
+
+    LaTeX wraps the cells of columns that are too wide. Columns that still do not fit continue in
+    another table below.
+
+    Args:
+        table: A `report.table.Table`, which gives the headings and the alignment.
+        rows: Its cells as strings.
+        stub: The number of leading columns that identify a row, which each continuation repeats.
+        points: The largest width.
+
+    Returns:
+        The LaTeX source.
+    """
     columns = [*zip(table.short or table.columns, *rows, strict=True)]
-    # a heading may always be broken, a cell only if necessary
-    least = [max(map(_longest, column)) for column in columns]
-    wide = [max([low, *map(_width, of[1:])]) for low, of in zip(least, columns, strict=True)]
-    each = [low + 2 * SPACE for low in least]
-    while stub > 1 and sum(each[:stub]) > points / 2:
+    # A heading may always be wrapped, a cell only if necessary.
+    narrowest = [max(map(_longest, column)) for column in columns]
+    unwrapped = [
+        max([least, *map(_width, cells)])
+        for least, (_, *cells) in zip(narrowest, columns, strict=True)
+    ]
+    padded = [least + 2 * SPACE for least in narrowest]
+    while stub > 1 and sum(padded[:stub]) > points / 2:
         stub -= 1  # it would leave too little space to other columns
     parts = []
-    for block in split(each, stub, points):
+    for block in split(padded, stub, points):
         room = points - 2 * SPACE * len(block)
-        caps = (max(wide) * i / 40 for i in range(40, -1, -1))  # cut the widest columns alike
-        cut = ({i: max(least[i], min(wide[i], cap)) for i in block} for cap in caps)
-        widths = next((w for w in cut if sum(w.values()) <= room), {i: least[i] for i in block})
-        parts += _pages(table, rows, widths)
+        parts += _pages(table, rows, _shrink_columns(block, narrowest, unwrapped, room))
     setup = rf"{{\fontsize{{{FONT}}}{{{LINE}}}\selectfont\setlength{{\tabcolsep}}{{{SPACE}pt}}"
     setup += r"\relpenalty10000\binoppenalty10000%"  # no line ends inside of `k = 4` or `1 ± 2`
     return "\n".join([setup, "\n\\par\\medskip\n".join(parts) + "}"])
 
 
+def _shrink_columns(
+    block: Sequence[int], narrowest: Sequence[float], unwrapped: Sequence[float], room: float
+) -> dict[int, float]:
+    """Return the width of each column in `block`, lowering a common cap until they fit the room."""
+    for step in range(40, -1, -1):
+        cap = max(unwrapped) * step / 40
+        widths = {i: max(narrowest[i], min(unwrapped[i], cap)) for i in block}
+        if sum(widths.values()) <= room:
+            return widths
+    return {i: narrowest[i] for i in block}
+
+
 def split(widths: Sequence[float], stub: int, room: float) -> list[list[int]]:
-    """Divide the columns of a table among tables that fit into the room. All begin with the first
-    `stub` columns."""
+    """Divide the columns of a wide table among several narrower ones.
+
+    Args:
+        widths: The width of each column.
+        stub: The number of leading columns that every table repeats.
+        room: The largest width of a table. Each gets one further column even if that exceeds it.
+
+    Returns:
+        The indices of the columns of each table.
+    """
     tables = [[*range(stub)]]
     for i in range(stub, len(widths)):
         if len(tables[-1]) > stub and sum(widths[j] for j in (*tables[-1], i)) > room:
@@ -215,13 +250,16 @@ def _pages(table: Any, rows: Sequence[Sequence[str]], widths: Mapping[int, float
     heads = table.short or table.columns
     above = [_row([_cell(heads[i], w, f"b{side[i]}") for i, w in widths.items()])]
     if any(table.groups):  # headings that columns share, with rules below them
-        groups, rules, at = [], "", 1
-        for name, columns in itertools.groupby(widths, table.groups.__getitem__):
-            each = [widths[i] + 2 * SPACE for i in columns]
-            text = _cell(name, sum(each) - 2 * SPACE, "bcenter")
-            groups.append(rf"\multicolumn{{{len(each)}}}{{c}}{{{text}}}")
-            rules += rf"\cmidrule(lr){{{at}-{at + len(each) - 1}}}" if name else ""
-            at += len(each)
+        groups = []
+        rules = ""
+        first = 1  # the group's first column, as LaTeX counts
+        for name, columns in itertools.groupby(widths, lambda i: table.groups[i]):
+            padded = [widths[i] + 2 * SPACE for i in columns]
+            text = _cell(name, sum(padded) - 2 * SPACE, "bcenter")
+            groups.append(rf"\multicolumn{{{len(padded)}}}{{c}}{{{text}}}")
+            if name:
+                rules += rf"\cmidrule(lr){{{first}-{first + len(padded) - 1}}}"
+            first += len(padded)
         above = [_row(groups), rules, *above]
     pages: list[list[str]] = []
     room = 0.0
@@ -253,8 +291,9 @@ BOX = {"left": r"\raggedright", "right": r"\raggedleft", "center": r"\centering"
 
 
 def _cell(text: str, width: float, place: str) -> str:
-    """Return a cell, in a box in which LaTeX breaks lines if it is wider than its column. place:
-    "t" if the first line is level with other cells, or "b" for the last line; then the side.
+    """Return the source of a cell, in a box that wraps its lines if it is wider than its column.
+
+    `place` is "t" or "b", to align the top or bottom line with other cells, then a key of `BOX`.
     """
     source = f"${text.tex}$" if isinstance(text, Formula) else latex(text)
     if _width(text) <= width + 0.01:

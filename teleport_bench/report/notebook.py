@@ -43,13 +43,35 @@ T = TypeVar("T")
 
 
 class LoadedResults:
-    """The results of a suite. A notebook shows its tables.
+    """The results of a suite as data frames, tables and figures. A notebook shows its tables.
 
-    suite: as it was run. records: all records by run id, including the tuning runs.
+    `load_results` and `run_suite` return this.
+
+    Attributes:
+        suite: The suite as it was run.
+        records: All records by run id, including those of tuning.
+        folder: The folder that holds the results.
+
+    Example:
+        >>> run = {"nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": 10}
+        >>> source = {"title": "One run", "run": run, "method": [{"algorithm": "dsgd"}]}
+        >>> source["table"] = [{"name": "final", "values": ["distance"]}]
+        >>> suite = tb.Suite.from_source("one", source)
+        >>> results = tb.run_suite(suite, compile="off", progress=False)
+        >>> results.runs[["method", "status"]].to_numpy().tolist()
+        [['D-SGD', 'finished']]
+        >>> int(results.curves["rounds"].max())
+        10
+        >>> results.table("final").to_frame()["method"].tolist()
+        ['D-SGD']
+        >>> results.to_report("copy").name
+        'index.html'
     """
 
     def __init__(self, suite: Suite, records: Records, folder: Path) -> None:
-        self.suite, self.records, self.folder = suite, records, folder
+        self.suite = suite
+        self.records = records
+        self.folder = folder
 
     @functools.cached_property
     def _results(self) -> Results:
@@ -57,14 +79,19 @@ class LoadedResults:
 
     @functools.cached_property
     def runs(self) -> pd.DataFrame:
-        """A row for each reported run, by run id: its method, the settings in which runs differ,
-        its status, and the final value of each axis and metric, NaN unless it finished."""
+        """A row for each reported run, indexed by run id.
+
+        The columns are its method, the settings in which runs differ, its status, and the final
+        value of each axis and metric, which is NaN unless the run finished.
+        """
         return run_table(self._results)
 
     @functools.cached_property
     def curves(self) -> pd.DataFrame:
-        """A row for each evaluation of a reported run: the settings and status of `runs`, then the
-        value of each axis and metric."""
+        """A row for each evaluation of each reported run.
+
+        The columns are the settings and status of `runs`, then each axis and metric.
+        """
         runs = [run for run in self._results.runs if run.curves]
         if not runs:
             return pd.DataFrame()
@@ -72,25 +99,31 @@ class LoadedResults:
         settings = self.runs.loc[:, :"status"].reset_index()
         table = settings.loc[settings.index.repeat(sizes)].reset_index(drop=True)
         for name in dict.fromkeys(name for run in runs for name in run.curves):
-            if name not in table:  # curves of a foreign record must not replace settings
-                each = (r.curves.get(name) or [math.nan] * len(r.curves["rounds"]) for r in runs)
-                table[name] = [float(value) for curve in each for value in curve]
+            if name in table:  # curves of a foreign record must not replace settings
+                continue
+            column: list[float] = []
+            for run in runs:
+                curve = run.curves.get(name) or [math.nan] * len(run.curves["rounds"])
+                column += map(float, curve)
+            table[name] = column
         return table
 
     @functools.cached_property
     def tuning(self) -> pd.DataFrame:
-        """A row for each run that chose step sizes or k, like `runs`."""
+        """A row for each run that served to tune the step size or k, with columns like `runs`."""
         frame = settings_table(self.suite.tuning)
-        found = [self.records.get(run) for run in frame.index]
-        frame["status"] = [record.status if record else "missing" for record in found]
-        curves = (r.curves if r and r.status == "finished" else {} for r in found)
-        ends = [{name: values[-1] for name, values in curve.items()} for curve in curves]
-        return frame.join(pd.DataFrame(ends, frame.index))
+        records = [self.records.get(run_id) for run_id in frame.index]
+        frame["status"] = [record.status if record else "missing" for record in records]
+        finals = []
+        for record in records:
+            curves = record.curves if record and record.status == "finished" else {}
+            finals.append({name: values[-1] for name, values in curves.items()})
+        return frame.join(pd.DataFrame(finals, frame.index))
 
     @functools.cached_property
     def tables(self) -> dict[str, Table]:
         """All tables of the report by name."""
-        plain = self._showing([])
+        plain = self._with_figures([])
         parts = parts_of(plain, claims.judge_all(plain))
         tables = {part.name: part for part in parts if isinstance(part, Table)}
         for table in tables.values():
@@ -98,42 +131,71 @@ class LoadedResults:
         return tables
 
     def table(self, name: str) -> Table:
-        """Return a table of the report: a notebook shows it, `to_frame()` has its numbers."""
-        return _named("table", name, self.tables)
+        """Return one table of the report.
+
+        Args:
+            name: A key of `tables`.
+
+        Returns:
+            The table. A notebook shows it, and its `to_frame()` has the numbers.
+
+        Raises:
+            UserError: If there is no such table.
+        """
+        return _look_up("table", name, self.tables)
 
     @property
     def figures(self) -> list[str]:
-        """The names of the suite's own figures."""
+        """The names of the figures that the suite defines."""
         return [figure.name for figure in self.suite.spec.figure]
 
     def figure(self, name: str, **style: Any) -> Drawing:
-        """Draw a figure of the report: a notebook shows it, `save(path)` writes it as SVG, PNG or
-        PDF.
+        """Draw one figure of the report.
 
-        style: keys of [style], as in `column="single"`, which override the suite's style.
+        Args:
+            name: One of `figures`.
+            **style: Keys of a suite's `[style]`, such as `column="single"`, which override the
+                suite's values.
+
+        Returns:
+            The figure. A notebook shows it, and its `save(path)` writes SVG, PNG or PDF.
+
+        Raises:
+            UserError: If there is no such figure, or the style is invalid.
         """
         items = {figure.name: figure for figure in self.suite.spec.figure}
-        results = self._showing([_named("figure", name, items)])
-        usual, own = self.suite.styles
-        own = {**own, "formats": ["png", "pdf"], **checked(style, SourceMap("figure", ""))}
-        suite = dataclasses.replace(results.suite, styles=(usual, own))
+        results = self._with_figures([_look_up("figure", name, items)])
+        defaults, options = self.suite.styles
+        options = {**options, "formats": ["png", "pdf"], **checked(style, SourceMap("figure", ""))}
+        suite = dataclasses.replace(results.suite, styles=(defaults, options))
         return figures.draw(dataclasses.replace(results, suite=suite), *suite.spec.figure)
 
-    def _showing(self, items: Sequence[Any]) -> Results:
-        """The results with only these figures, since each takes a second to draw."""
+    def _with_figures(self, items: Sequence[Any]) -> Results:
+        """Return the results with only these figures, since each takes a second to draw."""
         spec = self.suite.spec.model_copy(update={"figure": items})
         return dataclasses.replace(self._results, suite=dataclasses.replace(self.suite, spec=spec))
 
     def to_report(self, folder: str | Path) -> Path:
-        """Write tables, figures and page into a folder, and return the path of the page."""
+        """Write the tables, the figures and the page of the report.
+
+        Args:
+            folder: Where to write them. An earlier report there is replaced.
+
+        Returns:
+            The path of the page.
+        """
         _, content = build(self.suite, self.records)
         folders.write(Path(folder), content, folders.earlier_files(Path(folder)))
         return Path(folder) / folders.PAGE
 
     def to_parquet(self, folder: str | Path | None = None) -> list[Path]:
-        """Write `runs`, `curves` and `tuning` as Parquet files, and return their paths.
+        """Write `runs`, `curves` and `tuning` as Parquet files, skipping empty ones.
 
-        folder: `parquet` in the folder of the results by default.
+        Args:
+            folder: Where to write them. By default, `parquet` in the folder of the results.
+
+        Returns:
+            The paths of the files.
         """
         folder = Path(folder or self.folder / "parquet")
         frames = {"runs": self.runs, "curves": self.curves, "tuning": self.tuning}
@@ -155,34 +217,50 @@ class LoadedResults:
 
     def _repr_html_(self) -> str:
         """Show the tables of the suite, and list other tables and figures."""
-        own = [table.name for table in self.suite.spec.table]
-        others = [name for name in self.tables if name not in own]
+        suite_tables = [table.name for table in self.suite.spec.table]
+        others = [name for name in self.tables if name not in suite_tables]
         return html.titled(
             self.suite.spec.title,
             f"{counted(len(self.runs), 'run')}: {self._states}",
-            *(html.Markup(self.tables[name]._repr_html_()) for name in own),
+            *(html.Markup(self.tables[name]._repr_html_()) for name in suite_tables),
             f"figures: {', '.join(self.figures)}" if self.figures else "",
             f"more tables: {', '.join(others)}" if others else "",
         )
 
 
 def _of_one_type(column: pd.Series[Any]) -> pd.Series[Any]:
-    """Return a column for Parquet: if some values are texts, all become texts."""
+    """Convert a column of mixed types to strings, since Parquet needs one type per column."""
     mixed = pd.api.types.infer_dtype(column) in ("mixed", "mixed-integer")
     return column.map(str, na_action="ignore") if mixed else column
 
 
-def _named(what: str, name: str, known: dict[str, T]) -> T:
-    if name not in known:
-        raise UserError(f"no {what} {name!r:.80}{nearest(str(name), known)}")
-    return known[name]
+def _look_up(kind: str, name: str, items: dict[str, T]) -> T:
+    """Return the item with a name, or raise a UserError that suggests the nearest name."""
+    if name not in items:
+        raise UserError(f"no {kind} {name!r:.80}{nearest(str(name), items)}")
+    return items[name]
 
 
 def load_results(folder: str | Path) -> LoadedResults:
-    """Load the results in a folder, such as `results/demo`.
+    """Load the stored results of a suite.
 
-    Damaged files and outdated runs are named on stderr. Raises UserError if the folder has no
-    readable results.
+    Damaged files, and runs that a later correction affects, are named on stderr.
+
+    Args:
+        folder: The results folder of one suite, such as `results/demo`.
+
+    Returns:
+        The results as data frames, tables and figures.
+
+    Raises:
+        UserError: If the folder has no readable results.
+
+    Example:
+        >>> run = {"nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": 10}
+        >>> source = {"title": "One run", "run": run, "method": [{"algorithm": "dsgd"}]}
+        >>> _ = tb.run_suite(tb.Suite.from_source("one", source), compile="off", progress=False)
+        >>> tb.load_results("results/one").runs["status"].tolist()
+        ['finished']
     """
     suite, records = open_report(Path(folder))
     for text in records.faults.messages():
@@ -206,21 +284,46 @@ def run_suite(
     keep: Keep | None = None,
     update: bool = False,
 ) -> LoadedResults:
-    """Execute the runs of a suite that have no record yet, and write its report, like
-    `teleport-bench run`.
+    """Run a suite and write its report, like `teleport-bench run`.
 
-    suite: a built-in name, the path of a file, or a `Suite`. out: results are in `out/NAME`. keep:
-    also save the trained models of the reported runs, as in `run_fleet`: they are in the folder
-    `models`, as `save_models` writes them. Other options work as in the command and in
-    `run_fleet`. After an interrupt, the results so far are returned without a new report; the same
-    call resumes.
+    Runs that already have a record are not repeated. After an interrupt, the results so far are
+    returned without a new report, and the same call resumes.
+
+    Args:
+        suite: The name of a built-in suite, the path of a suite file, or a `Suite`.
+        out: The results are stored in `out/NAME`, where NAME is the name of the suite.
+        scale: "full", or "small" for the suite's quick variant. Ignored for a `Suite`.
+        device: "cpu", "cuda", "cuda:N", or "auto" for CUDA if it is available.
+        compile: "on" for C++ or CUDA graphs, "off" for plain PyTorch, "auto" to fall back with a
+            warning.
+        rerun: Repeat all runs, even those that have a record.
+        progress: Whether to show a progress bar.
+        callbacks: Receive the progress of the runs, for example to log it to TensorBoard.
+        keep: Which trained models of the reported runs to save, as in `run_fleet`. They are written
+            to the subfolder `models`, in the format of `save_models`.
+        update: Repeat the runs that a later correction of the code affects.
+
+    Returns:
+        The results as data frames, tables and figures.
+
+    Raises:
+        UserError: If the suite or an option is invalid, or the folder cannot be written.
+
+    Example:
+        >>> run = {"nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": 10}
+        >>> methods = [{"algorithm": "dsgd"}, {"algorithm": "teleportation", "active": 2}]
+        >>> suite = tb.Suite.from_source("two", {"title": "Two", "run": run, "method": methods})
+        >>> tb.run_suite(suite, compile="off", progress=False)
+        <Results of two: 2 runs, 2 finished>
     """
     check_keep(keep)
     if not isinstance(suite, Suite):
         suite = Suite.load(str(suite), (), scale)
     suite = suite.renewed()
-    folder, other = place_of(suite, Path(out) / suite.name)
-    for note in (*filter(None, [other]), *suite.notes()):
+    folder, folder_note = place_of(suite, Path(out) / suite.name)
+    if folder_note:
+        print(f"{suite.name}: {folder_note}", file=sys.stderr)
+    for note in suite.notes():
         print(f"{suite.name}: {note}", file=sys.stderr)
     if not (rerun or update):
         suite = folders.with_stored_candidates(suite, folder)
@@ -239,10 +342,10 @@ def run_suite(
             print(f"{suite.name}: {text}; use rerun=True to repeat all of them", file=sys.stderr)
         results = load_results(folder)
         reported = (records[run.spec.id] for run in decided(suite, records))
-        if keep and (left := count_unkept(reported, folder / MODELS_FOLDER, keep)):
+        if keep and (n_unsaved := count_unkept(reported, folder / MODELS_FOLDER, keep)):
             print(
-                f"{suite.name}: the models of {counted(left, 'run')} were not kept; use rerun=True "
-                "to repeat all of them",
+                f"{suite.name}: the models of {counted(n_unsaved, 'run')} were not kept; use "
+                "rerun=True to repeat all of them",
                 file=sys.stderr,
             )
         results.to_report(folder)

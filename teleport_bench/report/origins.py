@@ -1,4 +1,4 @@
-"""Status and origin of the runs of a report."""
+"""The provenance section of a report: the status of its runs, and how and where they were made."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Provenance:
             "tuning run": results.suite.tuning,
         }
         self._records = {
-            run.spec.id: small(record)  # kept, since each access to one of many unpacks it
+            run.spec.id: small(record)  # stored here, since `Records` unpacks it on every access
             for run in results.suite.tuning
             if (record := results.records.get(run.spec.id))
         }
@@ -42,21 +42,21 @@ class Provenance:
         return self._records[run.spec.id].status if run.spec.id in self._records else "missing"
 
     def counts(self) -> str:
-        """`50 reported runs: 48 finished, 2 diverged; 140 tuning runs: 140 finished.`"""
-        kinds = {"reported run": [run.status for run in self._results.runs]}
+        """Count the runs: `50 reported runs: 48 finished, 2 diverged; 9 tuning runs: ...`."""
+        statuses_by_kind = {"reported run": [run.status for run in self._results.runs]}
         for kind in ("runner-up run", "tuning run"):
-            kinds[kind] = [self._status(run) for run in self._runs[kind]]
-        texts = [
-            f"{counted(len(found), kind)}: "
-            + ", ".join(f"{n} {s}" for s, n in sorted(Counter(found).items()))
-            for kind, found in kinds.items()
-            if found
-        ]
-        return "; ".join(texts) + "." if texts else ""
+            statuses_by_kind[kind] = [self._status(run) for run in self._runs[kind]]
+        parts = []
+        for kind, statuses in statuses_by_kind.items():
+            if statuses:
+                counts = [f"{n} {status}" for status, n in sorted(Counter(statuses).items())]
+                parts.append(f"{counted(len(statuses), kind)}: {', '.join(counts)}")
+        return "; ".join(parts) + "." if parts else ""
 
     def warnings(self) -> Iterator[str]:
-        """Yield warnings for readers of the numbers."""
-        results, codes = self._results, [made.code for made in self._made]
+        """Yield warnings that the numbers may not be comparable, such as after a change of code."""
+        results = self._results
+        codes = [origin.code for origin in self._made]
         commits = sorted({str(code.get("commit"))[:12] for code in codes})
         if len(commits) > 1:
             yield f"These runs were made by different code: commits {', '.join(commits)}."
@@ -87,7 +87,7 @@ class Provenance:
                 yield f"No step size of the grid worked for {cells[cell]}: it has no results."
 
     def unfinished(self) -> Iterator[dict[str, Any]]:
-        """Yield the runs without a result by their reason, with a line for each cell."""
+        """Yield a "title" for each reason why runs have no result, with "lines" for their cells."""
 
         def reason(run: AnyRun) -> str:
             status = self._status(run)
@@ -95,77 +95,83 @@ class Provenance:
             return f"failed: {self._records[run.spec.id].error}" if failed else status
 
         for kind, runs in self._runs.items():
-            for why, bad in grouped(runs, reason).items():
-                if why != "finished":
-                    cells = grouped(bad, lambda run: self._results.name(run.label, run.spec))
-                    lines = [f"{cell}, {self._which(of)}" for cell, of in cells.items()]
-                    yield {"title": f"{counted(len(bad), kind)} {why}", "lines": lines}
+            for why, affected in grouped(runs, reason).items():
+                if why == "finished":
+                    continue
+                cells = grouped(affected, lambda run: self._results.name(run.label, run.spec))
+                lines = [f"{name}, {self._identify(cell)}" for name, cell in cells.items()]
+                yield {"title": f"{counted(len(affected), kind)} {why}", "lines": lines}
 
-    def _which(self, runs: Sequence[AnyRun]) -> str:
+    def _identify(self, runs: Sequence[AnyRun]) -> str:
         """Name the settings of a cell's runs: `step size 0.8, 1.6, seed 0, seen after round 40`."""
-        found = [self._records[run.spec.id] for run in runs if run.spec.id in self._records]
-        ends = {record.diverged_at for record in found if record.diverged_at is not None}
-        parts = {
+        records = [self._records[run.spec.id] for run in runs if run.spec.id in self._records]
+        diverged_at = {record.diverged_at for record in records if record.diverged_at is not None}
+        values_by_name = {
             "step size": [f"{lr:g}" for lr in sorted({run.spec.lr for run in runs})],
             "seed": [str(seed) for seed in sorted({run.spec.seed for run in runs})],
-            "seen after round": [str(t) for t in sorted(ends)],
+            "seen after round": [str(t) for t in sorted(diverged_at)],
         }
-        return ", ".join(
-            f"{name} {', '.join(of) if len(of) < 6 else f'{of[0]} to {of[-1]}'}"
-            for name, of in parts.items()
-            if of
-        )
+        parts = []
+        for name, values in values_by_name.items():
+            if len(values) >= 6:
+                parts.append(f"{name} {values[0]} to {values[-1]}")
+            elif values:
+                parts.append(f"{name} {', '.join(values)}")
+        return ", ".join(parts)
 
     def code(self) -> str:
-        """Return the number of runs by code version and date."""
+        """Describe the versions of the code with their numbers of runs, and the range of dates."""
         versions = Counter(
             f"teleport-bench {code.get('version')}"
             + (f", commit {str(code['commit'])[:12]}" if code.get("commit") else "")
             + (" with uncommitted changes" if code.get("dirty") else "")
             + "".join(f", plugin {name} {v[:12]}" for name, v in code.get("plugins", {}).items())
             + "".join(f", {name} {v}" for name, v in code.get("libraries", {}).items())
-            for code in (made.code for made in self._made)
+            for code in (origin.code for origin in self._made)
         )
         text = "; ".join(f"{name} ({counted(n, 'run')})" for name, n in sorted(versions.items()))
-        dates = [made.date for made in self._made]
+        dates = [origin.date for origin in self._made]
         return f"{text}." + (f" Made from {min(dates)} to {max(dates)}." if dates else "")
 
     def time(self) -> str:
-        """Return the time of rounds by phase, and their engines."""
+        """Describe the time spent in each phase of the rounds, and the engines that ran them."""
         total = Counter[str]()
-        for made in self._made:
-            total.update(made.phases)
+        for origin in self._made:
+            total.update(origin.phases)
         if not total:
             return "No time was recorded."
         phases = ", ".join(f"{name} {seconds:.1f} s" for name, seconds in total.items())
-        engines = Counter(ENGINES[made.engine] for made in self._made if made.engine)
+        engines = Counter(ENGINES[origin.engine] for origin in self._made if origin.engine)
         how = "; ".join(f"{counted(n, 'run')} {name}" for name, n in sorted(engines.items()))
         return f"Time in the round loop, all runs: {phases}." + (f" Rounds: {how}." if how else "")
 
     def environments(self) -> list[dict[str, str]]:
-        """Describe each environment; each title has its id, device and processor."""
-        found = {made.environment["id"]: made.environment for made in reversed(self._made)}
+        """Return a "title" (id, device, processor) and the full "text" for each environment."""
+        by_id = {origin.environment["id"]: origin.environment for origin in reversed(self._made)}
         return [
             {"title": f"Environment {key}: {e['device']}, {e['processor']}", "text": to_json(e)}
-            for key, e in sorted(found.items())
+            for key, e in sorted(by_id.items())
         ]
 
 
 def problems(results: Results) -> list[dict[str, str]]:
-    """Describe data and label histogram of the first seed for each n and problem."""
+    """Return a "title" and a "text" on the data of each problem and n, for its first seed."""
     keys = [key for key in results.distinct_settings if key.startswith("problem.")]
-    found: dict[tuple[int, str], dict[str, str]] = {}
+    sections: dict[tuple[int, str], dict[str, str]] = {}
     for run in results.reported:
-        shown = (key for key in keys if run.settings.get(key) is not None)
-        own = "".join(f", {equation(key, run.settings[key])}" for key in shown)
-        at = (run.spec.nodes, own)
-        if at not in found and (record := results.records.get(run.spec.id)) and record.problem:
-            title = f"Problem of seed {run.spec.seed} with n = {run.spec.nodes}{own}"
-            found[at] = {"title": title, "text": _problem(record.problem)}
-    return [found[at] for at in sorted(found)]
+        present = [key for key in keys if run.settings.get(key) is not None]
+        options = "".join(f", {equation(key, run.settings[key])}" for key in present)
+        variant = (run.spec.nodes, options)
+        if variant in sections:
+            continue
+        record = results.records.get(run.spec.id)
+        if record and record.problem:
+            title = f"Problem of seed {run.spec.seed} with n = {run.spec.nodes}{options}"
+            sections[variant] = {"title": title, "text": _format_problem(record.problem)}
+    return [sections[variant] for variant in sorted(sections)]
 
 
-def _problem(problem: Mapping[str, Any]) -> str:
+def _format_problem(problem: Mapping[str, Any]) -> str:
     """Return a problem as JSON, with the label histogram of each node on one line."""
     lines = [to_json({k: v for k, v in problem.items() if k != "label_histogram"})]
     if histogram := problem.get("label_histogram"):
@@ -175,4 +181,5 @@ def _problem(problem: Mapping[str, Any]) -> str:
 
 
 def to_json(value: Any) -> str:
+    """Format a value as indented JSON, for people to read."""
     return json.dumps(value, indent=2, ensure_ascii=False)

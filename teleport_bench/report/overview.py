@@ -1,5 +1,8 @@
-"""Pages over all suites of a folder: an index with the papers' claims, and a leaderboard, which
-ranks methods over the tasks of many suites at equal rounds, gradients and bytes."""
+"""Pages over all suites of a folder: an index and a leaderboard.
+
+The index lists the suites and the papers' claims. The leaderboard ranks methods over the tasks of
+many suites, at equal rounds, gradients and bytes.
+"""
 
 from __future__ import annotations
 
@@ -39,46 +42,60 @@ SUBJECTS = {
 
 
 def index(folder: Path) -> str:
-    """Return the page of a folder. Raises UserError if it has no results, or damaged ones."""
-    suites = [_suite(folder, at) for place in places(folder) for at in Store(place).reports()]
+    """Render the index of all suites in a folder.
+
+    Args:
+        folder: The folder that suites were run into, such as `results`.
+
+    Returns:
+        The page as HTML.
+
+    Raises:
+        UserError: If the folder has no results, or damaged ones.
+    """
+    suites = [_read_suite(folder, at) for place in places(folder) for at in Store(place).reports()]
     if not suites:
         raise UserError(f"{folder} has no results of suites: choose the --out folder of a run")
     by_subject = grouped(suites, lambda suite: str(suite["name"]).rpartition("/")[0])
-    found = {subject: by_subject.get(subject, []) for subject in (*SUBJECTS, *by_subject)}
+    ordered = {subject: by_subject.get(subject, []) for subject in (*SUBJECTS, *by_subject)}
     return template("index.html.j2").render(
         leaderboard=(folder / LEADERBOARD).is_file(),
-        papers=_papers([suite for of in found.values() for suite in of]),
-        subjects={SUBJECTS.get(subject, subject): of for subject, of in found.items() if of},
+        papers=_collect_paper_claims([suite for group in ordered.values() for suite in group]),
+        subjects={SUBJECTS.get(name, name): group for name, group in ordered.items() if group},
     )
 
 
-def _papers(suites: Sequence[dict[str, Any]]) -> dict[str, list[dict[str, Any]]]:
-    """Return the claims of papers by their sentence, without suites that were run with other
-    settings. A suite with too few runs, and a small scale next to a full one, only count if no
-    other suite has tested the claim."""
+def _collect_paper_claims(suites: Sequence[dict[str, Any]]) -> dict[str, list[dict[str, Any]]]:
+    """Group the claims of papers by sentence, without suites that ran with changed settings.
+
+    An untested claim, or one of a small variant whose full suite is present, is only listed if no
+    other suite has tested the same sentence.
+    """
     names = {suite["name"] for suite in suites}
     claims = (claim for suite in suites for claim in suite["claims"])
     of_papers = (c for c in claims if c["source"] == "paper" and "=" not in c["suite"])
 
-    def counts(claim: dict[str, Any]) -> bool:
-        whole = claim["suite"].removesuffix("-small")
-        return claim["verdict"] != "not tested" and (whole == claim["suite"] or whole not in names)
+    def is_preferred(claim: dict[str, Any]) -> bool:
+        full_name = claim["suite"].removesuffix("-small")
+        is_superseded = full_name != claim["suite"] and full_name in names
+        return claim["verdict"] != "not tested" and not is_superseded
 
-    found = grouped(of_papers, lambda claim: str(claim["sentence"]))
-    return {sentence: [*filter(counts, of)] or of for sentence, of in found.items()}
+    by_sentence = grouped(of_papers, lambda claim: str(claim["sentence"]))
+    return {text: [*filter(is_preferred, group)] or group for text, group in by_sentence.items()}
 
 
 def places(folder: Path) -> list[Path]:
-    """Return the folders of suites, in alphabetical order, without other configurations."""
-    found = sorted(path.parent for path in folder.rglob(SUITE_FILE))
-    return [path for path in found if records_folder(path) == path]
+    """Return the folders of suites in alphabetical order, without those of changed settings."""
+    folders = sorted(path.parent for path in folder.rglob(SUITE_FILE))
+    return [path for path in folders if records_folder(path) == path]
 
 
-def _suite(root: Path, place: Path) -> dict[str, Any]:
-    """Return the section of a suite."""
+def _read_suite(root: Path, place: Path) -> dict[str, Any]:
+    """Read what the index shows of one suite: its name, title, link, claims and first figure."""
     try:
         content = json.loads((place / SUITE_FILE).read_text("utf-8"))
-        source, name = content["suite"], str(content["name"])
+        source = content["suite"]
+        name = str(content["name"])
         path = place / CLAIMS_FILE
         judged = json.loads(path.read_text("utf-8")) if path.is_file() else {"claims": []}
         link = f"{address(place.relative_to(root))}/"
@@ -112,29 +129,31 @@ SPENT = {"rounds": "rounds", "gradients": "gradients", "bytes_per_node": "bytes 
 PAPER = ("D-SGD", "TELEPORTATION")  # the methods that the paper compares; every ranking has them
 
 MIN_TASKS = 5
-"""Number of common tasks that a method needs to be in a ranking, or fewer if there are not so
-many."""
+"""The most that a ranking demands as the number of tasks which all of its methods have run."""
 
 RESAMPLES = 2000  # draws of the bootstrap
 
 
 @dataclass(frozen=True)
 class Task:
-    """The methods of a suite on one problem, compared at equal cost on an axis. results: the
-    results of their runs, by label and seed. failed: their failed runs, which count as lost, like
-    diverged ones. chosen: the label that represents each algorithm: of several k or graphs, the
-    best one on the tuning seeds."""
+    """The methods of a suite on one problem, compared at equal cost."""
 
     key: Key
+    """The settings that distinguish this task from others of its suite."""
     axis: str
+    """What the cost is counted in: a key of `SPENT`."""
     metric: Metric
+    """The quantity by which the methods are ranked."""
     results: Mapping[str, Sequence[Result]]
+    """The result of each seed, by the method's label."""
     failed: Mapping[str, int]
+    """The number of runs that raised an error, by label. They rank last, like diverged ones."""
     chosen: Mapping[str, str]
+    """The label that represents each algorithm: of several k or graphs, the best in tuning."""
 
     @property
     def name(self) -> str:
-        """`n = 8, α = 0.1`; empty if the suite has only one task."""
+        """The settings in words, such as `n = 8, α = 0.1`; empty if the suite has only one task."""
         return ", ".join(equation(key, value) for key, value in self.key)
 
     @property
@@ -144,7 +163,7 @@ class Task:
 
     @property
     def heading(self) -> str:
-        """`At equal rounds: test accuracy`, or `rounds to the target`."""
+        """The title of its table: `At equal rounds: test accuracy`, or `Rounds to the target`."""
         name = self.metric.label
         return name.capitalize() if self.to_target else f"At equal {SPENT[self.axis]}: {name}"
 
@@ -162,8 +181,15 @@ class Task:
         return f"{self.metric.format.format(mean)} ± {self.metric.format.format(half)}"
 
     def ranks(self, labels: Sequence[str]) -> NDArray[np.float64]:
-        """Rank methods seed by seed: (seeds, labels), 1 is best. Equal methods share the mean rank,
-        and so do all that are lost or miss their target."""
+        """Rank methods seed by seed.
+
+        Args:
+            labels: The methods to rank.
+
+        Returns:
+            An array of shape (seeds, labels), in which 1 is best. Equal results share their mean
+            rank, and so do all runs that diverged, failed or missed their target.
+        """
 
         def cost(result: Result) -> float:
             lost = result.censored or math.isnan(result.value)
@@ -183,11 +209,23 @@ class Task:
 
 
 def leaderboard(folder: Path) -> str:
-    """Return the page of a folder, from its records; UserError if no suite compares methods."""
-    suites, every = [], list[Mapping[str, Task]]()
-    found = places(folder)
-    for place in found:
-        if place.with_name(place.name.removesuffix("-small")) in {*found} - {place}:
+    """Render the leaderboard of all suites in a folder, from their records.
+
+    Args:
+        folder: The folder that suites were run into, such as `results`.
+
+    Returns:
+        The page as HTML.
+
+    Raises:
+        UserError: If no suite compares two methods on enough seeds.
+    """
+    suites = []
+    all_tasks: list[Mapping[str, Task]] = []  # each task once for every axis
+    suite_folders = places(folder)
+    for place in suite_folders:
+        full_scale = place.with_name(place.name.removesuffix("-small"))
+        if full_scale != place and full_scale in suite_folders:
             continue  # the same tasks are there at full scale
         suite, records = open_report(place)
         for text in records.faults.messages():
@@ -196,7 +234,8 @@ def leaderboard(folder: Path) -> str:
         axes = {axis: list(tasks(results, axis)) for axis in SPENT}
         if not axes["rounds"]:
             continue
-        every += [dict(zip(axes, of, strict=True)) for of in zip(*axes.values(), strict=True)]
+        for on_each_axis in zip(*axes.values(), strict=True):
+            all_tasks.append(dict(zip(axes, on_each_axis, strict=True)))
         link = address(place.relative_to(folder) / PAGE)
         labels = list(dict.fromkeys(label for task in axes["rounds"] for label in task.results))
         section = {"title": suite.spec.title, "link": link, "labels": labels, "axes": axes}
@@ -211,62 +250,86 @@ def leaderboard(folder: Path) -> str:
         paper=PAPER,
         suites=suites,
         rankings=[
-            ranked(methods, [every[i] for i in sorted(common)])
-            for methods, common in together([task["rounds"].chosen for task in every])
+            ranked(methods, [all_tasks[i] for i in sorted(common)])
+            for methods, common in together([task["rounds"].chosen for task in all_tasks])
         ],
     )
 
 
 def together(tasks: Sequence[Collection[str]]) -> Iterator[tuple[list[str], set[int]]]:
-    """Yield methods that can be ranked with each other, and the tasks that all of them have run:
-    first the methods with the most common tasks, then the remaining ones, always with the paper's
-    methods."""
-    ran: dict[str, set[int]] = {}
+    """Form groups of methods that can be ranked together, because they have run the same tasks.
+
+    Args:
+        tasks: For each task, the methods that have run it.
+
+    Yields:
+        The methods of a group, and the indices of the tasks that all of them have run. The group
+        with the most results comes first, then groups of the remaining methods. Each includes the
+        methods of `PAPER` as a reference, as far as they were run.
+    """
+    tasks_of: dict[str, set[int]] = {}
     for i, methods in enumerate(tasks):
         for method in methods:
-            ran.setdefault(method, set()).add(i)
-    left = sorted(ran, key=lambda name: (name not in PAPER, -len(ran[name]), name))
-    always = [name for name in left if name in PAPER] or left[:1]
-    if not set.intersection(*(ran[name] for name in always)):
-        always = always[:1]
+            tasks_of.setdefault(method, set()).add(i)
+    remaining = sorted(tasks_of, key=lambda name: (name not in PAPER, -len(tasks_of[name]), name))
+    references = [name for name in remaining if name in PAPER] or remaining[:1]
+    if not set.intersection(*(tasks_of[name] for name in references)):
+        references = references[:1]
 
-    def grown(least: int) -> tuple[list[str], set[int]]:
+    def grow_group(min_tasks: int) -> tuple[list[str], set[int]]:
         """Add methods as long as enough common tasks remain; return them all, and these tasks."""
-        methods, common = list(always), set.intersection(*(ran[name] for name in always))
-        for name in left:
-            if len(common & ran[name]) >= least:
+        methods = list(references)
+        common = set.intersection(*(tasks_of[name] for name in references))
+        for name in remaining:
+            if len(common & tasks_of[name]) >= min_tasks:
                 methods.append(name)
-                common &= ran[name]
+                common &= tasks_of[name]
         return methods, common
 
-    ranked: set[str] = set()
-    while not ranked.issuperset(left):
-        left = [name for name in left if name not in ranked and name not in always]
-        every = map(grown, range(1, MIN_TASKS + 1))
-        found = max(every, key=lambda g: (len(g[0]) > len(always), len(g[0]) * len(g[1])))
-        if ranked.issuperset(found[0]):
+    def rate_group(group: tuple[list[str], set[int]]) -> tuple[bool, int]:
+        """Prefer groups that add a method to the references, then those with more results."""
+        methods, common = group
+        return len(methods) > len(references), len(methods) * len(common)
+
+    covered: set[str] = set()
+    while not covered.issuperset(remaining):
+        remaining = [name for name in remaining if name not in covered and name not in references]
+        groups = [grow_group(min_tasks) for min_tasks in range(1, MIN_TASKS + 1)]
+        members, common_tasks = max(groups, key=rate_group)
+        if covered.issuperset(members):
             return
-        if len(found[0]) > 1:
-            yield found
-        ranked.update(found[0])
+        if len(members) > 1:
+            yield members, common_tasks
+        covered.update(members)
 
 
 def ranked(methods: Sequence[str], tasks: Sequence[Mapping[str, Task]]) -> dict[str, Any]:
-    """Rank methods on tasks that all of them have run. ranks: the mean rank of each method by axis,
-    and the ends of its 95 % interval, by a bootstrap over tasks and over the seeds of each task."""
-    found: dict[str, dict[str, tuple[float, float, float]]] = {name: {} for name in methods}
+    """Rank methods on tasks that all of them have run.
+
+    Args:
+        methods: The names of their algorithms.
+        tasks: Each task on every axis of `SPENT`.
+
+    Returns:
+        Under "tasks" their number. Under "ranks", by method and axis, the mean rank and the ends of
+        its 95 % interval, from a bootstrap over tasks and over the seeds of each task.
+    """
+    by_method: dict[str, dict[str, tuple[float, float, float]]] = {name: {} for name in methods}
     for axis in SPENT:
-        draw = generator(0, "leaderboard")
+        rng = generator(0, "leaderboard")
         ranks = [task[axis].ranks([task[axis].chosen[name] for name in methods]) for task in tasks]
-        drawn = [one[draw.integers(len(one), size=(RESAMPLES, len(one)))].mean(1) for one in ranks]
-        weights = draw.multinomial(len(tasks), [1 / len(tasks)] * len(tasks), size=RESAMPLES)
-        means = np.einsum("rt,rtm->rm", weights / len(tasks), np.stack(drawn, 1))
+        resampled = []  # for each task: (resamples, methods)
+        for by_seed in ranks:
+            seeds = rng.integers(len(by_seed), size=(RESAMPLES, len(by_seed)))
+            resampled.append(by_seed[seeds].mean(1))
+        weights = rng.multinomial(len(tasks), [1 / len(tasks)] * len(tasks), size=RESAMPLES)
+        means = np.einsum("rt,rtm->rm", weights / len(tasks), np.stack(resampled, 1))
         ends = np.quantile(means, [(1 - CONFIDENCE) / 2, (1 + CONFIDENCE) / 2], axis=0)
-        mean = np.mean([one.mean(0) for one in ranks], axis=0)
+        mean = np.mean([by_seed.mean(0) for by_seed in ranks], axis=0)
         for name, middle, low, high in zip(methods, mean, *ends, strict=True):
-            found[name][axis] = float(middle), float(low), float(high)
-    order = sorted(found, key=lambda name: (name not in PAPER, found[name]["rounds"]))
-    return {"tasks": len(tasks), "ranks": {name: found[name] for name in order}}
+            by_method[name][axis] = (float(middle), float(low), float(high))
+    names = sorted(by_method, key=lambda name: (name not in PAPER, by_method[name]["rounds"]))
+    return {"tasks": len(tasks), "ranks": {name: by_method[name] for name in names}}
 
 
 def tasks(results: Results, axis: str) -> Iterator[Task]:
@@ -274,23 +337,24 @@ def tasks(results: Results, axis: str) -> Iterator[Task]:
     by = varying([run.label for run in results.runs], [run.settings for run in results.runs])
     cases = grouped(results.runs, lambda r: tuple((k, value_of(r.settings, k)) for k in by))
     for key in sorted(cases, key=lambda key: [order(value) for _, value in key]):
-        methods = {
-            label: of_seed
-            for label, runs in grouped(cases[key], lambda run: run.label).items()
-            if len(of_seed := {run.spec.seed: run for run in runs}) >= MIN_SEEDS
-            and all(run.status != "missing" for run in of_seed.values())
-        }
+        methods: dict[str, dict[int, Outcome]] = {}
+        for label, of_method in grouped(cases[key], lambda run: run.label).items():
+            by_seed = {run.spec.seed: run for run in of_method}
+            is_complete = all(run.status != "missing" for run in by_seed.values())
+            if is_complete and len(by_seed) >= MIN_SEEDS:
+                methods[label] = by_seed
         seeds = sorted(set.intersection(*map(set, methods.values()))) if methods else []
         if len(methods) > 1 and len(seeds) >= MIN_SEEDS:
             runs = {label: [of_seed[s] for s in seeds] for label, of_seed in methods.items()}
-            metric, measured = _measured(runs, axis)
+            metric, measured = _measure_at_equal_cost(runs, axis)
             failed = {m: sum(run.status == "failed" for run in of) for m, of in runs.items()}
-            yield Task(key, axis, metric, measured, failed, _chosen(results, runs))
+            yield Task(key, axis, metric, measured, failed, _choose_representatives(results, runs))
 
 
-def _chosen(results: Results, runs: Mapping[str, Sequence[Outcome]]) -> dict[str, str]:
-    """Return the label that stands for each algorithm: the best on the tuning seeds, or the first
-    if nothing was tuned."""
+def _choose_representatives(
+    results: Results, runs: Mapping[str, Sequence[Outcome]]
+) -> dict[str, str]:
+    """Return each algorithm's best label on the tuning seeds, or its first if nothing was tuned."""
     tune = results.suite.spec.tune
     sign = METRICS[tune.metric].sign if tune else 1
 
@@ -307,17 +371,20 @@ def _chosen(results: Results, runs: Mapping[str, Sequence[Outcome]]) -> dict[str
     return {name: max(labels, key=score) for name, labels in grouped(runs, name).items()}
 
 
-def _measured(
+def _measure_at_equal_cost(
     runs: Mapping[str, Sequence[Outcome]], axis: str
 ) -> tuple[Metric, dict[str, list[Result]]]:
-    """Return the results of the runs of each method: their cost on the axis until they reached the
-    target, or their main result at the smallest total cost of any method."""
-    every = [run for of_label in runs.values() for run in of_label]
-    if every[0].spec.stop:
+    """Return the compared metric, and the results of each method's runs.
+
+    With a target, that is the cost of reaching it. Otherwise it is the problem's main metric at the
+    largest cost that all runs have spent.
+    """
+    all_runs = [run for of_label in runs.values() for run in of_label]
+    if all_runs[0].spec.stop:
         name = next(name for name, of in TO_TARGET.items() if of == axis)
         return METRICS[name], {m: [run.result(name) for run in of] for m, of in runs.items()}
-    name = every[0].spec.resolve().problem.metrics[1]
-    budget = min((run.final[axis] for run in every if run.final), default=0.0)
+    name = all_runs[0].spec.resolve().problem.metrics[1]
+    budget = min((run.final[axis] for run in all_runs if run.final), default=0.0)
 
     def result(run: Outcome) -> Result:
         if not run.final:

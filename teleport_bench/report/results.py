@@ -48,26 +48,29 @@ ORIGINS = (
     "versions of the data",
     "versions of the package",
 )
-"""What the seeds of a cell should have in common."""
+"""What the seeds of a cell should have in common, in the words of the warning if they do not."""
 
 
 @dataclass(frozen=True, eq=False)
 class Outcome:
-    """A planned run at the settings that tuning chose, with its record.
-
-    status: the status of the record, "missing" without a record, or "no step size" if tuning found
-    none. untuned: the settings that tuning has not chosen. record: without its large parts. curves:
-    every metric and axis at each evaluation.
-    """
+    """A planned run at the settings that tuning chose, together with its record."""
 
     label: str
+    """The label of the run's method."""
     cell: str
+    """A key that is equal for runs of one method that differ only in seed and tuned settings."""
     spec: RunSpec
+    """The specification of the run."""
     settings: Mapping[str, Scalar]
+    """The same settings as a flat dict, with keys such as "topology.name"."""
     status: str
+    """The status of the record; "missing" without one, or "no step size" if tuning found none."""
     untuned: Sequence[str] = ()
+    """The settings that tuning should have chosen but has not, such as "lr"."""
     record: Record | None = None
+    """The record without its large parts (see `small`); None if the run has none."""
     curves: Mapping[str, Sequence[float]] = field(default_factory=dict)
+    """The value of every metric and axis at each evaluation."""
 
     def value(self, key: str) -> Any:
         """Return the value of a setting, NaN if tuning has not chosen it."""
@@ -75,24 +78,27 @@ class Outcome:
 
     @functools.cached_property
     def final(self) -> dict[str, Any]:
-        """The final value of every metric and axis; empty unless the run finished. Runs with a
-        target have the costs of reaching it, or of their end if `censored` is True. Between
-        evaluations, costs are interpolated."""
+        """The final value of every metric and axis; empty unless the run finished.
+
+        A run with a target also has the costs of reaching it, interpolated between evaluations. If
+        it missed the target, these are the costs of the whole run, and "censored" is True.
+        """
         if self.record is None or self.status != "finished":
             return {}
-        found: dict[str, Any] = {name: values[-1] for name, values in self.curves.items()}
+        final: dict[str, Any] = {name: values[-1] for name, values in self.curves.items()}
         rounds = self.curves["rounds"]
-        phases, reached = self.record.made.phases, self.record.reached_at
         if rounds[-1]:  # 0 if the target was reached at the start
-            spent = sum(phases.get(phase, 0.0) for phase in ("data", "gradient", "mix"))
-            found[ROUND_TIME] = 1e6 * spent / rounds[-1]
+            phases = self.record.made.phases
+            seconds = sum(phases.get(phase, 0.0) for phase in ("data", "gradient", "mix"))
+            final[ROUND_TIME] = 1e6 * seconds / rounds[-1]
         if self.spec.stop:
-            found["censored"] = reached is None
-            end = rounds[-1] if reached is None else reached
+            reached_at = self.record.reached_at
+            final["censored"] = reached_at is None
+            last_round = rounds[-1] if reached_at is None else reached_at
             for name, axis in TO_TARGET.items():
                 if axis in self.curves:
-                    found[name] = float(np.interp(end, rounds, self.curves[axis]))
-        return found
+                    final[name] = float(np.interp(last_round, rounds, self.curves[axis]))
+        return final
 
     def result(self, metric: str) -> Result:
         """Return the final value; for a run that did not finish, the worst value, censored."""
@@ -103,7 +109,7 @@ class Outcome:
 
     @functools.cached_property
     def messages(self) -> str:
-        """A text that is equal for runs with the same messages."""
+        """A key that is equal for runs that send the same messages, and so cost the same time."""
         sent = self.spec.model_dump(mode="json", exclude=NOT_SENT)
         sent["momentum"] = self.spec.momentum > 0
         return canonical([sent, self.curves["rounds"], self.parameters or self.spec.id])
@@ -115,14 +121,14 @@ class Outcome:
 
     @functools.cached_property
     def origin(self) -> tuple[str | None, ...]:
-        """The values of `ORIGINS`; none without a record."""
+        """The run's value for each entry of `ORIGINS`; empty without a record."""
         if self.record is None:
             return ()
-        code, data = self.record.made.code, self.record.problem.get("data", {})
+        code = self.record.made.code
+        data = self.record.problem.get("data", {})
         facts = [code.get(key) for key in ("commit", "dirty", "plugins")]
         facts += [data.get("sha256"), code.get("version")]
-        texts = (fact if fact is None or type(fact) is str else canonical(fact) for fact in facts)
-        return tuple(texts)
+        return tuple(f if f is None or type(f) is str else canonical(f) for f in facts)
 
 
 AnyRun = PlannedRun | Outcome
@@ -130,58 +136,79 @@ AnyRun = PlannedRun | Outcome
 
 @dataclass(frozen=True, eq=False)
 class Results:
-    """The runs of a suite with their records, from which tables, figures and claims are built.
-
-    distinct_settings: the settings besides n in which runs of one method differ. runners_up: the
-    same runs at other settings that tuning might have chosen (`tune.runners_up`). outdated: the
-    runs that a later correction affects.
-    """
+    """The runs of a suite with their records, from which tables, figures and claims are built."""
 
     suite: Suite
+    """The suite that planned the runs."""
     records: Mapping[str, Record]
+    """All records by run id, including those of tuning."""
     choices: dict[str, Tuned]
+    """The result of tuning for each cell (see `Outcome.cell`)."""
     runs: Sequence[Outcome]
+    """The planned runs, without those of tuning."""
     distinct_settings: list[str]
+    """The settings in which runs of one method differ, apart from the number of nodes."""
     runners_up: Sequence[Results] = ()
+    """The same runs at other settings that tuning might have chosen (`tune.runners_up`)."""
     outdated: Outdated | None = None
+    """The runs that a later correction of the code affects, if any."""
     _simulated: dict[tuple[str, str], tuple[list[float], list[float]]] = field(default_factory=dict)
+    """A cache of simulated costs (time, bytes of the busiest node), by messages and network."""
 
     @classmethod
     def of(cls, suite: Suite, records: Mapping[str, Record]) -> Results:
-        """Join a suite's plan with its records; a run without a record is "missing"."""
+        """Join the plan of a suite with its records.
+
+        Args:
+            suite: The suite.
+            records: Its records by run id. A planned run without one has the status "missing".
+
+        Returns:
+            The results at the settings that tuning chooses from these records.
+        """
         choices = choose(suite, records)
         if outdated := of_suite(suite, records):
             suite = replace(suite, warning=outdated.in_short)
 
-        def outcome(run: PlannedRun, chosen: Mapping[str, Mapping[str, Any]]) -> Outcome:
+        def join(run: PlannedRun, chosen: Mapping[str, Mapping[str, Any]]) -> Outcome:
             if suite.spec.tune and run.cell not in chosen:
                 status = NO_STEP_SIZE if run.cell in choices else "missing"
                 untuned = ("lr", "active") if run.search else ("lr",)
                 return Outcome(run.label, run.cell, run.spec, run.settings, status, untuned)
             spec = run.spec.varied(**chosen[run.cell]) if run.cell in chosen else run.spec
-            named = (run.label, run.cell, spec, settings_of(spec))
-            if found := records.get(spec.id):
-                return Outcome(*named, found.status, (), small(found), found.curves)
-            return Outcome(*named, "missing")
+            outcome = Outcome(run.label, run.cell, spec, settings_of(spec), "missing")
+            record = records.get(spec.id)
+            if not record:
+                return outcome
+            return replace(
+                outcome, status=record.status, record=small(record), curves=record.curves
+            )
 
-        def at(settings: Mapping[str, Mapping[str, Any]]) -> Results:
-            """Return the results at the given settings of each cell."""
-            runs = [outcome(run, settings) for run in suite.planned()]
-            differ = varying([run.label for run in runs], [run.settings for run in runs])
-            own = [key for key in differ if key != "nodes"]
-            return cls(suite, records, choices, runs, own)
+        def join_all(chosen: Mapping[str, Mapping[str, Any]]) -> Results:
+            """Return the results at the given tuned settings of each cell."""
+            runs = [join(run, chosen) for run in suite.planned()]
+            differing = varying([run.label for run in runs], [run.settings for run in runs])
+            return cls(suite, records, choices, runs, [key for key in differing if key != "nodes"])
 
-        others = [at(settings) for settings in runners_up(suite, choices)]
-        return replace(at(step_sizes(choices)), runners_up=others, outdated=outdated)
+        others = [join_all(settings) for settings in runners_up(suite, choices)]
+        return replace(join_all(step_sizes(choices)), runners_up=others, outdated=outdated)
 
     @property
     def reported(self) -> list[Outcome]:
-        """The runs whose step size is known; runners-up only from cells with a known step size."""
+        """The runs whose step size is known, because the suite sets it or tuning has chosen it."""
         return [run for run in self.runs if not run.untuned]
 
     def view(self, item: Item, names: Iterable[str] = ()) -> Results:
-        """Return the results that an item shows. names: the item's metrics and axes, which decide
-        whether runs get simulated costs or the measured time."""
+        """Select the runs that a table or figure shows.
+
+        Args:
+            item: The entry of the suite, which selects runs by label and settings.
+            names: The metrics and axes that it needs. If simulated costs or the measured time are
+                among them, they are added to the curves of the runs.
+
+        Returns:
+            The results with only these runs.
+        """
         runs = [run for run in self.runs if item.shows(run.label, run.settings)]
         if {TO_TARGET.get(name, name) for name in names} & set(COSTS):
             runs = [self.on_network(run, item.network) for run in runs]
@@ -190,39 +217,52 @@ class Results:
         return replace(self, runs=runs)
 
     def network(self, own: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the settings of the suite's network, overridden by those of an item."""
+        """Return the suite's network settings, overridden by an item's settings `own`."""
         return {**self.suite.spec.network, **own}
 
     def axis_label(self, name: str, own: Mapping[str, Any]) -> str:
-        """Return the label of an axis of curves. own: as in `network`, for the unit of time."""
+        """Return the label of an axis; an item's network settings `own` decide the unit of time."""
         if name == "time" and is_in_seconds(self.network(own)):
             return "simulated time, in seconds"
         return AXIS_LABELS[name]
 
     def on_network(self, run: Outcome, own: Mapping[str, Any]) -> Outcome:
-        """Return a run with its simulated costs at each evaluation, if it finished. own: settings
-        that override the suite's network. Runs with the same messages share a simulation."""
+        """Add simulated costs to the curves of a run.
+
+        Runs that send the same messages share one simulation.
+
+        Args:
+            run: The run. If it did not finish, it is returned unchanged.
+            own: Network settings that override those of the suite.
+
+        Returns:
+            The run with the simulated time, and the bytes of the busiest node, at each evaluation.
+        """
         if run.status != "finished":
             return run
-        network, compute = self.network(own), 0.0
+        network = self.network(own)
+        compute_per_round = 0.0
         if "compute" in network and not network.get("stragglers") and not run.spec.away:
-            # all nodes compute in every round, so gradients add the same time to each round
-            compute = network["compute"] * run.spec.resolve().algorithm.local_steps
+            # All nodes compute in every round, so gradients add the same time to each round. It is
+            # added afterwards, which lets networks that differ only in it share a simulation.
+            compute_per_round = network["compute"] * run.spec.resolve().algorithm.local_steps
             network["compute"] = 0.0
-        at, key = [round(t) for t in run.curves["rounds"]], (run.messages, canonical(network))
+
+        rounds = [round(t) for t in run.curves["rounds"]]
+        key = (run.messages, canonical(network))
         if key not in self._simulated:
-            costs = simulate(run.spec, Network.model_validate(network), at, run.parameters)
+            costs = simulate(run.spec, Network.model_validate(network), rounds, run.parameters)
             self._simulated[key] = ([*map(float, costs.time)], [*map(int, costs.busiest_bytes)])
-        times, busiest = self._simulated[key]
-        later = [time + compute * t for time, t in zip(times, at, strict=True)]
-        added = dict(zip(COSTS, (later, busiest), strict=True))
-        return replace(run, curves={**run.curves, **added})
+        times, busiest_bytes = self._simulated[key]
+        times = [time + compute_per_round * t for time, t in zip(times, rounds, strict=True)]
+        cost_curves = dict(zip(COSTS, (times, busiest_bytes), strict=True))
+        return replace(run, curves={**run.curves, **cost_curves})
 
     def name(self, label: str, spec: RunSpec) -> str:
         """Name a cell by what distinguishes it: `D-SGD, n = 8, ζ² = 1`."""
         settings = settings_of(spec)
-        own = [key for key in self.distinct_settings if settings.get(key) is not None]
-        return ", ".join([label, f"n = {spec.nodes}", *(equation(k, settings[k]) for k in own)])
+        keys = [key for key in self.distinct_settings if settings.get(key) is not None]
+        return ", ".join([label, f"n = {spec.nodes}", *(equation(k, settings[k]) for k in keys)])
 
 
 def _with_time(run: Outcome) -> Outcome:
@@ -240,40 +280,47 @@ def small(record: Record) -> Record:
 
 
 def grouped(items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
-    """Return lists of the items by their key, in the order in which the keys appear."""
-    found: dict[K, list[T]] = {}
+    """Group items by a key, with the groups in the order in which their keys first appear."""
+    groups: dict[K, list[T]] = {}
     for item in items:
-        found.setdefault(key(item), []).append(item)
-    return found
+        groups.setdefault(key(item), []).append(item)
+    return groups
 
 
 def mixed_origins(results: Results) -> list[str]:
-    """Warn of cells whose seeds differ in one of the `ORIGINS`."""
-    found: dict[str, list[str]] = {}
+    """Return warnings about cells whose seeds differ in one of the `ORIGINS`."""
+    mixed_cells: dict[str, list[str]] = {}
     recorded = [run for run in results.runs if run.origin]
     for first, *others in grouped(recorded, lambda run: run.cell).values():
         for i, what in enumerate(ORIGINS):
             if any(run.origin[i] != first.origin[i] for run in others):
-                found.setdefault(what, []).append(results.name(first.label, first.spec))
+                mixed_cells.setdefault(what, []).append(results.name(first.label, first.spec))
     return [
         f"Careful: seeds of different {what} in one cell: {first_few(names)}."
-        for what, names in found.items()
+        for what, names in mixed_cells.items()
     ]
 
 
 OUTDATED = "outdated"
-"""The column by which tables of data mark results that a later correction affects."""
+"""The column of CSV files and data frames that marks results which a later correction affects."""
 
 TUNED_ON_TEST = "tuned_on_test_set"
-"""The column by which they mark results whose settings were chosen on the test set."""
+"""The column that marks results whose settings were chosen on the test set."""
 
 RUNS_FILE = "runs.csv"
-"""A line for each reported run, so that a diff shows which of them changed, and by how much."""
+"""The file with a line for each reported run, so that a diff shows which runs changed."""
 
 
 def run_table(results: Results) -> pd.DataFrame:
-    """Return a row for each reported run, by run id: its method, the settings in which runs differ,
-    its status, and the final value of each axis and metric, NaN unless it finished."""
+    """Tabulate the reported runs.
+
+    Args:
+        results: The results of a suite.
+
+    Returns:
+        A row for each run, indexed by run id: its method, the settings in which runs differ, its
+        status, and the final value of each axis and metric, which is NaN unless it finished.
+    """
     table = settings_table(results.runs)
     table["lr"] = [run.value("lr") for run in results.runs]
     table["status"] = [run.status for run in results.runs]
@@ -302,7 +349,7 @@ def settings_table(runs: Sequence[AnyRun]) -> pd.DataFrame:
 
 
 def csv_of(results: Results) -> bytes:
-    """Return the content of `RUNS_FILE`, without common settings and times."""
+    """Return the content of `RUNS_FILE`: `run_table` without constant settings and timings."""
     runs = run_table(results).drop(columns=ROUND_TIME, errors="ignore")
     settings = runs.loc[:, :"status"].columns.drop(["method", "status"])
     equal = [name for name in settings if runs[name].nunique(dropna=False) < 2]

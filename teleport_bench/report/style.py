@@ -14,11 +14,23 @@ from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.report.results import Results
 from teleport_bench.suite.styles import StyleSpec, of_label
 
-# Any two differ by 15 or more (CIE 1976) for readers with and without red or green cones, and each
-# has a contrast of 3 or more on white.
-BLACK, VERMILION, TEAL, OCHRE, GREEN = "#000000", "#d55e00", "#127b66", "#bd8746", "#2aa271"
-MAGENTA, OLIVE, GREY, WINE, VIOLET = "#b64091", "#4f5800", "#8c9296", "#7a0f51", "#592aa6"
-CYAN, AZURE, BLUE, NAVY, INK = "#1c9ec1", "#407be0", "#055ae0", "#17387c", "#040c33"
+# Any two colours differ by 15 or more (CIE 1976), also for readers with red-green colour blindness,
+# and each has a contrast of 3 or more on white.
+BLACK = "#000000"
+VERMILION = "#d55e00"
+TEAL = "#127b66"
+OCHRE = "#bd8746"
+GREEN = "#2aa271"
+MAGENTA = "#b64091"
+OLIVE = "#4f5800"
+GREY = "#8c9296"
+WINE = "#7a0f51"
+VIOLET = "#592aa6"
+CYAN = "#1c9ec1"
+AZURE = "#407be0"
+BLUE = "#055ae0"
+NAVY = "#17387c"
+INK = "#040c33"
 PALETTE = (
     *(VERMILION, BLUE, GREEN, MAGENTA, BLACK, CYAN, OLIVE, VIOLET, OCHRE, NAVY, GREY, WINE),
     *(AZURE, TEAL, INK),
@@ -84,11 +96,14 @@ NAMED = {"solid": (), "dashed": (4, 1.5), "dotted": (1, 1), "dashdot": (4, 1.2, 
 
 
 class Style(NamedTuple):
-    """The style of a line; dashes: lengths of dashes and gaps, () for a solid line."""
+    """The style of a line."""
 
     colour: str
+    """Its colour, as matplotlib accepts it."""
     marker: str
+    """The marker of its points, as a code of matplotlib."""
     dashes: tuple[float, ...]
+    """The lengths of dashes and gaps, in line widths; empty for a solid line."""
 
     @property
     def linestyle(self) -> Any:
@@ -108,11 +123,20 @@ class Style(NamedTuple):
 
 
 def style_of(algorithm: str, active: int | str, topology: str) -> Style:
-    """Choose colour and marker by algorithm, in TELEPORTATION also by k, or by how it is tuned
-    ("search", "best"), and dashes by topology."""
+    """Choose the default style of a method.
+
+    Args:
+        algorithm: The registered name, which decides colour and marker.
+        active: The number of active nodes k, or how it is tuned ("search" or "best"). It decides
+            the marker of algorithms that have active nodes, and the colour of TELEPORTATION.
+        topology: The registered name, which decides the dashes.
+
+    Returns:
+        The style, which another method may have too; see `styles_of`.
+    """
     number = _hash(algorithm)
-    usual = PALETTE[number % len(PALETTE)], MARKERS[number % len(MARKERS)]
-    colour, marker = FIRST_STYLES.get(algorithm, usual)
+    fallback = (PALETTE[number % len(PALETTE)], MARKERS[number % len(MARKERS)])
+    colour, marker = FIRST_STYLES.get(algorithm, fallback)
     component = ALGORITHMS[algorithm].component
     if isinstance(component, type) and issubclass(component, Algorithm) and component.partial:
         step = active if isinstance(active, str) else min(round(math.log2(active)), 6)
@@ -124,8 +148,15 @@ def style_of(algorithm: str, active: int | str, topology: str) -> Style:
 
 
 def alternatives(style: Style, *, colours: bool = False) -> Iterator[Style]:
-    """Yield the style, then an endless series of others: first with other `colours` if set, then
-    with other dashes."""
+    """Yield a style, and then endless variations to use if it is taken.
+
+    Args:
+        style: The preferred style.
+        colours: Try all other colours before changing the dashes. Otherwise only dashes change.
+
+    Yields:
+        Styles, in order of preference.
+    """
     more = ((4 + i, 2, 1, 2) for i in itertools.count())
     start = PALETTE.index(style.colour) if colours else 0
     others = PALETTE[start:] + PALETTE[:start] if colours else (style.colour,)
@@ -139,38 +170,52 @@ def _hash(name: str) -> int:
 
 
 def styles_of(results: Results) -> dict[str, Style]:
-    """Return the style of each method shown; no two methods of the suite share colour and dashes.
-    Methods of one algorithm share its colour. The user's own algorithms have unused colours, if
-    there are any."""
+    """Give each method a style, so that no two of the suite share both colour and dashes.
+
+    Methods of one built-in algorithm share its colour. Other algorithms get unused colours, as long
+    as there are any.
+
+    Args:
+        results: The results of a suite, or the part of them that a figure shows.
+
+    Returns:
+        The style of each method that has reported runs, by label, in the order of the legend.
+    """
     runs = {run.label: run for run in results.suite.planned()}
-    ours = {*FIRST_STYLES, "teleportation"}
-    own = {label: run.spec.algorithm["name"] not in ours for label, run in runs.items()}
+    built_in = {*FIRST_STYLES, "teleportation"}
+    is_custom = {label: run.spec.algorithm["name"] not in built_in for label, run in runs.items()}
     styles: dict[str, Style] = {}
-    lines: set[tuple[Any, ...]] = set()  # colour and dashes of the methods so far
-    marked: Counter[tuple[str, str]] = Counter()  # how many of them have a colour and a marker
-    for label in sorted(runs, key=lambda label: own[label]):
+    used_lines: set[tuple[str, tuple[float, ...]]] = set()  # colour and dashes
+    marker_uses: Counter[tuple[str, str]] = Counter()  # by colour and marker
+    for label in sorted(runs, key=lambda label: is_custom[label]):  # built-in ones choose first
         spec = runs[label].spec
         active = runs[label].search or spec.n_active
-        first = style_of(spec.algorithm["name"], active, spec.topology["name"])
-        free = (s for s in alternatives(first, colours=own[label]) if s[::2] not in lines)
-        used = {colour for colour, _ in lines}
-        if own[label] and len(used) < len(PALETTE):  # rather another colour than other dashes
-            free = (s for s in alternatives(first, colours=True) if s.colour not in used)
-        style = next(free)
+        preferred = style_of(spec.algorithm["name"], active, spec.topology["name"])
+        candidates = alternatives(preferred, colours=is_custom[label])
+        used_colours = {colour for colour, _ in used_lines}
+        if is_custom[label] and len(used_colours) < len(PALETTE):
+            style = next(s for s in candidates if s.colour not in used_colours)
+        else:
+            style = next(s for s in candidates if (s.colour, s.dashes) not in used_lines)
+
+        # Take the marker that this colour has used least, starting at the preferred one.
         start = MARKERS.index(style.marker)
-        marker = min(MARKERS[start:] + MARKERS[:start], key=lambda m: marked[style.colour, m])
-        styles[label] = style = style._replace(marker=marker)
-        lines.add(style[::2])
-        marked[style[:2]] += 1
-    shown = {run.label for run in results.reported}
+        marker = min(MARKERS[start:] + MARKERS[:start], key=lambda m: marker_uses[style.colour, m])
+        styles[label] = style._replace(marker=marker)
+        used_lines.add((style.colour, style.dashes))
+        marker_uses[style.colour, marker] += 1
+
+    reported = {run.label for run in results.reported}
     look = results.suite.style()
-    return {
-        label: _styled(styles[label], label, look) for label in look.sorted(runs) if label in shown
+    labels = [label for label in look.sorted(runs) if label in reported]
+    return {label: _apply_overrides(styles[label], label, look) for label in labels}
+
+
+def _apply_overrides(style: Style, label: str, look: StyleSpec) -> Style:
+    """Return a style with the changes that the suite's `[style]` has for the label."""
+    changes: dict[str, Any] = {
+        "colour": of_label(look.colours, label),
+        "marker": of_label(look.markers, label),
+        "dashes": NAMED.get(of_label(look.lines, label) or ""),
     }
-
-
-def _styled(style: Style, label: str, look: StyleSpec) -> Style:
-    """Return a style with the changes that [style] has for the label."""
-    own = {"colour": of_label(look.colours, label), "marker": of_label(look.markers, label)}
-    changes: dict[str, Any] = own | {"dashes": NAMED.get(of_label(look.lines, label) or "")}
     return style._replace(**{name: value for name, value in changes.items() if value is not None})

@@ -23,35 +23,48 @@ from teleport_bench.report.statistics import Summary
 from teleport_bench.suite.items import Item
 from teleport_bench.suite.settings import Scalar, show
 
-NARROW = 10  # letters to which a heading may be wrapped, even if its column is narrower
-SENTENCE = 40  # length from which a text gets its own lines instead of a cell
+NARROW = 10  # characters to which a heading may be wrapped, even if its column is narrower
+SENTENCE = 40  # a cell longer than this counts as a sentence, and may get lines of its own
 
 
 def fit(
     columns: Sequence[str], rows: Sequence[Sequence[str]], align: Sequence[str], width: int
 ) -> str:
-    """Return a table as text of at most `width` letters per line, if its columns allow that: with
-    wrapped headings, then in parts that repeat the columns that identify a row, or row by row if it
-    has sentences."""
-    whole = _tabulated("simple", columns, rows, align)
+    """Lay out a table as plain text within a width, as far as its columns allow.
+
+    A table that is too wide gets wrapped headings, and is split into parts that each repeat the
+    columns which identify a row. If it contains sentences, it is written row by row instead.
+
+    Args:
+        columns: The headings.
+        rows: The cells.
+        align: "left" or "right" for each column.
+        width: The number of characters in a line.
+
+    Returns:
+        The lines of the table.
+    """
+    whole = _tabulate("simple", columns, rows, align)
     if max(map(len, whole.splitlines())) <= width:
         return whole
-    cells = [max((len(row[i]) for row in rows), default=0) for i in range(len(columns))]
-    if sum(size > SENTENCE for size in cells) and sum(cells) > width:
-        return "\n".join(_by_row(columns, row, width) for row in rows)
+
+    cell_widths = [max((len(row[i]) for row in rows), default=0) for i in range(len(columns))]
+    if any(size > SENTENCE for size in cell_widths) and sum(cell_widths) > width:
+        return "\n".join(_list_row(columns, row, width) for row in rows)
     heads = [
         textwrap.fill(head, max(size, NARROW), break_long_words=False)
-        for head, size in zip(columns, cells, strict=True)
+        for head, size in zip(columns, cell_widths, strict=True)
     ]
 
-    def table(shown: Sequence[int]) -> str:
-        cells = [[row[i] for i in shown] for row in rows]
-        return _tabulated("simple", [heads[i] for i in shown], cells, [align[i] for i in shown])
+    def render_part(indices: Sequence[int]) -> str:
+        cells = [[row[i] for i in indices] for row in rows]
+        return _tabulate("simple", [heads[i] for i in indices], cells, [align[i] for i in indices])
 
     # tabulate puts two spaces between columns, and two more before a heading
-    wide = (max(map(len, head.splitlines())) + 2 for head in heads)
-    sizes = [2 + max(pair) for pair in zip(wide, cells, strict=True)]
-    return "\n\n".join(map(table, split(sizes, len(identifying(rows)), width + 2)))
+    head_widths = [max(map(len, head.splitlines())) + 2 for head in heads]
+    sizes = [2 + max(pair) for pair in zip(head_widths, cell_widths, strict=True)]
+    parts = split(sizes, len(identifying(rows)), width + 2)
+    return "\n\n".join(map(render_part, parts))
 
 
 def clip(lines: Sequence[str], most: int) -> list[str]:
@@ -62,14 +75,14 @@ def clip(lines: Sequence[str], most: int) -> list[str]:
 
 
 def identifying(rows: Sequence[Sequence[str]]) -> range:
-    """Return the first columns that distinguish all rows, or only the first one."""
+    """Return the indices of the fewest leading columns that tell all rows apart, or else [0]."""
     for n in range(1, min(map(len, rows), default=1)):
         if len({tuple(row[:n]) for row in rows}) == len(rows):
             return range(n)
     return range(1)
 
 
-def _by_row(columns: Sequence[str], row: Sequence[str], width: int) -> str:
+def _list_row(columns: Sequence[str], row: Sequence[str], width: int) -> str:
     """Write a row as its first cell, followed by a line `heading: cell` for each other cell."""
     indents: Any = {"initial_indent": "  ", "subsequent_indent": "    "}
     named = zip(columns[1:], row[1:], strict=True)
@@ -77,7 +90,7 @@ def _by_row(columns: Sequence[str], row: Sequence[str], width: int) -> str:
     return "\n".join([row[0], *lines])
 
 
-def _tabulated(
+def _tabulate(
     form: str, heads: Sequence[str], rows: Sequence[Sequence[str]], align: Sequence[str]
 ) -> str:
     table = tabulate(rows, heads, tablefmt=form, colalign=align, disable_numparse=True)
@@ -89,24 +102,35 @@ class Stat:
     """A table cell that summarises a metric over the runs of one cell of the suite."""
 
     summary: Summary
+    """The statistics over the seeds."""
     metric: str
-    scale: float = 1.0  # the factor by which its values are multiplied when they are shown
+    """The name of the metric."""
+    scale: float = 1.0
+    """The factor by which values are multiplied when they are shown, such as 100 for percent."""
     form: str | None = None
     """The format of values; None for the metric's, with fewer decimals for scaled values."""
 
     def __str__(self) -> str:
         form = self.form or METRICS[self.metric].format
-        if self.scale >= 10 and not self.form and (fixed := re.fullmatch(r"\{:\.(\d)f\}", form)):
-            form = f"{{:.{max(0, int(fixed[1]) - round(math.log10(self.scale)))}f}}"
+        if self.scale >= 10 and not self.form:
+            fixed_point = re.fullmatch(r"\{:\.(\d)f\}", form)
+            if fixed_point:  # keep the significant digits: 0.912 becomes 91.2
+                decimals = max(0, int(fixed_point[1]) - round(math.log10(self.scale)))
+                form = f"{{:.{decimals}f}}"
         return self.summary.text(form, self.scale)
 
     def columns(self) -> dict[str, float | int | None]:
-        """Return the columns for this cell in a CSV file: mean, std and number of finished runs;
-        for costs to a target also the lower bound of the mean and the number of censored runs."""
-        s = self.summary
-        numbers = {"mean": s.mean, "std": s.std, "finished": s.n - sum(c for _, c in s.states)}
+        """Return the columns that stand for this cell in a CSV file.
+
+        Returns:
+            The mean, the standard deviation and the number of finished runs. For the cost of
+            reaching a target, also the lower bound of the mean and the number of censored runs.
+        """
+        summary = self.summary
+        n_finished = summary.n - sum(count for _, count in summary.states)
+        numbers = {"mean": summary.mean, "std": summary.std, "finished": n_finished}
         if self.metric in TO_TARGET:
-            numbers |= {"bound": s.bound, "censored": s.censored}
+            numbers |= {"bound": summary.bound, "censored": summary.censored}
         return numbers
 
 
@@ -115,24 +139,30 @@ Cell = str | int | float | Stat
 
 @dataclass(frozen=True)
 class Table:
-    """A table: `columns` are its headings, `keys` the names of the columns in CSV files.
-
-    item: its entry in the suite; None for a table that the report adds.
-    """
+    """A table of a report, which can be written as Markdown, CSV, LaTeX, HTML and plain text."""
 
     name: str
+    """The name of its files, without their ending."""
     caption: str
+    """The title above it."""
     columns: Sequence[str]
+    """The headings of the columns."""
     keys: Sequence[str]
+    """The names of the columns in the CSV file."""
     rows: Sequence[Sequence[Cell]]
+    """The cells, row by row."""
     notes: list[str] = field(default_factory=list)
+    """Explanations and warnings below it."""
     item: Item | None = None
+    """Its entry in the suite; None for a table that the report adds by itself."""
     texts: Sequence[int] = (0,)
     """Indices of the columns that hold text, which is aligned left; numbers are aligned right."""
-    short: Sequence[str] = ()  # shorter headings, for a column of text; none: those of `columns`
+    short: Sequence[str] = ()
+    """Shorter headings, for use below the headings of `groups`; empty if there are none."""
     groups: Sequence[str] = ()
-    """For each column, the common heading above its short heading and its neighbours' headings."""
-    bold: frozenset[tuple[int, int]] = frozenset()  # (row, column) of the cells that are best
+    """For each column, the heading that it shares with its neighbours, or an empty string."""
+    bold: frozenset[tuple[int, int]] = frozenset()
+    """The (row, column) of each cell that is printed in bold, as the best of its column."""
     csv_only: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """Further columns by their key, which only the CSV file has."""
 
@@ -145,11 +175,21 @@ class Table:
         heads: Mapping[str, str] = {},
         **more: Any,
     ) -> Table:
-        """Return a table of rows with the same keys. heads: headings of keys that are neither
-        metrics nor settings. more: other fields."""
-        named = {key: metric.label for key, metric in METRICS.items()} | dict(heads)
+        """Build a table from one dict for each row.
+
+        Args:
+            name: The name of its files.
+            caption: The title above it.
+            rows: The cells of each row by column key. All rows have the same keys in one order.
+            heads: Headings by key. Metrics and settings have default headings.
+            **more: Other fields of the table, such as `notes`.
+
+        Returns:
+            The table.
+        """
+        headings = {key: metric.label for key, metric in METRICS.items()} | dict(heads)
         keys = [*rows[0]] if rows else ["method"]
-        columns = [named.get(key) or setting(key).short for key in keys]
+        columns = [headings.get(key) or setting(key).short for key in keys]
         return cls(name, caption, columns, keys, [[*row.values()] for row in rows], **more)
 
     @property
@@ -158,8 +198,7 @@ class Table:
 
     @property
     def _several_groups(self) -> bool:
-        """Whether `groups` has several different headings, apart from the empty heading above
-        names."""
+        """Whether `groups` has two or more headings besides the empty one of the first columns."""
         return len({*self.groups}) > 2
 
     @property
@@ -169,13 +208,20 @@ class Table:
         return [*self.notes, *(f"{tag.capitalize()}: {text}" for tag, text in tags)]
 
     def files(self, *forms: str, points: float = 397) -> dict[str, bytes]:
-        """Return the table's files by path, in the given forms: all of "md", "csv" and "tex" by
-        default. points: the width of the LaTeX table."""
+        """Render the table's files.
+
+        Args:
+            *forms: Some of "md", "csv" and "tex"; by default all three.
+            points: The largest width of the LaTeX table.
+
+        Returns:
+            The content of each file, by its path within the report.
+        """
         texts = {"md": self.markdown(), "csv": self.csv(), "tex": self.latex(points)}
         return {f"tables/{self.name}.{form}": texts[form].encode() for form in forms or texts}
 
     def to_frame(self) -> pd.DataFrame:
-        """Return the table as in its CSV file, with all digits; labels are texts, even `1`."""
+        """Return the table as in its CSV file, with all digits; labels stay strings, even `1`."""
         frame = pd.read_csv(io.StringIO(self.csv()))
         for i in self.texts:
             cells = [row[i] for row in self.rows]
@@ -192,38 +238,45 @@ class Table:
         return f"<div><em>{html.escape(self.caption)}</em>{self.html()}{notes}</div>"
 
     def markdown(self) -> str:
+        """Return the caption, the table and its notes as Markdown."""
         caption = markdown(self.caption, bold=True) or markdown(self.name, bold=True)
         heads = [markdown(head) for head in self.columns]
-        grid = _tabulated("pipe", heads, self._marked(markdown, "**{}**"), self._align)
+        grid = _tabulate("pipe", heads, self._mark_up(markdown, "**{}**"), self._align)
         # escape characters that would start a heading, a list or a quote in a line
         notes = [_BLOCK.sub(r"\1\\", markdown(note)) + "  " for note in self.remarks]
         return "\n".join([f"**{caption}**", "", grid, "", *notes]).rstrip() + "\n"
 
     def terminal(self, width: int) -> str:
-        """Return the table as text of at most `width` letters per line, if its columns allow that.
-        If it is too wide, columns that share a heading become a separate table below it."""
+        """Return the table as plain text of at most `width` characters a line, if possible.
 
-        def text(heads: Sequence[str], columns: Sequence[int]) -> str:
-            lines = [[visible(line[i]) for i in columns] for line in (heads, *self._text())]
+        If it is too wide, each group of columns with a shared heading becomes a separate table.
+        """
+
+        def render(heads: Sequence[str], columns: Sequence[int]) -> str:
+            lines = [[visible(line[i]) for i in columns] for line in (heads, *self._format_cells())]
             return fit(lines[0], lines[1:], [self._align[i] for i in columns], width)
 
         columns = range(len(self.columns))
-        whole = text(self.columns, columns)
-        if not self._several_groups or len(whole.splitlines()) == 2 + len(self.rows):  # it fits
+        whole = render(self.columns, columns)
+        fits = len(whole.splitlines()) == 2 + len(self.rows)  # headings, a rule, and the rows
+        if fits or not self._several_groups:
             return whole
-        names = [i for i in columns if not self.groups[i]]
+        ungrouped = [i for i in columns if not self.groups[i]]
+        by_group = itertools.groupby(columns[len(ungrouped) :], lambda i: self.groups[i])
         return "\n\n".join(
-            f"{visible(group)}\n{text(self.short or self.columns, [*names, *members])}"
-            for group, members in itertools.groupby(columns[len(names) :], self.groups.__getitem__)
+            f"{visible(group)}\n{render(self.short or self.columns, [*ungrouped, *members])}"
+            for group, members in by_group
         )
 
     def html(self) -> str:
+        """Return the table as an HTML element, without caption and notes."""
         heads = self.short if self._several_groups else self.columns
-        rows = self._marked(html.escape, "<b>{}</b>")
-        table = _tabulated("unsafehtml", [html.escape(head) for head in heads], rows, self._align)
+        rows = self._mark_up(html.escape, "<b>{}</b>")
+        table = _tabulate("unsafehtml", [html.escape(head) for head in heads], rows, self._align)
         if not self._several_groups:
             return table
-        look = "text-align: center; position: static; box-shadow: none"  # the row below it stays
+        # While the page scrolls, only the row of headings below this one sticks to the top.
+        look = "text-align: center; position: static; box-shadow: none"
         above = "".join(
             f'<th colspan="{len([*members])}" style="{look}">{html.escape(group)}</th>'
             for group, members in itertools.groupby(self.groups)
@@ -232,24 +285,22 @@ class Table:
 
     def latex(self, points: float = 397) -> str:
         """Return the table for LaTeX with booktabs, at most `points` wide."""
-        rows = self._text()
+        rows = self._format_cells()
 
         def comments(*texts: str) -> list[str]:
             lines = [line for text in texts for line in text.splitlines()]
             return [f"% {line if line.isascii() else latex(line)}" for line in lines]
 
-        above, below = comments(self.caption), comments(*self.remarks)
-        return (
-            "\n".join([*above, tabular(self, rows, len(identifying(rows)), points), *below]) + "\n"
-        )
+        body = tabular(self, rows, len(identifying(rows)), points)
+        return "\n".join([*comments(self.caption), body, *comments(*self.remarks)]) + "\n"
 
     def csv(self) -> str:
         """Return the table as CSV with all digits; a `Stat` becomes several columns."""
         header: list[str] = []
         widths = []
         for i, key in enumerate(self.keys):
-            stats = (cell.columns() for row in self.rows if isinstance(cell := row[i], Stat))
-            names = [f"{key}_{name}" for name in next(stats, ())] or [key]
+            stats = [cell for row in self.rows if isinstance(cell := row[i], Stat)]
+            names = [f"{key}_{name}" for name in stats[0].columns()] if stats else [key]
             header += names
             widths.append(len(names))
         lines = []
@@ -260,7 +311,7 @@ class Table:
             lines.append([*line, *(cells[number] for cells in self.csv_only.values())])
         return to_csv([*header, *self.csv_only], lines).decode()
 
-    def _text(self) -> list[list[str]]:
+    def _format_cells(self) -> list[list[str]]:
         def text(cell: Cell) -> str:
             if isinstance(cell, str):
                 return cell  # the cell may be a `Formula`
@@ -268,14 +319,14 @@ class Table:
 
         return [[text(cell) for cell in row] for row in self.rows]
 
-    def _marked(self, escaped: Callable[[str], str], bold: str) -> list[list[str]]:
-        """Return the cells as text in a markup language; bold: the markup of the best cells."""
+    def _mark_up(self, escaped: Callable[[str], str], bold: str) -> list[list[str]]:
+        """Return the cells escaped for a markup language, with the best in the format `bold`."""
         return [
             [
                 bold.format(escaped(cell)) if (r, i) in self.bold else escaped(cell)
                 for i, cell in enumerate(row)
             ]
-            for r, row in enumerate(self._text())
+            for r, row in enumerate(self._format_cells())
         ]
 
 
@@ -296,7 +347,15 @@ _BLOCK = re.compile(r"^(\d*)(?=[-+*](\s|$)|(?<=\d)[.)](\s|$)|[-=]+\s*$|#{1,6}(\s
 
 
 def markdown(text: str, *, bold: bool = False) -> str:
-    """Escape a text so that Markdown shows it unchanged, on one line; bold: between asterisks."""
+    """Escape a string so that Markdown shows it unchanged, on one line.
+
+    Args:
+        text: The string.
+        bold: Whether it will stand between `**`, where every asterisk must be escaped.
+
+    Returns:
+        Its Markdown source.
+    """
     line = " ".join(line.strip() for line in text.splitlines() if line.strip())
     return (_MARKUP_IN_BOLD if bold else _MARKUP).sub(r"\\\g<0>", line)
 

@@ -19,17 +19,25 @@ from teleport_bench.report.table import Table
 Figures = dict[str, dict[str, bytes]]  # the forms of each figure by its name
 
 MAX_SPREAD = 0.5
-"""Samples are marked if the slowest takes so much longer than the fastest: the machine was busy."""
+"""A measurement is marked as noisy if its slowest sample exceeds the fastest by this share."""
 SPREAD_NOTE = f"~ the pairs differ by more than {MAX_SPREAD:.0%}."
 
 
 def report(benchmark: Any, paths: Sequence[Path]) -> tuple[list[Table], dict[str, bytes], str]:
-    """Return the tables of a benchmark, all files by path, and the name of the machine.
+    """Build the report of a benchmark from its measurements.
 
-    benchmark: a module next to this one. It has SOURCE, the file in suites/bench that was run;
-    NEEDS, fields that only its samples have; CASE, the fields that identify a case, which must not
-    be repeated; and `build`, which returns tables, and figures by name. paths: the files with
-    samples, which are stored with their report.
+    Args:
+        benchmark: A module of this package. It defines SOURCE, the file in suites/bench that was
+            run; NEEDS, fields that only its samples have; CASE, the fields that identify a case,
+            which must not be repeated; and `build`, which returns tables, and figures by name.
+        paths: The files with the measurements. Copies of them become part of the report.
+
+    Returns:
+        The tables, the content of all files by path, and the name of the machine.
+
+    Raises:
+        UserError: If a file is damaged or belongs to another benchmark, if a case occurs twice, or
+            if the files come from different machines.
     """
     data, machine = _load(paths, benchmark.SOURCE, benchmark.NEEDS, benchmark.CASE)
     try:
@@ -87,7 +95,7 @@ def _read(path: Path, source: str) -> tuple[dict[str, Any], list[dict[str, Any]]
     try:
         text = path.read_text("utf-8-sig")
         if path.suffix == ".jsonl":
-            return _lines(text, source)
+            return _parse_lines(text, source)
         content = json.loads(text)
         machine = content["machine_info"]
         entries = [dict(entry["extra_info"]) for entry in content["benchmarks"]]
@@ -102,9 +110,8 @@ def _read(path: Path, source: str) -> tuple[dict[str, Any], list[dict[str, Any]]
     return machine, entries
 
 
-def _lines(text: str, source: str) -> tuple[dict[str, Any], list[dict[str, Any]]]:
-    """Read the results of `make gpu`: the machine, then a line for each test that has ended. Failed
-    tests, and tests of other files than `source`, are omitted."""
+def _parse_lines(text: str, source: str) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+    """Read the machine and the passed tests of `source` from the JSON lines of `make gpu`."""
     machine, *lines = map(json.loads, text.splitlines())
     passed = {
         line["test"]: line["extra_info"]
@@ -123,18 +130,34 @@ def machine_name(machine: Mapping[str, Any]) -> str:
 
 
 def machine_line(machine: Mapping[str, Any]) -> str:
-    """Describe a machine in a line: device, threads, version of torch, and a CPU's vector
-    instructions, since processors with and without AVX-512 may have the same name."""
+    """Describe a machine in one line: its device, threads and version of torch.
+
+    A CPU's vector instructions are named too, since processors with and without AVX-512 may have
+    the same name.
+    """
+    torch_version = f"torch {machine.get('torch')}"
     cpu = machine.get("cpu", {}).get("brand_raw", "unknown processor")
+    if gpu := machine.get("gpu"):
+        return f"{gpu}; {torch_version}"
     threads = machine.get("threads")
-    device = machine.get("gpu") or f"{cpu}, {threads} thread{'s' * (threads != 1)}"
-    vectors = None if machine.get("gpu") else machine.get("vectors")
-    return f"{device}; torch {machine.get('torch')}{f', {vectors}' if vectors else ''}"
+    line = f"{cpu}, {threads} {'thread' if threads == 1 else 'threads'}; {torch_version}"
+    vectors = machine.get("vectors")
+    return f"{line}, {vectors}" if vectors else line
 
 
 def ratio(row: Any, name: str, form: str = "{:.1f}", parts: int = 1) -> str:
-    """Format a ratio, with a ~ if its samples differ by more than `MAX_SPREAD`; empty if it was not
-    measured. parts: divide the ratio by this number."""
+    """Format a measured ratio of times.
+
+    Args:
+        row: The fields of one measurement.
+        name: The field with the ratio. Its smallest and largest sample are in `NAME_range`.
+        form: The format of the number.
+        parts: A number by which the ratio is divided.
+
+    Returns:
+        The ratio, after a ~ if its samples differ by more than `MAX_SPREAD`. Empty if it was not
+        measured.
+    """
     if pd.isna(row.get(name)):
         return ""
     low, high = row[f"{name}_range"]

@@ -19,7 +19,7 @@ from teleport_kernels import catalog
 OURS = "teleport_kernels"
 OPS = tuple(catalog.OPS)
 SWEPT_ROWS = 64
-"""Rows of the cases of bandwidth against size."""
+"""The number of rows in the cases that measure bandwidth against size."""
 COLOURS = dict(zip(OPS, itertools.cycle((BLUE, GREEN, VERMILION, MAGENTA)), strict=False))
 MARKERS = {"ring": "o", "exponential": "s", "regular": "D", "base": "v", "complete": "*"}
 MARKERS |= {"fleet": "h", "-": "P"}
@@ -45,7 +45,7 @@ def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], 
     if "times_copy_in_cache" in ours and ours["times_copy_in_cache"].notna().any():
         tables.append(_in_cache(ours[ours["times_copy_in_cache"].notna()]))
     if 0 < len(ours) < len(data):
-        tables.append(_rivals(data))
+        tables.append(_baselines(data))
     single = data[data["dtype"] == "float32"]
     figures = {"roofline": _roofline(single, machine)} if len(single) else {}
     if len(by_size):
@@ -62,6 +62,7 @@ def _by_shape(data: pd.DataFrame, keys: Sequence[str], cells: Iterable[str]) -> 
 
 
 def _times_copy(ours: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
+    """Tabulate the time of each of our ops, relative to a plain copy of the same data."""
     bound = ours.assign(bound=ours["times_copy"] * ours["share"]).groupby(KINDS)["bound"]
     ours = ours.assign(bound=bound.transform("first").map("{:.2g}".format))
     cells = (ratio(row, "times_copy", "{:.2f}") for _, row in ours.iterrows())
@@ -82,6 +83,7 @@ def _times_copy(ours: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
 
 
 def _in_cache(ours: pd.DataFrame) -> Table:
+    """Tabulate the time of each op on data that fits into the cache, relative to the copy."""
     return Table.of(
         "in-cache",
         "Time of the same arithmetic without memory, over that of the copy",
@@ -93,11 +95,12 @@ def _in_cache(ours: pd.DataFrame) -> Table:
     )
 
 
-def _rivals(data: pd.DataFrame) -> Table:
+def _baselines(data: pd.DataFrame) -> Table:
+    """Tabulate the time of other implementations, relative to ours."""
     key = [*KINDS, "shape"]
-    own = data[data["who"] == OURS].set_index(key)["times_copy"].rename("own")
-    others = data[data["who"] != OURS].join(own, key).rename(columns={"who": "other code"})
-    times = (others["times_copy"] / others["own"]).map("{:.1f}".format, na_action="ignore")
+    ours = data[data["who"] == OURS].set_index(key)["times_copy"].rename("ours")
+    others = data[data["who"] != OURS].join(ours, key).rename(columns={"who": "other code"})
+    times = (others["times_copy"] / others["ours"]).map("{:.1f}".format, na_action="ignore")
     case = [*KINDS, "other code"]
     notes = [
         "Each is divided by the copies timed next to it. Results were compared before they were "
@@ -105,7 +108,8 @@ def _rivals(data: pd.DataFrame) -> Table:
     ]
     if "new_memory" in others:
         most = others.groupby(case)["new_memory"].transform("max")
-        others, case = others.assign(memory=most.map("{:.1f}".format)), [*case, "memory"]
+        others = others.assign(memory=most.map("{:.1f}".format))
+        case = [*case, "memory"]
         notes.append(
             "memory: bytes that a call allocates, divided by the size of the rows; ours "
             "allocates none."
@@ -122,12 +126,12 @@ def _bandwidth(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, byte
         ax = figure.subplots()
         ax.plot(copies.index, copies, color=BLACK, linewidth=1, label="a plain copy")
         colours = itertools.cycle((GREEN, VERMILION, MAGENTA, OCHRE))  # colours of other code
-        for who, mine in data.groupby("who", sort=False):
+        for who, samples in data.groupby("who", sort=False):
             # relative to the copy timed beside it, so that a busy moment moves no point
-            rate = mine["share"] * mine["size"].map(copies)
+            rate = samples["share"] * samples["size"].map(copies)
             marker, colour = ("o", BLUE) if who == OURS else ("x", next(colours))
             look: dict[str, Any] = {"marker": marker, "color": colour, "markersize": 5}
-            ax.plot(mine["size"], rate, label=str(who), **look)
+            ax.plot(samples["size"], rate, label=str(who), **look)
         ax.set_xscale("log", base=2)
         ax.set_yscale("log")
         ax.xaxis.set_major_formatter("{x:g}")
@@ -145,29 +149,32 @@ def _roofline(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, bytes
         roof = data["copy_gb_per_s"].median() * 1e9
         ends = [intensity.min() / 1.5, intensity.max() * 1.5]
         ax.plot(ends, [roof * end for end in ends], color=BLACK, linewidth=1)
-        text, place = f"the median copy:\n{roof / 1e9:.0f} GB/s", (ends[0], roof * ends[0])
+        text = f"the median copy:\n{roof / 1e9:.0f} GB/s"
+        place = (ends[0], roof * ends[0])
         above: dict[str, Any] = {"textcoords": "offset points", "ha": "left", "va": "bottom"}
         ax.annotate(text, place, (0, 12), fontsize=8, **above)
-        for (op, graph, who), mine in data.groupby(["op", "graph", "who"], sort=False):
-            own: dict[str, Any] = {"marker": "x", "markersize": 4, "color": OCHRE, "zorder": 2}
-            own |= {"markeredgecolor": OCHRE, "markeredgewidth": 1}
+        for (op, graph, who), samples in data.groupby(["op", "graph", "who"], sort=False):
+            look: dict[str, Any]
             if who == OURS:
-                own = {"marker": MARKERS[str(graph)], "markersize": 6, "color": COLOURS[str(op)]}
-                own |= {"markeredgecolor": "white", "markeredgewidth": 0.5, "zorder": 3}
+                look = {"marker": MARKERS[str(graph)], "markersize": 6, "color": COLOURS[str(op)]}
+                look |= {"markeredgecolor": "white", "markeredgewidth": 0.5, "zorder": 3}
+            else:
+                look = {"marker": "x", "markersize": 4, "color": OCHRE, "zorder": 2}
+                look |= {"markeredgecolor": OCHRE, "markeredgewidth": 1}
             # relative to the copy timed beside it, so that a busy moment moves no point
-            rate = mine["share"] * roof * mine["operations"] / mine["bytes"]
-            ax.plot(mine["operations"] / mine["bytes"], rate, linestyle="", **own)
+            rate = samples["share"] * roof * samples["operations"] / samples["bytes"]
+            ax.plot(samples["operations"] / samples["bytes"], rate, linestyle="", **look)
         ax.set_yscale("log")
         ax.set_xscale("log", base=2)  # few octaves: ticks only at 1/4, 1/2, 1, 2
         ax.xaxis.set_minor_locator(NullLocator())
         ax.xaxis.set_major_formatter("{x:g}")
         ax.set(xlabel="operations for each byte that must move", ylabel="operations per second")
         ax.set_title(machine_line(machine), fontsize=9)
-        shown = {*data["graph"]} - {"-"}
+        graphs = {*data["graph"]} - {"-"}
         marks = [
             *((op, COLOURS[op], "o") for op in OPS),
             ("plain torch", OCHRE, "x"),
-            *((name, "#777777", marker) for name, marker in MARKERS.items() if name in shown),
+            *((name, "#777777", marker) for name, marker in MARKERS.items() if name in graphs),
         ]
         plain: dict[str, Any] = {"linestyle": "", "markersize": 6}
         handles = [Line2D([], [], color=c, marker=m, label=name, **plain) for name, c, m in marks]

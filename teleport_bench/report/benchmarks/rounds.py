@@ -49,7 +49,7 @@ Rows = list[dict[str, Cell]]
 
 def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], Figures]:
     """Return the tables, and the figure by name."""
-    kinds = {str(kind): mine for kind, mine in data.groupby("kind", sort=False)}
+    kinds = {str(kind): samples for kind, samples in data.groupby("kind", sort=False)}
     rounds = kinds.get("rounds", data[:0])
     tables = [_updates(rounds, machine)] if len(rounds) else []
     if "times_dsgd" in rounds and rounds["times_dsgd"].notna().any():
@@ -64,10 +64,12 @@ def _speed(sample: Any) -> str:
 
 
 def _updates(rounds: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
+    """Tabulate the speed of each implementation, by model, number of nodes and method."""
     rows: Rows = []
     for model, name in MODELS.items():
-        for (n, method), mine in rounds[rounds["model"] == model].groupby(["nodes", "method"]):
-            by: Any = mine.set_index("who").to_dict("index")
+        of_model = rounds[rounds["model"] == model]
+        for (n, method), samples in of_model.groupby(["nodes", "method"]):
+            by: Any = samples.set_index("who").to_dict("index")
             row: dict[str, Cell] = {"model": name, "n": int(str(n)), "method": METHODS[str(method)]}
             row |= {who: _speed(by.get(who, {})) for who in WHO}
             over = ("loop", "vmap", "torch")
@@ -91,13 +93,14 @@ def _updates(rounds: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
 
 
 def _few_tokens(rounds: pd.DataFrame) -> Table:
-    mine = rounds[(rounds["who"] == "compiled") & rounds["times_dsgd"].notna()]
-    mine = mine.sort_values("nodes")
+    """Tabulate the cost of a node-update in TELEPORTATION, relative to one in D-SGD."""
+    compiled = rounds[(rounds["who"] == "compiled") & rounds["times_dsgd"].notna()]
+    compiled = compiled.sort_values("nodes")
     heading = "time of a node-update / D-SGD"
     rows: Rows = [
         {"model": name, "n": row["nodes"], heading: ratio(row, "times_dsgd", "{:.2f}")}
         for model, name in MODELS.items()
-        for _, row in mine[mine["model"] == model].iterrows()
+        for _, row in compiled[compiled["model"] == model].iterrows()
     ]
     notes = [
         "Both are compiled, and timed one after the other. A round of D-SGD has n rows, this one 8."
@@ -107,6 +110,7 @@ def _few_tokens(rounds: pd.DataFrame) -> Table:
 
 
 def _fleets(fleets: pd.DataFrame, _: Mapping[str, Any]) -> Table:
+    """Tabulate the speed of runs batched into a fleet, and of the same runs one by one."""
     rows: Rows = [
         {"runs": FLEETS[row["model"]], "who": row["who"]}
         | {"node-updates per second": _speed(row), "time / fleet": ratio(row, "times_ours")}
@@ -117,13 +121,21 @@ def _fleets(fleets: pd.DataFrame, _: Mapping[str, Any]) -> Table:
 
 
 def _algorithms(field: pd.DataFrame, _: Mapping[str, Any]) -> Table:
+    """Tabulate the time of each algorithm, relative to D-SGD."""
     rows: Rows = []
     ordered = field.sort_values(["model", "method"], ascending=[False, True])
-    for row in ordered.to_dict("records"):
-        tensors, steps = int(row["tensors"]), int(row["local_steps"])
-        own = {"model": FIELD[row["model"]], "algorithm": row["method"], "tensors": tensors}
-        own |= {"gradients": steps, "a node-update": ratio(row, "times_dsgd", "{:.2f}")}
-        rows.append(own | {"a tensor": ratio(row, "times_dsgd", "{:.2f}", tensors * steps)})
+    for sample in ordered.to_dict("records"):
+        tensors = int(sample["tensors"])
+        steps = int(sample["local_steps"])
+        row = {
+            "model": FIELD[sample["model"]],
+            "algorithm": sample["method"],
+            "tensors": tensors,
+            "gradients": steps,
+            "a node-update": ratio(sample, "times_dsgd", "{:.2f}"),
+            "a tensor": ratio(sample, "times_dsgd", "{:.2f}", tensors * steps),
+        }
+        rows.append(row)
     notes = [
         "n = 16 on a ring, except for algorithms with their own graph; k = 8 active nodes for "
         "algorithms that choose them. Momentum 0.9 if the algorithm supports it, in D-SGD as well.",
@@ -138,6 +150,7 @@ def _algorithms(field: pd.DataFrame, _: Mapping[str, Any]) -> Table:
 
 
 def _modules(modules: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
+    """Tabulate the speed of torch modules, compared with a loop over one module per node."""
     rows: Rows = [
         {"module": name, "n": row["nodes"], "way": row["who"]}
         | {"node-updates per second": _speed(row), "over loop": ratio(row, "over_loop")}
@@ -154,6 +167,7 @@ def _modules(modules: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
 
 
 def _models(models: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
+    """Tabulate the speed of image models on a GPU, for each way of running the rounds."""
     rows: Rows = [
         {"model": row["model"], "way": row["who"], "node-updates per second": _speed(row)}
         | {
@@ -183,9 +197,9 @@ def _figure(rounds: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, bytes
         panels = figure.subplots(1, len(models), squeeze=False)[0]
         for ax, model in zip(panels, models, strict=True):
             data = rounds[rounds["model"] == model].sort_values("nodes")
-            for (who, method), mine in data.groupby(["who", "method"], sort=False):
+            for (who, method), line in data.groupby(["who", "method"], sort=False):
                 look = LOOKS[str(who)] | {"linestyle": "-" if method == "dsgd" else (0, (2, 1))}
-                ax.plot(mine["nodes"], mine["updates_per_second"], markeredgewidth=0.5, **look)
+                ax.plot(line["nodes"], line["updates_per_second"], markeredgewidth=0.5, **look)
             floor = data[(data["who"] == "compiled") & (data["method"] == "dsgd")]
             ax.plot(floor["nodes"], floor["floor_updates_per_second"], color=BLACK, linewidth=1)
             ax.set(xscale="log", yscale="log", title=MODELS[model], xlabel="nodes n")

@@ -25,8 +25,8 @@ from teleport_bench.suite.items import FigureSpec
 from teleport_bench.suite.settings import order, show
 from teleport_bench.suite.styles import StyleSpec
 
-MIN_CURVE = 3  # evaluations that a curve has at least
-FAR = 5  # a cost has a logarithmic axis if a curve ends at more than this many times another's end
+MIN_CURVE = 3  # with fewer evaluations, only the final values are drawn
+FAR = 5  # an axis of costs is logarithmic if the curves' ends differ by more than this factor
 MAX_NOTES = 12  # lines of text that fit into a panel
 TARGET: dict[str, Any] = {"color": "#666666", "linewidth": 0.8, "linestyle": ":"}
 Point = dict[str, Any]  # the point of a method at one x, as a row of the figure's CSV file
@@ -39,107 +39,143 @@ def content(results: Results) -> list[Part]:
 
 
 def draw(results: Results, spec: FigureSpec) -> Drawing:
-    """Draw a figure: a panel for each value of `spec.columns` and `spec.rows`, and a line for each
-    method."""
+    """Draw one figure of a suite.
+
+    Args:
+        results: The results of the suite.
+        spec: The figure's entry in the suite.
+
+    Returns:
+        A figure with a panel for each value of the settings `spec.columns` and `spec.rows`, and a
+        line for each method.
+    """
     look = results.suite.style(spec)
-    view = results.view(spec, [*(AXIS_LABELS if spec.curve else [spec.x]), spec.y])
-    across, down = (_values(view, key) for key in (spec.columns, spec.rows))
-    places = [(low, value) for low in down for value in across]
-    # panels of one row may differ in x: other numbers of nodes send other bytes
-    own: dict[str, Any] = {"columns": len(across), "sharex": "col"} if spec.rows else {}
+    axis_names = [*AXIS_LABELS] if spec.curve else [spec.x]
+    view = results.view(spec, [*axis_names, spec.y])
+    column_values = _panel_values(view, spec.columns)
+    row_values = _panel_values(view, spec.rows)
+    places = [(row, column) for row in row_values for column in column_values]
+    # Only the panels of a column share their x axis: other numbers of nodes send other bytes.
+    layout: dict[str, Any] = {"columns": len(column_values), "sharex": "col"} if spec.rows else {}
     points: list[Point] = []
-    with panels(spec.name, len(places), look, **own) as (figure, grid, columns):
-        for i, (ax, (low, value)) in enumerate(zip(grid, places, strict=True)):
-            both = ((spec.rows, low), (spec.columns, value))
-            at = {str(key): v for key, v in both if v is not None}
+    with panels(spec.name, len(places), look, **layout) as (figure, grid, n_columns):
+        for i, (ax, (row, column)) in enumerate(zip(grid, places, strict=True)):
+            panel_settings = ((spec.rows, row), (spec.columns, column))
+            at = {str(key): value for key, value in panel_settings if value is not None}
             points += [at | point for point in draw_panel(ax, view, spec, look, at)]
-            if look.titles and value is not None and (i < columns or not spec.rows):
-                ax.set_title(panel_name(str(spec.columns), value))
-            if look.titles and low is not None and i % columns == columns - 1:
-                ax.text(1.02, 0.5, panel_name(str(spec.rows), low), rotation=270, va="center")
+            if look.titles and column is not None and (i < n_columns or not spec.rows):
+                ax.set_title(panel_name(str(spec.columns), column))
+            if look.titles and row is not None and i % n_columns == n_columns - 1:
+                ax.text(1.02, 0.5, panel_name(str(spec.rows), row), rotation=270, va="center")
                 ax.texts[-1].set(transform=ax.transAxes, parse_math=False)
         handles, title = _legend(view, spec, look)
         forms = render(figure, results.suite.note, look, handles, title) | {"csv": _csv(points)}
         return Drawing(spec.name, spec.caption or spec.name, forms, spec, points)
 
 
-def _values(results: Results, key: str | None) -> list[Any]:
+def _panel_values(results: Results, key: str | None) -> list[Any]:
     """Return the values of a setting, with one panel each; [None] for a single panel."""
     values = {run.value(key) for run in results.runs} if key else {None}
     return sorted((v for v in values if v is not None and v == v), key=order) or [None]
 
 
 def panel_name(key: str, value: Any) -> str:
-    """`nodes n = 8`, or only `ring` for a text."""
+    """Return the title of a panel: `nodes n = 8` for a number, or only `ring` for a string."""
     return value if isinstance(value, str) else f"{setting(key).label} = {show(value)}"
 
 
 def draw_panel(
     ax: Axes, results: Results, spec: FigureSpec, look: StyleSpec, at: dict[Any, Any]
 ) -> list[Point]:
-    """Draw the runs whose settings are those in `at`, and return the points."""
+    """Draw one panel of a figure.
+
+    Args:
+        ax: The panel.
+        results: The runs of the whole figure.
+        spec: The figure's entry in the suite.
+        look: The style of the figure.
+        at: The settings, by name, that select the runs of this panel.
+
+    Returns:
+        The points that were drawn.
+    """
     runs = [run for run in results.runs if all(run.value(k) == v for k, v in at.items())]
-    found = points(runs, spec, look.spread)
-    by_method = grouped(found, lambda point: str(point["method"]))
+    panel_points = points(runs, spec, look.spread)
+    by_method = grouped(panel_points, lambda point: str(point["method"]))
     lines: list[Line] = [
         (style, [point for label in labels for point in by_method.get(label, ())])
         for style, labels in lines_of(results, spec).values()
     ]
     low, high = spec.ylim or (0, math.inf)
-    wide = low >= 0 and high >= 10 * low  # the ticks of less than a decade are hard to read
-    least = [height(point) if point["min"] is None else point["min"] for point in found]
-    if METRICS[spec.y].log and found and wide and min(least) > 0:
+    spans_decade = low >= 0 and high >= 10 * low  # log ticks of less than that are hard to read
+    lowest = [height(point) if point["min"] is None else point["min"] for point in panel_points]
+    if METRICS[spec.y].log and panel_points and spans_decade and min(lowest) > 0:
         ax.set_yscale("log")
+
     if not spec.curve:
-        _against_setting(ax, spec, lines)
+        _draw_against_setting(ax, spec, lines)
     elif max(map(len, by_method.values()), default=0) < MIN_CURVE:
-        _ends(ax, spec, lines)
+        _draw_final_values(ax, spec, lines)
     else:
-        _curves(ax, spec, lines)
-        _cost_axis(ax, spec, look, [mine[-1][spec.x] for mine in by_method.values()])
+        _draw_curves(ax, spec, lines)
+        _scale_cost_axis(ax, spec, look, [curve[-1][spec.x] for curve in by_method.values()])
         ax.set_xlabel(results.axis_label(spec.x, spec.network))
         if spec.x == "time" and is_in_seconds(results.network(spec.network)):
             ax.xaxis.set_major_formatter("{x:g}")
-    for value in targets(runs, spec) if spec.curve else ():
-        ax.axhline(value, zorder=1, **TARGET)
+    if spec.curve:
+        for value in targets(runs, spec):
+            ax.axhline(value, zorder=1, **TARGET)
+
     chosen = {"xscale": look.xscale, "xlim": look.xlim, "ylim": spec.ylim}
     ax.set(**{name: value for name, value in chosen.items() if value})
     ax.set_ylabel(METRICS[spec.y].label)
-    if spec.y in TO_TARGET and found:
+    if spec.y in TO_TARGET and panel_points:
         ax.yaxis.set_major_locator(ticker.LogLocator(subs=(1, 2, 5)))
         ax.yaxis.set_minor_locator(ticker.NullLocator())
         ax.yaxis.set_major_formatter("{x:,.0f}")
-    for i, line in enumerate(_unfinished(runs, spec)):
+    for i, line in enumerate(_explain_gaps(runs, spec)):
         note = ax.text(0.02, 0.02 + 0.07 * i, line, transform=ax.transAxes, fontsize=7)
         note.set(color="#a00000", parse_math=False, in_layout=False)
-    return found
+    return panel_points
 
 
 def points(runs: Sequence[Outcome], spec: FigureSpec, spread: str = "range") -> list[Point]:
-    """Return mean and range over the seeds, or a lower bound, for each method and x of a panel.
-    "low" and "high" are the ends of the spread, if `spread` is not the range. "axes" has the values
-    of x on all axes, of which a reader of the page chooses one."""
-    found: dict[tuple[str, Any], tuple[dict[str, Any], list[Result]]] = {}
-    sound = [
+    """Compute the points of a panel.
+
+    Args:
+        runs: The runs of the panel. A cell is left out unless all of its seeds finished.
+        spec: The figure's entry in the suite.
+        spread: How the variation between seeds is shown: "range", "sd", "interval" or "none".
+
+    Returns:
+        A dict for each method and x, with the "mean", "min" and "max" over the seeds, or a lower
+        "bound" if runs missed their target. "low" and "high" are the ends of the spread, unless
+        that is the range. "axes" has x on every axis that a reader of the page can switch to.
+    """
+    # By method and x: the position on all axes, and the result of each seed.
+    samples: dict[tuple[str, Any], tuple[dict[str, Any], list[Result]]] = {}
+    finished_cells = [
         cell
         for cell in grouped(runs, lambda run: (run.cell, run.spec.lr)).values()
         if all(run.status == "finished" for run in cell)  # a note in the panel names the others
     ]
     if spec.curve:
-        for cell in (cell for cell in sound if not any(_lacks(run, spec.y) for run in cell)):
+        for cell in finished_cells:
+            if any(_lacks(run, spec.y) for run in cell):
+                continue
             for at, values in _evaluations(cell, spec.y, hold=spec.ended == "hold"):
-                _, results = found.setdefault((cell[0].label, at[spec.x]), (at, []))
+                _, results = samples.setdefault((cell[0].label, at[spec.x]), (at, []))
                 results += map(Result, values)
     else:
-        shown = [(run, run.value(spec.x)) for cell in sound for run in cell]
-        if any(isinstance(x, str | bool) for _, x in shown):
-            shown = sorted(((run, show(x)) for run, x in shown), key=lambda pair: pair[1])
-        for run, x in shown:
-            _, results = found.setdefault((run.label, x), ({spec.x: x}, []))
+        placed = [(run, run.value(spec.x)) for cell in finished_cells for run in cell]
+        if any(isinstance(x, str | bool) for _, x in placed):  # a categorical axis
+            placed = sorted(((run, show(x)) for run, x in placed), key=lambda pair: pair[1])
+        for run, x in placed:
+            _, results = samples.setdefault((run.label, x), ({spec.x: x}, []))
             results.append(run.result(spec.y))
     return [
-        {"method": label, spec.x: x, "axes": axes} | _point(results, spec, spread)
-        for (label, x), (axes, results) in found.items()
+        {"method": label, spec.x: x, "axes": axes} | _summarise_seeds(results, spec, spread)
+        for (label, x), (axes, results) in samples.items()
         if not any(math.isnan(result.value) for result in results)
     ]
 
@@ -152,9 +188,12 @@ def _lacks(run: Outcome, metric: str) -> bool:
 def _evaluations(
     cell: Sequence[Outcome], metric: str, *, hold: bool
 ) -> Iterator[tuple[dict[str, float], list[float]]]:
-    """Yield the evaluations that all seeds of a cell have: the value on each axis (a mean, since
-    seeds may differ in bytes), and the metric of each seed. They end when the first seed reaches
-    its target. With `hold` they go on: that seed keeps its last value, and leaves the axes."""
+    """Yield each evaluation that all seeds of a cell have: its position, and each seed's metric.
+
+    The position is a mean over seeds for each axis, since seeds may differ in bytes. Evaluations
+    end when the first seed reaches its target. With `hold` they go on: that seed keeps its last
+    value, and no longer counts for the position.
+    """
     axes = [name for name in AXIS_LABELS if name in cell[0].curves]
     index = [{t: i for i, t in enumerate(run.curves["rounds"])} for run in cell]
     ends = [max(rounds) for rounds in index]
@@ -173,21 +212,28 @@ def _evaluations(
         yield means, [curves[metric][i] for curves, i in seeds]
 
 
-def _point(seeds: Sequence[Result], spec: FigureSpec, spread: str) -> Point:
-    """Summarise the results of the seeds; a censored value is a lower bound."""
+def _summarise_seeds(seeds: Sequence[Result], spec: FigureSpec, spread: str) -> Point:
+    """Summarise the results of the seeds; with censored ones, only a lower bound is known."""
     values = [seed.value for seed in seeds]
-    s = summarise(seeds)
-    low, high = (min(values), max(values)) if s.mean is not None else (None, None)
-    point: Point = {"mean": s.mean, "min": low, "max": high, "seeds": s.n}
+    summary = summarise(seeds)
+    mean = summary.mean
+    point: Point = {"mean": mean, "min": None, "max": None, "seeds": summary.n}
+    if mean is not None:
+        point |= {"min": min(values), "max": max(values)}
     if spec.y in TO_TARGET:
-        point |= {"bound": s.bound, "censored": s.censored}
-    if spread in ("sd", "interval"):
-        half = s.std if spread == "sd" or s.std is None else t_interval(values)[1]
-        ends = (None, None) if s.mean is None else (s.mean - (half or 0), s.mean + (half or 0))
-        point |= dict(zip(("low", "high"), ends, strict=True))
-    elif spread == "none":
-        point |= {"low": s.mean, "high": s.mean}
-    return point
+        point |= {"bound": summary.bound, "censored": summary.censored}
+    if spread not in ("sd", "interval", "none"):
+        return point  # the spread is the range
+    if mean is None or spread == "none":
+        return point | {"low": mean, "high": mean}
+
+    if summary.std is None:  # a single seed
+        half_width = 0.0
+    elif spread == "sd":
+        half_width = summary.std
+    else:
+        _, half_width = t_interval(values)
+    return point | {"low": mean - half_width, "high": mean + half_width}
 
 
 def height(point: Mapping[str, Any]) -> float:
@@ -199,75 +245,93 @@ def _spread(point: Point) -> tuple[Any, Any]:
     return point.get("low", point["min"]), point.get("high", point["max"])
 
 
-def _curves(ax: Axes, spec: FigureSpec, lines: Sequence[Line]) -> None:
+def _draw_curves(ax: Axes, spec: FigureSpec, lines: Sequence[Line]) -> None:
     """Draw a line for each method, with a band for the spread over its seeds."""
-    for style, mine in lines:
-        if mine:
-            x = [point[spec.x] for point in mine]
-            ax.plot(x, [*map(height, mine)], markevery=0.2, markeredgewidth=0.75, **style.line)
-            low, high = zip(*map(_spread, mine), strict=True)
+    for style, curve in lines:
+        if curve:
+            x = [point[spec.x] for point in curve]
+            ax.plot(x, [*map(height, curve)], markevery=0.2, markeredgewidth=0.75, **style.line)
+            low, high = zip(*map(_spread, curve), strict=True)
             if low != high:
                 ax.fill_between(x, low, high, color=style.colour, alpha=0.15, linewidth=0)
 
 
-def _ends(ax: Axes, spec: FigureSpec, lines: Sequence[Line]) -> None:
-    """Draw the last values side by side: runs that were evaluated at their ends have no curve."""
-    last = [(i, style, mine[-1]) for i, (style, mine) in enumerate(lines) if mine]
+def _draw_final_values(ax: Axes, spec: FigureSpec, lines: Sequence[Line]) -> None:
+    """Draw the last values side by side, for runs with too few evaluations to form a curve."""
+    last = [(i, style, curve[-1]) for i, (style, curve) in enumerate(lines) if curve]
     for i, style, point in last:
-        _bar(ax, i, point, style)
+        _draw_error_bar(ax, i, point, style)
     ends = {point[spec.x] for *_, point in last}
     after = f"after {show(ends.pop())} {spec.x}" if len(ends) == 1 else "at the end of the runs"
     ax.set(xlabel=after, xticks=[], xlim=(-0.7, len(lines) - 0.3))
 
 
-def _bar(ax: Axes, x: float, point: Point, style: Style) -> list[Any]:
-    """Draw a mean with its spread."""
-    y, (low, high) = point["mean"], _spread(point)
+def _draw_error_bar(ax: Axes, x: float, point: Point, style: Style) -> list[Any]:
+    """Draw a mean with its spread, and return the artists."""
+    y = point["mean"]
+    low, high = _spread(point)
     bar = ax.errorbar([x], [y], [[y - low], [high - y]], capsize=2, **style.marks)
     return list(bar.get_children())
 
 
 def lines_of(results: Results, spec: FigureSpec) -> dict[str, tuple[Style, list[str]]]:
-    """Return the style and the methods of each line by name. Against k, a line joins methods that
-    only differ in k."""
+    """Assign the methods of a figure to its lines.
+
+    Each method has its own line, except in a figure against k, where one line joins all methods
+    whose labels differ only in k.
+
+    Args:
+        results: The results of the suite.
+        spec: The figure's entry in the suite.
+
+    Returns:
+        By the name of each line: its style, and the labels of its methods.
+    """
     lines: dict[str, tuple[Style, list[str]]] = {}
     for label, style in styles_of(results).items():
         name = re.sub(r",? *k ?= ?\d+$", "", label) if spec.x == "active" else label
-        first, alike = lines.get(name, (style, []))
-        one = first._replace(colour=BLUE, marker="o") if alike else first
-        lines[name] = one, [*alike, label]
+        if name in lines:
+            first_style, labels = lines[name]
+            lines[name] = (first_style._replace(colour=BLUE, marker="o"), [*labels, label])
+        else:
+            lines[name] = (style, [label])
     return lines
 
 
-def _against_setting(ax: Axes, spec: FigureSpec, lines: Sequence[Line]) -> None:
-    """Draw final values against a setting: a line for each method, bars for the spread, and an open
-    marker with an arrow up at the bound of runs that missed their target."""
-    values = sorted({point[spec.x] for _, mine in lines for point in mine}, key=order)
+def _draw_against_setting(ax: Axes, spec: FigureSpec, lines: Sequence[Line]) -> None:
+    """Draw final values against a setting, with a line for each method and bars for the spread.
+
+    Where runs missed their target, the bound is drawn as a hollow marker with an arrow up.
+    """
+    values = sorted({point[spec.x] for _, curve in lines for point in curve}, key=order)
     place = {v: i if isinstance(v, str) else v for i, v in enumerate(values)}
-    lines = [(style, sorted(mine, key=lambda p: order(p[spec.x]))) for style, mine in lines if mine]
-    joined = [
-        ax.plot([place[p[spec.x]] for p in mine], [*map(height, mine)], **style.line)
-        for style, mine in lines
+    lines = [
+        (style, sorted(curve, key=lambda p: order(p[spec.x]))) for style, curve in lines if curve
     ]
-    for i, ((style, mine), drawn) in enumerate(zip(lines, joined, strict=True)):
-        # side by side, so that no bar hides another
-        aside = (i - (len(lines) - 1) / 2) * min(2.5, 20 / len(lines))
+    artists_by_line = [
+        ax.plot([place[p[spec.x]] for p in curve], [*map(height, curve)], **style.line)
+        for style, curve in lines
+    ]
+    for i, ((style, curve), artists) in enumerate(zip(lines, artists_by_line, strict=True)):
+        # Shift the lines sideways by a few points, so that no bar hides another.
+        offset = (i - (len(lines) - 1) / 2) * min(2.5, 20 / len(lines))
         figure: Any = ax.figure
-        to = ax.transData + ScaledTranslation(aside / 72, 0, figure.dpi_scale_trans)
-        drawn[0].set_marker("")  # each point has a marker with its bar
-        for point in mine:
-            x, y = place[point[spec.x]], height(point)
+        shifted = ax.transData + ScaledTranslation(offset / 72, 0, figure.dpi_scale_trans)
+        artists[0].set_marker("")  # each point gets its marker together with its bar
+        for point in curve:
+            x = place[point[spec.x]]
+            y = height(point)
             if point["mean"] is not None:
-                drawn += _bar(ax, x, point, style)
+                artists += _draw_error_bar(ax, x, point, style)
                 continue
             look: dict[str, Any] = {"marker": style.marker, "color": style.colour}
-            drawn += ax.plot([x], [y], zorder=4, ls="none", markerfacecolor="white", **look)
+            artists += ax.plot([x], [y], zorder=4, ls="none", markerfacecolor="white", **look)
             up = {"arrowstyle": "<-", "color": style.colour, "shrinkA": 0, "shrinkB": 3}
-            ax.annotate("", (x, y), (0, 17), to, "offset points", arrowprops=up)
+            ax.annotate("", (x, y), (0, 17), shifted, "offset points", arrowprops=up)
             ax.update_datalim([(0, 1.8 * y)], updatex=False)  # room for the arrow
-        for artist in drawn:
-            artist.set_transform(to)  # only now, as the axes take their limits from data
-    _setting_axis(ax, spec, values)
+        for artist in artists:
+            artist.set_transform(shifted)  # only now, as the axes take their limits from data
+    _scale_setting_axis(ax, spec, values)
 
 
 def targets(runs: Sequence[Outcome], spec: FigureSpec) -> list[float]:
@@ -276,7 +340,7 @@ def targets(runs: Sequence[Outcome], spec: FigureSpec) -> list[float]:
     return sorted({stop.value for stop in stops if stop and stop.metric == spec.y})
 
 
-def _cost_axis(ax: Axes, spec: FigureSpec, look: StyleSpec, ends: Sequence[float]) -> None:
+def _scale_cost_axis(ax: Axes, spec: FigureSpec, look: StyleSpec, ends: Sequence[float]) -> None:
     """Scale the x axis of curves, which end at these values."""
     cost = spec.x not in ("rounds", "epochs")
     log = cost and 0 < FAR * min(ends, default=0) < max(ends, default=0)
@@ -290,23 +354,23 @@ def _cost_axis(ax: Axes, spec: FigureSpec, look: StyleSpec, ends: Sequence[float
         ax.xaxis.set_major_formatter(ticker.EngFormatter(unit))
 
 
-def _setting_axis(ax: Axes, spec: FigureSpec, values: Sequence[Any]) -> None:
+def _scale_setting_axis(ax: Axes, spec: FigureSpec, values: Sequence[Any]) -> None:
     """Label and scale the x axis of a setting with these values, ascending."""
     ax.set_xlabel(setting(spec.x).label)
     if values and isinstance(values[0], str):
         ax.set_xticks(range(len(values)), values)
         ax.margins(x=0.2)
     numbers = [v for v in values if not isinstance(v, str)]
-    counts = spec.x in ("nodes", "active")
-    powers = all(v > 0 and math.frexp(v)[0] == 0.5 for v in numbers)  # of two
-    far = len(numbers) > 1 and 0 < 10 * numbers[0] < numbers[-1]
+    is_count = spec.x in ("nodes", "active")
+    powers_of_two = all(v > 0 and math.frexp(v)[0] == 0.5 for v in numbers)
+    spans_decade = len(numbers) > 1 and 0 < 10 * numbers[0] < numbers[-1]
     if spec.x == "lr":
         ax.set_xscale("log")
-    elif numbers and (counts or far or (powers and len(numbers) > 1)):
-        ax.set_xscale("log", base=2 if counts or powers else 10)
+    elif numbers and (is_count or spans_decade or (powers_of_two and len(numbers) > 1)):
+        ax.set_xscale("log", base=2 if is_count or powers_of_two else 10)
         ax.margins(x=0.12)
         fixed_ticks(ax.xaxis, numbers)
-        if not counts:
+        if not is_count:
             ax.xaxis.set_major_formatter("{x:g}")
         elif numbers[-1] >= 10_000:
             ax.xaxis.set_major_formatter(ticker.EngFormatter(places=0, sep=""))
@@ -317,7 +381,7 @@ def _csv(points: Sequence[Point]) -> bytes:
     return to_csv(names, ([point.get(name) for name in names] for point in points))
 
 
-def _unfinished(runs: Sequence[Outcome], spec: FigureSpec) -> list[str]:
+def _explain_gaps(runs: Sequence[Outcome], spec: FigureSpec) -> list[str]:
     """Return the reasons why cells have no line: `D-SGD, n = 8: 2 of 5 diverged`."""
     lines = []
     key = "nodes" if spec.curve or spec.x == "seed" else spec.x

@@ -24,24 +24,27 @@ from teleport_bench.suite.settings import value_of
 
 @dataclass(frozen=True)
 class Profile:
-    """The costs of methods: a row for each case, and a column for each method. They are infinite if
-    the method did not reach its target, and NaN if it was not run."""
+    """The costs of several methods on the same cases, each of which is a problem and a seed."""
 
     spec: ProfileSpec
+    """The profile's entry in the suite."""
     costs: pd.DataFrame
+    """A row for each case and a column for each method. A cost is infinite if the run diverged or
+    missed its target, and NaN if the run is missing or raised an error."""
 
     @property
     def ratios(self) -> pd.DataFrame:
-        """The costs relative to the best method of each case; infinite if a method failed, or if
-        only the best costs nothing."""
+        """The costs relative to the best method of each case.
+
+        A ratio is infinite if the method missed its target, or if only the best cost is zero.
+        """
         best = self.costs.min(axis=1)
         ratios = self.costs.div(best, axis=0).mask(self.costs.eq(best, axis=0), 1.0)
         return ratios.mask(self.costs == math.inf, math.inf)
 
     @property
     def ranks(self) -> pd.DataFrame:
-        """The rank of each method, from 1; methods with equal costs share a rank, and so do all
-        failed ones."""
+        """The rank of each method in each case, from 1; equal costs share their mean rank."""
         return self.costs.rank(axis=1)
 
 
@@ -71,19 +74,23 @@ def _cost(run: Outcome, metric: str) -> float:
 def table(found: Profile) -> Table:
     """Return ranks, and how often a method succeeds, is best, and costs at most twice the best."""
     rows: list[list[Cell]] = []
-    spec, ratios, ranks = found.spec, found.ratios, found.ranks
+    spec = found.spec
+    all_ratios = found.ratios
+    ranks = found.ranks
     for label in map(str, found.costs):
-        mine = ratios[label].dropna()
-        if not len(mine):
+        ratios = all_ratios[label].dropna()
+        if ratios.empty:
             rows.append([label, "", "", "", "", "missing"])
             continue
-        rank, median = round(float(ranks[label].mean()), 2), mine.median()
-        solved = f"{sum(r < math.inf for r in mine)} of {len(mine)}"
-        within = [sum(r <= factor for r in mine) for factor in (1, 2)]
-        typical = f"{median:.3g}" if median < math.inf else "none"
-        rows.append([label, rank, solved, *within, typical])
+        mean_rank = round(float(ranks[label].mean()), 2)
+        solved = f"{sum(ratio < math.inf for ratio in ratios)} of {len(ratios)}"
+        within = [sum(ratio <= factor for ratio in ratios) for factor in (1, 2)]
+        median = ratios.median()
+        median_text = f"{median:.3g}" if median < math.inf else "none"
+        rows.append([label, mean_rank, solved, *within, median_text])
     rows.sort(key=lambda row: (row[1] == "", row[1]))
-    name, n_cases = METRICS[spec.metric].label, len(found.costs)
+    name = METRICS[spec.metric].label
+    n_cases = len(found.costs)
     return Table(
         spec.name,
         spec.caption or f"Methods by {name}",
@@ -101,20 +108,21 @@ def table(found: Profile) -> Table:
 
 def drawing(results: Results, found: Profile) -> Drawing:
     """Draw the share of cases that each method solves within a factor of the best method."""
-    spec, ratios = found.spec, found.ratios
+    spec = found.spec
+    ratios = found.ratios
     look = results.suite.style(spec)
     values = ratios.to_numpy(float)
-    most = float(values[np.isfinite(values)].max(initial=2.0)) * 1.1
+    x_max = float(values[np.isfinite(values)].max(initial=2.0)) * 1.1
     styles = {label: s for label, s in styles_of(results.view(spec)).items() if label in ratios}
     name = METRICS[spec.metric].label
     with panels(spec.name, 1, look, (4.4, 3.2)) as (figure, (ax,), _):
         for label, style in styles.items():
-            mine = np.sort(ratios[label].dropna())
-            if len(mine):
-                x = [1.0, *mine[mine < math.inf], most]
-                y = [(mine <= at).mean() for at in x]
+            ascending = np.sort(ratios[label].dropna())
+            if len(ascending):
+                x = [1.0, *ascending[ascending < math.inf], x_max]
+                y = [(ascending <= factor).mean() for factor in x]
                 ax.step(x, y, where="post", markevery=0.15, **style.line)
-        ax.set(xscale="log", xlim=(0.97, most), ylim=(0, 1.03))
+        ax.set(xscale="log", xlim=(0.97, x_max), ylim=(0, 1.03))
         ax.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
         ax.xaxis.set_minor_locator(NullLocator())
         ax.xaxis.set_major_formatter("{x:g}x")

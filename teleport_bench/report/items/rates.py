@@ -1,4 +1,4 @@
-"""Tables of the derived rates, and a figure of the best number of active nodes."""
+"""Tables of theoretical convergence rates, and a figure of the best number of active nodes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ SYMBOLS = (
 
 
 AGREED = "√(Dσ²/(nT)) + "
-"""The bound of n nodes that always agree, to which graphs add other terms."""
+"""The first term of every bound: that of n nodes in exact consensus. Graphs add further terms."""
 
 _EXACT = f"{AGREED}D/T"
 _LOGARITHMIC = f"{AGREED}(D²(σ²(1 + log n) + ζ²(1 + log n)²)/T²)^(1/3) + D(1 + log n)/T"
@@ -85,7 +85,7 @@ def content(results: Results) -> list[Part]:
 
 
 def build(spec: TheorySpec) -> tuple[list[Table], dict[str, bytes]]:
-    """Return the tables, and the content of every file by its path."""
+    """Return the tables and the files, by path, of a report on the theory alone, without runs."""
     tables, drawing = report(spec, None, None, PLAIN)
     files = drawing.files()
     for table in tables:
@@ -96,11 +96,21 @@ def build(spec: TheorySpec) -> tuple[list[Table], dict[str, bytes]]:
 def report(
     spec: TheorySpec, measured: pd.DataFrame | None, note: str | None, look: StyleSpec
 ) -> tuple[list[Table], Drawing]:
-    """Return the tables, and the figure of the best k with measurements and a note."""
-    known = [g["name"] for g in spec.topologies if g["name"] in SCALINGS]
-    tables = [_rates(known), _exponents(known)] if known else []
+    """Build the tables and the figure of the theory.
+
+    Args:
+        spec: The constants, topologies, numbers of nodes and rounds at which bounds are evaluated.
+        measured: The best k in experiments, as the function `measured` returns it, or None.
+        note: Small print below the figure.
+        look: The style of the figure.
+
+    Returns:
+        The tables, and the figure of the best k.
+    """
+    with_formulas = [graph["name"] for graph in spec.topologies if graph["name"] in SCALINGS]
+    tables = [_rates(with_formulas), _exponents(with_formulas)] if with_formulas else []
     tables += [_gaps(spec), _best(spec)]
-    if covered := [name for name in known if name in theory.THEOREM_2_ROOTS]:
+    if covered := [name for name in with_formulas if name in theory.THEOREM_2_ROOTS]:
         tables.append(_theorem_2(spec, covered))
     how = ""
     if measured is not None:
@@ -112,14 +122,22 @@ def report(
 
 
 def measured(results: Results) -> pd.DataFrame | None:
-    """Return the k of TELEPORTATION with the best mean over the seeds, for each topology, nodes and
-    rounds at which all runs finished; None if the suite has no measurements."""
+    """Find the k at which TELEPORTATION did best in a suite's runs.
+
+    Args:
+        results: The results of a suite. Only its finished runs count.
+
+    Returns:
+        A row for each "topology", "nodes" and "rounds", with the "best_k" by the mean over seeds,
+        and that mean as "value". None if the suite's `[theory]` names no metric to measure.
+    """
     spec = results.suite.spec.theory
     if spec is None or spec.measured is None or not results.runs:
         return None
-    tokens = [run for run in results.runs if run.spec.algorithm["name"] == "teleportation"]
-    finished = [run for run in tokens if run.status == "finished"]
-    rows, sign = [], METRICS[spec.measured].sign
+    teleporting = [run for run in results.runs if run.spec.algorithm["name"] == "teleportation"]
+    finished = [run for run in teleporting if run.status == "finished"]
+    sign = METRICS[spec.measured].sign
+    rows = []
     places = grouped(finished, lambda r: (label(r.spec.topology), r.spec.nodes, r.spec.rounds))
     for place, runs in places.items():
         by_k = grouped(runs, lambda run: run.spec.n_active)
@@ -130,8 +148,10 @@ def measured(results: Results) -> pd.DataFrame | None:
 
 
 def _measured(spec: MeasuredTheory, measured: pd.DataFrame) -> Table:
+    """Tabulate the measured best k next to the one that minimises the bound."""
     metric = str(spec.measured)
-    name, form = METRICS[metric].label, METRICS[metric].format
+    name = METRICS[metric].label
+    form = METRICS[metric].format
     graphs = {label(graph): graph for graph in spec.topologies}
     rows: list[list[Cell]] = []
     for graph, n, T, best, value in measured.itertuples(index=False):
@@ -160,8 +180,17 @@ def label(graph: Choice) -> str:
 def draw_best_k(
     spec: TheorySpec, measured: pd.DataFrame | None, note: str | None, look: StyleSpec
 ) -> dict[str, bytes]:
-    """Draw the best k against the rounds T, with a panel for each n: derived values are lines, and
-    measured ones markers in the colour of their topology."""
+    """Draw the best k against the rounds T, with a panel for each number of nodes.
+
+    Args:
+        spec: The constants, topologies, numbers of nodes and rounds. Each topology has a line.
+        measured: The best k in experiments, drawn as markers in their topology's colour, or None.
+        note: Small print below the figure.
+        look: The style of the figure.
+
+    Returns:
+        The content of the figure's files, by format.
+    """
     low, high = np.log10([spec.rounds[0], spec.rounds[-1]])
     rounds = np.logspace(low, high, round((high - low) * POINTS_PER_DECADE) + 1).tolist()
     styles: dict[str, dict[str, Any]] = {}
@@ -180,8 +209,8 @@ def draw_best_k(
                 ax.plot(rounds, best, linewidth=width, drawstyle="steps-mid", **styles[name])
                 if measured is None:
                     continue
-                seen = measured[(measured["topology"] == name) & (measured["nodes"] == n)]
-                ax.plot(seen["rounds"], seen["best_k"], **MEASURED, color=styles[name]["color"])
+                here = measured[(measured["topology"] == name) & (measured["nodes"] == n)]
+                ax.plot(here["rounds"], here["best_k"], **MEASURED, color=styles[name]["color"])
             ax.set(xscale="log", title=f"nodes n = {n}")
             ax.set(xlabel="rounds T", ylabel="best number of active nodes k")
             ax.set_yscale("log", base=2)
@@ -197,6 +226,7 @@ def _constants(spec: TheorySpec) -> str:
 
 
 def _rates(names: Sequence[str]) -> Table:
+    """Tabulate the `FORMULAS` of these topologies."""
     columns = ["topology", "p/τ", "D-SGD", "best k", "TELEPORTATION at its best k"]
     keys = ["topology", "spectral_gap", "dsgd", "best_k", "teleportation"]
     rows: list[list[Cell]] = [[name, *map(Formula, FORMULAS[name])] for name in names]
@@ -210,6 +240,7 @@ def _rates(names: Sequence[str]) -> Table:
 
 
 def _theorem_2(spec: TheorySpec, names: Sequence[str]) -> Table:
+    """Tabulate the k that Theorem 2 of the paper prescribes, by topology, nodes and rounds."""
     rows: list[dict[str, Cell]] = []
     for name, n in itertools.product(names, spec.nodes):
         by_rounds = {f"T{T}": theory.theorem_2_k(name, n, T, spec) for T in spec.rounds}
@@ -220,6 +251,8 @@ def _theorem_2(spec: TheorySpec, names: Sequence[str]) -> Table:
 
 
 def _exponents(names: Sequence[str]) -> Table:
+    """Tabulate the derived exponents of T next to those found by minimising the bound."""
+
     def cells(derived: Fraction | None, minimised: float | None) -> list[Cell]:
         if derived is None or minimised is None:
             return ["k = n", "k = n"]
@@ -227,8 +260,9 @@ def _exponents(names: Sequence[str]) -> Table:
 
     rows: list[list[Cell]] = []
     for name in names:
-        rate, found = SCALINGS[name], theory.exponents(name)
-        rows.append([name, *cells(rate.bound, found.bound), *cells(rate.best_k, found.best_k)])
+        rate = SCALINGS[name]
+        slope = theory.exponents(name)
+        rows.append([name, *cells(rate.bound, slope.bound), *cells(rate.best_k, slope.best_k)])
     low, high = theory.DECADES
     return Table(
         "exponents",
@@ -245,11 +279,13 @@ def _exponents(names: Sequence[str]) -> Table:
 
 
 def _gaps(spec: TheorySpec) -> Table:
+    """Tabulate the spectral gap of each topology at several sizes."""
     sizes = sorted({*spec.nodes, *theory.powers_of_two(spec.nodes[-1])[1:]})
     rows: list[list[Cell]] = []
     for graph in spec.topologies:
-        found = theory.consensus(graph, sizes)
-        gaps = {n: f"{c.p:.4g}" + (f" / {c.tau}" if c.tau != 1 else "") for n, c in found.items()}
+        gaps = {}
+        for n, rate in theory.consensus(graph, sizes).items():
+            gaps[n] = f"{rate.p:.4g}" if rate.tau == 1 else f"{rate.p:.4g} / {rate.tau}"
         rows.append([label(graph), *(gaps.get(n, "") for n in sizes)])
     return Table(
         "spectral-gaps",
@@ -266,16 +302,17 @@ def _gaps(spec: TheorySpec) -> Table:
 
 
 def _best(spec: TheorySpec) -> Table:
+    """Tabulate the best k, TELEPORTATION's bound at that k, and the bound of D-SGD."""
     rows: list[list[Cell]] = []
     for graph in spec.topologies:
-        found = theory.consensus(graph, spec.nodes)
+        rates = theory.consensus(graph, spec.nodes)
         for n in spec.nodes:
             cells: list[Cell] = [label(graph), n]
             for T in spec.rounds:
                 best = theory.best_k(graph, n, T, spec)
                 dsgd = ""
-                if n in found:
-                    dsgd = f"{theory.dsgd_bound(found[n].p, n, T, spec, found[n].tau):.3g}"
+                if n in rates:
+                    dsgd = f"{theory.dsgd_bound(rates[n].p, n, T, spec, rates[n].tau):.3g}"
                 cells += [best.k, f"{best.bound:.3g}", dsgd]
             rows.append(cells)
     short = ("best k", "bound", "D-SGD")

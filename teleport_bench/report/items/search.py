@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
@@ -28,61 +29,88 @@ ALONE = "#999999"  # colour of scores from runs that had the network to themselv
 
 @dataclass(frozen=True)
 class SearchResult:
-    """One search for k, at the chosen step size. setting: other settings of the method's runs.
-    scores: the score of each k, at its own best step size. active: the k that was chosen. rounds:
-    rounds of the network; candidates that share it count once. most_active: the largest number of
-    nodes active in a round, as drawn. alone_rounds: rounds if each k ran separately. alone,
-    alone_active: scores and best k of such runs; None if there are none."""
+    """The result of one search for the number of active nodes k, at the chosen step size."""
 
     method: str
+    """The label of the method."""
     nodes: int
+    """The number of nodes in the network."""
     setting: dict[str, Any]
+    """The other settings of the method's runs."""
     lr: float
+    """The chosen step size."""
     scores: dict[int, float | None]
+    """The score of each k at its own best step size; None if all of its runs diverged."""
     active: int
+    """The chosen k."""
     rounds: int
+    """The rounds that the search took. Candidates that run side by side count once."""
     most_active: int
+    """The largest number of nodes that were active in one round."""
     alone_rounds: int
+    """The rounds that it would take to run each k separately."""
     alone: dict[int, float | None] | None = None
+    """The score of each k in such separate runs; None if they were not made."""
     alone_active: int | None = None
+    """The best k in the separate runs."""
 
     @property
     def regret(self) -> float | None:
         """The difference between the chosen k and the best one, in separate runs of each k."""
         if self.alone is None or self.alone_active is None:
             return None
-        found, best = self.alone[self.active], self.alone[self.alone_active]
-        return None if found is None or best is None else abs(found - best)
+        chosen = self.alone[self.active]
+        best = self.alone[self.alone_active]
+        return None if chosen is None or best is None else abs(chosen - best)
 
 
 def content(results: Results) -> list[Part]:
     """Return the results of searches for k; nothing without a finished search."""
-    if not (found := find(results)):
+    searches = find(results)
+    if not searches:
         return []
-    text = json.dumps([asdict(f) for f in found], indent=1) + "\n"
-    data = {SEARCH_FILE: text.encode()}
-    return [table(results.suite, found), drawing(results.suite, found), data]
+    text = json.dumps([asdict(search) for search in searches], indent=1) + "\n"
+    files = {SEARCH_FILE: text.encode()}
+    return [table(results.suite, searches), drawing(results.suite, searches), files]
 
 
 def find(results: Results) -> list[SearchResult]:
     """Return every search of a suite whose tuning runs all have records."""
-    suite, alone, found = results.suite, results.suite.exhaustive, []
-    tried = choose(alone, results.records) if alone else {}
-    cells = alone.cells() if alone else []
-    by_setting = {cell[len(label) :]: tried[cell] for cell, label, _ in cells if cell in tried}
+    suite = results.suite
+    # The key of a cell is the method's label, three characters, and the other settings as JSON.
+    separate_by_setting: dict[str, Tuned] = {}
+    if exhaustive := suite.exhaustive:  # the same suite, with a separate run for every k
+        tuned = choose(exhaustive, results.records)
+        for cell, label, _ in exhaustive.cells():
+            if cell in tuned:
+                separate_by_setting[cell[len(label) :]] = tuned[cell]
+
+    searches = []
     trials = grouped((r for r in suite.tuning if r.search == "search"), lambda run: run.cell)
     for cell, runs in trials.items():
         choice = results.choices.get(cell)
         if choice is None or choice.lr is None or choice.active is None:
             continue
-        label, spec = runs[0].label, runs[0].spec
+        label = runs[0].label
+        spec = runs[0].spec
         one_seed = [r.spec for r in runs if r.spec.lr == choice.lr and r.spec.seed == spec.seed]
-        other = by_setting.get(cell[len(label) :])
-        setting, rounds = json.loads(cell[len(label) + 3 :]), sum(s.rounds for s in one_seed)
-        chosen = (label, spec.nodes, setting, choice.lr, _scores(choice, suite), choice.active)
-        separate = (_scores(other, suite), other.active) if other else (None, None)
-        found.append(SearchResult(*chosen, *count_rounds(one_seed), rounds, *separate))
-    return found
+        rounds, most_active = count_rounds(one_seed)
+        separate = separate_by_setting.get(cell[len(label) :])
+        search = SearchResult(
+            method=label,
+            nodes=spec.nodes,
+            setting=json.loads(cell[len(label) + 3 :]),
+            lr=choice.lr,
+            scores=_scores(choice, suite),
+            active=choice.active,
+            rounds=rounds,
+            most_active=most_active,
+            alone_rounds=sum(candidate.rounds for candidate in one_seed),
+            alone=_scores(separate, suite) if separate else None,
+            alone_active=separate.active if separate else None,
+        )
+        searches.append(search)
+    return searches
 
 
 def _metric(suite: Suite) -> Metric:
@@ -95,14 +123,23 @@ def _scores(choice: Tuned, suite: Suite) -> dict[int, float | None]:
     sign = _metric(suite).sign
     scores = {}
     for k, by_lr in (choice.by_active or {}).items():
-        sound = [sign * score for score in by_lr.values() if score is not None]
-        scores[k] = sign * max(sound) if sound else None
+        signed = [sign * score for score in by_lr.values() if score is not None]
+        scores[k] = sign * max(signed) if signed else None
     return scores
 
 
 def count_rounds(specs: Sequence[RunSpec]) -> tuple[int, int]:
-    """Return the rounds of the network, and the largest number of nodes active in one of them, as
-    drawn for the candidates of one seed. Candidates that share the network run in the same rounds.
+    """Count what a search costs the network, from the active nodes that its runs draw.
+
+    Args:
+        specs: The candidates of one seed and step size. Those with `share` run side by side, on
+            disjoint nodes in the same rounds.
+
+    Returns:
+        The total number of rounds, and the largest number of nodes active in one round.
+
+    Raises:
+        RuntimeError: If two candidates are active at the same node in the same round.
     """
     together = [s for s in specs if s.share]
     rounds = sum(s.rounds for s in specs if not s.share)
@@ -110,7 +147,7 @@ def count_rounds(specs: Sequence[RunSpec]) -> tuple[int, int]:
     if together:
         rounds += together[0].rounds
         runs = [s.resolve() for s in together]
-        for block in range(-(-together[0].rounds // BLOCK)):
+        for block in range(math.ceil(together[0].rounds / BLOCK)):
             holders = np.sort(np.concatenate([run.holders(block) for run in runs], axis=1), axis=1)
             if not np.diff(holders, axis=1).all():
                 raise RuntimeError("two candidates of a search are active at one node")
@@ -132,7 +169,7 @@ def table(suite: Suite, found: Sequence[SearchResult]) -> Table:
     for f in found:
         method = ", ".join([f.method, *own_settings(f, found)])
         row: dict[str, Cell] = {"method": method, "nodes": f.nodes, "lr": f"{f.lr:g}"}
-        scores = {k: text(score) + " *" * (k == f.active) for k, score in f.scores.items()}
+        scores = {k: text(score) + (" *" if k == f.active else "") for k, score in f.scores.items()}
         row |= {f"k{k}": scores.get(k, "") for k in ks}
         row |= {"active": f.active, "rounds": f.rounds, "rounds_alone": f.alone_rounds}
         if alone:
@@ -155,18 +192,24 @@ def table(suite: Suite, found: Sequence[SearchResult]) -> Table:
 
 
 def own_settings(f: SearchResult, found: Sequence[SearchResult]) -> list[str]:
-    """Name the settings in which a search differs from others of its method and n."""
-    same = [g for g in found if (g.method, g.nodes) == (f.method, f.nodes)]
-    mine = flat(f.setting)
-    differ = [k for k, v in mine.items() if any(flat(g.setting).get(k) != v for g in same)]
-    return [equation(key, mine[key]) for key in differ]
+    """Name the settings in which the search `f` differs from others of the same method and n."""
+    alike = [
+        flat(other.setting) for other in found if (other.method, other.nodes) == (f.method, f.nodes)
+    ]
+    return [
+        equation(key, value)
+        for key, value in flat(f.setting).items()
+        if any(other.get(key) != value for other in alike)
+    ]
 
 
 def drawing(suite: Suite, found: Sequence[SearchResult]) -> Drawing:
     """Draw the metric against k, with a panel for each n and setting."""
     places = grouped(found, lambda f: ", ".join([f"n = {f.nodes}", *own_settings(f, found)]))
     styles = _styles([f for searches in places.values() for f in searches])
-    metric, look, alone = _metric(suite), suite.style(), any(f.alone for f in found)
+    metric = _metric(suite)
+    look = suite.style()
+    alone = any(f.alone for f in found)
     with panels("search", len(places), look, (2.5, 2.1), most=4) as (figure, grid, _):
         for ax, (place, searches) in zip(grid, places.items(), strict=True):
             scores = [score for f in searches for score in _draw(ax, f, styles[f.method])]
@@ -188,11 +231,10 @@ def drawing(suite: Suite, found: Sequence[SearchResult]) -> Drawing:
     return Drawing("search", caption, forms)
 
 
-def _styles(found: Sequence[SearchResult]) -> dict[str, dict[str, Any]]:
-    """Return arguments of `Axes.plot` for each method, without its colour: dashes by topology,
-    others if these are taken."""
+def _styles(searches: Sequence[SearchResult]) -> dict[str, dict[str, Any]]:
+    """Return a distinct marker and dashes for each method, as arguments of `Axes.plot`."""
     styles: dict[str, dict[str, Any]] = {}
-    for f in found:
+    for f in searches:
         if f.method not in styles:
             marker = MARKERS[len(styles) % len(MARKERS)]
             first = Style(BLUE, marker, DASHES.get(f.setting["topology"]["name"], ()))
@@ -203,8 +245,7 @@ def _styles(found: Sequence[SearchResult]) -> dict[str, dict[str, Any]]:
 
 
 def _draw(ax: Axes, f: SearchResult, style: Mapping[str, Any]) -> list[float]:
-    """Draw the scores of a search, with those of separate runs behind them, mark the chosen k, and
-    return all scores."""
+    """Draw a search's scores over those of separate runs, mark the chosen k, and return both."""
     drawn: list[float] = []
     for scores, face, colour, order in (
         (f.scores, BLUE, BLUE, 2),

@@ -1,5 +1,7 @@
-"""The tables of a suite: final values by method and setting, and the results of tuning; and tables
-that compare two results of one suite, for example of two commits or machines."""
+"""The tables of a suite: final values by method and setting, and the results of tuning.
+
+`comparison` tabulates the changes between two results of one suite, such as those of two commits.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,7 @@ def content(results: Results) -> list[Part]:
 def build_table(results: Results, spec: TableSpec) -> Table:
     """Return a table of a suite. With `spec.pivot`, each value of this setting has a column."""
     view = results.view(spec, spec.values)
-    table = _pivot(view, spec) if spec.pivot else _details(view, spec)
+    table = _build_pivot(view, spec) if spec.pivot else _build_details(view, spec)
     counts = sorted(Counter(run.cell for run in view.runs).values()) or [0]
     n = " to ".join(map(str, dict.fromkeys([counts[0], counts[-1]])))
     notes = [f"Mean ± sample standard deviation over {n} seeds." if n != "1" else "One seed."]
@@ -57,38 +59,41 @@ def build_table(results: Results, spec: TableSpec) -> Table:
         notes.append(f"{names} times {of_metric(spec.scale, scaled[0], 1.0):g}.")
     if spec.best:
         notes.append("Bold: the best of its column, among rows with equal settings.")
-        table = replace(table, bold=_best(table))
-    return _named(replace(table, notes=notes, item=spec), spec)
+        table = replace(table, bold=_find_best_cells(table))
+    return _select_and_rename(replace(table, notes=notes, item=spec), spec)
 
 
-def _best(table: Table) -> frozenset[tuple[int, int]]:
-    """Return the cells with the best mean among rows with equal settings except method and step
-    size; cells with the same text are equally good."""
-    free = ("method", "lr", "gradients", "megabytes_per_node")
-    settings = [i for i, key in enumerate(table.keys) if key not in free]
+def _find_best_cells(table: Table) -> frozenset[tuple[int, int]]:
+    """Return (row, column) of the best means among rows that differ only in method and step size.
+
+    Cells that are printed alike count as equally good.
+    """
+    may_differ = ("method", "lr", "gradients", "megabytes_per_node")
+    settings = [i for i, key in enumerate(table.keys) if key not in may_differ]
     ranked: dict[Any, list[tuple[float, int]]] = {}
     for r, row in enumerate(table.rows):
-        same = tuple(row[i] for i in settings if not isinstance(row[i], Stat))
+        row_settings = tuple(row[i] for i in settings if not isinstance(row[i], Stat))
         for i, cell in enumerate(row):
             if isinstance(cell, Stat) and cell.summary.mean is not None:
                 score = METRICS[cell.metric].sign * cell.summary.mean
-                ranked.setdefault((i, *same), []).append((score, r))
+                ranked.setdefault((i, *row_settings), []).append((score, r))
     bold: set[tuple[int, int]] = set()
     for (i, *_), scores in ranked.items():
-        best = str(table.rows[max(scores)[1]][i])
+        _, best_row = max(scores)
+        best = str(table.rows[best_row][i])
         bold |= {(r, i) for _, r in scores if str(table.rows[r][i]) == best}
     return frozenset(bold)
 
 
-def _named(table: Table, spec: TableSpec) -> Table:
-    """Return the table with the columns and names that the suite chooses."""
+def _select_and_rename(table: Table, spec: TableSpec) -> Table:
+    """Apply the keys `columns` and `rename` of a table's entry in the suite."""
     labels = [str(row[0]) for row in table.rows]
-    known = {"columns": table.keys, "rename": [*table.keys, *labels]}
+    valid = {"columns": table.keys, "rename": [*table.keys, *labels]}
     for what, named in (("columns", spec.columns), ("rename", spec.rename)):
-        if unknown := [name for name in named if name not in known[what]]:
+        if unknown := [name for name in named if name not in valid[what]]:
             raise UserError(
                 f"table '{spec.name}', {what}: '{unknown[0]}' does not "
-                f"exist{nearest(unknown[0], known[what])}; use one of {', '.join(known[what])}"
+                f"exist{nearest(unknown[0], valid[what])}; use one of {', '.join(valid[what])}"
             )
     chosen = [table.keys.index(key) for key in spec.columns or table.keys]
 
@@ -96,15 +101,15 @@ def _named(table: Table, spec: TableSpec) -> Table:
         return [values[i] for i in chosen] if values else []
 
     keys = pick(table.keys)
-    heads, short = (
-        [spec.rename.get(key, head) for key, head in zip(keys, pick(of), strict=False)]
-        for of in (table.columns, table.short)
-    )
+
+    def rename(heads: Sequence[str]) -> list[str]:
+        return [spec.rename.get(key, head) for key, head in zip(keys, pick(heads), strict=False)]
+
     rows = ([spec.rename.get(str(row[0]), str(row[0])), *row[1:]] for row in table.rows)
     return replace(
         table,
-        columns=heads,
-        short=short,
+        columns=rename(table.columns),
+        short=rename(table.short),
         keys=keys,
         groups=pick(table.groups),
         rows=[*map(pick, rows)],
@@ -116,19 +121,20 @@ def _named(table: Table, spec: TableSpec) -> Table:
 def _stat(runs: Sequence[Outcome], metric: str, spec: TableSpec) -> Stat:
     """Summarise a metric over runs."""
     summary = summarise([run.result(metric) for run in runs], [run.status for run in runs])
-    scale, form = of_metric(spec.scale, metric, 1.0), of_metric(spec.format, metric, None)
+    scale = of_metric(spec.scale, metric, 1.0)
+    form = of_metric(spec.format, metric, None)
     return Stat(summary, metric, scale, form)
 
 
-def _pivot(results: Results, spec: TableSpec) -> Table:
-    """Return a row for each method and value of `spec.rows`, and a column for each metric and value
-    of the pivot."""
+def _build_pivot(results: Results, spec: TableSpec) -> Table:
+    """Tabulate methods (and values of `spec.rows`) against metrics and values of `spec.pivot`."""
     pivot = str(spec.pivot)
     columns = [spec.chosen] if spec.chosen else spec.values
     labels = {m: setting(m).label if spec.chosen else METRICS[m].label for m in columns}
     pairs = [(m, v) for m in columns for v in _values_of(results.runs, pivot)]
-    heads = short = [equation(pivot, v) for _, v in pairs]
+    short = [equation(pivot, v) for _, v in pairs]
     groups = [labels[m] for m, _ in pairs]
+    heads = short
     if len(columns) > 1:
         heads = [f"{group}, {head}" for group, head in zip(groups, short, strict=True)]
 
@@ -171,20 +177,20 @@ def _values_of(runs: Sequence[Outcome], key: str) -> list[Any]:
     return sorted((v for v in values if v is not None and v == v), key=order)
 
 
-def _details(results: Results, spec: TableSpec) -> Table:
+def _build_details(results: Results, spec: TableSpec) -> Table:
     """Return a row for each cell and step size, with the costs of its runs."""
     cells = [*grouped(results.runs, lambda run: (run.cell, run.spec.lr)).values()]
     settings = [runs[0].settings for runs in cells]
     differ = [key for key in varying([runs[0].label for runs in cells], settings) if key != "nodes"]
     rows = []
-    for runs, own in zip(cells, setting_columns(differ, settings), strict=True):
-        row: dict[str, Cell] = {"method": runs[0].label, "nodes": runs[0].spec.nodes, **own}
+    for runs, columns in zip(cells, setting_columns(differ, settings), strict=True):
+        row: dict[str, Cell] = {"method": runs[0].label, "nodes": runs[0].spec.nodes, **columns}
         row["lr"] = "none" if runs[0].untuned else f"{runs[0].spec.lr:g}"
         row |= {metric: _stat(runs, metric, spec) for metric in spec.values}
         row |= {"gradients": "", "megabytes_per_node": ""}
-        if done := [run.final for run in runs if run.status == "finished"]:
-            row["gradients"] = round(np.mean([of["gradients"] for of in done]))
-            megabytes = np.mean([of["bytes_per_node"] for of in done]) / 1e6
+        if finals := [run.final for run in runs if run.status == "finished"]:
+            row["gradients"] = round(np.mean([final["gradients"] for final in finals]))
+            megabytes = np.mean([final["bytes_per_node"] for final in finals]) / 1e6
             row["megabytes_per_node"] = round(megabytes, 2)  # numpy rounds 0.735 up
         rows.append(row)
     heads = {"megabytes_per_node": "MB sent per node"}
@@ -194,35 +200,46 @@ def _details(results: Results, spec: TableSpec) -> Table:
 def setting_columns(
     keys: Sequence[str], rows: Sequence[Mapping[str, Scalar]]
 ) -> list[dict[str, str]]:
-    """Return the cells of some settings by key, given all settings of each row. More than
-    `MAX_COLUMNS` share a cell."""
+    """Format the settings that tell the rows of a table apart.
+
+    Args:
+        keys: The settings to show.
+        rows: All settings of each row.
+
+    Returns:
+        The cells of each row by column key. Each setting has a column, unless there are more than
+        `MAX_COLUMNS`: then they share one, called "settings".
+    """
     if len(keys) <= MAX_COLUMNS:
-        return [{key: show(mine.get(key)) for key in keys} for mine in rows]
-    found = []
-    for mine in rows:
+        return [{key: show(row.get(key)) for key in keys} for row in rows]
+    cells = []
+    for row in rows:
         # the name of the problem, then what sets the row apart from others of the same problem
-        alike = [s for s in rows if s.get("problem.name") == mine.get("problem.name")]
-        differ = [k for k in keys if any(s.get(k) != mine.get(k) for s in alike)]
-        texts = (equation(key, mine.get(key)) for key in differ)
-        found.append({"settings": ", ".join([str(mine.get("problem.name")), *texts])})
-    return found
+        problem = row.get("problem.name")
+        alike = [other for other in rows if other.get("problem.name") == problem]
+        differing = [key for key in keys if any(other.get(key) != row.get(key) for other in alike)]
+        equations = [equation(key, row.get(key)) for key in differing]
+        cells.append({"settings": ", ".join([str(problem), *equations])})
+    return cells
 
 
 def step_sizes(results: Results, tune: Tune) -> Table:
     """Return the score of every step size for each cell, the best one marked."""
     rows = []
-    cells, grid = results.suite.cells(), {f"lr{lr:g}": lr for lr in sorted(tune.lr)}
+    cells = results.suite.cells()
+    grid = {f"lr{lr:g}": lr for lr in sorted(tune.lr)}
+    form = METRICS[tune.metric].format
     settings = [settings_of(spec) for *_, spec in cells]
-    each = setting_columns(results.distinct_settings, settings)
-    for (cell, label, spec), own in zip(cells, each, strict=True):
-        row: dict[str, Cell] = {"method": label, "nodes": spec.nodes, **own}
+    columns_by_cell = setting_columns(results.distinct_settings, settings)
+    for (cell, label, spec), columns in zip(cells, columns_by_cell, strict=True):
+        row: dict[str, Cell] = {"method": label, "nodes": spec.nodes, **columns}
         if choice := results.choices.get(cell):
             for key, lr in grid.items():
-                score, form = choice.scores[lr], METRICS[tune.metric].format
+                score = choice.scores[lr]
                 text = choice.lost[lr] if score is None else form.format(score)
                 row[key] = f"{text} *" if lr == choice.lr else text
             row["chosen"] = "none" if choice.lr is None else f"{choice.lr:g}"
-            row["resamples"] = _shares(choice)
+            row["resamples"] = _format_shares(choice)
         else:
             row |= dict.fromkeys(grid, "missing") | {"chosen": "", "resamples": ""}
         rows.append(row)
@@ -238,6 +255,7 @@ def step_sizes(results: Results, tune: Tune) -> Table:
 
 
 def _tuning_notes(results: Results, tune: Tune) -> list[str]:
+    """Explain the table of step sizes, and count the choices at an end of the grid."""
     cells = results.suite.cells()
     edges = sum(results.choices[cell].at_edge for cell, *_ in cells if cell in results.choices)
     seeds = "seed that is" if len(tune.seeds) == 1 else "seeds that are"
@@ -253,11 +271,12 @@ def _tuning_notes(results: Results, tune: Tune) -> list[str]:
         if (choice := results.choices.get(cell)) and choice.active and choice.by_active
     ]
     if chosen:  # k is tuned too
-        most, least = (sum(k == tried[end] for _, k, tried in chosen) for end in (-1, 0))
-        every = sum(k == n for n, k, _ in chosen)
+        n_largest = sum(k == tried[-1] for _, k, tried in chosen)
+        n_smallest = sum(k == tried[0] for _, k, tried in chosen)
+        n_all_active = sum(k == n for n, k, _ in chosen)
         notes.append(
-            f"Of {len(chosen)} choices of k, {most} are the largest that was tried ({every} are "
-            f"k = n) and {least} the smallest."
+            f"Of {len(chosen)} choices of k, {n_largest} are the largest that was tried "
+            f"({n_all_active} are k = n) and {n_smallest} the smallest."
         )
     run = f" Values of at least {percent(RUNNER_UP)} are run on the reported seeds too."
     notes.append(
@@ -268,8 +287,8 @@ def _tuning_notes(results: Results, tune: Tune) -> list[str]:
     return notes
 
 
-def _shares(choice: Tuned) -> str:
-    """`0.2: 60 %, 0.4: 37 %, others: 3 %`, each with its k if that is tuned too."""
+def _format_shares(choice: Tuned) -> str:
+    """Say how often resampled seeds choose each value: `0.2: 60 %; 0.4: 37 %; others: 3 %`."""
     if choice.n_seeds == 1:
         return "one seed"
     texts = [
@@ -284,10 +303,10 @@ def _shares(choice: Tuned) -> str:
 
 def tuning_cost(results: Results) -> Table:
     """Return the trials, rounds and gradients that tuning took, by method."""
-    found = costs(results.suite, results.records)
+    by_method = costs(results.suite, results.records)
     cells = Counter(label for _, label, _ in results.suite.cells())
     rows: list[dict[str, Cell]] = [
-        {"method": label, "cells": cells[label], **cost} for label, cost in found.items()
+        {"method": label, "cells": cells[label], **cost} for label, cost in by_method.items()
     ]
     return Table.of(
         "tuning-cost",
@@ -304,29 +323,39 @@ def tuning_cost(results: Results) -> Table:
 
 
 def comparison(first: Results, second: Results) -> list[Table]:
-    """Return a table of changes for each metric that has some, and a summary."""
-    cells = [_cells(results) for results in (first, second)]
-    both = [name for name in cells[0] if name in cells[1]]
+    """Compare two results of one suite, cell by cell on their common seeds.
+
+    Args:
+        first: The results to compare with, such as those of an earlier commit.
+        second: The results whose changes are shown.
+
+    Returns:
+        A table for each metric that changed, and last a summary.
+    """
+    first_cells = _runs_by_cell(first)
+    second_cells = _runs_by_cell(second)
+    common = [name for name in first_cells if name in second_cells]
     tables: list[Table] = []
-    equal = changed = 0
-    for metric in _metrics(first):
+    n_equal = 0
+    n_changed = 0
+    for metric in _compared_metrics(first):
         rows: list[list[Cell]] = []
-        for name in both:
-            finished = ([run for run in of[name] if metric in run.final] for of in cells)
-            a, b = ({run.spec.seed: run.result(metric) for run in runs} for runs in finished)
-            if seeds := sorted(a.keys() & b.keys()):
-                pairs = [a[s] for s in seeds], [b[s] for s in seeds]
-                if pairs[0] == pairs[1]:
-                    equal += 1
-                else:
-                    means = (_mean(results, metric) for results in pairs)
-                    rows.append([name, *means, *_change(*pairs, metric)])
-        changed += len(rows)
+        for name in common:
+            before, after = _pair_by_seed(first_cells[name], second_cells[name], metric)
+            if not before:
+                continue
+            if before == after:
+                n_equal += 1
+                continue
+            means = [_format_mean(before, metric), _format_mean(after, metric)]
+            rows.append([name, *means, *_format_change(before, after, metric)])
+        n_changed += len(rows)
         if rows:
-            heads, caption = ["cell", "first", "second", "change", "that is"], METRICS[metric].label
+            heads = ["cell", "first", "second", "change", "that is"]
+            caption = METRICS[metric].label
             tables.append(Table(f"{metric}-changed", caption, heads, heads, rows, texts=(0, 4)))
-    lost = [counted(len(of) - len(both), "cell") for of in cells]
-    summary: list[Cell] = ["first and second", equal, changed, *lost]
+    unmatched = [counted(len(cells) - len(common), "cell") for cells in (first_cells, second_cells)]
+    summary: list[Cell] = ["first and second", n_equal, n_changed, *unmatched]
     heads = ["of", "values equal", "changed", "only in first", "only in second"]
     notes = [
         "Changes are means over common seeds: second - first, or × for second / first, with the "
@@ -336,36 +365,52 @@ def comparison(first: Results, second: Results) -> list[Table]:
     return [*tables, Table("comparison", "What changed", heads, heads, [summary], notes)]
 
 
-def _metrics(results: Results) -> list[str]:
-    """The metrics that a suite shows, and the time of a round."""
+def _pair_by_seed(
+    first: Sequence[Outcome], second: Sequence[Outcome], metric: str
+) -> tuple[list[Result], list[Result]]:
+    """Return the results of both lists of runs, for the seeds at which both have the metric."""
+    before = {run.spec.seed: run.result(metric) for run in first if metric in run.final}
+    after = {run.spec.seed: run.result(metric) for run in second if metric in run.final}
+    seeds = sorted(before.keys() & after.keys())
+    return [before[seed] for seed in seeds], [after[seed] for seed in seeds]
+
+
+def _compared_metrics(results: Results) -> list[str]:
+    """Return the metrics that a suite shows, except simulated costs, and the time of a round."""
     spec = results.suite.spec
     items = (*spec.table, *spec.figure, *spec.claim, *spec.profile)
-    shown = [name for item in items for _, name in item.named("metric")]
-    return [name for name in dict.fromkeys([*shown, ROUND_TIME]) if name not in COSTS]
+    names = [name for item in items for _, name in item.named("metric")]
+    return [name for name in dict.fromkeys([*names, ROUND_TIME]) if name not in COSTS]
 
 
-def _cells(results: Results) -> dict[str, list[Outcome]]:
-    """The runs of each cell, by its name."""
+def _runs_by_cell(results: Results) -> dict[str, list[Outcome]]:
+    """Return the runs of each cell, by the cell's name."""
     cells = grouped(results.runs, lambda run: run.cell).values()
     return {results.name(runs[0].label, runs[0].spec): runs for runs in cells}
 
 
-def _mean(results: list[Result], metric: str) -> str:
-    """Format the mean of some results."""
-    found = summarise(results)
-    mean = found.bound if found.mean is None else found.mean
-    return "> " * (found.censored > 0) + METRICS[metric].format.format(mean)
+def _format_mean(results: list[Result], metric: str) -> str:
+    """Format the mean of some results, or its lower bound if any is censored."""
+    summary = summarise(results)
+    mean = summary.bound if summary.mean is None else summary.mean
+    prefix = "> " if summary.censored else ""
+    return prefix + METRICS[metric].format.format(mean)
 
 
-def _change(a: list[Result], b: list[Result], metric: str) -> tuple[str, str]:
-    """Return the change from a to b with its interval, and whether it is an improvement."""
-    known = METRICS[metric]
-    found = compare(b, a, "higher", known.log)
-    if found.effect is None or found.low is None or found.high is None:
+def _format_change(before: list[Result], after: list[Result], metric: str) -> tuple[str, str]:
+    """Return a change with its interval, and whether it is "better", "worse" or "open"."""
+    change = compare(after, before, "higher", METRICS[metric].log)
+    if change.effect is None or change.low is None or change.high is None:
         return "", "open"
-    text = ("×{:.3g}" if found.ratio else "{:+.2g}").format(found.effect)
-    if metric == ROUND_TIME:
+    text = ("×{:.3g}" if change.ratio else "{:+.2g}").format(change.effect)
+    if metric == ROUND_TIME:  # runs of a fleet share its time, so they are no independent samples
         return text, ""
-    more = found.exceeds()
-    verdict = "open" if more is None else "better" if more == (known.sign > 0) else "worse"
-    return f"{text} [{found.low:.2g}, {found.high:.2g}]", verdict
+
+    has_increased = change.exceeds()
+    if has_increased is None:
+        verdict = "open"
+    elif has_increased == (METRICS[metric].sign > 0):
+        verdict = "better"
+    else:
+        verdict = "worse"
+    return f"{text} [{change.low:.2g}, {change.high:.2g}]", verdict
