@@ -16,4 +16,4 @@ $(COMMANDS):
 
 gpu:
 	-$(PYTHON) kernels/hatch_build.py
-	$(PYTHON) suites/gpu.py $(or $(OUT),out/gpu) $(if $(LIMIT),--seconds $(LIMIT))
+	$(PYTHON) suites/bench/gpu.py $(or $(OUT),out/gpu) $(if $(LIMIT),--seconds $(LIMIT))

@@ -33,7 +33,7 @@ from teleport_bench.conditions.network import Network
 from teleport_bench.core.docstrings import Docstring, describe_arguments
 from teleport_bench.core.metrics import AXIS_LABELS, METRICS
 from teleport_bench.core.registry import KINDS, Entry, Registry
-from teleport_bench.core.strict import ROUNDS
+from teleport_bench.core.strict_model import ROUNDS
 from teleport_bench.spec.run import RunSpec
 from teleport_bench.suite.keys import Method, SuiteSpec
 from teleport_bench.suite.suite import built_in

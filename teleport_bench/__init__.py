@@ -5,35 +5,78 @@
                       lr=0.1, rounds=200)
     record = tb.run(spec)
 
-The names of `__init__.pyi` load on first use, so that `import teleport_bench` costs nothing.
+The public names are imported on first use, so that commands such as `--help` need not load torch.
+`__init__.pyi` lists the same names for editors and type checkers.
 """
 
-from __future__ import annotations
-
 import importlib
-import re
-import sys
-from pathlib import Path
 from typing import Any
 
-from teleport_bench.core.moved import forward
+from teleport_bench.core.bundled_kernels import prefer_bundled_kernels
+from teleport_bench.core.earlier_names import allow_earlier_imports
 
-_STUB = Path(__file__).with_suffix(".pyi").read_text("utf-8")
-_HOME = {name: home for home, name in re.findall(r"^from (\S+) import (\w+) ", _STUB, re.MULTILINE)}
-"""The module of each public name."""
-__all__ = sorted(_HOME)
+_MODULES = {
+    "ALGORITHMS": "core.registry",
+    "Algorithm": "algorithms",
+    "COMPRESSORS": "core.registry",
+    "Callback": "execution.callbacks",
+    "Compressor": "compressors",
+    "DATA": "core.registry",
+    "Dataset": "data",
+    "FleetProblem": "problems",
+    "LOSSES": "core.registry",
+    "LoadedResults": "report.loaded_results",
+    "MIXINGS": "core.registry",
+    "MLflow": "execution.loggers",
+    "MODELS": "core.registry",
+    "MixingRule": "mixing",
+    "Network": "conditions.network",
+    "Node": "distributed.node",
+    "OPTIMIZERS": "core.registry",
+    "Optimizer": "optimizers",
+    "PARTITIONS": "core.registry",
+    "PROBLEMS": "core.registry",
+    "Problem": "problems",
+    "Record": "record",
+    "Round": "algorithms",
+    "RunSpec": "spec",
+    "SCHEDULES": "core.registry",
+    "Suite": "suite",
+    "TOPOLOGIES": "core.registry",
+    "TensorBoard": "execution.loggers",
+    "Topology": "topologies",
+    "UserError": "core.errors",
+    "WandB": "execution.loggers",
+    "from_module": "problems.from_module",
+    "load_plugin": "core.registry",
+    "load_results": "report.loaded_results",
+    "load_state_dict": "execution.kept",
+    "metric": "problems.losses",
+    "run": "execution.runs",
+    "run_fleet": "execution.runs",
+    "run_suite": "api",
+    "save_models": "execution.kept",
+    "simulate": "analysis.simulate",
+    "to_frame": "record.schema",
+    "topology": "topologies",
+}
+"""The module that defines each public name."""
 
-forward()
-# installed packages contain the kernels that they were tested with; others may be installed as well
-sys.path.insert(0, str(Path(__file__).with_name("bundled")))
+__all__ = sorted(_MODULES)
+
+prefer_bundled_kernels()
+allow_earlier_imports()
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _HOME:
+    if name == "__version__":
+        return importlib.import_module("teleport_bench.core.version").package_version()
+    if name not in _MODULES:
         raise AttributeError(f"module 'teleport_bench' has no attribute '{name}'")
-    value = globals()[name] = getattr(importlib.import_module(_HOME[name]), name)
+    value = getattr(importlib.import_module(f"teleport_bench.{_MODULES[name]}"), name)
+    globals()[name] = value
     return value
 
 
 def __dir__() -> list[str]:
-    return __all__
+    return [*__all__, "__version__"]

@@ -95,7 +95,7 @@ def test_each_folder_only_imports_from_earlier_ones() -> None:
 
 def test_few_modules_are_outside_of_the_folders() -> None:
     flat = [path.name for path in (ROOT / "teleport_bench").glob("*.py")]
-    assert sorted(flat) == ["__init__.py", "__main__.py"]
+    assert sorted(flat) == ["__init__.py", "__main__.py", "api.py"]
 
 
 def test_the_kernels_do_not_import_the_benchmarks() -> None:

@@ -6,7 +6,9 @@ gives the same alone, in any fleet and after a kill.
 
 from __future__ import annotations
 
+import ast
 import importlib
+import importlib.metadata
 import itertools
 import pickle
 from pathlib import Path
@@ -19,6 +21,7 @@ from killed import KilledError, advance
 import teleport_bench as tb
 import teleport_kernels as tk
 from teleport_bench import ALGORITHMS, RunSpec, native
+from teleport_bench.core import earlier_names
 from teleport_bench.record import checkpoint
 from teleport_bench.spec.run import build_algorithm
 
@@ -217,3 +220,39 @@ def test_a_run_is_the_same_alone_in_a_fleet_and_in_one_that_was_killed(
     assert (again is None) == (final is None)
     if final is not None and again is not None:
         assert again.numpy().tobytes() == final.numpy().tobytes()
+
+
+@pytest.mark.parametrize("module", earlier_names.MODULES)
+def test_every_earlier_module_has_the_names_that_moved_out_of_it(module):
+    earlier = importlib.import_module(f"teleport_bench.{module}")
+    for home_name in earlier_names.MODULES[module]:
+        home = importlib.import_module(f"teleport_bench.{home_name}")
+        for name, value in vars(home).items():
+            if not name.startswith("_") and getattr(value, "__module__", "") == home.__name__:
+                assert hasattr(earlier, name), name
+
+
+@pytest.mark.parametrize(
+    ("module", "earlier", "today"),
+    [
+        ("engine.recorder", "Outcome", "RunOutcome"),
+        ("report.results", "Outcome", "ReportedRun"),
+        ("report.items.claims", "State", "ClaimStatus"),
+        ("execution.units", "State", "PhaseCounts"),
+        ("execution.executors.slurm", "Chain", "JobChain"),
+        ("distributed.wire", "World", "Rendezvous"),
+    ],
+)
+def test_renamed_classes_keep_their_earlier_names(module, earlier, today):
+    imported = importlib.import_module(f"teleport_bench.{module}")
+    assert getattr(imported, earlier) is getattr(imported, today)
+
+
+def test_the_stub_lists_the_public_names():
+    stub = ast.parse(Path(tb.__file__).with_suffix(".pyi").read_text())
+    imports = [node for node in stub.body if isinstance(node, ast.ImportFrom)]
+    homes = {alias.name: node.module for node in imports for alias in node.names}
+    assert sorted(homes) == tb.__all__
+    for name, home in homes.items():
+        assert getattr(tb, name) is getattr(importlib.import_module(home), name)
+    assert tb.__version__ == importlib.metadata.version("teleport-bench")

@@ -17,7 +17,8 @@ from torch.func import functional_call, grad, vmap
 from torch.nn import functional as F
 
 from teleport_bench import RunSpec
-from teleport_bench.core.seeds import BLOCK, draw_holders
+from teleport_bench.conditions.active_nodes import draw_holders
+from teleport_bench.core.seeds import BLOCK
 from teleport_bench.models import Chain, layers
 from teleport_bench.problems import Member
 from teleport_kernels import Mixing

@@ -10,7 +10,7 @@ from graphs import graph
 
 import teleport_bench as tb
 import teleport_kernels as tk
-from teleport_bench.execution.units import Setup, units
+from teleport_bench.execution.work_units import Setup, units
 
 
 @pytest.mark.parametrize("result", ["new", "in place", "out"])

@@ -29,9 +29,10 @@ from traffic import noise
 
 from teleport_bench import Compressor, RunSpec, native
 from teleport_bench.analysis.traffic import Calls
-from teleport_bench.core.ambient import default_settings
+from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import ALGORITHMS
-from teleport_bench.engine.fleet import Fleet, group
+from teleport_bench.engine.fleet import Fleet
+from teleport_bench.engine.groups import group
 from teleport_bench.models import layers
 from teleport_kernels.roofline import bytes_moved, seconds
 

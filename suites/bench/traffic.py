@@ -20,8 +20,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from teleport_bench import RunSpec
-from teleport_bench.core import objects
-from teleport_bench.data.own import dataset_of
+from teleport_bench.core import references
+from teleport_bench.data.in_memory import dataset_of
 from teleport_bench.engine.cuda_graphs import GraphEngine
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.models import layers
@@ -56,7 +56,7 @@ def noise(size: tuple[int, ...], count: int = 256) -> Any:
     rng = np.random.default_rng(0)
     pair = rng.integers(256, size=(count, *size), dtype=np.uint8), np.arange(count) % 10
     data = dataset_of(pair, pair, name="noise")
-    return objects.refer(data, data.name, fixed=True)
+    return references.refer(data, data.name, fixed=True)
 
 
 def count(model: Any, *, rows: int = 8, batch: int = 32) -> Traffic:

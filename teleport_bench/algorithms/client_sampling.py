@@ -10,7 +10,8 @@ from pydantic import PositiveInt
 
 from teleport_bench.algorithms.base import Algorithm, Round, State
 from teleport_bench.core.registry import ALGORITHMS, Choice
-from teleport_bench.core.seeds import BLOCK, generator, sample_distinct
+from teleport_bench.core.sampling import sample_distinct
+from teleport_bench.core.seeds import BLOCK, generator
 from teleport_bench.topologies import AnyTopology, RandomTopology
 from teleport_bench.topologies.rounds import MAX_ENTRIES, Block, changed, packed
 

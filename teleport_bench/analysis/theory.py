@@ -27,7 +27,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from teleport_bench.core.errors import ComponentError, UserError
 from teleport_bench.core.registry import TOPOLOGIES, Choice, remember
-from teleport_bench.spec.settings import ONES, Constants
+from teleport_bench.spec.theory import ONES, Constants
 from teleport_bench.topologies import Topology, topology
 from teleport_bench.topologies.fixed import sides
 from teleport_bench.topologies.rounds import Consensus, best_window

@@ -22,8 +22,8 @@ from teleport_bench.algorithms import Algorithm, Rate, State
 from teleport_bench.algorithms.base import BYTES_PER_PARAMETER, Communication, Fetched
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.native.tape import Buffers, is_built_in, remembered
+from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import Run
-from teleport_bench.spec.settings import build_algorithm
 from teleport_bench.topologies import AnyTopology, RandomTopology
 from teleport_bench.topologies.rounds import Block
 from teleport_kernels import Mixing

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from teleport_bench.core.metrics import METRICS, ROUNDS_TO_TARGET
 from teleport_bench.core.seeds import generator
 from teleport_bench.record import Record
-from teleport_bench.spec.settings import build_algorithm
+from teleport_bench.spec.components import build_algorithm
 from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.suite import Suite
 

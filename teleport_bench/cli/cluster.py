@@ -20,11 +20,13 @@ from teleport_bench.core.errors import UserError, counted, first_few
 from teleport_bench.execution import memory
 from teleport_bench.execution.duration import core_seconds
 from teleport_bench.execution.executors.choice import Choice
-from teleport_bench.execution.executors.slurm import Chain, Job
+from teleport_bench.execution.executors.slurm import Job, JobChain
 from teleport_bench.execution.kept import copy_models
 from teleport_bench.execution.progress import Meter
+from teleport_bench.execution.shards import Shard
+from teleport_bench.execution.status import states
 from teleport_bench.execution.suites import output_folder, run_shard
-from teleport_bench.execution.units import Setup, Shard, cut, states
+from teleport_bench.execution.work_units import Setup, cut
 from teleport_bench.record import Records, Store
 from teleport_bench.record.store import SUITE_FILE
 from teleport_bench.record.store import merge as merge_records
@@ -105,7 +107,7 @@ def submit(options: argparse.Namespace, suite: Suite, folder: Path) -> int:
     return OK
 
 
-def chain(options: argparse.Namespace, suite: Suite, folder: Path) -> Chain:
+def chain(options: argparse.Namespace, suite: Suite, folder: Path) -> JobChain:
     """Turn the present command into Slurm jobs that execute it in shards.
 
     Args:
@@ -144,7 +146,7 @@ def chain(options: argparse.Namespace, suite: Suite, folder: Path) -> Chain:
     if command == "run":
         jobs.append(Job("reported", ("run", *shard_arguments), shards))
     jobs.append(Job("report", tuple(merge_arguments)))
-    return Chain(tuple(jobs), folder / "slurm", tuple(options.slurm_options))
+    return JobChain(tuple(jobs), folder / "slurm", tuple(options.slurm_options))
 
 
 def _recover_command(

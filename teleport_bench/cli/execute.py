@@ -23,13 +23,14 @@ from teleport_bench.core import trace
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.files import path_from, write_atomically
 from teleport_bench.core.registry import outdated
-from teleport_bench.distributed.wire import World
+from teleport_bench.distributed.rendezvous import Rendezvous
+from teleport_bench.execution.device import pick_device
 from teleport_bench.execution.executors.choice import Choice
 from teleport_bench.execution.kept import MODELS_FOLDER, count_unkept
 from teleport_bench.execution.progress import Meter
-from teleport_bench.execution.runs import pick_device
+from teleport_bench.execution.status import states
 from teleport_bench.execution.suites import run_suite
-from teleport_bench.execution.units import Executor, Setup, states
+from teleport_bench.execution.work_units import Executor, Setup
 from teleport_bench.record import Store
 from teleport_bench.record.provenance import code as present_code
 from teleport_bench.suite.styles import given_style
@@ -286,9 +287,9 @@ def launch(options: argparse.Namespace) -> int:
     return run(options, build)
 
 
-def _find_world(options: argparse.Namespace, suite: Suite) -> World:
+def _find_world(options: argparse.Namespace, suite: Suite) -> Rendezvous:
     """Return this process's rank and the number of processes, from torchrun or --processes."""
-    world = World.of_environment()
+    world = Rendezvous.of_environment()
     requested = options.processes
     if world is None and not requested:
         raise UserError(
@@ -300,7 +301,7 @@ def _find_world(options: argparse.Namespace, suite: Suite) -> World:
             f"torchrun has started {counted(world.size, 'process')}, but --processes is "
             f"{requested}: remove --processes"
         )
-    world = world or World(0, requested)
+    world = world or Rendezvous(0, requested)
     min_nodes = min(run.spec.nodes for run in suite.all_runs())
     if not 1 <= world.size <= min_nodes:
         raise UserError(

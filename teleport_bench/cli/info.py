@@ -202,7 +202,7 @@ def theory(options: argparse.Namespace) -> int:
     # imported here, since they load matplotlib, which `list` and `env` do not need
     from teleport_bench.cli.report import show, write
     from teleport_bench.report.items.rates import build
-    from teleport_bench.spec.settings import TheorySpec
+    from teleport_bench.spec.theory import TheorySpec
     from teleport_bench.suite.toml import SourceMap
 
     settings = {key: getattr(options, key) for key in TheorySpec.model_fields}
@@ -217,7 +217,7 @@ def theory(options: argparse.Namespace) -> int:
 
 def env(options: argparse.Namespace) -> int:
     """Print the description of code and machine that records contain."""
-    from teleport_bench.execution.runs import pick_device
+    from teleport_bench.execution.device import pick_device
     from teleport_bench.record.provenance import code, environment
 
     facts = {"code": code(), "environment": environment(pick_device(options.device))}
@@ -228,7 +228,7 @@ def env(options: argparse.Namespace) -> int:
 def _benchmark(name: str, options: argparse.Namespace) -> int:
     """Measure, or read earlier measurements, and write tables and a figure."""
     from teleport_bench.cli.report import show, write
-    from teleport_bench.execution.runs import pick_device
+    from teleport_bench.execution.device import pick_device
     from teleport_bench.report import benchmarks
 
     benchmark = importlib.import_module(f"teleport_bench.report.benchmarks.{name}")

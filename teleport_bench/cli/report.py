@@ -81,7 +81,7 @@ def _all_suites(out: Path) -> list[tuple[str, Scale]]:
 
 def export(options: argparse.Namespace) -> int:
     """Write the data frames of a suite's results, or of each suite in a folder."""
-    from teleport_bench.report.notebook import load_results  # loads matplotlib
+    from teleport_bench.report.loaded_results import load_results  # loads matplotlib
 
     for name, scale in suites_of(options):
         for path in load_results(options.out / suite_name(name, scale)).to_parquet():

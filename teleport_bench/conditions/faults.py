@@ -15,8 +15,9 @@ from numpy.typing import NDArray
 from pydantic import Field, PositiveFloat, model_validator
 from torch import Tensor
 
-from teleport_bench.core.seeds import BLOCK, draw_holders, generator
-from teleport_bench.core.strict import ROUNDS, StrictModel, error_at
+from teleport_bench.conditions.active_nodes import draw_holders
+from teleport_bench.core.seeds import BLOCK, generator
+from teleport_bench.core.strict_model import ROUNDS, StrictModel, error_at
 from teleport_bench.problems.base import Member
 from teleport_bench.topologies import AnyTopology
 from teleport_bench.topologies.rounds import Block, changed, packed

@@ -13,7 +13,7 @@ from pydantic import BeforeValidator, Field, NonNegativeFloat, model_validator
 from teleport_bench.conditions.latencies import read_latencies
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import TOPOLOGIES
-from teleport_bench.core.strict import StrictModel, error_at
+from teleport_bench.core.strict_model import StrictModel, error_at
 
 IN_SECONDS = ("latency", "delay", "latencies")
 """If one of these settings is given, the unit of time is the second."""

@@ -1,24 +1,16 @@
-"""Atomic file writes, file locks, and heartbeat files that show which processes are alive."""
+"""Atomic writes of files, and reads of a limited size."""
 
 from __future__ import annotations
 
 import contextlib
-import functools
-import json
 import os
-import platform
-import stat
-import sys
 import tempfile
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING
 
-import psutil
-from filelock import lock_descriptor
-
+from teleport_bench.core.earlier_names import forward_names
 from teleport_bench.core.errors import UserError
 
 if TYPE_CHECKING:
@@ -32,10 +24,6 @@ ABANDONED_AFTER = 3600
 IN_USE_PATIENCE_S = 5.0
 """Seconds to wait on Windows for another process, such as a reader or a virus scanner, to close a
 file: an open file can be neither renamed, replaced nor removed there."""
-
-WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
-
-NO_LINKS = getattr(os, "O_NOFOLLOW", 0)  # refuses a symbolic link; only POSIX has it
 
 
 def read_limited(path: Path, most: int, what: str, expected: str) -> bytes:
@@ -174,226 +162,5 @@ def remove_abandoned(unfinished: Iterable[Path], age: float = ABANDONED_AFTER) -
                 path.unlink()
 
 
-def lock(path: Path) -> int | None:
-    """Take an exclusive lock on a file, creating it if necessary, without waiting.
-
-    Args:
-        path: The lock file.
-
-    Returns:
-        A file descriptor that holds the lock until it is closed or the process ends. None if the
-        file system does not support locks.
-
-    Raises:
-        BlockingIOError: If another process holds the lock.
-    """
-    handle = os.open(path, os.O_RDWR | os.O_CREAT | NO_LINKS, 0o644)
-    try:
-        locked = lock_descriptor(handle, blocking=False)
-    except OSError:
-        os.close(handle)
-        return None
-    if not locked:
-        os.close(handle)
-        raise BlockingIOError(f"{path} is locked by another process")
-    return handle
-
-
-def make_private(folder: Path) -> None:
-    """Create a folder that only this user can write. Raises PermissionError if others can."""
-    for missing in reversed([path for path in (folder, *folder.parents) if not path.exists()]):
-        missing.mkdir(mode=0o700, exist_ok=True)
-    status = folder.stat()
-    if _is_own(status) and status.st_mode & WRITABLE_BY_OTHERS:  # created with a permissive umask
-        folder.chmod(0o700)
-    refuse_shared(folder.stat())
-
-
-def refuse_shared(status: os.stat_result) -> None:
-    """Raise PermissionError if others may have written the file or folder with this status."""
-    if not _is_own(status) or (os.name == "posix" and status.st_mode & WRITABLE_BY_OTHERS):
-        raise PermissionError("others can write it")
-
-
-def _is_own(status: os.stat_result) -> bool:
-    """Whether this user owns the file with this status; true on systems without owners."""
-    return not hasattr(os, "geteuid") or status.st_uid == os.geteuid()
-
-
-HEARTBEAT_S = 20.0  # seconds between heartbeats
-HEARTBEAT_TIMEOUT_S = 120.0
-"""Seconds without a heartbeat after which a process on another machine counts as ended, on file
-systems without locks; clocks may differ by a minute."""
-
-
-class Worker(NamedTuple):
-    """A process that works in a folder, or that was killed while it did."""
-
-    host: str
-    """The name of its machine."""
-    process: int
-    """Its process id."""
-    started: str
-    """Its start time, which tells it from a later process with the same id."""
-    machine: str
-    """Identifies the boot of the machine and the PID namespace, in which the id is valid."""
-    facts: dict[str, Any]
-    """Further data that the process has published about itself."""
-
-    def __str__(self) -> str:
-        return f"process {self.process} on {self.host}"
-
-
-class Present:
-    """A context manager that announces this process in a heartbeat file.
-
-    The file exists while the `with` block runs. The process touches it every `HEARTBEAT_S` seconds
-    and, on POSIX, holds a lock on it, so that `working` can tell if the process was killed.
-
-    Args:
-        path: The heartbeat file.
-        exclusive: Whether entering raises `BlockingIOError` if a live process has the file.
-        **facts: JSON values that others can read with `read_worker`.
-    """
-
-    def __init__(self, path: Path, *, exclusive: bool = False, **facts: Any) -> None:
-        self._path = path
-        self._exclusive = exclusive
-        self._worker = _process(os.getpid())._replace(facts=facts)
-        self._stopped = threading.Event()
-        self._held = contextlib.ExitStack()
-
-    def __enter__(self) -> Present:
-        if self._exclusive:
-            self._claim()
-        else:
-            self._write()
-        threading.Thread(target=self._beat, daemon=True).start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stopped.set()
-        with contextlib.suppress(OSError):
-            if read_worker(self._path) == self._worker:
-                remove(self._path)
-        self._held.close()
-
-    def _write(self) -> None:
-        """Write the file, and keep its lock."""
-        with contextlib.ExitStack() as held:
-            with replacing(self._path, sync=False, once=self._exclusive) as file:
-                if os.name == "posix":  # Windows could not rename a file that stays open
-                    with contextlib.suppress(OSError):  # the file system has no locks
-                        lock_descriptor(file.fileno())
-                    held.callback(os.close, os.dup(file.fileno()))
-                file.write(json.dumps(self._worker._asdict()).encode())
-            self._held = held.pop_all()
-
-    def _claim(self) -> None:
-        """Create the file exclusively, which works on every file system: NFS may have no locks."""
-        for attempt in range(2):
-            try:
-                self._write()
-            except FileExistsError:
-                if other := working(self._path):
-                    raise BlockingIOError(str(other)) from None
-                remove(self._path)
-            else:
-                if attempt:  # another machine may have removed the old file at the same time
-                    time.sleep(0.1)
-                break
-        holder = read_worker(self._path)
-        if holder != self._worker:
-            raise BlockingIOError(str(holder or "a process on another machine"))
-
-    def _beat(self) -> None:
-        while not self._stopped.wait(HEARTBEAT_S):
-            with contextlib.suppress(OSError):
-                os.utime(self._path)
-
-
-def read_worker(path: Path) -> Worker | None:
-    """Return the process that a heartbeat file names, or None if the file does not exist."""
-    try:
-        return Worker(**json.loads(path.read_bytes()))
-    except FileNotFoundError:
-        return None
-    except (OSError, ValueError, TypeError):  # it was killed before it had written its name
-        return Worker("an unknown machine", 0, "", "", {})
-
-
-def working(path: Path) -> Worker | None:
-    """Return the process that a heartbeat file names if it is still alive, and otherwise None.
-
-    In the same PID namespace the process is looked up by its id. In another container on this
-    machine its lock decides, since the system releases the locks of a process that ends. On another
-    machine a process is alive if it holds the lock, or if its heartbeat is recent.
-    """
-    worker = read_worker(path)
-    if worker is None:
-        return None
-    if worker.machine == _machine():
-        if not psutil.pid_exists(worker.process):
-            return None
-        return worker if _process(worker.process).started == worker.started else None
-    with contextlib.suppress(OSError):
-        with path.open("r+") as file:
-            got_lock = _try_lock(file)
-        if got_lock is False:
-            return worker
-        same_boot = worker.machine.partition(" ")[0] == _machine().partition(" ")[0]
-        if same_boot and got_lock:  # it ran in another container, and its lock was released
-            return None
-        if not same_boot and worker.host == platform.node():  # it ran before a reboot
-            return None
-    with contextlib.suppress(OSError):
-        age = abs(_now(path.parent) - path.stat().st_mtime)
-        return worker if age < HEARTBEAT_TIMEOUT_S else None
-    return None
-
-
-def _try_lock(file: IO[str]) -> bool | None:
-    """Try to lock an open file; None means that locks are not supported."""
-    if os.name != "posix":  # on other systems nobody can read a locked file
-        return None
-    with contextlib.suppress(OSError):
-        return lock_descriptor(file.fileno(), blocking=False)
-    return None
-
-
-def _now(folder: Path) -> float:
-    """Return the time by the clock that dates a folder's files, which may be a file server's."""
-    with contextlib.suppress(OSError), tempfile.TemporaryFile(dir=folder) as file:
-        return os.fstat(file.fileno()).st_mtime
-    return time.time()
-
-
-@functools.cache
-def _machine() -> str:
-    """Identify this boot of the machine, and the PID namespace of this process."""
-    identity = platform.node()
-    with contextlib.suppress(OSError):
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        identity = (
-            f"{boot} {Path('/proc/self/ns/pid').readlink()}"  # a container has its own numbers
-        )
-    return identity
-
-
-def _process(number: int) -> Worker:
-    """Describe the process with this number on this machine."""
-    return Worker(platform.node(), number, _start_of(number), _machine(), {})
-
-
-def _start_of(number: int) -> str:
-    """Return when a process started, or "" if it has ended."""
-    if sys.platform == "linux":  # ticks since the boot: psutil's time would follow the clock
-        with contextlib.suppress(OSError, IndexError):
-            # the name of the program, in parentheses, may hold anything
-            state, *others = Path(f"/proc/{number}/stat").read_text().rpartition(")")[2].split()
-            return "" if state in "ZX" else others[18]  # it was killed, but still has an entry
-    else:
-        with contextlib.suppress(psutil.Error):
-            process = psutil.Process(number)
-            return "" if process.status() == psutil.STATUS_ZOMBIE else str(process.create_time())
-    return ""
+if not TYPE_CHECKING:  # type checkers would accept any name
+    __getattr__ = forward_names(__name__)

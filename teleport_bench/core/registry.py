@@ -24,10 +24,10 @@ from typing import Annotated, Any, Generic, NoReturn, ParamSpec, TypeVar, get_ty
 
 from pydantic import ConfigDict, PlainValidator, create_model
 
-from teleport_bench.core import objects, plugins
+from teleport_bench.core import digests, plugins, references
 from teleport_bench.core.errors import FULL, ComponentError, UserError, nearest, type_in_words
-from teleport_bench.core.strict import ADDED, StrictModel, nested
-from teleport_bench.core.strict import ROUNDS as ROUNDS  # also documented at this place
+from teleport_bench.core.strict_model import ADDED, StrictModel, nested
+from teleport_bench.core.strict_model import ROUNDS as ROUNDS  # also documented at this place
 
 C = TypeVar("C", bound=Callable[..., Any])
 P = ParamSpec("P")
@@ -163,7 +163,7 @@ class Registry(Generic[C]):
             True
         """
         self._discover()
-        return sorted(self._entries.keys() - {objects.NAME})
+        return sorted(self._entries.keys() - {references.NAME})
 
     def __iter__(self) -> Iterator[Entry[C]]:
         return (self._entries[name] for name in self.names())
@@ -267,7 +267,7 @@ class Registry(Generic[C]):
         # copied, since a component may modify its lists and dicts, which belong to a run's spec
         options = {key: copy.deepcopy(value) for key, value in choice.items() if key != "name"}
         component = self[choice["name"]].component
-        is_built_in = of_this_package(component) and choice["name"] != objects.NAME
+        is_built_in = of_this_package(component) and choice["name"] != references.NAME
         subject = f"{self.kind} '{choice['name']}'"
         try:
             built = component(*args, **options)
@@ -339,7 +339,7 @@ def remember(maxsize: int) -> Callable[[Callable[P, R]], Callable[P, R]]:
 
         @functools.wraps(function)
         def remembering(*args: P.args, **options: P.kwargs) -> R:
-            return cached(objects.objects_of(*args), *args, **options)  # type: ignore[arg-type]
+            return cached(references.objects_of(*args), *args, **options)  # type: ignore[arg-type]
 
         _CACHE_CLEARERS.append(cached.cache_clear)
         remembering.cache_clear = cached.cache_clear  # type: ignore[attr-defined]
@@ -502,7 +502,7 @@ def outdated(recorded: Iterable[Mapping[str, str]]) -> list[str]:
     return [f"another version of {name} made {n} of the runs" for name, n in counts.items()]
 
 
-_digest = functools.cache(objects.digest_of)
+_digest = functools.cache(digests.digest_of)
 """The cached hash of a component that a script or notebook has registered."""
 
 

@@ -10,11 +10,13 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.random.bit_generator import ISeedSequence
 from numpy.typing import NDArray
+
+from teleport_bench.core.earlier_names import forward_names
 
 BLOCK = 64  # rounds whose random choices are drawn together, from one stream
 
@@ -87,78 +89,5 @@ def by_step(
     return stacked.reshape(-1, *first.shape[1:])
 
 
-def sample_distinct(rng: np.random.Generator, n: int, k: int, rounds: int) -> NDArray[np.int64]:
-    """Sample k of n nodes without replacement for each round, in O(k) time per round.
-
-    Args:
-        rng: The generator to draw from.
-        n: The number of nodes.
-        k: The number of nodes to draw per round.
-        rounds: The number of rounds.
-
-    Returns:
-        Node indices of shape (rounds, k), in random order within each round.
-    """
-    if n <= 16 * k:
-        return rng.permuted(np.tile(np.arange(n), (rounds, 1)), axis=1)[:, :k]
-    # With k much smaller than n, duplicates are rare: draw with replacement, and redraw those.
-    drawn = rng.integers(n, size=(rounds, k))
-    ordered = np.sort(drawn, axis=1)
-    has_duplicate = (ordered[:, 1:] == ordered[:, :-1]).any(1)
-    for t in np.flatnonzero(has_duplicate):
-        row = drawn[t]
-        taken: set[int] = set()
-        for token, node in enumerate(row.tolist()):
-            while node in taken:
-                node = int(rng.integers(n))
-            taken.add(node)
-            row[token] = node
-    return drawn
-
-
-def draw_holders(
-    activation: Literal["all", "uniform"],
-    seed: int,
-    n_nodes: int,
-    n_active: int,
-    block: int,
-    share: tuple[int, int] | None = None,
-    absence: NDArray[np.int32] | None = None,
-) -> NDArray[np.int64]:
-    """Draw the node that holds each token (model) in each round of a block.
-
-    Args:
-        activation: "all" keeps token a at node a; "uniform" samples distinct nodes in every round.
-        seed: The seed of the run.
-        n_nodes: The number of nodes, n.
-        n_active: The number of tokens, k.
-        block: The index of the block of `BLOCK` rounds.
-        share: A pair (first, among), to sample `among` nodes and use k of them from position
-            `first` on. Runs with disjoint positions never use the same node in a round.
-        absence: The number of rounds until each node is back, shape (period, n). If given, only
-            nodes that are present (0) are sampled.
-
-    Returns:
-        Node indices of shape (BLOCK, k).
-    """
-    if activation == "all":
-        return np.broadcast_to(np.arange(n_active), (BLOCK, n_active))
-    first, among = share or (0, n_active)
-    rng = generator(seed, "active", nodes=n_nodes, active=among, block=block)
-    if absence is None:
-        drawn = sample_distinct(rng, n_nodes, among, BLOCK)
-    else:
-        rounds = np.arange(block * BLOCK, (block + 1) * BLOCK) % len(absence)
-        drawn = np.stack([_sample_present(rng, absence[t], among) for t in rounds])
-    return drawn[:, first : first + n_active]
-
-
-def _sample_present(
-    rng: np.random.Generator, absence: NDArray[np.int32], k: int
-) -> NDArray[np.int64]:
-    """Sample k present nodes; if too few are present, shuffle the k that return soonest."""
-    present: NDArray[np.int64] = np.flatnonzero(absence == 0)
-    if len(present) < k:
-        present = np.argsort(absence, kind="stable")[:k]
-    drawn: NDArray[np.int64] = present[sample_distinct(rng, len(present), k, 1)[0]]
-    return drawn
+if not TYPE_CHECKING:  # type checkers would accept any name
+    __getattr__ = forward_names(__name__)

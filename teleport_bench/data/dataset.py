@@ -14,7 +14,7 @@ from pydantic import Field, PositiveFloat
 from typing_extensions import TypeVar
 
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.strict import StrictModel
+from teleport_bench.core.strict_model import StrictModel
 from teleport_bench.data.samples import (
     Images,
     Labels,

@@ -18,7 +18,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from teleport_bench.core.errors import UserError, first_few, in_short, nearest
-from teleport_bench.core.files import PART, make_private, refuse_shared, remove_abandoned, replacing
+from teleport_bench.core.files import PART, remove_abandoned, replacing
+from teleport_bench.core.locks import make_private, refuse_shared
 from teleport_bench.core.machine import free_memory
 from teleport_bench.data.dataset import Split
 from teleport_bench.data.samples import Labels

@@ -17,7 +17,7 @@ from teleport_bench.core.errors import UserError
 from teleport_bench.core.hub_models import ModelSource
 from teleport_bench.core.registry import DATA
 from teleport_bench.core.shell import install_extra
-from teleport_bench.core.strict import ADDED
+from teleport_bench.core.strict_model import ADDED
 from teleport_bench.data.dataset import Dataset
 from teleport_bench.data.hub import Held
 from teleport_bench.data.samples import Samples

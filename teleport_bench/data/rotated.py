@@ -13,7 +13,7 @@ from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import DATA
 from teleport_bench.core.seeds import generator
 from teleport_bench.data.dataset import PARTS, Dataset, Split
-from teleport_bench.data.own import load
+from teleport_bench.data.in_memory import load
 from teleport_bench.data.samples import Images
 
 

@@ -15,13 +15,13 @@ from pydantic import PositiveInt
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.hub_models import ModelSource
 from teleport_bench.core.registry import DATA
-from teleport_bench.core.strict import ADDED
+from teleport_bench.core.strict_model import ADDED
 from teleport_bench.data.dataset import Dataset
-from teleport_bench.data.frames import are_few, class_numbers, filled, frames, owners
 from teleport_bench.data.hub import Held, Id
-from teleport_bench.data.own import dataset_of
+from teleport_bench.data.in_memory import dataset_of
 from teleport_bench.data.samples import Samples
 from teleport_bench.data.source import Source
+from teleport_bench.data.tabular.frames import are_few, class_numbers, filled, frames, owners
 from teleport_bench.data.tokenizer import Tokenizer
 
 if TYPE_CHECKING:

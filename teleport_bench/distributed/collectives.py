@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from teleport_bench.distributed.wire import Wire, expect, send
+from teleport_bench.distributed.connections import Wire, expect, send
 
 UP = 0
 """Tag of the messages to process 0."""

@@ -24,23 +24,15 @@ import teleport_kernels as tk
 from teleport_bench import native
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.seeds import BLOCK
-from teleport_bench.distributed.nodes import Form, Nodes
-from teleport_bench.distributed.wire import (
-    PATIENCE,
-    SILENCE,
-    PeerError,
-    TorchWire,
-    Wire,
-    World,
-    expect,
-    send,
-)
+from teleport_bench.distributed.connections import PeerError, TorchWire, Wire, expect, send
+from teleport_bench.distributed.process_rounds import Form, Nodes
+from teleport_bench.distributed.rendezvous import PATIENCE, SILENCE, Rendezvous
 from teleport_bench.engine.fleet import Fleet, Tick
-from teleport_bench.execution.executors.choice import LocalExecutor
+from teleport_bench.execution.executors.local import LocalExecutor
 from teleport_bench.execution.executors.processes import follow_parent, forking
+from teleport_bench.execution.fleets import FleetResult, records_of, with_place
 from teleport_bench.execution.progress import Meter
-from teleport_bench.execution.runs import FleetResult, records_of, with_place
-from teleport_bench.execution.units import Done, Setup, Unit
+from teleport_bench.execution.work_units import Done, Setup, Unit
 from teleport_bench.record.schema import Keep, RealNetwork, Record
 from teleport_bench.spec.run import RunSpec
 
@@ -189,7 +181,7 @@ class NodesExecutor:
     def __init__(
         self,
         meter: Meter,
-        world: World,
+        world: Rendezvous,
         setup: Setup,
         settings: str,
         form: Form = "simple",
@@ -205,7 +197,7 @@ class NodesExecutor:
         self._running = False
         self._wire: TorchWire | None = None
         self._world, self._store = world.open(patience)
-        if World.of_environment() is not None:  # the processes are already waiting
+        if Rendezvous.of_environment() is not None:  # the processes are already waiting
             self._join()
 
     def _join(self) -> TorchWire:
@@ -215,7 +207,7 @@ class NodesExecutor:
         arguments = self._settings, self._patience
         # importing `datasets` takes seconds, so workers inherit it if it is needed
         forks = forking(__name__, *({"datasets"} & sys.modules.keys()))
-        if World.of_environment() is None:
+        if Rendezvous.of_environment() is None:
             for rank in range(1, self._world.size):
                 worker_arguments = (replace(self._world, rank=rank), self._setup, *arguments)
                 worker = forks.Process(target=_run_worker, args=worker_arguments, daemon=True)
@@ -283,7 +275,7 @@ class NodesExecutor:
         return ""
 
 
-def serve(world: World, settings: str, patience: float = PATIENCE) -> None:
+def serve(world: Rendezvous, settings: str, patience: float = PATIENCE) -> None:
     """Take part in the runs that process 0 announces, until it announces the end.
 
     Args:
@@ -334,7 +326,7 @@ def _execute_checked(
     return result
 
 
-def _run_worker(world: World, setup: Setup, settings: str, patience: float) -> None:
+def _run_worker(world: Rendezvous, setup: Setup, settings: str, patience: float) -> None:
     """Serve as one of the processes that `NodesExecutor` starts on this machine."""
     follow_parent()
     torch.set_num_threads(max(1, native.cores() // world.size))

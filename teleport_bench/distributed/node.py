@@ -18,16 +18,17 @@ import teleport_kernels as tk
 from teleport_bench.algorithms import State
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.distributed.collectives import UP, broadcast, receive
+from teleport_bench.distributed.connections import TorchWire, Wire, send
 from teleport_bench.distributed.earlier import upgrade_state
 from teleport_bench.distributed.node_checkpoints import NodeCheckpoints
-from teleport_bench.distributed.nodes import Nodes
+from teleport_bench.distributed.process_rounds import Nodes
+from teleport_bench.distributed.rendezvous import PATIENCE, Rendezvous
 from teleport_bench.distributed.replica import (
     Layout,
     Replica,
     copy_from_first,
     warn_if_buffers_differ,
 )
-from teleport_bench.distributed.wire import PATIENCE, TorchWire, Wire, World, send
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.problems.base import FleetProblem
 from teleport_bench.spec.run import Run, RunSpec, id_of
@@ -78,7 +79,7 @@ class Node:
     Example:
         Under `torchrun`, leave out `wire`. Here two threads stand in for the processes.
 
-        >>> from teleport_bench.distributed.wire import Post
+        >>> from teleport_bench.distributed.threads import Post
         >>> def train(wire):
         ...     module = torch.nn.Linear(1, 1, bias=False)
         ...     optimizer = torch.optim.SGD(module.parameters(), lr=0.25)
@@ -160,7 +161,7 @@ class Node:
                 module.
 
         Example:
-            >>> from teleport_bench.distributed.wire import Post
+            >>> from teleport_bench.distributed.threads import Post
             >>> module = torch.nn.Linear(1, 1, bias=False)
             >>> _ = torch.nn.init.ones_(module.weight)
             >>> node = tb.Node(module, lr=0.25, wire=Post(1).wire(0))  # a network of one node
@@ -393,7 +394,7 @@ def _as_list(scheduler: Stateful | Sequence[Stateful] | None) -> list[Stateful]:
 
 def _join(settings: dict[str, Any], patience: float) -> Wire:
     """Connect to the other processes that torchrun has started."""
-    world = World.of_environment()
+    world = Rendezvous.of_environment()
     if world is None:
         raise UserError(
             "tb.Node needs several processes: start the script with torchrun, as in `torchrun "

@@ -12,7 +12,7 @@ import torch
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.files import write_atomically
 from teleport_bench.distributed.collectives import all_gather
-from teleport_bench.distributed.wire import Wire
+from teleport_bench.distributed.connections import Wire
 
 KEPT = 2
 """Checkpoints of a process: when one dies, some may have written a later one than others."""

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from teleport_bench.core.errors import UserError
 from teleport_bench.distributed.collectives import all_gather, broadcast
-from teleport_bench.distributed.wire import Wire
+from teleport_bench.distributed.connections import Wire
 
 Layout = dict[str, tuple[int, ...]]
 """The names and shapes of the parameters in a flat vector, in their order."""

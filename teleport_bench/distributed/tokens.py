@@ -17,11 +17,12 @@ from teleport_bench import native
 from teleport_bench.algorithms import State
 from teleport_bench.analysis.traffic import Outline, dry_run
 from teleport_bench.conditions.faults import message_noise
-from teleport_bench.distributed.wire import Receive, Wire, expect, send
+from teleport_bench.distributed.connections import Receive, Wire, expect, send
 from teleport_bench.engine.context import Context
-from teleport_bench.engine.draws import Draws, Stack
+from teleport_bench.engine.draws import Draws
 from teleport_bench.engine.native import NativeEngine, NativeRound
 from teleport_bench.engine.round import TorchEngine, TorchRound
+from teleport_bench.engine.stack import Stack
 from teleport_bench.problems.base import Member
 from teleport_bench.spec.run import Run
 

@@ -12,8 +12,8 @@ from torch import Tensor
 
 import teleport_kernels as tk
 from teleport_bench.algorithms import State
-from teleport_bench.core.ambient import on
 from teleport_bench.core.errors import UserError
+from teleport_bench.core.global_settings import on
 from teleport_bench.engine.capturable import can_capture
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.round import TorchEngine, TorchRound

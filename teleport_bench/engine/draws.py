@@ -1,9 +1,4 @@
-"""The rows of a fleet, and the random choices, step sizes and mixing matrices of its rounds.
-
-A *fleet* is several runs stacked in one tensor (rows, P). Each row is a *token*: one model with its
-optimiser state. The node at which a token is in a round is its *holder*. Random choices are drawn
-for a *block* of `BLOCK` rounds at a time.
-"""
+"""The random choices, step sizes and mixing matrices of a fleet's rounds."""
 
 from __future__ import annotations
 
@@ -11,11 +6,10 @@ import functools
 import itertools
 import math
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -25,106 +19,14 @@ from torch import Tensor
 import teleport_kernels as tk
 from teleport_bench import native
 from teleport_bench.conditions.faults import Placement, message_noise
+from teleport_bench.core.earlier_names import forward_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.seeds import BLOCK, generator
-from teleport_bench.problems.base import FleetProblem, Member, worlds_of
+from teleport_bench.engine.stack import Stack
+from teleport_bench.problems.base import FleetProblem, worlds_of
 from teleport_bench.spec.run import Run
 from teleport_bench.spec.schedules import constant_factor
 from teleport_bench.topologies.rounds import Diagonal
-
-
-@dataclass(frozen=True, eq=False)
-class Stack:
-    """Maps each row of a fleet to its run, its random choices and its nodes.
-
-    Each run has consecutive rows, and its row a is its token a. Runs share work at two levels:
-
-    - Runs with the same seed, number of nodes and number of active nodes make the same random
-    choices. They are one *member*, for which the choices are drawn once. The tokens of all members,
-    one member after the other, are the *member rows*.
-    - Members with the same seed and number of nodes have the same local functions. They are one
-    *world*. The nodes of all worlds are numbered consecutively.
-    """
-
-    device: torch.device
-    """The device of the rows, with an explicit index if it is a GPU."""
-    n_rows: int
-    """Number of rows of all runs together."""
-    n_runs: int
-    """Number of runs."""
-    members: list[Member]
-    """The distinct members."""
-    member_of_run: list[int]
-    """For each run, its index in `members`."""
-    node_offset: list[int]
-    """For each member, the number of the first node of its world."""
-    run: Tensor
-    """(rows,): the run of each row, ascending."""
-    run_start: Tensor
-    """(runs + 1,): the first row of each run, and the end of the last."""
-    world: Tensor
-    """(runs,): the index of each run's world in `worlds_of(members)`."""
-    member_row: Tensor
-    """(rows,): the member row whose random choices each row uses."""
-    home: Tensor
-    """(rows,): the offset from a holder's number to its row in a tensor with a row for every node
-    of every run, such as a momentum that stays at the nodes."""
-
-    @classmethod
-    def of(cls, runs: Sequence[Member], device: torch.device) -> Stack:
-        """Lay out the rows of runs, one run after the other.
-
-        Args:
-            runs: For each run, its seed and its numbers of nodes and active nodes.
-            device: The device for the index tensors.
-
-        Returns:
-            The layout.
-        """
-        members = list(dict.fromkeys(runs))
-        member_index = {member: i for i, member in enumerate(members)}
-        member_of_run = [member_index[member] for member in runs]
-
-        worlds = worlds_of(members)
-        world_index = {world: i for i, world in enumerate(worlds)}
-        world_of_run = np.array([world_index[m.seed, m.nodes] for m in runs])
-        first_node_of_world = _starts(nodes for _, nodes in worlds)
-        node_offset = [int(first_node_of_world[world_index[m.seed, m.nodes]]) for m in members]
-
-        rows_per_run = [m.active for m in runs]
-        run_of_row = np.repeat(np.arange(len(runs)), rows_per_run)
-        member_of_row = np.array(member_of_run)[run_of_row]
-        token_of_row = np.arange(len(run_of_row)) - _starts(rows_per_run)[run_of_row]
-
-        first_row_of_member = _starts(m.active for m in members)
-        member_row = first_row_of_member[member_of_row] + token_of_row
-        first_home_of_run = _starts(m.nodes for m in runs)
-        home = first_home_of_run[run_of_row] - np.array(node_offset)[member_of_row]
-
-        run = torch.from_numpy(run_of_row).to(device)
-        return cls(
-            device=run.device,
-            n_rows=len(run_of_row),
-            n_runs=len(runs),
-            members=members,
-            member_of_run=member_of_run,
-            node_offset=node_offset,
-            run=run,
-            run_start=torch.from_numpy(np.cumsum([0, *rows_per_run])).to(device),
-            world=torch.from_numpy(world_of_run).to(device),
-            member_row=torch.from_numpy(member_row).to(device),
-            home=torch.from_numpy(home).to(device),
-        )
-
-    @property
-    def shared(self) -> bool:
-        """Whether several runs share their random choices."""
-        return len(self.members) < self.n_runs
-
-
-def _starts(sizes: Iterable[int]) -> NDArray[np.int64]:
-    """Return the starts of consecutive blocks with these sizes."""
-    return np.cumsum([0, *sizes], dtype=np.int64)[:-1]
 
 
 def node_weights(problem: FleetProblem, stack: Stack) -> Tensor | None:
@@ -586,3 +488,7 @@ class Draws:
         # equal is not known, so each row is its own group.
         parts = [indptr, indices, weights, weights, self._each_row, self._stack.run_start]
         return tk.Mixing.from_tensors(parts)
+
+
+if not TYPE_CHECKING:  # type checkers would accept any name
+    __getattr__ = forward_names(__name__)

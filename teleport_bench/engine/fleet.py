@@ -4,33 +4,35 @@ from __future__ import annotations
 
 import functools
 import itertools
-import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
 
 from teleport_bench import native
 from teleport_bench.algorithms import State
-from teleport_bench.core.ambient import default_settings, on
+from teleport_bench.core.earlier_names import OfFleet, forward_names
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.objects import objects_of
+from teleport_bench.core.global_settings import default_settings, on
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.engine.capturable import can_capture
-from teleport_bench.engine.context import Context, Exchange, Phases
+from teleport_bench.engine.context import Context
 from teleport_bench.engine.cuda_graphs import GraphEngine
-from teleport_bench.engine.draws import Draws, Stack
+from teleport_bench.engine.draws import Draws
 from teleport_bench.engine.evaluation_time import EvaluationWatch
+from teleport_bench.engine.exchange import Exchange
 from teleport_bench.engine.native import NativeEngine, computes
 from teleport_bench.engine.pacing import Pacer
-from teleport_bench.engine.recorder import Evaluation, Outcome, Recorder
+from teleport_bench.engine.phases import Phases
+from teleport_bench.engine.recorder import Evaluation, Recorder, RunOutcome
 from teleport_bench.engine.round import TorchEngine
+from teleport_bench.engine.stack import Stack
 from teleport_bench.problems.base import FleetProblem, worlds_of
 from teleport_bench.record.checkpoint import Checkpoint
-from teleport_bench.spec.run import Run, RunSpec, canonical, family_of
+from teleport_bench.spec.run import Run, RunSpec
 
 
 @dataclass(frozen=True)
@@ -49,7 +51,7 @@ class Tick:
     """All values of all runs, if they have just been evaluated."""
 
 
-class Fleet:
+class Fleet(OfFleet):
     """Several runs, stacked in one tensor and advanced together.
 
     Args:
@@ -97,9 +99,9 @@ class Fleet:
             shape=(self.stack.n_rows, run.problem.n_params),
             exchange=Exchange.of(self.runs, self.stack),
         )
-        self.rounds = _choose_engine(self.context, compiled=compiled, replay=replay)
+        self.round_engine = _choose_engine(self.context, compiled=compiled, replay=replay)
         """The engine, which computes the rounds."""
-        self.engine = self.rounds.name
+        self.engine = self.round_engine.name
         """Kind of the engine: "compiled", "graph" or "torch"."""
         self.made = 0
         """Number of rounds so far."""
@@ -115,7 +117,7 @@ class Fleet:
     @functools.cached_property
     def recorder(self) -> Recorder:
         """The metrics and costs of the runs."""
-        return Recorder(self.runs, self.context, self.rounds.consensus)
+        return Recorder(self.runs, self.context, self.round_engine.consensus)
 
     @property
     def phases(self) -> dict[str, float]:
@@ -127,7 +129,7 @@ class Fleet:
         self,
         on_tick: Callable[[Tick], None] = lambda _: None,
         checkpoint: Checkpoint | None = None,
-    ) -> list[Outcome]:
+    ) -> list[RunOutcome]:
         """Compute all rounds, or stop early once every run has diverged or reached its target.
 
         Args:
@@ -148,7 +150,7 @@ class Fleet:
                 contexts.enter_context(native.pool_alone())
             begin, state = self._start_or_resume(on_tick, checkpoint)
             first_block = begin // BLOCK
-            contexts.enter_context(draws.drawing(first_block, busy=self.rounds.busy))
+            contexts.enter_context(draws.drawing(first_block, busy=self.round_engine.busy))
             for block_start in range(first_block * BLOCK, n_rounds, BLOCK):
                 with self.context.phases("data"):
                     recorder.count(block_start, draws.take())
@@ -159,7 +161,9 @@ class Fleet:
                         self._pacer.stretches(first, last) if checkpoint else [(first, last)]
                     )
                     for stretch_start, stretch_end in stretches:
-                        state = self.rounds.advance(state, block_start, stretch_start, stretch_end)
+                        state = self.round_engine.advance(
+                            state, block_start, stretch_start, stretch_end
+                        )
                         if checkpoint and stretch_end < last:
                             self._save_if_due(checkpoint, stretch_end, state)
                     self.made = last
@@ -296,98 +300,5 @@ def _choose_engine(context: Context, *, compiled: bool, replay: bool) -> TorchEn
     return TorchEngine(context)
 
 
-FLEET_BYTES = 4 * 2**20
-"""Limit on the bytes of a fleet's parameters on the CPU, so that its tensors stay in cache. On two
-cores with 32 MiB of cache, 4 MiB was three times as fast as 64 MiB. A single run may be larger."""
-
-CUDA_FLEET_BYTES = 2**31
-"""The limit on a GPU. Gradients, momentum, mixed rows and activations take several times as much; a
-fleet that does not fit is split in halves."""
-
-MAX_PERIOD = 64
-"""Limit on the common period of a fleet's topologies, since each of its rounds needs a matrix."""
-
-OWN = {"nodes", "active", "share", "topology", "lr", "schedule", "seed", "message_loss", "losses"}
-"""Settings in which the runs of a fleet may differ."""
-
-
-def fleet_bytes(device: torch.device) -> int:
-    """Return the limit on the bytes of a fleet's parameters on this kind of device.
-
-    It does not depend on the machine, so that every machine cuts a suite into the same fleets.
-    """
-    return FLEET_BYTES if device.type == "cpu" else CUDA_FLEET_BYTES
-
-
-@dataclass
-class _OpenFleet:
-    """A fleet to which runs are still being added."""
-
-    specs: list[RunSpec] = field(default_factory=list)
-    """The runs so far."""
-    size: int = 0
-    """The bytes of their parameters."""
-    period: int = 1
-    """The number of rounds after which all their topologies repeat."""
-
-
-class _Demand(NamedTuple):
-    """What a run needs from a fleet, which is the same for all its seeds and step sizes."""
-
-    candidates: list[_OpenFleet]
-    """The fleets whose runs have compatible settings."""
-    size: int
-    """The bytes that the run adds to a fleet."""
-    period: int
-    """The number of rounds after which its topology repeats; 1 if it is random."""
-
-
-def group(specs: Sequence[RunSpec], most: int | None = None) -> list[list[RunSpec]]:
-    """Group runs into fleets that can advance together.
-
-    The runs of a fleet differ only in the settings listed in `OWN`, and their topologies repeat
-    together after at most `MAX_PERIOD` rounds. Each run joins the first fleet that has room.
-
-    Args:
-        specs: The runs.
-        most: The limit on the bytes of a fleet's parameters, by default `FLEET_BYTES`. A single run
-            may exceed it.
-
-    Returns:
-        The runs of each fleet.
-    """
-    most = FLEET_BYTES if most is None else most
-    fleets_by_settings: dict[tuple[str, tuple[int, ...]], list[_OpenFleet]] = {}
-    # Dumping and building each run of a sweep would be slow, so both are cached. A family is a
-    # cheap key for runs that only differ in seed and step size; equal families get one exact key.
-    key_of_family: dict[object, object] = {}
-    demands: dict[object, _Demand] = {}
-    for spec in specs:
-        family = family_of(spec)
-        if family not in key_of_family:
-            settings = canonical(spec.model_dump(mode="json", exclude={"seed", "lr"}))
-            key_of_family[family] = settings, objects_of(spec.problem)
-        key = key_of_family[family]
-        if key not in demands:
-            run = spec.resolve()
-            period = run.graphs_after_faults.period
-            # a row counts at least as much as its part of the matrices of a period, or of a block
-            size = spec.n_active * max(run.problem.n_params, period or BLOCK) * 4
-            shared = canonical(spec.model_dump(mode="json", exclude=OWN))
-            candidates = fleets_by_settings.setdefault((shared, objects_of(spec.problem)), [])
-            demands[key] = _Demand(candidates, size, period or 1)
-        _add_to_fleet(spec, demands[key], most)
-    return [fleet.specs for fleets in fleets_by_settings.values() for fleet in fleets]
-
-
-def _add_to_fleet(spec: RunSpec, demand: _Demand, max_bytes: int) -> None:
-    """Add a run to the first of its candidate fleets that has room, or to a new one."""
-    for fleet in demand.candidates:
-        period = math.lcm(fleet.period, demand.period)
-        max_period = max(MAX_PERIOD, fleet.period, demand.period)
-        if fleet.size + demand.size <= max_bytes and period <= max_period:
-            fleet.specs.append(spec)
-            fleet.size += demand.size
-            fleet.period = period
-            return
-    demand.candidates.append(_OpenFleet([spec], demand.size, demand.period))
+if not TYPE_CHECKING:  # type checkers would accept any name
+    __getattr__ = forward_names(__name__)

@@ -9,7 +9,7 @@ import functools
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -20,6 +20,7 @@ import teleport_kernels as tk
 from teleport_bench import native
 from teleport_bench.algorithms.base import BYTES_PER_PARAMETER
 from teleport_bench.analysis.traffic import Calls, along_w, relayed, sent
+from teleport_bench.core.earlier_names import forward_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.metrics import AXES, METRICS, OBJECTIVE
 from teleport_bench.core.seeds import BLOCK
@@ -45,7 +46,7 @@ MAX_UNCOUNTED = 2**18
 
 
 @dataclass
-class Outcome:
+class RunOutcome:
     """What the rounds of one run have produced."""
 
     curves: dict[str, list[float]]
@@ -400,7 +401,7 @@ class Recorder:
         diverged: NDArray[np.bool_] = ~np.isfinite(objective) | (objective > limit)
         return diverged
 
-    def outcomes(self) -> list[Outcome]:
+    def outcomes(self) -> list[RunOutcome]:
         """Return the outcome of each run, in order."""
         curves = self._curves()
         has_point = np.array([evaluation.whose for evaluation in self.evaluations])
@@ -411,7 +412,7 @@ class Recorder:
             points = has_point[:, run]
             run_curves = {name: values[points, run].tolist() for name, values in curves.items()}
             share = active / self._active.sum()
-            outcome = Outcome(
+            outcome = RunOutcome(
                 curves=run_curves if points.any() else {},
                 diverged_at=_round_or_none(self._diverged_at[run]),
                 reached_at=_round_or_none(reached_at[run]),
@@ -567,3 +568,7 @@ def _to_numpy(values: Tensor) -> NDArray[np.float64]:
 def _round_or_none(round_: int) -> int | None:
     """Convert an entry of an array in which -1 means "never"."""
     return int(round_) if round_ >= 0 else None
+
+
+if not TYPE_CHECKING:  # type checkers would accept any name
+    __getattr__ = forward_names(__name__)

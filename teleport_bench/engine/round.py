@@ -16,8 +16,8 @@ from teleport_bench import native
 from teleport_bench.algorithms import Rate, State
 from teleport_bench.algorithms.base import Fetched
 from teleport_bench.compressors import Compressor
-from teleport_bench.core.ambient import multiplied
 from teleport_bench.core.errors import UserError
+from teleport_bench.core.global_settings import multiplied
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.engine.clipping import clip_rows
 from teleport_bench.engine.context import Context

@@ -1,24 +1,23 @@
-"""Shows the progress of runs, and passes their curves to callbacks such as TensorBoard."""
+"""Shows the progress of runs: a bar on a terminal, or lines in a log."""
 
 from __future__ import annotations
 
-import importlib
-import re
 import sys
 import time
 import warnings
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from pathlib import Path
 from threading import Timer
-from typing import Any, Protocol
+from typing import TYPE_CHECKING
 
 from tqdm import tqdm
 
+from teleport_bench.core.earlier_names import forward_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.core.shell import install_extra
 from teleport_bench.engine.fleet import Tick
+from teleport_bench.execution.callbacks import Callback
 from teleport_bench.record import Record
 from teleport_bench.spec.run import RunSpec
 
@@ -36,58 +35,6 @@ BAR = "{desc} {percentage:3.0f}%|{bar}| {elapsed}{postfix}"
 
 METHODS = ("on_point", "on_record")
 """The methods that a callback must have."""
-
-
-class Callback(Protocol):
-    """Base class of the objects that follow runs, for instance to log their curves.
-
-    Pass them as `callbacks` to `run`, `run_fleet` or `run_suite`, which call them in the caller's
-    process. A callback that raises is removed with a warning, and the runs continue.
-
-    Example:
-        >>> class PrintStatus(tb.Callback):
-        ...     def on_record(self, record):
-        ...         print(record.status)
-        >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
-        >>> record = tb.run(spec, "cpu", callbacks=[PrintStatus()])
-        finished
-    """
-
-    def on_point(self, spec: RunSpec, point: Mapping[str, float]) -> None:
-        """Receive one evaluation of a run.
-
-        The points of a run come in order. They are all repeated if the run starts over for lack of
-        memory, or continues in another process.
-
-        Args:
-            spec: The settings of the run.
-            point: The value of each axis, such as "rounds", and of each metric.
-
-        Example:
-            >>> class PrintRounds(tb.Callback):
-            ...     def on_point(self, spec, point):
-            ...         print(int(point["rounds"]))
-            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=4)
-            >>> record = tb.run(spec.varied(eval_every=2), "cpu", callbacks=[PrintRounds()])
-            0
-            2
-            4
-        """
-
-    def on_record(self, record: Record) -> None:
-        """Receive the record of a run that has ended or was interrupted.
-
-        Args:
-            record: The record, whatever its status.
-
-        Example:
-            >>> class PrintStepSize(tb.Callback):
-            ...     def on_record(self, record):
-            ...         print(record.spec["lr"])
-            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
-            >>> record = tb.run(spec, "cpu", callbacks=[PrintStepSize()])
-            0.1
-        """
 
 
 class Meter(AbstractContextManager["Meter"]):
@@ -280,135 +227,6 @@ class Meter(AbstractContextManager["Meter"]):
         return f", {tqdm.format_interval(seconds)} left"
 
 
-def name_of(spec: RunSpec) -> str:
-    """Name a run for files and dashboards, as in `dsgd-ring-n32-k32-lr0.1-s0-<id>`."""
-    text = (
-        f"{spec.algorithm['name']}-{spec.topology['name']}-n{spec.nodes}-k{spec.n_active}"
-        f"-lr{spec.lr:g}-s{spec.seed}"
-    )
-    return f"{re.sub(r'[^A-Za-z0-9._+-]', '_', text)}-{spec.id}"
-
-
-class TensorBoard:
-    """A callback that writes the curves as TensorBoard event files, one folder for each run.
-
-    `tensorboard --logdir FOLDER` shows them while the runs advance.
-
-    Args:
-        folder: The folder in which the folders of the runs are created.
-
-    Raises:
-        UserError: If the package tensorboardX is missing.
-
-    Example:
-        >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
-        >>> record = tb.run(spec, callbacks=[tb.TensorBoard("logs")])  # doctest: +SKIP
-    """
-
-    def __init__(self, folder: str | Path = "tensorboard") -> None:
-        with needs("tensorboard"):
-            self._package = importlib.import_module("tensorboardX")
-        self._folder = Path(folder)
-        self._writers: dict[str, Any] = {}
-
-    def on_point(self, spec: RunSpec, point: Mapping[str, float]) -> None:
-        if spec.id not in self._writers:
-            path = str(self._folder / name_of(spec))
-            self._writers[spec.id] = self._package.SummaryWriter(path, flush_secs=5)
-        for name, value in _values(point).items():
-            self._writers[spec.id].add_scalar(name, value, int(point["rounds"]))
-
-    def on_record(self, record: Record) -> None:
-        if writer := self._writers.pop(record.id, None):
-            writer.close()
-
-
-class MLflow:
-    """A callback that logs each run to MLflow, with its settings as parameters.
-
-    Args:
-        experiment: The name of the experiment, which is created if it does not exist.
-        uri: A server, a database or a folder, as in `mlflow.set_tracking_uri`; None for MLflow's
-            default. MLflow 3 only accepts a folder if MLFLOW_ALLOW_FILE_STORE=true is set.
-
-    Raises:
-        UserError: If neither mlflow nor mlflow-skinny is installed, or the experiment was deleted.
-
-    Example:
-        >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
-        >>> logger = tb.MLflow("rings", "sqlite:///mlflow.db")  # doctest: +SKIP
-        >>> record = tb.run(spec, callbacks=[logger])  # doctest: +SKIP
-    """
-
-    def __init__(self, experiment: str = "teleport-bench", uri: str | None = None) -> None:
-        with needs("mlflow"):
-            self._client = importlib.import_module("mlflow").MlflowClient(uri)
-        existing = self._client.get_experiment_by_name(experiment)
-        if existing and existing.lifecycle_stage == "deleted":  # it would accept no runs
-            raise UserError(
-                f"the MLflow experiment '{experiment}' was deleted: restore it with `mlflow "
-                f"experiments restore -x {existing.experiment_id}`, or choose another name"
-            )
-        self._experiment = (
-            existing.experiment_id if existing else self._client.create_experiment(experiment)
-        )
-        self._runs: dict[str, str] = {}
-
-    def on_point(self, spec: RunSpec, point: Mapping[str, float]) -> None:
-        if spec.id not in self._runs:
-            run = self._client.create_run(self._experiment, run_name=name_of(spec))
-            self._runs[spec.id] = run.info.run_id
-            for key, value in spec.settings().items():
-                self._client.log_param(run.info.run_id, key, value)
-        for name, value in _values(point).items():
-            self._client.log_metric(self._runs[spec.id], name, value, step=int(point["rounds"]))
-
-    def on_record(self, record: Record) -> None:
-        if run := self._runs.pop(record.id, None):
-            status = {"finished": "FINISHED", "interrupted": "KILLED"}.get(record.status, "FAILED")
-            self._client.set_tag(run, "status", record.status)
-            self._client.set_terminated(run, status)
-
-
-class WandB:
-    """A callback that logs each run to Weights & Biases, with its settings as its configuration.
-
-    Args:
-        project: The name of the project.
-        **options: Further arguments of `wandb.init`, such as `mode="offline"`.
-
-    Raises:
-        UserError: If the package wandb is missing.
-
-    Example:
-        >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
-        >>> record = tb.run(spec, callbacks=[tb.WandB(mode="offline")])  # doctest: +SKIP
-    """
-
-    def __init__(self, project: str = "teleport-bench", **options: Any) -> None:
-        with needs("wandb"):
-            self._package = importlib.import_module("wandb")
-        self._options = {"project": project, "reinit": "create_new", **options}
-        self._runs: dict[str, Any] = {}
-
-    def on_point(self, spec: RunSpec, point: Mapping[str, float]) -> None:
-        if spec.id not in self._runs:
-            self._runs[spec.id] = self._package.init(
-                name=name_of(spec), config=spec.settings(), **self._options
-            )
-        self._runs[spec.id].log(_values(point), step=int(point["rounds"]))
-
-    def on_record(self, record: Record) -> None:
-        if run := self._runs.pop(record.id, None):
-            run.summary["status"] = record.status
-            run.finish(exit_code=int(record.status == "failed"))
-
-
-def _values(point: Mapping[str, float]) -> dict[str, float]:
-    """Return a point without its "rounds", which loggers take as the step."""
-    return {name: value for name, value in point.items() if name != "rounds"}
-
-
 @contextmanager
 def needs(extra: str) -> Iterator[None]:
     """Explain how to install an optional package whose import fails in this context.
@@ -426,3 +244,7 @@ def needs(extra: str) -> Iterator[None]:
         yield
     except ImportError as error:
         raise UserError(f"a package is missing ({error}): {install_extra(extra)}") from error
+
+
+if not TYPE_CHECKING:  # type checkers would accept any name
+    __getattr__ = forward_names(__name__)

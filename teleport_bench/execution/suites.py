@@ -12,14 +12,15 @@ import torch
 
 from teleport_bench.analysis.outdated import without_outdated
 from teleport_bench.analysis.tune import decided
-from teleport_bench.core.ambient import default_settings
 from teleport_bench.core.errors import UserError, counted
+from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import refresh_versions
-from teleport_bench.engine.fleet import fleet_bytes
+from teleport_bench.engine.groups import fleet_bytes
+from teleport_bench.execution.device import pick_engine
 from teleport_bench.execution.kept import MODELS_FOLDER
 from teleport_bench.execution.progress import Meter
-from teleport_bench.execution.runs import pick_engine
-from teleport_bench.execution.units import Executor, Phase, Setup, Shard, Unit, assign, cut, units
+from teleport_bench.execution.shards import Shard, assign
+from teleport_bench.execution.work_units import Executor, Phase, Setup, Unit, cut, units
 from teleport_bench.record.provenance import code
 from teleport_bench.record.records import Records
 from teleport_bench.record.schema import Status

@@ -19,8 +19,9 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.modules.conv import _ConvNd
 from torch.utils._pytree import tree_leaves, tree_map
 
+from teleport_bench.core.digests import is_frozen_norm
 from teleport_bench.core.errors import UserError, first_line
-from teleport_bench.core.objects import Digest, held, is_frozen_norm
+from teleport_bench.core.references import Digest, held
 from teleport_bench.core.registry import MODELS
 from teleport_bench.models.batching import Forms, Replacing
 from teleport_bench.models.comparison import coarseness, first_difference, moved

@@ -12,7 +12,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from teleport_bench.core.objects import DIGITS, digest_of, is_own
+from teleport_bench.core.digests import digest_of, is_own
+from teleport_bench.core.references import DIGITS
 from teleport_bench.models.seeding import seeded
 
 RECORDED = {"torch", "teleport_bench"}

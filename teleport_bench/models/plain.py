@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map
 
-from teleport_bench.core.objects import is_frozen_norm
+from teleport_bench.core.digests import is_frozen_norm
 
 Tree = Any
 """A tensor, or a dict, tuple or list of trees."""

@@ -20,7 +20,7 @@ from teleport_bench.core.hub_models import (
     require,
 )
 from teleport_bench.core.registry import MODELS
-from teleport_bench.core.strict import StrictModel
+from teleport_bench.core.strict_model import StrictModel
 
 
 class Lora(StrictModel):

@@ -9,7 +9,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from teleport_bench.compressors.base import QSGD, Compressor, RandomK, Sign, TopK, kept_of
+from teleport_bench.compressors.base import Compressor
+from teleport_bench.compressors.qsgd import QSGD
+from teleport_bench.compressors.sign import Sign
+from teleport_bench.compressors.sparse import RandomK, TopK, kept_of
 from teleport_bench.core.errors import UserError
 from teleport_bench.native.calls import (
     ADAMW,

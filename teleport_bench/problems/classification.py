@@ -1,43 +1,20 @@
-"""Supervised learning: the problems that suites choose, and how their fleets train."""
+"""The problems of supervised learning that suites can choose."""
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from pydantic import PositiveInt
-from torch import Tensor
 
+from teleport_bench.core.earlier_names import forward_names
 from teleport_bench.core.registry import DATA, MODELS, PARTITIONS, PROBLEMS, Choice
-from teleport_bench.core.seeds import BLOCK, by_step, generator
-from teleport_bench.core.strict import ADDED
-from teleport_bench.data.partition import node_weights
-from teleport_bench.data.samples import Samples, mapped
-from teleport_bench.models import Chain
-from teleport_bench.models.module import ModuleRows
-from teleport_bench.native.calls import Call, Rows
+from teleport_bench.core.strict_model import ADDED
 from teleport_bench.problems.backend import Backend
 from teleport_bench.problems.base import Member, worlds_of
-from teleport_bench.problems.chain_backend import ChainBackend
-from teleport_bench.problems.evaluation import EvaluatedModels
+from teleport_bench.problems.fleet_learning import FleetLearning, choose_backend
 from teleport_bench.problems.learning import Learning
-from teleport_bench.problems.module_backend import ModuleBackend
-from teleport_bench.problems.samplers import VIEWS, Replacement, Sets, Shuffle
-from teleport_bench.problems.scorer import Scorer
-
-SEEDS = 2
-"""How many random 31-bit integers form the seed of a row's gradient, as for its dropout."""
-
-
-def _choose_backend(problem: Learning, network: Chain | ModuleRows) -> Backend:
-    """Wrap a model of either kind in the interface that the two have in common."""
-    if isinstance(network, Chain):
-        return ChainBackend(problem, network)
-    return ModuleBackend(problem, network)
 
 
 @PROBLEMS.register("supervised")
@@ -80,7 +57,7 @@ class Supervised(Learning):
     @property
     def model_backend(self) -> Backend:
         """The model for estimates of costs, which does not wait for the trial of a module."""
-        return _choose_backend(self, self.untried_network)
+        return choose_backend(self, self.untried_network)
 
     def operations(self) -> int:
         return self.batch_size * self.model_backend.operations()
@@ -156,118 +133,5 @@ class Classification(Supervised):
         )
 
 
-class FleetLearning(EvaluatedModels):
-    """Trains the models of a batch of runs on the samples of their nodes.
-
-    Args:
-        problem: The model, data, loss and partition.
-        members: The distinct random settings of the runs.
-        device: The device on which it computes.
-    """
-
-    def __init__(self, problem: Learning, members: Sequence[Member], device: torch.device) -> None:
-        self.members = members
-        self.device = device
-        self.network = problem.network_on(device)
-        self.backend = _choose_backend(problem, self.network)
-        self.captured = self.backend.capturable
-        sets = Sets(problem.dataset, problem.loss["name"], device, self.backend.input_shape)
-        shards = {world: problem.shards(*world) for world in worlds_of(members)}
-        scorer = Scorer(problem, sets, device, self.backend)
-        super().__init__(problem, scorer, list(shards.values()))
-        self.in_order = problem.batches == "shuffle"
-        sampler = Shuffle if self.in_order else Replacement
-        self.samplers = [
-            sampler(shards[m.seed, m.nodes], m.seed, problem.batch_size) for m in members
-        ]
-        weights = [
-            node_weights(problem.partition, world_shards) for world_shards in shards.values()
-        ]
-        if any(w is not None for w in weights):
-            filled_weights = [
-                np.ones(len(world_shards), np.float32) if w is None else w
-                for w, world_shards in zip(weights, shards.values(), strict=True)
-            ]
-            self.weights = torch.from_numpy(np.concatenate(filled_weights))[:, None].to(device)
-        self.trained_on = "train"
-        """The set from which gradients take samples."""
-        self._flipped: dict[tuple[int, int], NDArray[np.bool_]] = {}
-        """For each world, a mask (n,) of the nodes with wrong labels."""
-
-    def flip_labels(self, nodes: Sequence[NDArray[np.bool_]]) -> None:
-        if not self.problem.has_classes:
-            return super().flip_labels(nodes)
-        train = self.problem.dataset.train
-        last_class = int(self.problem.dataset.n_classes or 0) - 1
-        # Append a copy of all samples with wrong labels: `draw` then only has to add N to an id.
-        inputs = mapped(lambda array, _: np.concatenate([array, array]), train.inputs)
-        labels = np.concatenate([train.targets, last_class - train.targets])
-        self.trained_on = "batches"
-        self.sets.add("batches", Samples.of_own(inputs, labels))
-        self._flipped = dict(zip(worlds_of(self.members), nodes, strict=True))
-        return None
-
-    def weighted(self, gradient: Tensor, node: Tensor) -> Tensor:
-        """Return w_i times the gradient of each row's node i, (rows, P)."""
-        return gradient if self.weights is None else gradient * self.weights[node]
-
-    def initial(self, seed: int) -> Tensor:
-        rng = generator(seed, "init", model=json.dumps(self.problem.model, sort_keys=True))
-        return torch.from_numpy(self.network.init(rng)).to(self.device)
-
-    def draw(self, member: int, block: int, holders: NDArray[np.int64]) -> NDArray[np.int32]:
-        # The result has sample ids, (steps, k, batch), or with augmentation ids and views,
-        # (steps, k, 2, batch). For a module that draws random numbers, those are flattened, and
-        # followed by its seeds: (steps, k, .. + SEEDS).
-        sampler = self.samplers[member]
-        settings = self.members[member]
-        if isinstance(sampler, Replacement):
-            ids = sampler.block(block, holders, compiled=bool(self.scorer.images))
-        else:
-            ids = sampler.block(block, holders).astype(np.int32)
-        if self._flipped:
-            is_flipped = self._flipped[settings.seed, settings.nodes][holders]
-            ids += np.int32(len(self.problem.dataset.train)) * is_flipped[:, :, None]
-        choices = {"nodes": settings.nodes, "active": settings.active, "block": block}
-        if self.problem.augment != "none":
-            rng = generator(settings.seed, "augment", **choices)
-            views = rng.integers(VIEWS[self.problem.augment], size=ids.shape, dtype=np.int32)
-            ids = np.stack([ids, views], axis=2)
-        if not self.network.draws:
-            return ids
-        seeds = by_step(
-            lambda rng: rng.integers(2**31, size=(BLOCK, holders.shape[1], SEEDS), dtype=np.int32),
-            len(holders) // BLOCK,
-            settings.seed,
-            "module",
-            **choices,
-        )
-        return np.concatenate([ids.reshape(*holders.shape, -1), seeds], axis=2)
-
-    def gradient(self, x: Tensor, node: Tensor, data: Tensor) -> Tensor:
-        batch = self.problem.batch_size
-        views = None
-        seeds = [0] * len(x)
-        data = data.flatten(1)
-        if self.problem.augment != "none":
-            views = data[:, batch : 2 * batch]
-        if self.network.draws:
-            seeds = [high << 31 | low for high, low in data[:, -SEEDS:].tolist()]
-        samples = self.sets.take(self.trained_on, data[:, :batch], views)
-        return self.weighted(self.scorer.batch_gradients(x, *samples, seeds), node)
-
-    def compile(self, rows: Rows) -> bool:
-        if self.backend.native_chain is None:
-            return False
-        self._rows = rows
-        self.scorer.compile()
-        return True
-
-    def call(self, x: Tensor, grad: Tensor, node: Tensor, data: Tensor) -> Call:
-        images = self.scorer.images[self.trained_on]
-        network = self.scorer.native(self.problem.batch_size)
-        weights = None if self.weights is None else self.weights[:, 0]
-        return network.gradient(self._rows, x, grad, data, images, node, weights)
-
-    def state_dicts(self, x: Tensor) -> list[dict[str, Any]]:
-        return self.backend.state_dicts(x, self.scorer.statistics(x))
+if not TYPE_CHECKING:  # type checkers would accept any name
+    __getattr__ = forward_names(__name__)

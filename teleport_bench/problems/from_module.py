@@ -10,12 +10,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from teleport_bench.core import objects
+from teleport_bench.core import references
 from teleport_bench.core.errors import UserError, type_in_words
 from teleport_bench.core.registry import PROBLEMS, Choice, of_this_package
 from teleport_bench.data import Samples
 from teleport_bench.data.conventions import split_labels
-from teleport_bench.data.own import dataset_of
+from teleport_bench.data.in_memory import dataset_of
 from teleport_bench.models.seeding import seeded
 from teleport_bench.problems.losses import MEASURES, Measure
 
@@ -93,10 +93,10 @@ def from_module(
     names = _metric_names([metrics] if isinstance(metrics, str) or callable(metrics) else metrics)
     settings = {
         "name": "supervised",
-        "model": objects.refer(make, name_of_model, None if make is module else _with_module),
-        "data": objects.refer(data, data.name, fixed=copied),
+        "model": references.refer(make, name_of_model, None if make is module else _with_module),
+        "data": references.refer(data, data.name, fixed=copied),
         "partition": partition_by,
-        "loss": objects.refer(loss, name_of(loss)) if callable(loss) else loss,
+        "loss": references.refer(loss, name_of(loss)) if callable(loss) else loss,
         "metrics": names,
         **options,
     }
@@ -105,7 +105,7 @@ def from_module(
         name: measure for name, measure in registered.items() if _is_user_defined(measure)
     }
     if user_metrics:
-        settings["own_metrics"] = objects.refer(user_metrics, "metrics")["sha256"]
+        settings["own_metrics"] = references.refer(user_metrics, "metrics")["sha256"]
     problem: Choice = PROBLEMS.resolve(settings)
     return problem
 

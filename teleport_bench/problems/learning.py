@@ -20,9 +20,9 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.objects import NAME, Digest, held
+from teleport_bench.core.references import NAME, Digest, held
 from teleport_bench.core.registry import DATA, LOSSES, MODELS, PARTITIONS, Choice, of_this_package
-from teleport_bench.core.strict import ADDED
+from teleport_bench.core.strict_model import ADDED
 from teleport_bench.data import Dataset, load
 from teleport_bench.data.conventions import lacks_channels, signs_as_classes, with_channel
 from teleport_bench.data.next_tokens import has_unshifted_labels
@@ -37,11 +37,11 @@ from teleport_bench.data.partition import (
 from teleport_bench.data.samples import mapped
 from teleport_bench.data.tokenizer import with_tokenizer_of
 from teleport_bench.models import Chain, trial
+from teleport_bench.models.as_layers import ChainModule, recognised
 from teleport_bench.models.copying import copy_of
 from teleport_bench.models.footprint import LARGE, Footprint, footprint_of
 from teleport_bench.models.module import ModuleRows
 from teleport_bench.models.origin import Origin, libraries_of, origin_of
-from teleport_bench.models.recognised import ChainModule, recognised
 from teleport_bench.models.seeding import seeded
 from teleport_bench.problems.adapted import adapted, logits_of
 from teleport_bench.problems.base import Problem

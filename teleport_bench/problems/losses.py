@@ -22,7 +22,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from teleport_bench.core.errors import UserError, first_line, nearest
 from teleport_bench.core.metrics import METRICS, Metric
-from teleport_bench.core.objects import Digest, held
+from teleport_bench.core.references import Digest, held
 from teleport_bench.core.registry import LOSSES
 from teleport_bench.data.next_tokens import IGNORED as IGNORED
 from teleport_bench.problems.adapted import logits_of

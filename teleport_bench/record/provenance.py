@@ -20,7 +20,7 @@ import torch
 import teleport_kernels
 from teleport_bench import native
 from teleport_bench.core import registry
-from teleport_bench.core.objects import is_own
+from teleport_bench.core.digests import is_own
 from teleport_bench.record.corrections import LATEST
 
 GIT_TIMEOUT = 60  # seconds to wait for git, which reads every file, even on a slow disk

@@ -15,7 +15,7 @@ from teleport_bench.core import html
 from teleport_bench.core.errors import UserError, nearest
 from teleport_bench.core.metrics import AXES, METRICS, OBJECTIVE, Metric
 from teleport_bench.core.registry import ALGORITHMS
-from teleport_bench.core.strict import StrictModel
+from teleport_bench.core.strict_model import StrictModel
 from teleport_bench.spec.run import canonical, flat
 from teleport_bench.suite.settings import value_of
 

@@ -13,9 +13,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from teleport_bench.core import files
+from teleport_bench.core import files, heartbeats, locks
 from teleport_bench.core.errors import FULL, UserError, first_few
-from teleport_bench.core.files import PART, Present, Worker, working, write_atomically, write_once
+from teleport_bench.core.files import PART, write_atomically, write_once
+from teleport_bench.core.heartbeats import Present, Worker, working
 from teleport_bench.record.records import EDITED, Fault, Faults, Records
 from teleport_bench.record.schema import Record, digest_of
 from teleport_bench.spec.run import RunSpec
@@ -130,11 +131,11 @@ class Store:
         with contextlib.ExitStack() as held:
             try:
                 # this machine unlocks it at any end of the process; others may have no locks
-                if (handle := files.lock(self.folder / LOCK_FILE)) is not None:
+                if (handle := locks.lock(self.folder / LOCK_FILE)) is not None:
                     held.callback(os.close, handle)
                 held.enter_context(Present(self._owner, exclusive=True))
             except BlockingIOError:
-                raise self._in_use_error(files.read_worker(self._owner)) from None
+                raise self._in_use_error(heartbeats.read_worker(self._owner)) from None
             if workers := list(self.working().values()):
                 raise self._in_use_error(workers[0])
             self._held = held.pop_all()
@@ -196,7 +197,7 @@ class Store:
         refuse_link(folder)
         with writing(self.folder):
             folder.mkdir(parents=True, exist_ok=True)
-        predecessor = files.read_worker(folder / OWNER_FILE)
+        predecessor = heartbeats.read_worker(folder / OWNER_FILE)
         checkpoint_time = max((path.stat().st_mtime_ns for path in folder.glob("*.pt")), default=0)
         kills = 0
         # A mark that was left behind means a kill. It counts if no checkpoint was saved since.

@@ -26,7 +26,7 @@ from teleport_bench.report.build import address, template
 from teleport_bench.report.folders import CLAIMS_FILE, LEADERBOARD, PAGE, open_report
 from teleport_bench.report.items.claim_tables import stored_verdict
 from teleport_bench.report.items.claims import MIN_SEEDS, Key
-from teleport_bench.report.results import Outcome, Results, grouped
+from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.statistics import CONFIDENCE, Result, t_interval
 from teleport_bench.report.table import equation
 from teleport_bench.spec.run import build_algorithm
@@ -337,7 +337,7 @@ def tasks(results: Results, axis: str) -> Iterator[Task]:
     by = varying([run.label for run in results.runs], [run.settings for run in results.runs])
     cases = grouped(results.runs, lambda r: tuple((k, value_of(r.settings, k)) for k in by))
     for key in sorted(cases, key=lambda key: [order(value) for _, value in key]):
-        methods: dict[str, dict[int, Outcome]] = {}
+        methods: dict[str, dict[int, ReportedRun]] = {}
         for label, of_method in grouped(cases[key], lambda run: run.label).items():
             by_seed = {run.spec.seed: run for run in of_method}
             is_complete = all(run.status != "missing" for run in by_seed.values())
@@ -352,7 +352,7 @@ def tasks(results: Results, axis: str) -> Iterator[Task]:
 
 
 def _choose_representatives(
-    results: Results, runs: Mapping[str, Sequence[Outcome]]
+    results: Results, runs: Mapping[str, Sequence[ReportedRun]]
 ) -> dict[str, str]:
     """Return each algorithm's best label on the tuning seeds, or its first if nothing was tuned."""
     tune = results.suite.spec.tune
@@ -372,7 +372,7 @@ def _choose_representatives(
 
 
 def _measure_at_equal_cost(
-    runs: Mapping[str, Sequence[Outcome]], axis: str
+    runs: Mapping[str, Sequence[ReportedRun]], axis: str
 ) -> tuple[Metric, dict[str, list[Result]]]:
     """Return the compared metric, and the results of each method's runs.
 
@@ -386,7 +386,7 @@ def _measure_at_equal_cost(
     name = all_runs[0].spec.resolve().problem.metrics[1]
     budget = min((run.final[axis] for run in all_runs if run.final), default=0.0)
 
-    def result(run: Outcome) -> Result:
+    def result(run: ReportedRun) -> Result:
         if not run.final:
             return run.result(name)
         return Result(float(np.interp(budget, run.curves[axis], run.curves[name])))

@@ -6,7 +6,7 @@ import functools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 import pandas as pd
@@ -15,6 +15,7 @@ from teleport_bench.analysis.outdated import Outdated, of_suite
 from teleport_bench.analysis.simulate import simulate
 from teleport_bench.analysis.tune import Tuned, choose, runners_up, step_sizes
 from teleport_bench.conditions.network import Network, is_in_seconds
+from teleport_bench.core.earlier_names import forward_names
 from teleport_bench.core.errors import first_few
 from teleport_bench.core.metrics import (
     AXIS_LABELS,
@@ -52,7 +53,7 @@ ORIGINS = (
 
 
 @dataclass(frozen=True, eq=False)
-class Outcome:
+class ReportedRun:
     """A planned run at the settings that tuning chose, together with its record."""
 
     label: str
@@ -131,7 +132,7 @@ class Outcome:
         return tuple(f if f is None or type(f) is str else canonical(f) for f in facts)
 
 
-AnyRun = PlannedRun | Outcome
+AnyRun = PlannedRun | ReportedRun
 
 
 @dataclass(frozen=True, eq=False)
@@ -143,8 +144,8 @@ class Results:
     records: Mapping[str, Record]
     """All records by run id, including those of tuning."""
     choices: dict[str, Tuned]
-    """The result of tuning for each cell (see `Outcome.cell`)."""
-    runs: Sequence[Outcome]
+    """The result of tuning for each cell (see `ReportedRun.cell`)."""
+    runs: Sequence[ReportedRun]
     """The planned runs, without those of tuning."""
     distinct_settings: list[str]
     """The settings in which runs of one method differ, apart from the number of nodes."""
@@ -170,13 +171,13 @@ class Results:
         if outdated := of_suite(suite, records):
             suite = replace(suite, warning=outdated.in_short)
 
-        def join(run: PlannedRun, chosen: Mapping[str, Mapping[str, Any]]) -> Outcome:
+        def join(run: PlannedRun, chosen: Mapping[str, Mapping[str, Any]]) -> ReportedRun:
             if suite.spec.tune and run.cell not in chosen:
                 status = NO_STEP_SIZE if run.cell in choices else "missing"
                 untuned = ("lr", "active") if run.search else ("lr",)
-                return Outcome(run.label, run.cell, run.spec, run.settings, status, untuned)
+                return ReportedRun(run.label, run.cell, run.spec, run.settings, status, untuned)
             spec = run.spec.varied(**chosen[run.cell]) if run.cell in chosen else run.spec
-            outcome = Outcome(run.label, run.cell, spec, settings_of(spec), "missing")
+            outcome = ReportedRun(run.label, run.cell, spec, settings_of(spec), "missing")
             record = records.get(spec.id)
             if not record:
                 return outcome
@@ -194,7 +195,7 @@ class Results:
         return replace(join_all(step_sizes(choices)), runners_up=others, outdated=outdated)
 
     @property
-    def reported(self) -> list[Outcome]:
+    def reported(self) -> list[ReportedRun]:
         """The runs whose step size is known, because the suite sets it or tuning has chosen it."""
         return [run for run in self.runs if not run.untuned]
 
@@ -226,7 +227,7 @@ class Results:
             return "simulated time, in seconds"
         return AXIS_LABELS[name]
 
-    def on_network(self, run: Outcome, own: Mapping[str, Any]) -> Outcome:
+    def on_network(self, run: ReportedRun, own: Mapping[str, Any]) -> ReportedRun:
         """Add simulated costs to the curves of a run.
 
         Runs that send the same messages share one simulation.
@@ -265,7 +266,7 @@ class Results:
         return ", ".join([label, f"n = {spec.nodes}", *(equation(k, settings[k]) for k in keys)])
 
 
-def _with_time(run: Outcome) -> Outcome:
+def _with_time(run: ReportedRun) -> ReportedRun:
     """Return a run with its measured time at each evaluation, if it is known."""
     if ROUND_TIME not in run.final:
         return run
@@ -355,3 +356,7 @@ def csv_of(results: Results) -> bytes:
     equal = [name for name in settings if runs[name].nunique(dropna=False) < 2]
     runs = runs.drop(columns=equal).reset_index()
     return frame_to_csv(runs[[*runs.columns[1:], "id"]], float_format=".6g")
+
+
+if not TYPE_CHECKING:  # type checkers would accept any name
+    __getattr__ = forward_names(__name__)

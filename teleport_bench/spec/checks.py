@@ -9,19 +9,13 @@ from collections.abc import Callable, Iterator
 import numpy as np
 
 from teleport_bench.algorithms import Algorithm
-from teleport_bench.core.ambient import default_settings
 from teleport_bench.core.errors import UserError, nearest
+from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import MIXINGS, of_this_package
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.problems.base import usual_metrics
-from teleport_bench.spec.settings import (
-    MAX_DRAWN,
-    MAX_EVALUATIONS,
-    Settings,
-    build_problem,
-    graphs_of,
-    schedule_of,
-)
+from teleport_bench.spec.components import build_problem, graphs_of, schedule_of
+from teleport_bench.spec.settings import MAX_DRAWN, MAX_EVALUATIONS, Settings
 from teleport_bench.topologies import RandomTopology
 
 Mistakes = Iterator[tuple[str, str]]

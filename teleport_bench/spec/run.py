@@ -17,29 +17,28 @@ from pydantic import model_validator
 
 from teleport_bench.algorithms import Algorithm
 from teleport_bench.conditions.faults import Losses, Placement, absence, attempts, conditioned
-from teleport_bench.core.ambient import default_settings
+from teleport_bench.core.earlier_names import OfRun, OfRunSpec
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.moved import OfRun, OfRunSpec
-from teleport_bench.core.objects import renewed
+from teleport_bench.core.global_settings import default_settings
+from teleport_bench.core.references import renewed
 from teleport_bench.core.registry import MIXINGS, OPTIMIZERS, TOPOLOGIES, Choice
-from teleport_bench.core.strict import StrictModel, error_at, python_values
+from teleport_bench.core.strict_model import StrictModel, error_at, python_values
 from teleport_bench.mixing import MixingRule
 from teleport_bench.optimizers import Optimizer
 from teleport_bench.problems import Member, Problem
 from teleport_bench.problems.base import usual_metrics
 from teleport_bench.spec.checks import CHECKS
+from teleport_bench.spec.components import build_algorithm as build_algorithm  # also found here
+from teleport_bench.spec.components import build_problem as build_problem
+from teleport_bench.spec.components import graphs_of, schedule_of
 from teleport_bench.spec.schedules import Factor
 from teleport_bench.spec.settings import (
     CHOSEN_FROM,
     FIRST_CHECKS,
     NO_CONDITIONS,
     Settings,
-    graphs_of,
-    schedule_of,
     usual_eval_every,
 )
-from teleport_bench.spec.settings import build_algorithm as build_algorithm  # also found here
-from teleport_bench.spec.settings import build_problem as build_problem
 from teleport_bench.topologies import AnyTopology, of_seed, topology
 
 _SHARED = operator.itemgetter(*(key for key in Settings.model_fields if key not in ("seed", "lr")))

@@ -9,7 +9,7 @@ from typing import Annotated
 from pydantic import Field, NonNegativeInt, PositiveInt
 
 from teleport_bench.core.registry import SCHEDULES
-from teleport_bench.core.strict import ROUNDS
+from teleport_bench.core.strict_model import ROUNDS
 
 Factor = Callable[[int], float]
 Fraction = Annotated[float, Field(ge=0, le=1)]

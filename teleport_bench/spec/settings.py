@@ -1,12 +1,11 @@
-"""The fields of `RunSpec`, the building of its components, and the settings of theory tables."""
+"""The settings of a run."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import (
-    AfterValidator,
     AliasChoices,
     ConfigDict,
     Field,
@@ -14,10 +13,9 @@ from pydantic import (
     NonNegativeInt,
 )
 
-from teleport_bench.algorithms import Algorithm
 from teleport_bench.conditions.faults import Away, Bursts, Byzantine, Losses
-from teleport_bench.core.ambient import Precision, default_settings
-from teleport_bench.core.errors import ComponentError, UserError
+from teleport_bench.core.earlier_names import forward_names
+from teleport_bench.core.global_settings import Precision
 from teleport_bench.core.registry import (
     ALGORITHMS,
     MIXINGS,
@@ -25,14 +23,9 @@ from teleport_bench.core.registry import (
     PROBLEMS,
     SCHEDULES,
     TOPOLOGIES,
-    Choice,
     Registry,
-    remember,
 )
-from teleport_bench.core.strict import ROUNDS, StrictModel
-from teleport_bench.problems import Problem
-from teleport_bench.spec.schedules import Factor
-from teleport_bench.topologies import AnyTopology, checked
+from teleport_bench.core.strict_model import ROUNDS, StrictModel
 
 MAX_COUNT = 2**31 - 1
 """Upper limit on nodes, and on rounds."""
@@ -242,87 +235,5 @@ class Settings(StrictModel):
         return self.active
 
 
-def build_algorithm(choice: Choice) -> Algorithm:
-    """Build the chosen algorithm. It is not cached, since it may keep state between rounds."""
-    algorithm: Algorithm = ALGORITHMS.build(choice)
-    return algorithm
-
-
-@remember(maxsize=32)
-@default_settings()
-def build_problem(choice: Choice) -> Problem:
-    """Build the chosen problem. It is cached, so that runs share it and its data."""
-    problem: Problem = PROBLEMS.build(choice)
-    return problem
-
-
-def graphs_of(spec: Settings, method: Algorithm) -> AnyTopology:
-    """Return the validated graphs on which an algorithm mixes, given the run's topology."""
-    graphs = method.graphs(spec.topology, spec.n_active, spec.seed)
-    what = f"algorithm '{spec.algorithm['name']}': its graph"
-    # columns of an algorithm's own graphs may only sum to 1 on average, as in Epidemic Learning
-    return checked(graphs, what, spec.n_active, columns=False)
-
-
-def schedule_of(spec: Settings) -> Factor:
-    """Build the run's schedule: a function from the round to a factor on the step size."""
-    factor: Factor = SCHEDULES.build(spec.schedule, spec.rounds)
-    if not callable(factor):
-        raise ComponentError(
-            f"schedule '{spec.schedule['name']}' returns {factor!r:.80}, expected a function "
-            "of the round that returns the factor of the step size"
-        )
-    return factor
-
-
-T = TypeVar("T")
-
-
-# Sizes are limited more tightly, since a graph of each size is built; rounds only enter formulas.
-Listed = Annotated[
-    list[T], Field(min_length=1, max_length=100), AfterValidator(lambda values: sorted(set(values)))
-]
-Sizes = Listed[Annotated[int, Field(gt=0, le=2**20)]]
-Rounds = Listed[Annotated[int, Field(gt=0, le=10**18)]]
-
-
-def _check_magnitude(value: float) -> float:
-    if value > 1e50:  # so that a product of several constants does not overflow
-        raise UserError(f"expected at most 1e50, got {value}")
-    return value
-
-
-Positive = Annotated[float, Field(gt=0), AfterValidator(_check_magnitude)]
-NonNegative = Annotated[float, Field(ge=0), AfterValidator(_check_magnitude)]
-
-
-class Constants(StrictModel):
-    """The constants of a problem that appear in the convergence bounds."""
-
-    L: Positive = 1.0
-    """The smoothness constant of each node's objective."""
-    r0: Positive = 1.0
-    """The initial suboptimality, f(x0) - min f."""
-    sigma2: NonNegative = 1.0
-    """The variance of a stochastic gradient."""
-    zeta2: NonNegative = 1.0
-    """The heterogeneity: the mean squared distance of the nodes' gradients from their mean."""
-
-
-ONES = Constants()
-
-
-class TheorySpec(Constants):
-    """The settings for the tables and the figure of convergence bounds."""
-
-    nodes: Sizes = [8, 32, 128]
-    """The numbers of nodes n for which the bounds are evaluated."""
-    rounds: Rounds = [100, 10_000, 1_000_000]
-    """The numbers of rounds T for which the bounds are evaluated."""
-    topologies: Annotated[list[TOPOLOGIES.field()], Field(min_length=1, max_length=100)] = [  # type: ignore[valid-type]
-        "ring",
-        "torus",
-        "exponential",
-        "complete",
-    ]
-    """The graphs for which the bounds are evaluated."""
+if not TYPE_CHECKING:  # type checkers would accept any name
+    __getattr__ = forward_names(__name__)

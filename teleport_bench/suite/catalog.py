@@ -4,11 +4,16 @@ from __future__ import annotations
 
 from importlib import resources
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+from teleport_bench.core.earlier_names import forward_names
 
 RETIRED = "retired/"
 """The folder of suites that are no longer listed, but can still be run by their former names."""
 
 EARLIER_NAMES = {
+    "field": "methods_basic",
+    "field2": "methods_all",
     "paper/best_k": "retired/best_k",
     "paper/cifar10": "full_size/fig3_cifar10",
     "paper/fashion_mnist": "paper/fig3_fashion_mnist",
@@ -41,3 +46,7 @@ def suite_files() -> dict[str, Path]:
 def built_in() -> dict[str, Path]:
     """Return the files of the listed built-in suites by name ("demo", "paper/fig2")."""
     return {name: path for name, path in suite_files().items() if not name.startswith(RETIRED)}
+
+
+if not TYPE_CHECKING:  # type checkers would accept any name
+    __getattr__ = forward_names(__name__)

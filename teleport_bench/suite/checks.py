@@ -18,7 +18,7 @@ from teleport_bench.core.metrics import (
     of_test_set,
 )
 from teleport_bench.core.registry import PROBLEMS, SCHEDULES
-from teleport_bench.core.strict import Loc
+from teleport_bench.core.strict_model import Loc
 from teleport_bench.spec.run import RunSpec, family_of
 from teleport_bench.suite.expand import Plan, PlannedRun
 from teleport_bench.suite.items import ClaimSpec, Item

@@ -21,16 +21,10 @@ from teleport_bench.conditions.faults import Away, Bursts
 from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.metrics import TO_TARGET, of_test_set
 from teleport_bench.core.registry import ALGORITHMS
-from teleport_bench.core.strict import Loc, counts_rounds
+from teleport_bench.core.strict_model import Loc, counts_rounds
+from teleport_bench.spec.components import build_algorithm, graphs_of
 from teleport_bench.spec.run import RunSpec, canonical
-from teleport_bench.spec.settings import (
-    CHOSEN_FROM,
-    MAX_SEED,
-    Stop,
-    build_algorithm,
-    graphs_of,
-    usual_eval_every,
-)
+from teleport_bench.spec.settings import CHOSEN_FROM, MAX_SEED, Stop, usual_eval_every
 from teleport_bench.suite.keys import (
     Candidates,
     Method,

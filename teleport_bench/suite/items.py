@@ -27,7 +27,7 @@ from teleport_bench.core.metrics import (
     Metric,
 )
 from teleport_bench.core.registry import PROBLEMS
-from teleport_bench.core.strict import StrictModel, error_at
+from teleport_bench.core.strict_model import StrictModel, error_at
 from teleport_bench.suite.settings import Scalar, matches, value_of, varying
 from teleport_bench.suite.styles import Limits, StyleSpec
 

@@ -9,9 +9,9 @@ from typing import Annotated, Any, Literal, TypeVar
 from pydantic import AfterValidator, Field, NonNegativeInt, PositiveFloat, model_validator
 
 from teleport_bench.core.errors import UserError, brief, nearest
-from teleport_bench.core.strict import Loc, StrictModel, error_at
+from teleport_bench.core.strict_model import Loc, StrictModel, error_at
 from teleport_bench.spec.run import RunSpec, canonical
-from teleport_bench.spec.settings import TheorySpec
+from teleport_bench.spec.theory import TheorySpec
 from teleport_bench.suite.items import (
     ClaimSpec,
     FigureSpec,

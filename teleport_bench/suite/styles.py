@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal, TypeVar
 from pydantic import AfterValidator, Field, model_validator
 
 from teleport_bench.core.errors import UserError, brief
-from teleport_bench.core.strict import StrictModel
+from teleport_bench.core.strict_model import StrictModel
 from teleport_bench.suite.settings import matches
 from teleport_bench.suite.toml import SourceMap, read, value_of_option
 

@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, get_args
 
-from teleport_bench.core import html, objects, plugins
+from teleport_bench.core import html, plugins, references
 from teleport_bench.core.errors import MAX_SHOWN, UserError, brief, counted, first_few, nearest
 from teleport_bench.core.registry import used_versions
-from teleport_bench.core.strict import python_values
+from teleport_bench.core.strict_model import python_values
 from teleport_bench.spec.run import RunSpec
 from teleport_bench.suite.catalog import EARLIER_NAMES, suite_files
 from teleport_bench.suite.catalog import built_in as built_in
@@ -254,7 +254,7 @@ class Suite:
 
     def renewed(self) -> Suite:
         """Return the suite with its Python objects hashed again, since they may have changed."""
-        source = objects.renewed(self.source, {})
+        source = references.renewed(self.source, {})
         if source == self.source:
             return self
         current = Suite.from_source(self.name, source, candidates=self.candidates)

@@ -16,7 +16,7 @@ from pydantic import ValidationError
 
 from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.files import read_limited
-from teleport_bench.core.strict import Loc, StrictModel, in_lines, nested
+from teleport_bench.core.strict_model import Loc, StrictModel, in_lines, nested
 
 Settings = TypeVar("Settings", bound=StrictModel)
 

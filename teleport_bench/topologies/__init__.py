@@ -14,11 +14,11 @@ from typing import Any
 
 import torch
 
-from teleport_bench.core.ambient import default_settings
+from teleport_bench.core.earlier_names import forward_names
 from teleport_bench.core.errors import ComponentError, UserError, type_in_words
-from teleport_bench.core.moved import earlier
+from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import TOPOLOGIES, Choice, remember
-from teleport_bench.core.strict import python_values
+from teleport_bench.core.strict_model import python_values
 from teleport_bench.topologies.rounds import (
     AnyTopology,
     RandomTopology,
@@ -159,7 +159,7 @@ def _describe_fault(W: Any, n: int, *, columns: bool) -> str:
     return ""
 
 
-__getattr__ = earlier(__name__)
+__getattr__ = forward_names(__name__)
 
 __all__ = [
     "AnyTopology",

@@ -12,7 +12,8 @@ from pydantic import Field, NonNegativeInt, PositiveFloat, PositiveInt
 
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import TOPOLOGIES
-from teleport_bench.core.seeds import generator, sample_distinct
+from teleport_bench.core.sampling import sample_distinct
+from teleport_bench.core.seeds import generator
 from teleport_bench.topologies.rounds import Topology, check_size, metropolis_hastings, static
 from teleport_kernels import Mixing
 

@@ -19,8 +19,8 @@ from pydantic import Field
 from torch import Tensor
 
 from teleport_bench.core import html
+from teleport_bench.core.earlier_names import OfTopology
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.moved import OfTopology
 from teleport_bench.core.seeds import BLOCK
 from teleport_kernels import Mixing
 from teleport_kernels.mixing import metropolis_hastings as metropolis_hastings

@@ -13,9 +13,10 @@ import teleport_bench as tb
 from teleport_bench.analysis import traffic
 from teleport_bench.analysis.simulate import simulate
 from teleport_bench.analysis.traffic import links_of, with_carried
+from teleport_bench.conditions.active_nodes import draw_holders
 from teleport_bench.conditions.faults import absence
 from teleport_bench.conditions.network import Network, Stragglers
-from teleport_bench.core.seeds import BLOCK, draw_holders, generator
+from teleport_bench.core.seeds import BLOCK, generator
 from teleport_bench.topologies import topology
 from teleport_kernels import Mixing
 

@@ -27,7 +27,7 @@ from teleport_bench.record import Record
 from teleport_bench.report.build import build as build_suite
 from teleport_bench.report.items import rates as report
 from teleport_bench.report.table import Table
-from teleport_bench.spec.settings import Constants, TheorySpec
+from teleport_bench.spec.theory import Constants, TheorySpec
 
 pytestmark = pytest.mark.usefixtures("undrawn")
 

@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from teleport_bench.cli import main
-from teleport_bench.execution import units
-from teleport_bench.execution.executors import choice
+from teleport_bench.execution import work_units
+from teleport_bench.execution.executors import local
 from teleport_bench.execution.progress import Meter
+from teleport_bench.execution.shards import assign
 from teleport_bench.execution.suites import run_suite
-from teleport_bench.execution.units import assign
 from teleport_bench.record import Record, Store
 from teleport_bench.record.provenance import code, environment
 from teleport_bench.spec.run import RunSpec
@@ -96,15 +96,15 @@ def measure(runs: int, folder: Path) -> None:
     path = folder / "many.toml"
     path.write_text(SUITE.format(seeds=", ".join(map(str, range(runs // 16)))))
     suite = timed("read the suite", lambda: Suite.load(str(path)))
-    setup = units.Setup()
-    planned = timed("cut it into units", lambda: units.units(suite, "reported", setup))
+    setup = work_units.Setup()
+    planned = timed("cut it into units", lambda: work_units.units(suite, "reported", setup))
     timed("share them out to 100 shards", lambda: assign(planned, 100))
     print(f"{len(suite.planned()):,} runs in {len(planned):,} units")
 
     def run(suite: Suite) -> int:
         meter = Meter(show=False)
         with Store(folder / "out" / "many") as store:
-            executor = choice.LocalExecutor(meter, execute=made_up)
+            executor = local.LocalExecutor(meter, execute=made_up)
             run_suite(suite, store, executor, meter, setup, compile="off")
         return meter.executed
 

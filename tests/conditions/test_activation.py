@@ -14,7 +14,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy import stats
 
-from teleport_bench.core.seeds import BLOCK, draw_holders, sample_distinct
+from teleport_bench.conditions.active_nodes import draw_holders
+from teleport_bench.core.sampling import sample_distinct
+from teleport_bench.core.seeds import BLOCK
 
 ERROR = 1e-6
 BOTH_BRANCHES = [(17, 1), (16, 1), (33, 2), (32, 2), (6, 3)]  # n > 16 k, and n <= 16 k

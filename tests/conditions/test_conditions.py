@@ -205,7 +205,7 @@ def test_engines_have_the_same_lost_messages_and_absent_nodes(
     run = spec(name, **({"loss": 0.3, "rounds": 2 * BLOCK + 9, "nodes": 9} | settings))
     fleet = Fleet([run], compiled=True)
     (replayed,) = [outcome.curves for outcome in fleet.advance()]
-    assert fleet.rounds.tapes
+    assert fleet.round_engine.tapes
     (plain,) = curves(run, compiled=False)
     graphed = Fleet([run])
     graphed.rounds = GraphEngine(graphed.context)

@@ -19,7 +19,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from teleport_bench.core.objects import digest_of
+from teleport_bench.core.digests import digest_of
 
 
 @dataclasses.dataclass(slots=True)

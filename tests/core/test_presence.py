@@ -12,8 +12,8 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from teleport_bench.core import files
-from teleport_bench.core.files import Present, working
+from teleport_bench.core import heartbeats
+from teleport_bench.core.heartbeats import Present, working
 
 HOLD = """
 import sys, time
@@ -28,7 +28,7 @@ from types import SimpleNamespace
 from teleport_bench.core import files
 files.sys = SimpleNamespace(platform="darwin")
 """
-BOOT, _, SPACE = files._machine().partition(" ")
+BOOT, _, SPACE = heartbeats._machine().partition(" ")
 
 
 @pytest.mark.skipif(not SPACE, reason="only Linux has containers")
@@ -45,7 +45,7 @@ def test_a_killed_process_blocks_no_other(tmp_path, monkeypatch, machine, host):
     command = [sys.executable, "-c", HOLD, str(mark)]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         assert process.stdout.readline() == b"there\n"
-        monkeypatch.setattr(files, "_machine", lambda: machine)
+        monkeypatch.setattr(heartbeats, "_machine", lambda: machine)
         if host:
             monkeypatch.setattr("platform.node", lambda: host)
         for age in (0, 1e6, -1e6):  # whatever its date
@@ -74,7 +74,7 @@ def test_a_process_killed_before_it_names_its_file_leaves_none(tmp_path, monkeyp
 def test_a_killed_process_is_detected_without_proc(tmp_path, monkeypatch):
     """As on macOS and Windows, where psutil tells when a process started."""
     mark = tmp_path / "mark"
-    monkeypatch.setattr(files, "sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr(heartbeats, "sys", SimpleNamespace(platform="darwin"))
     program = WITHOUT_PROC + HOLD
     with subprocess.Popen([sys.executable, "-c", program, mark], stdout=subprocess.PIPE) as process:
         try:

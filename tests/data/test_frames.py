@@ -147,7 +147,7 @@ def test_classes_with_names_keep_the_order_of_the_data_set(folder: Path) -> None
 def test_errors_name_columns_that_do_not_fit(
     folder: Path, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any], message: str
 ) -> None:
-    monkeypatch.setattr("teleport_bench.data.columns.MAX_CATEGORIES", 30)
+    monkeypatch.setattr("teleport_bench.data.tabular.columns.MAX_CATEGORIES", 30)
     more = {"gap": [1.0] + [None] * 39, "key": [f"{i}" + "a" for i in range(40)]}
     more["share"] = [i / 7 for i in range(40)]
     FRAME.assign(**more).to_csv(folder / "train.csv", index=False)

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import teleport_bench as tb
-from teleport_bench.distributed.wire import Post, ThreadWire
+from teleport_bench.distributed.threads import Post, ThreadWire
 
 
 @pytest.fixture(scope="session")

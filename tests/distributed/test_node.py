@@ -13,7 +13,8 @@ from torch import nn
 
 import teleport_bench as tb
 from teleport_bench.core.errors import UserError
-from teleport_bench.distributed.wire import PeerError, Post
+from teleport_bench.distributed.connections import PeerError
+from teleport_bench.distributed.threads import Post
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "real_nodes.py"
 Together = Callable[..., list[Any]]

@@ -12,7 +12,7 @@ from torch.optim import lr_scheduler
 
 import teleport_bench as tb
 from teleport_bench.core.errors import UserError
-from teleport_bench.distributed.wire import Post
+from teleport_bench.distributed.threads import Post
 
 ROUNDS = 12
 

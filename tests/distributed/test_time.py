@@ -9,7 +9,7 @@ from types import ModuleType
 
 import pytest
 
-SCRIPT = Path(__file__).parents[2] / "suites" / "network.py"
+SCRIPT = Path(__file__).parents[2] / "suites" / "bench" / "network.py"
 
 
 @pytest.fixture(scope="module")

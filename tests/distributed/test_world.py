@@ -10,11 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from teleport_bench.core.errors import UserError
-from teleport_bench.distributed.wire import PeerError, World, _address
+from teleport_bench.distributed.connections import PeerError
+from teleport_bench.distributed.rendezvous import Rendezvous, _address
 
 
 def test_the_error_names_a_missing_process() -> None:
-    world, store = World(0, 3).open(0.3)
+    world, store = Rendezvous(0, 3).open(0.3)
     began = time.monotonic()
     with pytest.raises(PeerError, match=r"2 of 3 processes \(number 1, 2\) did not start"):
         world.join(store, "same", 0.3)
@@ -24,7 +25,7 @@ def test_the_error_names_a_missing_process() -> None:
 def test_the_wait_for_a_missing_process_0_is_limited(silent_port: int) -> None:
     began = time.monotonic()
     with pytest.raises(PeerError, match="process 0 did not answer at"):
-        World(1, 2, port=silent_port).open(0.3)
+        Rendezvous(1, 2, port=silent_port).open(0.3)
     assert time.monotonic() - began >= 0.3
 
 
@@ -32,15 +33,15 @@ def test_the_error_names_a_port_in_use() -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         with pytest.raises(UserError, match=f"port {port} .*in use.*: choose another port"):
-            World(0, 2, port=port).open(0.3)
+            Rendezvous(0, 2, port=port).open(0.3)
 
 
 def test_processes_with_different_suites_are_refused_at_both_ends() -> None:
-    first, store = World(0, 2).open(5)
+    first, store = Rendezvous(0, 2).open(5)
     errors = []
 
     def other() -> None:
-        second, found = World(1, 2, port=first.port).open(5)
+        second, found = Rendezvous(1, 2, port=first.port).open(5)
         with pytest.raises(UserError) as caught:
             second.join(found, "one suite", 5)
         errors.append(str(caught.value))
@@ -58,22 +59,22 @@ def test_the_variables_of_torchrun_are_read_or_reported_as_missing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delenv("RANK", raising=False)
-    assert World.of_environment() is None
+    assert Rendezvous.of_environment() is None
     monkeypatch.setenv("RANK", "2")
     monkeypatch.setenv("WORLD_SIZE", "4")
     with pytest.raises(
         UserError, match="MASTER_ADDR, MASTER_PORT is not: start the processes with tor"
     ):
-        World.of_environment()
+        Rendezvous.of_environment()
     monkeypatch.setenv("MASTER_ADDR", "node1")
     monkeypatch.setenv("MASTER_PORT", "29500")
-    assert World.of_environment() == World(2, 4, "node1", 29500)
+    assert Rendezvous.of_environment() == Rendezvous(2, 4, "node1", 29500)
 
 
 def test_restarted_processes_only_connect_with_each_other() -> None:
     """torchrun keeps the store, and each of its machines counts restarts separately."""
-    first, store = World(0, 2).open(20)
-    others = [World(1, 2, port=first.port).open(20) for _ in range(2)]
+    first, store = Rendezvous(0, 2).open(20)
+    others = [Rendezvous(1, 2, port=first.port).open(20) for _ in range(2)]
     others[0][1].set("came/1", "a process that died before anybody came")
     met = []
     for other, found in others:

@@ -49,7 +49,7 @@ def test_the_examples_of_the_docs() -> None:
 @pytest.mark.extended
 def test_make_gpu_runs_to_its_end(tmp_path: Path) -> None:
     """Its first steps are the tests marked `gpu`, at small sizes."""
-    output = process.run("suites/gpu.py", tmp_path, "--small")
+    output = process.run("suites/bench/gpu.py", tmp_path, "--small")
     lines = [json.loads(line) for line in (tmp_path / "results.jsonl").read_text().splitlines()]
     steps = {line["step"] for line in lines if "verdict" in line}
     assert steps == {line["step"] for line in lines if line.get("outcome") == "passed"}

@@ -15,7 +15,7 @@ import teleport_bench as tb
 from teleport_bench import RunSpec, UserError, native
 from teleport_bench.core import trace
 from teleport_bench.engine.fleet import Fleet, Tick
-from teleport_bench.execution.runs import pick_engine
+from teleport_bench.execution.device import pick_engine
 from teleport_bench.record import Store
 from teleport_kernels.build import Library
 

@@ -15,11 +15,13 @@ import teleport_bench.engine.fleet as groups
 from teleport_bench import RunSpec, native
 from teleport_bench.algorithms import Round, State
 from teleport_bench.algorithms.teleportation import Teleportation
+from teleport_bench.conditions.active_nodes import draw_holders
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS
-from teleport_bench.core.seeds import BLOCK, draw_holders
-from teleport_bench.engine.fleet import Fleet, group
-from teleport_bench.engine.recorder import Outcome
+from teleport_bench.core.seeds import BLOCK
+from teleport_bench.engine.fleet import Fleet
+from teleport_bench.engine.groups import group
+from teleport_bench.engine.recorder import RunOutcome
 from teleport_bench.problems.base import Member
 from teleport_bench.topologies import AnyTopology
 from teleport_kernels import Mixing
@@ -58,7 +60,7 @@ def fleet_of(specs: Sequence[RunSpec]) -> Fleet:
     return (WatchedFleet if "on_round" in MODE else Fleet)(specs, **MODE)
 
 
-def advance(*specs: RunSpec) -> list[Outcome]:
+def advance(*specs: RunSpec) -> list[RunOutcome]:
     return fleet_of(specs).advance()
 
 

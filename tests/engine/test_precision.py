@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from teleport_bench import RunSpec
-from teleport_bench.core.ambient import default_settings, rounding
+from teleport_bench.core.global_settings import default_settings, rounding
 from teleport_bench.engine.fleet import Fleet
 
 DIGITS = {"name": "classification", "model": "mlp", "data": "digits", "batch_size": 8}

@@ -442,24 +442,24 @@ def test_a_step_that_depends_on_more_than_tensors_is_not_replayed(step: Callable
         start_over(kind)
         fleet = Fleet([run], compiled=compiled)
         if compiled:
-            assert fleet.rounds.tapes is not None
+            assert fleet.round_engine.tapes is not None
         found.append(fleet.advance()[0].curves)
         if compiled:
-            assert fleet.rounds.tapes is None
+            assert fleet.round_engine.tapes is None
     for name, values in found[0].items():
         np.testing.assert_allclose(values, found[1][name], rtol=2e-3, atol=1e-6, err_msg=name)
     start_over(kind)
     fleet = Fleet([run])
-    fleet.rounds = GraphEngine(fleet.context)
+    fleet.round_engine = GraphEngine(fleet.context)
     assert fleet.advance()[0].curves == found[1]
-    assert fleet.rounds.steady == (step in (of_torch, detached, as_array, in_place, by_value))
+    assert fleet.round_engine.steady == (step in (of_torch, detached, as_array, in_place, by_value))
 
 
 def test_steps_that_only_depend_on_tensors_are_replayed() -> None:
     register(lambda _, state, r: _plain(state, r), options=[1, {"a": 2}], old=torch.ones(3))
     fleet = Fleet([spec(algorithm="mine", rounds=3 * BLOCK)], compiled=True)
     fleet.advance()
-    assert fleet.rounds.tapes
+    assert fleet.round_engine.tapes
 
 
 def _returned(change: Callable[[Any, Any], Any]) -> None:

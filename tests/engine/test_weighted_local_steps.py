@@ -95,6 +95,6 @@ def test_replayed_rounds_in_a_fleet_equal_those_of_torch_alone(settings):
     spec = tb.RunSpec(problem=classifier(), nodes=4, lr=0.02, rounds=70, **settings)
     fleet = Fleet([spec.varied(seed=1), spec.varied(lr=0.01), spec], compiled=native.available())
     replayed = fleet.advance()[2]
-    assert fleet.engine == "torch" or fleet.rounds.tapes
+    assert fleet.engine == "torch" or fleet.round_engine.tapes
     (alone,) = Fleet([spec]).advance()
     assert replayed.curves["objective"] == pytest.approx(alone.curves["objective"], rel=1e-4)

@@ -23,10 +23,12 @@ from test_faults import Sweep, before_fleet, die
 
 from teleport_bench import UserError
 from teleport_bench.execution.executors import processes
-from teleport_bench.execution.executors.choice import Choice, LocalExecutor
+from teleport_bench.execution.executors.choice import Choice
+from teleport_bench.execution.executors.local import LocalExecutor
 from teleport_bench.execution.executors.processes import ProcessesExecutor
 from teleport_bench.execution.progress import Meter
-from teleport_bench.execution.units import Setup, Shard, assign, units
+from teleport_bench.execution.shards import Shard, assign
+from teleport_bench.execution.work_units import Setup, units
 from teleport_bench.record import Store
 from teleport_bench.suite.suite import Suite
 

@@ -22,7 +22,7 @@ from teleport_bench.engine.fleet import Fleet, Tick
 from teleport_bench.engine.round import TorchEngine
 from teleport_bench.execution import memory
 from teleport_bench.execution import runs as executor
-from teleport_bench.execution.runs import execute_fleet
+from teleport_bench.execution.fleets import execute_fleet
 from teleport_bench.record import Record
 from teleport_kernels.backends import sizes
 
@@ -182,10 +182,10 @@ def test_the_estimated_rows_of_a_round_equal_those_of_the_engine(
     assert memory._count_round_tensors(specs[0].resolve()) == tensors
     if fleet.engine == "compiled":
         assert fleet.final is not None
-        assert fleet.rounds.tapes
+        assert fleet.round_engine.tapes
         # the state that a block begins with is held only while rounds are recorded
-        held = max(len(state) for _, *state in fleet.rounds.tapes)
-        assert tensors - held <= len(fleet.rounds.buffers) <= tensors
+        held = max(len(state) for _, *state in fleet.round_engine.tapes)
+        assert tensors - held <= len(fleet.round_engine.buffers) <= tensors
 
 
 def test_an_algorithm_that_fails_on_estimates_is_counted_up_to_the_error(

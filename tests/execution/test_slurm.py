@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from teleport_bench import UserError
-from teleport_bench.execution.executors.slurm import Chain, Job
+from teleport_bench.execution.executors.slurm import Job, JobChain
 
 
 def read_by_sbatch(line: str) -> str:
@@ -28,7 +28,9 @@ def read_by_sbatch(line: str) -> str:
 
 @pytest.mark.parametrize("name", ["my suite", "50 %a", "a#b", "it's", 'a "b"', "für", "plain"])
 def test_a_batch_script_quotes_every_value_correctly(name: str, tmp_path: Path) -> None:
-    chain = Chain((), tmp_path / name / "slurm", (f"comment={name}", 'licenses="a b"', "exclusive"))
+    chain = JobChain(
+        (), tmp_path / name / "slurm", (f"comment={name}", 'licenses="a b"', "exclusive")
+    )
     script = chain.script(Job("reported", ("run", name), 2))
     options = [read_by_sbatch(line[10:]) for line in script.splitlines() if line[:8] == "#SBATCH "]
     values = dict(option.partition("=")[::2] for option in options)
@@ -41,4 +43,4 @@ def test_a_batch_script_quotes_every_value_correctly(name: str, tmp_path: Path) 
 def test_a_batch_script_refuses_values_that_slurm_cannot_read(tmp_path: Path) -> None:
     for folder, option in ((tmp_path / "a\\b", "x=1"), (tmp_path, "comment=two\nlines")):
         with pytest.raises(UserError):
-            Chain((), folder, (option,)).script(Job("report", ("merge",)))
+            JobChain((), folder, (option,)).script(Job("report", ("merge",)))

@@ -14,10 +14,11 @@ from forked import call_in_a_process
 from pydantic import TypeAdapter
 
 from teleport_bench import RunSpec, load_plugin
-from teleport_bench.execution.executors.choice import LocalExecutor
+from teleport_bench.execution.executors.local import LocalExecutor
 from teleport_bench.execution.progress import Meter
+from teleport_bench.execution.shards import Shard
 from teleport_bench.execution.suites import run_shard
-from teleport_bench.execution.units import Setup, Shard, Unit, perform, units
+from teleport_bench.execution.work_units import Setup, Unit, perform, units
 from teleport_bench.record import Record, Store
 from teleport_bench.record.store import OWNER_FILE
 from teleport_bench.suite.suite import Suite

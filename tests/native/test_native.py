@@ -250,8 +250,8 @@ def test_rounds_are_right_with_more_places_in_the_period_than_tapes(
 ) -> None:
     monkeypatch.setattr("teleport_bench.engine.native.MAX_TAPES", 1)
     replayed, stepped, fleet = by_replay(spec(topology="one_peer_exponential"))
-    assert fleet.rounds.tapes is not None
-    assert len(fleet.rounds.tapes) == 1
+    assert fleet.round_engine.tapes is not None
+    assert len(fleet.round_engine.tapes) == 1
     assert replayed == stepped
 
 

@@ -133,8 +133,8 @@ def staged_as_called(n: int, spec: RunSpec) -> None:
     assert fleet.final is not None
     assert stepped.final is not None
     assert torch.equal(fleet.final, stepped.final)
-    assert fleet.rounds.tapes
-    assert any(tape.staged for tape in fleet.rounds.tapes.values())
+    assert fleet.round_engine.tapes
+    assert any(tape.staged for tape in fleet.round_engine.tapes.values())
 
 
 @pytest.mark.parametrize(
@@ -210,8 +210,8 @@ def test_equal_rows_many_neighbours_and_rows_beyond_the_caches_are_mixed_in_tile
         with threads(2):
             fleet = Fleet([RunSpec.model_validate(shared | other)], compiled=True)
             fleet.advance()
-        assert fleet.rounds.tapes
-        assert not any(tape.staged for tape in fleet.rounds.tapes.values())
+        assert fleet.round_engine.tapes
+        assert not any(tape.staged for tape in fleet.round_engine.tapes.values())
 
 
 def test_an_algorithm_is_called_for_a_few_rounds_and_the_others_are_replayed(

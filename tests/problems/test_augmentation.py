@@ -14,12 +14,14 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from teleport_bench import native
+from teleport_bench.conditions.active_nodes import draw_holders
 from teleport_bench.core.registry import PROBLEMS
-from teleport_bench.core.seeds import BLOCK, draw_holders
+from teleport_bench.core.seeds import BLOCK
 from teleport_bench.models import Chain
 from teleport_bench.models.layers import Flatten, Linear
 from teleport_bench.problems import Member
-from teleport_bench.problems.classification import Classification, FleetLearning
+from teleport_bench.problems.classification import Classification
+from teleport_bench.problems.fleet_learning import FleetLearning
 from teleport_bench.problems.samplers import VIEWS, seen
 
 CPU = torch.device("cpu")

@@ -18,9 +18,10 @@ from torch.nn import functional as F
 
 import teleport_bench as tb
 from teleport_bench import RunSpec, native
+from teleport_bench.conditions.active_nodes import draw_holders
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import PROBLEMS
-from teleport_bench.core.seeds import BLOCK, draw_holders
+from teleport_bench.core.seeds import BLOCK
 from teleport_bench.data import Dataset, load
 from teleport_bench.data.dataset import Split
 from teleport_bench.data.partition import deal

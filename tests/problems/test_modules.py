@@ -20,15 +20,15 @@ from watched import Gradient, WatchedFleet
 
 import teleport_bench as tb
 from teleport_bench import native
-from teleport_bench.core import objects, registry
+from teleport_bench.core import references, registry
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.core.registry import ALGORITHMS, MODELS
 from teleport_bench.core.seeds import generator
 from teleport_bench.data import Samples
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.models import Chain
+from teleport_bench.models.as_layers import recognised
 from teleport_bench.models.module import ModuleRows
-from teleport_bench.models.recognised import recognised
 from teleport_bench.models.seeding import seeded
 from teleport_bench.models.trial import settle
 from teleport_bench.problems.losses import MEASURES, check_shapes
@@ -75,7 +75,7 @@ def spec(problem: Any, algorithm: Any = "dsgd", **settings: Any) -> tb.RunSpec:
 
 @pytest.fixture(autouse=True)
 def _as_before(monkeypatch: pytest.MonkeyPatch, restored: None) -> Any:  # noqa: ARG001
-    monkeypatch.setattr(objects, "_KEPT", {})
+    monkeypatch.setattr(references, "_KEPT", {})
     build_problem.cache_clear()  # a problem says once how its module is computed
     metrics, measures = dict(METRICS), dict(MEASURES)
     yield
@@ -703,7 +703,7 @@ def test_targets_may_be_probabilities_of_classes() -> None:
 def test_records_are_read_without_the_module(monkeypatch: pytest.MonkeyPatch) -> None:
     run = spec(posed())
     record, sent = tb.run(run), pickle.dumps(run)
-    monkeypatch.setattr(objects, "_KEPT", {})
+    monkeypatch.setattr(references, "_KEPT", {})
     again = Record.model_validate_json(record.model_dump_json())
     read = tb.RunSpec.model_validate(again.spec)
     assert read.id == run.id

@@ -13,8 +13,9 @@ from killed import KilledError, advance
 from teleport_bench import RunSpec
 from teleport_bench.engine import pacing
 from teleport_bench.engine.fleet import Fleet, Tick
+from teleport_bench.execution import fleets
 from teleport_bench.execution import runs as executor
-from teleport_bench.execution.runs import execute_fleet
+from teleport_bench.execution.fleets import execute_fleet
 from teleport_bench.record import checkpoint
 from teleport_bench.record.checkpoint import Checkpoint
 
@@ -213,6 +214,6 @@ def test_a_checkpoint_of_other_code_is_ignored(
 def test_a_checkpoint_depends_on_data_and_libraries(compiled: bool) -> None:
     digits = {"name": "classification", "model": "logistic", "data": "digits"}
     specs = [RunSpec(algorithm="dsgd", problem=digits, **SETTINGS)]
-    made_by = executor._describe_origin(Fleet(specs, compiled=compiled), torch.device("cpu"))
+    made_by = fleets._describe_origin(Fleet(specs, compiled=compiled), torch.device("cpu"))
     assert len(made_by["data"]["sha256"]) == 64
     assert (made_by["libraries"] is not None) == compiled

@@ -12,7 +12,7 @@ import pytest
 from systems import make_pipe, needs_posix
 
 from teleport_bench import Record, RunSpec, UserError
-from teleport_bench.core import files
+from teleport_bench.core import heartbeats
 from teleport_bench.record import Records, Store
 from teleport_bench.record.records import EDITED
 from teleport_bench.record.store import RECORDS_FILE
@@ -129,7 +129,7 @@ def test_a_record_of_a_later_schema_is_refused_and_kept(record, tmp_path):
 
 def test_the_error_for_a_store_that_cannot_be_written_has_path_and_remedy(tmp_path):
     (tmp_path / "file").write_text("x")
-    with pytest.raises(UserError, match=r"cannot write results to .*file/suite.*--out"):
+    with pytest.raises(UserError, match=r"cannot write results to .*file.suite.*--out"):
         Store(tmp_path / "file" / "suite").prepare()
 
 
@@ -371,9 +371,9 @@ def test_a_folder_is_reserved_even_if_other_machines_do_not_see_locks(tmp_path, 
     """As on NFS mounted with `nolock`, where each machine grants the lock."""
     with Store(tmp_path) as store:
         store.prepare()
-        monkeypatch.setattr(files, "lock", lambda _: None)
-        monkeypatch.setattr(files, "_try_lock", lambda _: None)
-        monkeypatch.setattr(files, "_machine", lambda: "another")
+        monkeypatch.setattr(heartbeats, "lock", lambda _: None)
+        monkeypatch.setattr(heartbeats, "_try_lock", lambda _: None)
+        monkeypatch.setattr(heartbeats, "_machine", lambda: "another")
         monkeypatch.setattr("platform.node", lambda: "another")
         with pytest.raises(UserError, match="another process"):
             Store(tmp_path).prepare()

@@ -21,7 +21,7 @@ QUICK = {"compression"}
 """A suite with tables, figures, tuning and a claim, which is checked each time."""
 
 EXTENDED = {
-    *("byzantine", "conditions", "demo", "directed", "field2", "paper/table2"),
+    *("byzantine", "conditions", "demo", "directed", "methods_all", "paper/table2"),
     *("paper/fig3_cifar10", "paper/fig3_fashion_mnist", "scale/million"),
 }
 """Suites with all other kinds of tables, figures and claims. The rest takes two minutes more."""

@@ -230,7 +230,7 @@ def test_bytes_that_must_move() -> None:
 
 @pytest.fixture
 def gpu() -> ModuleType:
-    return module(ROOT / "suites" / "gpu.py")
+    return module(ROOT / "suites" / "bench" / "gpu.py")
 
 
 def test_the_files_of_all_steps_exist(gpu: ModuleType) -> None:

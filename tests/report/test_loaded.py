@@ -37,7 +37,7 @@ def test_runs_and_curves_are_tidy_frames(results: Any) -> None:
 
 
 def test_settings_that_differ_within_a_method_have_a_column(hand: Any, tmp_path: Path) -> None:
-    from teleport_bench.report.notebook import LoadedResults
+    from teleport_bench.report.loaded_results import LoadedResults
 
     def edit(source: Any) -> None:
         source["grid"]["problem.zeta2"] = [0.5, 8.0]

@@ -3,7 +3,7 @@
 import pytest
 from pages import ONE_FIGURE, assert_image, draw, of, rows_of
 
-from teleport_bench.core.strict import StrictModel
+from teleport_bench.core.strict_model import StrictModel
 from teleport_bench.report import results
 from teleport_bench.report.build import build
 from teleport_bench.report.folders import open_report

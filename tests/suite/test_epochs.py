@@ -10,7 +10,7 @@ import pytest
 from teleport_bench import Suite
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import SCHEDULES
-from teleport_bench.core.strict import ROUNDS
+from teleport_bench.core.strict_model import ROUNDS
 
 SUITE = """
 title = "Equal epochs"

@@ -22,7 +22,7 @@ from teleport_bench import native
 from teleport_bench.core.errors import UserError
 from teleport_bench.engine.fleet import Tick
 from teleport_bench.execution.progress import Meter
-from teleport_bench.execution.units import MAX_KILLS, Done, Unit, perform
+from teleport_bench.execution.work_units import MAX_KILLS, Done, Unit, perform
 
 EVERY = 0.5
 """Seconds from one of a worker's messages about its progress to the next."""

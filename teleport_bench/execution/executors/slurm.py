@@ -9,7 +9,9 @@ import subprocess
 import sys
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
+from teleport_bench.core.earlier_names import forward_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.files import write_atomically
 
@@ -32,7 +34,7 @@ class Job:
 
 
 @dataclass(frozen=True)
-class Chain:
+class JobChain:
     """Batch jobs that start one after the other, even if an earlier one has failed."""
 
     jobs: tuple[Job, ...]
@@ -121,3 +123,7 @@ def _quoted(option: str) -> str:
 def _call(*command: str) -> subprocess.CompletedProcess[str]:
     """Run a command of Slurm, and capture its output."""
     return subprocess.run(command, capture_output=True, text=True, check=False)
+
+
+if not TYPE_CHECKING:  # type checkers would accept any name
+    __getattr__ = forward_names(__name__)

@@ -13,14 +13,15 @@ import statistics
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 
 from teleport_bench.analysis.tune import RUNNER_UP, Candidate, resamples
+from teleport_bench.core.earlier_names import forward_names
 from teleport_bench.core.errors import counted, first_few
 from teleport_bench.core.metrics import METRICS, Metric
-from teleport_bench.report.results import Outcome, Results
+from teleport_bench.report.results import ReportedRun, Results
 from teleport_bench.report.statistics import Comparison, Result, compare, compare_choices, outlasts
 from teleport_bench.report.table import equation, percent
 from teleport_bench.spec.run import canonical
@@ -31,7 +32,7 @@ from teleport_bench.suite.settings import Scalar, order, value_of
 SURE = 1 - RUNNER_UP
 """Tuned settings count as certain if this share of the tuning seeds' resamples chooses them."""
 
-State = Literal["contradicted", "not reproduced", "open", "not tested", "holds"]
+ClaimStatus = Literal["contradicted", "not reproduced", "open", "not tested", "holds"]
 """The state of one case.
 
 - "holds": the results support the claim.
@@ -41,10 +42,16 @@ State = Literal["contradicted", "not reproduced", "open", "not tested", "holds"]
 - "not tested": runs are missing, or there are too few seeds.
 """
 
-STATES: tuple[State, ...] = ("holds", "contradicted", "not reproduced", "open", "not tested")
+STATES: tuple[ClaimStatus, ...] = ("holds", "contradicted", "not reproduced", "open", "not tested")
 """All states, in the order in which a verdict names them."""
 
-BY_SUPPORT: tuple[State, ...] = ("contradicted", "not reproduced", "open", "not tested", "holds")
+BY_SUPPORT: tuple[ClaimStatus, ...] = (
+    "contradicted",
+    "not reproduced",
+    "open",
+    "not tested",
+    "holds",
+)
 """All states, from the least support for a claim to the most."""
 
 Key = tuple[tuple[str, Scalar | None], ...]
@@ -64,7 +71,7 @@ class Case:
     """The label of the baseline."""
     comparison: Comparison | None
     """The statistics; None if the case is not tested."""
-    state: State
+    state: ClaimStatus
     """Whether the claim holds in this case."""
     reason: str = ""
     """Why the case is not tested, or which method fails with every seed."""
@@ -242,7 +249,7 @@ class _Side:
     """The label of the method."""
     cell: str
     """The key of the method and its settings, under which the result of tuning is stored."""
-    runs: dict[Candidate, dict[int, Outcome]]
+    runs: dict[Candidate, dict[int, ReportedRun]]
     """The runs by tuned settings (active nodes, step size), then by seed."""
 
     @property
@@ -251,7 +258,7 @@ class _Side:
         return next(iter(self.runs))
 
     @property
-    def all_runs(self) -> list[Outcome]:
+    def all_runs(self) -> list[ReportedRun]:
         return [run for by_seed in self.runs.values() for run in by_seed.values()]
 
     @property
@@ -292,7 +299,7 @@ def judge(results: Results, claim: ClaimSpec) -> Verdict:
     methods, baselines = _collect_sides(results, claim)
 
     @functools.cache  # a run takes part in several cases
-    def measure(run: Outcome, network_index: int, target: float | None) -> Result:
+    def measure(run: ReportedRun, network_index: int, target: float | None) -> Result:
         return _measure_run(results, claim, run, claim.on_networks[network_index], target)
 
     common_keys = methods.keys() & baselines.keys()
@@ -353,7 +360,7 @@ def _collect_sides(results: Results, claim: ClaimSpec) -> tuple[_SidesByCase, _S
     return methods, baselines
 
 
-def _add_runs(sides: dict[str, _Side], variants: Sequence[Outcome]) -> None:
+def _add_runs(sides: dict[str, _Side], variants: Sequence[ReportedRun]) -> None:
     """Add a reported run, which comes first, and its runners-up to the side of their method."""
     reported = variants[0]
     side = sides.setdefault(reported.label, _Side(reported.label, reported.cell, {}))
@@ -365,7 +372,7 @@ def _add_runs(sides: dict[str, _Side], variants: Sequence[Outcome]) -> None:
 def _measure_run(
     results: Results,
     claim: ClaimSpec,
-    run: Outcome,
+    run: ReportedRun,
     network: Mapping[str, Any],
     target: float | None,
 ) -> Result:
@@ -434,7 +441,7 @@ def _judge_case(
     settings: dict[str, Scalar | None],
     method: _Side,
     baseline: _Side,
-    measure: Callable[[Outcome], Result],
+    measure: Callable[[ReportedRun], Result],
 ) -> Case:
     """Compare a method with a baseline, over all settings that tuning might have chosen."""
     shares = _resampled_shares(results, method, baseline)
@@ -508,7 +515,7 @@ def _unanimous(answers: Sequence[bool | None]) -> bool | None:
     return answers[0] if len(set(answers)) == 1 else None
 
 
-def _name_state(claim: ClaimSpec, holds: bool | None) -> State:
+def _name_state(claim: ClaimSpec, holds: bool | None) -> ClaimStatus:
     """Return the state of a tested case."""
     if holds is None:
         return "open"
@@ -569,3 +576,7 @@ def _weigh_choices(shares: _Shares, method: _Side, baseline: _Side) -> _Shares:
         if of_method in method.runs and of_baseline in baseline.runs:
             weights[of_method, of_baseline] = share
     return weights if len(weights) > 1 else {chosen: 1.0}
+
+
+if not TYPE_CHECKING:  # type checkers would accept any name
+    __getattr__ = forward_names(__name__)

@@ -17,7 +17,7 @@ from teleport_bench.conditions.network import is_in_seconds
 from teleport_bench.core.metrics import AXIS_LABELS, METRICS, TO_TARGET, setting
 from teleport_bench.report.csv_files import to_csv
 from teleport_bench.report.drawing import Drawing, Part, fixed_ticks, panels, render
-from teleport_bench.report.results import Outcome, Results, grouped
+from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.statistics import Result, summarise, t_interval
 from teleport_bench.report.style import BLUE, Style, styles_of
 from teleport_bench.report.table import equation
@@ -139,7 +139,7 @@ def draw_panel(
     return panel_points
 
 
-def points(runs: Sequence[Outcome], spec: FigureSpec, spread: str = "range") -> list[Point]:
+def points(runs: Sequence[ReportedRun], spec: FigureSpec, spread: str = "range") -> list[Point]:
     """Compute the points of a panel.
 
     Args:
@@ -180,13 +180,13 @@ def points(runs: Sequence[Outcome], spec: FigureSpec, spread: str = "range") -> 
     ]
 
 
-def _lacks(run: Outcome, metric: str) -> bool:
+def _lacks(run: ReportedRun, metric: str) -> bool:
     """Whether a run finished without a metric, as the record of an earlier release may."""
     return run.status == "finished" and metric not in run.final
 
 
 def _evaluations(
-    cell: Sequence[Outcome], metric: str, *, hold: bool
+    cell: Sequence[ReportedRun], metric: str, *, hold: bool
 ) -> Iterator[tuple[dict[str, float], list[float]]]:
     """Yield each evaluation that all seeds of a cell have: its position, and each seed's metric.
 
@@ -334,7 +334,7 @@ def _draw_against_setting(ax: Axes, spec: FigureSpec, lines: Sequence[Line]) -> 
     _scale_setting_axis(ax, spec, values)
 
 
-def targets(runs: Sequence[Outcome], spec: FigureSpec) -> list[float]:
+def targets(runs: Sequence[ReportedRun], spec: FigureSpec) -> list[float]:
     """Return the targets of the runs, if they are values of the metric shown."""
     stops = [run.spec.stop for run in runs]
     return sorted({stop.value for stop in stops if stop and stop.metric == spec.y})
@@ -381,7 +381,7 @@ def _csv(points: Sequence[Point]) -> bytes:
     return to_csv(names, ([point.get(name) for name in names] for point in points))
 
 
-def _explain_gaps(runs: Sequence[Outcome], spec: FigureSpec) -> list[str]:
+def _explain_gaps(runs: Sequence[ReportedRun], spec: FigureSpec) -> list[str]:
     """Return the reasons why cells have no line: `D-SGD, n = 8: 2 of 5 diverged`."""
     lines = []
     key = "nodes" if spec.curve or spec.x == "seed" else spec.x

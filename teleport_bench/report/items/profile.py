@@ -15,7 +15,7 @@ from matplotlib.ticker import LogLocator, NullLocator, PercentFormatter
 
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.report.drawing import Drawing, Part, panels, render
-from teleport_bench.report.results import Outcome, Results, grouped
+from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.style import styles_of
 from teleport_bench.report.table import Cell, Table
 from teleport_bench.suite.items import ProfileSpec
@@ -64,7 +64,7 @@ def profile(results: Results, spec: ProfileSpec) -> Profile:
     return Profile(spec, pd.DataFrame(costs, columns=labels))
 
 
-def _cost(run: Outcome, metric: str) -> float:
+def _cost(run: ReportedRun, metric: str) -> float:
     if run.status in ("missing", "failed"):
         return math.nan
     cost = run.result(metric)

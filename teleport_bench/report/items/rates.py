@@ -21,7 +21,7 @@ from teleport_bench.report.latex import Formula
 from teleport_bench.report.results import Results, grouped
 from teleport_bench.report.style import BLUE, GREEN, GREY, MAGENTA, OCHRE, alternatives, style_of
 from teleport_bench.report.table import Cell, Table
-from teleport_bench.spec.settings import TheorySpec
+from teleport_bench.spec.theory import TheorySpec
 from teleport_bench.suite.keys import MeasuredTheory
 from teleport_bench.suite.styles import StyleSpec
 

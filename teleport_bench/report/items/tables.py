@@ -16,7 +16,7 @@ from teleport_bench.analysis.tune import RUNNER_UP, Tuned, costs
 from teleport_bench.core.errors import UserError, counted, nearest
 from teleport_bench.core.metrics import COSTS, METRICS, ROUND_TIME, setting
 from teleport_bench.report.drawing import Part
-from teleport_bench.report.results import Outcome, Results, grouped, mixed_origins
+from teleport_bench.report.results import ReportedRun, Results, grouped, mixed_origins
 from teleport_bench.report.statistics import Result, compare, summarise
 from teleport_bench.report.table import Cell, Stat, Table, equation, percent
 from teleport_bench.suite.items import TableSpec, of_metric
@@ -118,7 +118,7 @@ def _select_and_rename(table: Table, spec: TableSpec) -> Table:
     )
 
 
-def _stat(runs: Sequence[Outcome], metric: str, spec: TableSpec) -> Stat:
+def _stat(runs: Sequence[ReportedRun], metric: str, spec: TableSpec) -> Stat:
     """Summarise a metric over runs."""
     summary = summarise([run.result(metric) for run in runs], [run.status for run in runs])
     scale = of_metric(spec.scale, metric, 1.0)
@@ -138,7 +138,7 @@ def _build_pivot(results: Results, spec: TableSpec) -> Table:
     if len(columns) > 1:
         heads = [f"{group}, {head}" for group, head in zip(groups, short, strict=True)]
 
-    def cells(runs: Sequence[Outcome]) -> Iterator[Cell]:
+    def cells(runs: Sequence[ReportedRun]) -> Iterator[Cell]:
         by_value = grouped(runs, lambda run: run.value(pivot))
         for name, value in pairs:
             if value not in by_value:
@@ -171,7 +171,7 @@ def _build_pivot(results: Results, spec: TableSpec) -> Table:
     )
 
 
-def _values_of(runs: Sequence[Outcome], key: str) -> list[Any]:
+def _values_of(runs: Sequence[ReportedRun], key: str) -> list[Any]:
     """Return the known values of a setting, ascending."""
     values = {run.value(key) for run in runs}
     return sorted((v for v in values if v is not None and v == v), key=order)
@@ -366,7 +366,7 @@ def comparison(first: Results, second: Results) -> list[Table]:
 
 
 def _pair_by_seed(
-    first: Sequence[Outcome], second: Sequence[Outcome], metric: str
+    first: Sequence[ReportedRun], second: Sequence[ReportedRun], metric: str
 ) -> tuple[list[Result], list[Result]]:
     """Return the results of both lists of runs, for the seeds at which both have the metric."""
     before = {run.spec.seed: run.result(metric) for run in first if metric in run.final}
@@ -383,7 +383,7 @@ def _compared_metrics(results: Results) -> list[str]:
     return [name for name in dict.fromkeys([*names, ROUND_TIME]) if name not in COSTS]
 
 
-def _runs_by_cell(results: Results) -> dict[str, list[Outcome]]:
+def _runs_by_cell(results: Results) -> dict[str, list[ReportedRun]]:
     """Return the runs of each cell, by the cell's name."""
     cells = grouped(results.runs, lambda run: run.cell).values()
     return {results.name(runs[0].label, runs[0].spec): runs for runs in cells}

@@ -12,7 +12,7 @@ import teleport_bench as tb
 from emulated_cuda.checks.comparison import assert_like_the_cpu, small_run
 from emulated_cuda.device import graphs
 from emulated_cuda.process import ROOT
-from teleport_bench.compressors.base import Sign
+from teleport_bench.compressors.sign import Sign
 
 pytestmark = [pytest.mark.gpu, pytest.mark.usefixtures("restored")]
 

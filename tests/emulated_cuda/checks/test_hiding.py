@@ -6,7 +6,7 @@ import sys
 import pytest
 import torch
 
-from teleport_bench.execution.runs import pick_device
+from teleport_bench.execution.device import pick_device
 
 
 def test_an_unmarked_test_runs_on_the_cpu() -> None:

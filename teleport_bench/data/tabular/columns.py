@@ -12,9 +12,13 @@ from pydantic import PositiveInt
 
 from teleport_bench.core.errors import UserError, nearest
 from teleport_bench.core.registry import DATA
-from teleport_bench.core.strict import ADDED
+from teleport_bench.core.strict_model import ADDED
 from teleport_bench.data.dataset import PARTS, Dataset
-from teleport_bench.data.frames import (
+from teleport_bench.data.hub import Held, Id
+from teleport_bench.data.in_memory import dataset_of
+from teleport_bench.data.samples import Samples, too_fine
+from teleport_bench.data.source import Source
+from teleport_bench.data.tabular.frames import (
     are_few,
     class_numbers,
     frames,
@@ -24,10 +28,6 @@ from teleport_bench.data.frames import (
     place,
     texts,
 )
-from teleport_bench.data.hub import Held, Id
-from teleport_bench.data.own import dataset_of
-from teleport_bench.data.samples import Samples, too_fine
-from teleport_bench.data.source import Source
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -26,6 +26,7 @@ from teleport_bench.analysis.traffic import Calls, Phase, Traffic, gossips_of, l
 from teleport_bench.compressors import Compressor
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.seeds import BLOCK
+from teleport_bench.distributed.connections import Receive, Wire, expect, send
 from teleport_bench.distributed.tokens import (
     AllReduce,
     Here,
@@ -36,8 +37,8 @@ from teleport_bench.distributed.tokens import (
     carried_state,
     engine_of,
 )
-from teleport_bench.distributed.wire import Receive, Wire, expect, send
-from teleport_bench.engine.context import Context, Exchange
+from teleport_bench.engine.context import Context
+from teleport_bench.engine.exchange import Exchange
 from teleport_bench.engine.native import NativeEngine
 from teleport_bench.spec.checks import warn_if_undeclared
 

@@ -1,12 +1,4 @@
-"""Lets settings refer to Python objects, such as a user's module, by a hash of their content.
-
-Settings must be JSON values, so an object appears as `{"name": "given", "of": "Net", "sha256":
-...}`. The last value is a `Reference`: a string that also holds the object. Objects with equal
-content have equal hashes in every process, and so give the same run ids.
-
-The hash is that of a modified cloudpickle stream. It covers the code of the user's functions and
-classes and the variables that they read, but not file names, line numbers or addresses.
-"""
+"""Digests of Python objects, which change whenever what an object computes may change."""
 
 from __future__ import annotations
 
@@ -14,210 +6,24 @@ import copy
 import dis
 import functools
 import hashlib
-import io
 import os
 import re
 import sys
 import threading
-import uuid
-from collections.abc import Callable, Mapping, MutableMapping
 from operator import attrgetter
 from pathlib import Path
 from pickle import PickleBuffer
 from types import CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
-from typing import Annotated, Any, TypeVar
-from weakref import WeakValueDictionary
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import cloudpickle
 import numpy as np
 import torch
-from pydantic import WrapValidator
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from teleport_bench.core.errors import UserError
-from teleport_bench.core.parameter_hooks import hooks_of, register_hooks
-
-NAME = "given"  # the name of the component for the user's own Python objects, for each kind
-DIGITS = 16  # length of a reference as a text
-
-
-class Reference(str):
-    """A string with the hash of an object's content, which also keeps the object alive.
-
-    If the object cannot be pickled, the string is random.
-
-    Attributes:
-        object: The object that is referred to.
-    """
-
-    __slots__ = ("__weakref__", "_content", "_fixed", "_state", "object")
-
-    object: Any
-    _content: Callable[[Any], Any] | None
-    _fixed: bool
-    _state: str | None  # the digest of the object itself, by which changes are detected
-
-    def __new__(
-        cls, value: Any, content: Callable[[Any], Any] | None, fixed: bool, text: str = ""
-    ) -> Reference:
-        """Refer to an object in its present state.
-
-        Args:
-            value: The object.
-            content: Extracts the part of the object that is hashed; None hashes all of it.
-            fixed: Whether nobody else can change the object, so that it need not be hashed again.
-            text: The hash, if another process has already computed it.
-        """
-        state = None if text else digest_of(value)
-        digest = state
-        if content and state:
-            digest = digest_of(content(value))
-        reference = super().__new__(cls, text or (digest or uuid.uuid4().hex)[:DIGITS])
-        reference.object = value
-        reference._content = content
-        reference._fixed = fixed
-        reference._state = state
-        _KEPT[str(reference)] = reference
-        return reference
-
-    def renewed(self) -> Reference:
-        """Return this reference, or another one if the object has changed since it was made."""
-        if self._fixed:
-            return self
-        state = digest_of(self.object)
-        if self._state is None:
-            self._state = state
-        return self if state == self._state else Reference(self.object, self._content, False)
-
-    def __deepcopy__(self, _: Any) -> Reference:
-        return self
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the object, too, even if only cloudpickle can."""
-        pickled = io.BytesIO()
-        _KeepingHooks(pickled).dump((self.object, self._content, self._fixed))
-        return _arrived, (str(self), pickled.getvalue())
-
-
-class _KeepingHooks(cloudpickle.Pickler):  # type: ignore[misc]
-    """Pickles parameters with their gradient hooks."""
-
-    def reducer_override(self, value: Any) -> Any:
-        """Register the hooks after the parameter exists, since they may refer to it."""
-        if isinstance(value, nn.Parameter) and (hooks := hooks_of(value)):
-            return (
-                nn.Parameter,
-                (value.data, value.requires_grad),
-                hooks,
-                None,
-                None,
-                register_hooks,
-            )
-        return super().reducer_override(value)
-
-
-def _arrived(text: str, pickled: bytes) -> Reference:
-    """Unpickle a reference, which another process may have made."""
-    value, content, fixed = cloudpickle.loads(pickled)
-    return Reference(value, content, fixed, text)
-
-
-_KEPT: MutableMapping[str, Reference] = WeakValueDictionary()
-"""The live references by their string, for settings that were read back from JSON."""
-
-Digest = Annotated[  # the type of the option by which a component refers to an object
-    str, WrapValidator(lambda value, check: value if isinstance(value, Reference) else check(value))
-]
-
-
-def refer(
-    value: Any, of: str, content: Callable[[Any], Any] | None = None, *, fixed: bool = False
-) -> dict[str, Any]:
-    """Create the settings that stand for a Python object.
-
-    Args:
-        value: The object.
-        of: Its name in reports, such as that of its class.
-        content: Extracts the part of the object that is hashed; None hashes all of it.
-        fixed: Whether nobody else can change the object, so that it need not be hashed again.
-
-    Returns:
-        A choice of the component "given", with a `Reference` under "sha256".
-    """
-    return {"name": NAME, "of": of, "sha256": Reference(value, content, fixed)}
-
-
-def held(what: str, of: str, sha256: str) -> Any:
-    """Return the object that settings from `refer` stand for.
-
-    Args:
-        what: The kind of the object, for an error message.
-        of: The name of the object.
-        sha256: A `Reference`, or its plain string.
-
-    Returns:
-        The object.
-
-    Raises:
-        UserError: If the object does not exist in this process, or has changed.
-    """
-    reference = sha256 if isinstance(sha256, Reference) else _read(sha256)
-    if reference is None:
-        raise UserError(
-            f"{what} '{of}' ({sha256}) is a Python object that does not exist in this process: "
-            "call tb.from_module again, and use the problem that it returns"
-        )
-    return reference.object
-
-
-def _read(text: str) -> Reference | None:
-    """Return the reference with this text; None if its object no longer exists or has changed."""
-    reference = _KEPT.get(text)
-    return reference if reference is not None and reference.renewed() is reference else None
-
-
-def objects_of(*settings: Any) -> tuple[int, ...]:
-    """Return the `id()` of every object that some settings refer to.
-
-    Cache keys need these, since two objects with equal content have equal settings.
-    """
-    identities: tuple[int, ...] = ()
-    for value in settings:
-        if isinstance(value, Reference):
-            identities += (id(value.object),)
-        elif isinstance(value, dict):
-            identities += objects_of(*value.values())
-    return identities
-
-
-def renewed(settings: Any, seen: dict[int | str, str]) -> Any:
-    """Hash the objects in nested settings again, since they may have changed.
-
-    Args:
-        settings: Any nested dicts and lists.
-        seen: The new references by the `id()` or string of the old ones. Share it between calls to
-            hash each object only once.
-
-    Returns:
-        A copy of the settings with up-to-date references.
-    """
-    if isinstance(settings, Reference):
-        if id(settings) not in seen:
-            seen[id(settings)] = settings.renewed()
-        return seen[id(settings)]
-    if isinstance(settings, list | tuple):
-        return type(settings)(renewed(value, seen) for value in settings)
-    if not isinstance(settings, Mapping):
-        return settings
-    updated = {key: renewed(value, seen) for key, value in settings.items()}
-    text = updated.get("sha256")
-    if updated.get("name") == NAME and isinstance(text, str) and not isinstance(text, Reference):
-        if text not in seen:
-            seen[text] = _read(text) or text
-        updated["sha256"] = seen[text]
-    return updated
-
+from teleport_bench.core.earlier_names import forward_names
+from teleport_bench.core.parameter_hooks import hooks_of
 
 NOT_COMPUTED = {  # class attributes that do not affect what the class computes
     *("__module__", "__qualname__", "__firstlineno__", "__static_attributes__"),
@@ -429,3 +235,7 @@ def _is_installed(folder: str) -> bool:
     path = Path(folder)
     inside = INSTALLED & set(path.parts)
     return bool(inside) or any(next(f.glob("*.dist-info"), None) for f in (path, *path.parents))
+
+
+if not TYPE_CHECKING:  # type checkers would accept any name
+    __getattr__ = forward_names(__name__)

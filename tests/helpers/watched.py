@@ -70,7 +70,7 @@ def first_round(fleet: Fleet) -> TorchRound:
     """Return round 0, to try its operations as an algorithm would use them."""
     with fleet.context.draws.drawing():
         fleet.context.draws.take()
-    return fleet.rounds.round(0, 0)
+    return fleet.round_engine.round(0, 0)
 
 
 def matrices(graphs: AnyTopology, blocks: int) -> Tensor:

@@ -8,7 +8,7 @@ import torch
 
 from teleport_bench import RunSpec
 from teleport_bench.engine.fleet import Fleet, Tick
-from teleport_bench.engine.recorder import Outcome
+from teleport_bench.engine.recorder import RunOutcome
 from teleport_bench.record.checkpoint import Checkpoint
 
 
@@ -21,7 +21,7 @@ def advance(
     compiled: bool,
     folder: Path | None = None,
     killed_at: float = float("inf"),
-) -> tuple[list[Outcome], torch.Tensor | None, list[int]]:
+) -> tuple[list[RunOutcome], torch.Tensor | None, list[int]]:
     """Return the outcomes, the last parameters, and the rounds that were reached."""
     reached: list[int] = []
 

@@ -20,13 +20,6 @@ from teleport_bench.core.errors import UserError
 from teleport_bench.core.texts import MAX_SYMBOL, UNSEEN, in_utf8, unpacked, unpacked_size
 from teleport_bench.data.decoding import Copy, check_columns, max_bytes, opened
 from teleport_bench.data.hub import of_first_copy
-from teleport_bench.data.reading import (
-    CODE,
-    has_columns,
-    read_csv,
-    read_json,
-    without_labels,
-)
 from teleport_bench.data.source import (
     Source,
     check_split,
@@ -34,6 +27,13 @@ from teleport_bench.data.source import (
     data_files,
     names_in,
     unlisted,
+)
+from teleport_bench.data.tabular.text_files import (
+    CODE,
+    has_columns,
+    read_csv,
+    read_json,
+    without_labels,
 )
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from teleport_bench.core.errors import ComponentError, UserError, first_line
-from teleport_bench.core.objects import Digest, held
+from teleport_bench.core.references import Digest, held
 from teleport_bench.core.registry import DATA, Choice, remember
 from teleport_bench.data.conventions import are_signs
 from teleport_bench.data.dataset import PARTS, Dataset, Split, check_facts, chosen, hold_out

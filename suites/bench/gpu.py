@@ -1,6 +1,6 @@
 """Tests and benchmarks on a CUDA device, most important first: `make gpu`.
 
-    python3 suites/gpu.py OUT [--seconds LIMIT] [--small]
+    python3 suites/bench/gpu.py OUT [--seconds LIMIT] [--small]
 
 One call runs all steps, repeats the tests that have not passed, and prints a summary to paste into
 an issue, which is also in OUT/summary.md. After Ctrl-C or the time limit, the same command resumes.
@@ -28,7 +28,7 @@ from importlib import metadata, util
 from pathlib import Path
 from typing import NamedTuple
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "suites" / "bench"))
 
 with contextlib.suppress(ModuleNotFoundError):  # without pytest, `main` names what is missing

@@ -1,8 +1,8 @@
 """Compare the time model of simulated networks, `teleport_bench.conditions.network`, with rounds on
 real nodes.
 
-    python suites/network.py                      # delayed messages: four minutes, no root
-    sudo python suites/network.py --namespaces    # TCP between network namespaces: four minutes
+    python suites/bench/network.py                    # delayed messages: four minutes, no root
+    sudo python suites/bench/network.py --namespaces  # TCP between network namespaces: four minutes
 
 Every node is a thread or a process, and makes the rounds of `teleport-bench launch`. In place of a
 gradient it pauses for the time of the model. A message is delayed until a link of the model would
@@ -39,8 +39,10 @@ from torch import Tensor
 
 import teleport_bench as tb
 from teleport_bench.analysis.simulate import by_round, simulate
+from teleport_bench.distributed.connections import Wire
 from teleport_bench.distributed.executor import begin
-from teleport_bench.distributed.wire import Post, Wire, World
+from teleport_bench.distributed.rendezvous import Rendezvous
+from teleport_bench.distributed.threads import Post
 
 NODES, ROUNDS = 8, 10
 PARAMETERS = 2000
@@ -219,7 +221,7 @@ def live(
     enter(f"/run/netns/tb{rank}")
     os.environ["GLOO_SOCKET_IFNAME"] = f"tb{rank}"
     torch.set_num_threads(1)
-    world, store = World(rank, NODES, f"{HOST}1", 29500).open()
+    world, store = Rendezvous(rank, NODES, f"{HOST}1", 29500).open()
     wire = world.join(store, "")
     for number in chosen:
         everybody.wait()  # wait until the relay has the case's number
@@ -329,7 +331,7 @@ without it, a message takes its time once for each vector in it, even if its nod
 
 The measured time is {low:.2f} to {high:.2f} times the time of the model. The excess is the work of
 the processes, which the model omits: a few milliseconds per round, while a fast message takes
-{unit * 1000:g} ms. `suites/network.py` makes this page, and describes the method.
+{unit * 1000:g} ms. `suites/bench/network.py` makes this page, and describes the method.
 
 ![Measured over simulated time](ratios.svg)
 

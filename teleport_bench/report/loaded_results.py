@@ -7,34 +7,23 @@ import functools
 import math
 import sys
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
 import pandas as pd
 
-from teleport_bench.analysis.changed_weights import changed_weights
 from teleport_bench.analysis.outdated import of_suite
-from teleport_bench.analysis.tune import decided
 from teleport_bench.core import html
 from teleport_bench.core.errors import UserError, counted, nearest
-from teleport_bench.core.registry import outdated
-from teleport_bench.execution.executors.choice import LocalExecutor
-from teleport_bench.execution.kept import MODELS_FOLDER, count_unkept
-from teleport_bench.execution.progress import Callback, Meter
-from teleport_bench.execution.runs import pick_device
-from teleport_bench.execution.suites import run_suite as execute
-from teleport_bench.execution.units import Setup
-from teleport_bench.record import Records, Store
-from teleport_bench.record.schema import Keep, check_keep
+from teleport_bench.record import Records
 from teleport_bench.report import folders
 from teleport_bench.report.build import build, parts_of
 from teleport_bench.report.drawing import Drawing
-from teleport_bench.report.folders import open_report, place_of
+from teleport_bench.report.folders import open_report
 from teleport_bench.report.items import claims, figures
 from teleport_bench.report.results import Results, run_table, settings_table
 from teleport_bench.report.table import Table
-from teleport_bench.suite.keys import Scale
 from teleport_bench.suite.styles import checked
 from teleport_bench.suite.suite import Suite
 from teleport_bench.suite.toml import SourceMap
@@ -269,84 +258,3 @@ def load_results(folder: str | Path) -> LoadedResults:
         remedy = "`run_suite(.., update=True)` or `teleport-bench run --update` makes them again."
         print(f"{folder}: {corrected.in_full}\n{remedy}", file=sys.stderr)
     return LoadedResults(suite, records, Path(folder))
-
-
-def run_suite(
-    suite: str | Path | Suite,
-    out: str | Path = "results",
-    *,
-    scale: Scale = "full",
-    device: str = "auto",
-    compile: str = "auto",  # noqa: A002
-    rerun: bool = False,
-    progress: bool = True,
-    callbacks: Iterable[Callback] = (),
-    keep: Keep | None = None,
-    update: bool = False,
-) -> LoadedResults:
-    """Run a suite and write its report, like `teleport-bench run`.
-
-    Runs that already have a record are not repeated. After an interrupt, the results so far are
-    returned without a new report, and the same call resumes.
-
-    Args:
-        suite: The name of a built-in suite, the path of a suite file, or a `Suite`.
-        out: The results are stored in `out/NAME`, where NAME is the name of the suite.
-        scale: "full", or "small" for the suite's quick variant. Ignored for a `Suite`.
-        device: "cpu", "cuda", "cuda:N", or "auto" for CUDA if it is available.
-        compile: "on" for C++ or CUDA graphs, "off" for plain PyTorch, "auto" to fall back with a
-            warning.
-        rerun: Repeat all runs, even those that have a record.
-        progress: Whether to show a progress bar.
-        callbacks: Receive the progress of the runs, for example to log it to TensorBoard.
-        keep: Which trained models of the reported runs to save, as in `run_fleet`. They are written
-            to the subfolder `models`, in the format of `save_models`.
-        update: Repeat the runs that a later correction of the code affects.
-
-    Returns:
-        The results as data frames, tables and figures.
-
-    Raises:
-        UserError: If the suite or an option is invalid, or the folder cannot be written.
-
-    Example:
-        >>> run = {"nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": 10}
-        >>> methods = [{"algorithm": "dsgd"}, {"algorithm": "teleportation", "active": 2}]
-        >>> suite = tb.Suite.from_source("two", {"title": "Two", "run": run, "method": methods})
-        >>> tb.run_suite(suite, compile="off", progress=False)
-        <Results of two: 2 runs, 2 finished>
-    """
-    check_keep(keep)
-    if not isinstance(suite, Suite):
-        suite = Suite.load(str(suite), (), scale)
-    suite = suite.renewed()
-    folder, folder_note = place_of(suite, Path(out) / suite.name)
-    if folder_note:
-        print(f"{suite.name}: {folder_note}", file=sys.stderr)
-    for note in suite.notes():
-        print(f"{suite.name}: {note}", file=sys.stderr)
-    if not (rerun or update):
-        suite = folders.with_stored_candidates(suite, folder)
-    setup = Setup(device=str(pick_device(device)), keep=keep)
-    with Store(folder) as store, Meter(show=progress, callbacks=callbacks) as meter:
-        executor = LocalExecutor(meter)
-        try:
-            records = execute(
-                suite, store, executor, meter, setup, compile=compile, rerun=rerun, update=update
-            )
-        except KeyboardInterrupt:
-            print("interrupted: repeat the call to resume", file=sys.stderr)
-            return load_results(folder)
-        plugins = (each.made.code.get("plugins", {}) for each in records.values())
-        for text in (*outdated(plugins), *changed_weights(records.values())):
-            print(f"{suite.name}: {text}; use rerun=True to repeat all of them", file=sys.stderr)
-        results = load_results(folder)
-        reported = (records[run.spec.id] for run in decided(suite, records))
-        if keep and (n_unsaved := count_unkept(reported, folder / MODELS_FOLDER, keep)):
-            print(
-                f"{suite.name}: the models of {counted(n_unsaved, 'run')} were not kept; use "
-                "rerun=True to repeat all of them",
-                file=sys.stderr,
-            )
-        results.to_report(folder)
-    return results

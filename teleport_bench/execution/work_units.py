@@ -1,17 +1,10 @@
-"""Cuts a suite into units of work, executes one, and reports the progress of all.
-
-A *unit* is one fleet of a suite, in a form that any process on any machine can execute. A *shard*
-is the share of the units that one of several independent commands executes.
-"""
+"""Units of work: fleets of a suite that any process on any machine can execute."""
 
 from __future__ import annotations
 
 import functools
 import hashlib
-import heapq
-import itertools
 import os
-import re
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -21,16 +14,15 @@ from typing import Literal, Protocol
 import torch
 
 from teleport_bench.analysis.tune import decided
-from teleport_bench.core.errors import UserError
-from teleport_bench.core.files import Worker
 from teleport_bench.core.registry import load_plugin
 from teleport_bench.data.source import DATA_VARIABLE
-from teleport_bench.engine.fleet import Tick, fleet_bytes, group
+from teleport_bench.engine.fleet import Tick
+from teleport_bench.engine.groups import fleet_bytes, group
+from teleport_bench.execution.device import be_deterministic, limit_threads
 from teleport_bench.execution.duration import core_seconds
+from teleport_bench.execution.fleets import execute_fleet, failures
 from teleport_bench.execution.kept import save_models
-from teleport_bench.execution.runs import be_deterministic, execute_fleet, failures, limit_threads
 from teleport_bench.record import Record
-from teleport_bench.record.records import Records
 from teleport_bench.record.schema import Keep, Status
 from teleport_bench.record.store import Store, refuse_link
 from teleport_bench.spec.run import RunSpec
@@ -229,137 +221,3 @@ def perform_here(unit: Unit, folder: Path) -> dict[str, Status]:
 
 
 _ONE_AT_A_TIME = threading.Lock()
-
-
-@dataclass(frozen=True)
-class Shard:
-    """One of several parts of a suite, as in `--shard 1/3`."""
-
-    index: int
-    """The number of this part, from 1."""
-    count: int
-    """The number of parts."""
-
-    @classmethod
-    def parse(cls, text: str) -> Shard:
-        """Parse the value of `--shard`.
-
-        Args:
-            text: "I/N", such as "1/3".
-
-        Returns:
-            Part I of N.
-
-        Raises:
-            UserError: Unless I and N are integers with 1 <= I <= N.
-        """
-        match = re.fullmatch(r"([0-9]{1,6})/([0-9]{1,6})", text)
-        if not match or not 1 <= int(match[1]) <= int(match[2]):
-            raise UserError(f"--shard needs a part of all, such as 1/3, got {text!r}")
-        return cls(int(match[1]), int(match[2]))
-
-    def __str__(self) -> str:
-        return f"{self.index}/{self.count}"
-
-
-def assign(units: Sequence[Unit], count: int) -> dict[str, int]:
-    """Distribute units among shards, in the same way on every machine.
-
-    The longest remaining unit goes to the shard with the least work. That takes at most 4/3 of the
-    optimal time (Graham, 1969).
-
-    Args:
-        units: The units.
-        count: The number of shards.
-
-    Returns:
-        For each unit's id, the number of its shard, from 1.
-    """
-    loads = [(0.0, index) for index in range(1, count + 1)]
-    shard_of_unit = {}
-    for unit in sorted(units, key=lambda unit: (-unit.cost, unit.id)):
-        load, index = loads[0]
-        shard_of_unit[unit.id] = index
-        heapq.heapreplace(loads, (load + unit.cost, index))
-    return shard_of_unit
-
-
-LOOKED_AT = 200
-"""Number of records from which the remaining time is estimated."""
-
-
-@dataclass(frozen=True)
-class State:
-    """The progress of one phase of a suite."""
-
-    phase: Phase
-    """The phase: "tuning" or "reported"."""
-    done: int
-    """Number of runs that have finished or diverged."""
-    running: int
-    """Number of runs that a process is executing."""
-    failed: int
-    """Number of runs whose record is a failure."""
-    left: int
-    """Number of runs that have neither a record nor a process."""
-    chosen: bool = True
-    """False for the reported runs as long as tuning has not chosen their step sizes."""
-
-
-def states(
-    suite: Suite, records: Records, working: Mapping[str, Worker]
-) -> tuple[list[State], float | None]:
-    """Count the runs of a suite by their progress, and estimate the remaining time.
-
-    Args:
-        suite: The suite.
-        records: Its records so far.
-        working: The processes that are executing its units, from `Store.working`.
-
-    Returns:
-        The progress of each phase, and the remaining seconds with the present number of processes
-        (at least one). The seconds are None if no run has finished yet.
-    """
-    is_tuned = all(run.spec.id in records for run in suite.tuning)
-    current_phase = "reported" if is_tuned else "tuning"
-    n_in_processes = sum(int(worker.facts.get("runs", 0)) for worker in working.values())
-    phases: dict[Phase, Sequence[PlannedRun]] = {}
-    if suite.tuning:
-        phases["tuning"] = suite.tuning
-    phases["reported"] = decided(suite, records) if is_tuned else suite.planned()
-
-    progress = []
-    remaining_work = 0  # rows times rounds
-    for phase, runs in phases.items():
-        specs = {run.spec.id: run.spec for run in runs}
-        missing = [spec for run_id, spec in specs.items() if run_id not in records]
-        n_done = sum(records.sound(run_id) for run_id in specs)
-        n_running = min(n_in_processes, len(missing)) if phase == current_phase else 0
-        state = State(
-            phase,
-            done=n_done,
-            running=n_running,
-            failed=len(specs) - len(missing) - n_done,
-            left=len(missing) - n_running,
-            chosen=phase == "tuning" or is_tuned,
-        )
-        progress.append(state)
-        remaining_work += sum(spec.n_active * spec.rounds for spec in missing)
-    if not remaining_work:
-        return progress, 0.0
-    pace = _estimate_pace(records)
-    if pace is None:
-        return progress, None
-    return progress, remaining_work * pace / max(1, len(working))
-
-
-def _estimate_pace(records: Records) -> float | None:
-    """Return the seconds that one row took for one round, or None if no run has finished."""
-    seconds = 0.0
-    work = 0.0
-    for record in itertools.islice(records.values(), LOOKED_AT):
-        if record.status == "finished":
-            rows = record.spec["active"]
-            seconds += record.made.seconds * rows / record.made.fleet["rows"]
-            work += rows * record.curves["rounds"][-1]
-    return seconds / work if work else None

@@ -1,0 +1,41 @@
+"""The compressor that sends one bit for each number."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from teleport_bench.compressors.base import Compressor, bits, unbits
+from teleport_bench.core.earlier_names import forward_names
+from teleport_bench.core.registry import COMPRESSORS
+
+
+@COMPRESSORS.register("sign")
+class Sign(Compressor):
+    """The sign of each entry, times the mean magnitude of the row: C(v) = sign(v) |v|_1 / P.
+
+    A message has one bit for each entry, and the mean magnitude. Zero counts as positive.
+
+    Source: Karimireddy, Rebjock, Stich and Jaggi 2019.
+    """
+
+    def size(self, n_params: int) -> int:
+        return 4 + -(-n_params // 8)
+
+    def compress(self, x: Tensor, key: Tensor) -> Tensor:
+        mean = x.abs().double().mean(1, keepdim=True).float()
+        return torch.where(x < 0, -mean, mean)
+
+    def pack(self, row: Tensor, key: Tensor) -> Tensor:
+        return torch.cat([row[:1].abs().view(torch.uint8), bits(row.signbit())])
+
+    def unpack(self, message: Tensor, n_params: int, key: Tensor) -> Tensor:
+        mean = message[:4].clone().view(torch.float32)
+        is_negative = unbits(message[4:], n_params)
+        return torch.where(is_negative.bool(), -mean, mean)
+
+
+if not TYPE_CHECKING:  # type checkers would accept any name
+    __getattr__ = forward_names(__name__)

@@ -1,0 +1,108 @@
+"""Compressors that send a part of the numbers: the largest ones, or random ones."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Annotated
+
+import torch
+from pydantic import Field
+from torch import Tensor
+
+from teleport_bench.compressors.base import Compressor, hashed
+from teleport_bench.core.earlier_names import forward_names
+from teleport_bench.core.registry import COMPRESSORS
+
+Share = Annotated[float, Field(gt=0, le=1)]
+
+
+def kept_of(share: float, n_params: int) -> int:
+    """Return how many entries a fraction `share` of a row is: rounded up, and at least one."""
+    return max(1, math.ceil(share * n_params))
+
+
+def largest(scores: Tensor, k: int) -> Tensor:
+    """Return the indices of each row's k largest scores, (rows, k). Ties go to the first."""
+    return scores.sort(dim=1, descending=True, stable=True).indices[:, :k]
+
+
+def only(x: Tensor, place: Tensor) -> Tensor:
+    """Return x with zeros everywhere except at the column indices `place`, (rows, k)."""
+    return torch.zeros_like(x).scatter_(1, place, x.gather(1, place))
+
+
+@COMPRESSORS.register("top_k")
+class TopK(Compressor):
+    """The largest entries of each row by magnitude: a fraction `share`, rounded up.
+
+    A message has their values and indices, 8 bytes for each, or the dense row if that is shorter.
+
+    Source: Stich, Cordonnier and Jaggi 2018.
+
+    Args:
+        share: The fraction of entries that are sent. With 1 the row is sent unchanged.
+    """
+
+    def __init__(self, *, share: Share = 0.1) -> None:
+        self.share = share
+
+    def size(self, n_params: int) -> int:
+        return min(8 * kept_of(self.share, n_params), 4 * n_params)
+
+    def compress(self, x: Tensor, key: Tensor) -> Tensor:
+        return only(x, largest(x.abs(), kept_of(self.share, x.shape[1])))
+
+    def pack(self, row: Tensor, key: Tensor) -> Tensor:
+        if self.size(len(row)) == 4 * len(row):
+            return super().pack(row, key)
+        indices = largest(row.abs()[None], kept_of(self.share, len(row)))[0]
+        return torch.cat([indices.int().view(torch.uint8), row[indices].view(torch.uint8)])
+
+    def unpack(self, message: Tensor, n_params: int, key: Tensor) -> Tensor:
+        if len(message) == 4 * n_params:
+            return super().unpack(message, n_params, key)
+        indices, values = message.view(2, -1)
+        row = torch.zeros(n_params)
+        row[indices.view(torch.int32).long()] = values.view(torch.float32)
+        return row
+
+
+@COMPRESSORS.register("random_k")
+class RandomK(Compressor):
+    """Random entries of each row: a fraction `share`, rounded up, drawn anew in each round.
+
+    They are not scaled up, so the compressor is biased. A message has only their values, 4 bytes
+    for each, since sender and receiver derive the indices from a common key.
+
+    Source: Stich, Cordonnier and Jaggi 2018.
+
+    Args:
+        share: The fraction of entries that are sent.
+    """
+
+    random = True
+
+    def __init__(self, *, share: Share = 0.1) -> None:
+        self.share = share
+
+    def size(self, n_params: int) -> int:
+        return 4 * kept_of(self.share, n_params)
+
+    def compress(self, x: Tensor, key: Tensor) -> Tensor:
+        return only(x, self._draw_indices(key, x.shape[1]))
+
+    def _draw_indices(self, key: Tensor, n_params: int) -> Tensor:
+        """Return the indices of the entries that are sent, (rows, k)."""
+        return largest(hashed(key, n_params), kept_of(self.share, n_params))
+
+    def pack(self, row: Tensor, key: Tensor) -> Tensor:
+        return row[self._draw_indices(key, len(row))[0]].view(torch.uint8)
+
+    def unpack(self, message: Tensor, n_params: int, key: Tensor) -> Tensor:
+        row = torch.zeros(n_params)
+        row[self._draw_indices(key, n_params)[0]] = message.view(torch.float32)
+        return row
+
+
+if not TYPE_CHECKING:  # type checkers would accept any name
+    __getattr__ = forward_names(__name__)

@@ -1,0 +1,168 @@
+"""The connections between the processes of a run, and messages of tensors over them."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Any, Protocol
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from teleport_bench.core.errors import UserError
+
+Wait = Callable[[], None]
+"""Waits until a message has arrived; raises PeerError if it cannot arrive."""
+
+
+class PeerError(UserError):
+    """Another process is gone, or has not answered in time."""
+
+
+class Wire(Protocol):
+    """The connections of one process to all others, which have the ranks 0 to `size - 1`.
+
+    A message is a uint8 tensor whose size both ends know. Messages with the same sender, receiver
+    and tag arrive in order.
+
+    Attributes:
+        rank: The index of this process.
+        size: The number of processes.
+    """
+
+    rank: int
+    size: int
+
+    def send(self, to: int, tag: int, message: Tensor) -> None:
+        """Send a message without waiting.
+
+        Args:
+            to: The rank of the receiver.
+            tag: A number that pairs the message with its receive.
+            message: The bytes, which must not be changed afterwards.
+        """
+
+    def receive(self, source: int, tag: int, out: Tensor) -> Wait:
+        """Post a receive without waiting.
+
+        Args:
+            source: The rank of the sender.
+            tag: The tag of the message.
+            out: The buffer for the message.
+
+        Returns:
+            A function that waits until the message is in `out`.
+        """
+
+    def renew(self) -> None:
+        """Cancel all posted receives. All processes must call it at the same place."""
+
+
+class TorchWire:
+    """A `Wire` that uses torch.distributed.
+
+    A message takes the link's latency once if its receive was posted in time, and otherwise three
+    times.
+
+    Args:
+        group: A process group that can send CPU tensors (gloo); None for the default group.
+    """
+
+    def __init__(self, group: dist.ProcessGroup | None = None) -> None:
+        self.group = group
+        self.rank = dist.get_rank(group)
+        self.size = dist.get_world_size(group)
+        self._sent: deque[tuple[Any, int]] = deque()
+
+    def send(self, to: int, tag: int, message: Tensor) -> None:
+        while self._sent and self._sent[0][0].is_completed():
+            self._sent.popleft()
+        with _errors_of_peer(to):
+            work = dist.isend(message, group=self.group, group_dst=to, tag=tag)
+        self._sent.append((work, to))
+
+    def receive(self, source: int, tag: int, out: Tensor) -> Wait:
+        with _errors_of_peer(source):
+            work: Any = dist.irecv(out, group=self.group, group_src=source, tag=tag)
+
+        def wait() -> None:
+            with _errors_of_peer(source):
+                work.wait()
+
+        return wait
+
+    def renew(self) -> None:
+        self.drain()
+        self.group = dist.new_group(backend="gloo")
+
+    def drain(self) -> None:
+        """Wait until all sent messages have arrived."""
+        while self._sent:
+            work, to = self._sent.popleft()
+            with _errors_of_peer(to):
+                work.wait()
+
+
+@contextlib.contextmanager
+def _errors_of_peer(peer: int) -> Iterator[None]:
+    """Turn an error of torch.distributed into one that names the process at the other end."""
+    try:
+        yield
+    except RuntimeError as error:
+        reason = str(error).rpartition("] ")[2].partition(". ")[0]
+        raise PeerError(
+            f"process {peer} has stopped, or did not answer in time ({reason:.200}): see its last "
+            "output, and run the command again"
+        ) from error
+
+
+def send(wire: Wire, to: int, tag: int, *tensors: Tensor) -> int:
+    """Send copies of some tensors as one message, without waiting. An empty message is skipped.
+
+    Args:
+        wire: The connections of this process.
+        to: The rank of the receiver.
+        tag: A number that pairs the message with its `expect`.
+        *tensors: Tensors of any shapes and dtypes.
+
+    Returns:
+        The size of the message in bytes.
+    """
+    message = torch.cat([tensor.contiguous().view(-1).view(torch.uint8) for tensor in tensors])
+    if message.nbytes:
+        wire.send(to, tag, message)
+    return message.nbytes
+
+
+Receive = Callable[[], list[Tensor]]
+"""Waits for the tensors of a message, and returns them."""
+
+
+def expect(wire: Wire, source: int, tag: int, *like: Tensor) -> Receive:
+    """Post a receive for the tensors of one `send`.
+
+    Args:
+        wire: The connections of this process.
+        source: The rank of the sender.
+        tag: The tag of the message.
+        *like: Tensors with the shapes and dtypes of those that are sent.
+
+    Returns:
+        A function that waits for the message and returns its tensors.
+    """
+    message = torch.empty(sum(tensor.nbytes for tensor in like), dtype=torch.uint8)
+    wait = wire.receive(source, tag, message) if message.nbytes else None
+
+    def receive() -> list[Tensor]:
+        if wait:
+            wait()
+        tensors = []
+        for x, part in zip(like, torch.split(message, [x.nbytes for x in like]), strict=True):
+            # `view` needs memory that is aligned for the dtype, which a fresh copy is
+            aligned = part.clone() if part.storage_offset() % x.itemsize else part
+            tensors.append(aligned.view(x.dtype).view(x.shape))
+        return tensors
+
+    return receive

@@ -1,0 +1,100 @@
+"""Chooses the device, the engine and the number of threads for runs."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import TYPE_CHECKING
+
+import torch
+
+from teleport_bench import native
+from teleport_bench.core.earlier_names import forward_names
+from teleport_bench.core.errors import UserError, nearest
+from teleport_bench.core.machine import cores
+
+COMPILE_MODES = ("auto", "on", "off")
+
+
+def pick_device(device: str | torch.device) -> torch.device:
+    """Turn the name of a device into a device that exists on this machine.
+
+    Args:
+        device: "cpu", "cuda", "cuda:N", or "auto" for CUDA if it is available.
+
+    Returns:
+        The device.
+
+    Raises:
+        UserError: If the name is none of these, or the GPU does not exist.
+    """
+    name = str(device)
+    if name == "auto":
+        return torch.device("cuda" if torch.cuda.is_available() else "cpu")
+    if name.partition(":")[0] == "mps":
+        raise UserError(
+            "the device 'mps', the GPU of a Mac, is not supported, since it has no float64, in "
+            "which metrics are summed: use --device cpu"
+        )
+    match = re.fullmatch(r"cpu|cuda(?::([0-9]+))?", name)
+    if not match:
+        raise UserError(
+            f"unknown device '{name}'{nearest(name, ['auto', 'cpu', 'cuda', 'cuda:0'])}"
+        )
+    if name != "cpu":
+        count = torch.cuda.device_count() if torch.cuda.is_available() else 0
+        if int(match[1] or 0) >= count:
+            raise UserError(
+                f"the device '{name}' does not exist: torch {torch.__version__} finds {count} "
+                "CUDA devices; use --device cpu, or install a CUDA build of torch and its driver"
+            )
+    return torch.device(name)
+
+
+def limit_threads() -> None:
+    """Limit torch's threads to the cores that this process may use.
+
+    By default torch ignores the limits of the control group and the Slurm task, so its threads
+    would wait for each other.
+    """
+    if torch.get_num_threads() > cores():
+        torch.set_num_threads(cores())
+
+
+def be_deterministic() -> None:
+    """Restrict torch to deterministic algorithms from now on.
+
+    Runs on the CPU always use deterministic ones. On CUDA, a run then fails if it needs an
+    operation for which torch has none.
+    """
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # torch requires this
+    torch.use_deterministic_algorithms(True)
+    torch.backends.cudnn.benchmark = False
+
+
+def pick_engine(mode: str, device: torch.device) -> bool:
+    """Decide whether rounds should be compiled: as C++ on the CPU, as graphs on CUDA.
+
+    Args:
+        mode: "on", "off" or "auto". Without the C++ library, "auto" later falls back to PyTorch
+            with a warning.
+        device: The device of the runs.
+
+    Returns:
+        False for "off", otherwise True.
+
+    Raises:
+        UserError: If the mode is unknown, or if it is "on" on a CPU without the C++ library.
+    """
+    if mode not in COMPILE_MODES:
+        raise UserError(f"unknown compile mode '{mode}'{nearest(str(mode), COMPILE_MODES)}")
+    if mode == "on" and device.type == "cpu" and not native.available():
+        raise UserError(
+            "--compile on needs the compiled C++, which is missing: run python -m "
+            "teleport_kernels.compile, or use --compile auto"
+        )
+    return mode != "off"
+
+
+if not TYPE_CHECKING:  # type checkers would accept any name
+    __getattr__ = forward_names(__name__)

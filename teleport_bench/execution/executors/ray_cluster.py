@@ -1,0 +1,67 @@
+"""Executes units of work on a cluster of Ray."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from teleport_bench.core.errors import UserError, first_line
+from teleport_bench.execution.progress import Meter, needs
+from teleport_bench.execution.work_units import (
+    MAX_KILLS,
+    Done,
+    Unit,
+    perform_here,
+)
+
+
+class RayExecutor:
+    """Executes units on a Ray cluster, each on one core, and on one GPU if it runs on CUDA.
+
+    Args:
+        meter: Receives the progress whenever a unit has finished.
+        address: The address of the cluster, or "auto" for the cluster that this machine is part of.
+            Without one, Ray is started on this machine.
+
+    Raises:
+        UserError: If Ray is missing or does not start, or if no cluster answers.
+    """
+
+    def __init__(self, meter: Meter, address: str = "") -> None:
+        with needs("ray"):
+            import ray
+        self._meter = meter
+        self._ray = ray
+        try:
+            ray.init(address or "local", include_dashboard=False, log_to_driver=False)
+        except Exception as error:  # Ray raises this class itself if a node does not start
+            reason = first_line(error)
+            if not address:
+                raise UserError(
+                    f"--executor ray cannot start Ray on this machine ({reason}): see the logs in "
+                    "/tmp/ray/session_latest, or use --executor processes"
+                ) from error
+            raise UserError(
+                f"--executor ray:{address} finds no cluster ({reason}): start one with `ray start "
+                "--head`, or remove the address"
+            ) from error
+
+    def map(self, units: Sequence[Unit], folder: Path, done: Done) -> None:
+        self._meter.note(f"{self._ray.cluster_resources().get('CPU', 0):.0f} cores of Ray")
+        tasks = {}
+        for unit in sorted(units, key=lambda unit: -unit.cost):
+            gpus = int(unit.setup.device.startswith("cuda"))
+            task = self._ray.remote(num_gpus=gpus, max_retries=MAX_KILLS + 1)(perform_here)
+            tasks[task.remote(unit, folder.absolute())] = unit
+        while tasks:
+            (ready,), _ = self._ray.wait(list(tasks))
+            unit = tasks.pop(ready)
+            try:
+                statuses = self._ray.get(ready)
+            except self._ray.exceptions.RayTaskError as error:  # its text is a traceback
+                raise error.cause from None
+            self._meter.ended(unit.specs, statuses)
+            done(unit, statuses)
+
+    def close(self) -> None:
+        self._ray.shutdown()

@@ -1,0 +1,246 @@
+"""Executes one fleet, with checkpoints, and turns its outcomes into records."""
+
+from __future__ import annotations
+
+import datetime
+import gc
+import time
+import traceback
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from teleport_bench import native
+from teleport_bench.core import trace
+from teleport_bench.core.errors import UserError
+from teleport_bench.core.global_settings import default_settings
+from teleport_bench.core.registry import used_versions
+from teleport_bench.engine.fleet import Fleet, Tick
+from teleport_bench.engine.recorder import RunOutcome
+from teleport_bench.execution import memory
+from teleport_bench.problems.base import described
+from teleport_bench.record.checkpoint import Checkpoint
+from teleport_bench.record.provenance import code, environment, loaded
+from teleport_bench.record.schema import Keep, Made, Models, RealNetwork, Record
+from teleport_bench.spec.run import Run, RunSpec
+
+
+@default_settings()
+def execute_fleet(
+    specs: Sequence[RunSpec],
+    device: torch.device,
+    on_tick: Callable[[Tick], None],
+    compiled: bool,
+    checkpoints: Path | None = None,
+    note: Callable[[str], None] = lambda _: None,
+    *,
+    keep: Keep | None = None,
+) -> list[Record]:
+    """Execute one fleet, splitting it in halves if it does not fit into memory.
+
+    Args:
+        specs: Runs that can advance together, as `group` returns them.
+        device: The device on which they run.
+        on_tick: Called with the progress after each block of rounds and each evaluation.
+        compiled: Whether to use C++ on the CPU, or graphs on CUDA, where possible.
+        checkpoints: The folder in which checkpoints are saved and looked for, or None for none.
+        note: Called with the reason if an existing checkpoint cannot be used.
+        keep: The trained models that the records keep: "mean", "rows" or None.
+
+    Returns:
+        One record per spec, in order. An error is not raised, but stored in the records.
+    """
+
+    def execute_separately(parts: Iterable[Sequence[RunSpec]]) -> list[Record]:
+        records = []
+        for part in parts:
+            records += execute_fleet(part, device, on_tick, compiled, checkpoints, note, keep=keep)
+        return records
+
+    began = time.perf_counter()
+    if keep and specs[0].stop and len(specs) > 1:
+        # In a fleet, a run trains on after it has reached its target, which would change its model.
+        return execute_separately([spec] for spec in specs)
+
+    result = _advance(specs, device, on_tick, compiled, checkpoints, note, keep)
+    if result.short_of_memory:
+        gc.collect()  # the failed fleet has reference cycles, which keep its tensors alive
+        if len(specs) > 1:
+            middle = len(specs) // 2
+            # The halves are built anew, since an algorithm object may remember earlier rounds.
+            return execute_separately([specs[:middle], specs[middle:]])
+    seconds = time.perf_counter() - began
+    if tracing := trace.current():
+        tracing.add(specs[0].algorithm["name"], began, seconds, 0, runs=[s.id for s in specs])
+    return records_of(specs, result, device, seconds)
+
+
+@dataclass
+class FleetResult:
+    """The runs of a fleet with their outcomes, or the error that ended it."""
+
+    outcomes: list[tuple[Run, RunOutcome]] | None = None
+    """Each run with its curves; None if the fleet failed."""
+    models: list[list[dict[str, Any]]] | None = None
+    """For each run, the state dicts of its trained models; None unless they are kept."""
+    error: str | None = None
+    """The message of the error that ended the fleet."""
+    short_of_memory: bool = False
+    """Whether that error was a lack of memory, so that a smaller fleet may succeed."""
+    engine: str | None = None
+    """The name of the engine that computed the rounds, such as "compiled" or "torch"."""
+    spent: float = 0.0
+    """Seconds that earlier processes had spent up to the checkpoint from which the fleet
+    resumed."""
+    network: RealNetwork | None = None
+    """Measurements of the network, if the run was executed on real nodes."""
+
+
+def _advance(
+    specs: Sequence[RunSpec],
+    device: torch.device,
+    on_tick: Callable[[Tick], None],
+    compiled: bool,
+    checkpoints: Path | None,
+    note: Callable[[str], None],
+    keep: Keep | None,
+) -> FleetResult:
+    """Advance the runs as one fleet; an error is returned in the result instead of raised."""
+    result = FleetResult()
+    runs: list[Run] = []
+    checkpoint: Checkpoint | None = None
+    fleet: Fleet | None = None
+    try:
+        runs = [spec.resolve() for spec in specs]
+        memory.check(runs, device, compiled=compiled)
+        fleet = Fleet(runs, device, compiled=compiled)
+        result.engine = fleet.engine
+        if checkpoints:
+            checkpoint = Checkpoint(checkpoints, specs, _describe_origin(fleet, device), note)
+        outcomes = fleet.advance(on_tick, checkpoint)
+        if keep:
+            result.models = fleet.models(rows=keep == "rows")
+        result.outcomes = list(zip(runs, outcomes, strict=True))
+    except Exception as error:  # an outside component, or its data, may raise anything
+        result.error = with_place(error)
+        if runs and memory.is_shortage(error):
+            result.short_of_memory = True
+            result.engine = None
+            if fleet and len(runs) > 1:  # the halves repeat its rounds: take back the progress
+                on_tick(Tick(-fleet.made * fleet.stack.n_rows, 0))
+            shortage = memory.shortage(runs, device, compiled=compiled)
+            result.error = f"{result.error}: the run {shortage}"
+        if device.type == "cuda":  # the user may not know that "auto" has chosen CUDA
+            remedy = 'to try the CPU, use --device cpu or device="cpu"'
+            result.error += f"; it ran on CUDA ({device}): {remedy}"
+    if checkpoint:
+        result.spent = checkpoint.spent
+    return result
+
+
+def with_place(error: Exception) -> str:
+    """Format an error as "Type: message (file.py:line)", naming the line that raised it."""
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    return f"{type(error).__name__}: {error} ({Path(frame.filename).name}:{frame.lineno})"
+
+
+def failures(specs: Sequence[RunSpec], error: str, device: torch.device) -> list[Record]:
+    """Build the records of runs that ended without recording their own failure.
+
+    Args:
+        specs: The runs, for instance those of a process that was killed.
+        error: The message for their records.
+        device: The device on which they ran.
+
+    Returns:
+        One record per spec, with the status "failed".
+    """
+    return records_of(specs, FleetResult(error=error), device, 0.0)
+
+
+def records_of(
+    specs: Sequence[RunSpec], result: FleetResult, device: torch.device, seconds: float
+) -> list[Record]:
+    """Turn the result of a fleet into the records of its runs.
+
+    Args:
+        specs: The runs of the fleet.
+        result: Their outcomes, in the same order, or the error that ended the fleet.
+        device: The device on which they ran.
+        seconds: The time that the fleet took in this process.
+
+    Returns:
+        One record per spec, in order.
+    """
+    provenance: dict[str, Any] = {
+        "date": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
+        "seconds": seconds + result.spent,
+        "fleet": {"runs": len(specs), "rows": sum(spec.n_active for spec in specs)},
+        "engine": result.engine,
+        "environment": environment(device),
+        "network": result.network,
+    }
+    records = []
+    for i, spec in enumerate(specs):
+        run_and_outcome = result.outcomes[i] if result.outcomes else None
+        record = _build_record(spec, run_and_outcome, result.error, provenance)
+        if result.models and record.status == "finished":
+            record._models = Models(result.models[i])
+        records.append(record)
+    return records
+
+
+def _build_record(
+    spec: RunSpec,
+    run_and_outcome: tuple[Run, RunOutcome] | None,
+    error: str | None,
+    provenance: Mapping[str, Any],
+) -> Record:
+    """Build one run's record, given the fields of `Made` that its whole fleet shares."""
+    settings = spec.model_dump(mode="json")
+    versions = dict(code())
+    if plugins := used_versions(settings):
+        versions["plugins"] = plugins
+    if run_and_outcome is None:
+        origin = Made(phases={}, code=versions, **provenance)
+        return Record(id=spec.id, spec=settings, made=origin, status="failed", error=error)
+
+    run, outcome = run_and_outcome
+    versions |= run.problem.model_origin()
+    origin = Made(phases=outcome.phases, code=versions, **provenance)
+    try:
+        problem = described(run.problem, spec.seed, spec.nodes)
+    except UserError as fault:  # raised by a problem from outside the package
+        return Record(id=spec.id, spec=settings, made=origin, status="failed", error=str(fault))
+    return Record(
+        id=spec.id,
+        spec=settings,
+        made=origin,
+        status="finished" if outcome.diverged_at is None else "diverged",
+        problem=problem,
+        curves=outcome.curves,
+        diverged_at=outcome.diverged_at,
+        reached_at=outcome.reached_at,
+    )
+
+
+def _describe_origin(fleet: Fleet, device: torch.device) -> dict[str, Any]:
+    """Describe all that decides a fleet's results besides its settings; a checkpoint must match."""
+    spec = fleet.spec
+    machine = environment(device)
+    if fleet.engine == "compiled":  # its results have the same bits with any number of threads
+        irrelevant = ("id", "cores", "threads")
+        machine = {key: value for key, value in machine.items() if key not in irrelevant}
+    return {
+        "code": code(),
+        "loaded": loaded(),
+        "plugins": [used_versions(run.spec.model_dump(mode="json")) for run in fleet.runs],
+        "model": fleet.runs[0].problem.model_origin(),
+        "environment": machine,
+        "engine": fleet.engine,
+        "libraries": native.identity() if fleet.engine == "compiled" else None,
+        "data": described(fleet.runs[0].problem, spec.seed, spec.nodes).get("data"),
+    }

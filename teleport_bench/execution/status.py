@@ -1,0 +1,94 @@
+"""Counts the finished and remaining runs of a suite, and estimates the time left."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from teleport_bench.analysis.tune import decided
+from teleport_bench.core.heartbeats import Worker
+from teleport_bench.execution.work_units import Phase
+from teleport_bench.record.records import Records
+from teleport_bench.suite.expand import PlannedRun
+from teleport_bench.suite.suite import Suite
+
+LOOKED_AT = 200
+"""Number of records from which the remaining time is estimated."""
+
+
+@dataclass(frozen=True)
+class PhaseCounts:
+    """The progress of one phase of a suite."""
+
+    phase: Phase
+    """The phase: "tuning" or "reported"."""
+    done: int
+    """Number of runs that have finished or diverged."""
+    running: int
+    """Number of runs that a process is executing."""
+    failed: int
+    """Number of runs whose record is a failure."""
+    left: int
+    """Number of runs that have neither a record nor a process."""
+    chosen: bool = True
+    """False for the reported runs as long as tuning has not chosen their step sizes."""
+
+
+def states(
+    suite: Suite, records: Records, working: Mapping[str, Worker]
+) -> tuple[list[PhaseCounts], float | None]:
+    """Count the runs of a suite by their progress, and estimate the remaining time.
+
+    Args:
+        suite: The suite.
+        records: Its records so far.
+        working: The processes that are executing its units, from `Store.working`.
+
+    Returns:
+        The progress of each phase, and the remaining seconds with the present number of processes
+        (at least one). The seconds are None if no run has finished yet.
+    """
+    is_tuned = all(run.spec.id in records for run in suite.tuning)
+    current_phase = "reported" if is_tuned else "tuning"
+    n_in_processes = sum(int(worker.facts.get("runs", 0)) for worker in working.values())
+    phases: dict[Phase, Sequence[PlannedRun]] = {}
+    if suite.tuning:
+        phases["tuning"] = suite.tuning
+    phases["reported"] = decided(suite, records) if is_tuned else suite.planned()
+
+    progress = []
+    remaining_work = 0  # rows times rounds
+    for phase, runs in phases.items():
+        specs = {run.spec.id: run.spec for run in runs}
+        missing = [spec for run_id, spec in specs.items() if run_id not in records]
+        n_done = sum(records.sound(run_id) for run_id in specs)
+        n_running = min(n_in_processes, len(missing)) if phase == current_phase else 0
+        state = PhaseCounts(
+            phase,
+            done=n_done,
+            running=n_running,
+            failed=len(specs) - len(missing) - n_done,
+            left=len(missing) - n_running,
+            chosen=phase == "tuning" or is_tuned,
+        )
+        progress.append(state)
+        remaining_work += sum(spec.n_active * spec.rounds for spec in missing)
+    if not remaining_work:
+        return progress, 0.0
+    pace = _estimate_pace(records)
+    if pace is None:
+        return progress, None
+    return progress, remaining_work * pace / max(1, len(working))
+
+
+def _estimate_pace(records: Records) -> float | None:
+    """Return the seconds that one row took for one round, or None if no run has finished."""
+    seconds = 0.0
+    work = 0.0
+    for record in itertools.islice(records.values(), LOOKED_AT):
+        if record.status == "finished":
+            rows = record.spec["active"]
+            seconds += record.made.seconds * rows / record.made.fleet["rows"]
+            work += rows * record.curves["rounds"][-1]
+    return seconds / work if work else None

@@ -1,0 +1,51 @@
+"""Builds the algorithm, problem, graphs and schedule that the settings of a run name."""
+
+from __future__ import annotations
+
+from teleport_bench.algorithms import Algorithm
+from teleport_bench.core.errors import ComponentError
+from teleport_bench.core.global_settings import default_settings
+from teleport_bench.core.registry import (
+    ALGORITHMS,
+    PROBLEMS,
+    SCHEDULES,
+    Choice,
+    remember,
+)
+from teleport_bench.problems import Problem
+from teleport_bench.spec.schedules import Factor
+from teleport_bench.spec.settings import Settings
+from teleport_bench.topologies import AnyTopology, checked
+
+
+def build_algorithm(choice: Choice) -> Algorithm:
+    """Build the chosen algorithm. It is not cached, since it may keep state between rounds."""
+    algorithm: Algorithm = ALGORITHMS.build(choice)
+    return algorithm
+
+
+@remember(maxsize=32)
+@default_settings()
+def build_problem(choice: Choice) -> Problem:
+    """Build the chosen problem. It is cached, so that runs share it and its data."""
+    problem: Problem = PROBLEMS.build(choice)
+    return problem
+
+
+def graphs_of(spec: Settings, method: Algorithm) -> AnyTopology:
+    """Return the validated graphs on which an algorithm mixes, given the run's topology."""
+    graphs = method.graphs(spec.topology, spec.n_active, spec.seed)
+    what = f"algorithm '{spec.algorithm['name']}': its graph"
+    # columns of an algorithm's own graphs may only sum to 1 on average, as in Epidemic Learning
+    return checked(graphs, what, spec.n_active, columns=False)
+
+
+def schedule_of(spec: Settings) -> Factor:
+    """Build the run's schedule: a function from the round to a factor on the step size."""
+    factor: Factor = SCHEDULES.build(spec.schedule, spec.rounds)
+    if not callable(factor):
+        raise ComponentError(
+            f"schedule '{spec.schedule['name']}' returns {factor!r:.80}, expected a function "
+            "of the round that returns the factor of the step size"
+        )
+    return factor
