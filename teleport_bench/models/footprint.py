@@ -48,8 +48,11 @@ class Footprint:
 
     @property
     def gradient(self) -> int:
-        """Bytes of a gradient. The loss keeps a tensor like the outputs, and the backward pass has
-        a gradient for each tensor of an evaluation."""
+        """Bytes of a gradient.
+
+        The loss keeps a tensor like the outputs, and the backward pass has a gradient for each
+        tensor of an evaluation.
+        """
         return self.saved + self.outputs + self.evaluation
 
 

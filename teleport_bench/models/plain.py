@@ -25,8 +25,7 @@ def trained(module: nn.Module) -> dict[str, nn.Parameter]:
 
 
 def arguments(inputs: Tree) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return the arguments of a module's call: a dict of inputs goes by keyword, and a tuple or
-    list by position."""
+    """Return the arguments of a module's call: a dict by keyword, a tuple or list by position."""
     if isinstance(inputs, dict):
         return (), inputs
     return (tuple(inputs) if isinstance(inputs, tuple | list) else (inputs,)), {}

@@ -25,8 +25,8 @@ with Present(Path(sys.argv[1]), exclusive=True):
 """
 WITHOUT_PROC = """
 from types import SimpleNamespace
-from teleport_bench.core import files
-files.sys = SimpleNamespace(platform="darwin")
+from teleport_bench.core import heartbeats
+heartbeats.sys = SimpleNamespace(platform="darwin")
 """
 BOOT, _, SPACE = heartbeats._machine().partition(" ")
 

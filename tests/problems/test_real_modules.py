@@ -157,8 +157,14 @@ def test_tiny_models_train_as_in_a_plain_loop(name: str, transformers: Any) -> N
     assert compared.difference < 1e-3 * compared.movement
 
 
+MINUTES_EACH = ("resnet, batch norm", "dinov2, attention", "gpt2, tied weights")
+
+
 @pytest.mark.extended
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=[pytest.mark.slow] * (name in MINUTES_EACH)) for name in CASES],
+)
 def test_models_of_the_hub_train_as_in_a_plain_loop(name: str, transformers: Any) -> None:
     family, change = CASES[name]
 
@@ -172,7 +178,7 @@ def test_models_of_the_hub_train_as_in_a_plain_loop(name: str, transformers: Any
     except OSError as error:
         pytest.skip(f"the hub does not serve {family.source}: {error}")
     options: Any = {"loss": family.loss, "nodes": 2, "lr": 1e-3, "as_object": True}
-    # 53 norms over batches of two samples may amplify a difference in the last bit
+    # 53 norms over batches of two samples amplify a difference in the last bit
     same_rounding = name == "resnet, batch norm"
     compared = compare_with_loop(
         load, family.data, model_loss, same_rounding=same_rounding, **options

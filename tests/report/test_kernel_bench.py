@@ -285,8 +285,8 @@ def test_no_test_runs_twice_for_any_end_of_its_process(gpu: ModuleType, tmp_path
     assert {p.name for p in out.iterdir()} == {"results.jsonl", "log.txt"}
 
 
-MACHINE = {"gpu": "A Device", "capability": [9, 0], "cuda": "13.0", "torch": "2.13.0"}
-MACHINE |= {"triton": "3.9.0", "python_version": "3.11.7"}
+GPU_MACHINE = {"gpu": "A Device", "capability": [9, 0], "cuda": "13.0", "torch": "2.13.0"}
+GPU_MACHINE |= {"triton": "3.9.0", "python_version": "3.11.7"}
 
 
 def test_a_call_with_a_limit_ends_with_a_summary_of_what_is_known(
@@ -296,7 +296,7 @@ def test_a_call_with_a_limit_ends_with_a_summary_of_what_is_known(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     results, timed = tmp_path / "results.jsonl", {"op": "sgd_mix", "share": 0.8}
-    gpu.ledger.write(results, machine=MACHINE, copy_gb_per_s=3000.0)
+    gpu.ledger.write(results, machine=GPU_MACHINE, copy_gb_per_s=3000.0)
     for test, outcome in (("a", "failed"), ("a", "passed"), ("b", "failed"), ("c", "begun")):
         gpu.ledger.write(results, step="kernels", test=test, outcome=outcome, extra_info=timed)
     gpu.ledger.write(results, step="kernels", verdict="failed")

@@ -49,9 +49,11 @@ SIZES = (
 
 @triton.jit
 def offset(row, stride, ALIGN: tl.constexpr, NARROW: tl.constexpr):
-    """Return where rows begin, (ROWS, 1). stride: in units of ALIGN elements. Row numbers become
-    int64 before they are multiplied by the stride, unless the launcher has checked that all
-    products fit into int32."""
+    """Return where rows begin, (ROWS, 1), for a stride in units of ALIGN elements.
+
+    Row numbers become int64 before they are multiplied by the stride, unless the launcher has
+    checked that all products fit into int32.
+    """
     if NARROW:
         return (row.to(tl.int32) * stride).to(tl.int64)[:, None] * ALIGN
     return (row.to(tl.int64) * stride)[:, None] * ALIGN
