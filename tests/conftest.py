@@ -39,34 +39,26 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # as in a shell's background: the programs that tests interrupt would inherit it
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-FIRST = {
+MAIN_ALGORITHMS = {
     *("allreduce", "d2", "decentlam", "dsgd", "epidemic", "exact_diffusion", "fedavg"),
     *("gradient_tracking", "local_sgd", "qg_dsgdm", "teleportation"),
 }
-"""Algorithms for which every test of the contract always runs. For others only some tests run, and
-all of them with `pytest -m slow`."""
-
-BRIEF = {
-    "test_every_algorithm_follows_its_equation",
-    "test_engines_agree_and_rounds_are_replayed_and_captured",
-    "test_simulated_bytes_equal_the_recorded_ones",
-    "test_settings_that_an_algorithm_does_not_support_are_refused",
-}
-"""The tests that run for all algorithms, only in C++ if there are two engines."""
+"""Algorithms for which tests with the mark `slow_for_further_algorithms` are quick."""
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the longer tests of later algorithms as slow."""
+    """Apply the mark `slow_for_further_algorithms`, which pyproject.toml describes."""
     from teleport_bench.core.registry import ALGORITHMS
 
-    later = set(ALGORITHMS.names()) - FIRST
+    further = set(ALGORITHMS.names()) - MAIN_ALGORITHMS
     for item in items:
-        given = getattr(item, "callspec", None)
-        if given and given.params.get("name") in later:
-            brief = item.name.partition("[")[0] in BRIEF
-            if not brief or given.params.get("compiled") in (False, "torch"):
-                item.add_marker("slow")
+        mark = item.get_closest_marker("slow_for_further_algorithms")
+        if mark is None or item.callspec.params["name"] not in further:
+            continue
+        uses_torch = item.callspec.params.get("compiled") in (False, "torch")
+        if uses_torch or not mark.kwargs.get("except_compiled"):
+            item.add_marker("slow")
 
 
 @pytest.hookimpl(wrapper=True)

@@ -24,7 +24,7 @@ def test_graphs_are_replayed_with_the_random_choices_of_a_second_block() -> None
 
 
 @extended
-@pytest.mark.parametrize("algorithm", tb.ALGORITHMS.names())  # as "name", most would be slow tests
+@pytest.mark.parametrize("algorithm", tb.ALGORITHMS.names())
 def test_algorithm(algorithm: str) -> None:
     assert_like_the_cpu(small_run(algorithm), engine=None)
 
