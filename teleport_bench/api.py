@@ -54,8 +54,9 @@ def run_suite(
         rerun: Repeat all runs, even those that have a record.
         progress: Whether to show a progress bar.
         callbacks: Receive the progress of the runs, for example to log it to TensorBoard.
-        keep: Which trained models of the reported runs to save, as in `run_fleet`. They are written
-            to the subfolder `models`, in the format of `save_models`.
+        keep: The trained models of the reported runs to save: "mean" for the mean of all nodes'
+            models, "rows" for each active node's model too, or None. They are written to the
+            subfolder `models`, in the format of `save_models`.
         update: Repeat the runs that a later correction of the code affects.
 
     Returns:

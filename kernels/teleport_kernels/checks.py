@@ -234,8 +234,8 @@ def check_written(
         memory: Their address ranges, from `check_memories`.
 
     Raises:
-        ValueError: As in `check_apart`, or if an inference tensor would be written outside of
-            inference mode.
+        ValueError: If a written tensor overlaps itself or another one (see `check_apart`), or if
+            an inference tensor would be written outside of inference mode.
     """
     output = tensors[name]
     if output is None:

@@ -380,7 +380,7 @@ class Mixing:
         """Put a matrix together again, without checks or copies.
 
         Args:
-            parts: The result of `tensors` or `transposed`.
+            parts: The tensors that store a sparse matrix, from `tensors` or `transposed`.
 
         Returns:
             A matrix that shares these tensors.

@@ -147,7 +147,7 @@ def teleport_mix(
 
     Args:
         x: The rows, (n, P).
-        mixing: The result of `Mixing.tensors()` for W, (k, k).
+        mixing: The mixing matrix W, (k, k), as the list of tensors from `Mixing.tensors()`.
         source: The rows of x that are read, (k,), or None for all.
         validate: Whether to check the values of `source`.
         backend: The name of a backend, or None for the one that suits the device.
@@ -222,7 +222,7 @@ def differentiable(
 
     Args:
         x: The rows, (n, P).
-        mixing: The result of `Mixing.tensors()` for W, (k, k).
+        mixing: The mixing matrix W, (k, k), as the list of tensors from `Mixing.tensors()`.
         source: The rows of x that are read, (k,), or None for all.
         validate: Whether to check the values of `source`.
         backend: The name of a backend, or None for the one that suits the device.
@@ -260,7 +260,7 @@ def _(
     validate: bool,
     backend: str | None,
 ) -> tuple[Tensor, int]:
-    """Mix a batch of row tensors as a single tensor with more columns."""
+    """Implement vmap: fold the batch dimension of x into its columns, and mix only once."""
     if in_dims[2] is not None or any(dim is not None for dim in in_dims[1]):
         raise ValueError("vmap over the mixing matrix or source is not supported: use block_diag")
     batched = x.movedim(in_dims[0], 1)
@@ -288,7 +288,7 @@ def mix_into(
 
     Args:
         x: The rows, (n, P).
-        mixing: The result of `Mixing.tensors()` for W, (k, k).
+        mixing: The mixing matrix W, (k, k), as the list of tensors from `Mixing.tensors()`.
         out: Receives the result, (m, P).
         source: The rows of x that are read, (k,), or None for all.
         target: The rows of out that are written, (k,), or None for all.
@@ -321,7 +321,7 @@ def differences(x: Tensor, mixing: Sequence[Tensor], backend: str | None) -> Ten
 
     Args:
         x: The rows, (k, P).
-        mixing: The result of `Mixing.tensors()` for W, (k, k).
+        mixing: The mixing matrix W, (k, k), as the list of tensors from `Mixing.tensors()`.
         backend: The name of a backend, or None for the one that suits the device.
 
     Returns:
@@ -376,7 +376,7 @@ def tracked_differences(x: Tensor, mixing: list[Tensor], backend: str | None) ->
 
     Args:
         x: The rows, (k, P).
-        mixing: The result of `Mixing.tensors()` for W, (k, k).
+        mixing: The mixing matrix W, (k, k), as the list of tensors from `Mixing.tensors()`.
         backend: The name of a backend, or None for the one that suits the device.
 
     Returns:
@@ -406,7 +406,7 @@ differences.register_autograd(_backward_differences, setup_context=_setup_differ
 def _(
     _: Any, in_dims: tuple[Any, ...], x: Tensor, mixing: Sequence[Tensor], backend: str | None
 ) -> tuple[Tensor, int]:
-    """Mix a batch of row tensors as a single tensor with more columns."""
+    """Implement vmap: fold the batch dimension of x into its columns, and mix only once."""
     if any(dim is not None for dim in in_dims[1]):
         raise ValueError("vmap over the mixing matrix is not supported: use block_diag")
     batched = x.movedim(in_dims[0], 1)

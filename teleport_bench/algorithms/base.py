@@ -437,7 +437,7 @@ class Algorithm(ABC):
         """Return matrices other than W along which a step sends rows. By default there are none.
 
         Args:
-            graphs: The result of `graphs`.
+            graphs: The mixing matrix W of each round, from the method `graphs`.
 
         Returns:
             The matrices, by the names that `along` of `Round.mix` accepts. They are the same in

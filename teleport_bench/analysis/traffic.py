@@ -475,12 +475,12 @@ def sent(
 
     What a round sends depends on `communication`:
 
-    - "gossip": each token that moves is sent, except in round 0, and so is each entry W[a, b] with
-    a != b.
+    - "gossip": one message for each nonzero W[a, b] with a != b, and, except in round 0, one for
+    each model (token) that moves to another node.
     - "all_reduce": a ring all-reduce sends 2 (n-1)/n vectors for each node, the least that any
     all-reduce sends (Patarasuk and Yuan 2009).
     - "periodic": an all-reduce in the rounds of `Topology.reduced`, and a gossip in the others.
-    - "server": k vectors go to the holders, except in round 0, and k come back.
+    - "server": k vectors go to the active nodes, except in round 0, and k come back.
 
     All sizes have one unit: vectors by default, or bytes if the caller passes bytes.
 
@@ -490,12 +490,13 @@ def sent(
         holders: The node that holds each token in each round, (rounds, k).
         before: The holders in round start - 1, (k,).
         start: The number of the first round.
-        vectors: The size that is sent for each entry of W, for all rounds or for each.
+        vectors: The size sent along one edge in a round: one number, or one for each round.
         carried: The size of a token that moves.
-        attempts: How often each token is sent until it arrives, for all or as (rounds, k).
-        vector: The size of a parameter vector.
-        gossips: The number of mixes, for all rounds or for each.
-        relayed: The size of all messages along `Algorithm.relays`, for all rounds or for each.
+        attempts: How often each token is sent until it arrives: one number, or (rounds, k).
+        vector: The size of a parameter vector, for all-reduces and the messages of a server.
+        gossips: The number of mixes: one number, or one for each round.
+        relayed: The size of all messages along `Algorithm.relays`: one number, or one for each
+            round.
 
     Returns:
         The total size of each round's messages, (rounds,).

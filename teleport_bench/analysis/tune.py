@@ -235,7 +235,7 @@ def runners_up(suite: Suite, choices: Mapping[str, Tuned]) -> list[dict[str, dic
 
     Args:
         suite: The suite. Without `runners_up` in its `[tune]` the list is empty.
-        choices: The result of `choose`.
+        choices: The outcome of tuning for each configuration, from `choose`.
 
     Returns:
         The settings by cell, in one dict for each cell's first runner-up, one for its second, and

@@ -173,8 +173,9 @@ def finish(
         name: The name or path of the suite.
         options: The parsed command line.
         shown: The names of the tables to print instead of the main result; () to print neither.
-        scale: The scale at which the present tables and figures are read from the suite's file;
-            None to use those that were stored with the results.
+        scale: The scale at which the suite was run, "full" or "small". If it is given, tables and
+            figures are defined by the suite file as it is now. With None, the definitions that were
+            stored with the results are used.
         to: The folder for the report; by default the one with the results.
 
     Returns:

@@ -32,7 +32,7 @@ def register_hooks(tensor: Tensor, hooks: Hooks) -> None:
 
     Args:
         tensor: The copy. If it is frozen, no hook would ever be called, and none is registered.
-        hooks: The result of `hooks_of` for the original.
+        hooks: The gradient hooks of the original tensor, from `hooks_of`.
     """
     for method, functions in hooks.items():
         for function in functions if tensor.requires_grad else ():

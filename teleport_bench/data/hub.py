@@ -91,7 +91,11 @@ def hub(
 def mnist(*, validation: Held = 5000, limit: PositiveInt | None = None) -> Dataset:
     """70,000 grey 28x28 images of handwritten digits, 10,000 for test (hub: ylecun/mnist).
 
-    Options: see `hub`. Source: LeCun et al. 1998.
+    Source: LeCun et al. 1998.
+
+    Args:
+        validation: The number or fraction of the training images to hold out for validation.
+        limit: How many of the remaining images to train on; None for all.
     """
     return from_hub("mnist", Source("ylecun/mnist"), validation, limit, SIZES["mnist"])
 
@@ -100,7 +104,11 @@ def mnist(*, validation: Held = 5000, limit: PositiveInt | None = None) -> Datas
 def fashion_mnist(*, validation: Held = 5000, limit: PositiveInt | None = None) -> Dataset:
     """70,000 grey 28x28 images of clothes, 10,000 for test (hub: zalando-datasets/fashion_mnist).
 
-    Options: see `hub`. Source: Xiao et al. 2017.
+    Source: Xiao et al. 2017.
+
+    Args:
+        validation: The number or fraction of the training images to hold out for validation.
+        limit: How many of the remaining images to train on; None for all.
     """
     source = Source("zalando-datasets/fashion_mnist")
     return from_hub("fashion_mnist", source, validation, limit, SIZES["fashion_mnist"])
@@ -110,7 +118,11 @@ def fashion_mnist(*, validation: Held = 5000, limit: PositiveInt | None = None) 
 def cifar10(*, validation: Held = 5000, limit: PositiveInt | None = None) -> Dataset:
     """60,000 RGB 32x32 images of 10 classes, 10,000 for test (hub: uoft-cs/cifar10).
 
-    Options: see `hub`. Source: Krizhevsky 2009.
+    Source: Krizhevsky 2009.
+
+    Args:
+        validation: The number or fraction of the training images to hold out for validation.
+        limit: How many of the remaining images to train on; None for all.
     """
     source = Source("uoft-cs/cifar10", image="img")
     return from_hub("cifar10", source, validation, limit, SIZES["cifar10"])
@@ -169,13 +181,17 @@ def from_hub(
 
 
 def read(source: Source) -> tuple[Splits, dict[str, str]]:
-    """Read the images of a data set from its first available copy, or from the cache.
+    """Read the images of a data set from the first place that has its files.
+
+    The places are the --data folder, the hub's local cache and the hub itself, in this order. The
+    decoded images are cached, so the same files are only decoded once.
 
     Args:
         source: Its id on the hub, and the splits and columns to read.
 
     Returns:
-        The pair of training and test images, and their origin for the record.
+        (training images, test images), and their origin for the run's record: the data set's id,
+        with a checksum of the files or the hub's revision.
 
     Raises:
         UserError: If there is no copy, or it is not an image classification set.

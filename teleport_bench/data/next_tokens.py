@@ -38,7 +38,8 @@ def with_next_tokens(samples: Samples, *, shift: bool) -> tuple[Tree, Tree]:
 
     Args:
         samples: Sequences of tokens, or a dict with `input_ids`, with or without targets.
-        shift: The result of `has_unshifted_labels` for the training set.
+        shift: Whether the targets equal the input tokens at the same positions, so that they must
+            be shifted by one (see `has_unshifted_labels`).
 
     Returns:
         Inputs and targets. Without targets, they are made of the inputs, without the places that

@@ -20,7 +20,7 @@ def receive(wire: Wire, source: int, tag: int, like: Tensor) -> Tensor:
     Args:
         wire: The connections of this process.
         source: The process that sends.
-        tag: `UP` or `DOWN`.
+        tag: `UP` for a message to process 0, or `DOWN` for a message from it.
         like: A tensor with the shape and dtype of the message.
 
     Returns:

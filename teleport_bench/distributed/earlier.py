@@ -8,14 +8,14 @@ from teleport_bench.algorithms import State
 
 
 def upgrade_state(algorithm: str, saved: State) -> State:
-    """Convert the state of an algorithm that keeps other tensors now.
+    """Convert an algorithm's state from a checkpoint of version 0.2 to the current format.
 
     Args:
         algorithm: The name of the algorithm.
         saved: Its state in the checkpoint.
 
     Returns:
-        The state with the tensors that its step expects.
+        The tensors that the algorithm's `step` now expects, by name.
     """
     state = dict(saved)
     x = state["x"]

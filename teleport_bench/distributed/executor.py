@@ -78,7 +78,8 @@ def execute(
         compiled: Whether to compute in C++ where that is possible.
         form: How tokens move between nodes: "simple" or "fused".
         on_tick: Called in process 0 with the progress.
-        keep: Which final models to return, as in `run_fleet`.
+        keep: The final models to return: "mean" for the mean model, "rows" for each local model
+            too, or None.
 
     Returns:
         In process 0 the outcome, the kept models, and the measured time (without evaluations) and

@@ -193,7 +193,7 @@ class Nodes:
         return holders
 
     def _attempts(self, t: int, token: int) -> int:
-        """Return how often a token that moves in round t is sent until it arrives."""
+        """Count the attempts to send a model (token) to its node of round t; 1 if none is lost."""
         attempts = self._all_attempts(t // BLOCK)
         return 1 if attempts is None else int(attempts[t % BLOCK, token])
 

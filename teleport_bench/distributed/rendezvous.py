@@ -138,12 +138,13 @@ class Rendezvous:
         """Wait for all processes, and connect each pair of them.
 
         Args:
-            store: The store from `open`.
+            store: The key-value store of torch.distributed that all processes share, from `open`.
             settings: A digest of everything that the processes must agree on.
             patience: Seconds to wait for missing processes.
 
         Returns:
-            The connections, and a part of the store that belongs to this start of the processes.
+            The connections, and a view of the store with a fresh key prefix. The prefix hides keys
+            that were left in the store before torchrun restarted the processes.
 
         Raises:
             PeerError: If a process is missing or cannot be reached.

@@ -105,7 +105,7 @@ class LocalRound(TorchRound):
     skipped: Skipped | None = None
     """Finds the parameters that steps must not change, if there can be any."""
     _skip: Tensor | None = None
-    """The result of `skipped` for the step in progress."""
+    """A mask, (P,), of the parameters that the step in progress must not change, if any."""
 
     @property
     def linear(self) -> bool:

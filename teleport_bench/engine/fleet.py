@@ -195,7 +195,10 @@ class Fleet(OfFleet):
         return begin, state
 
     def _split_block(self, block_start: int, begin: int) -> Iterator[tuple[int, int]]:
-        """Split a block's rounds from `begin` on into half-open ranges between evaluations."""
+        """Split the BLOCK rounds from `block_start` on wherever metrics must be computed.
+
+        The ranges are half-open. Rounds before `begin`, where a run resumes, are left out.
+        """
         first = max(block_start, begin)
         end = min(block_start + BLOCK, self.spec.rounds)
         stops = self._stops.intersection(range(first + 1, end))

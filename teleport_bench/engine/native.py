@@ -229,7 +229,11 @@ class NativeEngine(TorchEngine):
         return state
 
     def _choose_tape(self, state: State, start: int) -> State:
-        """Select the tape of a block; for a new tape, move the state into the engine's buffers."""
+        """Select the tape, a replayable list of C++ calls, for the block of rounds from `start` on.
+
+        A tape refers to fixed buffers, so for a new tape the state is copied into the engine's
+        buffers. If the state does not fit them, replaying is turned off. Returns the state to use.
+        """
         assert self.tapes is not None
         draws = self.context.draws
         locations = {name: (x.data_ptr(), *x.stride()) for name, x in state.items()}

@@ -55,7 +55,7 @@ def first_difference(
         actual: Tensors side by side, (rows, P).
         expected: The reference, (rows, P).
         shapes: The shapes of the tensors, by name.
-        factor: The result of `coarseness`.
+        factor: How many times the tolerance for float32 is allowed, from `coarseness`.
 
     Returns:
         The name of the first such tensor, or None.

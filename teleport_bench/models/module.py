@@ -194,7 +194,7 @@ class ModuleRows:
             x: Parameters, (rows, P).
             inputs: A batch, (batch, ..), the same for all rows.
             targets: Its targets.
-            statistics: The result of the method `statistics`.
+            statistics: Each row's running statistics of normalisation layers, from `statistics`.
 
         Returns:
             The stacked results of `head`, (rows, ..).
@@ -214,7 +214,7 @@ class ModuleRows:
         Args:
             x: Parameters, (rows, P).
             inputs: A batch, (batch, ..), the same for all rows.
-            statistics: The result of the method `statistics`.
+            statistics: Each row's running statistics of normalisation layers, from `statistics`.
 
         Yields:
             The module's outputs for one row after the other.
@@ -256,7 +256,7 @@ class ModuleRows:
             inputs: (rows, batch, ..) in training, else (batch, ..), the same for all rows.
             targets: As the inputs.
             seeds: The seeds of each row's random numbers in training; None in evaluation mode.
-            statistics: The result of the method `statistics`, in evaluation mode.
+            statistics: Each row's running statistics of normalisation layers, in evaluation mode.
             compiled: Whether to use `torch.compile` in training, if one call computes all rows.
 
         Returns:
@@ -285,7 +285,7 @@ class ModuleRows:
             inputs: (rows, batch, ..) in training, else (batch, ..), the same for all rows.
             targets: As the inputs.
             seeds: The seeds of each row's random numbers in training; None in evaluation mode.
-            statistics: The result of the method `statistics`, in evaluation mode.
+            statistics: Each row's running statistics of normalisation layers, in evaluation mode.
 
         Returns:
             The losses, (rows,), and the gradients, (rows, P).

@@ -58,7 +58,7 @@ def generator_states(device: torch.device) -> dict[str, object]:
     """Read the global generators, to find out later which have been used.
 
     Args:
-        device: As for `seeding_all`.
+        device: The device whose generator is read, besides those of the CPU, NumPy and Python.
 
     Returns:
         Comparable states, by "python", "numpy" and the type of a device.

@@ -102,7 +102,7 @@ def remembered(algorithm: object, *, built_in: bool = False) -> tuple[object, ..
 
     Args:
         algorithm: The algorithm.
-        built_in: The result of `is_built_in`. If true, the snapshot is empty.
+        built_in: Whether the algorithm belongs to this package. If so, the snapshot is empty.
 
     Returns:
         A value that is equal for equal states, or None if the state cannot be pickled.
@@ -139,7 +139,7 @@ class Watch(TorchFunctionMode):
 
     Args:
         algorithm: The algorithm whose steps are watched.
-        built_in: The result of `is_built_in`.
+        built_in: Whether the algorithm belongs to this package, and so need not be watched.
 
     Attributes:
         seen: Whether any `with` block so far had a side effect.

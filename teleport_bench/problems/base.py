@@ -166,7 +166,7 @@ class FleetProblem(ABC):
             x: The models of all runs, (rows, P).
             mean: The mean model of each run, (runs, P).
             run: The run to which each row belongs, (rows,), in ascending order.
-            world: The index of each run's world, (runs,).
+            world: The index of each run's world (its seed and number of nodes), (runs,).
 
         Returns:
             A tensor (runs,) for each name in `Problem.metrics`.
@@ -192,7 +192,7 @@ class FleetProblem(ABC):
         Args:
             metrics: Values of `evaluate` in the order of `Problem.metrics`, at least the first.
             mean: The mean model of each run, (runs, P).
-            world: The index of each run's world, (runs,).
+            world: The index of each run's world (its seed and number of nodes), (runs,).
             decay: The weight decay of the runs.
 
         Returns:
@@ -206,7 +206,7 @@ class FleetProblem(ABC):
 
         Args:
             mean: The mean model of each run, (runs, P).
-            world: The index of each run's world, (runs,).
+            world: The index of each run's world (its seed and number of nodes), (runs,).
 
         Returns:
             ||mean - x*||^2 of each run, (runs,), in float64.
@@ -223,7 +223,7 @@ class FleetProblem(ABC):
             x: The models of all runs, (rows, P).
             mean: The mean model of each run, (runs, P).
             run: The run to which each row belongs, (rows,), in ascending order.
-            world: The index of each run's world, (runs,).
+            world: The index of each run's world (its seed and number of nodes), (runs,).
             decay: The weight decay of the runs.
 
         Returns:

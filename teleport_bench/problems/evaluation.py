@@ -23,7 +23,7 @@ class EvaluatedModels(FleetProblem):
     Args:
         problem: The problem of the fleet.
         scorer: Scores models on the problem's sets.
-        shards: The samples of the nodes, for each world.
+        shards: The samples of the nodes, for each world (a seed with a number of nodes).
     """
 
     def __init__(self, problem: Learning, scorer: Scorer, shards: Sequence[Shards]) -> None:
@@ -34,14 +34,14 @@ class EvaluatedModels(FleetProblem):
         self._objectives = [Objective(scorer, world_shards) for world_shards in shards]
 
     def scores(self, x: Tensor, wanted: Mapping[str, Sequence[str]]) -> dict[str, Tensor]:
-        """Compute metrics of every row on whole sets.
+        """Compute metrics of every model on all samples of the requested data splits.
 
         Args:
             x: Models, (rows, P).
-            wanted: The names of the metrics, by set.
+            wanted: The names of the metrics for each split, as in `{"test": ["loss", "accuracy"]}`.
 
         Returns:
-            (metrics, rows) of float64, by set.
+            For each split, the values as a float64 tensor of shape (metrics, rows).
         """
         statistics = self.scorer.statistics(x)
         return {
@@ -136,8 +136,8 @@ class EvaluatedModels(FleetProblem):
         Args:
             mean: The mean model of each run, (runs, P).
             decay: The weight decay.
-            world: The index of each run's world, (runs,). Without it, all training samples count
-                equally.
+            world: The index of each run's world (its seed and number of nodes), (runs,). Without
+                it, all training samples count equally.
 
         Returns:
             (runs,) of float64.

@@ -197,7 +197,7 @@ class Sets:
         """Gather a batch.
 
         Args:
-            name: The name of a set, such as "train".
+            name: The name of a data split, such as "train".
             ids: The samples; a tensor of ids may have any shape.
             views: For images, the augmented view of each, (rows, batch); None for no augmentation.
 
@@ -214,7 +214,7 @@ class Sets:
         """Return the targets of samples, without copying their inputs.
 
         Args:
-            name: The name of a set.
+            name: The name of a data split, such as "train".
             ids: The samples.
 
         Returns:

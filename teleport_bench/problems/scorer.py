@@ -1,4 +1,4 @@
-"""Losses, metrics and gradients of models on whole sets, computed in passes of bounded memory."""
+"""Losses, metrics and gradients of models on whole data splits, in chunks of bounded memory."""
 
 from __future__ import annotations
 
@@ -120,10 +120,10 @@ class Scorer:
         return self._native[batch]
 
     def ids(self, name: str) -> Tensor:
-        """List the samples of a set.
+        """List the sample indices of a data split.
 
         Args:
-            name: The name of the set.
+            name: The name of the data split, such as "train".
 
         Returns:
             0 .. N-1, as int32.
@@ -144,10 +144,10 @@ class Scorer:
             self.images[name] = self.native(self.problem.batch_size).images(inputs, targets)
 
     def counts(self, name: str, count: Count) -> Tensor:
-        """Weigh the samples of a set.
+        """Weigh the samples of a data split.
 
         Args:
-            name: The name of the set.
+            name: The name of the data split, such as "train".
             count: The rule.
 
         Returns:
@@ -220,14 +220,14 @@ class Scorer:
         measures: Sequence[str],
         ids: Tensor | None = None,
     ) -> Tensor:
-        """Compute metrics of every row on a set.
+        """Compute metrics of every model on a data split.
 
         Args:
             x: Models, (rows, P).
-            statistics: Their running statistics.
-            name: The name of the set.
+            statistics: Their running statistics, such as those of batch normalisation.
+            name: The name of the data split, such as "train".
             measures: The names of the metrics; "loss" is the problem's loss.
-            ids: The samples, if not all of the set.
+            ids: The indices of the samples to use; None for the whole split.
 
         Returns:
             (measures, rows) of float64.
@@ -248,10 +248,14 @@ class Scorer:
     def gradient(self, x: Tensor, statistics: Statistics, ids: Tensor) -> Tensor:
         """Compute the gradient of every row's loss on training samples, in evaluation mode.
 
+        If the loss is a mean or a sum over samples, they are processed in chunks (passes) to bound
+        the memory, and the gradients of the chunks are combined. Any other loss needs all samples
+        at once, so it is differentiated for one model at a time.
+
         Args:
             x: Models, (rows, P).
-            statistics: Their running statistics.
-            ids: The samples, as int32.
+            statistics: Their running statistics, such as those of batch normalisation.
+            ids: The indices of the training samples, as int32.
 
         Returns:
             (rows, P) of float64.

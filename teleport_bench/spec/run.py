@@ -291,7 +291,7 @@ class Run(OfRun):
 
     @property
     def carried(self) -> int:
-        """The number of parameter-sized vectors that move with a token from node to node."""
+        """The number of parameter-sized vectors that are sent when a model moves to a new node."""
         vectors = self.algorithm.carried(momentum=self.spec.momentum > 0)
         if self.algorithm.momentum_buffer == "travels":
             vectors += self.optimizer.vectors

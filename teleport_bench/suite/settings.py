@@ -43,7 +43,7 @@ def value_of(settings: Mapping[str, Scalar], key: str) -> Scalar | None:
     """Look up a setting of a run.
 
     Args:
-        settings: The result of `settings_of`.
+        settings: The run's settings by dotted key, from `settings_of`.
         key: A dotted key.
 
     Returns:

@@ -239,10 +239,11 @@ class Suite:
         return any(run.search and run.spec.nodes.bit_count() > 1 for run in self.planned())
 
     def with_candidates(self, candidates: Candidates) -> Suite:
-        """Return the suite with another set of candidates for a tuned k.
+        """Return the suite with a different upper limit for tuning k, the number of active nodes.
 
         Args:
-            candidates: "paper" or "powers_of_two", as in `from_source`.
+            candidates: The largest k that tuning tries: the number of nodes n ("paper"), or the
+                largest power of two up to n ("powers_of_two").
 
         Returns:
             A copy with other tuning runs, or this suite if they would be the same.

@@ -54,7 +54,10 @@ def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], 
 
 
 def _by_shape(data: pd.DataFrame, keys: Sequence[str], cells: Iterable[str]) -> list[Any]:
-    """Return a row for each op and the other `keys`, with one of the cells for each shape."""
+    """Pivot measurements into table rows: one per combination of `keys`, with a column per shape.
+
+    `cells` has the text to show for each row of `data`. The result is sorted by op.
+    """
     table = data.assign(cell=[*cells]).set_index([*keys, "shape"])["cell"].unstack(sort=False)
     ops = table.index.get_level_values("op").map(OPS.index)
     rows = table.iloc[ops.argsort(kind="stable")].reset_index().fillna("").replace("-", "")
