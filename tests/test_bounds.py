@@ -58,8 +58,8 @@ def more(n_nodes: int, k: int) -> None: ...
 @pytest.mark.parametrize(
     ("component", "words"),
     [
-        (raw, "topology 'mine' has an option that is not a text, number"),
-        (text, "topology 'mine' has an option that is not a text, number"),
+        (raw, "topology 'mine' has an option that is not a string, number"),
+        (text, "topology 'mine' has an option that is not a string, number"),
         (hidden, "option '_values' of hidden begins with '_'"),
         (more, r"topology 'mine': TypeError: more\(\) missing 1 required positional argument"),
     ],

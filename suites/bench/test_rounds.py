@@ -248,7 +248,7 @@ def test_algorithms(
     moved = bytes_moved("gossip_mix", me.rows, problem.n_params, 4)
     work = Work(me.rows * problem.operations() * method.local_steps, moved)
     beside: dict[str, Program] = {"dsgd": dsgd}
-    if method.compressor is not None:
+    if method.compressor is not None and device.type == "cpu":  # it is timed alone in C++
         beside["compressor"] = Compressing(method.compressor, me.advance(CHECKED)[1])
     timed = Timed(me, beside, work, device, 0.0 if scale == "small" else BUDGET / 2)
     timed.measure(benchmark, pairs=1 if scale == "small" else 9)

@@ -254,7 +254,9 @@ class OfRun:
 class OfFleet:
     """Attributes of `Fleet` that have another name today."""
 
-    rounds = property(attrgetter("round_engine"))
+    rounds = property(
+        attrgetter("round_engine"), lambda self, engine: setattr(self, "round_engine", engine)
+    )
 
 
 class OfTopology:

@@ -482,7 +482,7 @@ def test_engines_agree_and_rounds_are_replayed_and_captured(name: str) -> None:
     (in_torch,) = curves(run)
     if name in ("d2", "dsgd", "gradient_tracking", "teleportation"):
         graphed = Fleet([run])
-        graphed.rounds = GraphEngine(graphed.context)
+        graphed.round_engine = GraphEngine(graphed.context)
         assert [o.curves for o in graphed.advance()] == [in_torch]
     # roundings may decide what a compressor leaves out, or to which level it rounds
     loose = {"rel": 0.1, "abs": 1e-3} if "compressor" in run.algorithm else {"rel": 1e-3}

@@ -208,7 +208,7 @@ def test_engines_have_the_same_lost_messages_and_absent_nodes(
     assert fleet.round_engine.tapes
     (plain,) = curves(run, compiled=False)
     graphed = Fleet([run])
-    graphed.rounds = GraphEngine(graphed.context)
+    graphed.round_engine = GraphEngine(graphed.context)
     assert [outcome.curves for outcome in graphed.advance()] == [plain]
     for axis, values in plain.items():
         assert replayed[axis] == pytest.approx(values, rel=1e-3, abs=1e-6), axis

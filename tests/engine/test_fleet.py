@@ -11,7 +11,6 @@ import pytest
 import torch
 from watched import Gradient, WatchedFleet
 
-import teleport_bench.engine.fleet as groups
 from teleport_bench import RunSpec, native
 from teleport_bench.algorithms import Round, State
 from teleport_bench.algorithms.teleportation import Teleportation
@@ -19,6 +18,7 @@ from teleport_bench.conditions.active_nodes import draw_holders
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.core.seeds import BLOCK
+from teleport_bench.engine import groups
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.engine.groups import group
 from teleport_bench.engine.recorder import RunOutcome

@@ -20,8 +20,7 @@ from teleport_bench.algorithms import State
 from teleport_bench.algorithms.dsgd import DSGD
 from teleport_bench.engine.fleet import Fleet, Tick
 from teleport_bench.engine.round import TorchEngine
-from teleport_bench.execution import memory
-from teleport_bench.execution import runs as executor
+from teleport_bench.execution import fleets, memory
 from teleport_bench.execution.fleets import execute_fleet
 from teleport_bench.record import Record
 from teleport_kernels.backends import sizes
@@ -71,7 +70,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> Callable[[int, Exception], list[in
                     raise error
                 return super().start()
 
-        monkeypatch.setattr(executor, "Fleet", Small)
+        monkeypatch.setattr(fleets, "Fleet", Small)
         return tried
 
     return small

@@ -119,7 +119,7 @@ def test_rounds_with_adamw_are_replayed_and_captured(name: str, compiled: bool) 
         assert replayed.rounds.tapes
     else:
         graphed = Fleet(runs[:1])
-        graphed.rounds = GraphEngine(graphed.context)
+        graphed.round_engine = GraphEngine(graphed.context)
         assert [o.curves for o in graphed.advance()] == advance(runs[0], compiled=False)
 
 

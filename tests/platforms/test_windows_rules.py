@@ -18,7 +18,7 @@ from systems import needs_linux
 
 import teleport_bench as tb
 from teleport_bench import cli
-from teleport_bench.core import files, shell
+from teleport_bench.core import files, heartbeats, shell
 
 ROOT = Path(__file__).parents[2]
 
@@ -62,6 +62,7 @@ def refusals(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     # Windows opens such a file in a way that deletes it when it is closed
     monkeypatch.setattr("tempfile.TemporaryFile", lambda **_: Path(os.devnull).open("wb"))  # noqa: SIM115
     pretend_windows(monkeypatch, files)
+    pretend_windows(monkeypatch, heartbeats)
     monkeypatch.setattr(files, "IN_USE_PATIENCE_S", 0.0)
     return refused_paths
 

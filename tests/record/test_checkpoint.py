@@ -14,7 +14,6 @@ from teleport_bench import RunSpec
 from teleport_bench.engine import pacing
 from teleport_bench.engine.fleet import Fleet, Tick
 from teleport_bench.execution import fleets
-from teleport_bench.execution import runs as executor
 from teleport_bench.execution.fleets import execute_fleet
 from teleport_bench.record import checkpoint
 from teleport_bench.record.checkpoint import Checkpoint
@@ -192,7 +191,7 @@ def test_a_checkpoint_of_other_code_is_ignored(
             execute_fleet(specs, device, killed, False, tmp_path)
         with monkeypatch.context() as patch:
             for name, value in facts.items():
-                patch.setattr(executor, name, lambda *_, value=value: value)
+                patch.setattr(fleets, name, lambda *_, value=value: value)
             rounds.clear()
             execute_fleet(
                 specs, device, lambda t: rounds.append(t.round), False, tmp_path, said.append
@@ -201,7 +200,7 @@ def test_a_checkpoint_of_other_code_is_ignored(
             path.unlink()
         return rounds[0]
 
-    code = executor.code()
+    code = fleets.code()
     assert first_round() == 64
     assert first_round(code=dict(code)) == 64
     assert not said

@@ -12,7 +12,7 @@ import pytest
 from systems import make_pipe, needs_posix
 
 from teleport_bench import Record, RunSpec, UserError
-from teleport_bench.core import heartbeats
+from teleport_bench.core import heartbeats, locks
 from teleport_bench.record import Records, Store
 from teleport_bench.record.records import EDITED
 from teleport_bench.record.store import RECORDS_FILE
@@ -371,7 +371,7 @@ def test_a_folder_is_reserved_even_if_other_machines_do_not_see_locks(tmp_path, 
     """As on NFS mounted with `nolock`, where each machine grants the lock."""
     with Store(tmp_path) as store:
         store.prepare()
-        monkeypatch.setattr(heartbeats, "lock", lambda _: None)
+        monkeypatch.setattr(locks, "lock", lambda _: None)
         monkeypatch.setattr(heartbeats, "_try_lock", lambda _: None)
         monkeypatch.setattr(heartbeats, "_machine", lambda: "another")
         monkeypatch.setattr("platform.node", lambda: "another")
