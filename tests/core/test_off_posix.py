@@ -11,7 +11,7 @@ import pytest
 IMPORT_ALL = """\
 import builtins, importlib, os, pkgutil, sys
 
-import numpy, pydantic, torch  # which may use them on this system
+import numpy, psutil, pydantic, torch  # which may use them on this system
 
 real = builtins.__import__
 
