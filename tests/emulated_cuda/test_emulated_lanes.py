@@ -15,10 +15,10 @@ pytestmark = pytest.mark.skipif(MISSING is not None, reason=MISSING or "")
 
 CHECKS = "tests/emulated_cuda/checks"
 EXAMPLES = (
-    "tests/test_readme.py::test_the_python_example_runs_and_is_short",
+    "tests/test_readme.py::test_the_python_example_prints_what_the_readme_says",
     "tests/test_pages.py",
     "tests/test_examples.py",
-    "tests/test_notebooks.py::test_the_page_on_python_runs_from_top_to_bottom",
+    "tests/test_notebooks.py::test_the_page_on_python_runs_on_the_suite_of_the_start_page",
     "tests/core/test_extend.py::test_the_scripts_of_the_page_on_modules_work",
     "tests/data/test_given.py::test_the_page_on_data_lists_the_accepted_types",
 )
