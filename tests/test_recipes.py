@@ -33,6 +33,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for name in ("teleport_bench", "kernels", "tests"):
         ignored = shutil.ignore_patterns("__pycache__")
         shutil.copytree(ROOT / name, folder / name, ignore=ignored)
+    shutil.copy(ROOT / "pyproject.toml", folder)  # it has the settings of pytest
     for name, content in FILES.items():
         assert not (folder / name).exists()
         assert (folder / name).parent.is_dir()

@@ -31,7 +31,7 @@ from systems import KILLED, needs_posix
 
 from teleport_bench import UserError
 from teleport_bench.cli import main
-from teleport_bench.execution import runs
+from teleport_bench.execution import fleets
 from teleport_bench.record import Record, Records, Store, checkpoint, store
 from teleport_bench.record.store import RECORDS_FILE
 from teleport_bench.suite.suite import Suite, built_in
@@ -314,7 +314,7 @@ def set_clock_back() -> None:
     time.time = earlier
     # not `datetime.datetime` for all: packages in C that are imported later rely on its layout
     clock = types.SimpleNamespace(datetime=Earlier, UTC=datetime.UTC)
-    runs.datetime = clock  # type: ignore[assignment]
+    fleets.datetime = clock  # type: ignore[assignment]
 
 
 @pytest.mark.extended
