@@ -12,13 +12,11 @@ import tempfile
 import threading
 import time
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 import psutil
 from filelock import lock_descriptor
 
-if TYPE_CHECKING:
-    pass
 from teleport_bench.core.files import remove, replacing
 
 HEARTBEAT_S = 20.0  # seconds between heartbeats

@@ -5,12 +5,8 @@ from __future__ import annotations
 import os
 import stat
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from filelock import lock_descriptor
-
-if TYPE_CHECKING:
-    pass
 
 WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
 
