@@ -103,3 +103,10 @@ def test_the_minimum_is_kept(algorithm: Any, zeta2: float) -> None:
 def test_the_error_of_all_reduce_does_not_grow_with_the_nodes() -> None:
     problem = {"zeta2": 1.0, "r0": 10.0}
     assert gaps("allreduce", problem, nodes=300, lr=0.02, rounds=800, eval_every=800)[800] < 1e-9
+
+
+def test_gradient_tracking_adds_up_steps_that_are_too_small_for_float32() -> None:
+    """Without the remainder, steps of this size are lost long before the minimum."""
+    problem = {"zeta2": 1.0, "r0": 10.0}
+    gap = gaps("gradient_tracking", problem, nodes=4, lr=0.001, rounds=30000, eval_every=30000)
+    assert gap[30000] < 1e-11
