@@ -100,7 +100,7 @@ class _Clock:
             return time, total, busiest
         traffic = self._build_traffic()
         # If nothing is random, the costs repeat with the graphs, and need not be simulated in full.
-        same_nodes = method.activation == "all" and self.run.presence() is None
+        same_nodes = method.activation == "all" and self.run.finishing(0) is None
         if same_nodes and not stragglers and traffic.period:
             return self._periodic_costs(at, traffic)
         return self._costs_round_by_round(at, traffic)
@@ -412,7 +412,6 @@ def by_round(run: Run, slow: Stragglers | None, rounds: int) -> Iterator[tuple[I
         Three arrays (k,): the node that holds each model, the factor on the time of its gradients
         (0 if it is away), and the number of attempts to send the model.
     """
-    presence = run.presence()
     stream_keys = {"nodes": run.spec.nodes, "active": run.spec.n_active}
     for block in range(-(-rounds // BLOCK)):
         holders = run.holders(block)
@@ -420,9 +419,9 @@ def by_round(run: Run, slow: Stragglers | None, rounds: int) -> Iterator[tuple[I
         if slow:
             random = generator(run.spec.seed, "stragglers", block=block, **stream_keys)
             pace[random.random(pace.shape) < slow.share] = slow.factor
-        if presence is not None:
-            start = block * BLOCK % len(presence)
-            pace *= presence[start : start + BLOCK]
+        finishing = run.finishing(block)
+        if finishing is not None:
+            pace *= finishing
         attempts = run.attempts(block)
         attempts = np.ones_like(holders) if attempts is None else attempts
         yield from zip(holders[: rounds - block * BLOCK], pace, attempts, strict=False)

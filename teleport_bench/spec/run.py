@@ -23,6 +23,7 @@ from teleport_bench.core.errors import UserError
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.references import renewed
 from teleport_bench.core.registry import MIXINGS, OPTIMIZERS, TOPOLOGIES, Choice
+from teleport_bench.core.seeds import BLOCK
 from teleport_bench.core.strict_model import StrictModel, error_at, python_values
 from teleport_bench.mixing import MixingRule
 from teleport_bench.optimizers import Optimizer
@@ -396,6 +397,21 @@ class Run(OfRun):
         if not self.spec.message_losses or self.algorithm.activation == "all":
             return None
         return attempts(self.spec.message_losses, self.member, block)
+
+    def finishing(self, block: int) -> NDArray[np.bool_] | None:
+        """Tell which nodes are present and finish their gradient, for a block of 64 rounds.
+
+        Args:
+            block: The index of the block of `BLOCK` rounds.
+
+        Returns:
+            A boolean array (rounds, k), or None if that is true of all nodes in all rounds.
+        """
+        presence = self.presence()
+        if presence is None:
+            return None
+        start = block * BLOCK % len(presence)
+        return presence[start : start + BLOCK]
 
     def presence(self) -> NDArray[np.bool_] | None:
         """Tell for each round which nodes are present and finish their gradient.
