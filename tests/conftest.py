@@ -39,27 +39,6 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # as in a shell's background: the programs that tests interrupt would inherit it
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-MAIN_ALGORITHMS = {
-    *("allreduce", "d2", "decentlam", "dsgd", "epidemic", "exact_diffusion", "fedavg"),
-    *("gradient_tracking", "local_sgd", "qg_dsgdm", "teleportation"),
-}
-"""Algorithms for which tests with the mark `slow_for_further_algorithms` are quick."""
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Apply the mark `slow_for_further_algorithms`, which pyproject.toml describes."""
-    from teleport_bench.core.registry import ALGORITHMS
-
-    further = set(ALGORITHMS.names()) - MAIN_ALGORITHMS
-    for item in items:
-        mark = item.get_closest_marker("slow_for_further_algorithms")
-        if mark is None or item.callspec.params["name"] not in further:
-            continue
-        uses_torch = item.callspec.params.get("compiled") in (False, "torch")
-        if uses_torch or not mark.kwargs.get("except_compiled"):
-            item.add_marker("slow")
-
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:

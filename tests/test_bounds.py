@@ -150,7 +150,6 @@ def tried(**settings: Any) -> RunSpec | None:
 
 
 @pytest.mark.parametrize(("kind", "name", "option"), OPTIONS, ids=lambda part: str(part))
-@pytest.mark.slow_for_further_algorithms
 def test_options_accept_any_number_or_refuse_it_with_a_message(
     kind: str, name: str, option: str
 ) -> None:

@@ -193,7 +193,6 @@ RARE = {
         for name, compiled in zip(FLEETS, ENGINES, strict=False)
     ],
 )
-@pytest.mark.slow_for_further_algorithms
 def test_a_run_is_the_same_alone_in_a_fleet_and_in_one_that_was_killed(
     tmp_path: Path, name: str, compiled: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -555,7 +555,6 @@ VARIANTS += [
 
 
 @pytest.mark.parametrize(("name", "settings"), VARIANTS)
-@pytest.mark.slow_for_further_algorithms(except_compiled=True)
 def test_every_algorithm_follows_its_equation(name: str, settings: Any, compiled: bool) -> None:
     """On differing nodes and a directed graph, with noise, under a falling step size, node by node
     in float64."""
@@ -573,7 +572,6 @@ def test_every_algorithm_follows_its_equation(name: str, settings: Any, compiled
 
 
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.slow_for_further_algorithms
 def test_algorithms_refuse_unbalanced_graphs_that_their_equations_exclude(name: str) -> None:
     size = {"nodes": 8} | ({"active": 6} if name in PARTIAL else {})
     run = spec(name, topology="random_digraph", **size)
@@ -590,7 +588,6 @@ def test_algorithms_refuse_unbalanced_graphs_that_their_equations_exclude(name: 
 
 @needs_compiler
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.slow_for_further_algorithms(except_compiled=True)
 def test_engines_agree_and_rounds_are_replayed_and_captured(name: str) -> None:
     """No algorithm of the package calls torch between the operations of a round."""
     run = spec(name, schedule="cosine", momentum=0.6 if name in MOMENTUM else 0.0)
@@ -610,7 +607,6 @@ def test_engines_agree_and_rounds_are_replayed_and_captured(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.slow_for_further_algorithms
 def test_a_step_size_of_zero_changes_nothing(name: str) -> None:
     """This needs a compressor without random rounding, which would separate equal rows."""
     run = spec(name, lr=0.0, momentum=0.5 * (name in MOMENTUM))
@@ -638,7 +634,6 @@ def test_settings_that_an_algorithm_does_not_support_are_refused(name: str) -> N
 
 
 @pytest.mark.parametrize("name", STEPS)
-@pytest.mark.slow_for_further_algorithms
 def test_local_steps_count_as_gradients_and_one_is_the_default(name: str) -> None:
     (one,), (three,) = curves(one_step(name)), curves(spec(name, local_steps=3))
     for axis in ("gradients", "epochs"):

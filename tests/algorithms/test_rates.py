@@ -120,7 +120,6 @@ def _harmonic(monkeypatch: pytest.MonkeyPatch) -> None:
     ("name", "steps"),
     [pytest.param(*m, marks=[] if m in COMMON else [pytest.mark.extended]) for m in METHODS],
 )
-@pytest.mark.slow_for_further_algorithms
 def test_the_error_falls_as_one_over_rounds_and_active_nodes(
     name: str, steps: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -158,7 +157,6 @@ def test_the_error_falls_as_one_over_rounds_and_active_nodes(
 
 
 @pytest.mark.parametrize(("name", "betas"), MOMENTA, ids=NAMES)
-@pytest.mark.slow_for_further_algorithms
 def test_without_noise_algorithms_converge_like_gradient_descent(
     name: str, betas: tuple[float, ...]
 ) -> None:
@@ -200,7 +198,6 @@ def _lazy(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.extended
 @pytest.mark.usefixtures("_lazy")
 @pytest.mark.parametrize(("name", "steps"), [m for m in METHODS if COMPONENTS[m[0]].graph is None])
-@pytest.mark.slow_for_further_algorithms
 def test_heterogeneity_separates_fixed_nodes_by_1_over_p2_and_redrawn_ones_by_1_over_p(
     name: str, steps: int
 ) -> None:

@@ -67,7 +67,6 @@ def sent_as_simulated(together: Together, spec: tb.RunSpec, size: int, form: str
 
 
 @pytest.mark.parametrize("name", ["dsgd", "teleportation", "diloco"])
-@pytest.mark.slow_for_further_algorithms
 def test_nodes_clip_like_the_simulator(together: Together, name: str) -> None:
     spec = a_run(name, problem=DIGITS, clip=0.5)
     assert not torch.equal(simulated(spec, False)[-1], simulated(spec.varied(clip=0.0), False)[-1])
@@ -84,7 +83,6 @@ def test_local_steps_are_weighted_as_in_the_simulator(
 
 
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.slow_for_further_algorithms
 def test_every_row_of_every_round_equals_the_simulator_s(name: str, together: Together) -> None:
     spec = a_run(name, momentum=0.9 * ALGORITHMS[name].component.momentum)
     sent = sent_as_simulated(together, spec, 5, "simple")
@@ -93,7 +91,6 @@ def test_every_row_of_every_round_equals_the_simulator_s(name: str, together: To
 
 
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.slow_for_further_algorithms
 def test_nodes_compute_and_send_float64_like_the_simulator(name: str, together: Together) -> None:
     spec = a_run(name, momentum=0.9 * ALGORITHMS[name].component.momentum, precision="float64")
     assert simulated(spec, False)[-1].dtype == torch.float64

@@ -57,7 +57,6 @@ def test_exact_methods_get_far_below_the_floor_of_float32(algorithm: str) -> Non
 
 
 @pytest.mark.parametrize("name", ALGORITHMS.names())
-@pytest.mark.slow_for_further_algorithms
 def test_every_algorithm_follows_its_run_in_float32_and_sends_more_bytes(name: str) -> None:
     method = ALGORITHMS[name].component
     settings = {"algorithm": name, "problem": EXACT | {"sigma2": 1.0}, "rounds": 12}

@@ -238,7 +238,6 @@ def test_an_algorithm_is_called_for_a_few_rounds_and_the_others_are_replayed(
 
 
 @pytest.mark.parametrize("name", ALGORITHMS.names())
-@pytest.mark.slow_for_further_algorithms
 def test_built_in_algorithms_keep_nothing_between_rounds(name: str) -> None:
     """Tapes and dry runs rely on this without a check."""
     active = 2 if ALGORITHMS[name].component.partial_participation else None

@@ -103,7 +103,6 @@ def test_a_registered_model_may_be_a_module_of_torch() -> None:
 
 
 @pytest.mark.parametrize("name", ALGORITHMS.names())
-@pytest.mark.slow_for_further_algorithms
 def test_every_algorithm_trains_a_module(name: str) -> None:
     active = {"active": 2} if ALGORITHMS[name].component.partial_participation else {}
     record = tb.run(spec(posed(), name, rounds=2, **active))

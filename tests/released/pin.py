@@ -1,6 +1,6 @@
-"""Pins the installed code as the release that test_released.py compares with.
+"""Pins the installed code as one more release that test_released.py compares with.
 
-Run `python tests/released/pin.py` on the commit of a release, and empty `CORRECTED` there.
+Run `python tests/released/pin.py NAME` on the commit of a release. It writes `stored/NAME`.
 """
 
 from __future__ import annotations
@@ -10,14 +10,27 @@ import json
 import os
 import pickle
 import shutil
+import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import torch
 from pinned_interface import interface
-from pinned_results import EXPECTED, RUNS, STORED, USES, command, final_values, write_suites
+from pinned_results import (
+    DATA,
+    NODES,
+    RUNS,
+    STORED,
+    USES,
+    command,
+    final_values,
+    keep_frozen_models,
+    train_nodes,
+    write_suites,
+)
 
 import teleport_bench as tb
 import teleport_kernels as tk
@@ -26,9 +39,10 @@ from teleport_bench.record import checkpoint
 INTERRUPTED = 130  # the exit code after Ctrl-C
 
 
-def store_folders() -> None:
-    """Store a finished suite, and one that was interrupted at a checkpoint of its second fleet."""
+def store_folders(release: Path) -> None:
+    """Store two finished suites, and one that was interrupted in its second fleet."""
     command("run", "short.toml", "--out", "made", "--device", "cpu")
+    command("run", "convex.toml", "--out", "made", "--device", "cpu", "--keep", "mean")
     save = checkpoint.Checkpoint.save
 
     def save_and_stop(*arguments: Any) -> None:
@@ -41,31 +55,49 @@ def store_folders() -> None:
         mock.patch.object(checkpoint.Checkpoint, "save", save_and_stop),
     ):
         command("run", "long.toml", "--out", "made", "--device", "cpu", code=INTERRUPTED)
-    shutil.rmtree(STORED, ignore_errors=True)
-    shutil.copytree("made", STORED, ignore=shutil.ignore_patterns(".*", "*.html", "figures"))
+    shutil.copytree("made", release, ignore=shutil.ignore_patterns(".*", "*.html", "figures"))
 
 
-def store_mixings() -> None:
+def store_mixings(release: Path) -> None:
     """Store a matrix that is not symmetric, and that was used."""
     mixing = tk.Mixing.from_dense((2 * torch.eye(6) + torch.eye(6).roll(1, 0)) / 3)
     tk.gossip_mix(torch.ones(6, 3), mixing)
-    torch.save({"whole": mixing, "parts": mixing.tensors()}, STORED / "mixing.pt")
-    (STORED / "mixing.pickle").write_bytes(pickle.dumps(mixing))
+    torch.save({"whole": mixing, "parts": mixing.tensors()}, release / "mixing.pt")
+    (release / "mixing.pickle").write_bytes(pickle.dumps(mixing))
 
 
-def store_expected() -> None:
+def store_models(release: Path) -> None:
+    """Store kept models with frozen parameters, and checkpoints of nodes."""
+    keep_frozen_models(release / "models")
+    for name in NODES:
+        train_nodes(name, release / "nodes", 5)
+
+
+def store_expected(release: Path) -> None:
     """Store the interface and the results, with a line for each name so that diffs are short."""
-    promises = interface(tb.load_results(STORED / "short"))
+    promises = interface(tb.load_results(release / "short"))
     values = {f"run {name}": final_values(name) for name in RUNS}
-    values |= {use.__name__: use() for use in USES}
+    for name, use in USES.items():
+        with new_folder():
+            values[name] = use(release)
     entries = [*sorted(promises.items()), ("values", values)]
-    EXPECTED.write_text("".join(f"{json.dumps(entry)}\n" for entry in entries), newline="\n")
+    lines = "".join(f"{json.dumps(entry)}\n" for entry in entries)
+    (release / "expected.jsonl").write_text(lines, newline="\n")
 
 
-if __name__ == "__main__":
+@contextlib.contextmanager
+def new_folder() -> Iterator[None]:
+    """Work in a temporary folder that has the suites."""
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
         os.environ["XDG_CONFIG_HOME"] = folder  # not the user's style
         write_suites()
-        store_folders()
-        store_mixings()
-        store_expected()
+        yield
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 2 or (STORED / sys.argv[1]).exists():
+        sys.exit("usage: python tests/released/pin.py NAME, with a name that is not yet pinned")
+    os.environ["TELEPORT_BENCH_DATA"] = str(DATA)
+    with new_folder():
+        for store in (store_folders, store_mixings, store_models, store_expected):
+            store(STORED / sys.argv[1])

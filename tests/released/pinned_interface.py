@@ -28,6 +28,7 @@ DOCUMENTED = {
     "core.registry": ("ROUNDS",),
     "core.seeds": ("generator",),
     "data": ("Samples", "Split", "split_by_class"),
+    "distributed.threads": ("Mailboxes",),
     "problems": ("worlds_of",),
     "topologies": ("metropolis_hastings", "static"),
 }

@@ -9,22 +9,26 @@ import contextlib
 import csv
 import io
 import json
+import os
 import pickle
 import re
 import shutil
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 
 import teleport_bench as tb
 import teleport_kernels as tk
 from teleport_bench.cli import WAITING, main
+from teleport_bench.distributed.threads import Mailboxes, ThreadWire
 
 STORED = Path(__file__).resolve().with_name("stored")
-"""What the release wrote: the finished suite SHORT, the interrupted suite LONG, saved matrices."""
-EXPECTED = STORED / "expected.jsonl"
-"""The promise of each public name, and under "values" what the functions below returned."""
+"""A folder for each release, with what it wrote. Its file expected.jsonl has the promise of each
+public name, and under "values" what the functions below returned."""
+DATA = STORED / "data"
+"""24 random samples in the formats of LIBSVM, NumPy and LEAF."""
 
 SHORT = """title = "Kept"
 run = { rounds = 10, problem = { name = "quadratic", dim = 4 } }
@@ -54,7 +58,29 @@ method = [
   { algorithm = "teleportation", active = 3, momentum = 0.5, rounds = 3000 },
 ]
 """
-
+CONVEX = """title = "Convex"
+grid = { seed = [0, 1] }
+network = { compute = 0.001, latencies = "ping.csv", latencies_unit = "ms" }
+tune = { lr = [0.2, 0.8], seeds = [100], metric = "objective_gap" }
+table = [{ name = "gap", values = ["objective_gap", "time", "bytes_busiest"] }]
+method = [
+  { algorithm = "dsgd", tune = { momentum = [0.0, 0.5] } },
+  { algorithm = "dsgd", topology = "hypercube" },
+  { algorithm = "scaffold", tune = { lr = [0.3], "algorithm.local_steps" = [1, 3] } },
+  { algorithm = "teleportation", tune = { active = [2, 3] } },
+]
+[run]
+nodes = 4
+rounds = "3 epochs"
+precision = "float64"
+schedule = { name = "step", milestones = ["2 epochs"] }
+[run.problem]
+name = "logistic_regression"
+data = { name = "libsvm", source = "tiny" }
+l2 = 0.1
+batch_size = 2
+"""
+PING = ",a,b,c,d\na,,12.5,80,140\nb,13,,75,150\nc,81,74,,210\nd,141,149,209,\n"
 
 Values = dict[str, Any]
 
@@ -72,9 +98,20 @@ SOMETIMES = {"share": 0.2, "spell": 3}
 WITH_DEFAULTS = (
     *("ad_psgd", "allreduce", "choco_sgd", "d2", "dcd", "deep_squeeze", "diloco", "dsgd"),
     *("epidemic", "exact_diffusion", "gossip_pga", "gradient_tracking", "local_sgd", "noloco"),
-    "slowmo",
+    *("slowmo", "client_sampling", "extra", "momentum_tracking", "nids", "proxskip", "scaffold"),
 )
-RUNS: dict[str, Values] = {name: {"algorithm": name} for name in WITH_DEFAULTS} | {
+GRAPHS = ("double_binary_trees", "dynamic_regular", "hypercube", "od_equi_dyn", "u_equi_static")
+LIBSVM = {"name": "libsvm", "source": "tiny"}
+LOGISTIC = {"name": "logistic_regression", "data": LIBSVM, "l2": 0.1}
+SQUARES = {"name": "least_squares", "data": {"name": "npz", "source": "tiny"}, "intercept": True}
+USERS = {
+    "data": {"name": "leaf", "source": "users"},
+    "partition": {"name": "by_column", "column": "user"},
+}
+FLOAT64 = {"precision": "float64"}
+RUNS: dict[str, Values] = {name: {"algorithm": name} for name in WITH_DEFAULTS}
+RUNS |= {name: {"topology": name} for name in GRAPHS}
+RUNS |= {
     "decentlam": {"algorithm": "decentlam", "momentum": 0.5, "topology": "torus"},
     "qg_dsgdm": {"algorithm": "qg_dsgdm", "momentum": 0.9, "topology": "base"},
     "fedavg": {"algorithm": "fedavg", "active": 3, "schedule": "cosine"},
@@ -93,14 +130,65 @@ RUNS: dict[str, Values] = {name: {"algorithm": name} for name in WITH_DEFAULTS} 
     "dirichlet": TOKENS | {"problem": DIGITS | {"partition": {"name": "dirichlet", "alpha": 0.3}}},
     "by_size": {"problem": DIGITS | {"model": MLP, "partition": {"name": "by_size", "alpha": 1}}},
     "supervised": {"problem": DIGITS | {"name": "supervised", "model": MLP}},
+    "self_weight": {"topology": {"name": "ring", "self_weight": 0.6}, "clip": 0.5},
+    "stem": {"topology": {"name": "tree", "stem": True}, "schedule": "inverse_time"},
+    "two trees": {"algorithm": {"name": "relaysgd", "trees": 2}, "topology": "double_binary_trees"},
+    "d2, nesterov": {"algorithm": "d2", "momentum": 0.5, "nesterov": True, "topology": "complete"},
+    "stays": {
+        "algorithm": {"name": "teleportation", "momentum_buffer": "stays"},
+        "active": 3,
+        "momentum": 0.5,
+    },
+    "paper": TOKENS | {"problem": {"name": "quadratic", "family": "paper", "dim": 4}},
+    "relaysum": {"problem": {"name": "relaysum_quadratic", "dim": 4}},
+    "logistic": {"problem": LOGISTIC, "metrics": ["test_accuracy", "test_loss"]},
+    "epochs": {
+        **TOKENS,
+        "problem": LOGISTIC | {"batch_size": 2},
+        "rounds": "2 epochs",
+        "schedule": {"name": "step", "milestones": ["1 epoch"], "warmup": "0.25 epochs"},
+    },
+    "validation = 0": {"problem": DIGITS | {"data": {"name": "digits", "validation": 0}}},
+    "libsvm, a model": {"problem": DIGITS | {"data": LIBSVM}},
+    "float64 quadratic": FLOAT64 | {"algorithm": "choco_sgd"},
+    "float64 consensus": FLOAT64 | {"problem": "consensus", "lr": 0.0},
+    "float64 logistic": FLOAT64 | {"problem": LOGISTIC, "algorithm": "nids", "lr": 0.5},
+    "float64 npz": FLOAT64 | {"problem": SQUARES, "algorithm": "extra"},
+    "float64 leaf": FLOAT64 | {"problem": LOGISTIC | USERS, "nodes": 3},
+    "float64 model": FLOAT64 | {"problem": DIGITS | {"model": MLP}},
 }
 """The settings in which each run differs from BASE."""
 
+NETWORKS: dict[str, Values] = {
+    "table": {"latencies": "ping.csv", "latencies_unit": "ms", "compute": 0.001},
+    "delays": {
+        "latency": 2e-4,
+        "delay": 5e-6,
+        "distance": "paper",
+        "transmission": 1e-4,
+        "compute": 0.001,
+    },
+    "free": {
+        "latencies": "ping.csv",
+        "latencies_unit": "us",
+        "compute": 1e-5,
+        "mode": "barrier_free",
+    },
+}
+NODES: dict[str, Values] = {
+    "adam": {},
+    "choco_sgd": {"algorithm": "choco_sgd", "lr": 0.05, "momentum": 0.5},
+    "float64 d2": {"algorithm": "d2", "lr": 0.05, "topology": "complete"},
+}
+"""The settings of each `tb.Node` with checkpoints. Without any, it has Adam and a scheduler."""
+
 
 def write_suites() -> None:
-    """Write short.toml and long.toml."""
+    """Write the suites, and the table of latencies."""
     Path("short.toml").write_text(SHORT)
     Path("long.toml").write_text(LONG)
+    Path("convex.toml").write_text(CONVEX)
+    Path("ping.csv").write_text(PING)
 
 
 def command(*words: object, code: int = 0) -> str:
@@ -137,42 +225,157 @@ def content_of(folder: Path) -> Values:
     return content
 
 
-def finished() -> Values:
-    """Use the finished folder with every command; none may have to make a run."""
-    folder = shutil.copytree(STORED / "short", Path("out/short"))
+def finished(release: Path, suite: str = "short") -> Values:
+    """Use a finished folder with every command; none may have to make a run."""
+    folder = shutil.copytree(release / suite, Path("out", suite))
     as_stored = content_of(folder)
     command("status", folder)
     command("compare", folder, folder)
-    command("merge", "all/short", folder)
-    command("report", "short.toml", "--out", "out")
-    command("export", "short.toml", "--out", "out")
-    assert " 0 of them new" in command("run", "short.toml", "--out", "out", "--device", "cpu")
-    merged = content_of(Path("all/short"))
+    command("merge", f"all/{suite}", folder)
+    command("report", f"{suite}.toml", "--out", "out")
+    command("export", f"{suite}.toml", "--out", "out")
+    assert " 0 of them new" in command("run", f"{suite}.toml", "--out", "out", "--device", "cpu")
+    merged = content_of(Path("all", suite))
     return {"as stored": as_stored, "reported again": content_of(folder), "merged": merged}
 
 
-def half_finished() -> Values:
+def half_finished(release: Path) -> Values:
     """Finish the interrupted folder. Its checkpoint is only used by the code that wrote it."""
-    folder = shutil.copytree(STORED / "long", Path("out/long"))
+    folder = shutil.copytree(release / "long", Path("out/long"))
     command("status", folder, code=WAITING)
     assert " 2 of them new" in command("run", "long.toml", "--out", "out", "--device", "cpu")
     return content_of(folder)
 
 
-def mixings() -> Values:
+def mixings(release: Path) -> Values:
     """Mix with a matrix that was saved in each of three ways."""
-    saved = torch.load(STORED / "mixing.pt", weights_only=True)
+    saved = torch.load(release / "mixing.pt", weights_only=True)
     matrices = {
         "torch.load": saved["whole"],
         "parts": tk.Mixing.from_tensors(saved["parts"]),
-        "pickle": pickle.loads((STORED / "mixing.pickle").read_bytes()),
+        "pickle": pickle.loads((release / "mixing.pickle").read_bytes()),
     }
     x = torch.arange(18.0).reshape(6, 3)
     mixed = {way: tk.sgd_mix(tk.gossip_mix(x, w), x, w, lr=0.1) for way, w in matrices.items()}
+    return {way: by_position(rows.ravel().tolist()) for way, rows in mixed.items()}
+
+
+def convex_folder(release: Path) -> Values:
+    """Use a folder with LIBSVM data, epochs, tuned settings, latencies and kept models."""
+    Path("ping.csv").unlink()
+    with mock.patch.dict(os.environ, TELEPORT_BENCH_DATA="nowhere"):
+        times = tb.load_results(release / "convex").table("gap").to_frame()["time_mean"].tolist()
+    write_suites()
+    values = finished(release, "convex") | {"time, without the files": by_position(times)}
+    models = sorted(Path("all/convex/models").glob("*.pt"))
+    return values | {path.name: numbers_of(tb.load_state_dict(path)) for path in models}
+
+
+def convex_anew(_: Path) -> Values:
+    """Run that suite in a new folder: tuning chooses the same, and the same files are written."""
+    tb.run_suite("convex.toml", "anew", device="cpu", progress=False, keep="mean")
+    return content_of(Path("anew/convex"))
+
+
+def networks(_: Path) -> Values:
+    """Return the seconds and the bytes of the busiest node of two runs on each of the NETWORKS."""
+    values = {}
+    for name, keys in NETWORKS.items():
+        for settings in ({}, TOKENS):
+            costs = tb.simulate(tb.RunSpec(**BASE | settings | {"nodes": 4}), tb.Network(**keys))
+            ends = [float(costs.time[-1]), int(costs.busiest_bytes[-1])]
+            values[f"{name} {settings}"] = by_position(ends)
+    return values
+
+
+def frozen_module() -> torch.nn.Sequential:
+    """Return a module with fixed parameters, whose first layer is frozen."""
+    module = torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.Tanh(), torch.nn.Linear(2, 1))
+    module[0].requires_grad_(False)
+    with torch.no_grad():
+        for parameter in module.parameters():
+            parameter.copy_(torch.arange(parameter.numel()).cos().view_as(parameter))
+    return module
+
+
+def keep_frozen_models(folder: Path) -> list[Path]:
+    """Train `frozen_module` on two nodes, and save the mean model and the local models."""
+    x = torch.arange(120.0).sin().reshape(40, 3)
+    pair = (x, x[:, :1] * 0.5)
+    problem = tb.from_module(frozen_module, train=pair, test=pair, loss="mse", batch_size=4)
+    record = tb.run(tb.RunSpec(**BASE | {"problem": problem, "nodes": 2}), "cpu", keep="rows")
+    return tb.save_models(record, folder)
+
+
+def kept_models(release: Path) -> Values:
+    """Load stored and new models of a module with frozen parameters, whole and strictly."""
+    stored = [path for path in release.glob("models/*.pt") if "frozen" not in path.name]
+    stored.sort(key=lambda path: path.stem)  # the mean model first
+    values = {}
+    for origin, paths in {"stored": stored, "new": keep_frozen_models(Path("models"))}.items():
+        for number, path in enumerate(paths):
+            module = frozen_module()
+            module.load_state_dict(tb.load_state_dict(path))
+            values[f"{origin} {number}"] = numbers_of(module.state_dict())
+            values[f"{origin} {number}, by torch"] = numbers_of(torch.load(path, weights_only=True))
+    return values
+
+
+def train_nodes(name: str, folder: Path | None, rounds: int) -> Values:
+    """Train two of the NODES until a round; return the round at which they began, and their mean.
+
+    Their checkpoints are in a subfolder of `folder`.
+    """
+    checkpoints = folder and folder / name.replace(" ", "-")
+
+    def train(wire: ThreadWire) -> Values:
+        module = frozen_module().double() if "float64" in name else frozen_module()
+        x = torch.arange(24.0).reshape(8, 3).sin().to(next(module.parameters())) + wire.rank
+        settings = NODES[name]
+        if not settings:
+            adam = torch.optim.Adam(module[2].parameters(), 0.05)
+            scheduler = torch.optim.lr_scheduler.StepLR(adam, 3, 0.5)
+            settings = {"optimizer": adam, "scheduler": scheduler}
+        node = tb.Node(module, wire=wire, checkpoints=checkpoints, every=5, **settings)
+        began = node.round
+        while node.round < rounds:
+            node.step(lambda: (module(x) - x[:, :1]).square().mean())
+            if "scheduler" in settings:
+                settings["scheduler"].step()
+        node.average()
+        node.close()
+        return {"began": began} | numbers_of({"x": node.flat()})
+
+    # threads must not import the same modules at once
+    torch.optim.SGD([torch.zeros(1)], 1.0)
+    tb.RunSpec(**BASE)
+    return Mailboxes(2).together(train)[0]
+
+
+def node_checkpoints(release: Path) -> Values:
+    """Resume each of the NODES from its checkpoint."""
+    folder = shutil.copytree(release / "nodes", Path("nodes"))
+    return {name: train_nodes(name, folder, 9) for name in NODES}
+
+
+def by_position(values: list[float]) -> Values:
+    """Turn a list into a dict, whose entries are compared one by one."""
+    return {str(position): value for position, value in enumerate(values)}
+
+
+def numbers_of(state: dict[str, torch.Tensor]) -> Values:
+    """Return the entries and the type of each tensor."""
     return {
-        way: {str(i): value for i, value in enumerate(rows.ravel().tolist())}
-        for way, rows in mixed.items()
+        name: by_position(tensor.ravel().tolist()) | {"dtype": str(tensor.dtype)}
+        for name, tensor in state.items()
     }
 
 
-USES = (finished, half_finished, mixings)
+USES = {
+    use.__name__: use
+    for use in (
+        *(finished, half_finished, mixings),
+        *(convex_folder, convex_anew, networks, kept_models, node_checkpoints),
+    )
+}
+"""The ways to use the folder of a release, by name. An earlier release may lack some of them."""

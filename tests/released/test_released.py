@@ -1,40 +1,54 @@
-"""What worked with the pinned release still works: its interface, its results, its stored files.
+"""What worked with a pinned release still works: its interface, its results, its stored files.
 
-The release is commit 87ffead4; pin.py pins another one. Additions are allowed: names, flags, keys,
-choices, optional arguments, metrics, columns and files.
+Each release has a folder in `stored`, which pin.py wrote. Additions are allowed: names, flags,
+keys, choices, optional arguments, metrics, columns and files.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from pinned_interface import Promise, broken, interface
-from pinned_results import EXPECTED, RUNS, STORED, USES, Values, final_values, write_suites
+from pinned_results import DATA, STORED, USES, Values, final_values, write_suites
 
 import teleport_bench as tb
 
 pytestmark = pytest.mark.usefixtures("undrawn")
 
 CORRECTED = {
-    "run teleportation, objective_gap": (
+    "87ffead4, run teleportation, objective_gap": (
         "The gap of a quadratic left out the weight decay, which is a part of the objective."
     ),
-    "run teleportation, gradient_norm2": (
+    "87ffead4, run teleportation, gradient_norm2": (
         "The gradient of a quadratic left out the weight decay, so it was not 0 at the minimum."
     ),
 }
-"""The values that differ from the release on purpose, each with its reason. A correction also needs
-an entry in teleport_bench/record/corrections.py, so that stored runs are marked."""
+"""The values that differ from a release on purpose, each with its reason. A key is the place of a
+value, or of a dict of them. A correction also needs an entry in
+teleport_bench/record/corrections.py, so that stored runs are marked."""
 
 TOLERANCE = 2e-4  # relative: for other processors, and for torch in place of C++
+TOLERANCE_64 = 1e-9  # for values with "float64" in their place; float32 would not meet it
 
-PROMISES = dict(map(json.loads, EXPECTED.read_text("utf-8").splitlines()))
-VALUES = PROMISES.pop("values")
+PROMISES = {
+    path.parent.name: dict(map(json.loads, path.read_text("utf-8").splitlines()))
+    for path in sorted(STORED.glob("*/expected.jsonl"))
+}
+VALUES = {release: promises.pop("values") for release, promises in PROMISES.items()}
+PINNED = [(release, name) for release, values in VALUES.items() for name in values]
+
+
+@pytest.fixture(autouse=True)
+def _in_a_new_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))  # not the user's style
+    monkeypatch.setenv("TELEPORT_BENCH_DATA", str(DATA))
+    write_suites()
 
 
 def differences(released: Any, today: Any, place: str) -> Iterator[tuple[str, str]]:
@@ -43,38 +57,50 @@ def differences(released: Any, today: Any, place: str) -> Iterator[tuple[str, st
         for key, value in released.items():
             yield from differences(value, today.get(key, "missing"), f"{place}, {key}")
     elif isinstance(released, float) and isinstance(today, int | float):
-        if not math.isclose(released, today, rel_tol=TOLERANCE, abs_tol=1e-9):
-            yield place, f"was {released:.7g}, is {today:.7g}"
+        relative, absolute = (TOLERANCE_64, 1e-14) if "float64" in place else (TOLERANCE, 1e-9)
+        if not math.isclose(released, today, rel_tol=relative, abs_tol=absolute):
+            yield place, f"was {released:.11g}, is {today:.11g}"
     elif released != today:
         yield place, f"was {released!r}, is {today!r}"
 
 
-def assert_as_released(name: str, today: Values) -> None:
+def is_within(place: str, other: str) -> bool:
+    return f"{place}, ".startswith(f"{other}, ")
+
+
+def assert_as_released(release: str, name: str, today: Values) -> None:
     """Assert that exactly the corrected values differ."""
-    changed = dict(differences(VALUES[name], today, name))
-    assert {place: how for place, how in changed.items() if place not in CORRECTED} == {}
-    assert changed.keys() == {place for place in CORRECTED if place.startswith(f"{name}, ")}
+    whole = f"{release}, {name}"
+    changed = dict(differences(VALUES[release][name], today, whole))
+    corrected = [place for place in CORRECTED if is_within(place, whole)]
+    breaks = {
+        place: how
+        for place, how in changed.items()
+        if not any(is_within(place, correction) for correction in corrected)
+    }
+    assert breaks == {}
+    for correction in corrected:
+        assert any(is_within(place, correction) for place in changed), (
+            f"{correction} is as released"
+        )
 
 
-def test_the_interface_only_grows() -> None:
-    today = interface(tb.load_results(STORED / "short"))
-    reasons = {name: broken(promise, today.get(name)) for name, promise in PROMISES.items()}
+@pytest.mark.parametrize("release", PROMISES)
+def test_the_interface_only_grows(release: str) -> None:
+    today = interface(tb.load_results(STORED / release / "short"))
+    promises = PROMISES[release]
+    reasons = {name: broken(promise, today.get(name)) for name, promise in promises.items()}
     assert {name: reason for name, reason in reasons.items() if reason} == {}
 
 
-@pytest.mark.parametrize("run", RUNS)
-def test_a_run_keeps_its_id_and_its_results(run: str) -> None:
-    assert_as_released(f"run {run}", final_values(run))
+@pytest.mark.parametrize(("release", "run"), [pin for pin in PINNED if pin[1] not in USES])
+def test_a_run_keeps_its_id_and_its_results(release: str, run: str) -> None:
+    assert_as_released(release, run, final_values(run.removeprefix("run ")))
 
 
-@pytest.mark.parametrize("use", USES)
-def test_what_the_release_stored_can_be_used(
-    use: Callable[[], Values], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))  # not the user's style
-    write_suites()
-    assert_as_released(use.__name__, use())
+@pytest.mark.parametrize(("release", "use"), [pin for pin in PINNED if pin[1] in USES])
+def test_what_a_release_stored_can_be_used(release: str, use: str) -> None:
+    assert_as_released(release, use, USES[use](STORED / release))
 
 
 @pytest.mark.parametrize(
