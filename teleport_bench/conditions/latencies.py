@@ -2,42 +2,26 @@
 
 from __future__ import annotations
 
-import csv
 import math
+import re
+import warnings
 from pathlib import Path
-from typing import NamedTuple
 
-from teleport_bench.core.errors import UserError, brief
-from teleport_bench.core.files import read_limited
-from teleport_bench.core.texts import in_utf8
-
-MAX_BYTES = 2**22
-"""Limit on the size of a file, since its numbers become a part of the suite."""
-
-NO_VALUE = ("", "-", "nan", "na", "n/a")
-"""The placeholders that a table of latencies may have on its diagonal instead of 0."""
+from teleport_bench.conditions.table_files import Row, is_missing, is_word, read_rows
+from teleport_bench.core.errors import UserError, brief, counted
 
 EXPECTED = "expected n lines of n numbers, which may have a heading and a first column of names"
-
-
-class Row(NamedTuple):
-    """The cells of a line, with its number in the file."""
-
-    line: int
-    """The number of the line, from 1."""
-    cells: list[str]
-    """Its cells, without surrounding whitespace."""
 
 
 def read_latencies(path: Path) -> list[list[float]]:
     """Read a square table whose cell (i, j) is the latency from node i to node j.
 
-    Cells are separated by commas, semicolons, tabs or spaces. Lines that begin with # are skipped.
-    The table may have a heading and a first column with the names of the nodes; if it has both,
-    the columns may be in another order than the rows. The diagonal may be empty.
+    The table may have a heading and a first column with the names or ids of the nodes; if it has
+    both, the columns may be in another order than the rows. The diagonal may be empty. A latency
+    of 0 elsewhere gives a warning, since many tables mark missing measurements in this way.
 
     Args:
-        path: The file.
+        path: The file, in any form that `read_cells` reads.
 
     Returns:
         The rows of the matrix, in the unit of the file, with zeros on the diagonal.
@@ -45,98 +29,147 @@ def read_latencies(path: Path) -> list[list[float]]:
     Raises:
         UserError: If the file is not such a table. The message names the line.
     """
-    content = read_limited(path, MAX_BYTES, "the latencies", "a table of numbers")
-    rows = _rows(in_utf8(content, str(path)).decode())
+    rows = read_rows(path)
     if not rows:
         raise UserError(f"{path} is empty: {EXPECTED}")
-    heading = rows.pop(0).cells if _has_heading(rows) else None
-    n = len(rows)
-    # A table with one more column than rows has the nodes' names in its first column.
-    has_names = len(rows[0].cells) == n + 1 and (heading is not None or _is_name(rows[0].cells[0]))
-    for row in rows:
-        if len(row.cells) != n + has_names:
-            raise UserError(
-                f"{path}, line {row.line}: got {len(row.cells)} cells in a table of {n} rows; "
-                f"{EXPECTED}"
-            )
-    columns = list(range(n))
-    if heading and has_names:
-        columns = _columns_of([row.cells[0] for row in rows], heading[-n:], path)
-    return [
+    rows = _without_labels(rows, path)
+    matrix = [
         [
-            _latency(row.cells[has_names + column], f"{path}, line {row.line}", diagonal=i == j)
-            for j, column in enumerate(columns)
+            _latency(cell, f"{path}, line {row.line}", diagonal=i == j)
+            for j, cell in enumerate(row.cells)
         ]
         for i, row in enumerate(rows)
     ]
+    free = [
+        row.line for row, times in zip(rows, matrix, strict=True) for _ in range(times.count(0) - 1)
+    ]
+    if free:
+        warnings.warn(
+            f"teleport_bench: {path} gives {counted(len(free), 'link')} between different nodes a "
+            f"latency of 0, first in line {free[0]}. Such links count as free: if 0 means that a "
+            "link was not measured, fill in an estimate, or remove the node",
+            stacklevel=2,
+        )
+    return matrix
 
 
-def _rows(text: str) -> list[Row]:
-    """Split a table into cells, without titles, comments, and empty lines and columns."""
-    lines = {
-        number: line
-        for number, line in enumerate(text.splitlines(), 1)
-        if line.strip(" \t,;") and not line.lstrip().startswith(("#", "sep="))
-    }
-    separator = next((s for s in "\t;," if all(s in line for line in lines.values())), None)
-    rows = []
-    for number, line in lines.items():
-        if separator:
-            cells = next(csv.reader([line], delimiter=separator, skipinitialspace=True))
-        else:
-            cells = line.split()
-        rows.append(Row(number, [cell.strip() for cell in cells]))
-    while len(rows) > 2 and _is_name(rows[0].cells[0]) and not any(rows[0].cells[1:]):
-        del rows[0]  # a title
-    used = {i for row in rows for i, cell in enumerate(row.cells) if cell}
-    return [Row(row.line, [c for i, c in enumerate(row.cells) if i in used]) for row in rows]
+def _without_labels(rows: list[Row], path: Path) -> list[Row]:
+    """Return the square of latencies, with its columns in the order of its rows."""
+    heading, *body = rows
+    first_column = [row.cells[0] for row in body]
+    n_extra_columns = len(heading.cells) - len(rows)
+    if n_extra_columns == 1 and not heading.cells[0] and _count_up(first_column):
+        return _without_labels(_without_first_column(rows), path)  # an index before the names
+    if n_extra_columns == 0:
+        if not _has_labels(rows, path):
+            return rows
+        return _in_order(_without_first_column(body), first_column, heading.cells[1:], path)
+    if n_extra_columns == -1 and _are_labels(heading.cells, body):
+        return body
+    if n_extra_columns == 1:
+        square = _without_first_column(rows)
+        if _are_labels([row.cells[0] for row in rows], square):
+            return square
+    shape = f"{counted(len(rows), 'row')} of {counted(len(heading.cells), 'cell')}"
+    raise UserError(f"{path} has {shape}: {EXPECTED}")
 
 
-def _has_heading(rows: list[Row]) -> bool:
-    """Whether the first row names the nodes, by words or by the numbers that pandas writes."""
-    if len(rows) < 2:
+def _without_first_column(rows: list[Row]) -> list[Row]:
+    return [Row(row.line, row.cells[1:]) for row in rows]
+
+
+def _has_labels(rows: list[Row], path: Path) -> bool:
+    """Whether the first row and column of a square table name the nodes."""
+    heading, *body = rows
+    corner, *names = heading.cells
+    if not body:
         return False
-    names = rows[0].cells[-(len(rows) - 1) :]
-    if all(map(_is_name, names)):
+    if is_word(corner) or all(map(is_word, names)):
         return True
-    # A first row 0, 1, 2, .. could also be latencies. It is a heading only if the table is square
-    # without it, or if the first column repeats these numbers.
-    are_numbered = any(names == [str(first + i) for i in range(len(names))] for first in (0, 1))
-    first_column = [row.cells[0] for row in rows[1:]]
-    return are_numbered and (len(rows[1].cells) == len(names) or first_column == names)
-
-
-def _is_name(cell: str) -> bool:
-    try:
-        float(cell.replace(",", "."))
-    except ValueError:
-        return cell.lower() not in NO_VALUE
+    if not corner and any(row.cells[i] for i, row in enumerate(body, 1)):
+        return True  # an empty corner is no part of a diagonal that is filled
+    if not _are_ids(names) or sorted(names) != sorted(row.cells[0] for row in body):
+        return False
+    # The first row of a symmetric matrix also equals its first column. Ids differ from the rest
+    # of the table if most of that is fractional or not symmetric.
+    links = [(i, j) for i in range(1, len(rows)) for j in range(1, len(rows)) if i != j]
+    n_unlike = sum(
+        not rows[i].cells[j].isdecimal() or rows[i].cells[j] != rows[j].cells[i] for i, j in links
+    )
+    stand_out = len(names) > 2 and 2 * n_unlike > len(links)
+    if not corner and (stand_out or "0" in names):
+        return True
+    if not corner or stand_out:
+        raise UserError(
+            f"{path}, line {heading.line}: {brief(names)} may be ids or latencies, since the first "
+            "column repeats them: write 'node' into the first cell if they are ids, or else add a "
+            "heading that names the nodes"
+        )
     return False
 
 
-def _columns_of(names: list[str], heading: list[str], path: Path) -> list[int]:
-    """Find the column of each row's node."""
-    names = [name.casefold() for name in names]
-    heading = [name.casefold() for name in heading]
-    if len(set(names)) < len(names) or sorted(names) != sorted(heading):
-        raise UserError(
-            f"{path}: the rows are named {brief(names)}, and the columns {brief(heading)}: name "
-            "each node once, and alike in both"
-        )
-    return [heading.index(name) for name in names]
+def _are_ids(cells: list[str]) -> bool:
+    return all(cell.isdecimal() for cell in cells) and len(set(cells)) == len(cells)
+
+
+def _count_up(cells: list[str]) -> bool:
+    """Whether labels are those that pandas and R make up: 0, 1, .. or 1, 2, .. or V1, V2, .. ."""
+    numbers = [cell.lstrip("VX") for cell in cells]
+    return any(numbers == [str(first + i) for i in range(len(cells))] for first in (0, 1))
+
+
+def _are_labels(cells: list[str], square: list[Row]) -> bool:
+    """Whether the only extra row or column has labels, and is not the rest of a larger matrix."""
+    if any(map(is_word, cells)):
+        return True
+    return _are_ids(cells) and _has_least_on_diagonal(square)
+
+
+def _has_least_on_diagonal(square: list[Row]) -> bool:
+    """Whether each node is nearest to itself, which confirms that rows and columns match."""
+    for i, row in enumerate(square):
+        times = [_number(cell) for cell in row.cells]
+        if any(time < times[i] for time in times):
+            return False
+    return True
+
+
+def _in_order(square: list[Row], names: list[str], heading: list[str], path: Path) -> list[Row]:
+    """Sort the columns, which `heading` names, into the order of the rows' `names`."""
+    for spell in (str.casefold, _as_in_r):
+        column_of = {spell(name): column for column, name in enumerate(heading)}
+        if sorted(map(spell, names)) == sorted(column_of):
+            columns = [column_of[spell(name)] for name in names]
+            return [Row(row.line, [row.cells[column] for column in columns]) for row in square]
+    is_numbered = _count_up(names) or _count_up(heading)
+    if is_numbered and _has_least_on_diagonal(square):
+        return square
+    raise UserError(
+        f"{path}: the rows are named {brief(names)}, and the columns {brief(heading)}: name "
+        "each node once, and alike in both"
+    )
+
+
+def _as_in_r(name: str) -> str:
+    """Spell a name so that it equals R's name for its column: us.east for us-east, X7 for 7."""
+    return re.sub(r"\W", ".", re.sub(r"^X(?=\d)", "", name)).casefold()
+
+
+def _number(cell: str) -> float:
+    """Parse a cell, with NaN for anything but a number."""
+    try:
+        return float(cell)
+    except ValueError:
+        return math.nan
 
 
 def _latency(cell: str, place: str, *, diagonal: bool) -> float:
     """Parse one cell as a latency. Cells on the diagonal count as 0."""
-    if diagonal and cell.lower() in NO_VALUE:
+    if diagonal and is_missing(cell):
         return 0.0
-    try:
-        value = float(cell)
-    except ValueError:
-        value = math.nan
+    value = _number(cell)
     if not 0 <= value < math.inf:
         raise UserError(
-            f"{place}: expected a latency of at least 0, with a decimal point and without a unit, "
-            f"got {brief(cell)}"
+            f"{place}: expected a latency of at least 0, without a unit, got {brief(cell)}"
         )
     return 0.0 if diagonal else value

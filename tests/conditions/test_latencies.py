@@ -85,6 +85,7 @@ def test_mistakes_are_refused(settings, message):
 
 
 NAMED = pd.DataFrame(MATRIX, ["Bonn", "Oslo", "New York"], ["Bonn", "Oslo", "New York"])
+BY_ID = pd.DataFrame(MATRIX, [6045, 6012, 6110], [6045, 6012, 6110])
 
 
 @pytest.mark.parametrize(
@@ -101,6 +102,25 @@ NAMED = pd.DataFrame(MATRIX, ["Bonn", "Oslo", "New York"], ["Bonn", "Oslo", "New
         NAMED[["Oslo", "New York", "Bonn"]].to_csv().encode(),
         pd.DataFrame(MATRIX).to_csv().encode(),
         pd.DataFrame(MATRIX).to_csv(index=False).encode(),
+        NAMED.to_csv(sep=";", decimal=",").encode(),
+        NAMED.to_csv(decimal=",").encode(),
+        NAMED.to_csv(sep=" ", decimal=",").encode(),
+        b"0 12,5 80\n13 0 41\n79,5 40 0\n",
+        b"Ping times\n" + NAMED.to_csv().encode(),
+        b"Ping times, in ms, of 2024, one way\n\n" + NAMED.to_csv().encode(),
+        b"Ping times in ms\n0 12.5 80\n13 0 41\n79.5 40 0\n",
+        NAMED.reset_index(drop=True).to_csv().encode(),
+        NAMED.reset_index().to_csv().encode(),
+        NAMED.to_csv().replace("Bonn", "Köln").encode("cp1252"),
+        b'"","V1","V2","V3"\n"1",0,12.5,80\n"2",13,0,41\n"3",79.5,40,0\n',
+        b'"Bonn" "New.York" "X7"\n"Bonn" NA 12.5 80\n"New York" 13 NA 41\n"7" 79.5 40 NA\n',
+        BY_ID.to_csv().encode(),
+        BY_ID.to_csv(index_label="id").encode(),
+        BY_ID.to_csv(index=False).encode(),
+        BY_ID.to_csv(header=False).encode(),
+        BY_ID[[6110, 6012, 6045]].to_csv().encode(),
+        BY_ID.replace(0, np.nan).to_csv().encode(),
+        BY_ID.to_string().encode(),
     ],
 )
 def test_tables_are_read_as_people_save_them(content, tmp_path):
@@ -113,7 +133,13 @@ def test_tables_are_read_as_people_save_them(content, tmp_path):
     [
         ("", "is empty"),
         ("0,1\n1,0,3\n", "line 2: got 3 cells"),
-        ("0;1,5\n1,5;0\n", "line 1: .* with a decimal point"),
+        ("0;1,500\n1,500;0\n", "line 1: .* thousands or decimals"),
+        ("0,5 ms\n5 ms,0\n", "line 1: .* without a unit"),
+        (",10,80\n10,,41\n80,41,\n", "ids or latencies"),
+        ("0,7,3,9\n7,0,1.5,2.5\n3,1.5,0,3.5\n9,2.5,3.5,0\n", "ids or latencies"),
+        ("0,12,80\n13,0,41\n", "2 rows of 3 cells"),
+        ("a,b,c\n0,12,80\n13,0,41\n", "alike in both"),
+        ("from,to,ms\n0,1,5\n1,0,6\n", "alike in both"),
         ("0,1,2\n1,0,\n2,3,0\n", "line 2: expected a latency"),
         ("0,-1\n1,0\n", "at least 0"),
         (",a,b\na,0,1\nc,1,0\n", "alike in both"),
@@ -123,6 +149,21 @@ def test_other_tables_are_refused_with_their_cause(text, message, tmp_path):
     (tmp_path / "ping.csv").write_text(text)
     with pytest.raises(tb.UserError, match=message):
         read_latencies(tmp_path / "ping.csv")
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["0,1,2\n1,0,1\n2,1,0\n", "-,1,2\n1,-,1\n2,1,-\n", ",1,2,3\n1,0,1,2\n2,1,0,1\n3,2,1,0\n"],
+)
+def test_hops_on_a_line_are_not_taken_for_ids(text, tmp_path):
+    (tmp_path / "hops.csv").write_text(text)
+    assert read_latencies(tmp_path / "hops.csv") == [[0, 1, 2], [1, 0, 1], [2, 1, 0]]
+
+
+def test_a_latency_of_zero_between_two_nodes_gives_a_warning(tmp_path):
+    (tmp_path / "ping.csv").write_text("from,a,b,c\na,,120,0\nb,118,,0\nc,95,140,\n")
+    with pytest.warns(UserWarning, match="2 links .* latency of 0.* line 2"):
+        assert read_latencies(tmp_path / "ping.csv")[0] == [0, 120, 0]
 
 
 def test_a_suite_keeps_the_numbers_of_its_file_and_draws_seconds(tmp_path):

@@ -281,17 +281,28 @@ def _detect_layout(head: str, name: str, wanted: Collection[str]) -> dict[str, A
     return {"sep": separator}
 
 
-def _first_rows(head: str, separator: str) -> Any:
-    """Yield the first rows of a text, and the number of lines up to the end of each."""
+def _first_rows(head: str, separator: str) -> Iterator[tuple[list[str], int]]:
+    """Yield the rows of a text among which its header may be."""
+    return itertools.islice(split_rows(head, separator), MAX_ABOVE)
+
+
+def split_rows(
+    text: str, separator: str, *, spaced: bool = False
+) -> Iterator[tuple[list[str], int]]:
+    """Yield the cells of each row that is not empty, and the number of lines up to its end.
+
+    With `spaced`, blanks after a separator are skipped, so that a quote may follow them.
+    """
     if separator == BLANKS:
         rows = (
-            ([cell.strip('"') for cell in line.split()], n)
-            for n, line in enumerate(head.splitlines(), 1)
+            ([cell.strip('"') for cell in re.findall(r'"[^"]*"|\S+', line)], n)
+            for n, line in enumerate(text.splitlines(), 1)
         )
     else:
-        reader = csv.reader(io.StringIO(head, newline=None), delimiter=separator)
+        lines = io.StringIO(text, newline=None)
+        reader = csv.reader(lines, delimiter=separator, skipinitialspace=spaced)
         rows = ((row, reader.line_num) for row in reader)
-    return itertools.islice(((row, n) for row, n in rows if row), MAX_ABOVE)
+    return ((row, n) for row, n in rows if row)
 
 
 def _is_number(cell: str) -> bool:
