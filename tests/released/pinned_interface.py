@@ -34,7 +34,7 @@ DOCUMENTED = {
 }
 """The names that the docs import from modules of `teleport_bench`."""
 
-BUILT_BY_THE_PACKAGE = ("Round", "Suite")  # users never call their constructors
+BUILT_BY_THE_PACKAGE = ("algorithms.base.Round", "Suite")  # users never call their constructors
 
 
 def interface(results: Any) -> dict[str, Promise]:
@@ -58,7 +58,7 @@ def interface(results: Any) -> dict[str, Promise]:
     for module, names in DOCUMENTED.items():
         for name in names:
             value = getattr(importlib.import_module(f"teleport_bench.{module}"), name)
-            called = name not in BUILT_BY_THE_PACKAGE
+            called = f"{module}.{name}" not in BUILT_BY_THE_PACKAGE
             promises.update(_public(value, f"{module}.{name}", called=called))
             if name == "METRICS":
                 promises.update({f"metric {metric}": {} for metric in value})
