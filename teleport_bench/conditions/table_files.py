@@ -150,12 +150,12 @@ def _aligned(rows: list[Row], path: Path) -> list[Row]:
     """Give all rows the same columns, and drop the empty ones."""
     if not rows:
         return []
-    lengths = Counter(len(row.cells) for row in rows[1:] or rows)
+    header, *body = rows
+    may_be_header = len(body) > 1 or (len(body) == 1 and any(map(is_word, header.cells)))
+    lengths = Counter(len(row.cells) for row in (body if may_be_header else rows))
     width = lengths.most_common(1)[0][0]
-    header = rows[0]
-    may_be_header = len(rows) > 2 or any(map(is_word, header.cells))
-    if may_be_header and len(header.cells) == width - 1 and any(row.cells[-1] for row in rows[1:]):
-        rows = [Row(header.line, ["", *header.cells]), *rows[1:]]  # R omits the corner
+    if may_be_header and len(header.cells) == width - 1 and any(row.cells[-1] for row in body):
+        rows = [Row(header.line, ["", *header.cells]), *body]  # R omits the corner
     used = sorted({i for row in rows for i, cell in enumerate(row.cells[:width]) if cell})
     for row in rows:
         if _length(row) > width or len(row.cells) <= used[-1]:
