@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
+from collections.abc import Iterable, Sequence
+
 import torch
 from torch import Tensor
 
+import teleport_kernels as tk
 from teleport_bench.distributed.connections import Wire, expect, send
 
 UP = 0
@@ -64,3 +68,23 @@ def all_gather(wire: Wire, x: Tensor) -> Tensor:
         for other in range(1, wire.size):
             stacked[other] = receive(wire, other, UP, x)
     return broadcast(wire, stacked)
+
+
+def mean_over(wire: Wire, x: Tensor, processes: Sequence[int]) -> Tensor:
+    """Return the mean of x over some processes, with the same bits in all, which all must call."""
+    if wire.rank == 0:
+        rows = [x if process == 0 else receive(wire, process, UP, x) for process in processes]
+        x = tk.consensus(torch.stack(rows).flatten(1))[0].view_as(x)
+    elif wire.rank in processes:
+        send(wire, 0, UP, x)
+    return broadcast(wire, x)
+
+
+def first_to_differ(wire: Wire, contents: Iterable[bytes]) -> int | None:
+    """Compare hashes among all processes, and return the first that differs from process 0's."""
+    digest = hashlib.sha256()
+    for content in contents:
+        digest.update(content)
+    digests = all_gather(wire, torch.tensor(list(digest.digest()), dtype=torch.uint8))
+    differing = (digests != digests[0]).any(1).nonzero()
+    return int(differing[0]) if len(differing) else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import datetime
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
@@ -15,6 +16,16 @@ from teleport_bench.core.errors import UserError
 
 Wait = Callable[[], None]
 """A function that blocks until a message has arrived, and raises PeerError if it cannot arrive."""
+
+SILENCE = 1800.0
+"""Seconds to wait for a message from a live process. A process that exits is noticed at once."""
+
+KEPT_ROUNDS = 2
+"""The number of rounds whose sent messages a process keeps without waiting for their delivery.
+
+gloo only releases a message once its sender has waited for it. Earlier messages have nearly always
+arrived, so that the wait takes no time.
+"""
 
 
 class PeerError(UserError):
@@ -74,14 +85,28 @@ class TorchWire:
         self.group = group
         self.rank = dist.get_rank(group)
         self.size = dist.get_world_size(group)
-        self._sent: deque[tuple[Any, int]] = deque()
+        self._owns_group = False
+        self._sent: deque[list[tuple[Any, int]]] = deque([[]])
+        """The sends with their receivers, for each round that had any; the last is this round."""
+
+    @classmethod
+    def connect(cls, seconds: float = SILENCE) -> TorchWire:
+        """Make new connections among all processes of the default group, which all must call it.
+
+        Args:
+            seconds: How long to wait for the other processes, and later for each message.
+
+        Returns:
+            Connections that share no messages with the default group, or with other wires.
+        """
+        wire = cls(_new_group(seconds))
+        wire._owns_group = True
+        return wire
 
     def send(self, to: int, tag: int, message: Tensor) -> None:
-        while self._sent and self._sent[0][0].is_completed():
-            self._sent.popleft()
         with _errors_of_peer(to):
             work = dist.isend(message, group=self.group, group_dst=to, tag=tag)
-        self._sent.append((work, to))
+        self._sent[-1].append((work, to))
 
     def receive(self, source: int, tag: int, out: Tensor) -> Wait:
         with _errors_of_peer(source):
@@ -95,14 +120,38 @@ class TorchWire:
 
     def renew(self) -> None:
         self.drain()
-        self.group = dist.new_group(backend="gloo")
+        group = _new_group(SILENCE)  # once it exists, no process uses the earlier one
+        self.disconnect()
+        self.group = group
+        self._owns_group = True
+
+    def end_round(self) -> None:
+        """Release the messages of earlier rounds, so that memory does not grow with the rounds."""
+        if self._sent[-1]:
+            self._release(KEPT_ROUNDS)
 
     def drain(self) -> None:
         """Wait until all sent messages have arrived."""
-        while self._sent:
-            work, to = self._sent.popleft()
-            with _errors_of_peer(to):
-                work.wait()
+        self._release(0)
+
+    def disconnect(self) -> None:
+        """Close the connections, unless they are the user's. No process may need them any more."""
+        if self._owns_group:
+            self._owns_group = False
+            with contextlib.suppress(ValueError):  # the script has destroyed all groups itself
+                dist.destroy_process_group(self.group)
+
+    def _release(self, kept_rounds: int) -> None:
+        """Wait for the sends of all but some last rounds, and begin a new round."""
+        self._sent.append([])
+        while len(self._sent) > kept_rounds + 1:
+            for work, to in self._sent.popleft():
+                with _errors_of_peer(to):
+                    work.wait()
+
+
+def _new_group(seconds: float) -> Any:
+    return dist.new_group(backend="gloo", timeout=datetime.timedelta(seconds=seconds))
 
 
 @contextlib.contextmanager

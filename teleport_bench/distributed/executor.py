@@ -25,9 +25,9 @@ from teleport_bench import native
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.seeds import BLOCK
-from teleport_bench.distributed.connections import PeerError, TorchWire, Wire, expect, send
+from teleport_bench.distributed.connections import SILENCE, PeerError, TorchWire, Wire, expect, send
 from teleport_bench.distributed.process_rounds import Form, Nodes
-from teleport_bench.distributed.rendezvous import PATIENCE, SILENCE, Rendezvous
+from teleport_bench.distributed.rendezvous import PATIENCE, Rendezvous
 from teleport_bench.engine.fleet import Fleet, Tick
 from teleport_bench.execution.executors.local import LocalExecutor
 from teleport_bench.execution.executors.processes import follow_parent, process_context

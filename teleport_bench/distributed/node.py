@@ -14,15 +14,14 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-import teleport_kernels as tk
 from teleport_bench.algorithms import State
 from teleport_bench.core.errors import UserError, counted
-from teleport_bench.distributed.collectives import UP, broadcast, receive
-from teleport_bench.distributed.connections import TorchWire, Wire, send
+from teleport_bench.distributed.collectives import mean_over
+from teleport_bench.distributed.connections import TorchWire, Wire
 from teleport_bench.distributed.earlier import upgrade_state
 from teleport_bench.distributed.node_checkpoints import NodeCheckpoints
 from teleport_bench.distributed.process_rounds import Nodes
-from teleport_bench.distributed.rendezvous import PATIENCE, Rendezvous
+from teleport_bench.distributed.rendezvous import PATIENCE, connect_node
 from teleport_bench.distributed.replica import (
     Layout,
     Replica,
@@ -35,6 +34,11 @@ from teleport_bench.spec.run import Run, RunSpec, id_of
 
 ENDLESS = 2**30
 """The number of rounds that is assumed if the user does not say how long the training lasts."""
+
+_CLOSED: list[TorchWire] = []
+"""The connections of closed nodes. They stay open until the next node is made, since a process
+that closed them at once would look dead to those that are still in their last round.
+"""
 
 
 class Stateful(Protocol):
@@ -58,6 +62,9 @@ class Node:
     Each round starts from the module as it is then. Between rounds you may load weights, freeze or
     unfreeze parameters, or change the optimiser; do so in all processes after the same round.
 
+    A script may make several nodes, one after the other or side by side, in the same order in all
+    processes. It may also call `init_process_group` first, with any backend.
+
     Args:
         module: The module to train.
         optimizer: Any optimiser of torch, for algorithms that support one; its state stays at the
@@ -69,7 +76,8 @@ class Node:
             from the last round that all have saved (`torchrun --max-restarts`).
         every: The number of rounds between two checkpoints.
         patience: Seconds to wait for missing processes.
-        wire: The connections to the other processes. By default, those that torchrun describes.
+        wire: The connections to the other processes. By default, new ones among the processes of
+            the default group, or else among those that torchrun describes.
         **settings: Keys of `tb.RunSpec`, except `nodes` and `problem`. `rounds` is only needed by
             a schedule that depends on the length of the run.
 
@@ -116,6 +124,7 @@ class Node:
         self.optimizer = optimizer
         self._replica = Replica(module, optimizer)
         self._schedulers = _as_list(scheduler)
+        self._has_own_wire = wire is None
         self.wire = wire or _join(settings, patience)
         self.round = 0
         """Number of rounds made so far, including those before a restart."""
@@ -206,23 +215,14 @@ class Node:
         self._read_module()
         self._save_if_due()
         processes = self._nodes.process[self._nodes.holders(max(self.round - 1, 0))]
-        mean = self.flat()
-        if self.rank == 0:
-            rows = [
-                mean if process == 0 else receive(self.wire, process, UP, mean)
-                for process in processes.tolist()
-            ]
-            mean = tk.consensus(torch.stack(rows))[0].view_as(mean)
-        elif len(self._tokens):
-            send(self.wire, 0, UP, mean)
-        mean = broadcast(self.wire, mean)
+        mean = mean_over(self.wire, self.flat(), processes.tolist())
         self._replica.load(mean)
         if len(self._tokens):
             # the neighbours' earlier messages are replaced by the mean, which all nodes know
             self._replace_parameters(mean[None], restart=self._run.algorithm.needs_static_graph)
 
     def close(self) -> None:
-        """Wait until all messages have arrived. Call it at the end of a script.
+        """Wait until all messages have arrived. Call it when this node's training is over.
 
         Example:
             >>> from teleport_bench.distributed.threads import Mailboxes
@@ -236,6 +236,8 @@ class Node:
         self._rounds.close()
         if isinstance(self.wire, TorchWire):
             self.wire.drain()
+            if self._has_own_wire:
+                _CLOSED.append(self.wire)
 
     def flat(self) -> Tensor:
         """Return a copy of the module's trainable parameters as one flat vector.
@@ -390,7 +392,7 @@ class Node:
             scheduler.load_state_dict(scheduler_state)
         state: State = checkpoint["state"]
         if "format" not in checkpoint:
-            return upgrade_state(self._run.spec.algorithm["name"], state)
+            return upgrade_state(self._run.spec.algorithm["name"], state, self.wire)
         return state
 
     def _warn_of_unsaved_scheduler(self) -> None:
@@ -437,15 +439,11 @@ def _as_list(scheduler: Stateful | Sequence[Stateful] | None) -> list[Stateful]:
 
 
 def _join(settings: dict[str, Any], patience: float) -> Wire:
-    """Connect to the other processes that torchrun has started."""
-    world = Rendezvous.of_environment()
-    if world is None:
-        raise UserError(
-            "tb.Node needs several processes: start the script with torchrun, as in `torchrun "
-            "--nproc-per-node=4 script.py`"
-        )
-    world, store = world.open(patience)
-    return world.join(store, repr(sorted(settings.items())), patience)[0]
+    """Connect to the other processes, and free the connections of closed nodes."""
+    wire = connect_node(repr(sorted(settings.items())), patience)
+    while _CLOSED:  # all processes have come this far, so none still waits on these
+        _CLOSED.pop().disconnect()
+    return wire
 
 
 def _resolve(size: int, replica: Replica, settings: dict[str, Any]) -> Run:

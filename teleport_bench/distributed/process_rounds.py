@@ -27,7 +27,7 @@ from teleport_bench.compressors import Compressor
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.seeds import BLOCK
-from teleport_bench.distributed.connections import Receive, Wire, expect, send
+from teleport_bench.distributed.connections import Receive, TorchWire, Wire, expect, send
 from teleport_bench.distributed.tokens import (
     AllReduce,
     LocalDraws,
@@ -193,6 +193,8 @@ class Nodes:
                     for _ in range(2 * self._count_gossips(t)):
                         self._barrier()
                 del self._expected[t]
+                if isinstance(self.wire, TorchWire):
+                    self.wire.end_round()
                 yield t + 1, tokens, state
 
     def holders(self, t: int) -> Ints:

@@ -18,6 +18,8 @@ import torch.distributed as dist
 
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, counted
+from teleport_bench.distributed.collectives import first_to_differ
+from teleport_bench.distributed.connections import SILENCE as SILENCE
 from teleport_bench.distributed.connections import PeerError, TorchWire
 
 CONNECTING = 20.0
@@ -30,9 +32,6 @@ c10d: Any = dist
 
 PATIENCE = 60.0
 """Seconds to wait for missing processes."""
-
-SILENCE = 1800.0
-"""Seconds to wait for a message from a live process. A process that exits is noticed at once."""
 
 
 @dataclass(frozen=True)
@@ -179,8 +178,7 @@ class Rendezvous:
                 "set GLOO_SOCKET_IFNAME on each machine to the interface that the others can "
                 "reach, and allow their connections in firewalls"
             ) from error
-        silence = datetime.timedelta(seconds=SILENCE)
-        return TorchWire(dist.new_group(backend="gloo", timeout=silence)), shared
+        return TorchWire.connect(), shared
 
     def _meet(self, store: Any, settings: str, patience: float) -> tuple[Any, list[dict[str, Any]]]:
         """Wait for all processes; return a store for this start, and each process's greeting.
@@ -223,6 +221,61 @@ class Rendezvous:
         """Return the addresses of both ends of a connection from here to the store."""
         with socket.create_connection((self.host, self.port), timeout=CONNECTING) as connection:
             return connection.getsockname()[0], connection.getpeername()[0]
+
+
+def connect_node(settings: str, patience: float) -> TorchWire:
+    """Connect a `tb.Node` with those of the other processes, which all must call it.
+
+    A script may have several nodes, and a default process group of its own with any backend.
+
+    Args:
+        settings: Everything that the processes must agree on.
+        patience: Seconds to wait for missing processes.
+
+    Returns:
+        Connections for this node alone.
+
+    Raises:
+        PeerError: If a process is missing or cannot be reached.
+        UserError: If torchrun did not start the script, or a process has different settings.
+    """
+    if dist.is_initialized():
+        return _connect_in_default_group(settings, patience)
+    world = Rendezvous.of_environment()
+    if world is None:
+        raise UserError(
+            "tb.Node needs several processes: start the script with torchrun, as in `torchrun "
+            "--nproc-per-node=4 script.py`"
+        )
+    if world not in _OPENED:
+        _OPENED[world] = world.open(patience)
+    opened, store = _OPENED[world]
+    return opened.join(store, settings, patience)[0]
+
+
+_OPENED: dict[Rendezvous, tuple[Rendezvous, Any]] = {}
+"""The stores of this script's nodes. A store keeps its port even after `destroy_process_group`."""
+
+
+def _connect_in_default_group(settings: str, patience: float) -> TorchWire:
+    """Connect processes that already know each other."""
+    try:
+        greeting = TorchWire.connect(patience)
+    except RuntimeError as error:
+        raise PeerError(
+            f"process {dist.get_rank()} could not connect to all others within {patience:g} s: "
+            "make each tb.Node in all processes and in the same order, or pass more `patience`; on "
+            "several machines, set GLOO_SOCKET_IFNAME to the interface that the others can reach"
+        ) from error
+    other = first_to_differ(greeting, [settings.encode()])
+    greeting.drain()
+    if other:
+        raise UserError(
+            f"processes 0 and {other} pass different settings to tb.Node: pass the same in all"
+        )
+    wire = TorchWire.connect()  # whose messages may take longer than the greeting
+    greeting.disconnect()
+    return wire
 
 
 def _address(rank: int, ends: list[tuple[str, str]]) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import inspect
 import warnings
 from collections.abc import Callable, Iterable, Iterator
@@ -11,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from teleport_bench.core.errors import UserError
-from teleport_bench.distributed.collectives import all_gather, broadcast
+from teleport_bench.distributed.collectives import broadcast, first_to_differ
 from teleport_bench.distributed.connections import Wire
 
 Layout = dict[str, tuple[int, ...]]
@@ -188,14 +187,14 @@ def copy_from_first(module: nn.Module, wire: Wire, names: Iterable[str]) -> None
     """
     parameters = dict(module.named_parameters())
     structure = [(name, p.shape, p.dtype, p.requires_grad) for name, p in parameters.items()]
-    other = _first_to_differ(wire, [repr(structure).encode()])
+    other = first_to_differ(wire, [repr(structure).encode()])
     if other:
         raise UserError(
             f"the modules of processes 0 and {other} differ in the names, shapes or dtypes of "
             "their parameters, or in which are frozen: build the same module in all processes"
         )
     copied = [parameters[name] for name in names]
-    if _first_to_differ(wire, map(_bytes_of, copied)):
+    if first_to_differ(wire, map(_bytes_of, copied)):
         with torch.no_grad():
             for parameter in copied:
                 parameter.copy_(broadcast(wire, parameter.detach().cpu()))
@@ -208,7 +207,7 @@ def warn_if_buffers_differ(module: nn.Module, wire: Wire) -> None:
         module: The module of this process.
         wire: The connections of this process. All processes must call this function.
     """
-    other = _first_to_differ(wire, map(_bytes_of, module.buffers()))
+    other = first_to_differ(wire, map(_bytes_of, module.buffers()))
     if other and wire.rank == 0:
         warnings.warn(
             f"teleport_bench: the buffers of the module differ between processes 0 and {other}, "
@@ -221,13 +220,3 @@ def warn_if_buffers_differ(module: nn.Module, wire: Wire) -> None:
 def _bytes_of(tensor: Tensor) -> bytes:
     dense = tensor.detach().cpu().to_dense().contiguous()
     return dense.view(-1).view(torch.uint8).numpy().tobytes()
-
-
-def _first_to_differ(wire: Wire, contents: Iterable[bytes]) -> int | None:
-    """Compare hashes among all processes, and return the first that differs from process 0's."""
-    digest = hashlib.sha256()
-    for content in contents:
-        digest.update(content)
-    digests = all_gather(wire, torch.tensor(list(digest.digest()), dtype=torch.uint8))
-    differing = (digests != digests[0]).any(1).nonzero()
-    return int(differing[0]) if len(differing) else None

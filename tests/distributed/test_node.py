@@ -139,6 +139,29 @@ def test_earlier_checkpoints_resume(name: str, together: Together, tmp_path: Pat
     assert together(train, 5) == pytest.approx(expected, rel=1e-5)
 
 
+def test_an_earlier_checkpoint_of_allreduce_keeps_its_momentum(
+    together: Together, tmp_path: Path
+) -> None:
+    def train(wire: Any) -> float:
+        module = line()
+        settings = {"algorithm": "allreduce", "lr": 0.1, "momentum": 0.9}
+        node = tb.Node(module, wire=wire, checkpoints=tmp_path, every=4, **settings)
+        while node.round < 7:
+            node.step(towards(module, wire.rank**2))
+        return module.weight.item()
+
+    expected = together(train, 3)
+    for rank in range(3):  # each node had the momentum of its own gradients, w - rank^2
+        path = tmp_path / f"node{rank}-4.pt"
+        checkpoint = torch.load(path, weights_only=True)
+        del checkpoint["format"], checkpoint["layout"], checkpoint["schedulers"]
+        checkpoint["state"]["momentum"][0, 0] += (5 / 3 - rank**2) * (1 + 0.9 + 0.9**2 + 0.9**3)
+        torch.save(checkpoint, path)
+    resumed = together(train, 3)
+    assert resumed == pytest.approx(expected, rel=1e-5)
+    assert len(set(resumed)) == 1
+
+
 def test_a_lost_neighbour_causes_an_error_at_once(together: Together) -> None:
     def train(wire: Any) -> None:
         module = line()
