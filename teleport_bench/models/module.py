@@ -6,7 +6,7 @@ import math
 import operator
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -34,7 +34,7 @@ from teleport_bench.models.batching import (
 from teleport_bench.models.comparison import first_difference, perturbed, tolerance_factor
 from teleport_bench.models.copying import convert_to_float64, copy_of, move, unshared
 from teleport_bench.models.plain import Head as Head
-from teleport_bench.models.plain import PlainModule, without_caches
+from teleport_bench.models.plain import PlainModule, copied, without_caches
 from teleport_bench.models.plain import Tree as Tree
 from teleport_bench.models.plain import arguments as arguments
 from teleport_bench.models.plain import trainable_parameters as trainable_parameters
@@ -269,11 +269,13 @@ class ModuleRows:
         """
         with torch.no_grad():
             if self._together(x, inputs, per_row=False):
-                return self._vmapped(head, x, statistics, inputs, targets, self._drawing(x, None))
+                with _unless_vmap_fails():
+                    draws = self._drawing(x, None)
+                    return self._vmapped(head, x, statistics, inputs, targets, draws)
             values = []
             for row in range(len(x)):
                 with self._load_row(x, row, statistics):
-                    values.append(head(self.plain(inputs), targets))
+                    values.append(head(self.plain(inputs), copied(targets)))
         return torch.stack(values)
 
     def outputs(self, x: Tensor, inputs: Tree, statistics: Mapping[str, Tensor]) -> Iterator[Any]:
@@ -288,10 +290,12 @@ class ModuleRows:
             The module's outputs for one row after the other.
         """
         # Outputs of `vmap` can only be split by model if they are all plain tensors.
+        stacked = None
         if self.batch_first and self._together(x, inputs, per_row=False):
-            with torch.no_grad():
+            with torch.no_grad(), _unless_vmap_fails():
                 draws = self._drawing(x, None)
                 stacked = self._vmapped(lambda y, _: y, x, statistics, inputs, (), draws)
+        if stacked is not None:
             for row in range(len(x)):
                 yield tree_map(operator.itemgetter(row), stacked)
             return
@@ -431,13 +435,17 @@ class ModuleRows:
         """
         if not self._together(x, inputs, per_row=seeds is not None):
             return self._one_by_one(loss, x, inputs, targets, seeds, statistics)
+        if seeds is None:
+            with _unless_vmap_fails():
+                draws = self._drawing(x, None)
+                return self._at_once(loss, x, statistics, inputs, targets, draws, training=False)
+            return self._one_by_one(loss, x, inputs, targets, None, statistics)
         numbers = 0
-        if seeds is not None and x.device.type == "cpu":
+        if x.device.type == "cpu":
             numbers = len(x) * tree_leaves(inputs)[0].shape[1] * self.activations
-        if seeds is None or numbers <= PASS:
+        if numbers <= PASS:
             draws = self._drawing(x, seeds)
-            training = seeds is not None
-            return self._at_once(loss, x, statistics, inputs, targets, draws, training=training)
+            return self._at_once(loss, x, statistics, inputs, targets, draws, training=True)
         # The activations of all models would not fit into the cache, so they are computed in equal
         # groups.
         rows = math.ceil(len(x) / math.ceil(numbers / PASS))
@@ -575,9 +583,9 @@ class ModuleRows:
             parts = zip(self.shapes.items(), torch.split(row, self.sizes), strict=True)
             parameters = {name: part.view(shape) for (name, shape), part in parts}
             values = {name: parameters[first] for name, first in self.tied.items()} | buffers
-            args, named = arguments(inputs)
+            args, named = arguments(copied(inputs))
             outputs = functional_call(self.module, values, args, named, tie_weights=False)
-            return head(without_caches(outputs), targets)
+            return head(without_caches(outputs), copied(targets))
 
         return value
 
@@ -670,6 +678,15 @@ def _row_of(module: nn.Module) -> NDArray[np.floating]:
     """Return a module's trained parameters as one flat vector, (parameters,)."""
     values = [p.detach().cpu().numpy().ravel() for p in trainable_parameters(module).values()]
     return np.concatenate(values)
+
+
+def _unless_vmap_fails() -> AbstractContextManager[None]:
+    """Return a context that an evaluation leaves if `vmap` fails, to loop over the models instead.
+
+    Its batches have other sizes than those of the trial, so the module may take another branch. An
+    error that is not due to `vmap` recurs in the loop.
+    """
+    return suppress(RuntimeError)
 
 
 @contextmanager

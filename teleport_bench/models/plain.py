@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -30,6 +31,27 @@ def arguments(inputs: Tree) -> tuple[tuple[Any, ...], dict[str, Any]]:
     if isinstance(inputs, dict):
         return (), inputs
     return (tuple(inputs) if isinstance(inputs, tuple | list) else (inputs,)), {}
+
+
+def copied(tree: Tree) -> Tree:
+    """Copy the tensors of a batch or of outputs for a user's code, which may change them in place.
+
+    Gradients flow through the copies.
+    """
+    return tree.clone() if isinstance(tree, Tensor) else tree_map(_copied_leaf, tree)
+
+
+def _copied_leaf(leaf: Any) -> Any:
+    """Copy a tensor, or an object with tensors as attributes, such as a dataclass of outputs."""
+    if isinstance(leaf, Tensor):
+        return leaf.clone()
+    attributes = getattr(leaf, "__dict__", {})
+    tensors = {name: t.clone() for name, t in attributes.items() if isinstance(t, Tensor)}
+    if not tensors:
+        return leaf
+    result = copy.copy(leaf)
+    vars(result).update(tensors)
+    return result
 
 
 def without_caches(outputs: Any) -> Any:
@@ -105,8 +127,8 @@ class PlainModule:
             torch._foreach_copy_(self._views(row), self._parameters)
 
     def __call__(self, inputs: Tree) -> Any:
-        """Return the module's outputs for a batch."""
-        args, named = arguments(inputs)
+        """Return the module's outputs for a batch, which stays unchanged."""
+        args, named = arguments(copied(inputs))
         return without_caches(self.module(*args, **named))
 
     def differentiate(self, loss: Head, inputs: Tree, targets: Tree, gradient: Tensor) -> Tensor:
@@ -123,7 +145,7 @@ class PlainModule:
         """
         try:
             with self._differentiable():
-                value = loss(self(inputs), targets)
+                value = loss(self(inputs), copied(targets))
                 # reentrant checkpointing refuses `inputs`, so they are only named if necessary
                 leaves = self._parameters if self.uses_other_leaves else None
                 torch.autograd.backward(value, inputs=leaves)

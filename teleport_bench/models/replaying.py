@@ -63,9 +63,10 @@ def simplified(steps: Sequence[Step]) -> list[Step]:
 
 
 def _without_copies(steps: Sequence[Step]) -> list[Step]:
-    """Skip multiplications by 1 and repeated computations: later operations read the original.
+    """Skip copies and repeated computations: later operations read the original.
 
     `vmap` multiplies each bias and its gradient by 1, and finds the ignored targets three times.
+    A module gets a copy of its batch, which most modules do not change.
     """
     written = {variable for step in steps for variable in step.written}
     originals: dict[Variable, View] = {}
@@ -79,6 +80,9 @@ def _without_copies(steps: Sequence[Step]) -> list[Step]:
             continue
         if step.operation is aten.mul.Scalar and step.args[1] == 1:
             if step.args[0].variable.dtype == result.dtype:
+                originals[result] = step.args[0]
+        elif step.operation is aten.clone.default:
+            if step.args[0].layout == result.layout and step.args[0].variable.constant is None:
                 originals[result] = step.args[0]
         elif step.operation is aten.ne.Scalar:
             key = repr((id(step.args[0].variable), step.args[0].layout, step.args[1]))

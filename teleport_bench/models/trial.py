@@ -29,9 +29,10 @@ from teleport_bench.models.batching import (
     Replacing,
     forms_for,
 )
+from teleport_bench.models.branches import CallLog
 from teleport_bench.models.comparison import first_difference, perturbed, tolerance_factor
 from teleport_bench.models.module import ModuleRows, describe_batch
-from teleport_bench.models.plain import Head, Tree, trainable_parameters
+from teleport_bench.models.plain import Head, Tree, copied, trainable_parameters
 from teleport_bench.models.rounding import Roundings
 from teleport_bench.models.seeding import generator_states, seeding_all
 from teleport_bench.models.tracing import Call
@@ -146,6 +147,20 @@ def choose_batching(
     return network.obstacle
 
 
+def takes_same_branch(network: ModuleRows, loss: Head, *batches: tuple[Tree, Tree]) -> bool:
+    """Whether a prepared module and its loss call the same functions for all training batches."""
+    network.plain.set_mode(training=True)
+    logs = []
+    for inputs, targets in batches:
+        try:
+            with torch.no_grad(), seeding_all(tree_leaves(inputs)[0].device, 0), CallLog() as log:
+                loss(network.plain(inputs), copied(targets))
+        except Exception:  # a trial with this batch explains it
+            return False
+        logs.append(log.calls)
+    return all(calls == logs[0] for calls in logs)
+
+
 class _Results(NamedTuple):
     """The losses and gradients from one way of computing a module, for comparison with another."""
 
@@ -188,7 +203,7 @@ class _Trial:
             for parameters in self.x:
                 twin.load(parameters, self.network.present_statistics(), training=False)
                 with seeding_all(device, 0):
-                    evaluated.append(self.loss(twin(inputs), targets))
+                    evaluated.append(self.loss(twin(inputs), copied(targets)))
         twin.set_mode(training=True)  # `eval` may have merged an adapter into the frozen weights
         complete = len(evaluated) == len(self.x)
         return _Results(
@@ -359,7 +374,7 @@ def _call_once(
     if check:
         check(outputs, targets)
     with watching:
-        value = loss(outputs, targets)
+        value = loss(outputs, copied(targets))
     if rounding := roundings.first_in(set(_graph_of(value))):
         raise UserError(
             f"the module {type(network.module).__name__} cannot compute in float64, since "
@@ -370,7 +385,7 @@ def _call_once(
     # Keep only the tensors that a second call uses too. A call may create temporary ones, as
     # transformers does for checkpointing.
     if leaves:
-        again = _other_leaves(network.module, loss(network.plain(inputs), targets))
+        again = _other_leaves(network.module, loss(network.plain(inputs), copied(targets)))
         leaves = [leaf for leaf in leaves if any(leaf is other for other in again)]
     network.plain.uses_other_leaves = bool(leaves)
     if leaves:

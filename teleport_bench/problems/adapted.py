@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -11,6 +12,8 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from teleport_bench.core.errors import UserError
+from teleport_bench.models.plain import copied
 from teleport_bench.models.rounding import widened
 
 Function = Callable[[Any, Any], Tensor]
@@ -38,10 +41,12 @@ def logits_of(outputs: Any) -> Any:
 
 
 def adapted(function: Function, dtype: torch.dtype = torch.float32) -> Function:
-    """Wrap a user's loss or metric so that it recovers from two common failures.
+    """Wrap a user's loss or metric so that it recovers from common failures.
 
     If it cannot take the outputs of a model of transformers, it gets their logits. If it has
     tensors on another device than the run, such as class weights, it computes with copies of them.
+    If it fails on a GPU, as NumPy and scikit-learn do, it gets its arguments on the CPU. An attempt
+    that may be repeated works on copies, since the function may change its arguments in place.
 
     Args:
         function: A loss or metric.
@@ -55,20 +60,29 @@ def adapted(function: Function, dtype: torch.dtype = torch.float32) -> Function:
         function = _in_float64(function)
 
     def on_any_device(outputs: Any, targets: Any) -> Tensor:
+        if not torch.cuda.is_available():
+            return function(outputs, targets)
+        device = tree_leaves(targets)[0].device
         try:
-            return function(outputs, targets)
-        except RuntimeError:
-            if not torch.cuda.is_available():
+            with contextlib.suppress(RuntimeError):
+                return function(copied(outputs), copied(targets))
+            with _Gathering(device):
+                return function(copied(outputs), copied(targets))
+        except (UserError, torch.OutOfMemoryError):
+            raise
+        except Exception:  # libraries wrap the TypeError of `Tensor.numpy` in errors of their own
+            if device.type == "cpu":
                 raise
-        with _Gathering(tree_leaves(targets)[0].device):
-            return function(outputs, targets)
+        with _Gathering(torch.device("cpu")):
+            value = function(*tree_map_only(Tensor, lambda t: t.cpu(), (outputs, targets)))
+        return value.to(device) if isinstance(value, Tensor) else value
 
     def call(outputs: Any, targets: Any) -> Tensor:
         logits = logits_of(outputs)
         if logits is outputs:
             return on_any_device(outputs, targets)
         try:
-            return on_any_device(outputs, targets)
+            return on_any_device(outputs, copied(targets))
         except (TypeError, AttributeError):
             return on_any_device(logits, targets)
 

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError
+from teleport_bench.core.references import NAME
 from teleport_bench.core.seeds import BLOCK, by_step, generator
 from teleport_bench.data.partition import node_weights
 from teleport_bench.data.samples import Samples, map_leaves
@@ -108,7 +109,9 @@ class FleetLearning(EvaluatedModels):
         return gradient if self.weights is None else gradient * self.weights[node]
 
     def initial(self, seed: int) -> Tensor:
-        rng = generator(seed, "init", model=json.dumps(self.problem.model, sort_keys=True))
+        # The name and the digest of a user's module depend on its spelling and on Python's version.
+        model = {"name": NAME} if self.problem.model["name"] == NAME else self.problem.model
+        rng = generator(seed, "init", model=json.dumps(model, sort_keys=True))
         return torch.from_numpy(self.network.init(rng)).to(self.device, self.problem.dtype)
 
     def draw(self, member: int, block: int, holders: NDArray[np.int64]) -> NDArray[np.int32]:

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from pydantic import Field, PositiveInt
 from torch import Tensor, nn
 from torch.nn import functional as F
+from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError
@@ -75,6 +76,9 @@ CPU = torch.device("cpu")
 
 TRIAL_BATCH_SIZE = 8
 """The largest batch size with which a module is tested before training."""
+
+TRIAL_OUTPUTS = 2**22
+"""The largest number of outputs on which a metric is tried before training."""
 
 MAX_DESCRIBED_NODES = 1000
 """A record has the label histograms of at most this many nodes, the first ones."""
@@ -367,7 +371,32 @@ class Learning(Problem):
         )
         for name in self.measures:
             if name != "loss":
-                check_shapes(f"the metric {name}", self.measure(name).function, outputs, targets)
+                self._check_metric(name, outputs, targets)
+
+    @torch.no_grad()
+    def _check_metric(self, name: str, outputs: Any, targets: Any) -> None:
+        """Raise UserError if a metric rejects a small batch, and also the targets of the test set.
+
+        Some metrics need a sample of every class, such as the AUC of scikit-learn.
+        """
+        check = functools.partial(check_shapes, f"the metric {name}", self.measure(name).function)
+        try:
+            check(outputs, targets)
+        except UserError as error:
+            try:
+                check(*self._with_test_targets(outputs, tree_leaves(targets)[0]))
+            except Exception:  # also if the outputs have no row for each sample
+                raise error from error.__cause__
+
+    def _with_test_targets(self, outputs: Any, batch: Tensor) -> tuple[Any, Any]:
+        """Repeat the outputs for a batch, and pair them with the targets of the test set."""
+        n_numbers = sum(t.numel() for t in tree_leaves(outputs) if isinstance(t, Tensor))
+        n_test = len(self.dataset.test)
+        ids = torch.arange(0, n_test, math.ceil(n_test * n_numbers / len(batch) / TRIAL_OUTPUTS))
+        targets = Sets(self.dataset, self.loss["name"], CPU, dtype=self.dtype).targets("test", ids)
+        rows = torch.arange(len(ids), device=batch.device) % len(batch)
+        repeated = tree_map_only(Tensor, lambda tensor: tensor[rows], outputs)
+        return repeated, tree_map(lambda tensor: tensor.to(batch.device), targets)
 
     def _check_outputs(self, n_outputs: int) -> None:
         """Raise UserError if a model has fewer outputs than there are classes."""

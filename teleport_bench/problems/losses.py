@@ -25,6 +25,7 @@ from teleport_bench.core.metrics import METRICS, Metric
 from teleport_bench.core.references import Digest, referenced_object
 from teleport_bench.core.registry import LOSSES
 from teleport_bench.data.next_tokens import IGNORED as IGNORED
+from teleport_bench.models.plain import copied
 from teleport_bench.problems.adapted import logits_of
 
 OF_CLASSES = (F.cross_entropy, F.nll_loss)
@@ -51,6 +52,7 @@ def check_shapes(name: str, function: Callable[..., Any], outputs: Any, targets:
     Raises:
         UserError: If the function fails, or broadcasts outputs and targets.
     """
+    function = _on_copies(function)
     try:
         function(_mark(outputs, "outputs"), _mark(targets, "targets"))
     except UserError as error:
@@ -79,6 +81,11 @@ def check_shapes(name: str, function: Callable[..., Any], outputs: Any, targets:
             RuntimeWarning,
             stacklevel=2,
         )
+
+
+def _on_copies(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a function so that it cannot change its arguments."""
+    return lambda *arguments: function(*copied(arguments))
 
 
 def _is_sum(function: Callable[..., Any], *batch: Any) -> bool:
@@ -148,7 +155,10 @@ def _check_operation(
     shape = _broadcast_shape(outputs, targets)
     # one of several target tensors that fits into the other side may be a weight or a mask
     may_be_weight = not targets.alone and shape in (outputs.shape, targets.shape)
-    if shape and not may_be_weight and _broadcasts(function, args, kwargs):
+    # top-k accuracy compares each target with several predicted classes
+    are_several = shape == outputs.shape and outputs.numel() > targets.numel()
+    are_candidates = are_several and outputs.dtype == torch.int64
+    if shape and not (may_be_weight or are_candidates) and _broadcasts(function, args, kwargs):
         raise UserError(_explain_shapes(outputs, targets))
 
 

@@ -6,7 +6,9 @@ used if it computes the same gradients, losses and outputs as plain torch.
 
 from __future__ import annotations
 
+import ctypes
 import operator
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -19,6 +21,7 @@ from teleport_bench.core.errors import first_line
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.module_hooks import has_global_hook, has_hook
 from teleport_bench.core.parameter_hooks import hooks_of
+from teleport_bench.models.branches import CallLog
 from teleport_bench.models.comparison import first_difference, perturbed
 from teleport_bench.models.module import ModuleRows
 from teleport_bench.models.plain import Head, PlainModule
@@ -28,12 +31,14 @@ from teleport_bench.native.builder import UnsupportedError, require
 from teleport_bench.native.cost import is_wasteful
 from teleport_bench.native.graph import Program
 from teleport_bench.native.module_graph import Trace, trace
-from teleport_bench.problems.samplers import Sets
+from teleport_bench.problems.samplers import MAX_EVALUATION_BATCH, Sets
 
 CPU = torch.device("cpu")
 
 COMPARED_SAMPLES = 5
-"""The batch size of the comparison with plain torch."""
+"""The largest batch size at which gradients are compared with those of plain torch."""
+
+DEPENDS_ON_SIZE = "its operations depend on the batch size"
 
 SEED = (5, 7)
 """The seed of dropout in the comparison with plain torch, as its upper and lower 31 bits."""
@@ -66,7 +71,13 @@ class Lowering:
 
 
 @default_settings()
-def lower(network: ModuleRows, loss: Head, sets: Sets, batch_size: int) -> Lowering:
+def lower(
+    network: ModuleRows,
+    loss: Head,
+    sets: Sets,
+    batch_size: int,
+    chunk_size: int = MAX_EVALUATION_BATCH,
+) -> Lowering:
     """Translate a module and its loss for the C++ library, if that is possible.
 
     Args:
@@ -74,6 +85,7 @@ def lower(network: ModuleRows, loss: Head, sets: Sets, batch_size: int) -> Lower
         loss: The function of (outputs, targets) that is minimised.
         sets: The data, on the CPU.
         batch_size: The number of samples in a training batch.
+        chunk_size: The number of samples that torch would evaluate at once.
 
     Returns:
         The program, or the obstacle.
@@ -88,7 +100,10 @@ def lower(network: ModuleRows, loss: Head, sets: Sets, batch_size: int) -> Lower
             "torch is faster for a large model with small batches, strides or large feature maps",
         )
         _check_targets(program, sets)
-        _compare_with_torch(program, network, copy, loss, sets)
+        if batch_size == 1:
+            _check_single_sample(copy, loss, sets)
+        _compare_with_torch(program, network, copy, loss, sets, min(batch_size, COMPARED_SAMPLES))
+        _check_evaluations(program, copy, loss, sets, chunk_size)
         return Lowering(program, state=PythonState({"the module": copy.module, "the loss": loss}))
     except (UnsupportedError, UntraceableError) as obstacle:
         return Lowering(obstacle=str(obstacle), needs_python=isinstance(obstacle, UntraceableError))
@@ -127,7 +142,7 @@ def _trace_program(copy: PlainModule, loss: Head, sets: Sets, batch_size: int) -
         second = _trace_batch(copy.module, loss, sets, sizes[1])
         if changed := state.first_change():
             raise UntraceableError(f"{changed} changes in each call")
-        require(first == second, "its operations depend on the batch size")
+        require(first == second, DEPENDS_ON_SIZE)
         traces.append(first)
     in_training, in_evaluation = traces
     require(not in_evaluation.loss.dropouts, "it uses dropout in evaluation mode")
@@ -140,7 +155,7 @@ def _trace_program(copy: PlainModule, loss: Head, sets: Sets, batch_size: int) -
 
 
 def _trace_batch(module: nn.Module, loss: Head, sets: Sets, size: int) -> Trace:
-    inputs, targets = sets.take("train", torch.arange(size) % sets.size("train"))
+    inputs, targets = sets.take("train", _first_ids(sets, size))
     try:
         with seeding_all(CPU, 0):  # dropout must not advance the user's generator
             return trace(module, loss, inputs, targets)
@@ -172,11 +187,57 @@ class _Results(NamedTuple):
     """The loss in evaluation mode, (1, 1)."""
 
 
+def _check_single_sample(copy: PlainModule, loss: Head, sets: Sets) -> None:
+    """Refuse a module that takes another branch for a training batch of one sample."""
+    single, several = (_call(copy, loss, sets, size, training=True)[0] for size in (1, 3))
+    require(single == several, DEPENDS_ON_SIZE)
+
+
+def _check_evaluations(
+    program: Program, copy: PlainModule, loss: Head, sets: Sets, chunk_size: int
+) -> None:
+    """Refuse a module that computes something else for the batch sizes of an evaluation in torch.
+
+    These are not traced, since a trace keeps all activations.
+    """
+    x = nn.utils.parameters_to_vector(copy.module.parameters()).detach()[None]
+    traced_calls, _ = _call(copy, loss, sets, 3, training=False)
+    set_sizes = [sets.size(name) for name in sets.pairs]
+    last_chunks = {size % chunk_size for size in set_sizes} - {0}
+    for size in sorted({1, min(chunk_size, max(set_sizes)), *last_chunks}):
+        try:
+            calls, expected = _call(copy, loss, sets, size, training=False)
+        except MemoryError:
+            raise
+        except Exception:  # as after `squeeze()` of one sample: there is no other result to match
+            continue
+        actual = _evaluation_of_cpp(program, x, sets, _first_ids(sets, size))
+        require(calls == traced_calls, DEPENDS_ON_SIZE)
+        require(not _difference_in_evaluation(actual, expected), DEPENDS_ON_SIZE)
+
+
+def _call(
+    copy: PlainModule, loss: Head, sets: Sets, size: int, *, training: bool
+) -> tuple[Sequence[object], list[Tensor]]:
+    """Return the functions that torch calls for `size` samples, and [outputs (1, ..), loss]."""
+    copy.set_mode(training=training)
+    inputs, targets = sets.take("train", _first_ids(sets, size))
+    with torch.no_grad(), seeding_all(CPU, 0), CallLog() as log:
+        outputs = copy(inputs)
+        value = loss(outputs.clone(), targets)
+    return log.calls, [outputs.reshape(1, -1), value.reshape(1, 1)]
+
+
+def _first_ids(sets: Sets, size: int) -> Tensor:
+    """Return the ids of the first training samples, which repeat if there are too few."""
+    return torch.arange(size) % sets.size("train")
+
+
 def _compare_with_torch(
-    program: Program, network: ModuleRows, copy: PlainModule, loss: Head, sets: Sets
+    program: Program, network: ModuleRows, copy: PlainModule, loss: Head, sets: Sets, size: int
 ) -> None:
     """Raise UnsupportedError unless C++ computes the same as plain torch, up to rounding."""
-    ids = torch.arange(COMPARED_SAMPLES) % sets.size("train")
+    ids = _first_ids(sets, size)
     x = network.initial[None]
     difference = None
     for _ in range(ATTEMPTS):
@@ -208,22 +269,42 @@ def _results_of_torch(
     return _Results(gradient, outputs.reshape(1, -1), value.reshape(1, 1))
 
 
-def _results_of_cpp(program: Program, x: Tensor, sets: Sets, ids: Tensor) -> _Results:
+def _in_cpp(
+    program: Program, sets: Sets, ids: Tensor, batch_size: int
+) -> tuple[native.NativeNetwork, ctypes.Structure]:
+    """Return the network in C++, and some training samples in the form that it reads."""
     inputs, targets = (tensor[ids].contiguous() for tensor in sets.pairs["train"])
-    network = native.NativeNetwork(program, inputs.shape[1:], len(ids), sets.scale, sets.shift)
-    samples = network.images(inputs, targets)
+    network = native.NativeNetwork(program, inputs.shape[1:], batch_size, sets.scale, sets.shift)
+    return network, network.images(inputs, targets)
+
+
+def _evaluation_of_cpp(program: Program, x: Tensor, sets: Sets, ids: Tensor) -> list[Tensor]:
+    """Return the flattened outputs, (1, ..), and the loss, (1, 1), in evaluation mode."""
+    network, samples = _in_cpp(program, sets, ids, COMPARED_SAMPLES)
+    value, _ = network.score(x, samples, len(ids))
+    return [network.outputs(x, samples).reshape(1, -1), value.float()[None]]
+
+
+def _results_of_cpp(program: Program, x: Tensor, sets: Sets, ids: Tensor) -> _Results:
+    network, samples = _in_cpp(program, sets, ids, len(ids))
     choices = [*range(len(ids)), *(SEED if program.training.dropouts else ())]
     gradient = torch.empty_like(x)
     rows = native.Rows(torch.zeros(1, dtype=torch.int64))
     network.gradient(rows, x, gradient, torch.tensor([choices], dtype=torch.int32), samples)()
-    value, _ = network.score(x, samples, len(ids))
-    return _Results(gradient, network.outputs(x, samples).reshape(1, -1), value.float()[None])
+    return _Results(gradient, *_evaluation_of_cpp(program, x, sets, ids))
 
 
 def _first_difference(actual: _Results, expected: _Results, network: ModuleRows) -> str | None:
     """Name the first result that differs by more than rounding."""
     if name := first_difference(actual.gradient, expected.gradient, network.shapes):
         return f"gradient of {name}"
-    shapes = {"outputs": tuple(expected.outputs.shape)}
-    in_outputs = first_difference(actual.outputs, expected.outputs, shapes)
-    return in_outputs or first_difference(actual.loss, expected.loss, {"loss": ()})
+    return _difference_in_evaluation(actual[1:], expected[1:])
+
+
+def _difference_in_evaluation(actual: Sequence[Tensor], expected: Sequence[Tensor]) -> str | None:
+    """Name the first of (outputs, loss) that differs by more than rounding."""
+    for name, of_cpp, of_torch in zip(("outputs", "loss"), actual, expected, strict=True):
+        shapes = {name: tuple(of_torch.shape)}
+        if of_cpp.shape != of_torch.shape or first_difference(of_cpp, of_torch, shapes):
+            return name
+    return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import operator
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -10,6 +11,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map
 
 from teleport_bench.core.errors import UserError
 from teleport_bench.data.samples import map_leaves
@@ -24,7 +26,12 @@ from teleport_bench.problems.backend import Backend, Statistics, compile_error
 from teleport_bench.problems.learning import CPU, TRIAL_BATCH_SIZE, Learning
 from teleport_bench.problems.lowering import Lowering, lower
 from teleport_bench.problems.samplers import Sets
-from teleport_bench.problems.scorer import FEWEST_SAMPLES, pass_bytes, statistics_batch
+from teleport_bench.problems.scorer import (
+    FEWEST_SAMPLES,
+    pass_bytes,
+    samples_per_chunk,
+    statistics_batch,
+)
 
 SMALL = 2**24
 """Calls of a module with fewer multiplications than about this many use one thread, since several
@@ -77,7 +84,10 @@ class ModuleBackend(Backend):
         if problem.lowering is None or problem.lowering.is_outdated:
             self.prepare(CPU)
             sets = Sets(problem.dataset, problem.loss["name"], CPU)
-            problem.lowering = lower(self._network, problem.loss_of, sets, problem.batch_size)
+            chunk_size = samples_per_chunk(self.footprint.evaluation)
+            problem.lowering = lower(
+                self._network, problem.loss_of, sets, problem.batch_size, chunk_size
+            )
         self._lowered = problem.lowering
         return problem.lowering
 
@@ -128,8 +138,14 @@ class ModuleBackend(Backend):
         """Test whether all models can be computed in one call on a device, and warn if not."""
         problem = self._problem
         problem.prepared_device = None
-        batches = self._trial_batches(device)
-        reason = trial.choose_batching(self._network, problem.loss_of, *batches, problem.check_fit)
+        network = self._network
+        small = self._trial_batches(device)
+        reason = trial.choose_batching(network, problem.loss_of, *small, problem.check_fit)
+        if problem.batch_size > TRIAL_BATCH_SIZE:
+            full = self._trial_batches(device, problem.batch_size)
+            one_of_each = tree_map(operator.itemgetter(0), (small, full))
+            if not trial.takes_same_branch(network, problem.loss_of, *one_of_each):
+                reason = trial.choose_batching(network, problem.loss_of, *full, problem.check_fit)
         if reason:
             warnings.warn(
                 "teleport_bench: computing the models of the nodes "
@@ -156,10 +172,10 @@ class ModuleBackend(Backend):
         batches = self._trial_batches(device)
         trial.examine(self._network, problem.loss_of, *batches, problem.check_fit)
 
-    def _trial_batches(self, device: torch.device) -> tuple[Any, Any]:
-        """Return the inputs and targets of two small training batches, (2, batch, ..)."""
+    def _trial_batches(self, device: torch.device, most: int = TRIAL_BATCH_SIZE) -> tuple[Any, Any]:
+        """Return the inputs and targets of two training batches, (2, batch, ..)."""
         problem = self._problem
-        size = min(problem.batch_size, TRIAL_BATCH_SIZE)
+        size = min(problem.batch_size, most)
         ids = torch.arange(2 * size).view(2, size) % len(problem.dataset.train)
         sets = Sets(problem.dataset, problem.loss["name"], CPU, dtype=problem.dtype)
         batches = sets.take("train", ids)

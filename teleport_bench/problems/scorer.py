@@ -17,6 +17,7 @@ from teleport_bench.core.registry import LOSSES
 from teleport_bench.core.seeds import generator
 from teleport_bench.data.samples import map_leaves
 from teleport_bench.models.module import Head, ModuleRows
+from teleport_bench.models.plain import copied
 from teleport_bench.native.graph import Program
 from teleport_bench.native.network import NativeNetwork
 from teleport_bench.problems.backend import Backend
@@ -70,7 +71,7 @@ def statistics_batch(problem: Learning) -> int:
     return min(MAX_EVALUATION_BATCH, max(FEWEST_SAMPLES, problem.batch_size, fitting))
 
 
-def _samples_per_chunk(sample_bytes: int) -> int:
+def samples_per_chunk(sample_bytes: int) -> int:
     """Return how many samples of this size fit into one chunk of an evaluation."""
     return max(FEWEST_SAMPLES, min(MAX_EVALUATION_BATCH, pass_bytes() // sample_bytes))
 
@@ -110,8 +111,8 @@ class Scorer:
         """The number of samples in one chunk of a full gradient, which must keep its activations.
         """
         if backend.footprint is not None:
-            self._chunk_size = _samples_per_chunk(backend.footprint.evaluation)
-            self._gradient_chunk_size = _samples_per_chunk(backend.footprint.gradient)
+            self._chunk_size = samples_per_chunk(backend.footprint.evaluation)
+            self._gradient_chunk_size = samples_per_chunk(backend.footprint.gradient)
 
     def compile(self) -> None:
         """Compute the model in C++ from now on."""
@@ -465,8 +466,9 @@ class Scorer:
 
     def _call_functions(self, functions: Sequence[Head], outputs: Any, targets: Any) -> Tensor:
         """Return the value of each function, (functions,)."""
-        values = [torch.as_tensor(f(outputs, targets), device=self.device) for f in functions]
-        return torch.stack([value.detach().double().mean() for value in values])
+        values = (function(copied(outputs), copied(targets)) for function in functions)
+        tensors = (torch.as_tensor(v, dtype=torch.float64, device=self.device) for v in values)
+        return torch.stack([tensor.detach().mean() for tensor in tensors])
 
     def _outputs(self, x: Tensor, statistics: Statistics, name: str, ids: Tensor) -> list[Any]:
         """Return the outputs of each row for these samples."""
@@ -495,7 +497,7 @@ class Scorer:
         floats = [leaf.requires_grad_() for leaf in leaves if leaf.is_floating_point()]
         with torch.enable_grad():
             targets = self.sets.targets("train", ids)
-            loss = self.problem.loss_of(tree_unflatten(leaves, structure), targets)
+            loss = self.problem.loss_of(copied(tree_unflatten(leaves, structure)), targets)
             slopes = torch.autograd.grad(loss, floats, materialize_grads=True)
         total = torch.zeros_like(row, dtype=torch.float64)
         for part, *part_slopes in zip(

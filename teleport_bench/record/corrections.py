@@ -177,6 +177,26 @@ def _replays_a_component_of_the_user(record: Record) -> bool:
     return record.made.engine == "graph" and (is_given or bool(record.made.code.get("plugins")))
 
 
+def _starts_from_a_digest(record: Record) -> bool:
+    """Whether the model is from `from_module`. A record does not say if a function had built it."""
+    model = record.spec["problem"].get("model")
+    return isinstance(model, dict) and model.get("name") == "given"
+
+
+def _calls_a_users_function(record: Record) -> bool:
+    """Whether the module, loss or a metric is a user's. A record does not say what they did."""
+    problem = record.spec["problem"]
+    if problem["name"] not in ("classification", "supervised"):
+        return False
+    loss = problem.get("loss", {"name": "cross_entropy"})["name"]
+    metrics = set(problem.get("metrics", ()))
+    return (
+        problem["model"]["name"] not in (*EARLIER_MODELS, "pretrained")
+        or loss not in ("cross_entropy", "next_token", "mse")
+        or not metrics <= {"loss", "accuracy", "mae", "rmse", "perplexity"}
+    )
+
+
 CORRECTIONS = (
     Correction(1, "the metrics included the models of Byzantine nodes", _counts_byzantine_models),
     Correction(1, "AdamW treated nodes of unequal weights differently", _weights_adamw_wrongly),
@@ -209,6 +229,17 @@ CORRECTIONS = (
         2,
         "CUDA graphs froze the random numbers and counters of plugins",
         _replays_a_component_of_the_user,
+    ),
+    Correction(
+        3,
+        "the initial parameters from a user's function depended on its bytecode",
+        _starts_from_a_digest,
+    ),
+    Correction(
+        3,
+        "results were wrong if a module, loss or metric changed its arguments in place, or "
+        "branched on the batch size",
+        _calls_a_users_function,
     ),
 )
 

@@ -146,8 +146,7 @@ def test_dsgd_equals_a_loop_over_modules(make: Any) -> None:
     fleet = WatchedFleet([run], lambda _, __, gradients: seen.extend(gradients))
     fleet.advance()
     assert fleet.final is not None
-    problem = run.resolve().problem
-    rng = generator(0, "init", model=json.dumps(problem.model, sort_keys=True))
+    rng = generator(0, "init", model='{"name": "given"}')
     start = seeded(make, int(rng.integers(2**63)))
     nodes = [copy.deepcopy(start) for _ in range(4)]
     inputs, labels = map(torch.from_numpy, TRAIN)

@@ -159,6 +159,20 @@ def test_each_correction_marks_the_runs_that_it_affects_and_no_others(settings, 
     assert [fault in text for text in faults_of(record, record.id)] == ([True] if fault else [])
 
 
+def test_users_modules_and_functions_are_marked_but_not_built_in_ones():
+    data = torch.eye(8), torch.arange(8) % 2
+    own_module = tb.from_module(lambda: nn.Linear(8, 2), data, data)
+    own_loss = tb.from_module(nn.Linear(8, 2), data, data, loss=nn.CrossEntropyLoss())
+    for problem, expected in (
+        (own_module, [True, True]),
+        ({**own_loss, "model": "mlp"}, [False, True]),
+        ({**own_module, "model": "mlp"}, [False, False]),
+    ):
+        record = stored(nodes=2, problem=problem)
+        faults = " ".join(faults_of(record, record.id))
+        assert ["bytecode" in faults, "in place" in faults] == expected
+
+
 def test_a_users_loss_and_padded_sequences_are_marked():
     tokens = torch.tensor([[1, 2, 0]] * 8)
     for options in ({"loss": "next_token"}, {"loss": lambda scores, _: scores.square().mean()}):
