@@ -8,7 +8,7 @@ methods token a always stays at node a. In TELEPORTATION, k tokens move among n 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Annotated, ClassVar, Literal, Protocol, TypeVar
 
@@ -22,6 +22,7 @@ from teleport_bench.compressors import Compressor
 from teleport_bench.core.earlier_names import AdoptsEarlierAttributes, keep_earlier_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import Choice
+from teleport_bench.core.seeds import BLOCK
 from teleport_bench.topologies import AnyTopology, topology, with_run_seed
 from teleport_kernels import Mixing
 
@@ -547,6 +548,8 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
     def finishes(self, n_nodes: int, seed: int) -> NDArray[np.bool_] | None:
         """Say which nodes finish a gradient in each round. `Round.lr` is 0 for the others.
 
+        Override it for a pattern that repeats, and `finishing` for random draws.
+
         Args:
             n_nodes: The number of nodes.
             seed: The run's seed.
@@ -556,11 +559,33 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
             rounds (`core.seeds.BLOCK`). None, the default, if every node finishes in every round.
 
         Example:
-            >>> sampling = tb.ALGORITHMS["client_sampling"].component(sampled=2)
-            >>> int(sampling.finishes(8, seed=0)[0].sum())
-            2
+            >>> one_slow_node = tb.ALGORITHMS["ad_psgd"].component(slow=0.125, slow_by=4)
+            >>> sorted(one_slow_node.finishes(8, seed=0).sum(0).tolist())
+            [16, 64, 64, 64, 64, 64, 64, 64]
         """
         return None
+
+    def finishing(self, n_nodes: int, seed: int) -> Callable[[int], NDArray[np.bool_]] | None:
+        """Say which nodes finish a gradient, 64 rounds at a time. By default it repeats `finishes`.
+
+        Args:
+            n_nodes: The number of nodes.
+            seed: The run's seed.
+
+        Returns:
+            A function from the number of a block of rounds to a boolean array (64, n_nodes). Blocks
+            are requested in any order and more than once, so draw each from a stream of its own.
+            None if every node finishes in every round.
+
+        Example:
+            >>> sampling = tb.ALGORITHMS["client_sampling"].component(sampled=2)
+            >>> int(sampling.finishing(8, seed=0)(1000)[0].sum())
+            2
+        """
+        pattern = self.finishes(n_nodes, seed)
+        if pattern is None:
+            return None
+        return lambda block: pattern[(block * BLOCK + np.arange(BLOCK)) % len(pattern)]
 
     def count_clients(self, n_tokens: int) -> int:
         """Count the nodes that exchange messages with the server in a round, if there is a server.
@@ -569,7 +594,7 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
             n_tokens: The number of models that the run simulates.
 
         Returns:
-            By default `n_tokens`. It is less if only some nodes take part; see `finishes`.
+            By default `n_tokens`. It is less if only some nodes take part; see `finishing`.
 
         Example:
             >>> tb.ALGORITHMS["scaffold"].component(sampled=2).count_clients(8)

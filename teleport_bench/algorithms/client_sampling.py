@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -10,13 +11,15 @@ from pydantic import PositiveInt
 
 from teleport_bench.algorithms.base import Algorithm, Round, State
 from teleport_bench.core.registry import ALGORITHMS, Choice
-from teleport_bench.core.sampling import sample_distinct
+from teleport_bench.core.sampling import MAX_PERMUTED, sample_distinct
 from teleport_bench.core.seeds import BLOCK, generator
 from teleport_bench.topologies import AnyTopology, RandomTopology
 from teleport_bench.topologies.rounds import MAX_ENTRIES, Block, block_of_entries, transform_blocks
 
 PERIOD = 4096
-"""The number of rounds after which the sampled nodes repeat; fewer are used if memory is short."""
+"""The samples of this many first rounds come from one stream; fewer with over 32,768 nodes. That
+keeps the results of short runs as they were in releases that repeated these rounds.
+"""
 
 
 @ALGORITHMS.register("client_sampling")
@@ -30,8 +33,7 @@ class ClientSampling(Algorithm):
     Other nodes keep their models. Two nodes only exchange if they are neighbours and drawn
     together, so the models agree more slowly as n grows. TELEPORTATION also activates k nodes, but
     moves the models to them. We assume that a node keeps the weight of a neighbour that is not
-    drawn for its own model. The draws repeat after 4,096 rounds, and sooner with more than 32,768
-    nodes.
+    drawn for its own model.
 
     Source: Takezawa and Stich 2025, Section 3.1, after Liu et al. 2022,
     https://arxiv.org/abs/2501.15259.
@@ -51,18 +53,76 @@ class ClientSampling(Algorithm):
     def finishes(self, n_nodes: int, seed: int) -> NDArray[np.bool_]:
         return draw_samples(n_nodes, min(self.sampled, n_nodes), seed)
 
+    def finishing(self, n_nodes: int, seed: int) -> Callable[[int], NDArray[np.bool_]] | None:
+        if type(self).finishes is not ClientSampling.finishes:
+            return super().finishing(n_nodes, seed)
+        return self._samples(n_nodes, seed).in_block
+
+    def _samples(self, n: int, seed: int) -> Samples:
+        repeats = type(self).finishes is not ClientSampling.finishes
+        return samples_of(n, min(self.sampled, n), seed, repeats=repeats)
+
     def graphs(self, choice: Choice, n_tokens: int, seed: int) -> AnyTopology:
         all_nodes = super().graphs(choice, n_tokens, seed)
-        return _restrict_to_samples(all_nodes, min(self.sampled, n_tokens), seed)
+        return _restrict_to_samples(all_nodes, self._samples(n_tokens, seed))
 
     def step(self, state: State, r: Round) -> State:
         x = state["x"]
         return {"x": r.sgd_mix(x, r.gradient(x), None)}  # eta is 0 for the other nodes
 
 
-@functools.lru_cache(maxsize=64)
+class Samples:
+    """The nodes that take part in each round.
+
+    Args:
+        n: The number of nodes.
+        k: The number of nodes in a sample.
+        seed: The run's seed.
+        repeats: Whether the first rounds repeat, as they must for a subclass of an algorithm that
+            overrides `finishes`, whose pattern does.
+    """
+
+    def __init__(self, n: int, k: int, seed: int, *, repeats: bool = False) -> None:
+        self.n = n
+        self.k = k
+        self._stream = functools.partial(generator, seed, "client_sampling", nodes=n, sampled=k)
+        self._repeats = repeats
+        self.first_blocks = max(1, min(PERIOD, MAX_ENTRIES // n) // BLOCK)
+        """The number of blocks of 64 rounds that come from one stream."""
+
+    def in_block(self, block: int) -> NDArray[np.bool_]:
+        """Tell whether each node is sampled in each round of a block, (rounds, n)."""
+        if block < self.first_blocks or self._repeats:
+            packed = self._first_rounds[block % self.first_blocks]
+            return np.unpackbits(packed, axis=1, count=self.n).view(np.bool_)
+        return self._mask(sample_distinct(self._stream(block=block), self.n, self.k, BLOCK))
+
+    def nodes(self, block: int) -> NDArray[np.int64]:
+        """List the sampled nodes of each round of a block in ascending order, (rounds, k)."""
+        return np.nonzero(self.in_block(block))[1].reshape(BLOCK, self.k)
+
+    @functools.cached_property
+    def _first_rounds(self) -> list[NDArray[np.uint8]]:
+        """The first blocks, as packed bits."""
+        draw = functools.partial(sample_distinct, self._stream(), self.n, self.k)
+        if self.n <= MAX_PERMUTED * self.k:  # permutations are large, and the same in any pieces
+            return [np.packbits(self._mask(draw(BLOCK)), axis=1) for _ in range(self.first_blocks)]
+        blocks = np.split(draw(self.first_blocks * BLOCK), self.first_blocks)
+        return [np.packbits(self._mask(drawn), axis=1) for drawn in blocks]
+
+    def _mask(self, drawn: NDArray[np.int64]) -> NDArray[np.bool_]:
+        """Turn the numbers of nodes, (rounds, k), into booleans, (rounds, n)."""
+        sampled = np.zeros((len(drawn), self.n), dtype=bool)
+        np.put_along_axis(sampled, drawn, True, axis=1)
+        return sampled
+
+
+samples_of = functools.lru_cache(maxsize=64)(Samples)
+"""Returns `Samples` that runs share, so that they also share their matrices."""
+
+
 def draw_samples(n: int, k: int, seed: int) -> NDArray[np.bool_]:
-    """Draw the nodes that take part in each round.
+    """Draw the nodes that take part in the first rounds, as a pattern for `Algorithm.finishes`.
 
     Args:
         n: The number of nodes.
@@ -70,24 +130,20 @@ def draw_samples(n: int, k: int, seed: int) -> NDArray[np.bool_]:
         seed: The run's seed.
 
     Returns:
-        Whether each node is sampled in each round, (period, n). Later rounds repeat these.
+        Whether each node is sampled in each of up to `PERIOD` rounds, (rounds, n).
     """
-    period = BLOCK * max(1, min(PERIOD, MAX_ENTRIES // n) // BLOCK)
-    drawn = sample_distinct(generator(seed, "client_sampling", nodes=n, sampled=k), n, k, period)
-    sampled = np.zeros((period, n), dtype=bool)
-    np.put_along_axis(sampled, drawn, True, axis=1)
-    return sampled
+    samples = samples_of(n, k, seed, repeats=True)
+    return np.concatenate([samples.in_block(block) for block in range(samples.first_blocks)])
 
 
 @functools.lru_cache(maxsize=64)
-def _restrict_to_samples(graphs: AnyTopology, k: int, seed: int) -> RandomTopology:
+def _restrict_to_samples(graphs: AnyTopology, samples: Samples) -> RandomTopology:
     """Keep the links between sampled nodes; add all other mixing weights to the diagonal."""
     n = graphs.size
 
     def restrict(block: Block, number: int) -> Block:
-        samples = draw_samples(n, k, seed)
         rounds = np.arange(BLOCK)[:, None]
-        sampled = samples[(number * BLOCK + rounds[:, 0]) % len(samples)]
+        sampled = samples.in_block(number)
         # All arrays are (rounds, entries of W). Padding gets the row 0, so that it is a valid
         # index.
         rows = np.where(block.is_entry, block.rows, 0)

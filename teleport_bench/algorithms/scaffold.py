@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import numpy as np
 import torch
@@ -12,7 +12,7 @@ from pydantic import PositiveFloat, PositiveInt
 from torch import Tensor
 
 from teleport_bench.algorithms.base import Algorithm, LocalSteps, Round, State
-from teleport_bench.algorithms.client_sampling import draw_samples
+from teleport_bench.algorithms.client_sampling import Samples, draw_samples, samples_of
 from teleport_bench.core.registry import ALGORITHMS, Choice
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.topologies import AnyTopology, RandomTopology, topology
@@ -36,7 +36,7 @@ class Scaffold(Algorithm):
 
     Each of the k nodes receives x and c, and returns the changes of y_i and c_i. Only their
     gradients and messages are counted, but the simulation takes as long as if all n nodes took
-    part. The draws are those of `client_sampling`, and repeat after 4,096 rounds.
+    part. The draws are those of `client_sampling`.
 
     Source: Karimireddy, Kale, Mohri, Reddi, Stich and Suresh 2020, "SCAFFOLD: Stochastic controlled
     averaging for federated learning", https://arxiv.org/abs/1910.06378.
@@ -74,10 +74,20 @@ class Scaffold(Algorithm):
         k = self.count_clients(n_nodes)
         return draw_samples(n_nodes, k, seed) if k < n_nodes else None
 
+    def finishing(self, n_nodes: int, seed: int) -> Callable[[int], NDArray[np.bool_]] | None:
+        if type(self).finishes is not Scaffold.finishes:
+            return super().finishing(n_nodes, seed)
+        samples = self._samples(n_nodes, seed)
+        return samples.in_block if samples.k < n_nodes else None
+
+    def _samples(self, n: int, seed: int) -> Samples:
+        repeats = type(self).finishes is not Scaffold.finishes
+        return samples_of(n, self.count_clients(n), seed, repeats=repeats)
+
     def graphs(self, choice: Choice, n_tokens: int, seed: int) -> AnyTopology:
         complete = super().graphs(choice, n_tokens, seed)
         k = self.count_clients(n_tokens)
-        return _average_samples(n_tokens, k, seed) if k < n_tokens else complete
+        return _average_samples(self._samples(n_tokens, seed)) if k < n_tokens else complete
 
     def relays(self, graphs: AnyTopology) -> Mapping[str, Mixing]:
         return {"all_nodes": topology("complete", graphs.size).mixing(0)}
@@ -103,15 +113,14 @@ class Scaffold(Algorithm):
 
 
 @functools.lru_cache(maxsize=64)
-def _average_samples(n: int, k: int, seed: int) -> RandomTopology:
+def _average_samples(samples: Samples) -> RandomTopology:
     """Return matrices in which every row is the mean over the k nodes that the round has drawn."""
+    n, k = samples.n, samples.k
     check_size(n, BLOCK * n * k)
 
     def draw(number: int) -> Block:
-        samples = draw_samples(n, k, seed)
-        start = number * BLOCK % len(samples)
         # Every row of W has the same k columns, those of the sampled nodes, with the weight 1/k.
-        drawn = np.nonzero(samples[start : start + BLOCK])[1].reshape(BLOCK, k)
+        drawn = samples.nodes(number)
         indptr = np.tile(k * np.arange(n + 1), (BLOCK, 1))
         return Block(indptr, np.tile(drawn, n), np.full((BLOCK, n * k), 1 / k))
 

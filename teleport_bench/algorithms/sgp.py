@@ -79,7 +79,7 @@ def _push_sum_graphs(graphs: AnyTopology) -> AnyTopology:
             w[i + 1] = np.bincount(rows, pushed, minlength=n)
             # Dividing by the receiver's new w makes each row of the matrix sum to 1.
             weights[i, :n_entries] = pushed / w[i + 1, rows]
-        w_before_block[number + 1] = w[-1]
+        w_before_block[number + 1] = w[-1].copy()  # a view would keep all 64 rounds
         return block._replace(weights=weights), 1 / w[:-1]
 
     return RandomTopology(

@@ -30,7 +30,7 @@ def draw_holders(
         block: The index of the block of `BLOCK` rounds.
         share: A pair (first, among), to sample `among` nodes and use k of them from position
             `first` on. Runs with disjoint positions never use the same node in a round.
-        absence: The number of rounds until each node is back, shape (period, n). If given, only
+        absence: The number of rounds until each node is back, shape (rounds, n). If given, only
             nodes that are present (0) are sampled.
 
     Returns:

@@ -1,7 +1,6 @@
 """Random faults of a run: lost messages, absent nodes, noise, and Byzantine nodes.
 
-All are drawn from the run's seed. Losses are drawn anew for every block of rounds. Outages are
-drawn for one period, which then repeats.
+All are drawn from the run's seed, for a block of 64 rounds at a time, and none of them repeats.
 """
 
 from __future__ import annotations
@@ -16,6 +15,7 @@ from pydantic import Field, PositiveFloat, model_validator
 from torch import Tensor
 
 from teleport_bench.conditions.active_nodes import draw_holders
+from teleport_bench.conditions.outages import Chains, Law, draw_opening
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.seeds import BLOCK, generator
 from teleport_bench.core.strict_model import ROUNDS, StrictModel, error_at
@@ -25,10 +25,8 @@ from teleport_bench.topologies.rounds import Block, block_of_entries, transform_
 
 Ints = NDArray[np.int64]
 
-MIN_PERIOD_IN_OUTAGES = 8
-"""Outages are drawn for one period, which then repeats. That period lasts at least this many times
-the mean outage, so that its start and end are almost independent (correlation below e^-8).
-"""
+NOT_YET = np.iinfo(np.int32).max
+"""Stands for a wait that is longer than all that were looked up."""
 
 
 class Outages(StrictModel):
@@ -60,16 +58,17 @@ class Outages(StrictModel):
         return self.share / (1 - self.share) * (1 / self.spell)
 
     @property
+    def law(self) -> Law:
+        """The distribution of each chain."""
+        return Law(self.share, self.spell)
+
+    @property
     def period(self) -> int:
-        """The number of rounds that are drawn, after which the outages repeat."""
-        return BLOCK * math.ceil(MIN_PERIOD_IN_OUTAGES * self.spell / BLOCK)
+        """The number of rounds after which the result of `draw` can be repeated seamlessly."""
+        return self.law.opening
 
     def draw(self, random: np.random.Generator, count: int) -> NDArray[np.bool_]:
-        """Draw outages for one period, in such a way that the period can repeat seamlessly.
-
-        Each round is drawn given the previous round and the first. That needs the m-step transition
-        matrix, (A^m)_ij = pi_j + (1_ij - pi_j) l^m, where pi is the stationary distribution and l =
-        1 - 1/spell - `begins` is the second eigenvalue of A.
+        """Draw the first `period` rounds of some chains. Runs go on with new draws after these.
 
         Args:
             random: The source of random numbers.
@@ -78,24 +77,7 @@ class Outages(StrictModel):
         Returns:
             Whether each chain is in an outage in each round, (period, count).
         """
-        share = self.share
-        p_end = 1 / self.spell
-        p_begin = self.begins
-        powers = (1 - p_begin - p_end) ** np.arange(self.period + 1.0)
-        down = np.empty((self.period, count), dtype=bool)
-        down[0] = random.random(count) < (share + (1 - share) * powers[-1]) / (1 + powers[-1])
-        for t in range(1, self.period):
-            # the probability of returning to the state of round 0, if round t is down or up
-            power = powers[self.period - t]
-            return_if_down = np.where(
-                down[0], share + (1 - share) * power, (1 - share) * (1 - power)
-            )
-            return_if_up = np.where(down[0], share * (1 - power), 1 - share + share * power)
-            p_down = np.where(down[t - 1], 1 - p_end, p_begin)
-            odds_down = p_down * return_if_down
-            odds_up = (1 - p_down) * return_if_up
-            down[t] = random.random(count) * (odds_down + odds_up) < odds_down
-        return down
+        return np.unpackbits(draw_opening(self.law, random, count), axis=1, count=count) > 0
 
 
 class Bursts(Outages):
@@ -125,31 +107,53 @@ class Away(Outages):
     """
 
 
-@functools.lru_cache(maxsize=32)
-def draw_absence(away: Away, seed: int, n_nodes: int) -> NDArray[np.int32]:
-    """Draw the outages of all nodes.
+@functools.lru_cache(maxsize=256)
+def _chains_of_nodes(away: Away, seed: int, n_nodes: int) -> Chains:
+    """Return the outages of a run's nodes."""
+    return Chains(away.law, seed, "away", n_nodes, n_nodes)
+
+
+@functools.lru_cache(maxsize=8)
+def _chains_of_links(bursts: Bursts, seed: int, n_nodes: int) -> Chains:
+    """Return the bursts of a run's links: chain i n + j is the link from node j to node i."""
+    return Chains(bursts.law, seed, "bursts", n_nodes, n_nodes**2)
+
+
+@functools.lru_cache(maxsize=16)  # step sizes, matrices and costs all ask for the same block
+def absent_nodes(away: Away, seed: int, n_nodes: int, block: int) -> NDArray[np.bool_]:
+    """Tell which nodes are away in each round of a block, (rounds, n)."""
+    return _chains_of_nodes(away, seed, n_nodes).down(block, np.arange(n_nodes))
+
+
+def draw_absence(
+    away: Away, seed: int, n_nodes: int, blocks: range | None = None, needed: int | None = None
+) -> NDArray[np.int32]:
+    """Find out how long each node stays away.
 
     Args:
         away: The frequency and length of outages.
         seed: The run's seed.
         n_nodes: The number of nodes.
+        blocks: Consecutive blocks of 64 rounds; by default those of the first `away.period` rounds.
+        needed: Only this many of the shortest waits of a round are needed. The others may then be
+            `NOT_YET`, which saves drawing later rounds.
 
     Returns:
-        The number of rounds until each node is back, or 0 if it is present, (period, n).
+        The number of rounds until each node is back, or 0 if it is present, (rounds, n).
     """
-    absent = away.draw(generator(seed, "away", nodes=n_nodes), n_nodes)
-    remaining = np.zeros_like(absent, dtype=np.int32)
-    # two passes, because an outage may wrap around the end of the period
-    for t in reversed(range(-away.period, away.period)):
-        following = remaining[(t + 1) % away.period]
-        remaining[t] = np.where(absent[t], np.minimum(following + 1, away.period), 0)
-    return remaining
-
-
-@functools.lru_cache(maxsize=8)
-def _draw_bursts(bursts: Bursts, seed: int, n_nodes: int) -> NDArray[np.bool_]:
-    """Draw which links are in a burst, (period, n n): column i n + j is from node j to node i."""
-    return bursts.draw(generator(seed, "bursts", nodes=n_nodes), n_nodes**2)
+    blocks = blocks or range(away.period // BLOCK)
+    absent = np.concatenate([absent_nodes(away, seed, n_nodes, block) for block in blocks])
+    rounds = np.arange(len(absent), dtype=np.int32)[:, None]
+    present_at = np.where(absent, np.int32(NOT_YET), rounds)
+    last = present_at[-1]  # a view, which gets the returns after these blocks
+    later = blocks.stop
+    while (last < NOT_YET).sum() < (needed or n_nodes):
+        present = ~absent_nodes(away, seed, n_nodes, later)
+        returns = (last == NOT_YET) & present.any(0)
+        last[returns] = (later - blocks.start) * BLOCK + present.argmax(0)[returns]
+        later += 1
+    back_at = np.minimum.accumulate(present_at[::-1])[::-1]
+    return np.where(back_at < NOT_YET, back_at - rounds, back_at)
 
 
 class Placement(NamedTuple):
@@ -168,9 +172,18 @@ class Placement(NamedTuple):
     def holders(self, block: int) -> Ints:
         """Draw the active nodes for a block of 64 rounds, one for each model; (rounds, k)."""
         member = self.member
-        away = self.away
-        absent = draw_absence(away, member.seed, member.nodes) if away else None
-        return draw_holders(self.activation, *member[:3], block, member.share, absent)
+        absence = None
+        if self.away and self.activation != "all":
+            _, among = member.share or (0, member.active)
+            blocks = range(block, block + 1)
+            absence = draw_absence(self.away, member.seed, member.nodes, blocks, among)
+        return draw_holders(self.activation, *member[:3], block, member.share, absence)
+
+    def absent(self, block: int) -> NDArray[np.bool_]:
+        """Tell which models are at an absent node, (rounds, k), if they stay at their nodes."""
+        assert self.away is not None
+        member = self.member
+        return absent_nodes(self.away, member.seed, member.nodes, block)[:, : member.active]
 
 
 class Losses(NamedTuple):
@@ -214,11 +227,10 @@ def with_faults(graphs: AnyTopology, losses: Losses, placement: Placement) -> An
         The matrices W' with which the run mixes; `graphs` itself if no fault affects them.
     """
     activation, member, away = placement
-    absent = None
-    if away and activation == "all":
-        absent = draw_absence(away, member.seed, member.nodes)[:, : graphs.size] > 0
-    elif not losses:
+    nodes_drop_out = away is not None and activation == "all"
+    if not (nodes_drop_out or losses):
         return graphs
+    links = _chains_of_links(losses.bursts, member.seed, member.nodes) if losses.bursts else None
 
     def change(block: Block, number: int) -> Block:
         n = graphs.size
@@ -228,7 +240,7 @@ def with_faults(graphs: AnyTopology, losses: Losses, placement: Placement) -> An
         is_diagonal = is_entry & (rows == columns)
         is_message = is_entry & (rows != columns)
 
-        probability = _loss_probabilities(losses, placement, block, number)
+        probability = _loss_probabilities(losses, links, placement, block, number)
         # All masks are (rounds, entries of W). A lost message keeps its entry, with weight 0.
         unreceived = np.zeros_like(is_entry)
         if probability.any():
@@ -237,8 +249,8 @@ def with_faults(graphs: AnyTopology, losses: Losses, placement: Placement) -> An
             unreceived &= is_message
 
         sent = is_entry
-        if absent is not None:
-            is_away = absent[np.arange(number * BLOCK, (number + 1) * BLOCK) % len(absent)]
+        if nodes_drop_out:
+            is_away = placement.absent(number)
             receiver_away = np.take_along_axis(is_away, np.where(is_message, rows, 0), 1)
             sender_away = np.take_along_axis(is_away, np.where(is_message, columns, 0), 1)
             sent = is_entry & ~(is_message & (receiver_away | sender_away))
@@ -249,7 +261,7 @@ def with_faults(graphs: AnyTopology, losses: Losses, placement: Placement) -> An
         # The receiver adds the mixing weights of lost messages to that of its own model.
         lost_weights = block.weights[unreceived]
         weights[is_diagonal] += np.bincount(receiver[unreceived], lost_weights, minlength=BLOCK * n)
-        if absent is None:
+        if not nodes_drop_out:
             return block._replace(weights=weights)
         degrees = np.bincount(receiver[sent], minlength=BLOCK * n).reshape(BLOCK, n)
         return block_of_entries(sent, degrees, columns, weights)
@@ -258,7 +270,7 @@ def with_faults(graphs: AnyTopology, losses: Losses, placement: Placement) -> An
 
 
 def _loss_probabilities(
-    losses: Losses, placement: Placement, block: Block, number: int
+    losses: Losses, links: Chains | None, placement: Placement, block: Block, number: int
 ) -> NDArray[np.float64]:
     """Return the probability that each message of a block of rounds is lost.
 
@@ -266,16 +278,15 @@ def _loss_probabilities(
     """
     usual, bursts = losses
     is_entry = block.is_entry
-    if not bursts:
+    if bursts is None or links is None:
         return np.full(is_entry.shape, usual)
     holders = placement.holders(number)
     member = placement.member
     # Bursts belong to pairs of nodes, so translate the rows and columns of W to nodes.
     receiver = np.take_along_axis(holders, np.where(is_entry, block.rows, 0), 1)
     sender = np.take_along_axis(holders, np.where(is_entry, block.indices, 0), 1)
-    link_in_burst = _draw_bursts(bursts, member.seed, member.nodes)
-    rounds = np.arange(number * BLOCK, (number + 1) * BLOCK) % len(link_in_burst)
-    in_burst = link_in_burst[rounds[:, None], receiver * member.nodes + sender]
+    used, column = np.unique((receiver * member.nodes + sender).ravel(), return_inverse=True)
+    in_burst = np.take_along_axis(links.down(number, used), column.reshape(is_entry.shape), 1)
     return np.where(in_burst, bursts.loss, usual)
 
 

@@ -37,7 +37,8 @@ MODULES: dict[str, tuple[str, ...]] = {
     "compressors.qsgd": ("compressors.base", "compressors.sign", "compressors.sparse"),
     "compressors.sign": ("compressors.base", "compressors.sparse", "compressors.qsgd"),
     "compressors.sparse": ("compressors.base", "compressors.sign", "compressors.qsgd"),
-    "conditions": ("conditions.faults",),
+    "conditions": ("conditions.faults", "conditions.outages"),
+    "conditions.faults": ("conditions.faults", "conditions.outages"),
     "conditions.holders": (
         "core.seeds",
         "core.sampling",
@@ -167,9 +168,12 @@ RENAMED: dict[str, dict[str, str]] = {
     "cli.report": {"finish": "write_and_summarise"},
     "compressors.base": {"hashed": "random_bits", "bits": "pack_bits", "unbits": "unpack_bits"},
     "compressors.sparse": {"only": "keep_only", "kept_of": "n_kept"},
+    "conditions.outages": {
+        "SPELLS": "OPENING_IN_SPELLS",
+        "MIN_PERIOD_IN_OUTAGES": "OPENING_IN_SPELLS",
+    },
     "conditions.faults": {
         "Spells": "Outages",
-        "SPELLS": "MIN_PERIOD_IN_OUTAGES",
         "conditioned": "with_faults",
         "absence": "draw_absence",
     },
@@ -492,6 +496,15 @@ class OfRun:
     looks = property(attrgetter("target_checks"))
     tries = property(attrgetter("attempts"))
     there = property(attrgetter("presence"))
+
+    def presence(self: Any) -> Any:
+        """Join the results of `finishing` for the whole run, and at least 4,096 rounds."""
+        import numpy as np
+
+        if self.finishing(0) is None:
+            return None
+        blocks = range(max(64, -(-self.spec.rounds // 64)))
+        return np.concatenate([self.finishing(block) for block in blocks])
 
 
 class OfFleet:

@@ -5,6 +5,9 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
+MAX_PERMUTED = 16
+"""If n is at most this many times k, a sample is the start of a permutation of all n."""
+
 
 def sample_distinct(rng: np.random.Generator, n: int, k: int, rounds: int) -> NDArray[np.int64]:
     """Sample k of n nodes without replacement for each round, in O(k) time per round.
@@ -18,7 +21,7 @@ def sample_distinct(rng: np.random.Generator, n: int, k: int, rounds: int) -> ND
     Returns:
         Node indices of shape (rounds, k), in random order within each round.
     """
-    if n <= 16 * k:
+    if n <= MAX_PERMUTED * k:
         return rng.permuted(np.tile(np.arange(n), (rounds, 1)), axis=1)[:, :k]
     # With k much smaller than n, duplicates are rare: draw with replacement, and redraw those.
     drawn = rng.integers(n, size=(rounds, k))

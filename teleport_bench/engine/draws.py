@@ -174,12 +174,8 @@ class Draws:
             self._node_weights = weights[:, 0].to(spec.dtype).cpu().numpy()
             self.weighs_steps = True
         self._placements = [Placement(algorithm.activation, m, spec.away) for m in stack.members]
-        presence_by_run = [run.presence() for run in runs]
-        presence = [columns for columns in presence_by_run if columns is not None]
-        self.presence = np.concatenate(presence, axis=1) if presence else None
-        """(period, models): whether the node of each model is present; None if no node is ever
-        away.
-        """
+        self.some_idle = any(run.finishing(0) is not None for run in runs)
+        """Whether some nodes take no step in some rounds, as they are away, slow or not sampled."""
 
         # Mixing matrices.
         self.topologies = [run.graphs_after_faults for run in runs]
@@ -207,7 +203,7 @@ class Draws:
         """
         self._lr_is_constant = (
             all(schedule is constant_factor for schedule in self._schedules)
-            and self.presence is None
+            and not self.some_idle
             and not any(self._scales)
         )
 
@@ -412,9 +408,10 @@ class Draws:
         for scale, end, n_rows in zip(self._scales, ends, rows_per_run, strict=True):
             if scale:
                 lr[:, end - n_rows : end] *= scale(block).astype(self._float)
-        if self.presence is not None:
-            start = block * BLOCK % len(self.presence)
-            lr *= self.presence[start : start + BLOCK]
+        if self.some_idle:
+            for run, end, n_rows in zip(self._runs, ends, rows_per_run, strict=True):
+                if (finishing := run.finishing(block)) is not None:
+                    lr[:, end - n_rows : end] *= finishing
         return lr
 
     def _schedule_factors(self, block: int) -> NDArray[np.float64]:

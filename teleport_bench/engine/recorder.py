@@ -287,6 +287,8 @@ class Recorder:
     ) -> None:
         self._context = context
         self._consensus = consensus
+        self._runs = runs
+        self._idle = 0, np.zeros(len(runs), dtype=np.int64)
         self._specs = [run.spec for run in runs]
         self._problem = context.run.problem
         self._metrics = check_metrics(self._problem)
@@ -440,15 +442,15 @@ class Recorder:
     def _gradients(self, t: int) -> Ints:
         """Count each run's gradients in t rounds, (runs,); nodes that are away compute none."""
         steps = self._context.draws.local_steps
-        presence = self._context.draws.presence
-        if presence is None:
+        if not self._context.draws.some_idle:
             return t * self._active * steps
-        # Outages repeat, so count whole periods and then the rest; then add up the nodes of each
-        # run.
-        periods, rest = divmod(t, len(presence))
-        rounds_present = periods * presence.sum(0) + presence[:rest].sum(0)
-        run_starts = np.cumsum([0, *self._active[:-1]])
-        counts: Ints = np.add.reduceat(rounds_present, run_starts) * steps
+        counted, idle = self._idle  # evaluations come in order, so go on from the last one
+        for block in range(counted // BLOCK, -(-t // BLOCK)):
+            rounds = slice(max(counted - block * BLOCK, 0), t - block * BLOCK)
+            masks = (run.finishing(block) for run in self._runs)
+            idle = idle + [0 if mask is None else (~mask[rounds]).sum() for mask in masks]
+        self._idle = t, idle
+        counts: Ints = (t * self._active - idle) * steps
         return counts
 
     def _all_metrics(self, t: int, x: Tensor, computed: Values) -> Values:

@@ -13,6 +13,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from teleport_bench.algorithms.client_sampling import Samples
+from teleport_bench.conditions.faults import Away, draw_absence
+from teleport_bench.conditions.outages import Law
+from teleport_bench.core.seeds import BLOCK
 from teleport_bench.record.records import has_one_scale
 from teleport_bench.record.schema import Record
 
@@ -28,6 +32,9 @@ more.
 
 EARLIER_MODELS = ("logistic", "mlp", "lenet", "resnet20", "vgg11", "gpt")
 """The built-in models that existed before correction 2. That correction affects none of them."""
+
+ALWAYS_DRAW = ("fedavg", "teleportation_ahead", "teleportation_compressed")
+"""The algorithms that draw their active nodes even if all are active, and have no option for it."""
 
 
 class Correction(NamedTuple):
@@ -197,6 +204,40 @@ def _calls_a_users_function(record: Record) -> bool:
     )
 
 
+def _rounds_made(record: Record) -> int:
+    """Return the rounds that a run made before it ended, reached its target or diverged."""
+    evaluated = record.curves.get("rounds") or [record.spec["rounds"]]
+    return max(int(evaluated[-1]), record.diverged_at or 0, record.reached_at or 0)
+
+
+def _repeats_outages(record: Record) -> bool:
+    """Whether a run used outages of nodes or links from beyond the rounds that were repeated."""
+    spec = record.spec
+    rounds = _rounds_made(record)
+    faults = filter(None, (spec.get("away"), spec.get("bursts")))
+    if any(rounds > Law(fault["share"], fault["spell"]).opening for fault in faults):
+        return True
+    method = spec["algorithm"]
+    may_draw_nodes = spec["active"] < spec["nodes"] or method.get("holders") == "uniform"
+    if not (spec.get("away") and rounds and (may_draw_nodes or method["name"] in ALWAYS_DRAW)):
+        return False
+    # If too few nodes are present, those that return first are drawn, which looks ahead.
+    away = Away(**spec["away"])
+    among = (spec.get("share") or {}).get("among", spec["active"])
+    block, last = divmod(rounds - 1, BLOCK)
+    waits = draw_absence(away, spec["seed"], spec["nodes"], range(block, block + 1), among)[last]
+    return rounds - 1 + int(np.sort(waits)[among - 1]) >= away.period
+
+
+def _repeats_samples(record: Record) -> bool:
+    """Whether a run sampled clients for more rounds than earlier code drew."""
+    method = record.spec["algorithm"]
+    n = record.spec["nodes"]
+    if method["name"] not in ("client_sampling", "scaffold") or (method.get("sampled") or n) >= n:
+        return False
+    return _rounds_made(record) > BLOCK * Samples(n, method["sampled"], 0).first_blocks
+
+
 CORRECTIONS = (
     Correction(1, "the metrics included the models of Byzantine nodes", _counts_byzantine_models),
     Correction(1, "AdamW treated nodes of unequal weights differently", _weights_adamw_wrongly),
@@ -241,6 +282,8 @@ CORRECTIONS = (
         "branched on the batch size",
         _calls_a_users_function,
     ),
+    Correction(3, "outages of nodes and links repeated with a period", _repeats_outages),
+    Correction(3, "the samples of clients repeated with a period", _repeats_samples),
 )
 
 LATEST = max(correction.number for correction in CORRECTIONS)

@@ -194,16 +194,12 @@ def _check_start(spec: Settings, method: Algorithm) -> Mistakes:
 def _check_draws(spec: Settings, method: Algorithm) -> Mistakes:
     """Refuse faults whose random draws would need too much memory."""
     limit = f"expected at most {MAX_DRAWN:,}"
-    for key, outages, count, unit in (
-        ("away", spec.away, spec.nodes, "nodes"),
-        ("bursts", spec.bursts, spec.nodes**2, "links"),
-    ):
-        if outages and outages.period * count > MAX_DRAWN:
-            yield (
-                key,
-                f"{count:,} {unit} need {outages.period:,} rounds of random numbers, {limit} "
-                "together: use fewer nodes, or set shorter spells",
-            )
+    if spec.away and BLOCK * spec.nodes > MAX_DRAWN:
+        yield (
+            "away",
+            f"{spec.nodes:,} nodes need {BLOCK} rounds of random numbers, {limit} together: use "
+            "fewer nodes",
+        )
     nodes_drop_out = spec.away and method.activation == "all"
     drawn = (
         BLOCK * graphs_of(spec, method).max_entries if spec.message_losses or nodes_drop_out else 0

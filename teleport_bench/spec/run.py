@@ -8,7 +8,7 @@ import hashlib
 import itertools
 import json
 import operator
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -17,13 +17,12 @@ from numpy.typing import NDArray
 from pydantic import model_validator
 
 from teleport_bench.algorithms import Algorithm
-from teleport_bench.conditions.faults import Losses, Placement, attempts, draw_absence, with_faults
+from teleport_bench.conditions.faults import Losses, Placement, attempts, with_faults
 from teleport_bench.core.earlier_names import OfRun, OfRunSpec, keep_earlier_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.references import renewed
 from teleport_bench.core.registry import MIXINGS, OPTIMIZERS, TOPOLOGIES, Choice
-from teleport_bench.core.seeds import BLOCK
 from teleport_bench.core.strict_model import StrictModel, error_at, python_values
 from teleport_bench.mixing import MixingRule
 from teleport_bench.optimizers import Optimizer
@@ -407,28 +406,15 @@ class Run(OfRun):
         Returns:
             A boolean array (rounds, k), or None if that is true of all nodes in all rounds.
         """
-        presence = self.presence()
-        if presence is None:
+        if self._finishing_by_algorithm:
+            return self._finishing_by_algorithm(block)
+        if self.spec.away is None or self.algorithm.activation != "all":
             return None
-        start = block * BLOCK % len(presence)
-        return presence[start : start + BLOCK]
+        return ~self.placement.absent(block)
 
-    def presence(self) -> NDArray[np.bool_] | None:
-        """Tell for each round which nodes are present and finish their gradient.
-
-        Returns:
-            A boolean array of shape (period, k) that repeats, with a period that is a multiple of
-            `BLOCK`. None if that is true of all nodes, or if models move between nodes.
-        """
-        finishes = self.algorithm.finishes(self.spec.n_active, self.spec.seed)
-        if finishes is not None:
-            return finishes
-        away = self.spec.away
-        if away is None or self.algorithm.activation != "all":
-            return None
-        absent = draw_absence(away, self.spec.seed, self.spec.nodes)
-        presence: NDArray[np.bool_] = absent[:, : self.spec.n_active] == 0
-        return presence
+    @functools.cached_property
+    def _finishing_by_algorithm(self) -> Callable[[int], NDArray[np.bool_]] | None:
+        return self.algorithm.finishing(self.spec.n_active, self.spec.seed)
 
 
 def check_graph(spec: RunSpec) -> None:

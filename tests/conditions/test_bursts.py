@@ -71,8 +71,6 @@ def test_runs_with_bursts_agree_in_cpp_and_count_every_attempt() -> None:
     assert curves[0]["bytes_total"][-1] > 1.3 * usual.curves["bytes_total"][-1]
 
 
-def test_too_many_links_for_bursts_are_refused() -> None:
-    with pytest.raises(ValidationError, match=r"25,000,000 links need 64 rounds"):
-        a_run(nodes=5000)
+def test_bursts_are_refused_without_gossip() -> None:
     with pytest.raises(ValidationError, match=r"allreduce does not gossip .* remove it"):
         a_run(algorithm="allreduce")

@@ -268,14 +268,11 @@ aways = st.tuples(st.floats(0.05, 0.9), st.floats(1, 20)).filter(lambda a: a[0] 
 @settings(deadline=None, max_examples=6)
 @given(aways, st.integers(1, 9), st.integers(0, 2**32 - 1))
 def test_a_node_is_back_a_round_sooner_every_round(drawn: Any, n: int, seed: int) -> None:
-    """Also from one period to the next."""
+    """Also from one block of rounds to the next."""
     away = Away(share=drawn[0], spell=drawn[1])
-    left = draw_absence(away, seed, n)
-    assert left.shape == (away.period, n)
-    assert away.period % BLOCK == 0
-    assert away.period >= 8 * away.spell
-    following = np.roll(left, -1, axis=0)
-    assert ((left > 0) <= ((left == following + 1) | (left == away.period))).all()
+    left = np.concatenate([draw_absence(away, seed, n, range(b, b + 1)) for b in range(6)])
+    assert left.shape == (6 * BLOCK, n)
+    assert ((left[:-1] > 0) <= (left[:-1] == left[1:] + 1)).all()
 
 
 @pytest.mark.parametrize(("share", "spell"), [(0.2, 1), (0.3, 4), (0.5, 1), (0.1, 10), (0.6, 20)])
@@ -283,8 +280,8 @@ def test_shares_and_spells_are_those_of_a_markov_chain(share: float, spell: floa
     """The shares of rounds away, of departures and of returns. Each transition of a chain is drawn
     independently, so that the counts are martingales with these variances."""
     away, n = Away(share=share, spell=spell), 4000
-    gone = draw_absence(away, 0, n) > 0
-    following = np.roll(gone, -1, axis=0)
+    gone = draw_absence(away, 0, n, range(5)) > 0
+    gone, following = gone[:-1], gone[1:]
     leave, back = share / (1 - share) / spell, 1 / spell
     for state, chance, other in ((gone, back, ~following), (~gone, leave, following)):
         draws, moves = state.sum(), (state & other).sum()
@@ -317,12 +314,12 @@ def test_absences_only_depend_on_seed_and_nodes() -> None:
 def test_an_absent_node_neither_sends_nor_receives(name: str, n: int, seed: int, q: float) -> None:
     away, graphs = Away(**AWAY), topology(name, n)
     left, drawn = (
-        draw_absence(away, seed, n),
+        draw_absence(away, seed, n, range(3)),
         with_faults(graphs, Losses(q), Placement("all", Member(seed, n, n), away)),
     )
     every = zip(matrices(drawn, 3), matrices(graphs, 3), messages(drawn, 3), strict=True)
     for t, (W, before, sent) in enumerate(every):
-        gone = torch.from_numpy(left[t % away.period] > 0)
+        gone = torch.from_numpy(left[t] > 0)
         one = torch.ones(n, dtype=torch.float64)
         torch.testing.assert_close(W.sum(1), one)
         assert torch.equal(W[gone].float(), torch.eye(n)[gone])
@@ -363,10 +360,10 @@ def rows_of(run: RunSpec, compiled: bool) -> tuple[list[Tensor], list[Tensor]]:
 @pytest.mark.parametrize("name", LEAVING)
 def test_the_models_of_absent_nodes_do_not_change(name: str, compiled: bool) -> None:
     run = spec(name, away={"share": 0.3, "spell": 10}, weight_decay=0.1)
-    (seen, _), left = rows_of(run, compiled), draw_absence(Away(share=0.3, spell=10), 0, 6)
-    assert len(left) == 2 * BLOCK
+    seen, _ = rows_of(run, compiled)
+    left = draw_absence(Away(share=0.3, spell=10), 0, 6, range(6))
     for t, (before, after) in enumerate(itertools.pairwise(seen)):
-        gone = torch.from_numpy(left[t % len(left)] > 0)
+        gone = torch.from_numpy(left[t] > 0)
         assert torch.equal(before[gone], after[gone])
         if t > 0:
             assert (before != after).any(1)[~gone].all()
@@ -377,11 +374,11 @@ def test_the_models_of_absent_nodes_do_not_change(name: str, compiled: bool) -> 
 def test_active_nodes_are_drawn_among_the_present_ones(name: str, share: float) -> None:
     """If there are too few, all of them are drawn, and the nodes that return first."""
     away = Away(share=share, spell=12)
-    run, left = spec(name, nodes=7, active=4, away=away), draw_absence(away, 0, 7)
+    run, left = spec(name, nodes=7, active=4, away=away), draw_absence(away, 0, 7, range(6))
     short = 0
     for block in range(6):
         for i, holders in enumerate(run.resolve().holders(block)):
-            waits = left[(block * BLOCK + i) % len(left)]
+            waits = left[block * BLOCK + i]
             assert len(set(holders.tolist())) == 4
             assert sorted(waits[holders]) == sorted(waits)[:4]
             short += int((waits[holders] > 0).any())
@@ -393,10 +390,10 @@ def test_all_present_nodes_are_drawn_equally_often() -> None:
     variance = np.zeros(9)
     for seed in range(20):
         run = spec("teleportation", nodes=9, active=2, seed=seed, away=away)
-        left = draw_absence(away, seed, 9)
+        left = draw_absence(away, seed, 9, range(4))
         for block in range(4):
             for i, holders in enumerate(run.resolve().holders(block)):
-                there = left[i] == 0
+                there = left[block * BLOCK + i] == 0
                 if there.sum() > 2:
                     draws[holders] += 1
                     p = there * 2 / there.sum()
@@ -406,12 +403,13 @@ def test_all_present_nodes_are_drawn_equally_often() -> None:
 
 def test_only_present_nodes_count_gradients_and_bytes() -> None:
     away = Away(share=0.3, spell=10)
-    run, left = spec("local_sgd", away=away, rounds=300, eval_every=7), draw_absence(away, 0, 6)
+    run = spec("local_sgd", away=away, rounds=300, eval_every=7)
+    left = draw_absence(away, 0, 6, range(5))
     (curve,) = curves(run)
     there = left == 0
     gradients, messages = [0], [0]
     for t in range(300):
-        here = there[t % len(there)]
+        here = there[t]
         gradients.append(gradients[-1] + run.resolve().algorithm.local_steps * int(here.sum()))
         messages.append(messages[-1] + 2 * int((here & np.roll(here, 1)).sum()))
     rounds = [int(t) for t in curve["rounds"]]

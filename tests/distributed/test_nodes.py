@@ -90,6 +90,13 @@ def test_every_row_of_every_round_equals_the_simulator_s(name: str, together: To
         assert sent == simulate(spec, Network(), [spec.rounds]).total_bytes[0]
 
 
+@pytest.mark.parametrize("name", ["dsgd", "teleportation"])
+def test_later_outages_are_the_simulator_s(name: str, together: Together) -> None:
+    outages = {"share": 0.3, "spell": 3}
+    spec = a_run(name, away=outages, bursts=outages, rounds=2 * BLOCK + 3)
+    assert sent_as_simulated(together, spec, 2, "simple")
+
+
 @pytest.mark.parametrize("name", NAMES)
 def test_nodes_compute_and_send_float64_like_the_simulator(name: str, together: Together) -> None:
     spec = a_run(name, momentum=0.9 * ALGORITHMS[name].component.momentum, precision="float64")
