@@ -57,7 +57,7 @@ def run_suite(
         keep: The trained models of the reported runs to save: "mean" for the mean of all nodes'
             models, "rows" for each active node's model too, or None. They are written to the
             subfolder `models`, in the format of `save_models`.
-        update: Repeat the runs that a later correction of the code affects.
+        update: Repeat the runs that a later correction of the code, or changed data, have outdated.
 
     Returns:
         The results as data frames, tables and figures.

@@ -1,25 +1,34 @@
-"""Finds the stored runs of a suite that today's code would not reproduce, and says so."""
+"""Finds the stored runs of a suite that today's code and data would not reproduce, and says so."""
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import cast
+from typing import Any, cast
 
 from teleport_bench.analysis.tune import tuned_runs
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.errors import counted, first_few
+from teleport_bench.core.errors import UserError, counted, first_few
+from teleport_bench.problems.base import checked_description
 from teleport_bench.record import Record, Records
 from teleport_bench.record.corrections import faults_of
+from teleport_bench.spec.components import problem_of
+from teleport_bench.spec.run import canonical
 from teleport_bench.suite.suite import Suite
 
 EARLIER_SEARCH = "the search for k ended with a power of two, and not with k = n"
+CHANGED_DATA = "the data have changed"
+CHANGE_OF_DATA = "a change of the data"  # the same, in the note on tables
+
+CHECKSUMS = ("sha256", "clients_sha256")
+"""The keys in a record's description of its data that depend on their content."""
 
 
 @dataclass(frozen=True)
 class Outdated:
-    """The runs of a suite whose results a later correction of the code affects."""
+    """The runs of a suite whose results a later correction, or a change of the data, affects."""
 
     faults: Mapping[str, list[str]]
     """What is wrong with each of these runs, by its id."""
@@ -28,19 +37,29 @@ class Outdated:
     """The labels of their methods."""
 
     @property
+    def cause(self) -> str:
+        """What has outdated the runs, to follow the word "by"."""
+        faults = {fault for faults in self.faults.values() for fault in faults}
+        causes = ["a later correction"] if faults - {CHANGED_DATA} else []
+        causes += [CHANGE_OF_DATA] if CHANGED_DATA in faults else []
+        return " or ".join(causes)
+
+    @property
     def in_short(self) -> str:
         """A warning of one sentence, which is shown below every table and figure."""
         return (
             f"Outdated: {counted(len(self.faults), 'run')} ({first_few(self.methods)}) may be "
-            "wrong by a later correction; `teleport-bench run` with --update makes them again."
+            f"wrong by {self.cause}; `teleport-bench run` with --update makes them again."
         )
 
     @property
     def reasons(self) -> list[str]:
-        """A sentence for each correction."""
+        """A sentence for each correction, and one for changed data."""
         counts = Counter(fault for faults in self.faults.values() for fault in faults)
         return [
-            f"Some runs ({count}) were made by earlier rules, by which {fault}."
+            f"Some runs ({count}) were made on data that have changed since."
+            if fault == CHANGED_DATA
+            else f"Some runs ({count}) were made by earlier rules, by which {fault}."
             for fault, count in counts.items()
         ]
 
@@ -51,7 +70,9 @@ class Outdated:
 
 
 def outdated_runs(suite: Suite, records: Mapping[str, Record]) -> Outdated | None:
-    """Find the tuning runs and reported runs of a suite that a later correction affects.
+    """Find the tuning runs and reported runs of a suite that a correction or changed data affect.
+
+    It reads no data: the result depends only on the results folder.
 
     Args:
         suite: The suite as it was run.
@@ -80,6 +101,7 @@ def _cells_with_earlier_search(suite: Suite) -> set[str]:
 def _find_outdated(suite: Suite, records: Mapping[str, Record]) -> Outdated | None:
     """Check each stored run of the suite against the list of later corrections."""
     earlier_search = _cells_with_earlier_search(suite)
+    on_earlier_data = _on_earlier_data(records)
     faults: dict[str, list[str]] = {}
     methods: dict[str, None] = {}
     for run in (*tuned_runs(suite, records), *suite.tuning):
@@ -89,6 +111,8 @@ def _find_outdated(suite: Suite, records: Mapping[str, Record]) -> Outdated | No
         run_faults = faults_of(record, run.spec.id)
         if run.cell in earlier_search:
             run_faults.append(EARLIER_SEARCH)
+        if record.id in on_earlier_data:
+            run_faults.append(CHANGED_DATA)
         if run_faults:
             faults[run.spec.id] = run_faults
             methods[run.label] = None
@@ -96,12 +120,82 @@ def _find_outdated(suite: Suite, records: Mapping[str, Record]) -> Outdated | No
 
 
 def without_outdated(records: Records) -> Records:
-    """Return a copy of a folder's records without those that a later correction affects."""
+    """Return a copy of a folder's records without the outdated ones."""
     current_ids = {stored: current for current, stored in records.renamed().items()}
+    on_earlier_data = _on_earlier_data(records)
     outdated = [
-        key for key, record in records.items() if faults_of(record, current_ids.get(key, record.id))
+        key
+        for key, record in records.items()
+        if record.id in on_earlier_data or faults_of(record, current_ids.get(key, record.id))
     ]
     return records.without(outdated)
+
+
+def note_changed_data(suite: Suite, records: Records) -> None:
+    """Read the suite's data, and set `records.changed_data` for the runs that read other ones.
+
+    The samples are compared, so a file that was only moved or saved again has not changed. Records
+    of other problems, and of data that cannot be read on this machine, keep their state.
+    """
+    specs = {run.spec.problem: run.spec for run in suite.all_runs() if "data" in run.spec.problem}
+    if not specs:
+        return
+    versions = _data_versions(records.values())
+    for spec in specs.values():
+        version_by_run = versions.get(canonical(spec.model_dump(mode="json")["problem"]))
+        if not version_by_run:
+            continue
+        with contextlib.suppress(UserError):
+            today = _version_of(checked_description(problem_of(spec), spec.seed, spec.nodes))
+            for run_id, version in version_by_run.items():
+                records.changed_data.pop(run_id, None)
+                if today and not _are_same(version, today):
+                    records.changed_data[run_id] = version
+    records.derived.clear()
+
+
+def _on_earlier_data(records: Mapping[str, Record]) -> set[str]:
+    """Return the ids of the records whose data are known to have changed.
+
+    Either `note_changed_data` has found that, or a later run of the same problem read other data,
+    as in folders that were merged.
+    """
+    noted = getattr(records, "changed_data", {})
+    run_ids: set[str] = set()
+    for version_by_run in _data_versions(records.values()).values():
+        others = {
+            key: version for key, version in version_by_run.items() if noted.get(key) != version
+        }
+        latest = next(reversed(others.values()), "")
+        current = {key for key, version in others.items() if _are_same(version, latest)}
+        run_ids |= version_by_run.keys() - current
+    return run_ids
+
+
+def _data_versions(records: Iterable[Record]) -> dict[str, dict[str, str]]:
+    """For each problem, map the ids of its runs to the version of their data, the oldest first."""
+    entries = [
+        (record.made.date, record.id, canonical(record.spec["problem"]), version)
+        for record in records
+        if (version := _version_of(record.problem))
+    ]
+    versions: dict[str, dict[str, str]] = {}
+    for _, run_id, problem, version in sorted(entries):
+        versions.setdefault(problem, {})[run_id] = version
+    return versions
+
+
+def _version_of(description: Mapping[str, Any]) -> str:
+    """Join the checksums of the data in a problem's description; "" if it has none."""
+    data = description.get("data")
+    if not isinstance(data, Mapping):
+        return ""
+    return " ".join(str(data[key]) for key in CHECKSUMS if key in data)
+
+
+def _are_same(version: str, other: str) -> bool:
+    """Compare two versions of data by the checksums that both have; earlier records have fewer."""
+    return all(a == b for a, b in zip(version.split(), other.split(), strict=False))
 
 
 keep_earlier_names(__name__)

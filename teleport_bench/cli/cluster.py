@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 from tqdm import tqdm
 
-from teleport_bench.analysis.outdated import outdated_runs, without_outdated
+from teleport_bench.analysis.outdated import note_changed_data, outdated_runs, without_outdated
 from teleport_bench.analysis.tune import choose, tuned_runs
 from teleport_bench.cli import OK, WAITING, report, run_command, warn
 from teleport_bench.core import shell
@@ -234,7 +234,7 @@ def status(options: argparse.Namespace) -> int:
         processes = f"with {counted(max(1, len(working)), 'process')}"
         print(f"about {format_duration(seconds)} left {processes}")
     if outdated := outdated_runs(suite, records):
-        print(f"outdated {counted(len(outdated.faults), 'run')}, by a later correction")
+        print(f"outdated {counted(len(outdated.faults), 'run')}, by {outdated.cause}")
         name, origin = _recover_command(options.folder, suite, options)
         if suite.file:
             name = os.path.normpath(options.folder / suite.file)
@@ -260,8 +260,12 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
     compiled = options.compile != "off"
     records = Records() if options.rerun else folders.load_records(suite, Store(folder))
     report.warn_of_faults(records)
+    note_changed_data(suite, records)
     if options.update:
         records = without_outdated(records)
+    elif outdated := outdated_runs(suite, records):
+        command = run_command(options, options.suite, options.scale, suite.overrides)
+        report.warn_of_outdated(outdated, command)
     phases = {"tuning": suite.tuning}
     if not options.tuning_only:
         chosen = choose(suite, records)

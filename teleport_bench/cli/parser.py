@@ -80,7 +80,7 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     },
     "--update": {
         "action": "store_true",
-        "help": "also repeat the runs whose results a later correction of this package changes",
+        "help": "also repeat the runs that are outdated by a correction, or by changed data",
     },
     "--keep": {
         "choices": ("mean", "rows"),

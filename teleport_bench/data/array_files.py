@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from teleport_bench.core.errors import UserError, first_few
 from teleport_bench.core.machine import free_memory
 from teleport_bench.data.source import DATA_VARIABLE, files_of
+from teleport_bench.data.watched import watch
 
 Matrix = Any
 """A NumPy array (N, ...), or a `scipy.sparse.csr_array` (N, features)."""
@@ -219,8 +220,12 @@ def find_path(source: str, suffixes: Sequence[str], remedy: str) -> Path:
 
 def first_existing(path: Path, suffixes: Sequence[str]) -> Path | None:
     """Return the path itself if it exists, or else the first that exists with a suffix added."""
-    candidates = (path.with_name(path.name + suffix) for suffix in ("", *suffixes))
-    return next(filter(os.path.exists, candidates), None)  # pathlib raises for a name too long
+    for suffix in ("", *suffixes):
+        candidate = path.with_name(path.name + suffix)
+        watch(candidate)  # a missing file may be added later
+        if os.path.exists(candidate):  # noqa: PTH110 - pathlib raises for a name too long
+            return candidate
+    return None
 
 
 def find_file(source: str, suffixes: Sequence[str], remedy: str) -> Path:

@@ -39,6 +39,7 @@ from teleport_bench.data.source import (
     no_progress_bars,
     refuse_script,
 )
+from teleport_bench.data.watched import watch
 
 Held = NonNegativeInt | Annotated[float, Field(gt=0, lt=1)]
 """A number or a fraction of the samples. With 0, there is no validation set."""
@@ -314,6 +315,7 @@ def copies(source: Source, missing: list[str]) -> Iterator[tuple[Path, dict[str,
             )
         for name in dict.fromkeys((source.id, source.id.rpartition("/")[2])):
             folder = Path(expanded) / name
+            watch(folder)
             if os.path.isdir(folder):  # noqa: PTH112 - pathlib raises for a name too long
                 checksum = fingerprint(files_of(folder))
                 yield folder, {"source": source.id, "files": checksum}

@@ -27,6 +27,7 @@ from teleport_bench.data.dataset import (
 from teleport_bench.data.hugging_face import arrays_of, is_hugging_face
 from teleport_bench.data.random_items import warn_if_random
 from teleport_bench.data.samples import Samples, check_order, kind_of, leaves
+from teleport_bench.data.watched import forget_changed_data
 
 EXPECTED = (
     "expected Samples, a pair (inputs, targets) of arrays or tensors, a datasets.Dataset, or a "
@@ -177,7 +178,8 @@ def _check_frames(train: Any, others: Mapping[str, Any]) -> None:
 
 
 def load(choice: Mapping[str, Any]) -> Dataset[Any]:
-    """Return the data set with the given name and options. It is read once per process."""
+    """Return the data set with the given name and options. It is cached until its files change."""
+    forget_changed_data(quick=True)
     return _load(choice if isinstance(choice, Choice) else Choice(choice))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -12,6 +13,7 @@ from teleport_bench.core.errors import UserError
 from teleport_bench.core.hub_models import load_pretrained, padding_of
 from teleport_bench.core.registry import Choice
 from teleport_bench.data.dataset import MAX_CLASSES
+from teleport_bench.data.watched import watch
 
 TEXT_SETS = ("text", "kjv")
 """The data sets that have the option `tokenizer`."""
@@ -34,6 +36,7 @@ class Tokenizer:
     """
 
     def __init__(self, source: str, revision: str | None = None) -> None:
+        watch(Path(source))  # it may be a folder
         self._tokenizer = load_pretrained("AutoTokenizer", source, revision)
         # for a folder without a vocabulary, transformers makes an empty one
         if len(self._tokenizer) <= len(self._tokenizer.all_special_ids):

@@ -11,6 +11,7 @@ from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief, counted
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import refresh_versions
+from teleport_bench.data.watched import forget_changed_data
 from teleport_bench.engine.fleet import Tick
 from teleport_bench.engine.groups import fleet_bytes, group
 from teleport_bench.engine.recorder import Evaluation
@@ -104,6 +105,7 @@ def run_fleet(
         [(0.1, 'finished'), (0.01, 'finished')]
     """
     refresh_versions()
+    forget_changed_data()
     _check_on_tick(on_tick)
     check_keep(keep)
     requested = _validate_specs(specs)

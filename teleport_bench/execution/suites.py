@@ -10,11 +10,12 @@ from pathlib import Path
 
 import torch
 
-from teleport_bench.analysis.outdated import without_outdated
+from teleport_bench.analysis.outdated import note_changed_data, without_outdated
 from teleport_bench.analysis.tune import tuned_runs
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import refresh_versions
+from teleport_bench.data.watched import forget_changed_data
 from teleport_bench.engine.groups import fleet_bytes
 from teleport_bench.execution.device import pick_engine
 from teleport_bench.execution.kept import MODELS_FOLDER
@@ -65,7 +66,7 @@ def run_suite(
         tuning_only: Whether to stop after the tuning runs.
         exhaustive: If the suite searches for the number of active nodes, whether to also run each
             candidate separately.
-        update: Whether to also repeat the runs whose results a later release has corrected.
+        update: Whether to also repeat the runs that a correction or changed data have outdated.
 
     Returns:
         The records of the suite's runs, by run id.
@@ -74,6 +75,7 @@ def run_suite(
         UserError: If a run is invalid, or if the results folder cannot be used.
     """
     refresh_versions()
+    forget_changed_data()
     setup = _prepare_setup(suite, meter, setup, compile)
     store.prepare()
     records = store.pack()
@@ -82,6 +84,8 @@ def run_suite(
     store.keep(to_json(suite))
     if suite.spec.runs_from and not rerun:
         _borrow_records(suite, store, records)
+    note_changed_data(suite, records)
+    store.keep_changed_data(records)
     if update:
         records = without_outdated(records)
 
@@ -97,7 +101,10 @@ def run_suite(
     if not tuning_only:
         sweep.run("reported", sweep.pending_of(tuned_runs(suite, sweep.records)))
         store.clear_checkpoints()  # the remaining ones belong to other settings
-    store.pack()
+    stored = store.pack()
+    if stored.changed_data:  # some of those runs may have been repeated
+        note_changed_data(suite, stored)
+        store.keep_changed_data(stored)
     runs = trials if tuning_only else [*trials, *tuned_runs(suite, sweep.records)]
     return sweep.records.of(run.spec.id for run in runs)
 
@@ -139,7 +146,10 @@ def run_shard(
         UserError: If a run is invalid, or if the results folder cannot be used.
     """
     setup = _prepare_setup(suite, meter, setup, compile)
-    sweep = _Sweep(suite, store, executor, meter, setup, store.read())
+    records = store.read()
+    note_changed_data(suite, records)
+    store.keep_changed_data(records)
+    sweep = _Sweep(suite, store, executor, meter, setup, records)
 
     tuning = units(suite, "tuning", setup)
     shard_of_unit = assign(tuning, shard.count)
@@ -178,7 +188,10 @@ def _borrow_records(suite: Suite, store: Store, records: Records) -> None:
     assert suite.spec.runs_from
     source_name = suite_name(suite.spec.runs_from, "small" if suite.scale_note else "full")
     out = output_folder(suite, store.folder)
-    source = without_outdated(Store(out / source_name).read())
+    source = Store(out / source_name).read()
+    note_changed_data(suite, source)
+    note_changed_data(suite, records)
+    source = without_outdated(source)
     run_ids = [run.spec.id for run in (*suite.tuning, *tuned_runs(suite, source))]
     usable = without_outdated(records)
     missing = [

@@ -90,12 +90,15 @@ class Records(MutableMapping[str, Record]):
     Attributes:
         faults: The faults of the files that were read.
         failed: The ids of the runs that have failed.
+        changed_data: For each run whose data have changed since it was made, the version of the
+            data that it read (see `analysis.outdated.note_changed_data`).
         derived: A cache for values computed from the records, cleared whenever one changes.
     """
 
     def __init__(self, faults: Faults | None = None) -> None:
         self.faults = Faults(Path()) if faults is None else faults
         self.failed: set[str] = set()
+        self.changed_data: dict[str, str] = {}
         self.derived: dict[str, Any] = {}
         self._lines: dict[str, bytes] = {}
         self._edited: set[str] = set()
@@ -183,6 +186,7 @@ class Records(MutableMapping[str, Record]):
         stored_ids = {key: stored for key in ids if (stored := self._stored_id(key))}
         subset._lines = {key: self._lines[stored] for key, stored in stored_ids.items()}
         subset.failed = {key for key, stored in stored_ids.items() if stored in self.failed}
+        subset.changed_data = {**self.changed_data}
         subset.derived = {**self.derived}
         return subset
 
@@ -214,6 +218,7 @@ class Records(MutableMapping[str, Record]):
 
     def take(self, other: Records) -> None:
         """Add all records of `other`."""
+        self.changed_data |= other.changed_data
         for key in other:
             self._store_line(key, other._line(key), edited=key in other._edited)
 

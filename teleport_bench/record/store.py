@@ -24,6 +24,7 @@ from teleport_bench.spec.run import RunSpec
 SUITE_FILE = "suite.json"  # the suite as it was run, overrides applied; the report is built from it
 RECORDS_FILE = "records.jsonl.xz"  # all records of the folder, one per line
 DAMAGED_FILE = "records.damaged-{}.jsonl.xz"  # keeps a RECORDS_FILE that could not be read whole
+CHANGED_DATA_FILE = "changed-data.json"  # `Records.changed_data`, unless that is empty
 LOCK_FILE = ".lock"  # locked by the process that has the folder, until it ends in any way
 
 OWNER_FILE = ".owner"  # names the process that has the folder, or executes a unit
@@ -264,7 +265,31 @@ class Store:
         )
         for path in sorted(self.folder.glob(DAMAGED_FILE.format("*"))):
             self.faults[path.name] = Fault(KEPT, lost=False)
+        records.changed_data = self._read_changed_data()
         return records
+
+    def _read_changed_data(self) -> dict[str, str]:
+        """Return what `keep_changed_data` has written."""
+        path = self.folder / CHANGED_DATA_FILE
+        refuse_link(path)
+        if not path.is_file():
+            return {}
+        try:
+            return dict(json.loads(path.read_bytes()).items())
+        except (OSError, ValueError, AttributeError):
+            why = "is damaged: run the suite to find the runs whose data have changed"
+            self.faults[CHANGED_DATA_FILE] = Fault(why, lost=False)
+            return {}
+
+    def keep_changed_data(self, records: Records) -> None:
+        """Store which runs read data that have changed, so that reports do not need the data."""
+        path = self.folder / CHANGED_DATA_FILE
+        content = json.dumps(records.changed_data, indent=0, sort_keys=True)
+        with writing(self.folder):
+            if records.changed_data:
+                write_atomically(path, f"{content}\n".encode())
+            else:
+                files.remove(path)
 
     def _unpacked_files(self) -> Iterator[Path]:
         """Yield the files with records that are not yet in the combined file, the newest first."""
@@ -374,6 +399,7 @@ def merge(store: Store, records: Records, folder: Path) -> int:
         )
     records.take(new)
     store.write(records)
+    store.keep_changed_data(records)
     if not suite_file.is_file():
         with writing(store.folder):
             write_atomically(suite_file, suite)

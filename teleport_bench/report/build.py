@@ -14,6 +14,7 @@ from urllib.parse import quote
 import jinja2
 from markupsafe import Markup
 
+from teleport_bench.analysis.outdated import CHANGE_OF_DATA
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.metrics import AXIS_LABELS, METRICS, setting
 from teleport_bench.record import Record
@@ -260,6 +261,8 @@ def result_sentence(tables: Sequence[Table]) -> str:
     """
     if not tables:
         return ""
+    if any(CHANGE_OF_DATA in note for note in tables[0].notes):
+        return "Some runs were made on data that have changed: update them before you compare."
     if tables[-1].name != CLAIMS:
         return _best_row_sentence(tables[0])
     return _claim_sentence(tables[-1].rows[0])

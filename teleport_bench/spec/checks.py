@@ -11,6 +11,7 @@ import numpy as np
 from teleport_bench.algorithms import Algorithm
 from teleport_bench.core.errors import UserError, suggest_name
 from teleport_bench.core.global_settings import default_settings
+from teleport_bench.core.metrics import AXES
 from teleport_bench.core.registry import MIXINGS, of_this_package
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.problems.base import usual_metrics
@@ -138,8 +139,8 @@ def _check_evaluations(spec: Settings, _: Algorithm) -> Mistakes:
             f"unknown metric '{spec.stop.metric}'{suggest_name(spec.stop.metric, available)}",
         )
     for name in spec.metrics:
-        if name not in problem.on_request:
-            guess = suggest_name(name, problem.on_request)
+        if name not in (*available, *AXES):
+            guess = suggest_name(name, available)
             yield "metrics", f"'{name}' is not a metric that can be requested{guess}"
 
 

@@ -13,6 +13,7 @@ from teleport_bench.conditions.faults import Away, Bursts
 from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.registry import ALGORITHMS, PROBLEMS, Choice
 from teleport_bench.core.strict_model import counts_rounds
+from teleport_bench.data.watched import forget_changed_data
 from teleport_bench.spec.components import build_algorithm, build_problem
 from teleport_bench.spec.settings import CHOSEN_FROM, MAX_COUNT, Settings, Stop
 
@@ -40,6 +41,7 @@ def gradients_per_epoch(problem: Choice, n_nodes: int) -> float:
     Raises:
         UserError: If the data set cannot be loaded, or the problem does not count epochs.
     """
+    forget_changed_data(quick=True)
     epochs = build_problem(problem).epochs(n_nodes, 1)
     if not epochs > 0:
         raise UserError(f"the problem {problem['name']} has no epochs: set a number of rounds")

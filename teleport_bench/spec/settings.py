@@ -205,7 +205,8 @@ class Settings(StrictModel):
     stop: Stop | None = None
     """A target value of a metric, at which the run stops early."""
     metrics: tuple[str, ...] = Field(default=(), exclude_if=_is_default)
-    """Extra metrics that the problem only evaluates on request, such as "gradient_norm2"."""
+    """Extra metrics that the problem only evaluates on request, such as "gradient_norm2".
+    Those that every run records may be listed too."""
     seed: int = Field(default=0, ge=0, le=MAX_SEED, strict=True)
     """The seed of all random choices: initial parameters, data partition, batches, active nodes and
     faults."""

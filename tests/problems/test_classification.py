@@ -412,6 +412,8 @@ def test_worst_model_and_own_classes_are_metrics_on_request():
     usual, more = tb.run(plain), tb.run(asked)
     assert set(more.curves) == {*usual.curves, *names}
     assert more.final("test_accuracy_rows") == usual.final("test_accuracy_rows")
+    anyway = plain.varied(metrics=("test_accuracy", "consensus", "epochs"))
+    assert tb.run(anyway).curves == usual.curves
     assert more.final("test_accuracy_worst") < more.final("test_accuracy_rows")
     assert more.final("test_accuracy_local") > more.final("test_accuracy_rows"), "few classes each"
     with pytest.raises(

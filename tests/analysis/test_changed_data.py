@@ -1,0 +1,173 @@
+"""Results on data files that have changed since: in one process, and in results folders."""
+
+import json
+import shutil
+
+import numpy as np
+import pandas as pd
+import pytest
+from PIL import Image
+from sklearn.datasets import dump_svmlight_file
+
+import teleport_bench as tb
+from teleport_bench.analysis.outdated import CHANGED_DATA, outdated_runs
+from teleport_bench.core.registry import DATA
+from teleport_bench.data import load
+from teleport_bench.record.store import CHANGED_DATA_FILE
+from teleport_bench.report.folders import open_report
+
+X = np.random.default_rng(0).normal(size=(40, 3)).round(3)
+
+
+@pytest.fixture(autouse=True)
+def data(tmp_path, monkeypatch):
+    folder = tmp_path / "data"
+    folder.mkdir()
+    monkeypatch.setenv("TELEPORT_BENCH_DATA", str(folder))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    return folder
+
+
+def write_libsvm(folder, y, name="set"):
+    dump_svmlight_file(X, y, str(folder / name), zero_based=False)
+    return {"name": "libsvm", "source": name}
+
+
+def write_npz(folder, y):
+    np.savez(folder / "set.npz", x=X, y=y)
+    return {"name": "npz", "source": "set"}
+
+
+def write_leaf(folder, y, first=20):
+    parts = {"a": slice(first), "b": slice(first, None)}
+    users = {name: {"x": X[ids].tolist(), "y": y[ids].tolist()} for name, ids in parts.items()}
+    (folder / "set.json").write_text(json.dumps({"user_data": users}))
+    return {"name": "leaf", "source": "set"}
+
+
+def write_table(folder, y):
+    (folder / "set").mkdir(exist_ok=True)
+    pd.DataFrame(X, columns=[*"abc"]).assign(y=y).to_csv(folder / "set" / "all.csv")
+    options = {"target": "y", "standardise": False, "validation": 0, "test": "train"}
+    return {"name": "table", "source": "set"} | options
+
+
+def spec(data, **settings):
+    problem = {"name": "least_squares", "data": data}
+    return tb.RunSpec(
+        **{"algorithm": "dsgd", "nodes": 2, "problem": problem, "lr": 0.1, "rounds": 2} | settings
+    )
+
+
+def run_suite(out, data, *algorithms, problem=None, **options):
+    run = {
+        "nodes": 2,
+        "rounds": 2,
+        "lr": 0.1,
+        "problem": {"name": "least_squares", "data": data} | (problem or {}),
+    }
+    methods = [{"algorithm": algorithm} for algorithm in algorithms]
+    source = {
+        "title": "t",
+        "run": run,
+        "method": methods,
+        "table": [{"name": "gap", "values": ["objective_gap"]}],
+    }
+    return tb.run_suite(tb.Suite.from_source("s", source), out, progress=False, **options)
+
+
+def outdated_methods(out):
+    outdated = outdated_runs(*open_report(out / "s"))
+    return outdated.methods if outdated else []
+
+
+@pytest.mark.parametrize("write", [write_libsvm, write_npz, write_leaf, write_table])
+def test_a_process_reads_a_changed_file_again(write, data):
+    for factor in (1, 3):
+        y = factor * X[:, 0]
+        record = tb.run(spec(write(data, y)), "cpu")
+        assert record.curves["objective"][0] == pytest.approx((y**2).mean() / 2)
+
+
+def test_a_process_reads_changed_texts_and_images_again(data):
+    (data / "novel").mkdir()
+    for letter in "ab":
+        (data / "novel" / "all.txt").write_text(letter * 400)
+        text = DATA.resolve({"name": "text", "source": "novel", "length": 8})
+        assert load(text).train.inputs[0, 0] == ord(letter)
+    for grey in (10, 20):
+        for i in range(8):
+            (data / "photos" / str(i % 2)).mkdir(parents=True, exist_ok=True)
+            Image.new("L", (4, 4), grey).save(data / "photos" / str(i % 2) / f"{i}.png")
+        photos = DATA.resolve({"name": "hub", "source": "photos", "validation": 2})
+        assert load(photos).train.images.max() == grey
+
+
+def test_a_new_test_file_another_folder_and_more_samples_are_noticed(data, tmp_path, monkeypatch):
+    choice = write_libsvm(data, X[:, 0])
+    assert "test" not in tb.run(spec(choice), "cpu").problem["data"]
+    write_libsvm(data, X[:, 1], "set.t")
+    assert tb.run(spec(choice), "cpu").problem["data"]["test"] == 40
+    batched = {"name": "least_squares", "data": choice, "batch_size": 2}
+    assert spec(choice, problem=batched, rounds="1 epoch").rounds == 10
+    (tmp_path / "set").write_text(2 * (data / "set").read_text())
+    monkeypatch.setenv("TELEPORT_BENCH_DATA", str(tmp_path))
+    assert spec(choice, problem=batched, rounds="1 epoch").rounds == 20
+
+
+def test_a_changed_graph_file_gives_another_run(data):
+    runs = []
+    for links in ("0 1\n1 2\n", "0 1\n1 2\n2 0\n"):
+        (data / "net.txt").write_text(links)
+        graph = {"name": "graph", "edges": str(data / "net.txt")}
+        runs.append(spec(None, problem="quadratic", nodes=3, topology=graph))
+        assert tb.topology(graph, 3).matrix().count_nonzero() == 3 + 2 * links.count("\n")
+    assert runs[0].id != runs[1].id
+
+
+def test_runs_on_earlier_data_are_marked_until_they_are_updated(data, tmp_path, capsys):
+    out = tmp_path / "out"
+    choice = write_libsvm(data, X[:, 0])
+    first = run_suite(out, choice, "dsgd").runs
+    write_libsvm(data, 10 * X[:, 0])
+    mixed = run_suite(out, choice, "dsgd", "nids").runs
+    assert mixed["outdated"].tolist() == [CHANGED_DATA, ""]
+    assert "data that have changed" in capsys.readouterr().err
+    assert "a change of the data" in (out / "s" / "tables" / "gap.md").read_text()
+
+    assert "before you compare" in (out / "s" / "index.html").read_text()
+
+    (out / "s" / CHANGED_DATA_FILE).unlink()  # as in a folder of an earlier release
+    assert len(outdated_methods(out)) == 1
+
+    updated = run_suite(out, choice, "dsgd", "nids", update=True).runs
+    assert updated.index.tolist() == mixed.index.tolist()
+    assert "outdated" not in updated
+    gap = first["objective_gap"].iloc[0]
+    assert updated["objective_gap"].iloc[0] == pytest.approx(100 * gap, rel=1e-4)
+    assert not (out / "s" / CHANGED_DATA_FILE).exists()
+
+
+def test_the_mark_needs_no_data_and_ends_if_the_file_is_restored(data, tmp_path):
+    out = tmp_path / "out"
+    run_suite(out, write_npz(data, X[:, 0]), "dsgd")
+    choice = write_npz(data, X[:, 1])
+    run_suite(out, choice, "dsgd")
+    table = (out / "s" / "tables" / "gap.md").read_text()
+    assert "Outdated" in table
+
+    shutil.rmtree(data)
+    tb.load_results(out / "s").to_report(tmp_path / "elsewhere")
+    assert (tmp_path / "elsewhere" / "tables" / "gap.md").read_text() == table
+
+    data.mkdir()
+    np.savez_compressed(data / "set.npz", y=X[:, 0], x=X)  # other bytes, but the same samples
+    run_suite(out, choice, "dsgd")
+    assert outdated_methods(out) == []
+
+
+def test_samples_that_move_to_another_client_are_a_change(data, tmp_path):
+    by_user = {"partition": {"name": "by_column", "column": "user"}}
+    for first, expected in ((20, []), (10, ["D-SGD"])):
+        run_suite(tmp_path / "out", write_leaf(data, X[:, 0], first), "dsgd", problem=by_user)
+        assert outdated_methods(tmp_path / "out") == expected
