@@ -223,15 +223,15 @@ def restored() -> Iterator[None]:
     from teleport_bench.problems.losses import MEASURES
 
     before = [(kind, kind.names() and kind.entries()) for kind in registry.KINDS]
-    metrics = set(METRICS)
-    measures = set(MEASURES)
+    metrics, replaceable = dict(METRICS), set(METRICS._replaceable)
+    measures = dict(MEASURES)
     yield
     for kind, entries in before:
         kind.restore(entries)
-    for name in MEASURES.keys() - measures:
-        del MEASURES[name]
-    for name in METRICS.keys() - metrics:
-        del METRICS[name]
+    for table, content in ((MEASURES, measures), (METRICS, metrics)):
+        dict.clear(table)
+        dict.update(table, content)
+    METRICS._replaceable = replaceable
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from pydantic import PositiveInt
 
 from teleport_bench.algorithms.dsgd import DSGD
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.registry import ALGORITHMS, Choice
+from teleport_bench.core.registry import ALGORITHMS, BuiltIn, Choice
 from teleport_bench.topologies import AnyTopology, RandomTopology, Topology, topology
 
 MAX_LISTED_ROUNDS = 2**24
@@ -56,6 +56,6 @@ def _insert_averages(graphs: AnyTopology, every: int) -> Topology:
             f"with every = {every}, the matrices of gossip_pga repeat after {rounds:,} rounds, "
             f"expected at most {MAX_LISTED_ROUNDS:,}: lower it, or use dsgd for no averaging at all"
         )
-    J = topology("complete", graphs.size).mixing(0)
+    J = topology(BuiltIn("complete"), graphs.size).mixing(0)
     reduced = frozenset(range(every - 1, rounds, every))
     return Topology([J if t in reduced else graphs.mixing(t) for t in range(rounds)], reduced)

@@ -9,7 +9,7 @@ from pydantic import Field
 from torch import Tensor
 
 from teleport_bench.algorithms.base import Algorithm, Round, State
-from teleport_bench.core.registry import ALGORITHMS, Choice
+from teleport_bench.core.registry import ALGORITHMS, TOPOLOGIES, Choice
 from teleport_bench.core.seeds import BLOCK, generator
 from teleport_bench.topologies import AnyTopology, RandomTopology
 from teleport_bench.topologies.rounds import Block, block_of_entries, transform_blocks
@@ -61,7 +61,7 @@ class ProxSkip(Algorithm):
         self.gamma = consensus_lr
 
     def graphs(self, choice: Choice, n_tokens: int, seed: int) -> AnyTopology:
-        gamma = self.gamma or (1.0 if choice["name"] == "complete" else 0.5)
+        gamma = self.gamma or (1.0 if TOPOLOGIES.built_in_name(choice) == "complete" else 0.5)
         return _skip_rounds(super().graphs(choice, n_tokens, seed), self.probability, gamma, seed)
 
     def start(self, x: Tensor, *, momentum: bool) -> State:

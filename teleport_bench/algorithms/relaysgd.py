@@ -12,7 +12,7 @@ from torch import Tensor
 from teleport_bench.algorithms.base import Algorithm, Round, State
 from teleport_bench.algorithms.two_trees import FirstHalf, join_halves, second_half_first
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.registry import ALGORITHMS, Choice
+from teleport_bench.core.registry import ALGORITHMS, TOPOLOGIES, Choice
 from teleport_bench.core.strict_model import ADDED
 from teleport_bench.topologies import (
     AnyTopology,
@@ -80,7 +80,7 @@ class RelaySGD(Algorithm):
                     'topology = "double_binary_trees"'
                 )
             return _spanning_trees(graphs)
-        if choice["name"] == "double_binary_trees":
+        if TOPOLOGIES.built_in_name(choice) == "double_binary_trees":
             raise UserError(
                 "relaysgd uses one tree by default, but 'double_binary_trees' has two: set "
                 'algorithm = { name = "relaysgd", trees = 2 }'

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from teleport_bench.algorithms.base import Algorithm, LocalSteps, Round, State
 from teleport_bench.algorithms.client_sampling import Samples, draw_samples, samples_of
-from teleport_bench.core.registry import ALGORITHMS, Choice
+from teleport_bench.core.registry import ALGORITHMS, BuiltIn, Choice
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.topologies import AnyTopology, RandomTopology, topology
 from teleport_bench.topologies.rounds import Block, check_size
@@ -90,7 +90,7 @@ class Scaffold(Algorithm):
         return _average_samples(self._samples(n_tokens, seed)) if k < n_tokens else complete
 
     def relays(self, graphs: AnyTopology) -> Mapping[str, Mixing]:
-        return {"all_nodes": topology("complete", graphs.size).mixing(0)}
+        return {"all_nodes": topology(BuiltIn("complete"), graphs.size).mixing(0)}
 
     def start(self, x: Tensor, *, momentum: bool) -> State:
         return {"x": x, "c": torch.zeros_like(x), "c_i": torch.zeros_like(x)}

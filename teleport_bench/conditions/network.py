@@ -12,7 +12,7 @@ from pydantic import BeforeValidator, Field, NonNegativeFloat, model_validator
 
 from teleport_bench.conditions.latencies import read_latencies
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.registry import TOPOLOGIES
+from teleport_bench.core.registry import TOPOLOGIES, BuiltIn
 from teleport_bench.core.strict_model import StrictModel, error_at
 
 IN_SECONDS = ("latency", "delay", "latencies")
@@ -69,7 +69,7 @@ class Network(StrictModel):
         [0.25]
     """
 
-    preferred: TOPOLOGIES.field() = "ring"  # type: ignore[valid-type]
+    preferred: TOPOLOGIES.field() = BuiltIn("ring")  # type: ignore[valid-type]
     """The physical graph on the n nodes, whose links take time 1 in either direction."""
 
     tau: float = Field(default=1.0, ge=1)

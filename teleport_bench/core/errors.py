@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import re
+import warnings
 from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
 
@@ -38,6 +39,15 @@ class UserError(ValueError):
 
 class ComponentError(UserError):
     """A user's component failed or returned an invalid value, although its options are valid."""
+
+
+def warn_of_namesake(description: str, remedy: str) -> None:
+    """Tell the user that their component, such as "algorithm 'nids'", replaces a built-in one."""
+    warnings.warn(
+        f"teleport_bench: your {description} takes the place of the built-in one: {remedy}",
+        RuntimeWarning,
+        stacklevel=3,
+    )
 
 
 def suggest_name(name: str, known: Iterable[str]) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import UserError, warn_of_namesake
 
 
 @dataclass(frozen=True)
@@ -50,29 +50,39 @@ class Metric:
 
 
 class _Metrics(dict[str, Metric]):
-    """A dict of metrics by name that refuses to redefine a name, which would change reports."""
+    """A dict of metrics by name. Users may redefine a built-in one, but not one of their own."""
 
     def __init__(self) -> None:
         super().__init__()
         self._replaceable: set[str] = set()
 
-    def add_replaceable(self, metrics: dict[str, Metric]) -> None:
-        """Add built-in metrics that plugins may redefine, since older ones use the names."""
-        self.update(metrics)
-        self._replaceable.update(metrics)
+    def add_built_in(self, metrics: dict[str, Metric]) -> None:
+        """Add metrics that users may redefine once, or already have: releases add names."""
+        for name, metric in metrics.items():
+            if name not in self:
+                super().__setitem__(name, metric)
+                self._replaceable.add(name)
+
+    def replace(self, metrics: dict[str, Metric]) -> bool:
+        """Add a user's metrics, and return whether any of them redefines a built-in one."""
+        for name, metric in metrics.items():
+            if not isinstance(metric, Metric):
+                raise UserError(
+                    f"the metric {name!r:.80} is {metric!r:.80}: use a "
+                    "teleport_bench.metrics.Metric"
+                )
+            if self.get(name, metric) != metric and name not in self._replaceable:
+                raise UserError(
+                    f"the metric {name!r:.80} already exists, as {self[name]}: choose another name"
+                )
+        redefined = {name for name, metric in metrics.items() if self.get(name, metric) != metric}
+        self._replaceable -= redefined
+        super().update(metrics)
+        return bool(redefined)
 
     def __setitem__(self, name: str, metric: Metric) -> None:
-        if not isinstance(metric, Metric):
-            raise UserError(
-                f"the metric {name!r:.80} is {metric!r:.80}: use a teleport_bench.metrics.Metric"
-            )
-        if name in self._replaceable:
-            self._replaceable.remove(name)
-        elif self.get(name, metric) != metric:
-            raise UserError(
-                f"the metric {name!r:.80} already exists, as {self[name]}: choose another name"
-            )
-        super().__setitem__(name, metric)
+        if self.replace({name: metric}):
+            warn_of_namesake(f"metric '{name}'", "to use both, rename yours")
 
     def update(self, *others: Any, **named: Metric) -> None:
         for name, metric in dict(*others, **named).items():
@@ -84,17 +94,19 @@ class _Metrics(dict[str, Metric]):
 
 
 METRICS = _Metrics()
-METRICS |= {
-    "test_accuracy": Metric("test accuracy, mean model", "higher", "{:.3f}"),
-    "test_accuracy_rows": Metric("test accuracy, mean over local models", "higher", "{:.3f}"),
-    "test_accuracy_worst": Metric("test accuracy, worst local model", "higher", "{:.3f}"),
-    "test_accuracy_local": Metric("test accuracy on a node's own classes", "higher", "{:.3f}"),
-    "validation_accuracy": Metric("validation accuracy, mean model", "higher", "{:.3f}"),
-    "train_loss": Metric("training loss f(x̄)", "lower", "{:.3f}", log=True),
-    "objective_gap": Metric("f(x̄) − f*", "lower", "{:.3g}", log=True),
-    "gradient_norm2": Metric("‖∇f(x̄)‖²", "lower", "{:.3g}", log=True),
-    "consensus": Metric("consensus distance, mean ‖x_i − x̄‖²", "lower", "{:.3g}", log=True),
-}
+METRICS.add_built_in(
+    {
+        "test_accuracy": Metric("test accuracy, mean model", "higher", "{:.3f}"),
+        "test_accuracy_rows": Metric("test accuracy, mean over local models", "higher", "{:.3f}"),
+        "test_accuracy_worst": Metric("test accuracy, worst local model", "higher", "{:.3f}"),
+        "test_accuracy_local": Metric("test accuracy on a node's own classes", "higher", "{:.3f}"),
+        "validation_accuracy": Metric("validation accuracy, mean model", "higher", "{:.3f}"),
+        "train_loss": Metric("training loss f(x̄)", "lower", "{:.3f}", log=True),
+        "objective_gap": Metric("f(x̄) − f*", "lower", "{:.3g}", log=True),
+        "gradient_norm2": Metric("‖∇f(x̄)‖²", "lower", "{:.3g}", log=True),
+        "consensus": Metric("consensus distance, mean ‖x_i − x̄‖²", "lower", "{:.3g}", log=True),
+    }
+)
 """All metrics by name. The mean model is the average of the local models.
 
 - `train_loss`: the loss of the mean model on the whole training set.
@@ -109,7 +121,7 @@ METRICS |= {
 
 OBJECTIVE = "objective"
 
-METRICS.add_replaceable(
+METRICS.add_built_in(
     {
         OBJECTIVE: Metric("objective at x̄", "lower", "{:.4g}", log=True),
         "distance": Metric("‖x̄ − x*‖²", "lower", "{:.3g}", log=True),

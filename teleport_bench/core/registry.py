@@ -3,6 +3,9 @@
 A component is a function or class. Its keyword-only parameters are its options, and their type
 annotations define the valid values. One signature thus serves Python calls, suite files and
 records.
+
+A user's component may have the name of a built-in one, since later releases add names. The name
+then stands for the user's, except where the package itself chooses it (`BuiltIn`).
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, Generic, NoReturn, ParamSpec, TypeVar, get_type_hints
+from typing import Annotated, Any, Generic, NoReturn, ParamSpec, TypeVar, get_args, get_type_hints
 
 from pydantic import ConfigDict, PlainValidator, create_model
 
@@ -32,6 +35,7 @@ from teleport_bench.core.errors import (
     UserError,
     suggest_name,
     type_in_words,
+    warn_of_namesake,
 )
 from teleport_bench.core.strict_model import ADDED, StrictModel, walk_nested
 from teleport_bench.core.strict_model import ROUNDS as ROUNDS  # also documented at this place
@@ -73,6 +77,16 @@ class Choice(dict[str, Any]):
     clear = pop = popitem = setdefault = update = _refuse
 
 
+BUILT_IN = "built_in"
+"""The key by which a choice asks for the built-in component, even if a user's has its name."""
+
+
+class BuiltIn(str):
+    """A name that stands for the built-in component, even if a user's has that name."""
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True)
 class Entry(Generic[C]):
     """A registered component."""
@@ -83,6 +97,8 @@ class Entry(Generic[C]):
     """The registered function or class."""
     options: type[StrictModel]
     """A pydantic model of its keyword-only parameters, which validates the options."""
+    replaces: Entry[C] | None = None
+    """The built-in component whose name a user's component has taken, if any."""
 
     @property
     def summary(self) -> str:
@@ -103,6 +119,7 @@ class Registry(Generic[C]):
         package: The module or package that registers the built-in components.
         gives: The name of a class in `package` of which every built component must be an instance;
             None for no check.
+        reserved: The built-in names that users cannot take, since the engines rely on them.
 
     Example:
         >>> "ring" in tb.TOPOLOGIES
@@ -111,8 +128,12 @@ class Registry(Generic[C]):
         'cosine'
     """
 
-    def __init__(self, kind: str, package: str, gives: str | None = None) -> None:
+    def __init__(
+        self, kind: str, package: str, gives: str | None = None, reserved: Iterable[str] = ()
+    ) -> None:
         self.kind = kind
+        self._reserved = {references.NAME, *reserved}
+        self._replaced: set[str] = set()
         self._package: str | None = package
         self._expected_class = (package, gives) if gives else None
         self._entries: dict[str, Entry[C]] = {}
@@ -121,7 +142,8 @@ class Registry(Generic[C]):
         """Return a decorator that registers a function or class as a component.
 
         Registering a component with the same module and qualified name again replaces it, so that a
-        notebook cell can be run twice.
+        notebook cell can be run twice. A component with the name of a built-in one takes its place,
+        with a warning; `{"name": .., "built_in": True}` still chooses the built-in one.
 
         Args:
             name: The name for suites and specs, of 1 to 64 characters.
@@ -132,8 +154,8 @@ class Registry(Generic[C]):
             The decorator, which returns the component unchanged.
 
         Raises:
-            UserError: If the name is invalid or taken, if the class has abstract methods, or if an
-                option has no type annotation.
+            UserError: If the name is invalid or belongs to another component of the user, if the
+                class has abstract methods, or if an option has no type annotation.
 
         Example:
             >>> @tb.SCHEDULES.register("exponential")
@@ -149,20 +171,44 @@ class Registry(Generic[C]):
                 raise UserError(
                     f"the name of a {self.kind} must have 1 to 64 characters, got {name!r:.80}"
                 )
-            previous = self._entries[name].component if name in self._entries else None
-            if previous and _qualified_name(previous) != _qualified_name(component):
-                raise UserError(
-                    f"{self.kind} '{name}' is registered twice, first by {previous.__module__}: "
-                    "choose another name"
-                )
+            if not of_this_package(component) or self._has(component):
+                self.import_own()  # the built-in components come first
+            previous = self._entries.get(name)
+            replaces = self._replaced_by(component, previous) if previous else None
             if missing := getattr(component, "__abstractmethods__", ()):
                 raise UserError(f"{self.kind} '{name}' lacks {', '.join(sorted(missing))}")
-            self._entries[name] = Entry(name, component, _options_model(component, hints or {}))
+            options = _options_model(component, hints or {})
+            self._entries[name] = Entry(name, component, options, replaces)
             if previous:
                 clear_component_caches()
+            if replaces:
+                self._replaced.add(name)
+            if replaces and replaces is previous:
+                remedy = (
+                    f'to use both, choose the other as {{ name = "{name}", {BUILT_IN} = true }}'
+                )
+                warn_of_namesake(self.describe(name), remedy)
             return component
 
         return decorate
+
+    def _has(self, component: C) -> bool:
+        return any(entry.component is component for entry in self._entries.values())
+
+    def _replaced_by(self, component: C, previous: Entry[C]) -> Entry[C] | None:
+        """Return the built-in entry that a component replaces. Refuse a name that is not free."""
+        if _qualified_name(previous.component) == _qualified_name(component):
+            return previous.replaces
+        if previous.name in self._reserved:
+            raise UserError(
+                f"the name of the {self.describe(previous.name)} is reserved: choose another name"
+            )
+        if self.is_users(previous.name):
+            raise UserError(
+                f"{self.describe(previous.name)} is registered twice, first by "
+                f"{previous.component.__module__}: choose another name"
+            )
+        return previous
 
     def names(self) -> list[str]:
         """Return the sorted names of all components that a suite can choose.
@@ -182,6 +228,7 @@ class Registry(Generic[C]):
         return name in self.names()
 
     def __getitem__(self, name: str) -> Entry[C]:
+        plugins.load_installed(registering)  # one of them may take the name of a built-in one
         if name not in self._entries:
             self._discover()
         if name not in self._entries:
@@ -190,6 +237,73 @@ class Registry(Generic[C]):
                 "component in your own file, add --plugin FILE"
             )
         return self._entries[name]
+
+    def describe(self, name: str) -> str:
+        """Name a component in messages and records.
+
+        Example:
+            >>> tb.SCHEDULES.describe("cosine")
+            "schedule 'cosine'"
+        """
+        return f"{self.kind} '{name}'"
+
+    def is_users(self, name: str) -> bool:
+        """Whether a name stands for a component that a plugin or script has registered.
+
+        Example:
+            >>> tb.SCHEDULES.is_users("cosine")
+            False
+        """
+        entry = self._entries.get(name)
+        return entry is not None and bool(entry.replaces or not of_this_package(entry.component))
+
+    def has_built_in(self, name: str) -> bool:
+        """Whether there is a built-in component of a name, even if a user's has taken its place.
+
+        Example:
+            >>> tb.SCHEDULES.has_built_in("cosine")
+            True
+        """
+        self.import_own()
+        return name in self._replaced or (name in self._entries and not self.is_users(name))
+
+    def entry_of(self, choice: Mapping[str, Any]) -> Entry[C]:
+        """Return the entry of the component that a choice selects.
+
+        Example:
+            >>> tb.SCHEDULES.entry_of({"name": "cosine", "warmup": 5}).name
+            'cosine'
+        """
+        entry = self[choice["name"]]
+        return entry.replaces if entry.replaces and self._asks_for_built_in(choice) else entry
+
+    def built_in_name(self, choice: Mapping[str, Any]) -> str | None:
+        """Return the name in a choice if it selects a built-in component, and otherwise None.
+
+        Code that relies on the options or the behaviour of a built-in component asks this.
+
+        Example:
+            >>> tb.SCHEDULES.built_in_name({"name": "cosine"})
+            'cosine'
+        """
+        name: str = choice["name"]
+        return None if self.is_users(name) and not self._asks_for_built_in(choice) else name
+
+    def options_of(self, choice: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the keyword arguments that a choice passes to its component.
+
+        Example:
+            >>> tb.SCHEDULES.options_of({"name": "cosine", "built_in": True, "warmup": 5})
+            {'warmup': 5}
+        """
+        others = ("name", BUILT_IN) if self._asks_for_built_in(choice) else ("name",)
+        return {key: value for key, value in choice.items() if key not in others}
+
+    def _asks_for_built_in(self, choice: Mapping[str, Any]) -> bool:
+        if choice.get(BUILT_IN) is not True:
+            return False
+        is_an_option = BUILT_IN in self[choice["name"]].options.model_fields
+        return not is_an_option and self.has_built_in(choice["name"])
 
     def resolve(self, choice: str | Mapping[str, Any]) -> Choice:
         """Validate the choice of a component, and fill in the defaults of its options.
@@ -214,9 +328,13 @@ class Registry(Generic[C]):
             raise UserError(
                 f"expected {article} {self.kind} name, or a table with a name, got {choice!r}"
             )
-        options = {key: value for key, value in choice.items() if key != "name"}
-        entry = self[choice["name"]]
-        valid = entry.options.model_validate(options)
+        if isinstance(choice["name"], BuiltIn) and self[choice["name"]].replaces:
+            choice = choice | {BUILT_IN: True}
+        entry = self.entry_of(choice)
+        valid = entry.options.model_validate(self.options_of(choice))
+        selection = {"name": entry.name} | (
+            {BUILT_IN: True} if self._asks_for_built_in(choice) else {}
+        )
         subcomponents = {key: value for key, value in valid if isinstance(value, Choice)}
         left_out = {
             key
@@ -224,9 +342,7 @@ class Registry(Generic[C]):
             if ADDED in field.metadata and getattr(valid, key) == field.default
         }
         try:
-            return Choice(
-                {"name": entry.name, **valid.model_dump(exclude=left_out), **subcomponents}
-            )
+            return Choice({**selection, **valid.model_dump(exclude=left_out), **subcomponents})
         except (TypeError, ValueError) as error:
             raise ComponentError(
                 f"{self.kind} '{entry.name}' has an option that is not a string, number, "
@@ -246,7 +362,7 @@ class Registry(Generic[C]):
             >>> tb.SCHEDULES.shortest_form(tb.SCHEDULES.resolve("cosine"))
             'cosine'
         """
-        options = self[choice["name"]].options
+        options = self.entry_of(choice).options
         required = {k: choice[k] for k, f in options.model_fields.items() if f.is_required()}
         # Validating only the required options fills in the defaults of all others.
         defaults = options.model_validate(required).model_dump()
@@ -275,10 +391,10 @@ class Registry(Generic[C]):
             0.5
         """
         # copied, since a component may modify its lists and dicts, which belong to a run's spec
-        options = {key: copy.deepcopy(value) for key, value in choice.items() if key != "name"}
-        component = self[choice["name"]].component
+        options = copy.deepcopy(self.options_of(choice))
+        component = self.entry_of(choice).component
         is_built_in = of_this_package(component) and choice["name"] != references.NAME
-        subject = f"{self.kind} '{choice['name']}'"
+        subject = self.describe(choice["name"])
         try:
             built = component(*args, **options)
         except UserError:
@@ -321,7 +437,7 @@ class Registry(Generic[C]):
         return dict(self._entries)
 
     def restore(self, entries: dict[str, Entry[C]]) -> None:
-        """Go back to a snapshot from `entries`, dropping the components registered since.
+        """Go back to a snapshot from `entries`, dropping the user's later components.
 
         Example:
             >>> before = tb.SCHEDULES.entries()
@@ -332,7 +448,16 @@ class Registry(Generic[C]):
             >>> "temporary" in tb.SCHEDULES
             False
         """
-        self._entries = dict(entries)
+        built_in = {
+            name: entry.replaces or entry
+            for name, entry in self._entries.items()
+            if entry.replaces or not self.is_users(name)
+        }
+        had_replaced = self._replaced
+        self._entries = built_in | entries
+        self._replaced = {name for name, entry in self._entries.items() if entry.replaces}
+        if self._replaced != had_replaced:
+            clear_component_caches()
 
     def _discover(self) -> None:
         self.import_own()
@@ -421,6 +546,10 @@ def _options_model(component: Callable[..., Any], remedies: Mapping[str, str]) -
         option.name: (hints[option.name], ... if option.default is option.empty else option.default)
         for option in options
     }
+    if of_this_package(function):
+        for key, (hint, default) in fields.items():
+            if isinstance(default, str) and get_args(hint)[:1] == (Choice,):
+                fields[key] = hint, BuiltIn(default)
     return create_model(
         f"{component.__name__}Options",
         __base__=_with_remedies(remedies) if remedies else StrictModel,
@@ -456,11 +585,15 @@ PARTITIONS: Registry[Any] = Registry("partition", "teleport_bench.data")
 """The registry of rules that divide the training samples among the nodes."""
 SCHEDULES: Registry[Any] = Registry("schedule", "teleport_bench.spec.schedules")
 """The registry of step size schedules. Each returns a function from the round to a factor."""
-OPTIMIZERS: Registry[Any] = Registry("optimizer", "teleport_bench.optimizers", "Optimizer")
+OPTIMIZERS: Registry[Any] = Registry(
+    "optimizer", "teleport_bench.optimizers", "Optimizer", reserved=["sgd"]
+)
 """The registry of local optimisers. Each builds an `Optimizer`."""
 COMPRESSORS: Registry[Any] = Registry("compressor", "teleport_bench.compressors", "Compressor")
 """The registry of message compressors. Each builds a `Compressor`."""
-MIXINGS: Registry[Any] = Registry("mixing", "teleport_bench.mixing", "MixingRule")
+MIXINGS: Registry[Any] = Registry(
+    "mixing", "teleport_bench.mixing", "MixingRule", reserved=["average"]
+)
 """The registry of rules that aggregate the neighbours' messages. Each builds a `MixingRule`."""
 
 KINDS = (
@@ -480,7 +613,7 @@ def load_plugin(path: str | Path) -> None:
 
     Raises:
         UserError: If the file cannot be read, is not Python, raises an error, registers a name that
-            is taken, or registers nothing. None of its components are registered then.
+            another plugin has, or registers nothing. None of its components are registered then.
 
     Example:
         >>> from pathlib import Path
@@ -503,8 +636,6 @@ def load_plugin(path: str | Path) -> None:
 def registering() -> Iterator[set[str]]:
     """Track what a plugin registers in a `with` block, and undo it if the block raises.
 
-    The built-in components are registered first, so that a plugin cannot take their names.
-
     Yields:
         A set that holds the newly registered names once the block has ended.
     """
@@ -518,7 +649,25 @@ def registering() -> Iterator[set[str]]:
         for kind, entries in before:
             kind.restore(entries)
         raise
-    names |= {name for kind, entries in before for name in kind.entries().keys() - entries.keys()}
+    for kind, entries in before:
+        names |= {name for name, entry in kind.entries().items() if entry is not entries.get(name)}
+
+
+def chosen_names(settings: Any) -> set[str]:
+    """Return the names of the components in nested settings, except those with `BUILT_IN`."""
+    return {
+        value["name"]
+        for _, value in walk_nested(settings)
+        if isinstance(value, dict)
+        and isinstance(value.get("name"), str)
+        and not value.get(BUILT_IN)
+    }
+
+
+def replaced() -> set[str]:
+    """Describe the built-in components whose names stand for a user's, as "algorithm 'nids'"."""
+    plugins.load_installed(registering)
+    return {kind.describe(name) for kind in KINDS for name in kind._replaced}
 
 
 def used_versions(settings: Any) -> dict[str, str]:
@@ -561,15 +710,20 @@ def of_this_package(component: object) -> bool:
     return str(getattr(component, "__module__", "")).startswith("teleport_bench.")
 
 
+def named_by(owner: object, name: str) -> str:
+    """Return a name as a class or function means it: the package's own mean built-in components."""
+    return BuiltIn(name) if of_this_package(owner) else name
+
+
 def _loaded_plugins() -> dict[str, plugins.Plugin]:
     """Return all plugins; a component registered by a script counts as one, versioned by hash."""
     loaded = dict(plugins.LOADED)
     from_plugins = set[str]().union(*(plugin.components for plugin in plugins.LOADED.values()))
     for kind in KINDS:
         for name, entry in kind.entries().items():
-            if not of_this_package(entry.component) and name not in from_plugins:
+            if kind.is_users(name) and name not in from_plugins:
                 version = _digest(entry.component) or ""
-                loaded[f"{kind.kind} '{name}'"] = plugins.Plugin(version, frozenset([name]))
+                loaded[kind.describe(name)] = plugins.Plugin(version, frozenset([name]))
     return loaded
 
 

@@ -162,7 +162,7 @@ def training_size(data: Mapping[str, Any]) -> int | None:
         The number for MNIST, Fashion-MNIST and CIFAR-10; None for other data sets, and for options
         that leave too few images.
     """
-    if data["name"] not in SIZES:
+    if DATA.built_in_name(data) not in SIZES:
         return None
     n_images = SIZES[data["name"]][0]
     n_left = n_images - _count_held_out(data["validation"], n_images)

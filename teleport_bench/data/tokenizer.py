@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.hub_models import load_pretrained, padding_of
-from teleport_bench.core.registry import Choice
+from teleport_bench.core.registry import DATA, MODELS, Choice
 from teleport_bench.data.dataset import MAX_CLASSES
 from teleport_bench.data.watched import watch
 
@@ -110,7 +110,8 @@ def with_tokenizer_of(model: Mapping[str, Any], data: Choice, loss: str) -> Choi
     Raises:
         UserError: If the loss is for classification, but the texts have no labels.
     """
-    if model["name"] != "pretrained" or data["name"] not in TEXT_SETS or "source" not in model:
+    is_pretrained = MODELS.built_in_name(model) == "pretrained"
+    if not is_pretrained or DATA.built_in_name(data) not in TEXT_SETS or "source" not in model:
         return data
     if loss == "cross_entropy" and not data.get("label"):
         raise UserError(

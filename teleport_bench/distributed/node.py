@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from teleport_bench.algorithms import State
 from teleport_bench.core.errors import UserError, counted
+from teleport_bench.core.registry import BuiltIn
 from teleport_bench.distributed.collectives import mean_over
 from teleport_bench.distributed.connections import TorchWire, Wire
 from teleport_bench.distributed.earlier import upgrade_state
@@ -30,6 +31,7 @@ from teleport_bench.distributed.replica import (
 )
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.problems.base import FleetProblem
+from teleport_bench.record.own_components import own_components
 from teleport_bench.spec.run import Run, RunSpec, id_of
 
 ENDLESS = 2**30
@@ -141,8 +143,10 @@ class Node:
         self._is_checkpoint_due = False
         self._checkpoints = None
         if checkpoints:
-            digest = id_of(self._run.spec.model_dump(mode="json"))
-            self._checkpoints = NodeCheckpoints(Path(checkpoints), self.wire, digest)
+            dumped = self._run.spec.model_dump(mode="json")
+            self._checkpoints = NodeCheckpoints(
+                Path(checkpoints), self.wire, id_of(dumped), own_components(dumped)
+            )
         self._begin(self._restore())
 
     @property
@@ -463,7 +467,11 @@ def _resolve(size: int, replica: Replica, settings: dict[str, Any]) -> Run:
         raise UserError(f"your optimizer already has {', '.join(sorted(conflicting))}: remove it")
     settings = _with_precision(settings, replica.dtype)
     # the module takes the place of the problem, which the settings must name
-    defaults: dict[str, Any] = {"algorithm": "dsgd", "lr": 0.0, "problem": "quadratic"}
+    defaults: dict[str, Any] = {
+        "algorithm": BuiltIn("dsgd"),
+        "lr": 0.0,
+        "problem": BuiltIn("quadratic"),
+    }
     defaults |= {"nodes": size, "rounds": ENDLESS, "eval_every": ENDLESS}
     run = RunSpec(**(defaults | settings)).resolve()
     name = run.spec.algorithm["name"]

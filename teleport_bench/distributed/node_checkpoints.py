@@ -21,7 +21,7 @@ others may already have written a later one.
 
 FORMAT = 2
 """The version of the checkpoint format. Checkpoints of release 0.2 have no version. The keys
-"layout" and "schedulers" are optional.
+"layout", "schedulers" and "own" are optional.
 """
 
 
@@ -32,12 +32,14 @@ class NodeCheckpoints:
         folder: The folder, which several processes may share.
         wire: The connections of this process.
         settings: A digest of the settings; checkpoints with another one are refused.
+        own: The user's components among the settings, whose names may also be built in.
     """
 
-    def __init__(self, folder: Path, wire: Wire, settings: str) -> None:
+    def __init__(self, folder: Path, wire: Wire, settings: str, own: list[str]) -> None:
         self._folder = folder
         self._wire = wire
         self._settings = settings
+        self._own = own
 
     def save(self, round_number: int, content: dict[str, Any]) -> None:
         """Write a checkpoint, and remove old ones.
@@ -47,7 +49,8 @@ class NodeCheckpoints:
             content: What `latest` returns for this round.
         """
         file = io.BytesIO()
-        torch.save({"format": FORMAT, "settings": self._settings} | content, file)
+        header = {"format": FORMAT, "settings": self._settings, "own": self._own}
+        torch.save(header | content, file)
         path = self._folder / f"node{self._wire.rank}-{round_number}.pt"
         write_atomically(path, file.getvalue())
         for old in list(self._paths().values())[KEPT:]:
@@ -70,7 +73,10 @@ class NodeCheckpoints:
         if not round_number:
             return None
         checkpoint = torch.load(paths[round_number], weights_only=True)
-        if checkpoint["settings"] != self._settings:
+        if (
+            checkpoint["settings"] != self._settings
+            or checkpoint.get("own", self._own) != self._own
+        ):
             raise UserError(
                 f"{paths[round_number]} belongs to another algorithm, other settings or another "
                 "number of nodes: remove it, or choose another folder"

@@ -24,6 +24,7 @@ from teleport_bench.engine.recorder import RunOutcome
 from teleport_bench.execution import memory
 from teleport_bench.problems.base import checked_description
 from teleport_bench.record.checkpoint import Checkpoint
+from teleport_bench.record.own_components import own_components
 from teleport_bench.record.provenance import code, environment, loaded
 from teleport_bench.record.schema import Keep, Made, Models, RealNetwork, Record
 from teleport_bench.spec.run import Run, RunSpec
@@ -210,6 +211,8 @@ def _build_record(
     versions = dict(code())
     if plugins := used_versions(settings):
         versions["plugins"] = plugins
+    if (own := own_components(settings)) or plugins:
+        versions["own"] = own
     if run_and_outcome is None:
         origin = Made(phases={}, code=versions, **provenance)
         return Record(id=spec.id, spec=settings, made=origin, status="failed", error=error)

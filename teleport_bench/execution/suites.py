@@ -14,7 +14,7 @@ from teleport_bench.analysis.outdated import note_changed_data, without_outdated
 from teleport_bench.analysis.tune import tuned_runs
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.global_settings import default_settings
-from teleport_bench.core.registry import refresh_versions
+from teleport_bench.core.registry import refresh_versions, replaced
 from teleport_bench.data.watched import forget_changed_data
 from teleport_bench.engine.groups import fleet_bytes
 from teleport_bench.execution.device import pick_engine
@@ -29,6 +29,7 @@ from teleport_bench.execution.work_units import (
     group_into_units,
     units,
 )
+from teleport_bench.record.own_components import namesakes_in, replaces_built_ins
 from teleport_bench.record.provenance import code
 from teleport_bench.record.records import Records
 from teleport_bench.record.schema import Status
@@ -79,6 +80,8 @@ def run_suite(
     setup = _prepare_setup(suite, meter, setup, compile)
     store.prepare()
     records = store.pack()
+    if not rerun and not update:
+        _refuse_namesakes(suite, store, records)
     if rerun:
         store.clear_checkpoints(of_all=True)
     store.keep(to_json(suite))
@@ -147,6 +150,7 @@ def run_shard(
     """
     setup = _prepare_setup(suite, meter, setup, compile)
     records = store.read()
+    _refuse_namesakes(suite, store, records)
     note_changed_data(suite, records)
     store.keep_changed_data(records)
     sweep = _Sweep(suite, store, executor, meter, setup, records)
@@ -183,6 +187,19 @@ def output_folder(suite: Suite, folder: Path) -> Path:
     return results.parents[suite.name.count("/")]
 
 
+def _refuse_namesakes(suite: Suite, store: Store, records: Records) -> None:
+    """Raise UserError if stored runs have the ids of the suite's, but had other components."""
+    if not (replaces_built_ins() or records.mentions("plugins") or records.mentions("own")):
+        return
+    for run in (*suite.tuning, *tuned_runs(suite, records)):
+        if records.has_result(run.spec.id) and (namesakes := namesakes_in(records[run.spec.id])):
+            raise UserError(
+                f"{store.folder} has runs of {run.label} in which {namesakes[0]}: load the same "
+                "plugins as then, choose another folder with --out, or replace these runs with "
+                "--update"
+            )
+
+
 def _borrow_records(suite: Suite, store: Store, records: Records) -> None:
     """Copy missing records from the suite that `runs_from` names, in the same output folder."""
     assert suite.spec.runs_from
@@ -216,7 +233,7 @@ def _prepare_setup(suite: Suite, meter: Meter, setup: Setup, mode: str) -> Setup
             raise UserError(f"{suite.name}, {run.label}, nodes {run.spec.nodes}: {error}") from None
     code()  # hashes the files as they are now: runs may take hours, in which somebody edits them
     compiled = pick_engine(mode, torch.device(setup.device))
-    return dataclasses.replace(setup, compiled=compiled)
+    return dataclasses.replace(setup, compiled=compiled, replaced=frozenset(replaced()))
 
 
 @dataclass

@@ -6,6 +6,7 @@ import functools
 import hashlib
 import os
 import threading
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,7 +16,8 @@ import torch
 
 from teleport_bench.analysis.tune import tuned_runs
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.registry import load_plugin
+from teleport_bench.core.errors import UserError
+from teleport_bench.core.registry import load_plugin, replaced
 from teleport_bench.data.source import DATA_VARIABLE
 from teleport_bench.engine.fleet import Tick
 from teleport_bench.engine.groups import fleet_bytes, group
@@ -55,20 +57,31 @@ class Setup:
     """The folder of the data sets; None to leave that to the environment variable."""
     keep: Keep | None = None
     """The trained models of reported runs to save: "mean", "rows" or None."""
+    replaced: frozenset[str] = frozenset()
+    """The built-in components whose names stand for the user's, as "algorithm 'nids'"."""
 
     def apply(self) -> None:
         """Configure this process, before it executes its first fleet.
 
         Raises:
-            UserError: If a plugin cannot be loaded.
+            UserError: If a plugin cannot be loaded, or if a built-in component would run in place
+                of the user's.
         """
         if self.data is not None:
             os.environ[DATA_VARIABLE] = self.data
         limit_threads()
         if self.deterministic:
             be_deterministic()
-        for path in self.plugins:
-            load_plugin(path)
+        with warnings.catch_warnings():  # the main process has already said it
+            warnings.filterwarnings("ignore", "teleport_bench: your .* takes the place of")
+            for path in self.plugins:
+                load_plugin(path)
+            missing = self.replaced - replaced()
+        if missing:
+            raise UserError(
+                f"a worker lacks your {min(missing)}, and would use the built-in one: pass its "
+                "file with --plugin, or install its package on all machines"
+            )
 
 
 @dataclass(frozen=True)

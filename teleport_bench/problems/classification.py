@@ -9,7 +9,7 @@ import torch
 from pydantic import PositiveInt
 
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.registry import DATA, MODELS, PARTITIONS, PROBLEMS, Choice
+from teleport_bench.core.registry import DATA, LOSSES, MODELS, PARTITIONS, PROBLEMS, BuiltIn
 from teleport_bench.core.strict_model import ADDED
 from teleport_bench.problems.backend import Backend
 from teleport_bench.problems.base import Member, worlds_of
@@ -127,7 +127,7 @@ class Classification(Supervised):
             batches=batches,
             augment=augment,
             eval_samples=eval_samples,
-            loss=Choice({"name": "cross_entropy"}),
+            loss=LOSSES.resolve(BuiltIn("cross_entropy")),
         )
 
 

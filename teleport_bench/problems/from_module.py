@@ -13,7 +13,7 @@ from torch.nn.parameter import is_lazy
 
 from teleport_bench.core import references
 from teleport_bench.core.errors import UserError, type_in_words
-from teleport_bench.core.registry import PROBLEMS, Choice, of_this_package
+from teleport_bench.core.registry import PROBLEMS, BuiltIn, Choice, of_this_package
 from teleport_bench.data import Samples
 from teleport_bench.data.conventions import split_labels
 from teleport_bench.data.in_memory import dataset_of
@@ -97,7 +97,7 @@ def from_module(
     copied = not any(isinstance(part, Samples) for part in (train, test, validation))
     names = _metric_names([metrics] if isinstance(metrics, str) or callable(metrics) else metrics)
     settings = {
-        "name": "supervised",
+        "name": BuiltIn("supervised"),
         "model": references.refer(make, name_of_model, None if make is module else _with_module),
         "data": references.refer(data, data.name, fixed=copied) | without_validation,
         "partition": partition_by,

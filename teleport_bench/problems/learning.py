@@ -24,7 +24,15 @@ from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.references import NAME, Digest, referenced_object
-from teleport_bench.core.registry import DATA, LOSSES, MODELS, PARTITIONS, Choice, of_this_package
+from teleport_bench.core.registry import (
+    DATA,
+    LOSSES,
+    MODELS,
+    PARTITIONS,
+    BuiltIn,
+    Choice,
+    of_this_package,
+)
 from teleport_bench.core.strict_model import ADDED
 from teleport_bench.data import Dataset, load
 from teleport_bench.data.conventions import (
@@ -134,6 +142,7 @@ class Learning(Problem):
         self.loss: Choice = loss
         self.measures: tuple[str, ...] = metrics or DEFAULT_METRICS.get(loss["name"], ("loss",))
         """Names of the metrics on test and validation sets."""
+        self._chosen_measures = metrics
         self.compile = compile
         self.eval_samples = eval_samples
         self._own_metrics = own_metrics
@@ -352,7 +361,8 @@ class Learning(Problem):
         has_suitable_samples = data.has_images or (
             are_floats and inputs.ndim in (2, 4) and self.has_classes
         )
-        return has_suitable_samples and (self.loss["name"], self.measures) == USUAL_LOSS
+        is_usual = (LOSSES.built_in_name(self.loss), self.measures) == USUAL_LOSS
+        return has_suitable_samples and is_usual and self.has_built_in_accuracy
 
     @property
     def input_shape(self) -> tuple[int, ...]:
@@ -408,6 +418,11 @@ class Learning(Problem):
                 "gaps"
             )
 
+    @property
+    def has_built_in_accuracy(self) -> bool:
+        """Whether the metric "accuracy" is the one that C++ computes, and not a user's."""
+        return self.measure("accuracy") is measure(BuiltIn("accuracy"))
+
     def measure(self, name: str) -> Measure:
         """Return a metric by name; "loss" is the loss that the nodes train with."""
         if name == "loss":
@@ -415,7 +430,8 @@ class Learning(Problem):
         user_metrics: dict[str, Measure] = {}
         if self._own_metrics is not None:
             user_metrics = referenced_object("metric", name, self._own_metrics)
-        chosen = user_metrics[name] if name in user_metrics else measure(name)
+        is_default = name not in self._chosen_measures
+        chosen = user_metrics.get(name) or measure(BuiltIn(name) if is_default else name)
         if of_this_package(chosen.function):
             return chosen
         return dataclasses.replace(chosen, function=adapted(chosen.function, self.dtype))
@@ -423,13 +439,13 @@ class Learning(Problem):
     @functools.cached_property
     def loss_of(self) -> Callable[[Any, Any], Tensor]:
         """The mean loss of a batch, as a function of outputs and targets."""
-        options = {key: value for key, value in self.loss.items() if key != "name"}
+        options = LOSSES.options_of(self.loss)
         # the user's function is looked up once, since torch.compile cannot trace the lookup
         is_users = self.loss["name"] == "given"
         component = (
             referenced_object("loss", **options)
             if is_users
-            else LOSSES[self.loss["name"]].component
+            else LOSSES.entry_of(self.loss).component
         )
         function = (
             functools.partial(component, **options) if options and not is_users else component

@@ -20,10 +20,10 @@ from torch import Tensor
 from torch.nn import functional as F
 from torch.utils._pytree import tree_leaves, tree_map
 
-from teleport_bench.core.errors import UserError, first_line, suggest_name
+from teleport_bench.core.errors import UserError, first_line, suggest_name, warn_of_namesake
 from teleport_bench.core.metrics import METRICS, Metric
 from teleport_bench.core.references import Digest, referenced_object
-from teleport_bench.core.registry import LOSSES
+from teleport_bench.core.registry import LOSSES, BuiltIn, clear_component_caches
 from teleport_bench.data.next_tokens import IGNORED as IGNORED
 from teleport_bench.models.plain import copied
 from teleport_bench.problems.adapted import logits_of
@@ -235,6 +235,9 @@ class Measure:
 MEASURES: dict[str, Measure] = {}
 """Metrics of modules by name."""
 
+BUILT_IN_MEASURES: dict[str, Measure] = {}
+"""The built-in ones, including those whose names users have taken."""
+
 
 def metric(
     *,
@@ -251,7 +254,8 @@ def metric(
     The value of the metric is that of the function on the outputs and targets of a whole set, so it
     need not be a mean over samples: F1 and AUC work. A value that is not finite is recorded as NaN.
     Runs get the curves test_NAME and validation_NAME, of the mean model, and test_NAME_rows, the
-    mean over the local models.
+    mean over the local models. A metric with the name of a built-in one takes its place wherever
+    `metrics` names it, with a warning.
 
     Args:
         better: Whether "higher" or "lower" values are better.
@@ -266,7 +270,7 @@ def metric(
         A decorator, which returns the function unchanged.
 
     Raises:
-        UserError: If another metric has the name.
+        UserError: If the name is "loss", or another metric of the user has it.
 
     Example:
         >>> @tb.metric(better="lower")
@@ -279,24 +283,37 @@ def metric(
     def register(function: Function) -> Function:
         metric_name = name or function.__name__
         full_label = (label or metric_name.replace("_", " ")) + (f" [{unit}]" if unit else "")
-        _register_curves(metric_name, full_label, better, format, log=log)
-        MEASURES[metric_name] = Measure(function, final)
+        if metric_name == "loss":
+            raise UserError("the name of the metric 'loss' is reserved: choose another name")
+        curves = _curves_of(metric_name, full_label, better, format, log=log)
+        registered = Measure(function, final)
+        if getattr(function, "__module__", None) == __name__ and metric_name not in MEASURES:
+            METRICS.add_built_in(curves)
+            BUILT_IN_MEASURES[metric_name] = registered
+        else:
+            replaces_curves = METRICS.replace(curves)
+            is_built_in = MEASURES.get(metric_name, registered) is BUILT_IN_MEASURES.get(
+                metric_name
+            )
+            if replaces_curves or is_built_in:
+                warn_of_namesake(f"metric '{metric_name}'", "to use both, rename yours")
+                clear_component_caches()
+        MEASURES[metric_name] = registered
         return function
 
     return register
 
 
-def _register_curves(
+def _curves_of(
     name: str, full_label: str, better: str, number_format: str, *, log: bool
-) -> None:
-    """Register the names under which reports show a metric: test, validation and local models."""
+) -> dict[str, Metric]:
+    """Return the names under which reports show a metric: test, validation and local models."""
     labels = {
         f"test_{name}": f"test {full_label}, mean model",
         f"test_{name}_rows": f"test {full_label}, mean over local models",
         f"validation_{name}": f"validation {full_label}, mean model",
     }
-    for curve, label in labels.items():
-        METRICS[curve] = Metric(label, better, number_format, log=log)
+    return {curve: Metric(label, better, number_format, log=log) for curve, label in labels.items()}
 
 
 def measure(name: str) -> Measure:
@@ -306,7 +323,7 @@ def measure(name: str) -> Measure:
             f"unknown metric '{name}'{suggest_name(name, [*MEASURES, 'loss'])}; write "
             '@teleport_bench.metric(better="higher") above your own function'
         )
-    return MEASURES[name]
+    return (BUILT_IN_MEASURES if isinstance(name, BuiltIn) else MEASURES)[name]
 
 
 @LOSSES.register("cross_entropy")
@@ -388,7 +405,8 @@ def mae(outputs: Tensor, targets: Tensor) -> Tensor:
     return (_reshape_to_targets(outputs, targets) - targets).abs().mean()
 
 
-_register_curves("loss", "loss", "lower", "{:.4g}", log=True)  # every problem has this metric
+# every problem has this metric
+METRICS.add_built_in(_curves_of("loss", "loss", "lower", "{:.4g}", log=True))
 metric(better="lower", name="rmse", label="root mean squared error", final=torch.sqrt)(mse)
 metric(better="lower", name="perplexity", final=torch.exp)(next_token)
 

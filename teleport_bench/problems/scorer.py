@@ -266,7 +266,8 @@ class Scorer:
             (measures, models) of float64.
         """
         program = self._program if self.still_uses_cpp() else None
-        if program and set(measures) <= set(program.scored_metrics):
+        is_built_in = self.problem.has_built_in_accuracy
+        if program and is_built_in and set(measures) <= set(program.scored_metrics):
             loss, accuracy = self._native_scores(x, name, ids)
             return torch.stack([loss if m == "loss" else accuracy for m in measures])
         ids = self.ids(name) if ids is None else ids
@@ -332,7 +333,7 @@ class Scorer:
     def _built_in_count(self, measure: str) -> Count | None:
         """Return how a built-in loss or metric averages over samples; None for a user's."""
         if measure == "loss":
-            return BUILT_IN.get(LOSSES[self.problem.loss["name"]].component)
+            return BUILT_IN.get(LOSSES.entry_of(self.problem.loss).component)
         return BUILT_IN.get(self.problem.measure(measure).function)
 
     def _known_count(self, measure: str, name: str) -> Count | None:

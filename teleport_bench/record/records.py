@@ -190,6 +190,11 @@ class Records(MutableMapping[str, Record]):
         subset.derived = {**self.derived}
         return subset
 
+    def mentions(self, key: str) -> bool:
+        """Whether any record has a key, at any depth. This is faster than parsing them."""
+        quoted = f'"{key}":'.encode()
+        return any(quoted in line for line in self._lines.values())
+
     def has_result(self, key: str) -> bool:
         """Whether the run has a record and did not fail."""
         stored = self._stored_id(key)

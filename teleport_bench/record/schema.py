@@ -90,6 +90,8 @@ class Code(TypedDict, total=False):
     """A hash of the package's source files, C++ included."""
     plugins: dict[str, str]
     """The version of each plugin that the run used."""
+    own: list[str]
+    """The components and metrics of the run that were not built in, as in "algorithm 'mine'"."""
     corrections: int
     """The number of the latest fix of a wrong result that the code contained. Records with a lower
     number may be outdated.
@@ -384,9 +386,11 @@ class Record(StrictModel):
     def _method(self) -> str:
         """The method's label in tables: `TELEPORTATION, k=8`."""
         name = self.spec["algorithm"]["name"]
-        if name not in ALGORITHMS:  # it belongs to a plugin that is not loaded
+        was_users = ALGORITHMS.describe(name) in self.made.code.get("own", ())
+        if name not in ALGORITHMS or (was_users and not ALGORITHMS.is_users(name)):
+            # it belongs to a plugin that is not loaded
             return str(name)
-        method = ALGORITHMS[name].component
+        method = ALGORITHMS.entry_of(self.spec["algorithm"]).component
         k = f", k={self.spec['active']}" if getattr(method, "partial_participation", False) else ""
         return f"{getattr(method, 'label', name)}{k}"
 

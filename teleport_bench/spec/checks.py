@@ -12,7 +12,7 @@ from teleport_bench.algorithms import Algorithm
 from teleport_bench.core.errors import UserError, suggest_name
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.metrics import AXES
-from teleport_bench.core.registry import MIXINGS, of_this_package
+from teleport_bench.core.registry import MIXINGS, PROBLEMS, of_this_package
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.problems.base import usual_metrics
 from teleport_bench.spec.components import build_problem, graphs_of, schedule_of
@@ -188,7 +188,7 @@ def _check_start(spec: Settings, method: Algorithm) -> Mistakes:
     elif method.activation != "all":
         reason = "only has models for the active nodes"
         yield "algorithm", f"{subject}, but {name} {reason}: use dsgd, for example"
-    if spec.weight_decay and spec.problem["name"] == "consensus":
+    if spec.weight_decay and PROBLEMS.built_in_name(spec.problem) == "consensus":
         yield "weight_decay", "it would pull the nodes of 'consensus' off their mean: remove it"
 
 

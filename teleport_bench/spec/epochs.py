@@ -68,7 +68,7 @@ def lengths_of(settings: Mapping[str, Any]) -> Iterator[tuple[str | None, str, b
     for setting, registry in CHOSEN_FROM.items():
         choice = settings.get(setting)
         if isinstance(choice, Mapping) and choice.get("name") in registry:
-            models[setting] = registry[choice["name"]].options
+            models[setting] = registry.entry_of(choice).options
     for parent, model in models.items():
         table = settings if parent is None else settings.get(parent)
         if not isinstance(table, Mapping):

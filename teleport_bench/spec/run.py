@@ -22,7 +22,7 @@ from teleport_bench.core.earlier_names import OfRun, OfRunSpec, keep_earlier_nam
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.references import renewed
-from teleport_bench.core.registry import MIXINGS, OPTIMIZERS, TOPOLOGIES, Choice
+from teleport_bench.core.registry import MIXINGS, OPTIMIZERS, TOPOLOGIES, Choice, named_by
 from teleport_bench.core.strict_model import StrictModel, error_at, python_values
 from teleport_bench.mixing import MixingRule
 from teleport_bench.optimizers import Optimizer
@@ -101,7 +101,8 @@ class RunSpec(Settings, OfRunSpec):
         if self.active is None and not method.partial_participation:
             derived["active"] = self.nodes
         if method.graph:
-            derived["topology"] = TOPOLOGIES.resolve(method.graph)
+            author = next((cls for cls in type(method).__mro__ if vars(cls).get("graph")), method)
+            derived["topology"] = TOPOLOGIES.resolve(named_by(author, method.graph))
         for key in ("bursts", "away", "byzantine"):
             fault = getattr(self, key)
             if fault and not fault.share:

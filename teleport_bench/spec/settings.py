@@ -24,6 +24,7 @@ from teleport_bench.core.registry import (
     PROBLEMS,
     SCHEDULES,
     TOPOLOGIES,
+    BuiltIn,
     Registry,
 )
 from teleport_bench.core.strict_model import ROUNDS, StrictModel
@@ -167,14 +168,14 @@ class Settings(StrictModel):
     """For the search for k, in which runs with different k are active on disjoint nodes at the same
     time: this run's part of their common draw of nodes. Tuning sets it.
     """
-    topology: TOPOLOGIES.field() = "ring"  # type: ignore[valid-type]
+    topology: TOPOLOGIES.field() = BuiltIn("ring")  # type: ignore[valid-type]
     """The communication graph on the active nodes. An algorithm that has a graph of its own ignores
     it."""
     problem: PROBLEMS.field()  # type: ignore[valid-type]
     """The objective that the nodes minimise together, including its model and data."""
     lr: NonNegativeFloat
     """The step size (eta in the paper)."""
-    schedule: SCHEDULES.field() = "constant"  # type: ignore[valid-type]
+    schedule: SCHEDULES.field() = BuiltIn("constant")  # type: ignore[valid-type]
     """The schedule that scales the step size from round to round."""
     momentum: float = Field(default=0.0, ge=0, lt=1)
     """The momentum coefficient (beta) of SGD; 0 for no momentum."""

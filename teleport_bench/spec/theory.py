@@ -12,6 +12,7 @@ from pydantic import (
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import (
     TOPOLOGIES,
+    BuiltIn,
 )
 from teleport_bench.core.strict_model import StrictModel
 
@@ -60,9 +61,6 @@ class TheorySpec(Constants):
     rounds: Rounds = [100, 10_000, 1_000_000]
     """The numbers of rounds T for which the bounds are evaluated."""
     topologies: Annotated[list[TOPOLOGIES.field()], Field(min_length=1, max_length=100)] = [  # type: ignore[valid-type]
-        "ring",
-        "torus",
-        "exponential",
-        "complete",
+        BuiltIn(name) for name in ("ring", "torus", "exponential", "complete")
     ]
     """The graphs for which the bounds are evaluated."""

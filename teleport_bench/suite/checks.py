@@ -472,21 +472,22 @@ def _notes_on_run(spec: RunSpec) -> Iterator[str]:
     rounds = spec.rounds
     schedule = spec.schedule
     problem = spec.problem
-    if not spec.lr and not spec.noise and problem["name"] == "quadratic":
+    is_quadratic = PROBLEMS.built_in_name(problem) == "quadratic"
+    if not spec.lr and not spec.noise and is_quadratic:
         yield (
             "with lr = 0 nothing changes, since all nodes start from the same model: to compare "
             'gossip alone, use problem = "consensus"'
         )
-    if problem["name"] == "quadratic" and problem["family"] != "spectrum":
+    if is_quadratic and problem["family"] != "spectrum":
         for key in ("mu", "L"):
-            if problem[key] != PROBLEMS["quadratic"].options.model_fields[key].default:
+            if problem[key] != PROBLEMS.entry_of(problem).options.model_fields[key].default:
                 yield (
                     f'problem: {key} has no effect with family = "{problem["family"]}", whose '
                     "curvatures are i^2/n: remove it"
                 )
     warmup = schedule.get("warmup", 0)
     milestones = schedule.get("milestones", ())
-    if SCHEDULES[schedule["name"]].component.__module__ == "teleport_bench.spec.schedules":
+    if SCHEDULES.entry_of(schedule).component.__module__ == "teleport_bench.spec.schedules":
         if warmup >= rounds:
             yield (
                 f"schedule: the warm-up of {warmup} rounds is not over after {rounds} rounds, so "

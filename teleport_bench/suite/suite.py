@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import functools
 import json
+import warnings
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -15,7 +16,7 @@ from typing import Any, get_args
 from teleport_bench.core import html, plugins, references
 from teleport_bench.core.errors import MAX_SHOWN, UserError, brief, counted, first_few, suggest_name
 from teleport_bench.core.metrics import METRICS
-from teleport_bench.core.registry import used_versions
+from teleport_bench.core.registry import replaced, used_versions
 from teleport_bench.core.strict_model import Loc, python_values, walk_nested
 from teleport_bench.spec.run import RunSpec
 from teleport_bench.spec.settings import MAX_SEED
@@ -649,4 +650,18 @@ def from_json(text: str, path: str = "suite.json") -> Suite:
         raise UserError(
             f"{path} cannot be read ({type(error).__name__}: {error}): {remedy}"
         ) from None
+    _warn_of_namesakes(suite, content.get("plugins"), path)
     return suite
+
+
+def _warn_of_namesakes(suite: Suite, needed: object, path: str) -> None:
+    """Warn if a stored suite's names stand for other components than with its `needed` plugins."""
+    used = used_versions(suite.source)
+    if needed and isinstance(needed, dict) and not used:
+        then = f"with {', '.join(sorted(needed))} in place of built-in components: load these too"
+    elif used and not needed and replaced():
+        then = f"with built-in components in place of {', '.join(used)}: do not load these"
+    else:
+        return
+    message = f"teleport_bench: {path} was run {then}, or its runs may be missing"
+    warnings.warn(message, RuntimeWarning, stacklevel=3)

@@ -64,7 +64,8 @@ def topology(name: str | Mapping[str, Any], n_nodes: int, **options: Any) -> Any
         raise UserError(f"the number of nodes must be an integer of at least 1, got {n_nodes!r}")
     check_size(n_nodes, n_nodes)
     if not isinstance(choice, Choice):
-        earlier_default = {"period": 64} if choice.get("name") == "equi_dyn" else {}
+        is_equi_dyn = choice.get("name") == "equi_dyn" and TOPOLOGIES.built_in_name(choice)
+        earlier_default = {"period": 64} if is_equi_dyn else {}
         choice = TOPOLOGIES.resolve(earlier_default | dict(choice))
     return _build(choice, int(n_nodes))
 

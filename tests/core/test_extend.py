@@ -300,12 +300,6 @@ MISTAKES = {
         "import no_such_package_as_this\n",
         "plugin {path}, line 1: ModuleNotFoundError: No module named 'no_such_package_as_this'",
     ),
-    "takes a name of the package's": (
-        "x.py",
-        ALGORITHM.replace('"mine"', '"dsgd"'),
-        "plugin {path}, line 3: algorithm 'dsgd' is registered twice, first by "
-        "teleport_bench.algorithms.dsgd: choose another name",
-    ),
     "another plugin with the name": (
         "x.py",
         ALGORITHM + ALGORITHM.replace("class Mine", "class Another"),
@@ -355,7 +349,7 @@ def test_a_mistake_is_explained_in_one_line_and_leaves_nothing_registered(
 
 
 @pytest.mark.extended
-def test_plugins_cannot_take_names_of_the_package(tmp_path: Path) -> None:
+def test_a_command_says_that_a_plugin_takes_a_name_of_the_package(tmp_path: Path) -> None:
     path = tmp_path / "x.py"
     path.write_text(ALGORITHM.replace('"mine"', '"dsgd"'))
     done = subprocess.run(
@@ -364,8 +358,8 @@ def test_plugins_cannot_take_names_of_the_package(tmp_path: Path) -> None:
         text=True,
         check=False,
     )
-    assert done.returncode == 2
-    assert f"plugin {path}, line 3: algorithm 'dsgd' is registered twice" in done.stderr
+    assert done.returncode == 0
+    assert "your algorithm 'dsgd' takes the place of the built-in one" in done.stderr
     assert "Traceback" not in done.stderr
 
 
@@ -484,7 +478,7 @@ def test_plugins_cannot_take_names_of_installed_packages(
     [
         ("1 / 0\n", "ZeroDivisionError: division by zero"),
         ("import no_such_package_as_this\n", "No module named 'no_such_package_as_this'"),
-        (ALGORITHM.replace('"mine"', '"dsgd"'), "algorithm 'dsgd' is registered twice"),
+        (ALGORITHM.replace('"mine"', '""'), "must have 1 to 64 characters"),
     ],
 )
 def test_the_error_of_a_broken_package_names_it(
@@ -590,15 +584,15 @@ def test_metrics_that_reports_could_not_format_are_refused(metric: Any, words: s
 
 
 def test_a_metric_must_be_a_metric_with_a_new_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    loss = METRICS["train_loss"]
-    METRICS["train_loss"] = loss
-    with pytest.raises(tb.UserError, match="'train_loss' already exists, as Metric"):
-        METRICS["train_loss"] = Metric("loss", "higher", "{:.3f}")
-    with pytest.raises(tb.UserError, match="'train_loss' already exists"):
-        METRICS.update(train_loss=Metric("loss", "higher", "{:.3f}"))
+    time = METRICS["time"]
+    METRICS["time"] = time
+    with pytest.raises(tb.UserError, match="'time' already exists, as Metric"):
+        METRICS["time"] = Metric("time", "higher", "{:.3f}")
+    with pytest.raises(tb.UserError, match="'time' already exists"):
+        METRICS.update(time=Metric("time", "higher", "{:.3f}"))
     with pytest.raises(tb.UserError, match=r"use a teleport_bench\.metrics\.Metric"):
         METRICS["regret"] = ("regret", "lower", "{:.3f}")  # type: ignore[assignment]
-    assert METRICS["train_loss"] == loss
+    assert METRICS["time"] == time
     assert "regret" not in METRICS
     monkeypatch.setitem(METRICS, "regret", Metric("regret", "higher", "{:.3f}"))
     assert METRICS["regret"].sign == 1

@@ -66,7 +66,8 @@ def test_dsgd_reaches_the_target_in_the_round_of_a_numpy_loop():
 
 def test_a_plugin_may_take_the_name_of_a_newer_metric_once():
     metrics = _Metrics()
-    metrics.add_replaceable({"distance": Metric("ours", "lower", "{:.3g}")})
-    metrics["distance"] = Metric("theirs", "lower", "{:.3g}")
+    metrics.add_built_in({"distance": Metric("ours", "lower", "{:.3g}")})
+    with pytest.warns(RuntimeWarning, match="your metric 'distance' takes the place"):
+        metrics["distance"] = Metric("theirs", "lower", "{:.3g}")
     with pytest.raises(tb.UserError, match="already exists"):
         metrics["distance"] = Metric("a third", "lower", "{:.3g}")

@@ -130,7 +130,7 @@ class LeastSquares(LinearProblem):
         batches: Literal["replacement", "shuffle"] = "replacement",
         intercept: bool = False,
     ) -> None:
-        if data["name"] == "table" and data["classes"] is None:
+        if DATA.built_in_name(data) == "table" and data["classes"] is None:
             data = Choice(data | {"classes": False})  # or integers would be renumbered as classes
         super().__init__(
             data=data,

@@ -109,7 +109,9 @@ def report(
     Returns:
         The tables, and the figure of the best k.
     """
-    with_formulas = [graph["name"] for graph in spec.topologies if graph["name"] in SCALINGS]
+    with_formulas = [
+        graph["name"] for graph in spec.topologies if TOPOLOGIES.built_in_name(graph) in SCALINGS
+    ]
     tables = [_rates(with_formulas), _exponents(with_formulas)] if with_formulas else []
     tables += [_gaps(spec), _best(spec)]
     if covered := [name for name in with_formulas if name in theory.THEOREM_2_ROOTS]:
