@@ -38,6 +38,7 @@ def run_suite(
     callbacks: Iterable[Callback] = (),
     keep: Keep | None = None,
     update: bool = False,
+    share_frozen: bool = False,
 ) -> LoadedResults:
     """Run a suite and write its report, like `teleport-bench run`.
 
@@ -58,6 +59,8 @@ def run_suite(
             models, "rows" for each active node's model too, or None. They are written to the
             subfolder `models`, in the format of `save_models`.
         update: Repeat the runs that a later correction of the code, or changed data, have outdated.
+        share_frozen: Save the frozen parameters once for all kept models, which must then be read
+            with `tb.load_state_dict`.
 
     Returns:
         The results as data frames, tables and figures.
@@ -85,7 +88,7 @@ def run_suite(
         print(f"{suite.name}: {note}", file=sys.stderr)
     if not (rerun or update):
         suite = folders.with_stored_candidates(suite, folder)
-    setup = Setup(device=str(pick_device(device)), keep=keep)
+    setup = Setup(device=str(pick_device(device)), keep=keep, share_frozen=share_frozen)
     with Store(folder) as store, Meter(show=progress, callbacks=callbacks) as meter:
         executor = LocalExecutor(meter)
         try:

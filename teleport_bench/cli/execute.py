@@ -156,6 +156,7 @@ def setup_of(options: argparse.Namespace) -> Setup:
         plugins=tuple(str(Path(path).absolute()) for path in options.plugins),
         data=data or None,
         keep=options.keep,
+        share_frozen=options.share_frozen,
     )
 
 

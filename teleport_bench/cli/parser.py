@@ -87,6 +87,11 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
         "help": "save the trained models of the reported runs in SUITE/models: the mean model, or"
         " the models of all rows, too",
     },
+    "--share-frozen": {
+        "action": "store_true",
+        "help": "with --keep: save frozen parameters once, not in every model; read the models"
+        " with tb.load_state_dict",
+    },
     "--dry-run": {
         "action": "store_true",
         "help": "execute nothing; print the missing runs, their time and memory",
@@ -263,7 +268,7 @@ OUTPUT_OPTIONS = _named("--verbose", "--style")
 
 RUN_OPTIONS = [
     *OUTPUT_OPTIONS,
-    *_named("--set", "--compile", "--data", "--rerun", "--update", "--keep"),
+    *_named("--set", "--compile", "--data", "--rerun", "--update", "--keep", "--share-frozen"),
 ]
 """The options of all commands that execute runs."""
 

@@ -32,16 +32,18 @@ FROZEN = "teleport_bench.frozen"
 """The key in the metadata of a state dict that names the file with its frozen parameters."""
 
 
-def save_models(record: Record, folder: str | Path) -> list[Path]:
-    """Write the models that a run has kept, without their frozen parameters.
+def save_models(record: Record, folder: str | Path, *, share_frozen: bool = False) -> list[Path]:
+    """Write the models that a run has kept.
 
     The mean model is the state dict `RUN.pt`, and the local models are `RUN-0.pt`, `RUN-1.pt`, ..
-    Frozen parameters are written once for all runs, and `load_state_dict` adds them. Models of the
-    kind `pretrained` are folders `RUN`, `RUN-0`, .. for `from_pretrained` of peft or transformers.
+    Models of the kind `pretrained` are folders `RUN`, `RUN-0`, .. for `from_pretrained` of peft or
+    transformers.
 
     Args:
         record: The result of a run with the option `keep`, in this process.
         folder: The folder for the files.
+        share_frozen: Write the frozen parameters once for all models in the folder, and leave them
+            out of each state dict. Only `tb.load_state_dict` then reads a complete model.
 
     Returns:
         The path of the mean model, then those of the local models.
@@ -66,7 +68,7 @@ def save_models(record: Record, folder: str | Path) -> list[Path]:
             for state, path in zip(record.models, paths, strict=True):
                 _save_pretrained(module, state, path)
             return paths
-        frozen_keys = frozen_names(module) if module is not None else set()
+        frozen_keys = frozen_names(module) if share_frozen and module is not None else set()
         frozen = {name: tensor for name, tensor in mean.items() if name in frozen_keys}
         frozen_file = _save_frozen(frozen, Path(folder)) if frozen else None
         for state, path in zip(record.models, paths, strict=True):
@@ -76,7 +78,7 @@ def save_models(record: Record, folder: str | Path) -> list[Path]:
 
 
 def load_state_dict(path: str | Path) -> dict[str, Any]:
-    """Read a model that a suite or `save_models` has written, with its frozen parameters.
+    """Read a model that a suite or `save_models` has written, with any shared frozen parameters.
 
     Args:
         path: A file such as `results/SUITE/models/RUN.pt`. Reading it executes no code.

@@ -57,6 +57,8 @@ class Setup:
     """The folder of the data sets; None to leave that to the environment variable."""
     keep: Keep | None = None
     """The trained models of reported runs to save: "mean", "rows" or None."""
+    share_frozen: bool = False
+    """Whether saved models share one file of frozen parameters."""
     replaced: frozenset[str] = frozenset()
     """The built-in components whose names stand for the user's, as "algorithm 'nids'"."""
 
@@ -217,7 +219,7 @@ def perform(
             refuse_link(folder / unit.models)
             for record in records:
                 if record.models:
-                    save_models(record, folder / unit.models)
+                    save_models(record, folder / unit.models, share_frozen=unit.setup.share_frozen)
         store.save(*records, unit=unit.id)
     return {record.id: record.status for record in records}
 

@@ -47,8 +47,29 @@ def test_all_models_are_complete_and_share_their_frozen_parameters(records):
         assert sum(rows) / 4 == pytest.approx(record.final("test_loss_rows"), rel=1e-5)
 
 
-def test_files_have_the_trained_tensors_and_one_file_the_frozen_ones(records, tmp_path):
-    paths = [path for record in records for path in tb.save_models(record, tmp_path)]
+def test_each_file_loads_strictly_by_itself(records, tmp_path):
+    paths = tb.save_models(records[0], tmp_path)
+    assert set(tmp_path.iterdir()) == set(paths)
+    for path, state in zip(paths, records[0].models, strict=True):
+        on_frozen_base().load_state_dict(torch.load(path))
+        assert loss_of(torch.load(path)) == loss_of(tb.load_state_dict(path)) == loss_of(state)
+
+
+@pytest.mark.parametrize("share", [False, True])
+def test_a_suite_only_shares_frozen_parameters_on_request(share, records, tmp_path):
+    run = {key: records[0].spec[key] for key in ("nodes", "rounds", "lr", "problem")}
+    source = {"title": "Kept", "run": run, "method": [{"algorithm": "dsgd"}]}
+    suite = tb.Suite.from_source("kept", source)
+    results = tb.run_suite(suite, tmp_path, device="cpu", keep="mean", share_frozen=share)
+    path = tmp_path / "kept" / "models" / f"{results.runs.index[0]}.pt"
+    assert ("0.weight" not in torch.load(path)) == share
+    on_frozen_base().load_state_dict(tb.load_state_dict(path))
+
+
+def test_on_request_one_file_has_the_frozen_tensors(records, tmp_path):
+    paths = [
+        path for record in records for path in tb.save_models(record, tmp_path, share_frozen=True)
+    ]
     (frozen,) = set(tmp_path.iterdir()) - set(paths)
     assert set(torch.load(frozen)) == {"0.weight", "0.bias"}
     states = [state for record in records for state in record.models]
