@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import unicodedata
 import warnings
 from pathlib import Path
 
@@ -64,9 +65,10 @@ def _without_labels(rows: list[Row], path: Path) -> list[Row]:
         if not _has_labels(rows, path):
             return rows
         return _in_order(_without_first_column(body), first_column, heading.cells[1:], path)
-    if n_extra_columns == -1 and _are_labels(heading.cells, body):
+    has_names = all(map(is_word, first_column))
+    if n_extra_columns == -1 and not has_names and _are_labels(heading.cells, body):
         return body
-    if n_extra_columns == 1:
+    if n_extra_columns == 1 and not (body and all(map(is_word, heading.cells[1:]))):
         square = _without_first_column(rows)
         if _are_labels([row.cells[0] for row in rows], square):
             return square
@@ -136,7 +138,7 @@ def _has_least_on_diagonal(square: list[Row]) -> bool:
 
 def _in_order(square: list[Row], names: list[str], heading: list[str], path: Path) -> list[Row]:
     """Sort the columns, which `heading` names, into the order of the rows' `names`."""
-    for spell in (str.casefold, _as_in_r):
+    for spell in (_folded, _as_in_r):
         column_of = {spell(name): column for column, name in enumerate(heading)}
         if sorted(map(spell, names)) == sorted(column_of):
             columns = [column_of[spell(name)] for name in names]
@@ -148,6 +150,10 @@ def _in_order(square: list[Row], names: list[str], heading: list[str], path: Pat
         f"{path}: the rows are named {brief(names)}, and the columns {brief(heading)}: name "
         "each node once, and alike in both"
     )
+
+
+def _folded(name: str) -> str:
+    return unicodedata.normalize("NFKC", name).casefold()
 
 
 def _as_in_r(name: str) -> str:

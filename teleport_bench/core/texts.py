@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import codecs
 import contextlib
+import re
+import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import UserError, first_few
 
 MARKS = {  # encodings by the byte-order mark that a file begins with
     codecs.BOM_UTF8: "utf-8-sig",
@@ -28,6 +30,11 @@ period.
 """
 MAX_SYMBOL = 2  # length up to which texts that look alike may be different symbols, such as Aa, aa
 
+BESIDE_DATA = re.compile(
+    r"(?i)(^|/)(__MACOSX/.*|\.[^/]*|(readme|licen[cs]e)[^/]*|index|.*\.(md|pdf|html?|docx?|names))$"
+)
+"""A regex for the members of a zip archive that are not data: hidden files and notes."""
+
 
 @contextlib.contextmanager
 def _open_decompressed(path: Path) -> Iterator[IO[bytes]]:
@@ -37,7 +44,26 @@ def _open_decompressed(path: Path) -> Iterator[IO[bytes]]:
 
     kind = infer_compression(str(path))
     with path.open("rb") as file:
-        yield compr[kind](file, mode="r") if kind else file
+        if kind == "zip":
+            with (
+                zipfile.ZipFile(file) as archive,
+                archive.open(_only_member(archive, path)) as member,
+            ):
+                yield member
+        else:
+            yield compr[kind](file, mode="r") if kind else file
+
+
+def _only_member(archive: zipfile.ZipFile, path: Path) -> str:
+    """Return the name of the one data file in an archive. Raises UserError if it has several."""
+    files = [member.filename for member in archive.infolist() if not member.is_dir()]
+    names = [name for name in files if not BESIDE_DATA.search(name)] or files
+    if len(names) != 1:
+        listed = f" ({first_few(names)})" if names else ""
+        raise UserError(
+            f"{path} has {len(names)} files{listed}, expected one: unpack it, and use those files"
+        )
+    return names[0]
 
 
 def unpacked(path: Path, most: int = -1) -> bytes:

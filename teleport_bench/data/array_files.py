@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import os
 from collections.abc import Mapping, Sequence
@@ -14,6 +15,7 @@ from numpy.typing import NDArray
 
 from teleport_bench.core.errors import UserError, first_few
 from teleport_bench.core.machine import free_memory
+from teleport_bench.data.dataset import Continuations
 from teleport_bench.data.source import DATA_VARIABLE, files_of
 from teleport_bench.data.watched import watch
 
@@ -62,6 +64,8 @@ class ArrayData:
     """The source of the data and a checksum of its files, for the record."""
     n_tokens: int | None = None
     """The size of the alphabet, if inputs are sequences of tokens that end with their target."""
+    labels: tuple[float | str, ...] = ()
+    """How the files write each of the targets 0, 1, ..; empty if targets have their own values."""
 
     def __post_init__(self) -> None:
         for part, arrays in self.parts().items():
@@ -83,11 +87,16 @@ class ArrayData:
             UserError: If the dense inputs do not fit into memory.
         """
         parts = self.parts()
-        targets = self._targets_for_models([arrays.targets for arrays in parts.values()])
-        pairs = {
-            part: (self._dense(arrays.inputs), part_targets)
-            for (part, arrays), part_targets in zip(parts.items(), targets, strict=True)
-        }
+        pairs: dict[str, Any] = {}
+        labels = self._renumbered_labels()
+        for part, (inputs, targets) in parts.items():
+            if self.n_tokens:
+                pairs[part] = Continuations.without_copy(inputs)
+            elif labels is not None:
+                pairs[part] = self._dense(inputs), np.searchsorted(labels, targets)
+            else:
+                dtype = np.int64 if self._has_classes else np.float64
+                pairs[part] = self._dense(inputs), targets.astype(dtype)
         if self.held_out is not None:
             pairs.pop("validation", None)
         return {
@@ -96,31 +105,39 @@ class ArrayData:
             "n_classes": self.n_tokens,
             "held": USUAL_HELD_OUT if self.held_out is None else self.held_out,
             "columns": self.columns,
+            "client": next(iter(self.columns), None),
         }
 
-    def _targets_for_models(self, targets: list[NDArray[Any]]) -> list[Any]:
-        """Turn the targets of each set into class numbers, or else into floats."""
-        if self.n_tokens:
-            return [None] * len(targets)  # each token is the target of the one before it
-        all_targets = np.concatenate(targets)
-        if self.classes and all_targets.ndim > 1:
+    def class_labels(self) -> tuple[float | str, ...]:
+        """Return how the files write the classes of `dataset_arguments`, as `Dataset.labels`."""
+        labels = self._renumbered_labels()
+        return self.labels if labels is None else tuple(labels.tolist())
+
+    @functools.cached_property
+    def _all_targets(self) -> NDArray[Any]:
+        return np.concatenate([arrays.targets for arrays in self.parts().values()])
+
+    @functools.cached_property
+    def _has_classes(self) -> bool:
+        """Whether a model's targets are classes."""
+        if self.classes and self._all_targets.ndim > 1:
             raise UserError(
-                f"{self.name}: a target has the shape {all_targets.shape[1:]}, expected one "
+                f"{self.name}: a target has the shape {self._all_targets.shape[1:]}, expected one "
                 "number for classes = true: remove the option"
             )
-        are_classes = are_integers(all_targets) if self.classes is None else self.classes
-        if not are_classes:
-            return [part.astype(np.float64) for part in targets]
-        labels = np.unique(all_targets)
-        if labels[0] == 0 and are_integers(labels):
-            return [part.astype(np.int64) for part in targets]
-        return [np.searchsorted(labels, part) for part in targets]
+        return are_integers(self._all_targets) if self.classes is None else self.classes
+
+    def _renumbered_labels(self) -> NDArray[Any] | None:
+        """Return the sorted labels if classes must be numbered anew, and otherwise None."""
+        if self.n_tokens or not self._has_classes:
+            return None
+        labels = np.unique(self._all_targets)
+        return None if labels[0] == 0 and are_integers(labels) else labels
 
     def _dense(self, inputs: Matrix) -> NDArray[Any]:
         """Return inputs as a dense array. Only images stay integers, to be normalised later."""
         if isinstance(inputs, np.ndarray):
-            is_table = inputs.ndim <= 2 and not self.n_tokens
-            return inputs.astype(np.float64, copy=False) if is_table else inputs
+            return inputs.astype(np.float64, copy=False) if inputs.ndim <= 2 else inputs
         n_samples, n_features = inputs.shape
         size = 4 * n_samples * n_features
         if 3 * size > free_memory():  # the data set copies it, and so does holding samples out

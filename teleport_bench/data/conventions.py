@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import dataclasses
+import warnings
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import numpy as np
 
+from teleport_bench.core.errors import UserError
 from teleport_bench.data.dataset import PARTS, Dataset, Pixels, Split
 from teleport_bench.data.samples import Samples
 
 LABELS = ("labels", "label")
 """The names that transformers gives to targets, the preferred one first."""
+
+MAX_CHANNELS = 4  # of images whose channels are recognised in the last dimension
 
 
 def split_labels(columns: Any) -> Any:
@@ -92,6 +96,50 @@ def with_channel(dataset: Dataset[Any]) -> Dataset[Any]:
     return _as_labelled_images(
         _map_splits(dataset, lambda s: Samples.without_copy(s.inputs[:, None], s.targets))
     )
+
+
+def may_have_channels_last(dataset: Dataset[Any]) -> bool:
+    """Tell whether inputs may be images (N, height, width, channels), as Keras has them."""
+    inputs = dataset.train.inputs
+    if not isinstance(inputs, np.ndarray) or inputs.ndim != 4:
+        return False
+    height, width, channels = inputs.shape[1:]
+    return bool(channels <= MAX_CHANNELS < min(height, width))
+
+
+def with_channels_first(dataset: Dataset[Any]) -> Dataset[Any]:
+    """Turn the inputs of a data set that `may_have_channels_last` into (N, channels, h, w)."""
+
+    def converted(samples: Samples) -> Samples:
+        images = np.ascontiguousarray(samples.inputs.transpose(0, 3, 1, 2))
+        return type(samples).without_copy(images, samples.targets)
+
+    return _map_splits(dataset, converted)
+
+
+def check_one_class_each(dataset: Dataset[Any], function: str) -> None:
+    """Check that targets (N, classes, ..) are one-hot or probabilities, as `function` assumes.
+
+    Raises UserError if a sample has several labels, and warns if targets do not sum to 1.
+    """
+    targets = dataset.train.targets
+    if not isinstance(targets, np.ndarray) or targets.ndim < 2 or targets.shape[1] < 2:
+        return
+    sums = targets.sum(1, dtype=np.float64)
+    if sums.max() > 1 and np.isin(targets, (0, 1)).all():
+        raise UserError(
+            f"{dataset.name} has samples with up to {sums.max():g} labels, but {function} assumes "
+            "one class for each: use a loss and metrics for several labels, such as "
+            "nn.BCEWithLogitsLoss with tb.from_module or a registered loss"
+        )
+    if np.abs(sums - 1).max() > 0.02:  # probabilities may be rounded
+        warnings.warn(
+            f"teleport_bench: {function} takes the targets of {dataset.name} for probabilities of "
+            f"classes, but their sums range from {sums.min():.3g} to {sums.max():.3g}: for "
+            "quantities or independent labels, use another loss and other metrics",
+            RuntimeWarning,
+            stacklevel=2,
+        )
 
 
 def may_be_pixels(dataset: Dataset[Any]) -> bool:

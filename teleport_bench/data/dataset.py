@@ -75,6 +75,13 @@ class Pixels(Samples):
     """
 
 
+class Continuations(Samples):
+    """Sequences of tokens, (N, length), of which only the last token is to be predicted."""
+
+    def digest(self) -> bytes:
+        return hashlib.sha256(b"last token" + super().digest()).digest()
+
+
 class _Settings(StrictModel):
     """The valid values of some arguments of `Dataset`."""
 
@@ -130,6 +137,8 @@ class Dataset(Generic[S]):
     columns: Mapping[str, NDArray[Any]] = field(default_factory=dict)
     """Metadata of the training samples, such as their author, (N,) each. Models do not see them,
     but the partition "by_column" can divide the samples by them."""
+    labels: tuple[float | str, ...] = ()
+    """How the files write each of the classes 0, 1, ..; empty if they have these numbers."""
 
     def __post_init__(self) -> None:
         arguments = {field: getattr(self, field) for field in _Settings.model_fields}
@@ -162,7 +171,7 @@ class Dataset(Generic[S]):
 
     def _check_splits(self) -> None:
         """Raise UserError unless the training, validation and test sets fit together."""
-        expected = Samples if type(self.train) in (Samples, Pixels) else Split
+        expected = Samples if type(self.train) in (Samples, Pixels, Continuations) else Split
         for part in PARTS:
             split = getattr(self, part)
             where = f"{self.name}, {part}"
@@ -358,6 +367,44 @@ def warn_of_testing_on_training_set(name: str) -> None:
         RuntimeWarning,
         stacklevel=2,
     )
+
+
+def with_every_owner(
+    kept: NDArray[np.int64], others: NDArray[np.int64], owners: NDArray[Any], targets: Any
+) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Exchange samples between two sets of ids, so that each client has one in `kept` if possible.
+
+    Both sets keep their sizes, and their classes as far as clients with several samples allow.
+    """
+    owner = np.unique(owners, return_inverse=True)[1]
+    counts = np.bincount(owner[kept], minlength=owner.max() + 1)
+    lost = others[counts[owner[others]] == 0]
+    has_classes = (
+        isinstance(targets, np.ndarray) and targets.ndim == 1 and targets.dtype == np.int64
+    )
+    classes = targets if has_classes else np.zeros(len(owner), np.int64)
+    is_kept = np.zeros(len(owner), bool)
+    is_kept[kept] = True
+    spare = np.random.Generator(np.random.Philox(0)).permutation(kept).tolist() if len(lost) else []
+    spare_by_class: dict[int, list[int]] = {}
+    for sample in spare:
+        spare_by_class.setdefault(classes[sample], []).append(sample)
+
+    def take_spare(candidates: list[int]) -> int | None:
+        while candidates:
+            sample = candidates.pop()
+            if is_kept[sample] and counts[owner[sample]] > 1:
+                return sample
+        return None
+
+    for sample in lost[np.unique(owner[lost], return_index=True)[1]]:
+        given = take_spare(spare_by_class.get(classes[sample], []))
+        given = take_spare(spare) if given is None else given
+        if given is None:
+            break
+        is_kept[[sample, given]] = True, False
+        counts[owner[given]] -= 1
+    return np.flatnonzero(is_kept), np.flatnonzero(~is_kept)
 
 
 def _choose_last_of_owners(owners: NDArray[Any], size: int, *, to_train: bool) -> NDArray[np.int64]:

@@ -32,6 +32,7 @@ from teleport_bench.data.source import (
     DATA_VARIABLE,
     NoDataError,
     Source,
+    class_folders,
     files_of,
     files_to_download,
     fingerprint,
@@ -44,7 +45,10 @@ from teleport_bench.data.watched import watch
 Held = NonNegativeInt | Annotated[float, Field(gt=0, lt=1)]
 """A number or a fraction of the samples. With 0, there is no validation set."""
 
-Id = Annotated[str, Field(pattern=r"^\w[\w.-]*(/\w[\w.-]*)?$")]
+NAME = r'\w[^/\\:*?"<>|\x00-\x1f]*'
+"""A regex for the name of a file or folder, such as `a9a (1)`, that cannot lead out of --data."""
+
+Id = Annotated[str, Field(pattern=rf"^{NAME}(/{NAME})?$")]
 
 T = TypeVar("T")
 
@@ -192,7 +196,7 @@ def from_hub(
     Raises:
         UserError: If there is no valid copy, or it has too few images for `validation` and `limit`.
     """
-    splits, origin = read(source)
+    (splits, folder_names), origin = _read_with_names(source)
     n_classes = _check_and_count_classes(source, splits, expected)
     train, test = splits
     n_held = _count_held_out(validation, len(train))
@@ -216,7 +220,8 @@ def from_hub(
     if limit:
         used_ids = used_ids[stratified(train.labels[used_ids], limit, rng)]
     parts = select_samples(train, used_ids), select_samples(train, validation_ids), test
-    return Dataset(name, *parts, n_classes, origin=origin)
+    labels = folder_names if len(folder_names) == n_classes else ()
+    return Dataset(name, *parts, n_classes, origin=origin, labels=labels)
 
 
 def read(source: Source) -> tuple[Splits, dict[str, str]]:
@@ -235,9 +240,15 @@ def read(source: Source) -> tuple[Splits, dict[str, str]]:
     Raises:
         UserError: If there is no copy, or it is not an image classification set.
     """
+    (splits, _), origin = _read_with_names(source)
+    return splits, origin
+
+
+def _read_with_names(source: Source) -> tuple[tuple[Splits, tuple[str, ...]], dict[str, str]]:
+    """Like `read`, but pair the images with the names of their classes' folders, if any."""
     options = (source.subset, source.image, source.label, source.train, source.test)
 
-    def read_copy(folder: Path, origin: Mapping[str, str]) -> Splits:
+    def read_copy(folder: Path, origin: Mapping[str, str]) -> tuple[Splits, tuple[str, ...]]:
         identity = json.dumps([VERSION, origin, options])
         key = hashlib.sha256(identity.encode()).hexdigest()[:32]
 
@@ -247,7 +258,7 @@ def read(source: Source) -> tuple[Splits, dict[str, str]]:
                 raise UserError(f"{folder} changed while it was read: run the command again")
             return splits
 
-        return cached(key, decode_unchanged)
+        return cached(key, decode_unchanged), class_folders(files_of(folder))
 
     return of_first_copy(source, read_copy)
 

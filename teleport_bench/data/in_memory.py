@@ -23,6 +23,7 @@ from teleport_bench.data.dataset import (
     hold_out,
     select_samples,
     warn_of_testing_on_training_set,
+    with_every_owner,
 )
 from teleport_bench.data.hugging_face import arrays_of, is_hugging_face
 from teleport_bench.data.random_items import warn_if_random
@@ -98,8 +99,9 @@ def dataset_of(
             set, with a warning.
         limit: The maximum number of the remaining samples to train on.
         columns: Metadata for partitions, with a value for each sample of `train`.
-        client: For sequences: the column that names each sample's client, by default the first.
-            Samples are then held out from the end of each client's sequence.
+        client: The column that names each sample's client. Every client then keeps a sample for
+            training. For sequences it is the first column by default, and samples are held out from
+            the end of each client's sequence.
 
     Returns:
         The data set.
@@ -116,8 +118,8 @@ def dataset_of(
     size = int(held) if isinstance(held, int) or not held else max(1, round(held * len(train_set)))
     metadata = {name: np.asarray(values) for name, values in (columns or {}).items()}
     check_facts(name, metadata, len(train_set))
-    if not isinstance(client, str) or client not in metadata:
-        client = next(iter(metadata), "")
+    has_clients = isinstance(client, str) and client in metadata
+    client = str(client) if has_clients else next(iter(metadata), "")
     for part, split in (("test", test), ("validation", validation)):
         if split is not None:
             parts[part] = samples_of(split)
@@ -128,11 +130,17 @@ def dataset_of(
             parts[part] = select_samples(train_set, np.arange(0))
         else:
             remaining, ids = hold_out(train_set, size, metadata.get(client))
+            if has_clients:
+                remaining, ids = with_every_owner(
+                    remaining, ids, metadata[client], train_set.targets
+                )
             parts[part] = select_samples(train_set, ids)
             train_set = select_samples(train_set, remaining)
             metadata = {name: values[remaining] for name, values in metadata.items()}
     if limit and limit < len(train_set):
-        _, ids = hold_out(train_set, limit, metadata.get(client), to_train=True)
+        unused, ids = hold_out(train_set, limit, metadata.get(client), to_train=True)
+        if has_clients and limit >= len(np.unique(metadata[client])):
+            ids, _ = with_every_owner(ids, unused, metadata[client], train_set.targets)
         train_set = select_samples(train_set, ids)
         metadata = {name: column_values[ids] for name, column_values in metadata.items()}
     targets = [part.targets for part in (train_set, *parts.values())]
@@ -204,7 +212,8 @@ def to_dataset(name: str, value: Any) -> Dataset[Any]:
         The data set, with the missing sets held out from the training data.
     """
     if isinstance(value, ArrayData):
-        return dataclasses.replace(dataset_of(**value.dataset_arguments()), origin=value.origin)
+        dataset = dataset_of(**value.dataset_arguments())
+        return dataclasses.replace(dataset, origin=value.origin, labels=value.class_labels())
     if isinstance(value, Dataset):
         return value
     if isinstance(value, dict) and "train" in value and value.keys() <= set(PARTS):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import math
+import re
+import warnings
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,8 +18,9 @@ from teleport_bench.core.errors import UserError, first_line
 from teleport_bench.core.registry import DATA
 from teleport_bench.core.texts import in_utf8, unpacked
 from teleport_bench.data.array_files import ArrayData, Arrays, find_path
+from teleport_bench.data.dataset import PARTS
 from teleport_bench.data.hub import Held, Id
-from teleport_bench.data.source import data_files, files_of, fingerprint
+from teleport_bench.data.source import data_files, files_of, fingerprint, split_of
 
 FORMAT = '{"users": [..], "user_data": {USER: {"x": [..], "y": [..]}}}'
 """The structure of a file, for error messages."""
@@ -52,16 +55,17 @@ def leaf(
 
     Inputs are lists of numbers, as in FEMNIST and the synthetic data, and are not scaled. Or they
     are strings of equal length whose target is the next character, as in Shakespeare; use the loss
-    `next_token` for those. Sent140, Reddit and CelebA need a vocabulary or image files, and are
-    refused.
+    `next_token` for those. As in LEAF, loss and accuracy are then those of this one character.
+    Sent140, Reddit and CelebA need a vocabulary or image files, and are refused.
 
     Source: Caldas et al. 2018, whose scripts at https://github.com/TalwalkarLab/leaf create the
     files.
 
     Args:
-        source: The name of a file or folder in the --data folder. If a folder has the folders
-            `train` and `test` inside, at any depth, their JSON files are the two sets. Otherwise
-            all its JSON files are training samples.
+        source: The name of a file or folder in the --data folder. In a folder, the JSON files
+            belong to the set after which they or their folders are named, as in test/all.json or
+            data_train_9.json; a validation set is not read. Without such names, all JSON files are
+            training samples.
         shape: The shape of one input, such as [1, 28, 28] to give FEMNIST to a convolution.
         classes: Whether the targets are classes, for problems with a model. By default they are if
             all are integers, and the loss is not `mse`.
@@ -113,13 +117,19 @@ def _files_by_set(path: Path) -> dict[str, dict[str, Path]]:
     names = [name for name in files if data_files([name]).get(name) == "json"]
     if not names:
         raise UserError(f"{path} has no JSON files: run LEAF's preprocess.sh, and copy its data")
-    names_by_set = {
-        part: [name for name in names if part in name.split("/")[:-1]] for part in ("train", "test")
-    }
-    if not any(names_by_set.values()):
-        names_by_set = {"train": names}
+    names_by_set = _names_by_set(path, names)
     if not names_by_set["train"]:
-        raise UserError(f"{path} has JSON files in a folder test, but none in a folder train")
+        other = next(name for part_names in names_by_set.values() for name in part_names)
+        raise UserError(
+            f"{path} has JSON files that are not for training, such as {other}, but none that is "
+            "named after the set train: rename the training files, or their folder"
+        )
+    if (unread := names_by_set.pop("validation", None)) and not names_by_set["test"]:
+        warnings.warn(
+            f"teleport_bench: {path / unread[0]} is not read, since it is named after a validation "
+            "set: to test on it, write test in its name instead",
+            stacklevel=2,
+        )
     # LEAF's scripts leave copies of the same samples in several folders, such as all_data
     folders = sorted({name.rpartition("/")[0] or "." for name in names_by_set["train"]})
     if len(folders) > 1:
@@ -132,6 +142,32 @@ def _files_by_set(path: Path) -> dict[str, dict[str, Path]]:
         for part, part_names in names_by_set.items()
         if part_names
     }
+
+
+def _names_by_set(path: Path, names: list[str]) -> dict[str, list[str]]:
+    """Assign JSON files to the three sets, by the names of their folders or else by their own."""
+    sets = {name: _set_of(name.split("/")[:-1]) for name in names}
+    if not any(sets.values()):
+        sets = {name: _set_of([name.rpartition("/")[2]]) for name in names}
+        for name in names:  # pairs such as mytrain.json and mytest.json
+            other = re.sub("(?i)train", "test", name).lower()
+            for test_name in (test for test in names if test.lower() == other != name.lower()):
+                sets |= {name: "train", test_name: "test"}
+        if len(set(sets.values())) == 1:  # such as the folder of one set
+            sets = dict.fromkeys(names, "train")
+    train_folders = {name.rpartition("/")[0] for name in names if sets[name] == "train"}
+    for name in names:
+        if sets[name] is None and name.rpartition("/")[0] in train_folders:
+            raise UserError(
+                f"{path}: {name} lies beside the training files, but its name says neither train "
+                "nor test: rename or remove it"
+            )
+    return {part: [name for name in names if sets[name] == part] for part in PARTS}
+
+
+def _set_of(words: list[str]) -> str | None:
+    """Return the set after which the last of some nested names is named, if any is."""
+    return next(filter(None, map(split_of, reversed(words))), None)
 
 
 def _read_users(path: Path) -> Iterator[_User]:
@@ -227,10 +263,13 @@ def _join(source: str, users: Sequence[_User], first: _User) -> Arrays:
 
 
 def _as_tokens(parts: dict[str, Arrays]) -> tuple[dict[str, Arrays], int]:
-    """Number the characters of all sets from 0, and count the different ones."""
+    """Number the characters of all sets from 0, in a signed dtype, and count the different ones."""
     alphabet = np.unique(np.concatenate([np.unique(part.inputs) for part in parts.values()]))
+    dtype = np.int16 if len(alphabet) <= 2**15 else np.int32
     numbered = {
-        part: Arrays(np.searchsorted(alphabet, inputs), np.searchsorted(alphabet, targets))
+        part: Arrays(
+            np.searchsorted(alphabet, inputs).astype(dtype), np.searchsorted(alphabet, targets)
+        )
         for part, (inputs, targets) in parts.items()
     }
     return numbered, len(alphabet)

@@ -79,7 +79,10 @@ def libsvm(
 def _usual_test_file(train_path: Path) -> Path | None:
     """Return the test file that LIBSVM's naming implies, such as a9a.t for a9a, if it exists."""
     name = train_path.stem if train_path.suffix in SUFFIXES else train_path.name
-    return first_existing(train_path.with_name(f"{name}.t"), SUFFIXES)
+    # A browser calls a second download of a9a.t either "a9a (1).t" or "a9a.t (1)".
+    names = (f"{name}.t", re.sub(r"( ?\(\d+\))?$", r".t\1", name, count=1))
+    paths = (first_existing(train_path.with_name(test_name), SUFFIXES) for test_name in names)
+    return next(filter(None, paths), None)
 
 
 def _read_files(paths: list[Path], n_features: int | None, n_lines: int | None) -> list[Arrays]:
@@ -143,7 +146,7 @@ def _content(path: Path, limit: int = -1) -> bytes:
     """Return the decompressed content of a file, or its first bytes."""
     try:
         return unpacked(path, limit)
-    except MemoryError:
+    except (UserError, MemoryError):
         raise
     except Exception as error:  # each kind of compression has errors of its own
         raise UserError(
@@ -165,6 +168,9 @@ def _refuse_bad_line(path: Path) -> None:
 
 def _fault_of(words: list[str]) -> str | None:
     """Describe the first mistake in the words of a line; None if it has none."""
+    labels = words[0].split(",") if words else []
+    if len(labels) > 1 and all(label.isdecimal() for label in labels) and ":" in "".join(words):
+        return f"the target is {words[0][:40]!r}, which is several labels or has a decimal comma"
     if words and not _is_number(words[0]):
         return f"the target is {words[0][:40]!r}"
     previous_index = -1

@@ -8,6 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from teleport_bench.core.errors import UserError
+from teleport_bench.data.dataset import Continuations
 from teleport_bench.data.samples import Samples, Tree, describe_sample, leaves
 
 IGNORED = -100
@@ -43,7 +44,7 @@ def with_next_tokens(samples: Samples, *, shift: bool) -> tuple[Tree, Tree]:
 
     Returns:
         Inputs and targets. Without targets, they are made of the inputs, without the places that
-        an `attention_mask` hides.
+        an `attention_mask` hides. Of `Continuations`, only the last place has a target.
 
     Raises:
         UserError: If there are no targets, and the inputs are not such sequences.
@@ -52,6 +53,10 @@ def with_next_tokens(samples: Samples, *, shift: bool) -> tuple[Tree, Tree]:
     targets = samples.targets
     if targets is not None:
         return inputs, _shifted(targets) if shift else targets
+    if isinstance(samples, Continuations):
+        last = np.full_like(inputs[:, 1:], IGNORED)
+        last[:, -1] = inputs[:, -1]
+        return inputs[:, :-1], last
     if isinstance(inputs, np.ndarray) and inputs.ndim > 1:
         return inputs[:, :-1], inputs[:, 1:]
     if not isinstance(inputs, dict) or not _is_tokens(inputs.get("input_ids")):

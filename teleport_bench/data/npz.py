@@ -17,6 +17,7 @@ from teleport_bench.data.array_files import ArrayData, Arrays, find_file
 from teleport_bench.data.dataset import check_facts
 from teleport_bench.data.hub import Held, Id
 from teleport_bench.data.source import fingerprint
+from teleport_bench.data.tabular.frames import parse_numbers
 
 USUAL_NAMES = {
     "inputs": ("x", "inputs", "features", "images", "data", "a", "arr_0"),
@@ -50,8 +51,9 @@ def npz(
     The inputs are called x, inputs, features, images, data or A, and the targets y, targets, labels
     or b. Names such as x_train, x_test and val_images assign arrays to the training, test and
     validation sets, as in the files of Keras and MedMNIST. Images of uint8 may have their channels
-    last. Other inputs are not scaled. Targets that are strings become classes in alphabetical
-    order. Pickled objects are never loaded.
+    last, and are normalised. Other inputs are not scaled. Targets that are strings are read like a
+    column of `table`: as numbers if they are numbers, and otherwise as classes in alphabetical
+    order. Two arrays without names are inputs and targets. Pickled objects are never loaded.
 
     Args:
         source: The name of the file in the --data folder. The ending .npz may be left out.
@@ -88,7 +90,7 @@ def npz(
                 raise _no_array_error(archive, paths["test"], "test inputs", "inputs")
         parts["test"] = test_parts.get("test") or test_parts["train"]
     check_facts(source, columns, len(parts["train"].targets))
-    parts = _number_string_targets(source, parts)
+    parts, labels = _read_string_targets(source, parts, classes)
     return ArrayData(
         source,
         train=parts["train"],
@@ -98,6 +100,7 @@ def npz(
         classes=classes,
         columns=columns,
         origin={"source": source, "files": fingerprint(paths)},
+        labels=labels,
     )
 
 
@@ -128,8 +131,25 @@ def _read_sets(
         targets = _read_array(archive, path, targets_key, kinds="biufUS")
         if targets.shape[1:] == (1,):
             targets = targets[:, 0]
+        if inputs_key == "arr_0" and not names["inputs"]:
+            _check_unnamed(archive, path, Arrays(inputs, targets))
         parts[part] = Arrays(_with_usual_axes(inputs), targets)
     return parts
+
+
+def _check_unnamed(archive: np.lib.npyio.NpzFile, path: Path, arrays: Arrays) -> None:
+    """Raise UserError unless the arrays without names are clearly inputs and then targets."""
+    n_unnamed = sum(key.startswith("arr_") for key in archive.files)
+    if n_unnamed > 2:
+        raise UserError(
+            f"{path} has {n_unnamed} arrays without names, whose sets are unclear: "
+            "name them, as in numpy.savez(file, x_train=.., y_train=.., x_test=.., y_test=..)"
+        )
+    if arrays.inputs.ndim == 1 < arrays.targets.ndim:
+        raise UserError(
+            f"{path} has two arrays without names, and the first looks like targets, "
+            f"{arrays.inputs.shape}: choose with the options 'inputs' and 'targets', or {REMEDY}"
+        )
 
 
 def _find_key(
@@ -203,15 +223,44 @@ def _with_usual_axes(inputs: NDArray[Any]) -> NDArray[Any]:
     return inputs
 
 
-def _number_string_targets(source: str, parts: dict[str, Arrays]) -> dict[str, Arrays]:
-    """Replace targets that are strings by their position among the sorted strings of all sets."""
+def _read_string_targets(
+    source: str, parts: dict[str, Arrays], classes: bool | None
+) -> tuple[dict[str, Arrays], tuple[str, ...]]:
+    """Replace targets that are strings by numbers, and return the labels if they are classes."""
     are_strings = {arrays.targets.dtype.kind in "US" for arrays in parts.values()}
     if are_strings == {False}:
-        return parts
+        return parts, ()
     if len(are_strings) > 1:
         raise UserError(f"{source} has strings as targets in only some sets: use one kind in all")
-    labels = np.unique(np.concatenate([arrays.targets.ravel() for arrays in parts.values()]))
+    strings = {part: _decoded(arrays.targets).ravel() for part, arrays in parts.items()}
+    all_strings = np.concatenate(list(strings.values()))
+    values = None if classes else _parse_targets(source, strings, codes=classes is None)
+    labels: tuple[str, ...] = ()
+    if values is None:
+        distinct, values = np.unique(all_strings, return_inverse=True)
+        labels = tuple(distinct.tolist())
+    by_part = np.split(values, np.cumsum([len(cells) for cells in strings.values()])[:-1])
     return {
-        part: Arrays(arrays.inputs, np.searchsorted(labels, arrays.targets))
-        for part, arrays in parts.items()
-    }
+        part: Arrays(arrays.inputs, targets.reshape(arrays.targets.shape))
+        for (part, arrays), targets in zip(parts.items(), by_part, strict=True)
+    }, labels
+
+
+def _decoded(strings: NDArray[Any]) -> NDArray[np.str_]:
+    return (
+        np.char.decode(strings, errors="backslashreplace") if strings.dtype.kind == "S" else strings
+    )
+
+
+def _parse_targets(
+    source: str, strings: Mapping[str, NDArray[np.str_]], *, codes: bool
+) -> NDArray[Any] | None:
+    """Return the strings of all sets as numbers, or None if they are names of classes."""
+    import pandas as pd
+
+    cells = pd.concat({f"{source}, {part}": pd.Series(values) for part, values in strings.items()})
+    numbers = parse_numbers(
+        cells.rename("targets"), "correct it, or set classes = true", codes=codes
+    )
+    # signs such as + and - count as missing numbers
+    return None if numbers is None or numbers.isna().all() else numbers.to_numpy()

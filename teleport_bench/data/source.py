@@ -414,6 +414,16 @@ def check_classes(names: Collection[str]) -> None:
             )
 
 
+def class_folders(names: Collection[str]) -> tuple[str, ...]:
+    """Return the sorted names of the folders of images, unless metadata give their classes."""
+    kinds = data_files(names)
+    has_metadata = any(name.endswith(METADATA) for name in names)
+    if has_metadata or _most_common_kind(kinds.values()) != "imagefolder":
+        return ()
+    images = (name for name, kind in kinds.items() if kind == "imagefolder")
+    return tuple(sorted({PurePath(name).parent.name for name in images}))
+
+
 SHARD = re.compile(r"(.*-)([0-9]+)-of-([0-9]+)(\..*)")  # as in "data/train-00000-of-00005.parquet"
 
 

@@ -24,6 +24,7 @@ from teleport_bench.data.samples import Samples
 from teleport_bench.data.source import Source
 from teleport_bench.data.tabular.frames import (
     are_few,
+    class_labels,
     class_numbers,
     client_ids,
     read_frames,
@@ -114,10 +115,10 @@ def text(
     texts = [_read_texts(rows, column) for rows in splits]
     alphabet = None if tokens == "bytes" else np.unique(_code_points("".join(texts[0])))
     authors = [client_ids(rows[client]) if client else None for rows in splits]
-    classes = (
-        _read_classes([require_filled(rows[label]) for rows in splits], label) if label else []
-    )
-    del splits
+    cells = [require_filled(rows[label]) for rows in splits] if label else []
+    classes = _read_classes(cells, label) if label else []
+    labels = class_labels(cells[0]) if label else ()
+    del splits, cells
     if label:
         inputs = [
             subwords.padded(part, length) if subwords else _encode_padded(part, length, alphabet)
@@ -142,8 +143,9 @@ def text(
         held=validation,
         limit=limit,
         columns={client: authors[0]} if client else None,
+        client=client,
     )
-    return dataclasses.replace(dataset, origin=origin)
+    return dataclasses.replace(dataset, origin=origin, labels=labels)
 
 
 def encoded(text: str | bytes, alphabet: NDArray[Any] | None = None) -> Tokens:

@@ -11,7 +11,7 @@ from teleport_bench.core.strict_model import Loc
 from teleport_bench.data import load
 from teleport_bench.problems.learning import Learning
 from teleport_bench.spec.components import problem_of
-from teleport_bench.spec.run import RunSpec, check_attack, check_graph
+from teleport_bench.spec.run import RunSpec, check_attack, check_graph, check_minimum
 from teleport_bench.suite.mistakes import FaultyRun, SuiteError
 
 # The paths of the settings on which checks depend.
@@ -84,7 +84,9 @@ class _Preflight:
         shards = ("shards", spec.problem, spec.precision, spec.nodes)
         if not isinstance(problem, Learning):
             # It reads its data itself. `load` would add a dense copy, which may not fit in memory.
-            passes(shards, lambda: problem.check(spec.nodes), NODES, PROBLEM)
+            if passes(shards, lambda: problem.check(spec.nodes), NODES, PROBLEM):
+                minimum = ("minimum", spec.problem, spec.nodes, spec.weight_decay)
+                passes(minimum, lambda: check_minimum(spec), ("weight_decay",))
             passes(attack, lambda: check_attack(spec), PROBLEM)
             return
         if not passes(problem.data, lambda: load(problem.data), DATA_SET):

@@ -222,7 +222,7 @@ def _borrow_records(suite: Suite, store: Store, records: Records) -> None:
 def _prepare_setup(suite: Suite, meter: Meter, setup: Setup, mode: str) -> Setup:
     """Check the runs, which reads their data, and return the setup with the chosen engine."""
     # Only these settings decide whether a problem exists and a method supports its graph.
-    keys = ("problem", "nodes", "algorithm", "topology", "active")
+    keys = ("problem", "nodes", "algorithm", "topology", "active", "weight_decay")
     distinct = {tuple(getattr(run.spec, key) for key in keys): run for run in suite.all_runs()}
     if any("data" in run.spec.problem for run in distinct.values()):
         meter.stage("reading data")

@@ -37,10 +37,13 @@ from teleport_bench.core.strict_model import ADDED
 from teleport_bench.data import Dataset, load
 from teleport_bench.data.conventions import (
     as_pixels,
+    check_one_class_each,
     lacks_channels,
     may_be_pixels,
+    may_have_channels_last,
     signs_as_classes,
     with_channel,
+    with_channels_first,
 )
 from teleport_bench.data.hub import training_size
 from teleport_bench.data.next_tokens import has_unshifted_labels
@@ -185,9 +188,26 @@ class Learning(Problem):
                 dataset = load(Choice(self.data | {"classes": False}))
         if self._loss_takes_classes():
             dataset = signs_as_classes(dataset)
+        if may_have_channels_last(dataset):
+            dataset = self._in_layout_of_model(dataset)
         if (lacks_channels(dataset) or may_be_pixels(dataset)) and not self._accepts(dataset):
             return self._as_images(dataset)
         return dataset
+
+    def _in_layout_of_model(self, dataset: Dataset) -> Dataset:
+        """Move the channels of images to the front, if the model expects them there."""
+        images = with_channels_first(dataset)
+        if not self._accepts(as_pixels(images) if may_be_pixels(images) else images):
+            return dataset
+        if not self._accepts(as_pixels(dataset) if may_be_pixels(dataset) else dataset):
+            return images
+
+        def shapes(data: Dataset) -> list[torch.Size]:
+            module = seeded(lambda: _as_module(self._build_model(data)), 0)
+            return [parameter.shape for parameter in module.parameters()]
+
+        # A model that is built for the shape of its inputs would take rows of pixels for channels.
+        return dataset if shapes(dataset) == shapes(images) else images
 
     def _as_images(self, dataset: Dataset) -> Dataset:
         """Convert samples that the model rejects to images, if it accepts those."""
@@ -376,6 +396,11 @@ class Learning(Problem):
         are_scores = isinstance(logits, Tensor) and logits.ndim > 1
         if self.loss["name"] == "cross_entropy" and self.has_classes and are_scores:
             self._check_outputs(logits.shape[1])
+        if are_scores and logits.shape == getattr(targets, "shape", None):
+            if self._loss_takes_classes():
+                check_one_class_each(self.dataset, "the cross-entropy")
+            elif "accuracy" in self.measures and of_this_package(self.measure("accuracy").function):
+                check_one_class_each(self.dataset, "the metric accuracy")
         check_shapes(
             f"the loss {self.loss.get('of', self.loss['name'])}", self.loss_of, outputs, targets
         )

@@ -239,6 +239,53 @@ def _repeats_samples(record: Record) -> bool:
     return _rounds_made(record) > BLOCK * Samples(n, method["sampled"], 0).first_blocks
 
 
+def _data_name(record: Record) -> str | None:
+    data = record.spec["problem"].get("data")
+    return data.get("name") if isinstance(data, dict) else None
+
+
+def _may_train_on_leaf_tests(record: Record) -> bool:
+    """Whether no test set was found among LEAF files. A record does not have their names."""
+    if _data_name(record) != "leaf":
+        return False
+    sizes = record.problem["data"]
+    held_out = sizes.get("validation") or sizes["train"]  # without validation, it tests on train
+    return bool(sizes.get("test", held_out) == held_out and ".json" not in sizes["name"])
+
+
+def _predicts_all_leaf_characters(record: Record) -> bool:
+    loss = record.spec["problem"].get("loss", {})
+    return _data_name(record) == "leaf" and loss.get("name") == "next_token"
+
+
+def _chooses_renumbered_labels(record: Record) -> bool:
+    """Whether `positive` referred to classes that a reader had numbered from 0."""
+    if not record.spec["problem"].get("positive"):
+        return False
+    name = _data_name(record)
+    return name in ("table", "text") or (name == "hub" and "files" in record.problem["data"])
+
+
+def _takes_rows_for_channels(record: Record) -> bool:
+    """Whether a model was built for inputs that look like images with their channels last."""
+    problem = record.spec["problem"]
+    if problem["name"] not in ("classification", "supervised"):
+        return False
+    shape = record.problem.get("data", {}).get("shape")
+    if not isinstance(shape, list) or len(shape) != 3 or not all(type(n) is int for n in shape):
+        return False
+    is_fixed = problem["model"]["name"] in ("logistic", "mlp", "given")
+    return not is_fixed and bool(shape[2] <= 4 < min(shape[:2]))
+
+
+def _may_have_several_labels(record: Record) -> bool:
+    """Whether the cross-entropy had targets that are not classes, which may have been one-hot."""
+    problem = record.spec["problem"]
+    is_supervised = problem["name"] == "supervised" and problem["loss"]["name"] == "cross_entropy"
+    has_classes = "classes" in record.problem.get("data", {})
+    return (is_supervised or problem["name"] == "classification") and not has_classes
+
+
 CORRECTIONS = (
     Correction(1, "the metrics included the models of Byzantine nodes", _counts_byzantine_models),
     Correction(1, "AdamW treated nodes of unequal weights differently", _weights_adamw_wrongly),
@@ -285,6 +332,21 @@ CORRECTIONS = (
     ),
     Correction(3, "outages of nodes and links repeated with a period", _repeats_outages),
     Correction(3, "the samples of clients repeated with a period", _repeats_samples),
+    Correction(
+        3, "a LEAF file test.json beside train.json was trained on", _may_train_on_leaf_tests
+    ),
+    Correction(
+        3,
+        "all characters of LEAF's texts were scored, not the next one",
+        _predicts_all_leaf_characters,
+    ),
+    Correction(
+        3,
+        "positive chose classes by their numbers from 0, not by their labels",
+        _chooses_renumbered_labels,
+    ),
+    Correction(3, "float images with channels last were not transposed", _takes_rows_for_channels),
+    Correction(3, "several labels of one sample got a softmax", _may_have_several_labels),
 )
 
 LATEST = max(correction.number for correction in CORRECTIONS)

@@ -28,6 +28,7 @@ from teleport_bench.mixing import MixingRule
 from teleport_bench.optimizers import Optimizer
 from teleport_bench.problems import Member, Problem
 from teleport_bench.problems.base import usual_metrics
+from teleport_bench.problems.convex.linear import LinearProblem
 from teleport_bench.spec.cautions import warn_of_surprises
 from teleport_bench.spec.checks import CHECKS
 from teleport_bench.spec.components import build_algorithm as build_algorithm  # also found here
@@ -226,6 +227,7 @@ class RunSpec(Settings, OfRunSpec):
         check_graph(self)
         problem_of(self).check(self.nodes)
         check_attack(self)
+        check_minimum(self)
 
     def settings(self, exclude: set[str] | None = None) -> dict[str, Any]:
         """Return the settings as JSON values, under the names that records and reports use.
@@ -446,6 +448,13 @@ def check_attack(spec: RunSpec) -> None:
             f"byzantine: label_flip needs samples with classes, which '{name}' does not have "
             "here: use another attack"
         )
+
+
+def check_minimum(spec: RunSpec) -> None:
+    """Raise UserError if a run's convex problem has no minimum to measure the gap from."""
+    problem = problem_of(spec)
+    if isinstance(problem, LinearProblem):
+        problem.check_minimum(spec.seed, spec.nodes, spec.weight_decay)
 
 
 def member_of(spec: RunSpec) -> Member:

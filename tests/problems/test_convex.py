@@ -18,8 +18,9 @@ from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import DATA, clear_component_caches
 from teleport_bench.data.source import DATA_VARIABLE
 from teleport_bench.engine.fleet import Fleet
+from teleport_bench.execution.preflight import mistakes_with_data
 from teleport_bench.problems.convex import objective as objective_module
-from teleport_bench.problems.convex.losses import SquaredLoss
+from teleport_bench.problems.convex.losses import LogisticLoss, SquaredLoss
 from teleport_bench.problems.convex.problems import LeastSquares
 
 PROBLEMS = ["logistic_regression", "least_squares"]
@@ -51,6 +52,11 @@ def spec_of(name: str, run: dict[str, Any] | None = None, **options: Any) -> tb.
     problem = {"name": name, "data": DENSE, "l2": 0.05} | options
     usual = {"algorithm": "dsgd", "nodes": 4, "lr": 0.3, "rounds": 10, "precision": "float64"}
     return tb.RunSpec(problem=problem, **usual | (run or {}))
+
+
+def minimiser_of(loss: Any, inputs: Any, targets: np.ndarray, l2: float) -> np.ndarray:
+    weights = np.full(len(targets), 1 / len(targets))
+    return objective_module.Objective(loss, inputs, targets, weights, l2).minimiser
 
 
 def loss_by_torch(name: str, x: torch.Tensor, inputs: Any, targets: Any) -> torch.Tensor:
@@ -257,3 +263,60 @@ def test_a_run_that_diverges_is_recorded_as_such() -> None:
 def test_options_without_a_meaning_are_refused(options: dict[str, Any], message: str) -> None:
     with pytest.raises(UserError, match=message):
         spec_of("least_squares", **options).check()
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        "1 1:1\n-1 1:1\n1 1:1\n-1 1:1 2:1\n",  # a feature of one class
+        "1 1:2 2:1\n-1 1:1 2:2\n1 1:3 2:1\n-1 1:1 2:3\n",  # separable
+        "1 1:2 2:1\n-1 1:1 2:2\n1 1:1 2:1\n-1 1:1 2:1\n",  # separable in two samples
+    ],
+)
+def test_a_run_without_a_minimum_is_refused_before_it_starts(lines: str, tmp_path: Path) -> None:
+    (tmp_path / "few").write_text(lines)
+    spec = spec_of("logistic_regression", data={"name": "libsvm", "source": "few"}, l2=0)
+    with pytest.raises(UserError, match=r"no minimum .* l2 = 1e-4"):
+        tb.run(spec)
+    assert len(mistakes_with_data([spec])) == 1
+    decayed = spec.varied(weight_decay=0.01)
+    assert not mistakes_with_data([decayed])
+    assert tb.run(decayed).status == "finished"
+
+
+@pytest.mark.parametrize("fallback", [0, 4096])
+@pytest.mark.parametrize("l2", [0, 1e-4])
+@pytest.mark.parametrize("loss", [SquaredLoss(), LogisticLoss()])
+def test_many_badly_scaled_features_have_the_factorised_minimum(
+    loss: Any, l2: float, fallback: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rng = np.random.default_rng(0)
+    inputs = rng.normal(size=(600, 60)) * (rng.random((600, 60)) < 0.2) * np.logspace(-2, 6, 60)
+    targets = np.sign(rng.normal(size=600))
+    expected = minimiser_of(loss, inputs, targets, l2)
+    monkeypatch.setattr(objective_module, "MAX_FACTORISED", 8)
+    monkeypatch.setattr(objective_module, "MAX_FALLBACK", fallback)
+    assert minimiser_of(loss, sparse.csr_array(inputs), targets, l2) == pytest.approx(
+        expected, rel=1e-8, abs=0
+    )
+
+
+@pytest.mark.parametrize("n_samples", [30, 300])
+@pytest.mark.parametrize("powers", [0, 1, 5])
+def test_many_dependent_features_have_the_minimiser_of_least_norm(
+    n_samples: int, powers: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(objective_module, "MAX_FACTORISED", 8)
+    rng = np.random.default_rng(0)
+    inputs = rng.normal(size=(n_samples, 60)) * np.logspace(0, powers, 60)
+    inputs[:, 1] = 0
+    inputs[:, 2] = 2 * inputs[:, 30]
+    targets = rng.normal(size=n_samples)
+    expected = np.linalg.lstsq(inputs, targets)[0]
+    error = minimiser_of(SquaredLoss(), inputs, targets, 0) - expected
+    assert np.linalg.norm(error) < 1e-7 * np.linalg.norm(expected)
+
+
+def test_a_label_gives_the_same_id_as_an_integer_and_as_a_float() -> None:
+    ids = {spec_of("logistic_regression", positive=[label]).id for label in (1, 1.0, np.int64(1))}
+    assert len(ids) == 1

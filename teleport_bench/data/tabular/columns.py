@@ -20,6 +20,7 @@ from teleport_bench.data.samples import Samples, too_fine
 from teleport_bench.data.source import Source
 from teleport_bench.data.tabular.frames import (
     are_few,
+    class_labels,
     class_numbers,
     client_ids,
     locate_row,
@@ -122,7 +123,7 @@ def table(
     rows = pd.concat(splits)
     del splits  # here and below, `del` keeps the peak memory low
     client_columns = {client: client_ids(rows[client][:n_train])} if client else {}
-    targets, is_used = _read_targets(rows[target], n_train, classes, missing)
+    targets, is_used, labels = _read_targets(rows[target], n_train, classes, missing)
     encoded = list[NDArray[np.float64]]()
     for column in input_columns:
         values = _encode_column(rows[column], n_train, as_texts=column in categories)
@@ -148,9 +149,10 @@ def table(
         held=validation,
         limit=limit,
         columns={name: values[ids_by_split[0]] for name, values in client_columns.items()},
+        client=client,
     )
     del all_inputs
-    dataset = dataclasses.replace(dataset, origin=origin)
+    dataset = dataclasses.replace(dataset, origin=origin, labels=labels)
     return _fill_and_scale(dataset, fill=missing == "mean", standardise=standardise)
 
 
@@ -199,8 +201,8 @@ def _fit_scaler(values: NDArray[Any]) -> Callable[[NDArray[Any]], NDArray[Any]]:
 
 def _read_targets(
     cells: pd.Series[Any], n_train: int, classes: bool | None, missing: str
-) -> tuple[NDArray[Any], NDArray[np.bool_]]:
-    """Return each row's class number or regression target, and a mask of the rows that have one."""
+) -> tuple[NDArray[Any], NDArray[np.bool_], tuple[float | str, ...]]:
+    """Return each row's class or regression target, a mask of rows with one, and class labels."""
     remedy = "correct it, or set classes = true"
     numeric = None if classes else parse_numbers(cells, remedy, codes=classes is None)
     if numeric is None and classes is False:
@@ -218,12 +220,12 @@ def _read_targets(
         )
         classes = bool(are_integers) and are_few(present.nunique(), len(present))
     if numeric is not None and not classes:
-        return values.to_numpy(float), ~is_missing
+        return values.to_numpy(float), ~is_missing, ()
     n_train_present = int((~is_missing[:n_train]).sum())
     parts = [part for part in (present[:n_train_present], present[n_train_present:]) if len(part)]
     labels = np.zeros(len(cells), np.int64)
     labels[~is_missing] = np.concatenate(class_numbers(parts, str(cells.name)))
-    return labels, ~is_missing
+    return labels, ~is_missing, class_labels(parts[0])
 
 
 def _encode_column(cells: pd.Series[Any], n_train: int, *, as_texts: bool) -> NDArray[np.float64]:

@@ -549,6 +549,11 @@ def client_ids(cells: pd.Series[Any]) -> NDArray[Any]:
     return require_filled(cells).astype(str).to_numpy()
 
 
+def class_labels(train: pd.Series[Any]) -> tuple[float | str, ...]:
+    """Return the label of each class of `class_numbers`; none if the data set numbers them."""
+    return () if hasattr(train, "cat") else tuple(sorted(train.dropna().drop_duplicates().tolist()))
+
+
 def class_numbers(splits: Sequence[pd.Series[Any]], column: str) -> list[NDArray[np.int64]]:
     """Number the classes of a column from 0: in the data set's order if it has one, else sorted.
 

@@ -33,6 +33,11 @@ def load_features(choice: Choice, intercept: bool) -> ArrayData:
         UserError: If an input is not one array, or a target is not one number.
     """
     data = _as_array_data(choice["name"], DATA.build(choice))
+    if data.n_tokens:
+        raise UserError(
+            f"{data.name} has texts, expected numbers: use the problem 'supervised' with the loss "
+            "'next_token'"
+        )
     if data.held_out:
         raise UserError(
             f"{data.name}: validation = {data.held_out} would hold out samples, but this problem "
@@ -44,7 +49,12 @@ def load_features(choice: Choice, intercept: bool) -> ArrayData:
         if part != "validation"
     }
     return ArrayData(
-        data.name, parts["train"], parts.get("test"), columns=data.columns, origin=data.origin
+        data.name,
+        parts["train"],
+        parts.get("test"),
+        columns=data.columns,
+        origin=data.origin,
+        labels=data.labels,
     )
 
 
@@ -67,6 +77,7 @@ def _as_array_data(name: str, value: Any) -> ArrayData:
         test=_arrays_of(dataset, "test"),
         columns=dataset.columns,
         origin=dataset.origin,
+        labels=dataset.labels,
     )
 
 

@@ -110,6 +110,11 @@ class LinearProblem(Problem):
                 'shard: use a smaller batch, fewer nodes, or batches = "replacement"'
             )
 
+    def check_minimum(self, seed: int, n_nodes: int, weight_decay: float) -> None:
+        """Raise UserError if the objective of a run with these settings has no minimum."""
+        if not (self.l2 or weight_decay or isinstance(self.loss, SquaredLoss)):
+            _ = self.objective(seed, n_nodes).minimiser  # kept for the run
+
     def shards(self, seed: int, n_nodes: int) -> Shards:
         """Divide the training samples among the nodes.
 

@@ -10,10 +10,21 @@ import numpy as np
 
 from teleport_bench.core.errors import UserError
 from teleport_bench.data.array_files import Matrix
-from teleport_bench.problems.convex.losses import Floats, SampleLoss
+from teleport_bench.problems.convex.losses import Floats, LogisticLoss, SampleLoss
 
 MAX_FACTORISED = 512
-"""The most features for which the Hessian is formed. With more, only its products are used."""
+"""The most features for which the Hessian is always formed. With more, conjugate gradients use only
+its products.
+"""
+
+MAX_FALLBACK = 4096
+"""The most features for which the Hessian is formed if iterative solvers do not converge."""
+
+NO_MINIMUM = (
+    "logistic regression has no minimum on these data, since {}: set the problem's option l2, as "
+    "in l2 = 1e-4"
+)
+SEPARABLE = NO_MINIMUM.format("a hyperplane separates the classes in all or some samples")
 
 MAX_NEWTON_STEPS = 100
 
@@ -82,14 +93,18 @@ class Objective:
             UserError: If f has no minimum, or Newton's method does not find it.
         """
         x: Floats = np.zeros(self.inputs.shape[1])
-        initial_value = self.value(x)
+        may_be_separable = isinstance(self.loss, LogisticLoss) and not self.l2
+        if may_be_separable:
+            self._check_features()
         for _ in range(MAX_NEWTON_STEPS):
             gradient = self.gradient(x)
             step = self._newton_step(x, gradient)
             decrease = float(gradient @ step)
-            if decrease <= NEAR * initial_value:
-                return self._refine(x - step)
+            if decrease <= NEAR * self._initial_value:
+                return self._refine(self._with_least_norm(x - step))
             x = self._search_line(x, step, decrease)
+            if may_be_separable and (self.targets * (self.inputs @ x) > 0)[self.weights > 0].all():
+                raise UserError(SEPARABLE)
         raise UserError(
             f"the minimum was not found in {MAX_NEWTON_STEPS} Newton steps, with l2 = {self.l2:g}: "
             "set a larger l2, or scale the features to similar sizes"
@@ -112,6 +127,22 @@ class Objective:
     def _optimal_predictions(self) -> Floats:
         predictions: Floats = self.inputs @ self.minimiser
         return predictions
+
+    @functools.cached_property
+    def _initial_value(self) -> float:
+        return self.value(np.zeros(self.inputs.shape[1]))
+
+    def _check_features(self) -> None:
+        """Raise UserError if f falls forever along one feature, as for a word of only one class.
+
+        Sparse data nearly always have such a feature, and this needs no solver.
+        """
+        signed = self.inputs * (self.targets * (self.weights > 0))[:, None]
+        speaks_for = np.asarray((signed > 0).sum(0)) > 0
+        speaks_against = np.asarray((signed < 0).sum(0)) > 0
+        if n_features := int((speaks_for != speaks_against).sum()):
+            reason = f"each of {n_features:,} features" if n_features > 1 else "one feature"
+            raise UserError(NO_MINIMUM.format(f"{reason} predicts the class wherever it is not 0"))
 
     def _search_line(self, x: Floats, step: Floats, decrease: float) -> Floats:
         """Take a Newton step, halved until f falls enough (Armijo's backtracking line search)."""
@@ -136,24 +167,72 @@ class Objective:
         before = self.loss.curvature(self.inputs @ (x + step))
         after = self.loss.curvature(self.inputs @ x)
         if ((after < 0.9 * before) & (self.weights > 0)).any():
-            raise UserError(
-                "logistic regression has no minimum on these data, since a hyperplane separates "
-                "the classes in all or some samples: set the problem's option l2, as in l2 = 1e-4"
-            )
+            raise UserError(SEPARABLE)
         return x
 
     def _newton_step(self, x: Floats, gradient: Floats) -> Floats:
-        """Solve H(x) step = gradient; by the step of least norm if the Hessian is singular."""
-        from scipy.sparse.linalg import cg
-
+        """Solve H(x) step = gradient. A factorised Hessian gives the step of least norm."""
         if len(x) > MAX_FACTORISED:
-            step, _ = cg(self._hessian_operator(x), gradient, rtol=1e-8, maxiter=10 * len(x))
-        elif self.l2:
-            step = self._solve_scaled(self._hessian(x), gradient)[0]
+            step, has_converged = self._solve_iteratively(x, gradient)
+            if has_converged or len(x) > MAX_FALLBACK:
+                return step
+        step, null_space = self._solve_scaled(self._hessian(x), gradient)
+        return step if self.l2 else step - null_space @ (null_space.T @ step)
+
+    def _solve_iteratively(self, x: Floats, gradient: Floats) -> tuple[Floats, bool]:
+        """Solve H(x) step = gradient by conjugate gradients, and tell whether they have converged.
+
+        H is scaled to a unit diagonal, so that the sizes of the features do not matter.
+        """
+        from scipy.sparse import diags_array
+        from scipy.sparse.linalg import aslinearoperator, cg
+
+        scale = self._scale(x)
+        scaling = aslinearoperator(diags_array(scale))
+        # Iterating on the rounding error of the gradient would diverge if H is singular.
+        noise = np.finfo(np.float64).eps * np.sqrt(len(x) * self._initial_value)
+        solution, failure = cg(
+            scaling @ self._hessian_operator(x) @ scaling,
+            scale * gradient,
+            rtol=1e-8,
+            atol=0 if self.l2 else noise,
+            maxiter=(2 if len(x) <= MAX_FALLBACK else 10) * len(x),
+        )
+        return scale * solution, not failure
+
+    def _scale(self, x: Floats) -> Floats:
+        """Return 1 / sqrt of the Hessian's diagonal at x, (d,), with 0 for unused features."""
+        curvatures = self.weights * self.loss.curvature(self.inputs @ x)
+        if isinstance(self.inputs, np.ndarray):  # without a copy of the inputs
+            diagonal = np.einsum("ij,ij,i->j", self.inputs, self.inputs, curvatures) + self.l2
         else:
-            step, null_space = self._solve_scaled(self._hessian(x), gradient)
-            step = step - null_space @ (null_space.T @ step)
-        return np.asarray(step)
+            diagonal = self.inputs.power(2).T @ curvatures + self.l2
+        scale: Floats = 1 / np.sqrt(np.where(diagonal > 0, diagonal, np.inf))
+        return scale
+
+    def _with_least_norm(self, x: Floats) -> Floats:
+        """Remove the part of x that changes no prediction, which scaled iterations may add."""
+        from scipy.sparse.linalg import lsqr
+
+        if self.l2 or len(x) <= MAX_FACTORISED:
+            return x
+        origin = np.zeros_like(x)
+        # Only a regular Hessian lets an arbitrary vector be recovered from its product.
+        scale = self._scale(origin)
+        probe = np.cos(np.arange(len(x)))
+        product = self._hessian_operator(origin) @ (scale * probe)
+        recovered, _ = self._solve_iteratively(origin, product)
+        if (np.abs(recovered - scale * probe) <= 1e-5 * scale).all():
+            return x
+        used = self.inputs if self.weights.all() else self.inputs[self.weights > 0]
+        limits = {"atol": 1e-14, "btol": 1e-14, "conlim": 0, "iter_lim": 10 * len(x)}
+        shortest, _, n_iterations = lsqr(used, used @ x, **limits)[:3]
+        if n_iterations < limits["iter_lim"]:
+            return np.asarray(shortest)
+        if len(x) > MAX_FALLBACK:
+            return x
+        null_space = self._solve_scaled(self._hessian(origin), origin)[1]
+        return x - null_space @ (null_space.T @ x)
 
     @staticmethod
     def _solve_scaled(hessian: Floats, gradient: Floats) -> tuple[Floats, Floats]:
@@ -163,8 +242,6 @@ class Objective:
         for one that is zero.
         """
         diagonal = hessian.diagonal()
-        # Scaling to a unit diagonal keeps features of small magnitude from looking like the null
-        # space.
         scale = 1 / np.sqrt(np.where(diagonal > 0, diagonal, 1))
         eigenvalues, vectors = np.linalg.eigh(hessian * scale * scale[:, None])
         is_null = eigenvalues <= len(hessian) * np.finfo(np.float64).eps * eigenvalues[-1]

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Sequence
 from typing import Annotated, Literal
 
 import numpy as np
 import torch
-from pydantic import Field, NonNegativeFloat
+from pydantic import AfterValidator, Field, NonNegativeFloat
 
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.registry import DATA, PARTITIONS, PROBLEMS, Choice
@@ -17,6 +18,14 @@ from teleport_bench.problems.base import Member
 from teleport_bench.problems.convex.fleet import FleetLinear
 from teleport_bench.problems.convex.linear import BatchSize, LinearProblem
 from teleport_bench.problems.convex.losses import Floats, LogisticLoss, SquaredLoss
+
+
+def _as_integer_if_whole(label: float | str) -> float | str:
+    """Turn 1.0 into 1, so that both give the same run id."""
+    return int(label) if isinstance(label, float) and label.is_integer() else label
+
+
+Label = Annotated[int | float | str, AfterValidator(_as_integer_if_whole)]
 
 
 @PROBLEMS.register("logistic_regression")
@@ -31,15 +40,17 @@ class LogisticRegression(LinearProblem):
 
     Args:
         data: The data set: a registered name, or a dict with the name and options.
-        l2: The coefficient of the regulariser. With 0 there is no minimum if the classes are
-            separable, and the run is refused.
+        l2: The coefficient of the regulariser. With 0 there is no minimum if a hyperplane separates
+            the classes in some samples, as in a1a, w8a and mushrooms, and the run is refused before
+            it starts.
         partition: How the training samples are divided among the nodes.
         batch_size: The number of samples in one stochastic gradient, or "full" for the exact
             gradient on all samples of the node.
         batches: Whether batches are drawn with "replacement", or by epochs ("shuffle").
         intercept: Whether to append a feature that is always 1. Its weight is regularised too.
-        positive: The labels that count as +1, such as [0, 1, 2, 3, 4] for digits. By default the
-            data must have two labels, and the larger one is +1.
+        positive: The labels that count as +1, as the files write them, such as [0, 1, 2, 3, 4] for
+            digits or ["setosa"]. If no label is a number, integers count the classes from 0 in
+            sorted order. By default the data must have two labels, and the larger one is +1.
     """
 
     loss = LogisticLoss()
@@ -54,7 +65,7 @@ class LogisticRegression(LinearProblem):
         batch_size: BatchSize = "full",
         batches: Literal["replacement", "shuffle"] = "replacement",
         intercept: bool = False,
-        positive: Annotated[tuple[int, ...], Field(min_length=1)] | None = None,
+        positive: Annotated[tuple[Label, ...], Field(min_length=1)] | None = None,
     ) -> None:
         super().__init__(
             data=data,
@@ -78,10 +89,14 @@ class LogisticRegression(LinearProblem):
 
     @functools.cached_property
     def _positive_labels(self) -> Floats:
-        """The labels that count as +1. Raises UserError unless both classes have labels."""
+        """The targets that count as +1. Raises UserError unless both classes have labels."""
         parts = self.features.parts().values()
-        labels = np.unique(np.concatenate([arrays.targets for arrays in parts]))
-        listed = ", ".join(f"{label:g}" for label in labels[:10])
+        targets = np.unique(np.concatenate([arrays.targets for arrays in parts]))
+        written = self.features.labels
+        labels = [written[int(target)] for target in targets] if written else targets.tolist()
+        listed = ", ".join(
+            label if isinstance(label, str) else f"{label:g}" for label in labels[:10]
+        )
         subject = f"{self.features.name} has {counted(len(labels), 'label')} ({listed})"
         if self.positive is None:
             if len(labels) != 2:
@@ -89,12 +104,34 @@ class LogisticRegression(LinearProblem):
                     f"{subject}, expected two: list those that count as +1 in the option "
                     "'positive', or use the problem 'classification' or 'least_squares'"
                 )
-            return labels[1:]
-        if not set(self.positive) < set(labels):
+            return targets[1:]
+        values = [_as_number(label) for label in labels]
+        if all(value is None for value in values):
+            values = targets.tolist()
+        if self.data["name"] == "table" and self.data["standardise"] and not written:
+            self._check_classes_of_table(targets)
+        chosen = [
+            {
+                target
+                for target, *names in zip(targets, labels, values, strict=True)
+                if name in names
+            }
+            for name in self.positive
+        ]
+        positive = sorted(set().union(*chosen))
+        if not all(chosen) or len(positive) == len(targets):
             raise UserError(
                 f"{subject}, but positive = {list(self.positive)}: list some of them, and not all"
             )
-        return np.array(self.positive, dtype=np.float64)
+        return np.array(positive)
+
+    def _check_classes_of_table(self, targets: Floats) -> None:
+        """Raise UserError if a table took its labels for quantities, and so has scaled them."""
+        if targets[0] < 0:  # they have the mean 0, while classes are numbered from 0
+            raise UserError(
+                f"the column '{self.data['target']}' was read as a quantity, so 'positive' cannot "
+                "refer to its labels: set classes = true in the data"
+            )
 
 
 @PROBLEMS.register("least_squares")
@@ -145,4 +182,20 @@ class LeastSquares(LinearProblem):
         return FleetLinear(self, members, device)
 
     def samples(self, part: str) -> Arrays | None:
-        return self.features.parts().get(part)
+        arrays = self.features.parts().get(part)
+        labels = self.features.labels
+        if arrays is not None and self.data["name"] == "npz" and len(labels) > 2:
+            raise UserError(
+                f"{self.features.name} has {len(labels)} classes as targets, such as "
+                f"{labels[0]!r}, expected numbers: use the problem 'classification'"
+            )
+        return arrays
+
+
+def _as_number(label: float | str) -> float | None:
+    """Return the value of a label, also of a string such as "7"; None if it is no number."""
+    try:
+        value = float(label)
+    except ValueError:
+        return None
+    return value if math.isfinite(value) else None
