@@ -188,7 +188,7 @@ class LinearProblem(Problem):
         sizes = {part: len(arrays.targets) for part, arrays in data.parts().items()}
         facts = {"shape": [int(data.train.inputs.shape[1])]}
         checksum = {"sha256": checksum_of(list(data.parts().values()))}
-        if (column := self.partition.get("column")) in data.columns:
+        if (column := self.partition.get("column", "")) in data.columns:
             clients = np.unique(data.columns[column], return_inverse=True)[1].astype("<i8")
             checksum["clients_sha256"] = hashlib.sha256(clients.data).hexdigest()
         return {"name": data.name, **sizes, **facts, **checksum, **data.origin}
