@@ -14,7 +14,18 @@ from teleport_bench.core.registry import ALGORITHMS, Choice
 from teleport_bench.core.sampling import MAX_PERMUTED, sample_distinct
 from teleport_bench.core.seeds import BLOCK, generator
 from teleport_bench.topologies import AnyTopology, RandomTopology
-from teleport_bench.topologies.rounds import MAX_ENTRIES, Block, block_of_entries, transform_blocks
+from teleport_bench.topologies.means import Mean
+from teleport_bench.topologies.rounds import (
+    MAX_ENTRIES,
+    Block,
+    block_of_entries,
+    block_of_matrices,
+    with_diagonal,
+)
+from teleport_kernels import Mixing
+
+DENSE = 32
+"""Of a graph with more entries per node, only the links of each round's sample are ever stacked."""
 
 PERIOD = 4096
 """The samples of this many first rounds come from one stream; fewer with over 32,768 nodes. That
@@ -141,7 +152,12 @@ def _restrict_to_samples(graphs: AnyTopology, samples: Samples) -> RandomTopolog
     """Keep the links between sampled nodes; add all other mixing weights to the diagonal."""
     n = graphs.size
 
-    def restrict(block: Block, number: int) -> Block:
+    def restrict(number: int) -> Block:
+        if graphs.period and graphs.max_entries > DENSE * n:
+            by_round = enumerate(samples.nodes(number), number * BLOCK)
+            block = block_of_matrices([_links_among(graphs.mixing(t), s) for t, s in by_round])
+        else:
+            block = with_diagonal(graphs.draw(number))
         rounds = np.arange(BLOCK)[:, None]
         sampled = samples.in_block(number)
         # All arrays are (rounds, entries of W). Padding gets the row 0, so that it is a valid
@@ -161,4 +177,25 @@ def _restrict_to_samples(graphs: AnyTopology, samples: Samples) -> RandomTopolog
         degrees = np.bincount(receiver[keep], minlength=BLOCK * n).reshape(BLOCK, n)
         return block_of_entries(keep, degrees, block.indices, weights)
 
-    return transform_blocks(graphs, restrict)
+    max_links = min(graphs.max_entries, samples.k * (samples.k - 1))
+    return RandomTopology(n, n + max_links, restrict)
+
+
+def _links_among(W: Mixing, nodes: NDArray[np.int64]) -> Mixing:
+    """Return the entries of W that link two of these nodes, and a diagonal of zeros."""
+    n = W.n_rows
+    if isinstance(W, Mean) and W.is_complete:
+        rows, columns = np.repeat(nodes, len(nodes)), np.tile(nodes, len(nodes))
+        weights = np.full(len(rows), W.pull * (1 / n))
+    else:
+        starts = W.indptr.numpy()
+        entries = np.concatenate([np.arange(starts[i], starts[i + 1]) for i in nodes])
+        rows = np.repeat(nodes, starts[nodes + 1] - starts[nodes])
+        columns, weights = W.indices.numpy()[entries], W.weights.numpy()[entries]
+    is_link = (rows != columns) & np.isin(columns, nodes)
+    return Mixing.from_edges(
+        n,
+        np.r_[np.arange(n), rows[is_link]],
+        np.r_[np.arange(n), columns[is_link]],
+        np.r_[np.zeros(n), weights[is_link]],
+    )

@@ -7,8 +7,9 @@ from pydantic import PositiveInt
 
 from teleport_bench.algorithms.dsgd import DSGD
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.registry import ALGORITHMS, BuiltIn, Choice
-from teleport_bench.topologies import AnyTopology, RandomTopology, Topology, topology
+from teleport_bench.core.registry import ALGORITHMS, Choice
+from teleport_bench.topologies import AnyTopology, RandomTopology, Topology
+from teleport_bench.topologies.means import complete_mixing
 
 MAX_LISTED_ROUNDS = 2**24
 """Limit on the rounds after which the matrices repeat. Listing so many takes minutes."""
@@ -56,6 +57,6 @@ def _insert_averages(graphs: AnyTopology, every: int) -> Topology:
             f"with every = {every}, the matrices of gossip_pga repeat after {rounds:,} rounds, "
             f"expected at most {MAX_LISTED_ROUNDS:,}: lower it, or use dsgd for no averaging at all"
         )
-    J = topology(BuiltIn("complete"), graphs.size).mixing(0)
+    J = complete_mixing(graphs.size)
     reduced = frozenset(range(every - 1, rounds, every))
     return Topology([J if t in reduced else graphs.mixing(t) for t in range(rounds)], reduced)

@@ -5,6 +5,7 @@ from typing import Annotated
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from pydantic import Field
 from torch import Tensor
 
@@ -12,6 +13,7 @@ from teleport_bench.algorithms.base import Algorithm, Round, State
 from teleport_bench.core.registry import ALGORITHMS, TOPOLOGIES, Choice
 from teleport_bench.core.seeds import BLOCK, generator
 from teleport_bench.topologies import AnyTopology, RandomTopology
+from teleport_bench.topologies.means import Mean, occasional_means
 from teleport_bench.topologies.rounds import Block, block_of_entries, transform_blocks
 
 Fraction = Annotated[float, Field(gt=0, le=1)]
@@ -83,8 +85,14 @@ def _skip_rounds(
     """Return matrices that are I + gamma (W - I) with this probability, and I otherwise."""
     n = graphs.size
 
+    def coins(number: int) -> NDArray[np.bool_]:
+        return generator(seed, "proxskip", block=number).random((BLOCK, 1)) < probability
+
+    if isinstance(graphs.mixing(0), Mean):
+        return occasional_means(n, gamma, coins)
+
     def flip_coins(block: Block, number: int) -> Block:
-        communicates = generator(seed, "proxskip", block=number).random((BLOCK, 1)) < probability
+        communicates = coins(number)
         is_diagonal = block.is_entry & (block.rows == block.indices)
         weights = np.where(communicates, gamma * block.weights + (1 - gamma) * is_diagonal, 1.0)
         keep = is_diagonal | (block.is_entry & communicates)

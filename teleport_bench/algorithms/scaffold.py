@@ -13,10 +13,9 @@ from torch import Tensor
 
 from teleport_bench.algorithms.base import Algorithm, LocalSteps, Round, State
 from teleport_bench.algorithms.client_sampling import Samples, draw_samples, samples_of
-from teleport_bench.core.registry import ALGORITHMS, BuiltIn, Choice
-from teleport_bench.core.seeds import BLOCK
-from teleport_bench.topologies import AnyTopology, RandomTopology, topology
-from teleport_bench.topologies.rounds import Block, check_size
+from teleport_bench.core.registry import ALGORITHMS, Choice
+from teleport_bench.topologies import AnyTopology, RandomTopology, Topology, static
+from teleport_bench.topologies.means import complete_mixing, means_of_samples
 from teleport_kernels import Mixing
 
 
@@ -85,12 +84,11 @@ class Scaffold(Algorithm):
         return samples_of(n, self.count_clients(n), seed, repeats=repeats)
 
     def graphs(self, choice: Choice, n_tokens: int, seed: int) -> AnyTopology:
-        complete = super().graphs(choice, n_tokens, seed)
-        k = self.count_clients(n_tokens)
-        return _average_samples(self._samples(n_tokens, seed)) if k < n_tokens else complete
+        samples = self._samples(n_tokens, seed)
+        return _average_samples(samples) if samples.k < n_tokens else _average_all(n_tokens)
 
     def relays(self, graphs: AnyTopology) -> Mapping[str, Mixing]:
-        return {"all_nodes": topology(BuiltIn("complete"), graphs.size).mixing(0)}
+        return {"all_nodes": _average_all(graphs.size).mixing(0)}
 
     def start(self, x: Tensor, *, momentum: bool) -> State:
         return {"x": x, "c": torch.zeros_like(x), "c_i": torch.zeros_like(x)}
@@ -115,13 +113,10 @@ class Scaffold(Algorithm):
 @functools.lru_cache(maxsize=64)
 def _average_samples(samples: Samples) -> RandomTopology:
     """Return matrices in which every row is the mean over the k nodes that the round has drawn."""
-    n, k = samples.n, samples.k
-    check_size(n, BLOCK * n * k)
+    return means_of_samples(samples.n, samples.k, samples.nodes)
 
-    def draw(number: int) -> Block:
-        # Every row of W has the same k columns, those of the sampled nodes, with the weight 1/k.
-        drawn = samples.nodes(number)
-        indptr = np.tile(k * np.arange(n + 1), (BLOCK, 1))
-        return Block(indptr, np.tile(drawn, n), np.full((BLOCK, n * k), 1 / k))
 
-    return RandomTopology(n, n * k, draw)
+@functools.lru_cache(maxsize=64)
+def _average_all(n: int) -> Topology:
+    """Return the complete graph, without the limit on its size that a gossip needs."""
+    return static(complete_mixing(n))

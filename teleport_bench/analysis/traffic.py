@@ -27,6 +27,7 @@ from teleport_bench.native.tape import Buffers, is_built_in, python_state
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import Run
 from teleport_bench.topologies import AnyTopology, RandomTopology
+from teleport_bench.topologies.means import Mean, RandomMeans
 from teleport_bench.topologies.rounds import Block
 from teleport_kernels import Mixing
 
@@ -291,6 +292,8 @@ def relayed_bytes(gossips: Gossips, relays: Mapping[str, Mixing]) -> int:
 @functools.lru_cache(maxsize=1024)
 def entries_between(W: Mixing) -> int:
     """Count the entries W[a, b], a != b: the messages of a gossip."""
+    if isinstance(W, Mean):
+        return W.nnz - len(W.among)
     return int((W.rows != W.indices).sum())
 
 
@@ -408,7 +411,7 @@ def _sum_entries(rows: Ints, cols: Ints, vectors: Ints, n: int, diagonal: int) -
 
 def gossips_of(graphs: AnyTopology, vectors: int = 1) -> Callable[[int], Links]:
     """Return a function from a round t to the links of W^(t), each with the size `vectors`."""
-    if not isinstance(graphs, RandomTopology):
+    if isinstance(graphs, RandomMeans) or not isinstance(graphs, RandomTopology):
         return lambda t: links_of(graphs.mixing(t), vectors)
 
     # two blocks of 64 rounds, since the first round of one needs the last round of the one before
@@ -539,7 +542,9 @@ def sent(
     moves = holders != np.concatenate([before[None], holders[:-1]])
     n_teleports = np.where(rounds > 0, (attempts * moves).sum(1), 0)
     # Each entry of W off the diagonal is one message.
-    if isinstance(topology, RandomTopology):
+    if isinstance(topology, RandomMeans):
+        entries = np.array([entries_between(topology.mixing(t)) for t in rounds])
+    elif isinstance(topology, RandomTopology):
         blocks = (topology.draw(b) for b in range(start // BLOCK, rounds[-1] // BLOCK + 1))
         counts = [(block.is_entry & (block.rows != block.indices)).sum(1) for block in blocks]
         entries = np.concatenate(counts)[start % BLOCK :][: len(holders)]

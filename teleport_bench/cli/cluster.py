@@ -37,6 +37,7 @@ from teleport_bench.record.store import SUITE_FILE
 from teleport_bench.record.store import merge as merge_records
 from teleport_bench.report import folders
 from teleport_bench.report.table import Cell, Table
+from teleport_bench.spec.run import family_of
 from teleport_bench.suite.suite import Suite, from_json, is_built_in, to_json
 
 
@@ -297,8 +298,10 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
     device = torch.device(setup.device)
     in_cpp = compiled and device.type == "cpu"
     seconds = sum(core_seconds(unit.specs, compiled=in_cpp) for unit in units) / 2
-    # Fleets of equal size and cost need the same memory, so only one of each is estimated.
-    distinct_fleets = {(len(unit.specs), unit.cost): unit.specs for unit in units}.values()
+    # Fleets of equal size, cost and settings need the same memory, so only one is estimated.
+    distinct_fleets = {
+        (len(unit.specs), unit.cost, family_of(unit.specs[0])): unit.specs for unit in units
+    }.values()
     peak_bytes = max(
         memory.needed_bytes(specs, device, compiled=compiled) for specs in distinct_fleets
     )

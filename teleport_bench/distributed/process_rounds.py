@@ -42,6 +42,7 @@ from teleport_bench.engine.context import Context
 from teleport_bench.engine.exchange import Exchange
 from teleport_bench.engine.native import NativeEngine
 from teleport_bench.spec.checks import warn_if_undeclared
+from teleport_bench.topologies import means
 
 Ints = NDArray[np.int64]
 
@@ -477,8 +478,10 @@ def mix_rows(
         One row for each of `tokens`.
     """
     available = sorted(rows)
-    submatrix, positions = _submatrix(mixing, tuple(available), tuple(tokens.tolist()))
     sent = torch.cat([rows[token] for token in available])
+    if isinstance(mixing, means.Factored) and exchange is None and len(sent) == mixing.n_rows:
+        return means.gossip(sent, mixing, differences=differences)[tokens]
+    submatrix, positions = _submatrix(mixing, tuple(available), tuple(tokens.tolist()))
     if exchange is None or own is None:
         return tk.gossip_mix(sent, submatrix, differences=differences)[positions]
     before = sent.index_copy(0, positions, own)

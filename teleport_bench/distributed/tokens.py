@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -26,6 +26,7 @@ from teleport_bench.engine.round import TorchEngine, TorchRound
 from teleport_bench.engine.stack import Stack
 from teleport_bench.problems.base import Member
 from teleport_bench.spec.run import Run
+from teleport_bench.topologies import means
 
 Exchanged = Callable[[Tensor, Tensor, tk.Mixing, bool], Tensor]
 """A gossip across processes, which returns the new parameters of this process's models.
@@ -94,6 +95,8 @@ class LocalDraws(Draws):
 
     def mixing(self, t: int, i: int | Tensor = 0) -> tk.Mixing:
         """Return the selected round's mixing matrix, on all models."""
+        if self._all_draws.later_factors:
+            return self._all_draws.topologies[0].mixing(self._t)
         return self._all_draws.mixing(self._t, self._i)
 
     def relay(self, name: str) -> tk.Mixing:
@@ -154,6 +157,9 @@ class LocalRound(TorchRound):
         decayed = super().decayed(grad, x)
         skip = self.skipped(grad) if self.skipped else None
         return decayed if skip is None else torch.where(skip, grad, decayed)
+
+    def _factors(self, mixing: tk.Mixing, *, differences: bool) -> Sequence[tk.Mixing]:
+        return (mixing,)  # messages are exchanged once, and the receiver applies the factors
 
     def _differences(self, x: Tensor, mixing: tk.Mixing) -> Tensor:
         return self.gossip(x, x, mixing, True)
@@ -276,7 +282,7 @@ class AllReduce:
         part[self._tokens[self._wire.rank]] = x[:, self._parts[self._wire.rank]]
         for process, receive in self._rows.items():
             (part[self._tokens[process]],) = receive()
-        mixed = tk.gossip_mix(part, mixing, differences=self._differences)
+        mixed = means.gossip(part, mixing, differences=self._differences)
         sums = {p: mixed[rows if self._differences else [0]] for p, rows in self._tokens.items()}
         # all-gather: assemble the result from the sums of all processes
         sent += sum(send(wire, p, tags[1], sums[p]) for p in self._others)

@@ -26,11 +26,15 @@ from teleport_bench import native
 from teleport_bench.conditions.faults import Placement, message_noise
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError
+from teleport_bench.core.registry import of_this_package
 from teleport_bench.core.seeds import BLOCK, generator
 from teleport_bench.engine.stack import Stack
 from teleport_bench.problems.base import FleetProblem, worlds_of
+from teleport_bench.spec.checks import changes_of_messages
 from teleport_bench.spec.run import Run
 from teleport_bench.spec.schedules import constant_factor
+from teleport_bench.topologies import AnyTopology
+from teleport_bench.topologies.means import Product, RandomMeans, join, later_factors
 from teleport_bench.topologies.rounds import Diagonal
 
 
@@ -50,6 +54,18 @@ def node_weights(problem: FleetProblem, stack: Stack) -> Tensor | None:
         return None
     n_nodes = sum(nodes for _, nodes in worlds_of(stack.members))
     return weights if weights.shape == (n_nodes, 1) else None
+
+
+def loaded_graphs(run: Run) -> AnyTopology:
+    """Return the matrices that an engine loads for a run: the whole ones, or their first factors.
+
+    Drawn factors only serve the step that they were made for, without noise or mixing rules.
+    """
+    graphs = run.graphs_after_faults
+    is_plain = of_this_package(run.algorithm.step) and not changes_of_messages(run.spec)
+    if isinstance(graphs, RandomMeans) and is_plain:
+        return graphs.first_factors
+    return graphs
 
 
 Drawn = tuple[list[NDArray[np.int64]], dict[str, NDArray[Any]]]
@@ -183,7 +199,12 @@ class Draws:
         periods = [topology.period for topology in self.topologies]
         self.drawn_matrices = None in periods
         """Whether some run has random mixing matrices, which are drawn anew for every 64 rounds."""
-        self._diagonal = Diagonal(self.topologies, self._float) if self.drawn_matrices else None
+        loaded = [loaded_graphs(run) for run in runs]
+        self.later_factors = (
+            [] if loaded == self.topologies else later_factors(self.topologies, stack.device)
+        )
+        """The constant factors of the mixing matrices, if only their first factors are drawn."""
+        self._diagonal = Diagonal(loaded, self._float) if self.drawn_matrices else None
         self.period = 1 if self._diagonal else math.lcm(*filter(None, periods))
         """Rounds after which all matrices repeat; 1 if they are drawn."""
         self._mixings: dict[int, tk.Mixing] = {}
@@ -476,11 +497,12 @@ class Draws:
             The matrix, (models, models), on the device.
         """
         if self._diagonal:
-            return self._drawn_mixing(i)
+            drawn = self._drawn_mixing(i)
+            return Product([drawn, *self.later_factors]) if self.later_factors else drawn
         phase = t % self.period
         if phase not in self._mixings:
             blocks = [topology.mixing(t) for topology in self.topologies]
-            self._mixings[phase] = tk.block_diag(blocks).to(self._stack.device)
+            self._mixings[phase] = join(blocks, self._stack.device)
         return self._mixings[phase]
 
     @functools.cached_property
@@ -506,14 +528,14 @@ class Draws:
             if name not in names:
                 hint = f"known: {', '.join(names)}" if names else "it has none"
                 raise UserError(f"r.mix needs one of the algorithm's relays, got '{name}'; {hint}")
-            matrix = tk.block_diag([relays[name] for relays in relays_by_run])
+            matrix = join([relays[name] for relays in relays_by_run], self._stack.device)
             expected = self._stack.n_rows
             if matrix.n_rows != expected:
                 raise UserError(
                     f"relay '{name}' must have {expected} rows, got {matrix.n_rows}: return a "
                     "matrix on all tokens"
                 )
-            self._relays[name] = matrix.to(self._stack.device)
+            self._relays[name] = matrix
         return self._relays[name]
 
     def _drawn_mixing(self, i: int | Tensor) -> tk.Mixing:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import functools
 import operator
+from collections.abc import Sequence
 from numbers import Real
 from typing import Any, ClassVar
 
@@ -23,6 +24,7 @@ from teleport_bench.core.seeds import BLOCK
 from teleport_bench.engine.clipping import clip_rows
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.draws import entry_of_round, node_weights
+from teleport_bench.topologies.means import Factored
 
 unwatched = torch._C.DisableTorchFunction  # private, but fast: a round enters it about 40 times
 """A context in which the engine's own torch operations are not mistaken for the algorithm's. An
@@ -153,7 +155,11 @@ class TorchRound:
             self._gradients_are_local = False
         x = self._context.rows("the x of r.differences", x)
         if self._context.exchange is None:
-            return self._differences(x, mixing)
+            first, *later = self._factors(mixing, differences=True)
+            u = self._differences(x, first)
+            if not later:
+                return u
+            return self._combine([(1, u), (-1, functools.reduce(self._mix, later, u))])
         self._n_gossips += 1
         sent = self._sent(x, self._node, self._n_gossips)
         return self._received(x, sent, mixing, differences=True)
@@ -240,7 +246,8 @@ class TorchRound:
         """Gossip, after an optional step, with the run's noise, Byzantine nodes and mixing rule."""
         if self._context.exchange is None:
             # Return before the identity is built: its torch operations would prevent a replay.
-            return self._mix(x, mixing, **step)
+            first, *later = self._factors(mixing, differences=False)
+            return functools.reduce(self._mix, later, self._mix(x, first, **step))
         identity = self._context.draws.identity
         if mixing is identity:  # nothing is sent
             return self._mix(x, mixing, **step)
@@ -281,6 +288,13 @@ class TorchRound:
             return self._context.exchange.received(own, sent, mixing, differences=differences)
 
     # Other engines override the following operations.
+
+    def _factors(self, mixing: tk.Mixing, *, differences: bool) -> Sequence[tk.Mixing]:
+        """Return the sparse factors by which a matrix is applied; usually just the matrix."""
+        if not isinstance(mixing, Factored):
+            return (mixing,)
+        with unwatched():
+            return mixing.factors(differences=differences)
 
     def _gradient(self, x: Tensor, step: int) -> Tensor:
         """Compute the gradients at x on the batches of a local step."""

@@ -10,12 +10,16 @@ from collections.abc import Sequence
 import torch
 
 from teleport_bench.analysis.traffic import DryRound, dry_run
+from teleport_bench.conditions.outages import opening_bytes
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.machine import free_memory
 from teleport_bench.core.seeds import BLOCK
-from teleport_bench.engine.draws import block_bytes, drawn_ahead
+from teleport_bench.engine.draws import block_bytes, drawn_ahead, loaded_graphs
+from teleport_bench.spec.checks import changes_of_messages
 from teleport_bench.spec.run import Run, RunSpec, family_of, member_of
-from teleport_bench.topologies import AnyTopology, Topology
+from teleport_bench.topologies import Topology
+from teleport_bench.topologies.means import Mean, RandomMeans
+from teleport_kernels import Mixing
 from teleport_kernels.backends.sizes import scratch_bytes
 
 CPU = torch.device("cpu")
@@ -23,6 +27,12 @@ NEGLIGIBLE = 16 * 2**20
 """A run that needs at most this many bytes is assumed to fit, since querying the free memory takes
 longer than such a run.
 """
+
+DRAWING_BYTES = 80
+"""The temporary bytes for each entry of the matrices of 64 rounds, while NumPy draws them."""
+
+BUILDING_BYTES = 80
+"""The bytes for each entry of a static matrix while it is built and validated."""
 
 
 class NoRoomError(MemoryError):
@@ -63,8 +73,11 @@ def needed_bytes(
     block_size = block_bytes(numbers_per_round, sum(member.active for member in members))
     n_blocks = _count_blocks(block_size, rounds, device)
     choice_bytes = n_blocks * block_size + 8 * BLOCK * rows
-    topologies = [resolved[family].graphs_after_faults for family in families]
-    matrix_bytes = _matrix_bytes(topologies, rounds, n_blocks)
+    fleet = [resolved[family] for family in families]
+    matrix_bytes = _matrix_bytes(fleet, rounds, n_blocks, device)
+    if device.type == "cpu":
+        n_worlds = len({(member.seed, member.nodes) for member in members})
+        choice_bytes += n_worlds * max(map(_outage_bytes, resolved.values()))
     problem_bytes = problem.memory(members, rows, device, compiled=compiled)
     dtype = first.spec.dtype
     tensor_bytes = dtype.itemsize * _count_fleet_vectors(first, specs) * problem.n_params
@@ -82,6 +95,9 @@ def _count_fleet_vectors(run: Run, specs: Sequence[RunSpec]) -> int:
     rows = sum(spec.n_active for spec in specs)
     vectors = rows * (_count_round_tensors(run) + 1)  # one more for the metrics
     vectors += len(specs)  # the mean models
+    graphs = run.graphs_after_faults
+    if isinstance(graphs, RandomMeans) or (graphs.period and isinstance(graphs.mixing(-1), Mean)):
+        vectors += rows  # the result of a first factor
     buffers = run.optimizer.vectors
     if run.spec.optimizer["name"] != "sgd":
         vectors += rows * (buffers - 1)  # one is counted above, like SGD's momentum
@@ -103,22 +119,44 @@ def _count_blocks(block_size: int, rounds: int, device: torch.device) -> int:
     return max(2, 1 + 2 * ahead)
 
 
-def _matrix_bytes(topologies: Sequence[AnyTopology], rounds: int, n_blocks: int) -> int:
+def _outage_bytes(run: Run) -> int:
+    """Estimate the bytes of the outages of a run's nodes and links."""
+    spec = run.spec
+    size = 0
+    if spec.away:
+        size += opening_bytes(spec.away.law, spec.nodes) + 16 * BLOCK * spec.nodes
+    if spec.bursts:
+        size += opening_bytes(spec.bursts.law, spec.nodes**2)
+    return size
+
+
+def _matrix_bytes(runs: Sequence[Run], rounds: int, n_blocks: int, device: torch.device) -> int:
     """Estimate the bytes of the mixing matrices that are in memory at once.
 
     These are all matrices of a periodic topology, or those of `n_blocks` times 64 rounds of a
-    random one.
+    random one. On the CPU, the temporary arrays that make them count too.
     """
+    topologies = [loaded_graphs(run) for run in runs]
     rows = sum(graphs.size for graphs in topologies)
+    on_cpu = device.type == "cpu"
     periodic = [graphs for graphs in topologies if isinstance(graphs, Topology)]
     if len(periodic) < len(topologies):
-        entries_per_round = sum(graphs.max_entries for graphs in topologies)
+        entries = [graphs.max_entries + graphs.size for graphs in topologies]
         # An entry has an int64 index and a float32 weight, and a row an int64 pointer.
-        return n_blocks * BLOCK * (12 * entries_per_round + 8 * rows)
+        loaded = n_blocks * BLOCK * (12 * sum(g.max_entries for g in topologies) + 8 * rows)
+        # A thread draws the runs one by one, and keeps their matrices until it joins them.
+        drawing = BLOCK * (DRAWING_BYTES * max(entries) + 24 * (sum(entries) - max(entries)))
+        return loaded + on_cpu * drawing
+    reads_entries = bool(changes_of_messages(runs[0].spec))
+
+    def stored(W: Mixing) -> int:
+        return 3 * W.n_rows if isinstance(W, Mean) and not reads_entries else W.nnz
+
     rounds = min(rounds, math.lcm(*(graphs.period for graphs in periodic)))
-    n_entries = sum(W.nnz * rounds // graphs.period for graphs in periodic for W in graphs.mixings)
+    n_entries = sum(stored(W) * rounds // g.period for g in periodic for W in g.mixings)
+    largest = max(stored(W) for graphs in set(periodic) for W in graphs.mixings)
     # A `Mixing` has an index and two copies of the weight per entry, and three int64 per row.
-    return 20 * n_entries + 24 * rows * rounds
+    return 20 * n_entries + 24 * rows * rounds + on_cpu * BUILDING_BYTES * largest
 
 
 def _count_round_tensors(run: Run) -> int:

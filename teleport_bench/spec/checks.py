@@ -107,11 +107,11 @@ def _check_faults(spec: Settings, method: Algorithm) -> Mistakes:
     if gossips and method.supports_message_faults:
         return
     reason = WITHOUT_GOSSIP.get(method.communication, "it assumes that messages arrive unchanged")
-    for key in _changes_of_messages(spec):
+    for key in changes_of_messages(spec):
         yield key, f"{name} does not support {key}, because {reason}: remove {key}, or use dsgd"
 
 
-def _changes_of_messages(spec: Settings) -> list[str]:
+def changes_of_messages(spec: Settings) -> list[str]:
     """Return the keys of the settings that change messages, or the way they are averaged."""
     used = {
         "noise": spec.noise > 0,
@@ -239,7 +239,7 @@ def _check_declarations(spec: Settings, method: Algorithm) -> Mistakes:
     """
     if _has_built_in_step(method):
         return iter(())
-    conditions = [("supports_message_faults", key) for key in _changes_of_messages(spec)]
+    conditions = [("supports_message_faults", key) for key in changes_of_messages(spec)]
     if spec.message_losses:
         conditions.append(("supports_message_faults", "lost messages"))
     if spec.away and method.activation == "all":

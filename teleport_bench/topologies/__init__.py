@@ -19,6 +19,7 @@ from teleport_bench.core.errors import ComponentError, UserError, type_in_words
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import TOPOLOGIES, Choice, component_cache
 from teleport_bench.core.strict_model import python_values
+from teleport_bench.topologies.means import Mean
 from teleport_bench.topologies.rounds import (
     AnyTopology,
     RandomTopology,
@@ -63,11 +64,14 @@ def topology(name: str | Mapping[str, Any], n_nodes: int, **options: Any) -> Any
     if not isinstance(n_nodes, Integral) or isinstance(n_nodes, bool) or n_nodes < 1:
         raise UserError(f"the number of nodes must be an integer of at least 1, got {n_nodes!r}")
     check_size(n_nodes, n_nodes)
-    if not isinstance(choice, Choice):
-        is_equi_dyn = choice.get("name") == "equi_dyn" and TOPOLOGIES.built_in_name(choice)
-        earlier_default = {"period": 64} if is_equi_dyn else {}
-        choice = TOPOLOGIES.resolve(earlier_default | dict(choice))
-    return _build(choice, int(n_nodes))
+    if isinstance(choice, Choice):
+        return _build(choice, int(n_nodes))
+    is_equi_dyn = choice.get("name") == "equi_dyn" and TOPOLOGIES.built_in_name(choice)
+    earlier_default = {"period": 64} if is_equi_dyn else {}
+    graphs = _build(TOPOLOGIES.resolve(earlier_default | dict(choice)), int(n_nodes))
+    if graphs.period == 1:
+        graphs.mixing(0).tensors()  # build the entries of a `Mean`, which torch.compile cannot
+    return graphs
 
 
 @component_cache(maxsize=256)
@@ -137,6 +141,8 @@ def checked_topology(topology: Any, what: str, n: int, *, columns: bool = True) 
 
 def is_symmetric(W: Mixing) -> bool:
     """Tell whether a mixing matrix equals its transpose, up to `TOLERANCE` in each entry."""
+    if isinstance(W, Mean):
+        return W.is_complete
     entries = torch.cat([W.rows * W.n_rows + W.indices, W.indices * W.n_rows + W.rows])
     distinct, position = torch.unique(entries, return_inverse=True)
     weights = W.weights.double()
@@ -151,6 +157,8 @@ def _describe_fault(W: Any, n: int, *, columns: bool) -> str:
         return f"W is {type_in_words(W)}, expected a Mixing: create one with Mixing.from_dense(W)"
     if W.n_rows != n:
         return f"W is {W.n_rows} x {W.n_rows}, expected {n} x {n}: make a row for each node"
+    if isinstance(W, Mean) and (W.is_complete or not columns):
+        return ""
     if W.device.type != "cpu":
         return f"W is on {W.device}, expected the CPU: use W.to('cpu')"
     invalid = (~(W.weights >= 0)).nonzero()  # negated, so that NaN is invalid too

@@ -8,6 +8,7 @@ from pydantic import Field, PositiveInt
 
 from teleport_bench.core.registry import TOPOLOGIES
 from teleport_bench.core.strict_model import ADDED
+from teleport_bench.topologies.means import complete_mixing
 from teleport_bench.topologies.rounds import (
     Topology,
     check_size,
@@ -46,7 +47,8 @@ def chain(n_nodes: int) -> Topology:
 @TOPOLOGIES.register("complete")
 def complete(n_nodes: int) -> Topology:
     """Every node receives from every node: W = J = 11^T/n, exact averaging in one round."""
-    return static(circulant(n_nodes, range(n_nodes)))
+    check_size(n_nodes, n_nodes**2)  # a gossip on it has that many messages
+    return static(complete_mixing(n_nodes))
 
 
 @TOPOLOGIES.register("star")

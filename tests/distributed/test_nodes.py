@@ -97,6 +97,14 @@ def test_later_outages_are_the_simulator_s(name: str, together: Together) -> Non
     assert sent_as_simulated(together, spec, 2, "simple")
 
 
+@pytest.mark.parametrize(
+    "algorithm", ["proxskip", "d2", "allreduce", {"name": "scaffold", "sampled": 3}], ids=str
+)
+def test_means_in_factors_are_the_simulator_s(algorithm: Any, together: Together) -> None:
+    spec = a_run("dsgd", algorithm=algorithm, topology="complete", nodes=130, rounds=9)
+    assert sent_as_simulated(together, spec, 2, "simple")
+
+
 @pytest.mark.parametrize("name", NAMES)
 def test_nodes_compute_and_send_float64_like_the_simulator(name: str, together: Together) -> None:
     spec = a_run(name, momentum=0.9 * ALGORITHMS[name].component.momentum, precision="float64")

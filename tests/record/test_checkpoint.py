@@ -85,6 +85,7 @@ def test_a_checkpoint_is_not_larger_than_the_state(tmp_path: Path) -> None:
         {"algorithm": {"name": "diloco", "local_steps": 2}, "optimizer": "adamw"},
         {"algorithm": "teleportation", "active": 3, "message_loss": 0.2, "momentum": 0.5},
         {"algorithm": "gradient_tracking", "topology": "one_peer_exponential"},
+        {"algorithm": "dsgd", "away": {"share": 0.3, "spell": 2}},
     ],
 )
 def test_slow_rounds_resume_from_any_round_with_the_same_bits(
