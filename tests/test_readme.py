@@ -7,6 +7,7 @@ import re
 import runpy
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 import teleport_bench as tb
@@ -65,11 +66,41 @@ def test_the_numbers_are_the_measured_ones() -> None:
     assert _range_of_factors([row[8] for row in rows]) in " ".join(README.split())
 
 
+def test_the_largest_factors_compare_methods_on_the_same_graph() -> None:
+    table = (ROOT / "results/paper/fig2/tables/claim-fewer-iterations.md").read_text()
+    ring, base = (
+        max(map(float, re.findall(rf"\| D-SGD, {graph} .*?×([\d.]+)", table)))
+        for graph in ("ring", "Base-2")
+    )
+    assert f"up to {ring:.2g} times fewer iterations than D-SGD on the ring" in README
+    assert f"up to {base:.2g} times fewer on Base-2" in README
+
+
+@pytest.mark.extended
+def test_dsgd_on_base_2_wins_at_equal_time() -> None:
+    results = tb.load_results(ROOT / "results/demo")
+    runs = results.runs[results.runs["nodes"] == 128]
+    on_base = runs[runs["method"] == "D-SGD, Base-2"]
+    dsgd, teleportation = (
+        [tb.RunSpec.model_validate(results.records[run].spec) for run in chosen.index]
+        for chosen in (on_base, runs[runs["method"] == "TELEPORTATION, k=8"])
+    )
+    megabytes = 4 * results.records[on_base.index[0]].problem["parameters"] / 1e6
+    links = tb.Network(latency=1e-9, compute=1e-9, transmission=megabytes)
+    budget, needed = (tb.simulate(s[0], links, at=[500]).time[0] for s in (dsgd, teleportation))
+    rounds = int(500 * budget / needed)
+    shorter = [spec.varied(rounds=rounds, eval_every=rounds) for spec in teleportation]
+    accuracy = np.mean([r.final("test_accuracy_rows") for r in tb.run_fleet(shorter, "cpu")])
+    (stated,) = re.findall(r"wins, with (\S+) against (\d\.\d+)", " ".join(README.split()))
+    assert stated[0] == f"{on_base['test_accuracy_rows'].mean():.3f}"
+    assert float(stated[1]) == pytest.approx(accuracy, abs=0.005)  # processors round differently
+
+
 def test_the_speed_of_each_kind_of_module_is_the_measured_one() -> None:
     modules = (ROOT / f"results/rounds/{MACHINE}/tables/modules.md").read_text()
     factors: dict[tuple[str, bool], list[str]] = {}
     for cells in map(_cells, modules.splitlines()):
-        if cells[3:4] == ["default"]:
+        if cells[3:4] == ["default"] and cells[1] != "LSTM":  # the README promises them no gain
             is_small_mlp_in_cpp = cells[4] == "C++" and cells[1].startswith("MLP with")
             factors.setdefault((cells[4], is_small_mlp_in_cpp), []).append(cells[6])
     assert len(factors) == 3
