@@ -147,6 +147,8 @@ def _page(folder: Path, name: str, *, check: bool) -> int:
     from teleport_bench.report import overview  # loads matplotlib
 
     path = folder / f"{name}.html"
+    if not check:
+        _write_missing_pages(folder)
     content = getattr(overview, name)(folder).encode()
     if not check:
         write(folder, {path.name: content})
@@ -155,6 +157,25 @@ def _page(folder: Path, name: str, *, check: bool) -> int:
         print(f"{path}: differs")
         return SOME_FAILED
     return OK
+
+
+def _write_missing_pages(folder: Path) -> None:
+    """Complete the reports that an overview links to and that have no page, as in a new clone."""
+    from teleport_bench.report.build import build
+    from teleport_bench.report.overview import suite_folders
+
+    reports = (report for place in suite_folders(folder) for report in Store(place).reports())
+    for report in reports:
+        if (report / folders.PAGE).is_file():
+            continue
+        try:
+            _, files = build(*folders.open_report(report))
+            missing = {name: data for name, data in files.items() if not (report / name).exists()}
+            folders.write(report, missing)
+        except UserError as error:  # for example, the suite needs a plugin
+            warn(f"{report} has no page: {error}")
+        else:
+            print(f"The page of a suite: {report / folders.PAGE}", flush=True)
 
 
 def compare(options: argparse.Namespace) -> int:

@@ -102,12 +102,12 @@ def _read_suite(root: Path, place: Path) -> dict[str, Any]:
         name = str(content["name"])
         path = place / CLAIMS_FILE
         judged = json.loads(path.read_text("utf-8")) if path.is_file() else {"claims": []}
-        link = f"{address(place.relative_to(root))}/"
+        page = address(place.relative_to(root) / PAGE) if (place / PAGE).is_file() else None
         name = ", ".join([name, *place.relative_to(records_folder(place)).parts])
         claims = [
             {
                 "suite": name,
-                "link": f"{link}{PAGE}#claim-{claim['name']}",
+                "link": page and f"{page}#claim-{claim['name']}",
                 "source": str(claim["source"]),
                 "sentence": str(claim.get("sentence", claim["text"])),  # older ones have the text
                 "verdict": "; ".join(filter(None, [stored_verdict(claim), claim.get("caveat")])),
@@ -119,7 +119,7 @@ def _read_suite(root: Path, place: Path) -> dict[str, Any]:
         return {
             "name": name,
             "title": str(source["title"]),
-            "page": f"{link}{PAGE}",
+            "page": page,
             "claims": claims,
             "figure": address(drawn[0].relative_to(root)) if drawn else None,
         }

@@ -3,6 +3,7 @@ pages."""
 
 from __future__ import annotations
 
+import re
 import shutil
 import threading
 from collections.abc import Callable
@@ -12,7 +13,7 @@ from typing import Any
 import pytest
 
 from teleport_bench.cli import execute
-from teleport_bench.report import folders
+from teleport_bench.report import folders, overview
 
 
 def test_a_dry_run_prints_the_missing_runs_and_writes_no_file(
@@ -54,6 +55,20 @@ def test_compare_prints_changes_and_equal_metrics(
     same = bench("compare", *[finished / "out" / "suite"] * 2)
     assert "first and second" in same.out
     assert "×" not in same.out.partition("What changed")[0]
+
+
+def test_the_links_of_the_index_lead_to_pages_also_in_a_clone(
+    finished: Path, tmp_path: Path, bench: Callable[..., Any]
+) -> None:
+    not_committed = shutil.ignore_patterns("*.html", "*.pdf", "*.png", "*.tex")
+    shutil.copytree(finished / "out" / "suite", tmp_path / "all" / "a", ignore=not_committed)
+    assert "href" not in overview.index(tmp_path / "all")
+    assert bench("report", "--index", tmp_path / "all").code == 0
+    for folder in (tmp_path / "all", tmp_path / "all" / "a"):
+        page = (folder / "index.html").read_text("utf-8")
+        links = re.findall(r'<a [^>]*href="([^"#]+)', page)
+        assert links
+        assert [link for link in links if not (folder / link).is_file()] == []
 
 
 def test_the_index_links_every_suite_and_its_claims(
