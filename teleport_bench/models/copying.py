@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch._C._functorch import is_batchedtensor
 
 from teleport_bench.core.errors import UserError, first_line
+from teleport_bench.core.hub_models import switch_off_hub_kernels
 from teleport_bench.core.parameter_hooks import hooks_of, register_hooks
 
 
@@ -60,6 +61,7 @@ def copy_of(module: nn.Module, *, share_frozen: bool = False) -> nn.Module:
     for original, parameter in zip(module.parameters(), result.parameters(), strict=True):
         if hooks := hooks_of(original):
             register_hooks(parameter, copy.deepcopy(hooks, copies))
+    switch_off_hub_kernels(result)
     return result
 
 

@@ -15,6 +15,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from teleport_bench.core.hub_models import switch_off_hub_kernels
 from teleport_bench.models.copying import copy_of
 from teleport_bench.models.module import Tree, arguments
 from teleport_bench.models.seeding import seeded
@@ -85,6 +86,7 @@ def _measure_with_fake_tensors(module: nn.Module, inputs: Tree) -> Footprint:
 
     shapes_only = FakeTensorMode(allow_non_fake_inputs=True)
     empty = copy.deepcopy(module, {id(p): shapes_only.from_tensor(p) for p in module.parameters()})
+    switch_off_hub_kernels(empty)
     empty_inputs = tree_map_only(Tensor, shapes_only.from_tensor, inputs)
     with shapes_only:
         return _measure(empty, empty_inputs)

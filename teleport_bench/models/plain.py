@@ -13,6 +13,7 @@ from torch.utils._pytree import tree_map
 
 from teleport_bench.core.digests import is_frozen_norm
 from teleport_bench.core.earlier_names import keep_earlier_names
+from teleport_bench.core.hub_models import switch_off_hub_kernels
 
 Tree = Any
 """A tensor, or a dict, tuple or list of trees."""
@@ -94,6 +95,8 @@ class PlainModule:
         Args:
             training: False for evaluation mode.
         """
+        if self._training is None:
+            switch_off_hub_kernels(self.module)
         if training != self._training:
             self.module.train(training)
             for norm in self._frozen_norms:

@@ -21,6 +21,15 @@ from teleport_bench.core.hub_models import (
 )
 from teleport_bench.core.registry import MODELS
 from teleport_bench.core.strict_model import StrictModel
+from teleport_bench.models.seeding import seeded
+
+LEAK = 1e-4
+"""If other later tokens change earlier scores by this fraction of the change in their own scores,
+the model reads ahead. Less is rounding, as when a mixture of experts groups tokens differently.
+"""
+
+_reads_ahead_by_config: dict[str, bool] = {}
+"""The results of `_reads_ahead` in this process."""
 
 
 class Lora(StrictModel):
@@ -118,23 +127,34 @@ def pretrained(
             "smaller 'length' in the data"
         )
     model.config.use_cache = False
+    if hasattr(model.config, "rescale_every"):  # RWKV would divide its weights in each evaluation
+        model.config.rescale_every = 0
     if lora is not None:
         task = "SEQ_CLS" if classifies else "CAUSAL_LM"
-        model = _with_adapter(model, Lora.model_validate(lora), task, new_layers)
+        model = _with_adapter(model, Lora.model_validate(lora), task, new_layers, revision)
     return Pretrained(model).train()
 
 
 def _language_model(source: str, revision: str | None, n_tokens: int) -> Any:
     """Load a model that predicts each token from the ones before it."""
-    model, report = load_pretrained(
-        "AutoModelForCausalLM", source, revision, dtype=torch.float32, output_loading_info=True
-    )
-    # transformers also builds this class for encoders, which would read the token to predict
-    if not getattr(model.config, "is_decoder", True):
-        raise UserError(
-            f"'{source}' is an encoder, which cannot predict next tokens: use a causal language "
-            'model such as "distilbert/distilgpt2", or texts with a label'
+
+    def load() -> Any:
+        return load_pretrained(
+            "AutoModelForCausalLM", source, revision, dtype=torch.float32, output_loading_info=True
         )
+
+    # transformers also builds this class for encoders, and no flag of a config tells them apart.
+    # The test gets a model of its own, since a call may change one, as in BigBird and RWKV.
+    config = load_pretrained("AutoConfig", source, revision).to_json_string()
+    if config not in _reads_ahead_by_config:
+        _reads_ahead_by_config[config] = seeded(lambda: _reads_ahead(load()[0], source), 0)
+    if _reads_ahead_by_config[config]:
+        raise UserError(
+            f"'{source}' is an encoder or another model that reads ahead, so it sees the tokens "
+            'that it should predict: use a causal language model such as "distilbert/distilgpt2", '
+            "or texts with a label"
+        )
+    model, report = load()
     _refuse_missing(source, sorted(report["missing_keys"]))
     n_embeddings = model.get_input_embeddings().num_embeddings
     if n_tokens > n_embeddings:
@@ -143,6 +163,33 @@ def _language_model(source: str, revision: str | None, n_tokens: int) -> Any:
             "own tokenizer"
         )
     return model
+
+
+def _reads_ahead(model: Any, source: str) -> bool:
+    """Test whether a language model's scores at some position depend on later tokens."""
+    positions = getattr(model.config, "max_position_embeddings", None) or 0
+    length = min(8, positions) if positions > 1 else 8
+    n_tokens = model.get_input_embeddings().num_embeddings
+    # not the token for padding, which XLM counts to find the length of a sequence
+    padding = getattr(model.config, "pad_token_id", None)
+    words = torch.tensor([token for token in range(n_tokens) if token != padding])
+    drawn = torch.randint(len(words), (length - 1, length))
+    tokens = words[drawn]
+    is_later = torch.ones_like(tokens, dtype=torch.bool).triu(1)  # in row i, after position i
+    changed = torch.where(is_later, words.roll(1)[drawn], tokens)
+    model.config.use_cache = False
+    module = Pretrained(model).eval()
+    try:
+        with torch.no_grad():
+            changes = (module(tokens) - module(changed)).abs().amax(-1)
+    except (MemoryError, torch.OutOfMemoryError):
+        raise
+    except Exception as error:  # each architecture has its own errors
+        raise UserError(
+            f"'{source}' fails on a sequence of tokens ({type(error).__name__}: "
+            f"{first_line(error):.300}): build the module yourself, and use tb.from_module"
+        ) from error
+    return bool(changes[~is_later].max() > LEAK * changes[is_later].max())
 
 
 def _classifier(source: str, revision: str | None, n_classes: int) -> tuple[Any, list[str]]:
@@ -175,11 +222,15 @@ def _refuse_missing(source: str, names: list[str]) -> None:
         )
 
 
-def _with_adapter(model: Any, lora: Lora, task: str, new_layers: list[str]) -> Any:
+def _with_adapter(
+    model: Any, lora: Lora, task: str, new_layers: list[str], revision: str | None
+) -> Any:
     """Freeze a model, and add an adapter. The new layers of a classifier are trained, too."""
     require("peft")
     import peft
 
+    # peft keeps these heads whole, and cannot load an adapter that also names layers inside of them
+    kept_layers = [name for name in new_layers if not name.startswith(("classifier.", "score."))]
     try:
         config = peft.LoraConfig(
             task_type=task,
@@ -188,7 +239,8 @@ def _with_adapter(model: Any, lora: Lora, task: str, new_layers: list[str]) -> A
             lora_dropout=lora.dropout,
             target_modules=lora.targets or None,
             layers_to_transform=lora.layers or None,
-            modules_to_save=new_layers or None,
+            modules_to_save=kept_layers or None,
+            revision=revision,
         )
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft corrects it for each layer

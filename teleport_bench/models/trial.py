@@ -95,6 +95,7 @@ def examine(
                     raise
                 called = _call_once(network, loss, *batch, check)
         _refuse_changed_buffers(network.module, buffers)
+        _refuse_changes_by_evaluation(network, batch[0])
         _measure_outputs(network, inputs)
         after = generator_states(device)
     used = {name for name in before if before[name] != after[name]}
@@ -440,6 +441,27 @@ def _refuse_changed_buffers(module: nn.Module, before: dict[str, Tensor]) -> Non
                 f"buffer {name} of the module changes in training, which only the statistics of "
                 "BatchNorm may do: make it a parameter, or compute it in forward"
             )
+
+
+def _refuse_changes_by_evaluation(network: ModuleRows, inputs: Tree) -> None:
+    """Raise UserError if only the first call in evaluation mode changes a frozen parameter.
+
+    The module then notes that it has converted it, which the copies that share it cannot know.
+    """
+    frozen = {name: p for name, p in network.module.named_parameters() if not p.requires_grad}
+
+    def changed_by_call() -> set[str]:
+        versions = {name: parameter._version for name, parameter in frozen.items()}
+        with suppress(Exception), torch.no_grad():  # an evaluation reports what fails in this mode
+            network.plain(inputs)
+        return {name for name, parameter in frozen.items() if parameter._version != versions[name]}
+
+    network.plain.set_mode(training=False)
+    if frozen and (changed := changed_by_call()) and (converted := changed - changed_by_call()):
+        raise UserError(
+            f"the frozen parameter {min(converted)} changes when the module is evaluated, which "
+            "would affect all nodes: switch that off, as by rescale_every = 0 in RWKV's config"
+        )
 
 
 def _measure_outputs(network: ModuleRows, inputs: Tree) -> None:

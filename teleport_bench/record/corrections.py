@@ -286,6 +286,14 @@ def _may_have_several_labels(record: Record) -> bool:
     return (is_supervised or problem["name"] == "classification") and not has_classes
 
 
+def _adapts_a_classifier(record: Record) -> bool:
+    """Whether a pretrained classifier had LoRA. A record does not say which head it had."""
+    problem = record.spec["problem"]
+    model = problem.get("model")
+    has_adapter = isinstance(model, dict) and model["name"] == "pretrained" and model.get("lora")
+    return bool(has_adapter) and problem.get("loss", {}).get("name") != "next_token"
+
+
 CORRECTIONS = (
     Correction(1, "the metrics included the models of Byzantine nodes", _counts_byzantine_models),
     Correction(1, "AdamW treated nodes of unequal weights differently", _weights_adamw_wrongly),
@@ -329,6 +337,11 @@ CORRECTIONS = (
         "results were wrong if a module, loss or metric changed its arguments in place, or "
         "branched on the batch size",
         _calls_a_users_function,
+    ),
+    Correction(
+        3,
+        "LoRA did not train a head of several layers, as those of RoBERTa and ELECTRA",
+        _adapts_a_classifier,
     ),
     Correction(3, "outages of nodes and links repeated with a period", _repeats_outages),
     Correction(3, "the samples of clients repeated with a period", _repeats_samples),

@@ -160,3 +160,26 @@ def test_a_module_that_only_works_on_the_gpu() -> None:
 @pytest.mark.extended
 def test_a_transformer_layer_with_dropout() -> None:
     assert_like_the_cpu(language(lambda: transformer(0.1)), engine=None)
+
+
+def test_a_metric_may_call_scikit_learn() -> None:
+    sklearn = pytest.importorskip("sklearn.metrics")
+
+    @tb.metric(better="higher")
+    def auc(outputs: Tensor, targets: Tensor) -> float:
+        return sklearn.roc_auc_score(targets, outputs.softmax(1), multi_class="ovr")
+
+    spec = run_of(lambda: nn.Linear(8, 3), VECTORS, LABELS, metrics=[auc], validation=0)
+    assert_like_the_cpu(spec, engine="torch")
+
+
+def test_a_loss_that_is_repeated_on_another_device_changes_its_arguments_once() -> None:
+    weights = torch.tensor([1.0, 2.0, 3.0])
+
+    def loss(outputs: Tensor, targets: Tensor) -> Tensor:
+        outputs /= 2
+        targets -= 1
+        return nn.functional.cross_entropy(outputs, targets, weights)
+
+    spec = run_of(lambda: nn.Linear(8, 3), VECTORS, LABELS + 1, loss=loss)
+    assert_like_the_cpu(spec, engine="torch")

@@ -31,6 +31,7 @@ WHOLE = ("convolution", "convolution_backward", "native_group_norm", "native_lay
 """Operators whose generic code would look for cuDNN or for other kernels that are missing."""
 KERNELS: dict[str, Callable[..., Any]] = {
     "_copy_from": lambda self, dst, **_: dst.copy_(self),
+    "histc": lambda self, **bins: self.double().histc(**bins).to(self.dtype),  # also for integers
     "_scaled_dot_product_efficient_attention": attention.forward,
     "_scaled_dot_product_efficient_attention_backward": attention.backward,
 }

@@ -24,6 +24,8 @@ def install() -> None:
         minor=CAPABILITY[1],
         multi_processor_count=MULTIPROCESSORS,
         total_memory=MEMORY_BYTES,
+        memory_clock_rate=2_619_000,  # kHz
+        memory_bus_width=5120,
     )
     vars(torch.cuda).update(
         # devices
@@ -35,26 +37,26 @@ def install() -> None:
         set_device=lambda device: _exchange_device(graphs.device_index(device)),
         _exchange_device=_exchange_device,
         _maybe_exchange_device=_exchange_device,
-        get_device_name=lambda *_: NAME,
-        get_device_capability=lambda *_: CAPABILITY,
-        get_device_properties=lambda *_: properties,
+        get_device_name=lambda *_, **__: NAME,
+        get_device_capability=lambda *_, **__: CAPABILITY,
+        get_device_properties=lambda *_, **__: properties,
         is_bf16_supported=lambda *_, **__: True,
         default_generators=tuple(operators.generators),
         # streams and graphs
         Stream=graphs.Stream,
         current_stream=graphs.current_stream,
         set_stream=graphs.set_stream,
-        synchronize=lambda *_: graphs.wait_for_device("synchronize"),
+        synchronize=lambda *_, **__: graphs.wait_for_device("synchronize"),
         set_sync_debug_mode=graphs.set_sync_debug_mode,
         CUDAGraph=graphs.Graph,
         graph=graphs.capturing,
         is_current_stream_capturing=graphs.is_capturing,
         # memory, which is counted for both devices together
-        memory_allocated=lambda *_: memory.allocated_bytes.value,
-        memory_reserved=lambda *_: memory.allocated_bytes.value,
-        max_memory_allocated=lambda *_: memory.peak_bytes.value,
+        memory_allocated=lambda *_, **__: memory.allocated_bytes.value,
+        memory_reserved=lambda *_, **__: memory.allocated_bytes.value,
+        max_memory_allocated=lambda *_, **__: memory.peak_bytes.value,
         reset_peak_memory_stats=_reset_peak,
-        mem_get_info=lambda *_: (MEMORY_BYTES - memory.allocated_bytes.value, MEMORY_BYTES),
+        mem_get_info=lambda *_, **__: (MEMORY_BYTES - memory.allocated_bytes.value, MEMORY_BYTES),
         empty_cache=lambda: None,
     )
     torch._C._cuda_getCurrentRawStream = lambda _: 0
@@ -74,7 +76,7 @@ def _exchange_device(index: int) -> int:
     return before
 
 
-def _reset_peak(*_: object) -> None:
+def _reset_peak(*_: object, **__: object) -> None:
     memory.peak_bytes.value = memory.allocated_bytes.value
 
 
