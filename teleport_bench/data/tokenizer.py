@@ -51,6 +51,10 @@ class Tokenizer:
         size = len(self._tokenizer)
         return size if size <= MAX_CLASSES else None
 
+    def save(self, folder: Path) -> None:
+        """Write the tokenizer's files into a folder, for `AutoTokenizer.from_pretrained`."""
+        self._tokenizer.save_pretrained(str(folder))
+
     def joined(self, texts: Sequence[str | bytes]) -> NDArray[np.int32]:
         """Encode texts as one sequence, with a line break between them and no special tokens.
 

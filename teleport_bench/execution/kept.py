@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import hashlib
 import shutil
@@ -16,6 +17,7 @@ from torch import Tensor, nn
 
 from teleport_bench.core.errors import UserError, first_line
 from teleport_bench.core.files import replacing
+from teleport_bench.data.tokenizer import Tokenizer
 from teleport_bench.models.module import ModuleRows
 from teleport_bench.models.pretrained import Pretrained
 from teleport_bench.models.states import frozen_names
@@ -65,8 +67,9 @@ def save_models(record: Record, folder: str | Path, *, share_frozen: bool = Fals
     paths = [Path(folder, name + suffix) for name in names]
     with writing(Path(folder)):
         if isinstance(module, Pretrained):
+            tokenizer = _tokenizer_of(record)
             for state, path in zip(record.models, paths, strict=True):
-                _save_pretrained(module, state, path)
+                _save_pretrained(module, state, tokenizer, path)
             return paths
         frozen_keys = frozen_names(module) if share_frozen and module is not None else set()
         frozen = {name: tensor for name, tensor in mean.items() if name in frozen_keys}
@@ -148,14 +151,30 @@ def _module_of(record: Record) -> nn.Module | None:
     return network.module if isinstance(network, ModuleRows) else None
 
 
-def _save_pretrained(module: Pretrained, state: Mapping[str, Tensor], path: Path) -> None:
+def _tokenizer_of(record: Record) -> Tokenizer | None:
+    """Return the tokenizer that a run's data name, or else that of its model, if it has one."""
+    model = record.spec["problem"]["model"]
+    data = record.spec["problem"]["data"]
+    with contextlib.suppress(UserError):  # a folder may have none, if the user has made the tokens
+        if data.get("tokenizer"):
+            return Tokenizer(data["tokenizer"], data.get("tokenizer_revision"))
+        if model["name"] == "pretrained":
+            return Tokenizer(model["source"], model["revision"])
+    return None
+
+
+def _save_pretrained(
+    module: Pretrained, state: Mapping[str, Tensor], tokenizer: Tokenizer | None, path: Path
+) -> None:
     """Save a model of transformers or peft, in a temporary folder that is then renamed."""
     refuse_link(path)
     path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=f".{path.name}.", dir=path.parent) as scratch:
         unfinished = Path(scratch, path.name)
         module.save(state, unfinished)
-        for file in unfinished.iterdir():
+        if tokenizer:
+            tokenizer.save(unfinished)
+        for file in unfinished.glob("*.safetensors"):
             file.chmod(0o644)  # as other results: safetensors only lets the owner read
         shutil.rmtree(path, ignore_errors=True)
         unfinished.rename(path)

@@ -102,6 +102,23 @@ def test_the_adapter_loads_in_peft_and_has_the_recorded_loss(transformers, folde
     assert not (saved / "model.safetensors").exists()
 
 
+@pytest.mark.parametrize("lora", [LORA, None])
+def test_a_kept_model_has_its_tokenizer(lora, transformers, folder, tmp_path):
+    _, _, saved = trained(spec_of(folder / "decoder", lora), tmp_path)
+    assert transformers.AutoTokenizer.from_pretrained(saved)("the dog sat").input_ids == [1, 3, 4]
+
+
+def test_a_kept_model_has_the_tokenizer_that_the_data_name(transformers, folder, tmp_path):
+    other = shutil.copytree(folder / "decoder", tmp_path / "other")
+    text = (other / "tokenizer.json").read_text()
+    (other / "tokenizer.json").write_text(text.replace('"there"', '"yonder"'))
+    settings = spec_of(folder / "decoder", None).model_dump()
+    problem = settings["problem"]
+    settings["problem"] = {**problem, "data": {**problem["data"], "tokenizer": str(other)}}
+    _, _, saved = trained(tb.RunSpec(**settings), tmp_path)
+    assert transformers.AutoTokenizer.from_pretrained(saved)("yonder").input_ids == [7]
+
+
 @pytest.mark.extended
 def test_an_adapter_is_trained_and_saved_in_float64(transformers, folder, tmp_path):
     from peft import PeftModel
@@ -190,6 +207,20 @@ def test_a_damaged_folder_is_refused(file, change, message, folder, tmp_path):
     (damaged / file).write_bytes(change((damaged / file).read_bytes()))
     with pytest.raises(tb.UserError, match=message):
         spec_of(damaged).check()
+
+
+def test_a_model_that_is_quantized_for_kernels_of_the_hub_is_refused(
+    transformers, folder, monkeypatch
+):
+    """Only a GPU keeps a model quantized, so this one just says that it is."""
+    from transformers.utils.quantization_config import QuantizationMethod
+
+    model_class = transformers.GPT2LMHeadModel
+    monkeypatch.setattr(model_class, "is_quantized", True, raising=False)
+    monkeypatch.setattr(model_class, "quantization_method", QuantizationMethod.FP8, raising=False)
+    monkeypatch.delenv("USE_HUB_KERNELS", raising=False)
+    with pytest.raises(tb.UserError, match="USE_HUB_KERNELS=YES"):
+        hub_models.load_pretrained("AutoModelForCausalLM", str(folder / "decoder"), None)
 
 
 def test_a_missing_package_names_the_extra():
