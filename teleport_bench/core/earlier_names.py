@@ -335,6 +335,10 @@ ATTRIBUTES: dict[str, dict[str, str]] = {
 """For each class, the earlier and the present names of its attributes and methods."""
 
 
+IN_PICKLES = {"_arrived"}
+"""Private names that pickles of earlier releases refer to."""
+
+
 def keep_earlier_names(module_name: str) -> None:
     """Make the earlier names of a module and of its classes work. Call it at the module's end.
 
@@ -361,7 +365,8 @@ def forward_names(module: str) -> Callable[[str], Any]:
     short_name = module.removeprefix(f"{PACKAGE}.")
 
     def find(name: str) -> Any:
-        if not name.startswith("_") and not _is_submodule(module, name):
+        is_needed = not name.startswith("_") or name in IN_PICKLES
+        if is_needed and not _is_submodule(module, name):
             for home in (short_name, *MODULES.get(short_name, ())):
                 # `vars` bypasses the module's `__getattr__`, which may forward old names too
                 members = vars(importlib.import_module(f"{PACKAGE}.{home}"))

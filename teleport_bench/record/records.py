@@ -19,6 +19,7 @@ from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, counted, first_line
 from teleport_bench.core.files import write_atomically
 from teleport_bench.core.metrics import of_test_set
+from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.record import xz_streams
 from teleport_bench.record.schema import SCHEMA, Made, RealNetwork, Record, digest_of, with_nan
 from teleport_bench.spec.run import RunSpec, id_of
@@ -48,13 +49,16 @@ class Fault(NamedTuple):
     """Whether some of its records could not be read."""
 
 
-class Faults(dict[str, Fault]):
+class Faults(FillsNewFields, dict[str, Fault]):
     """The faults of the files in a results folder, by their relative path."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__()
         self._folder = folder
         self._reported: set[str] = set()
+
+    def _initial_state(self) -> dict[str, Any]:
+        return vars(Faults(Path()))
 
     def unreported(self, *, lost: bool) -> list[str]:
         """Return messages about the damaged files that have not been reported yet.
@@ -77,7 +81,7 @@ class Faults(dict[str, Fault]):
         return [*self.unreported(lost=False), *self.unreported(lost=True)]
 
 
-class Records(MutableMapping[str, Record]):
+class Records(FillsNewFields, MutableMapping[str, Record]):
     """A mapping from run ids to records, each kept as a line of JSON and parsed on request.
 
     Some runs had other ids in earlier releases, which drew lost messages and random graphs by other
@@ -104,6 +108,13 @@ class Records(MutableMapping[str, Record]):
         self._edited: set[str] = set()
         self._old: set[str] = set()  # the records whose runs may have another id now
         self._renamed: dict[str, str] | None = None
+
+    def _initial_state(self) -> dict[str, Any]:
+        return vars(Records())
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Unpickle the records without what was computed from them, perhaps by other rules."""
+        super().__setstate__(state | {"derived": {}, "_renamed": None})
 
     def read(self, path: Path, name: str) -> None:
         """Add the records of a file, except for runs that already have one and did not fail.

@@ -17,6 +17,7 @@ from tabulate import tabulate
 
 from teleport_bench.core.errors import escape_controls
 from teleport_bench.core.metrics import METRICS, TO_TARGET, setting
+from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.report.csv_files import to_csv
 from teleport_bench.report.latex import latex, split, tabular
 from teleport_bench.report.statistics import Summary
@@ -138,7 +139,7 @@ Cell = str | int | float | Stat
 
 
 @dataclass(frozen=True)
-class Table:
+class Table(FillsNewFields):
     """A table of a report, which can be written as Markdown, CSV, LaTeX, HTML and plain text."""
 
     name: str

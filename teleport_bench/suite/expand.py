@@ -19,6 +19,7 @@ from typing import Any, get_args
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.metrics import TO_TARGET, of_test_set
+from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.core.registry import ALGORITHMS, Choice
 from teleport_bench.core.strict_model import Loc
 from teleport_bench.spec.components import build_algorithm, graphs_of
@@ -115,7 +116,7 @@ be checked.
 
 
 @dataclass(frozen=True)
-class PlannedRun:
+class PlannedRun(FillsNewFields):
     """A run of a suite, with its place in the comparison."""
 
     label: str
@@ -162,7 +163,7 @@ class PlannedRun:
 
 
 @dataclass
-class Plan:
+class Plan(FillsNewFields):
     """All runs of a suite."""
 
     reported: list[PlannedRun] = field(default_factory=list)

@@ -16,8 +16,10 @@ from typing import Any, get_args
 from teleport_bench.core import html, plugins, references
 from teleport_bench.core.errors import MAX_SHOWN, UserError, brief, counted, first_few, suggest_name
 from teleport_bench.core.metrics import METRICS
+from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.core.registry import replaced, used_versions
 from teleport_bench.core.strict_model import Loc, python_values, walk_nested
+from teleport_bench.core.version import package_version
 from teleport_bench.spec.run import RunSpec
 from teleport_bench.spec.settings import MAX_SEED
 from teleport_bench.suite.catalog import EARLIER_NAMES, suite_files
@@ -102,7 +104,7 @@ def suite_name(name: str, scale: Scale = "full") -> str:
 
 
 @dataclass
-class Suite:
+class Suite(FillsNewFields):
     """A validated suite: the runs of a comparison, and the tables and figures of its report.
 
     Create one with `Suite.load` or `Suite.from_source`, and execute it with `tb.run_suite`.
@@ -145,6 +147,27 @@ class Suite:
     def __repr__(self) -> str:
         tuning = f", {len(self.tuning)} that tune" if self.tuning else ""
         return f"<Suite {self.name}: {counted(len(self.planned()), 'run')}{tuning}>"
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_release": package_version()}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Unpickle a suite. Runs that another release has planned are planned again."""
+        release = state.pop("_release", None)
+        super().__setstate__(state)
+        if release == package_version():
+            return
+        with contextlib.suppress(UserError):  # as without its plugins: the earlier plan must do
+            current = Suite.from_source(
+                self.name,
+                self.source,
+                SourceMap(self.name, "", stored=True),
+                candidates=state.get("candidates", "powers_of_two"),
+                epoch_lengths=self.plan.epoch_lengths,
+            )
+            self.spec = current.spec
+            self.plan = current.plan
+            self.candidates = current.candidates
 
     def _repr_html_(self) -> str:
         """Show the suite in a notebook: its title, and its methods with their numbers of runs."""

@@ -19,6 +19,7 @@ from unittest import mock
 
 import torch
 from pinned_interface import interface
+from pinned_pickles import store_pickles
 from pinned_results import (
     DATA,
     NODES,
@@ -99,5 +100,5 @@ if __name__ == "__main__":
         sys.exit("usage: python tests/released/pin.py NAME, with a name that is not yet pinned")
     os.environ["TELEPORT_BENCH_DATA"] = str(DATA)
     with new_folder():
-        for store in (store_folders, store_mixings, store_models, store_expected):
+        for store in (store_folders, store_mixings, store_models, store_pickles, store_expected):
             store(STORED / sys.argv[1])
