@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import warnings
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -85,7 +86,10 @@ def run_suite(
     if folder_note:
         print(f"{suite.name}: {folder_note}", file=sys.stderr)
     for note in suite.notes():
-        print(f"{suite.name}: {note}", file=sys.stderr)
+        if note in suite.tuning_warnings:
+            warnings.warn(f"teleport_bench: {suite.name}: {note}", RuntimeWarning, stacklevel=2)
+        else:
+            print(f"{suite.name}: {note}", file=sys.stderr)
     if not (rerun or update):
         suite = folders.with_stored_candidates(suite, folder)
     setup = Setup(device=str(pick_device(device)), keep=keep, share_frozen=share_frozen)

@@ -66,6 +66,7 @@ class Provenance:
             yield f"{dirty} of {len(codes)} runs were made by code with uncommitted changes."
         if results.suite.test_set_warning:
             yield results.suite.test_set_warning
+        yield from results.suite.tuning_warnings
         if results.outdated:
             yield from results.outdated.reasons
         plugins = {plugin for code in codes for plugin in code.get("plugins", {}).items()}

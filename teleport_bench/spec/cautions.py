@@ -17,7 +17,7 @@ def warn_of_surprises(spec: Settings, topology: object) -> None:
         topology: The topology that the caller gave, or None.
     """
     ignored = describe_ignored_topologies(spec, topology_names([topology]))
-    for message in filter(None, (ignored, describe_missed_minimum(spec))):
+    for message in filter(None, (ignored, describe_missed_minimum(spec), describe_clipping(spec))):
         warnings.warn(f"teleport_bench: {message}", RuntimeWarning, stacklevel=3)
 
 
@@ -67,4 +67,25 @@ def describe_missed_minimum(spec: Settings) -> str | None:
         f"{spec.algorithm['name']} does not converge to the minimum with {key}, because its "
         "correction keeps the error of every lost message: unless that is what you want to "
         f"measure, remove {key} or use dsgd"
+    )
+
+
+def describe_clipping(spec: Settings) -> str | None:
+    """Say that clipping keeps an otherwise exact algorithm from reaching the minimum.
+
+    The algorithm converges to a point where the clipped gradients of the nodes sum to zero.
+
+    Args:
+        spec: The validated settings of a run.
+
+    Returns:
+        The message, or None if nothing is clipped or the algorithm is not exact anyway.
+    """
+    is_exact = build_algorithm(spec.algorithm).exact and spec.optimizer["name"] == "sgd"
+    if not (spec.clip and is_exact and spec.nodes > 1):
+        return None
+    return (
+        f"{spec.algorithm['name']} does not converge to the minimum with clip if a node's gradient "
+        "is longer than clip there, because the clipped gradients then do not cancel: unless that "
+        "is what you want to measure, remove clip or raise it"
     )

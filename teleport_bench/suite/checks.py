@@ -416,7 +416,7 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
                 for raw in suite.method
             ):
                 yield f"[grid] {key} has no effect, since every method sets it: remove it"
-    yield from notes_on_methods(suite, [run.spec for run in plan.reported])
+    yield from notes_on_methods(suite, [s for run in plan.reported for s in run.variants.values()])
     # The notes depend only on these settings, so one run of each combination is enough.
     representatives = {}
     for spec in (spec for run in plan.reported for spec in run.variants.values()):

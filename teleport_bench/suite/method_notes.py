@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from teleport_bench.spec.cautions import (
+    describe_clipping,
     describe_ignored_topologies,
     describe_missed_minimum,
     topology_names,
@@ -26,12 +27,12 @@ def notes_on_methods(suite: SuiteSpec, specs: Sequence[RunSpec]) -> Iterator[str
     Yields:
         A note for the user on each such algorithm and setting.
     """
-    examples = {(spec.algorithm, spec.message_losses): spec for spec in specs}.values()
+    examples = {(spec.algorithm, spec.message_losses, spec.clip): spec for spec in specs}.values()
     some_use_topology = any(not build_algorithm(spec.algorithm).graph for spec in examples)
     requested = _shared_topologies(suite, skip_default=some_use_topology)
     for spec in examples:
         notes = describe_ignored_topologies(spec, requested), describe_missed_minimum(spec)
-        yield from filter(None, notes)
+        yield from filter(None, (*notes, describe_clipping(spec)))
 
 
 def _shared_topologies(suite: SuiteSpec, *, skip_default: bool) -> list[str]:

@@ -38,6 +38,7 @@ from teleport_bench.suite.mistakes import Mistakes, ReportedError, SuiteError
 from teleport_bench.suite.settings import check_name
 from teleport_bench.suite.styles import Styles, StyleSpec, checked_style
 from teleport_bench.suite.toml import SourceMap, check_plain, read
+from teleport_bench.suite.tuning_notes import warnings_on_tuning
 
 
 def is_built_in(name: str) -> bool:
@@ -353,6 +354,12 @@ class Suite(FillsNewFields):
         methods = first_few(self.tuned_on_test_set)
         return f"Tuned on the test set ({methods}), so results on that set are optimistic."
 
+    @functools.cached_property
+    def tuning_warnings(self) -> list[str]:
+        """A warning for each tuned setting that changes the problem or the budget."""
+        tune = self.spec.tune
+        return warnings_on_tuning(self.plan.reported, tune.metric) if tune else []
+
     @property
     def note(self) -> str | None:
         """The warnings and the note on changed settings, which every table and figure shows."""
@@ -462,7 +469,7 @@ class Suite(FillsNewFields):
         return list({r.cell: (r.cell, r.label, r.spec) for r in self.plan.reported}.values())
 
     def notes(self) -> list[str]:
-        """Return notes on settings that have no effect on the runs or the report.
+        """Return notes on settings that have no effect, or probably not the intended one.
 
         Example:
             >>> run = {"nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": 10}
@@ -470,7 +477,8 @@ class Suite(FillsNewFields):
             >>> tb.Suite.from_source("one", source | {"set": {"eval_every": 50}}).notes()
             ['eval_every = 50 is more than the 10 rounds, ...']
         """
-        return list(dict.fromkeys([*self._notes, *notes_on(self.spec, self.plan, self.source)]))
+        on_settings = notes_on(self.spec, self.plan, self.source)
+        return list(dict.fromkeys([*self._notes, *on_settings, *self.tuning_warnings]))
 
     @functools.cached_property
     def exhaustive(self) -> Suite | None:

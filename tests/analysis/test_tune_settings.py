@@ -44,6 +44,7 @@ def rows_of(results, name):
     return [dict(zip(table.keys, row, strict=True)) for row in table.rows]
 
 
+@pytest.mark.filterwarnings("ignore:.*changes the budget")
 def test_each_method_gets_the_best_combination_of_its_own_lists(tmp_path):
     local = {"lr": [0.05, 0.1], "algorithm": {"local_steps": [1, 3]}}
     methods = [
@@ -83,6 +84,7 @@ def test_each_method_gets_the_best_combination_of_its_own_lists(tmp_path):
     assert costs == [(6, 12), (4, 8), (2, 4)]
 
 
+@pytest.mark.filterwarnings("ignore:.*changes the budget")
 def test_a_claim_compares_methods_with_different_choices_and_an_untuned_one(tmp_path):
     methods = [
         {"algorithm": "dsgd", "tune": {"momentum": MOMENTA, "topology": ["star", "complete"]}},
@@ -105,6 +107,7 @@ def test_a_claim_compares_methods_with_different_choices_and_an_untuned_one(tmp_
     assert all(case["resamples"] for case in cases)
 
 
+@pytest.mark.filterwarnings("ignore:.*changes the budget")
 def test_two_methods_may_choose_the_same_run_and_tune_its_length(tmp_path):
     methods = [{"label": "a"}, {"label": "b", "tune": {"lr": [0.001, 0.1]}}]
     run = {"algorithm": "dsgd", "nodes": 4, "problem": RUN["problem"]}

@@ -53,6 +53,19 @@ def test_exact_methods_miss_the_minimum_with_lost_messages_as_noted(name: str) -
     assert intact.final("objective_gap") < 1e-10 < 1e-5 < damaged.final("objective_gap")
 
 
+@pytest.mark.parametrize("name", ["allreduce", "gradient_tracking", "nids", "scaffold"])
+def test_exact_methods_miss_the_minimum_with_clipping_as_noted(name: str) -> None:
+    (note,) = notes(run={"clip": 0.5}, method=[{"algorithm": name}, *BOTH])
+    assert note.startswith(f"{name} does not converge to the minimum with clip")
+
+    problem = RUN["problem"] | {"sigma2": 0.0, "zeta2": 10.0}
+    settings = RUN | {"algorithm": name, "problem": problem, "rounds": 1000}
+    with pytest.warns(RuntimeWarning, match="does not converge to the minimum with clip"):
+        clipped = tb.RunSpec(**settings, clip=0.5)
+    intact, damaged = tb.run_fleet([tb.RunSpec(**settings), clipped])
+    assert intact.final("objective_gap") < 1e-9 < 1e-4 < damaged.final("objective_gap")
+
+
 def test_python_warns_of_an_ignored_topology_but_not_of_a_copy() -> None:
     with pytest.warns(RuntimeWarning, match="allreduce has its own graph.*'ring'") as caught:
         spec = tb.RunSpec(algorithm="allreduce", topology="ring", **RUN)
