@@ -320,3 +320,17 @@ def test_many_dependent_features_have_the_minimiser_of_least_norm(
 def test_a_label_gives_the_same_id_as_an_integer_and_as_a_float() -> None:
     ids = {spec_of("logistic_regression", positive=[label]).id for label in (1, 1.0, np.int64(1))}
     assert len(ids) == 1
+
+
+@pytest.mark.parametrize("fallback", [50, 4096])
+def test_more_badly_scaled_features_than_samples_have_the_minimum_of_the_dual(
+    fallback: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(objective_module, "MAX_FACTORISED", 8)
+    monkeypatch.setattr(objective_module, "MAX_FALLBACK", fallback)
+    rng = np.random.default_rng(0)
+    inputs = rng.normal(size=(50, 150)) * (rng.random((50, 150)) < 0.1) * np.logspace(0, 5, 150)
+    targets = rng.normal(size=50)
+    expected = inputs.T @ np.linalg.solve(inputs @ inputs.T + 50e-4 * np.eye(50), targets)
+    x = minimiser_of(SquaredLoss(), sparse.csr_array(inputs), targets, 1e-4)
+    assert np.linalg.norm(x - expected) < 1e-6 * np.linalg.norm(expected)

@@ -18,7 +18,7 @@ its products.
 """
 
 MAX_FALLBACK = 4096
-"""The most features for which the Hessian is formed if iterative solvers do not converge."""
+"""The most features, or else samples, for which a matrix is factorised if iterations fail."""
 
 NO_MINIMUM = (
     "logistic regression has no minimum on these data, since {}: set the problem's option l2, as "
@@ -37,6 +37,11 @@ REFINEMENTS = 3
 """The number of full Newton steps that are taken once the minimum is near. Each squares the error,
 until only rounding remains.
 """
+
+ACCURATE = 1e-13
+"""The relative error of f* at which no further step is taken."""
+
+MAX_FURTHER_STEPS = 20
 
 MAX_HALVINGS = 60
 """Limit on the steps of a line search."""
@@ -105,10 +110,7 @@ class Objective:
             x = self._search_line(x, step, decrease)
             if may_be_separable and (self.targets * (self.inputs @ x) > 0)[self.weights > 0].all():
                 raise UserError(SEPARABLE)
-        raise UserError(
-            f"the minimum was not found in {MAX_NEWTON_STEPS} Newton steps, with l2 = {self.l2:g}: "
-            "set a larger l2, or scale the features to similar sizes"
-        )
+        raise self._not_found_error()
 
     @functools.cached_property
     def smoothness(self) -> float:
@@ -131,6 +133,12 @@ class Objective:
     @functools.cached_property
     def _initial_value(self) -> float:
         return self.value(np.zeros(self.inputs.shape[1]))
+
+    def _not_found_error(self) -> UserError:
+        return UserError(
+            f"Newton's method has not found the minimum with l2 = {self.l2:g}: set a larger l2, or "
+            "scale the features to similar sizes"
+        )
 
     def _check_features(self) -> None:
         """Raise UserError if f falls forever along one feature, as for a word of only one class.
@@ -161,7 +169,7 @@ class Objective:
             step = self._newton_step(x, self.gradient(x))
             x = x - step
         if self.l2:
-            return x
+            return self._converge(x)
         # On separable samples, every step adds about 1 to their margins, which lowers the
         # curvature there by a factor e.
         before = self.loss.curvature(self.inputs @ (x + step))
@@ -170,14 +178,36 @@ class Objective:
             raise UserError(SEPARABLE)
         return x
 
+    def _converge(self, x: Floats) -> Floats:
+        """Take further steps while they matter, as they do if f* is far below the initial loss."""
+        for _ in range(MAX_FURTHER_STEPS):
+            gradient = self.gradient(x)
+            step = self._newton_step(x, gradient)
+            decrease = float(gradient @ step)
+            if decrease <= ACCURATE * (self.value(x) + NEAR * self._initial_value):
+                return x
+            x = self._search_line(x, step, decrease)
+        raise self._not_found_error()
+
     def _newton_step(self, x: Floats, gradient: Floats) -> Floats:
         """Solve H(x) step = gradient. A factorised Hessian gives the step of least norm."""
         if len(x) > MAX_FACTORISED:
             step, has_converged = self._solve_iteratively(x, gradient)
+            n_samples = len(self.targets)
+            if not has_converged and self.l2 and n_samples <= MAX_FALLBACK < len(x):
+                return self._solve_by_samples(x, gradient)
             if has_converged or len(x) > MAX_FALLBACK:
                 return step
         step, null_space = self._solve_scaled(self._hessian(x), gradient)
         return step if self.l2 else step - null_space @ (null_space.T @ step)
+
+    def _solve_by_samples(self, x: Floats, gradient: Floats) -> Floats:
+        """Solve H(x) step = gradient with an (N, N) matrix, by Woodbury's identity; l2 is not 0."""
+        curvatures = self.weights * self.loss.curvature(self.inputs @ x)
+        rows = self.inputs * np.sqrt(curvatures)[:, None]
+        gram = rows @ rows.T + self.l2 * np.eye(len(curvatures))
+        step: Floats = (gradient - rows.T @ np.linalg.solve(gram, rows @ gradient)) / self.l2
+        return step
 
     def _solve_iteratively(self, x: Floats, gradient: Floats) -> tuple[Floats, bool]:
         """Solve H(x) step = gradient by conjugate gradients, and tell whether they have converged.
@@ -196,7 +226,7 @@ class Objective:
             scale * gradient,
             rtol=1e-8,
             atol=0 if self.l2 else noise,
-            maxiter=(2 if len(x) <= MAX_FALLBACK else 10) * len(x),
+            maxiter=(2 if min(self.inputs.shape) <= MAX_FALLBACK else 10) * len(x),
         )
         return scale * solution, not failure
 
