@@ -44,7 +44,7 @@ USES: dict[str, Callable[[Any], Any]] = {
     "run": lambda run: (run.spec.id, run.holders(0).tolist(), run.algorithm.label),
     "record": lambda record: (
         repr(record),
-        sorted(tb.to_frame([record]).columns),
+        tb.to_frame([record])[["id", "method", "rounds", "gradients"]].to_csv(),
         record.made.model_dump().keys(),
         record.state_dict().keys(),
     ),
