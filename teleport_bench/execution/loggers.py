@@ -3,15 +3,33 @@
 from __future__ import annotations
 
 import importlib
+import json
+import os
+import posixpath
 import re
-from collections.abc import Mapping
+import struct
+import time
+import uuid
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from teleport_bench.core.errors import UserError
 from teleport_bench.execution.progress import importing_extra
 from teleport_bench.record import Record
-from teleport_bench.spec.run import RunSpec
+from teleport_bench.spec.run import RunSpec, flatten
+
+T = TypeVar("T")
+
+FLUSH_SECONDS = 5.0
+"""How long the metrics of a run are collected before they are sent to MLflow in one request."""
+
+# the limits of MLflow
+MAX_METRICS = 1000  # in one request
+MAX_PARAMETERS = 100  # in one request
+MAX_NAME = 240  # characters of a name, with room for a number after it
+MAX_VALUE = 6000  # characters of a parameter's value
 
 
 def name_of(spec: RunSpec) -> str:
@@ -26,7 +44,8 @@ def name_of(spec: RunSpec) -> str:
 class TensorBoard:
     """A callback that writes the curves as TensorBoard event files, one folder for each run.
 
-    `tensorboard --logdir FOLDER` shows them while the runs advance.
+    `tensorboard --logdir FOLDER` shows them while the runs advance. A file is only open while an
+    evaluation is written, so that a fleet may have any number of runs.
 
     Args:
         folder: The folder in which the folders of the runs are created.
@@ -41,9 +60,10 @@ class TensorBoard:
 
     def __init__(self, folder: str | Path = "tensorboard") -> None:
         with importing_extra("tensorboard"):
-            self._package = importlib.import_module("tensorboardX")
+            self._protocol = importlib.import_module("tensorboardX.proto.event_pb2")
+            self._checksum = importlib.import_module("tensorboardX.record_writer").masked_crc32c
         self._folder = Path(folder)
-        self._writers: dict[str, Any] = {}
+        self._files: dict[str, Path] = {}
 
     def on_point(self, spec: RunSpec, point: Mapping[str, float]) -> None:
         """Write one evaluation to the run's event file, with the round as its step.
@@ -57,14 +77,26 @@ class TensorBoard:
             >>> logger = tb.TensorBoard("logs")  # doctest: +SKIP
             >>> logger.on_point(spec, {"rounds": 0, "consensus": 0.0})  # doctest: +SKIP
         """
-        if spec.id not in self._writers:
-            path = str(self._folder / name_of(spec))
-            self._writers[spec.id] = self._package.SummaryWriter(path, flush_secs=5)
-        for name, value in _values(point).items():
-            self._writers[spec.id].add_scalar(name, value, int(point["rounds"]))
+        now = time.time()
+        if spec.id not in self._files:
+            name = f"events.out.tfevents.{int(now)}.{uuid.uuid4().hex[:8]}"
+            path = self._files[spec.id] = self._folder / name_of(spec) / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            self._append(path, self._protocol.Event(wall_time=now, file_version="brain.Event:2"))
+        event = self._protocol.Event(wall_time=now, step=int(point["rounds"]))
+        for tag, value in _with_valid_names(_values(point), _tensorboard_tag).items():
+            event.summary.value.add(tag=tag, simple_value=value)
+        self._append(self._files[spec.id], event)
+
+    def _append(self, path: Path, event: Any) -> None:
+        """Append an event as a TFRecord. The writers of tensorboardX would keep the file open."""
+        content = event.SerializeToString()
+        parts = struct.pack("<Q", len(content)), content
+        with path.open("ab") as file:
+            file.write(b"".join(part + struct.pack("<I", self._checksum(part)) for part in parts))
 
     def on_record(self, record: Record) -> None:
-        """Close the event file of a run that has ended.
+        """Finish the event file of a run that has ended.
 
         Args:
             record: The record of the run. It is ignored if the run has logged no evaluation.
@@ -75,12 +107,27 @@ class TensorBoard:
             >>> logger.on_point(spec, {"rounds": 0, "consensus": 0.0})  # doctest: +SKIP
             >>> logger.on_record(tb.run(spec))  # doctest: +SKIP
         """
-        if writer := self._writers.pop(record.id, None):
-            writer.close()
+        self._files.pop(record.id, None)
+
+
+@dataclass
+class _MLflowRun:
+    """A run that is being logged to MLflow."""
+
+    id: str
+    """Its id in MLflow."""
+    unsent: list[Any] = field(default_factory=list)
+    """The metrics that wait for the next request."""
+    next_request: float = 0.0
+    """When that is due, by `time.monotonic`."""
 
 
 class MLflow:
     """A callback that logs each run to MLflow, with its settings as parameters.
+
+    Parameters have the keys of a suite, such as `algorithm` and `problem.dim`. Metrics are sent
+    every few seconds, and at the end of a run. Characters that MLflow refuses in names are
+    replaced: `recall@5` becomes `recall_at_5`.
 
     Args:
         experiment: The name of the experiment, which is created if it does not exist.
@@ -108,7 +155,8 @@ class MLflow:
         self._experiment = (
             existing.experiment_id if existing else self._client.create_experiment(experiment)
         )
-        self._runs: dict[str, str] = {}
+        self._entities = importlib.import_module("mlflow.entities")
+        self._runs: dict[str, _MLflowRun] = {}
 
     def on_point(self, spec: RunSpec, point: Mapping[str, float]) -> None:
         """Log the metrics of one evaluation. A run's first one creates its MLflow run.
@@ -123,15 +171,39 @@ class MLflow:
             >>> logger.on_point(spec, {"rounds": 0, "consensus": 0.0})  # doctest: +SKIP
         """
         if spec.id not in self._runs:
-            run = self._client.create_run(self._experiment, run_name=name_of(spec))
-            self._runs[spec.id] = run.info.run_id
-            for key, value in spec.settings().items():
-                self._client.log_param(run.info.run_id, key, value)
-        for name, value in _values(point).items():
-            self._client.log_metric(self._runs[spec.id], name, value, step=int(point["rounds"]))
+            self._runs[spec.id] = self._create_run(spec)
+        run = self._runs[spec.id]
+        milliseconds = int(1000 * time.time())
+        for name, value in _with_valid_names(_values(point), _mlflow_name).items():
+            run.unsent.append(
+                self._entities.Metric(name, value, milliseconds, int(point["rounds"]))
+            )
+        if time.monotonic() >= run.next_request:
+            self._send(run)
+
+    def _create_run(self, spec: RunSpec) -> _MLflowRun:
+        """Create a run in MLflow, with a parameter for each setting and option."""
+        run_id = self._client.create_run(self._experiment, run_name=name_of(spec)).info.run_id
+        settings = {
+            key.removesuffix(".name"): json.dumps(value) if isinstance(value, list) else str(value)
+            for key, value in flatten(spec.settings()).items()
+        }
+        parameters = [
+            self._entities.Param(key, text[:MAX_VALUE])
+            for key, text in _with_valid_names(settings, _mlflow_name).items()
+        ]
+        for first in range(0, len(parameters), MAX_PARAMETERS):
+            self._client.log_batch(run_id, params=parameters[first : first + MAX_PARAMETERS])
+        return _MLflowRun(run_id)
+
+    def _send(self, run: _MLflowRun) -> None:
+        for first in range(0, len(run.unsent), MAX_METRICS):
+            self._client.log_batch(run.id, run.unsent[first : first + MAX_METRICS])
+        run.unsent.clear()
+        run.next_request = time.monotonic() + FLUSH_SECONDS
 
     def on_record(self, record: Record) -> None:
-        """End the MLflow run, and store the record's status as the tag "status".
+        """Send the last metrics, and end the MLflow run with the record's status as a tag.
 
         Args:
             record: The record of the run. It is ignored if the run has logged no evaluation.
@@ -144,8 +216,9 @@ class MLflow:
         """
         if run := self._runs.pop(record.id, None):
             status = {"finished": "FINISHED", "interrupted": "KILLED"}.get(record.status, "FAILED")
-            self._client.set_tag(run, "status", record.status)
-            self._client.set_terminated(run, status)
+            self._send(run)
+            self._client.set_tag(run.id, "status", record.status)
+            self._client.set_terminated(run.id, status)
 
 
 class WandB:
@@ -202,6 +275,31 @@ class WandB:
         if run := self._runs.pop(record.id, None):
             run.summary["status"] = record.status
             run.finish(exit_code=int(record.status == "failed"))
+
+
+def _tensorboard_tag(name: str) -> str:
+    return re.sub(r"[^-/\w.]", "_", name).lstrip("/")
+
+
+def _mlflow_name(name: str) -> str:
+    """Return a name that MLflow accepts, which may also use it as the path of a file."""
+    refused = r"[^-/\w. ]" if os.name == "nt" else r"[^-/\w. :]"
+    name = re.sub(refused, "_", name.replace("@", "_at_"))[:MAX_NAME]
+    is_plain_path = posixpath.normpath(name) == name and not name.startswith(("/", "."))
+    return name if is_plain_path else re.sub(r"[/.]", "_", name)
+
+
+def _with_valid_names(values: Mapping[str, T], make_valid: Callable[[str], str]) -> dict[str, T]:
+    """Rename the keys that a tool refuses. A new name that is taken gets a number."""
+    renamed: dict[str, T] = {}
+    for name, value in values.items():
+        valid = candidate = make_valid(name)
+        number = 1
+        while candidate != name and (candidate in values or candidate in renamed):
+            number += 1
+            candidate = f"{valid}_{number}"
+        renamed[candidate] = value
+    return renamed
 
 
 def _values(point: Mapping[str, float]) -> dict[str, float]:
