@@ -23,10 +23,14 @@ USUAL_UNIT = r"(?:[mnuµμ]?s|sec|min|%|[kKMGT]?i?(?:bit|Bit|b|B)(?:/s|ps)?)"
 QUANTITY = re.compile(rf"([+-]?)(\d[\d.,]*|[.,]\d+)((?:[eE][+-]?\d+)?(?:\s*{USUAL_UNIT}|{UNIT})?)")
 """A regex for a number with an optional unit. Its groups are the sign, the digits and the rest."""
 
-IGNORED = re.compile(
-    r'^(?:[ \t"]*#(?![,;\t|]).*|"?sep=.*|[-|:+= ]*---[-|:+= ]*)$| +# .*', re.MULTILINE
-)
-"""A regex for comments, Excel's line that names the separator, and rules below a header."""
+COMMENT = r'^[ \t"]*#(?![,;\t|]|\d+[,;\t|]|N/A|[A-Z/0]+[!?]).*| +# .*'
+"""A regex for comments. Cells such as #, #3 and a spreadsheet's #DIV/0! do not begin one."""
+
+IGNORED = re.compile(rf'{COMMENT}|^"?sep=.*|^[-|:+= ]*---[-|:+= ]*$|^```.*', re.MULTILINE)
+"""A regex for comments, Excel's line that names the separator, and Markdown's rules and fences."""
+
+THOUSANDS = re.compile(r"(?<=\d)['\u2019\u00a0\u202f](?=\d{3}(?!\d))")
+"""A regex for the apostrophes and non-breaking spaces that separate thousands."""
 
 
 class Row(NamedTuple):
@@ -60,7 +64,7 @@ def read_cells(path: Path) -> list[list[str]]:
 
 def read_rows(path: Path) -> list[Row]:
     """Return the rows of `read_cells` with their line numbers, for error messages."""
-    text = IGNORED.sub("", _read_text(path))
+    text = THOUSANDS.sub("", IGNORED.sub("", _read_text(path)))
     try:
         rows = _without_titles(_split(text))
     except csv.Error as error:
@@ -134,13 +138,15 @@ def _length(row: Row) -> int:
 
 def _without_titles(rows: list[Row]) -> list[Row]:
     """Drop the lines of text above the header, or above the first row of numbers."""
-    width = max(map(_length, rows[len(rows) // 2 :]), default=0)
+    lower_half = rows[len(rows) // 2 :]
+    width = max(map(_length, lower_half), default=0)
+    n_cells = max((len(row.cells) for row in lower_half), default=0)  # with empty ones at the end
     for start, row in enumerate(rows[:-1]):
         filled = [cell for cell in row.cells if cell]
         below = [cell for cell in rows[start + 1].cells if cell]
         is_alone = len(filled) == 1 and len(below) > 1
         is_above_header = all(map(is_word, below))
-        fits = width - 1 <= _length(row) <= width
+        fits = width - 1 <= _length(row) <= n_cells
         if not is_word(filled[0]) or (fits and not is_alone and not is_above_header):
             return rows[start:]
     return rows[-1:]

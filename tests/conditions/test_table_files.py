@@ -36,11 +36,14 @@ def test_all_forms_give_the_same_cells(content, tmp_path):
         ("a;b\n1,234.5;2,000\n", [["a", "b"], ["1234.5", "2000"]]),
         ("a,b\n1,\n,2\n", [["a", "b"], ["1", ""], ["", "2"]]),
         ('"a" "b"\n"1" 5 6\n', [["", "a", "b"], ["1", "5", "6"]]),
+        ("a,b,c\n1,2,\n3,4,\n", [["a", "b", "c"], ["1", "2", ""], ["3", "4", ""]]),
+        ("a,b\n#DIV/0!,2\n#3,4\n#5 is off\n", [["a", "b"], ["#DIV/0!", "2"], ["#3", "4"]]),
+        ("a;b\n1\u00a0234,5;2'000\n", [["a", "b"], ["1234.5", "2000"]]),
         ("# nothing\n\n", []),
     ],
 )
 def test_single_columns_thousands_and_gaps(text, cells, tmp_path):
-    (tmp_path / "nodes.csv").write_text(text)
+    (tmp_path / "nodes.csv").write_text(text, encoding="utf-8")
     assert read_cells(tmp_path / "nodes.csv") == cells
 
 
