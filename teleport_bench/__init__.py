@@ -43,6 +43,7 @@ _MODULES = {
     "SCHEDULES": "core.registry",
     "Suite": "suite",
     "TOPOLOGIES": "core.registry",
+    "TeleportWarning": "core.errors",
     "TensorBoard": "execution.loggers",
     "Topology": "topologies",
     "UserError": "core.errors",

@@ -6,6 +6,7 @@ from teleport_bench.analysis.simulate import simulate as simulate
 from teleport_bench.api import run_suite as run_suite
 from teleport_bench.compressors import Compressor as Compressor
 from teleport_bench.conditions.network import Network as Network
+from teleport_bench.core.errors import TeleportWarning as TeleportWarning
 from teleport_bench.core.errors import UserError as UserError
 from teleport_bench.core.registry import ALGORITHMS as ALGORITHMS
 from teleport_bench.core.registry import COMPRESSORS as COMPRESSORS

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from teleport_bench.analysis.changed_weights import reasons_to_rerun
 from teleport_bench.analysis.tune import tuned_runs
-from teleport_bench.core.errors import counted
+from teleport_bench.core.errors import TeleportRuntimeWarning, counted
 from teleport_bench.execution.callbacks import Callback
 from teleport_bench.execution.device import pick_device
 from teleport_bench.execution.executors.local import LocalExecutor
@@ -87,7 +87,9 @@ def run_suite(
         print(f"{suite.name}: {folder_note}", file=sys.stderr)
     for note in suite.notes():
         if note in suite.tuning_warnings:
-            warnings.warn(f"teleport_bench: {suite.name}: {note}", RuntimeWarning, stacklevel=2)
+            warnings.warn(
+                f"teleport_bench: {suite.name}: {note}", TeleportRuntimeWarning, stacklevel=2
+            )
         else:
             print(f"{suite.name}: {note}", file=sys.stderr)
     if not (rerun or update):

@@ -16,9 +16,11 @@ if TYPE_CHECKING:
     from teleport_kernels.backends import backend
     from teleport_kernels.mixing import Mixing, block_diag
     from teleport_kernels.ops import consensus, gossip_mix, sgd_mix, teleport_mix
+    from teleport_kernels.warning import TeleportWarning
 
 _MODULE_OF = {
     "Mixing": "mixing",
+    "TeleportWarning": "warning",
     "backend": "backends",
     "block_diag": "mixing",
     "consensus": "ops",
@@ -27,7 +29,16 @@ _MODULE_OF = {
     "teleport_mix": "ops",
 }
 
-__all__ = ["Mixing", "backend", "block_diag", "consensus", "gossip_mix", "sgd_mix", "teleport_mix"]
+__all__ = [
+    "Mixing",
+    "TeleportWarning",
+    "backend",
+    "block_diag",
+    "consensus",
+    "gossip_mix",
+    "sgd_mix",
+    "teleport_mix",
+]
 
 
 if not TYPE_CHECKING:  # otherwise a type checker would accept any attribute of this module

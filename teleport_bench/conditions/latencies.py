@@ -9,7 +9,7 @@ import warnings
 from pathlib import Path
 
 from teleport_bench.conditions.table_files import Row, is_missing, is_word, read_rows
-from teleport_bench.core.errors import UserError, brief, counted
+from teleport_bench.core.errors import TeleportUserWarning, UserError, brief, counted
 
 EXPECTED = "expected n lines of n numbers, which may have a heading and a first column of names"
 
@@ -49,6 +49,7 @@ def read_latencies(path: Path) -> list[list[float]]:
             f"teleport_bench: {path} gives {counted(len(free), 'link')} between different nodes a "
             f"latency of 0, first in line {free[0]}. Such links count as free: if 0 means that a "
             "link was not measured, fill in an estimate, or remove the node",
+            TeleportUserWarning,
             stacklevel=2,
         )
     return matrix

@@ -1,4 +1,4 @@
-"""Errors that a user can act on, and helpers for writing their messages."""
+"""Errors and warnings that a user can act on, and helpers for writing their messages."""
 
 from __future__ import annotations
 
@@ -9,6 +9,9 @@ from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
 
 from teleport_bench.core.earlier_names import keep_earlier_names
+from teleport_kernels.warning import TeleportRuntimeWarning as TeleportRuntimeWarning
+from teleport_kernels.warning import TeleportUserWarning as TeleportUserWarning
+from teleport_kernels.warning import TeleportWarning as TeleportWarning
 
 DISK_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 """The `errno` values that mean that there is no space left to write."""
@@ -45,7 +48,7 @@ def warn_of_namesake(description: str, remedy: str) -> None:
     """Tell the user that their component, such as "algorithm 'nids'", replaces a built-in one."""
     warnings.warn(
         f"teleport_bench: your {description} takes the place of the built-in one: {remedy}",
-        RuntimeWarning,
+        TeleportRuntimeWarning,
         stacklevel=3,
     )
 

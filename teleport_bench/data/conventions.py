@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import TeleportRuntimeWarning, UserError
 from teleport_bench.data.dataset import PARTS, Dataset, Pixels, Split
 from teleport_bench.data.samples import Samples
 
@@ -137,7 +137,7 @@ def check_one_class_each(dataset: Dataset[Any], function: str) -> None:
             f"teleport_bench: {function} takes the targets of {dataset.name} for probabilities of "
             f"classes, but their sums range from {sums.min():.3g} to {sums.max():.3g}: for "
             "quantities or independent labels, use another loss and other metrics",
-            RuntimeWarning,
+            TeleportRuntimeWarning,
             stacklevel=2,
         )
 

@@ -15,7 +15,7 @@ from pydantic import Field, PositiveFloat
 from typing_extensions import TypeVar
 
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import TeleportRuntimeWarning, UserError
 from teleport_bench.core.strict_model import StrictModel
 from teleport_bench.data.samples import (
     Images,
@@ -364,7 +364,7 @@ def warn_of_testing_on_training_set(name: str) -> None:
         f"teleport_bench: {name} has no test split, and validation = 0 holds no samples out, so "
         "test metrics are those of the training samples. If that is intended, name them as the "
         'test set, as in test = "train".',
-        RuntimeWarning,
+        TeleportRuntimeWarning,
         stacklevel=2,
     )
 

@@ -17,7 +17,7 @@ from typing import Annotated, Any, TypeVar
 import numpy as np
 from pydantic import Field, NonNegativeInt, PositiveInt
 
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import TeleportRuntimeWarning, UserError
 from teleport_bench.core.registry import DATA
 from teleport_bench.data.dataset import (
     Dataset,
@@ -370,7 +370,7 @@ def copies(source: Source, missing: list[str]) -> Iterator[tuple[Path, dict[str,
         warnings.warn(
             f"teleport_bench: the copy of {source.id} in the hub's cache may be incomplete, since "
             "the hub's list of files cannot be downloaded",
-            RuntimeWarning,
+            TeleportRuntimeWarning,
             stacklevel=2,
         )
         yield snapshot, {"source": source.id, "revision": snapshot.name}

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 
 import numpy as np
 
-from teleport_bench.core.errors import ComponentError, UserError, first_line
+from teleport_bench.core.errors import ComponentError, TeleportRuntimeWarning, UserError, first_line
 from teleport_bench.core.references import Digest, referenced_object
 from teleport_bench.core.registry import DATA, Choice, component_cache
 from teleport_bench.core.strict_model import ADDED
@@ -155,7 +155,7 @@ def dataset_of(
             warnings.warn(
                 f"teleport_bench: no training sample of {name} has the class {unknown[0]}, but "
                 "test samples do: check that classes have the same numbers in both",
-                RuntimeWarning,
+                TeleportRuntimeWarning,
                 stacklevel=2,
             )
     return Dataset(name, train_set, parts["validation"], parts["test"], n_classes, columns=metadata)

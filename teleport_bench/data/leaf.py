@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import PositiveInt
 
-from teleport_bench.core.errors import UserError, first_line
+from teleport_bench.core.errors import TeleportUserWarning, UserError, first_line
 from teleport_bench.core.registry import DATA
 from teleport_bench.core.texts import in_utf8, unpacked
 from teleport_bench.data.array_files import ArrayData, Arrays, find_path
@@ -128,6 +128,7 @@ def _files_by_set(path: Path) -> dict[str, dict[str, Path]]:
         warnings.warn(
             f"teleport_bench: {path / unread[0]} is not read, since it is named after a validation "
             "set: to test on it, write test in its name instead",
+            TeleportUserWarning,
             stacklevel=2,
         )
     # LEAF's scripts leave copies of the same samples in several folders, such as all_data

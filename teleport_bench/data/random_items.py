@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from teleport_bench.core.errors import TeleportRuntimeWarning
 from teleport_bench.data.samples import leaves
 from teleport_bench.models.seeding import generator_states, seeding_all
 
@@ -36,7 +37,7 @@ def warn_if_random(name: str, read: Callable[[int], Any], items: Sequence[Any]) 
         "sample keeps one view for the whole run, and each call makes a new data set. For fresh "
         'views, remove the random transforms, and use augment="crop_flip" (for images of uint8 or '
         "Pillow), or draw them in the module's forward if self.training",
-        RuntimeWarning,
+        TeleportRuntimeWarning,
         stacklevel=2,
     )
 

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from teleport_bench.algorithms import State
-from teleport_bench.core.errors import UserError, counted
+from teleport_bench.core.errors import TeleportUserWarning, UserError, counted
 from teleport_bench.core.registry import BuiltIn
 from teleport_bench.distributed.collectives import mean_over
 from teleport_bench.distributed.connections import TorchWire, Wire
@@ -407,6 +407,7 @@ class Node:
                 f"teleport_bench: the checkpoint of round {self.round} lacks the optimiser's "
                 "scheduler, which begins again after a restart. To save it, pass it as "
                 "tb.Node(.., scheduler=scheduler).",
+                TeleportUserWarning,
                 stacklevel=4,
             )
 
@@ -488,6 +489,7 @@ def _resolve(size: int, replica: Replica, settings: dict[str, Any]) -> Run:
             warnings.warn(
                 f"teleport_bench: the schedule '{run.spec.schedule['name']}' needs the length of "
                 "your loop, and stays constant without it. Pass it as tb.Node(.., rounds=1000).",
+                TeleportUserWarning,
                 stacklevel=3,
             )
     return run

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 import torch
 from torch import Tensor, nn
 
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import TeleportUserWarning, UserError
 from teleport_bench.distributed.collectives import broadcast, first_to_differ
 from teleport_bench.distributed.connections import Wire
 
@@ -213,6 +213,7 @@ def warn_if_buffers_differ(module: nn.Module, wire: Wire) -> None:
             f"teleport_bench: the buffers of the module differ between processes 0 and {other}, "
             "and stay at their node. If they should be equal, build the module with the same "
             "seed, or load the same state, in all processes.",
+            TeleportUserWarning,
             stacklevel=3,
         )
 

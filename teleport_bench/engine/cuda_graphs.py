@@ -12,7 +12,7 @@ from torch import Tensor
 
 import teleport_kernels as tk
 from teleport_bench.algorithms import State
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import TeleportRuntimeWarning, UserError
 from teleport_bench.core.global_settings import on_device
 from teleport_bench.engine.capturable import can_capture
 from teleport_bench.engine.context import Context
@@ -175,7 +175,7 @@ class GraphEngine(TorchEngine):
             warnings.warn(
                 "teleport_bench: running rounds one by one, several times slower, since they "
                 f"cannot be captured as CUDA graphs: {type(error).__name__}: {reason:.300}",
-                RuntimeWarning,
+                TeleportRuntimeWarning,
                 stacklevel=2,
             )
             return None

@@ -6,6 +6,7 @@ import warnings
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 
+from teleport_bench.core.errors import TeleportRuntimeWarning
 from teleport_bench.problems.learning import Learning
 from teleport_bench.spec.run import Run
 
@@ -48,6 +49,6 @@ class EvaluationWatch:
             remedies.append("evaluate fewer samples (the problem's option eval_samples)")
         warnings.warn(
             f"teleport_bench: evaluations take more time than training: {', or '.join(remedies)}",
-            RuntimeWarning,
+            TeleportRuntimeWarning,
             stacklevel=1,  # one place, so that Python shows the text once
         )

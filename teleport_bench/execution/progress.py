@@ -13,7 +13,7 @@ from tqdm import tqdm
 
 from teleport_bench.core.durations import format_duration
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import TeleportRuntimeWarning, UserError
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.core.shell import install_extra
 from teleport_bench.engine.fleet import Tick
@@ -173,7 +173,7 @@ class Meter(AbstractContextManager["Meter"]):
                 name = type(callback).__name__
                 message = f"{name}.{method} raised {type(error).__name__}: {error}"
                 warnings.warn(
-                    f"{message}; the runs continue without it", RuntimeWarning, stacklevel=2
+                    f"{message}; the runs continue without it", TeleportRuntimeWarning, stacklevel=2
                 )
 
     def ended(self, specs: Sequence[RunSpec], ran: Container[str], moved: int = 0) -> None:

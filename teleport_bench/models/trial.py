@@ -19,7 +19,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils._pytree import tree_leaves, tree_map
 
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.errors import UserError, first_line
+from teleport_bench.core.errors import TeleportRuntimeWarning, UserError, first_line
 from teleport_bench.core.module_hooks import has_gradient_hook
 from teleport_bench.core.parameter_hooks import hooks_of
 from teleport_bench.models.batching import (
@@ -394,7 +394,7 @@ def _call_once(
             f"teleport_bench: the module {type(network.module).__name__} or its loss uses a "
             f"tensor of shape {tuple(leaves[0].shape)} that is not trained, since it is none of "
             "the module's parameters: use nn.Parameter, and nn.ModuleList for a list of layers",
-            RuntimeWarning,
+            TeleportRuntimeWarning,
             stacklevel=2,
         )
     return calls.called

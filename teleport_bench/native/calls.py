@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import TeleportRuntimeWarning, UserError
 from teleport_bench.core.libraries import ROUNDS
 from teleport_kernels import build
 from teleport_kernels.backends import cpu
@@ -254,7 +254,7 @@ def library() -> ctypes.CDLL | None:
         warnings.warn(
             "teleport_bench: the C++ is missing, so rounds run in torch, about ten times slower. "
             f"Reason: {error}",
-            RuntimeWarning,
+            TeleportRuntimeWarning,
             stacklevel=2,
         )
         return None

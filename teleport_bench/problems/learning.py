@@ -22,7 +22,7 @@ from torch.nn import functional as F
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import TeleportRuntimeWarning, UserError
 from teleport_bench.core.references import NAME, Digest, referenced_object
 from teleport_bench.core.registry import (
     DATA,
@@ -514,7 +514,7 @@ class Learning(Problem):
             warnings.warn(
                 "teleport_bench: the targets equal the inputs, so perplexity measures how well the "
                 'model copies them: use loss="next_token", which shifts them, or your own metric',
-                RuntimeWarning,
+                TeleportRuntimeWarning,
                 stacklevel=2,
             )
         shard_size = self._shard_size(n_nodes)

@@ -20,7 +20,13 @@ from torch import Tensor
 from torch.nn import functional as F
 from torch.utils._pytree import tree_leaves, tree_map
 
-from teleport_bench.core.errors import UserError, first_line, suggest_name, warn_of_namesake
+from teleport_bench.core.errors import (
+    TeleportRuntimeWarning,
+    UserError,
+    first_line,
+    suggest_name,
+    warn_of_namesake,
+)
 from teleport_bench.core.metrics import METRICS, Metric
 from teleport_bench.core.references import Digest, referenced_object
 from teleport_bench.core.registry import LOSSES, BuiltIn, clear_component_caches
@@ -78,7 +84,7 @@ def check_shapes(name: str, function: Callable[..., Any], outputs: Any, targets:
             f"teleport_bench: {name} is a sum over the samples of a batch, so its recorded values "
             "depend on the size of the set: return their mean, or a number for each sample, as "
             'with reduction="mean" or "none"',
-            RuntimeWarning,
+            TeleportRuntimeWarning,
             stacklevel=2,
         )
 

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map
 
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import TeleportRuntimeWarning, UserError
 from teleport_bench.data.samples import map_leaves
 from teleport_bench.models import trial
 from teleport_bench.models.footprint import LARGE, Footprint
@@ -151,7 +151,7 @@ class ModuleBackend(Backend):
                 "teleport_bench: computing the models of the nodes "
                 f"({type(self._network.module).__name__}) one after the other, which is slower: "
                 f"{reason}",
-                RuntimeWarning,
+                TeleportRuntimeWarning,
                 stacklevel=2,
             )
         problem.prepared_device = device

@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterable, Mapping
 
+from teleport_bench.core.errors import TeleportRuntimeWarning
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.settings import Settings
 
@@ -18,7 +19,7 @@ def warn_of_surprises(spec: Settings, topology: object) -> None:
     """
     ignored = describe_ignored_topologies(spec, topology_names([topology]))
     for message in filter(None, (ignored, describe_missed_minimum(spec), describe_clipping(spec))):
-        warnings.warn(f"teleport_bench: {message}", RuntimeWarning, stacklevel=3)
+        warnings.warn(f"teleport_bench: {message}", TeleportRuntimeWarning, stacklevel=3)
 
 
 def topology_names(choices: Iterable[object]) -> list[str]:

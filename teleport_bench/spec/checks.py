@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 import numpy as np
 
 from teleport_bench.algorithms import Algorithm
-from teleport_bench.core.errors import UserError, suggest_name
+from teleport_bench.core.errors import TeleportRuntimeWarning, UserError, suggest_name
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.metrics import AXES
 from teleport_bench.core.registry import MIXINGS, PROBLEMS, of_this_package
@@ -274,7 +274,7 @@ def warn_if_undeclared(name: str, method: Algorithm, attribute: str, condition: 
         f"teleport_bench: algorithm '{name}' does not declare whether it supports {condition}, so "
         f"its results may be meaningless. In its class, set {attribute} = {allows} if it does, or "
         f"{attribute} = {not allows} to refuse such runs.",
-        RuntimeWarning,
+        TeleportRuntimeWarning,
         stacklevel=1,  # one place, so that Python shows each text once
     )
 

@@ -14,7 +14,15 @@ from pathlib import Path
 from typing import Any, get_args
 
 from teleport_bench.core import html, plugins, references
-from teleport_bench.core.errors import MAX_SHOWN, UserError, brief, counted, first_few, suggest_name
+from teleport_bench.core.errors import (
+    MAX_SHOWN,
+    TeleportRuntimeWarning,
+    UserError,
+    brief,
+    counted,
+    first_few,
+    suggest_name,
+)
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.core.registry import replaced, used_versions
@@ -695,4 +703,4 @@ def _warn_of_namesakes(suite: Suite, needed: object, path: str) -> None:
     else:
         return
     message = f"teleport_bench: {path} was run {then}, or its runs may be missing"
-    warnings.warn(message, RuntimeWarning, stacklevel=3)
+    warnings.warn(message, TeleportRuntimeWarning, stacklevel=3)

@@ -29,6 +29,7 @@ from teleport_kernels.backends import cpu, reference, trial
 from teleport_kernels.backends.reference import NO_STEP, Step
 from teleport_kernels.mixing import Mixing
 from teleport_kernels.tensors import is_plain
+from teleport_kernels.warning import TeleportRuntimeWarning
 
 NAMES = ("triton", "cpu", "reference")
 VARIABLE = "TELEPORT_KERNELS_BACKEND"
@@ -334,7 +335,7 @@ def _default_backend(device: torch.device) -> str:
         warnings.warn(
             "teleport_kernels: mixing on CUDA in plain torch, several times slower, with the "
             f"same results, since {fault}.",
-            RuntimeWarning,
+            TeleportRuntimeWarning,
             stacklevel=2,
         )
     return _defaults[device]

@@ -20,6 +20,7 @@ from teleport_kernels.backends import reference
 from teleport_kernels.backends.reference import BLOCK, NO_STEP, Step
 from teleport_kernels.mixing import Mixing
 from teleport_kernels.tensors import accumulation_dtype
+from teleport_kernels.warning import TeleportRuntimeWarning
 
 MIX = build.MIX
 CODES = {torch.float32: 0, torch.float64: 1, torch.bfloat16: 2, torch.float16: 3}
@@ -360,7 +361,7 @@ def _library() -> ctypes.CDLL | None:
         warnings.warn(
             "teleport_kernels: the C++ is missing, so torch computes instead, up to ten times "
             f"slower. Reason: {error}",
-            RuntimeWarning,
+            TeleportRuntimeWarning,
             stacklevel=2,
         )
         return None

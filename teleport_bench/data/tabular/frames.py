@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import TeleportUserWarning, UserError
 from teleport_bench.core.texts import MAX_SYMBOL, UNSEEN, in_utf8, unpacked, unpacked_size
 from teleport_bench.data.decoding import Copy, check_columns, max_bytes, open_copy
 from teleport_bench.data.hub import of_first_copy
@@ -334,6 +334,7 @@ def read_frames(
                 f"teleport_bench: {folder} has no split 'test', so test rows are taken from the "
                 "training rows, and its split 'validation' is not read: set test = \"validation\" "
                 "to test on it",
+                TeleportUserWarning,
                 stacklevel=2,
             )
         return rows
