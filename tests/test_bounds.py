@@ -207,7 +207,15 @@ def test_conditions_targets_and_networks_accept_any_number_or_refuse_it() -> Non
         ),
         ({"topology": {"name": "erdos_renyi", "p": 1e-17}}, "set degree = 6 or more"),
         ({"away": {"share": 0.2, "spell": 1e9}}, "less than or equal to 10000"),
-        ({"away": {"share": 0.2, "spell": 9999}, "nodes": 50_000}, "set shorter spells"),
+        (
+            {
+                "away": {"share": 0.2, "spell": 9},
+                "nodes": 10**7,
+                "algorithm": "fedavg",
+                "active": 2,
+            },
+            "use fewer nodes",
+        ),
         ({"algorithm": {"name": "local_sgd", "local_steps": 10**9}}, "less than or equal to 10000"),
         ({"algorithm": {"name": "epidemic", "period": 10**9}}, "less than or equal to 65536"),
         ({"topology": {"name": "equi_dyn", "period": 10**6}}, "less than or equal to 65536"),

@@ -543,7 +543,7 @@ def sent(
     n_teleports = np.where(rounds > 0, (attempts * moves).sum(1), 0)
     # Each entry of W off the diagonal is one message.
     if isinstance(topology, RandomMeans):
-        entries = np.array([entries_between(topology.mixing(t)) for t in rounds])
+        entries = np.array([entries_between(topology.mixing(t)) for t in rounds.tolist()])
     elif isinstance(topology, RandomTopology):
         blocks = (topology.draw(b) for b in range(start // BLOCK, rounds[-1] // BLOCK + 1))
         counts = [(block.is_entry & (block.rows != block.indices)).sum(1) for block in blocks]

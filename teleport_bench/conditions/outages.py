@@ -70,7 +70,8 @@ class Law(NamedTuple):
         """
         paths = self.transitions(since)[..., None] * self.transitions(until)[..., None, :, :]
         total = paths.sum(-2)
-        down = np.divide(paths[..., 1, :], total, out=np.zeros_like(total), where=total > 0)
+        down: Floats = np.zeros_like(total)
+        np.divide(paths[..., 1, :], total, out=down, where=total > 0)
         return down.reshape(*down.shape[:-2], 4)
 
 
@@ -179,7 +180,8 @@ class Chains:
         NumPy's generators cannot skip to many positions at once, so each chain has a SplitMix64.
         """
         seeds = _split_mix(self._key, chains)
-        return (_split_mix(seeds, rounds[:, None]) >> np.uint64(11)) * 2.0**-53
+        bits = _split_mix(seeds, rounds[:, None]) >> np.uint64(11)
+        return bits.astype(np.float64) * 2.0**-53
 
 
 def _split_mix(seed: NDArray[np.uint64] | np.uint64, position: Ints) -> NDArray[np.uint64]:

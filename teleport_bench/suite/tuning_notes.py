@@ -25,8 +25,8 @@ GRADIENTS = (
     "epochs, or list it in [grid]"
 )
 BYTES = (
-    "changes the budget, since equally many rounds then send more or fewer bytes: tune it by "
-    "bytes_to_target, or list it in [grid]"
+    "changes the budget, since equally many rounds then send more or fewer bytes: list it in "
+    "[grid], and compare by bytes"
 )
 
 EFFECTS: dict[str, str | None] = {
@@ -52,12 +52,6 @@ EFFECTS: dict[str, str | None] = {
 The number of active nodes is not listed, since choosing it at equal rounds is part of
 TELEPORTATION.
 """
-
-COUNTED_BY = {
-    GRADIENTS: ("gradients_to_target", "time_to_target"),
-    BYTES: ("bytes_to_target", "time_to_target"),
-}
-"""The metrics of [tune] that charge a run for a cost, so that more of it is no advantage."""
 
 
 def warnings_on_tuning(runs: Iterable[PlannedRun], metric: str) -> list[str]:
@@ -93,8 +87,8 @@ def _unfair_settings(run: PlannedRun, metric: str) -> Iterator[tuple[str, str]]:
             if not is_part(key, recorded):
                 continue  # it follows from the tuned key, as rounds do from a length in epochs
             effect = next((text for whole, text in EFFECTS.items() if is_part(key, whole)), None)
-            if effect in COUNTED_BY and (metric in COUNTED_BY[effect] or not same_rounds):
-                continue
+            if effect in (GRADIENTS, BYTES) and not same_rounds:
+                continue  # the rounds make up for it
             if effect == OBJECTIVE and not _is_measured(key, run.spec, metric):
                 continue
             if effect:

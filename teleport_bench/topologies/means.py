@@ -89,7 +89,7 @@ class Mean(Factored):
         weights = np.full((n, k), self.pull * (1 / k))
         if self.pull != 1:
             weights[np.diag_indices(n)] += 1 - self.pull
-        return Mixing(k * np.arange(n + 1), np.tile(self.among, n), weights.ravel())
+        return _from_arrays(k * np.arange(n + 1), np.tile(self.among, n), weights.ravel())
 
     def factors(self, *, differences: bool) -> Sequence[Mixing]:
         n = self.n_rows
@@ -99,15 +99,19 @@ class Mean(Factored):
         return mean if self.pull == 1 else (self,)
 
 
+def _from_arrays(indptr: NDArray[Any], indices: NDArray[Any], weights: NDArray[Any]) -> Mixing:
+    return Mixing(*map(torch.from_numpy, (indptr, indices, weights)))
+
+
 def _gather(n: int, among: Ints) -> Mixing:
     """Return the matrix whose row 0 is the mean over these nodes. Other rows are empty."""
     k = len(among)
-    return Mixing(np.r_[0, np.full(n, k)], among, np.full(k, 1 / max(k, 1)))
+    return _from_arrays(np.r_[0, np.full(n, k)], among, np.full(k, 1 / max(k, 1)))
 
 
 def _copy_first_row(n: int, weight: float = 1.0) -> Mixing:
     """Return the matrix in which every row has a single entry, in column 0."""
-    return Mixing(np.arange(n + 1), np.zeros(n, dtype=np.int64), np.full(n, weight))
+    return _from_arrays(np.arange(n + 1), np.zeros(n, dtype=np.int64), np.full(n, weight))
 
 
 def complete_mixing(n: int) -> Mixing:
@@ -192,7 +196,7 @@ class RandomMeans(RandomTopology):
     """Whether the factors are those for differences, or for a mix."""
 
     def mixing(self, t: int) -> Mixing:
-        return self.matrix_of_round(int(t))
+        return self.matrix_of_round(int(t))  # a stream cannot be named by a NumPy integer
 
     @classmethod
     def of(

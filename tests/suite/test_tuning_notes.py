@@ -63,7 +63,7 @@ def test_fair_tuning_gets_no_note() -> None:
     assert not notes({"lr": [0.1, 0.2], "weight_decay": [0.1], "rounds": [4]})
     assert not notes(decay, "validation_accuracy", problem=classifier)
     assert not notes(decay, optimizer="adamw")
-    assert not notes(steps, "gradients_to_target", **LOCAL, **STOP)
+    assert not notes(steps, rounds="4 epochs", **LOCAL, **BATCHES)
     assert not notes({"problem.batch_size": [2, 4]}, rounds="2 epochs", **BATCHES)
     assert not notes({"active": [2, 3]}, algorithm="teleportation")
     assert notes(decay, "rounds_to_target", **STOP)
