@@ -99,6 +99,8 @@ def _redirected(argument: Any, originals: dict[Variable, View]) -> Any:
         return argument
     original = originals[argument.variable]
     copy_layout = argument.variable.layout
+    if original.layout == copy_layout:
+        return View(original.variable, argument.layout)
     if _long_dims(argument.layout) != _long_dims(copy_layout) or argument.layout.offset:
         return argument
     strides = iter(stride for _, stride in _long_dims(original.layout))

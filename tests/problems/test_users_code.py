@@ -206,3 +206,11 @@ def test_classes_of_all_samples_against_all_targets_are_still_refused(batch_size
 
     with pytest.raises((tb.UserError, AssertionError), match="cannot be compared"):
         run(Net, metrics=[all_pairs], batch_size=batch_size)
+
+
+@pytest.mark.extended
+@pytest.mark.filterwarnings("ignore")  # of torch's compiler
+def test_a_compiled_module_may_change_its_inputs():
+    in_place = run(lambda: Net(lambda x: x.div_(2), nn.ELU()), compile=True)
+    assert in_place.made.gradients.startswith("torch.compile")
+    assert_same_curves(in_place, run(lambda: Net(lambda x: x / 2, nn.ELU())))
