@@ -19,11 +19,12 @@ from reference import paragraphs, prose, table  # in this folder
 
 from teleport_bench.algorithms.base import BYTES_PER_PARAMETER
 from teleport_bench.analysis.simulate import simulate
-from teleport_bench.analysis.traffic import STEADY_ROUND, GossipsByRound, entries_between
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.docstrings import Docstring
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.registry import ALGORITHMS, OPTIMIZERS, Entry, of_this_package
+from teleport_bench.costs.messages import entries_between
+from teleport_bench.costs.rounds import STEADY_ROUND
 from teleport_bench.spec.run import RunSpec
 
 PAGE = Path(__file__).with_suffix(".md")
@@ -79,7 +80,7 @@ default options and without momentum. The graph is a ring unless the method has 
 that take `active` have {ACTIVE} active nodes.
 
 A tick means that a run accepts the setting, not that the method's theory covers it.
-[Conditions and networks](conditions.md) explains the settings. Every method accepts the Byzantine
+[Conditions](conditions.md) explains the settings. Every method accepts the Byzantine
 attack `label_flip`, which changes no message.
 """
 
@@ -157,7 +158,7 @@ def describe_messages(method: Entry[Any]) -> str:
     """Say which vectors a round sends, from a dry run of the method's step."""
     run = example_run(method).resolve()
     algorithm = run.algorithm
-    gossips = GossipsByRound(run, N_PARAMS).of(STEADY_ROUND)
+    gossips = run.rehearse(N_PARAMS).of(STEADY_ROUND).gossips
     vectors = counted(len(gossips), "vector")
     if algorithm.communication == "all_reduce":
         return f"An all-reduce of {vectors}."

@@ -60,6 +60,7 @@ _MODULES = {
     "simulate": "analysis.simulate",
     "to_frame": "record.schema",
     "topology": "topologies",
+    "with_budget": "analysis.simulate",
 }
 """The module that defines each public name."""
 

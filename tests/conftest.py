@@ -318,6 +318,9 @@ def make_record() -> Callable[..., Record]:
             state["error"] = "RuntimeError: boom (somewhere.py:1)"
         else:
             axes = dict.fromkeys(("epochs", "gradients", "bytes_total", "bytes_per_node"), 0.0)
+            axes["gradients"] = float(
+                spec.rounds * spec.n_active * spec.algorithm.get("local_steps", 1)
+            )
             curves = {"rounds": float(spec.rounds)} | axes | finals
             state["curves"] = {
                 name: [1.0, value] if name in finals else [0.0, value]

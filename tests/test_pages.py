@@ -15,7 +15,7 @@ from teleport_bench.core import plugins
 from teleport_bench.suite.catalog import built_in
 
 DOCS = Path(__file__).parents[1] / "docs"
-PAGES = ["start", "run", "tables", "figures", "claims", "tune", "conditions", "convex"]
+PAGES = ["start", "run", "tables", "figures", "claims", "tune", "costs", "conditions", "convex"]
 """Other pages have their own tests: extend, modules, python, data, cluster, nodes, recipes."""
 
 FIRST_SUITE = re.findall(

@@ -38,7 +38,8 @@ import torch
 from torch import Tensor
 
 import teleport_bench as tb
-from teleport_bench.analysis.simulate import by_round, simulate
+from teleport_bench.analysis.simulate import simulate
+from teleport_bench.costs.machines import Machines
 from teleport_bench.distributed.connections import Wire
 from teleport_bench.distributed.executor import set_up_run
 from teleport_bench.distributed.rendezvous import Rendezvous
@@ -108,11 +109,11 @@ def seconds_of(wire: Wire, case: Case, unit: float, barrier: Barrier) -> tuple[f
     unit: seconds of a message over a preferred link. barrier: waits for all nodes in no time.
     """
     spec, network, t = case.spec, case.on(), 0
-    paces = [pace for _, pace, _ in by_round(spec.resolve(), network.stragglers, ROUNDS)]
+    machines = Machines(network, spec.resolve().member, 4 * PARAMETERS)
 
     def step(x: Tensor, gradient: Tensor) -> Tensor:
         (token,) = nodes.tokens(t)
-        time.sleep(unit * network.compute * paces[t][token])
+        time.sleep(unit * machines.gradient_times(t, nodes.holders(t))[token])
         return x - 0.1 * gradient
 
     options = {"barrier": barrier} if network.mode == "synchronous" else {}

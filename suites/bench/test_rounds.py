@@ -29,7 +29,6 @@ from torch.nn import functional as F
 from traffic import noise
 
 from teleport_bench import Compressor, RunSpec, native
-from teleport_bench.analysis.traffic import GossipsByRound
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.engine.fleet import Fleet
@@ -264,7 +263,7 @@ def test_algorithms(
         "params": problem.n_params,
         "who": "compiled",
         "engine": me.engine,
-        "tensors": len(GossipsByRound(spec.resolve()).of(1)),
+        "tensors": len(spec.resolve().rehearse().of(1).gossips),
         "local_steps": method.local_steps,
         **timed.facts(),
     }

@@ -401,7 +401,7 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
     """
 
     local_steps: int = 1
-    """The number of gradients that each active node computes in a round."""
+    """The number of batches that each active node has in a round, for `Round.gradient`."""
 
     momentum_buffer: MomentumBuffer = "travels"
     """What happens to the momentum of a model that moves: it "travels", "stays" or is "reset"."""
@@ -473,7 +473,8 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
     vectors: ClassVar[int] = 1
     """The number of gossips in a round, as a fallback.
 
-    Gossips are normally counted in a dry run of `step` on zeros. This is used if that fails.
+    Gossips are counted from the calls of `step`. Before a run, it is rehearsed on made-up values to
+    plan budgets and simulate time, and this number is used if that fails.
     """
 
     compressor: Compressor | None = None
@@ -487,6 +488,9 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
 
     def message(self, n_params: int) -> int:
         """Return the number of bytes that a node sends to one neighbour in a round.
+
+        Override it if messages have another size than the tensors that the step passes to `r`.
+        Rounds that gossip are then counted at this size.
 
         Args:
             n_params: The number of parameters of the model.

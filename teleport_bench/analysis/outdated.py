@@ -18,6 +18,7 @@ from teleport_bench.spec.components import problem_of
 from teleport_bench.spec.run import canonical
 from teleport_bench.suite.suite import Suite
 
+EARLIER_EPOCHS = "epochs also counted the gradients of nodes that were idle"
 EARLIER_SEARCH = "the search for k ended with a power of two, and not with k = n"
 CHANGED_DATA = "the data have changed"
 CHANGE_OF_DATA = "a change of the data"  # the same, in the note on tables
@@ -111,6 +112,8 @@ def _find_outdated(suite: Suite, records: Mapping[str, Record]) -> Outdated | No
         run_faults = faults_of(record, run.spec.id)
         if run.cell in earlier_search:
             run_faults.append(EARLIER_SEARCH)
+        if run.has_outdated_length:
+            run_faults.append(EARLIER_EPOCHS)
         if record.id in on_earlier_data:
             run_faults.append(CHANGED_DATA)
         if run_faults:

@@ -20,8 +20,10 @@ from numpy.typing import NDArray
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.metrics import METRICS, ROUNDS_TO_TARGET
 from teleport_bench.core.seeds import generator
+from teleport_bench.costs.budgets import Spending
+from teleport_bench.costs.rounds import CallsByRound
 from teleport_bench.record import Record
-from teleport_bench.spec.components import build_algorithm
+from teleport_bench.spec.run import RunSpec
 from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.suite import Suite
 from teleport_bench.suite.tuning import Candidate as Candidate  # also found here
@@ -355,7 +357,7 @@ def costs(suite: Suite, records: Mapping[str, Record]) -> dict[str, Counter[str]
         rounds = record.diverged_at
         if rounds is None:
             rounds = int(record.curves["rounds"][-1])
-        gradients = rounds * spec.n_active * build_algorithm(spec.algorithm).local_steps
+        gradients = _count_gradients(spec, record, rounds)
         if spec.share:
             # These runs take place at the same time, so together they cost the rounds of the
             # longest.
@@ -365,6 +367,18 @@ def costs(suite: Suite, records: Mapping[str, Record]) -> dict[str, Counter[str]
             rounds = max(0, rounds - already_counted)
         totals[run.label].update(trials=1, rounds=rounds, gradients=gradients)
     return totals
+
+
+def _count_gradients(spec: RunSpec, record: Record, rounds: int) -> int:
+    """Return the gradients of a run's rounds. The curves of a diverged run end before these."""
+    if record.diverged_at is None:
+        return int(record.curves["gradients"][-1])
+    calls = None
+    if record.calls is not None:
+        calls = CallsByRound()
+        calls.extend_from_json(record.calls)
+    account = spec.resolve().account(calls, record.problem.get("parameters", 1))
+    return int(Spending(account, "gradients").after(rounds))
 
 
 keep_earlier_names(__name__)

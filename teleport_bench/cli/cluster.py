@@ -38,6 +38,7 @@ from teleport_bench.record.store import merge as merge_records
 from teleport_bench.report import folders
 from teleport_bench.report.table import Cell, Table
 from teleport_bench.spec.run import family_of
+from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.suite import Suite, from_json, is_built_in, to_json
 
 
@@ -282,6 +283,9 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
     rows: list[list[Cell]] = [[label, *(count[label] for count in counts)] for label in labels]
     rows.append(["all", *map(len, missing.values())])
     heads = ["method", *(f"{phase} runs" for phase in missing)]
+    for row in rows:
+        row.append(_describe_rounds([run for run in suite.all_runs() if run.label == row[0]]))
+    heads.append("rounds")
     report.show([Table("plan", f"{suite.name}: runs without a record", heads, heads, rows)])
 
     if not any(missing.values()):
@@ -318,6 +322,13 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
     if ExecutorChoice.parse(options.executor).name == "slurm":
         print(f"\n{slurm_jobs(options, suite, folder).describe()}")
     return OK
+
+
+def _describe_rounds(runs: Sequence[PlannedRun]) -> str:
+    """Return the range of the rounds that a method's runs get, or "" for no runs."""
+    rounds = sorted({run.spec.rounds for run in runs})
+    text = " to ".join(f"{count:,}" for count in dict.fromkeys(rounds[:1] + rounds[-1:]))
+    return f"at most {rounds[-1]:,}" if any(run.spec.budget for run in runs) else text
 
 
 def _ways_of_modules(

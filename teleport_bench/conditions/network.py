@@ -1,8 +1,8 @@
-"""Settings of a simulated network: slow links, slow nodes, and the order of messages."""
+"""Settings of a simulated network: its machines, its links, and the order of messages."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
@@ -11,15 +11,17 @@ from numpy.typing import NDArray
 from pydantic import BeforeValidator, Field, NonNegativeFloat, model_validator
 
 from teleport_bench.conditions.latencies import read_latencies
+from teleport_bench.conditions.named_networks import NAMED_NETWORKS, NetworkName, settings_of_named
+from teleport_bench.conditions.node_values import NODE_SETTINGS, UPLOAD, NodeValues, count_listed
 from teleport_bench.core.errors import UserError
+from teleport_bench.core.quantities import SECONDS
 from teleport_bench.core.registry import TOPOLOGIES, BuiltIn
-from teleport_bench.core.strict_model import StrictModel, error_at
+from teleport_bench.core.strict_model import StrictModel, error_at, python_values
 
-IN_SECONDS = ("latency", "delay", "latencies")
+BANDWIDTHS = ("upload", "download", "server_bandwidth")
+
+IN_SECONDS = ("name", "latency", "delay", "latencies", *BANDWIDTHS)
 """If one of these settings is given, the unit of time is the second."""
-
-SECONDS = {"s": 1.0, "ms": 1e-3, "us": 1e-6}
-"""The length of each `latencies_unit` in seconds."""
 
 
 def is_in_seconds(settings: Mapping[str, Any]) -> bool:
@@ -47,27 +49,37 @@ class Stragglers(StrictModel):
 class Network(StrictModel):
     """A simulated network, which gives the rounds of a run a duration.
 
-    By default, time is measured in messages: sending one parameter vector takes time 1 between
-    neighbours of the `preferred` graph, and `tau` between other nodes. With `latency`, `delay` or
-    `latencies`, all times are seconds instead: a link takes the sum of the three, once for a
-    message of any size. Either way, a model that stays at its node takes no time, and messages do
-    not delay each other unless `transmission` is set.
+    With a `name`, a bandwidth, `latency`, `delay` or `latencies`, times are seconds. A message then
+    passes the sender's and the receiver's port, and takes the time of its link once, whatever its
+    size. Without them, time is measured in messages: sending one parameter vector takes time 1
+    between neighbours of the `preferred` graph, and `tau` between other nodes. A model that stays
+    at its node takes no time.
 
-    A round consists of phases of simultaneous messages, such as the teleport and the gossip. If
-    messages are lost, a teleport is sent again when it should have arrived, and its phase lasts
-    until the last one has arrived.
+    A round consists of gradients and of phases of simultaneous messages, such as the teleport and
+    the gossip. A message is in a later phase than every message that its content depends on. If
+    messages are lost, every attempt of a teleport counts as a part of its message.
 
-    An all-reduce takes 2 (n-1) steps on the ring 0, 1, .., n - 1. Each sends 1/n of a vector, and
-    waits for the slowest link of that ring. A link to a server takes `tau`, or as many seconds as
-    the slowest link, and the server can be the node that sends most. With an all-reduce or a
-    server, all nodes wait for the slowest one in either `mode`.
+    A link to a server takes `tau`, or as many seconds as the slowest link, and the server can be
+    the node that sends most. With an all-reduce or a server, all nodes wait for the slowest one in
+    either `mode`.
 
     Example:
         >>> spec = tb.RunSpec(algorithm="dsgd", nodes=8, problem="quadratic", lr=0.1, rounds=10)
         >>> network = tb.Network(latency=0.02, compute=0.005)
         >>> tb.simulate(spec, network, at=[10]).time.round(3).tolist()
         [0.25]
+
+        A quarter of these nodes needs a second to send two vectors of 1 MB:
+
+        >>> upload = [{"share": 0.75, "value": "1 Gbit/s"}, {"share": 0.25, "value": "16 Mbit/s"}]
+        >>> network = tb.Network(compute="5 ms", upload=upload)
+        >>> tb.simulate(spec, network, at=[10], n_params=250_000).time.round(3).tolist()
+        [10.05]
     """
+
+    name: NetworkName | None = None
+    """A network whose bandwidths and latency are used where others are not set: "datacenter",
+    "wide_area", "home" or "phones". docs/costs.md has their figures and sources."""
 
     preferred: TOPOLOGIES.field() = BuiltIn("ring")  # type: ignore[valid-type]
     """The physical graph on the n nodes, whose links take time 1 in either direction."""
@@ -76,15 +88,43 @@ class Network(StrictModel):
     """The time to send a vector between nodes that are not neighbours in `preferred`."""
 
     transmission: NonNegativeFloat | None = None
-    """The time in which a node sends one parameter vector, which separates bandwidth from latency.
+    """The time in which a node sends one parameter vector, as an alternative to `upload`.
 
     A node then sends the vectors of a phase one after the other, in the order of the receivers.
     After it has left, a message of any size takes the time of its link once. With 0 there is only
-    latency. results/network compares this model with real rounds.
+    latency. Receiving takes no time, except at a server.
     """
 
-    compute: NonNegativeFloat = 1.0
-    """The time of one gradient. A node that is away takes none. Required if times are seconds."""
+    compute: NodeValues = 1.0
+    """The time of one gradient, such as 0.02 or "20 ms". Required if times are seconds.
+
+    Give one value for all nodes, a list with one for each node, the path of a CSV file with a row
+    for each node and a column of this name, or classes such as `[{ share = 0.9, value = 0.02 },
+    { share = 0.1, value = 0.2 }]`. A run on n nodes uses the first n entries of a list or file.
+    The nodes of classes are drawn from the run's seed, and are the same for all methods and for
+    settings with the same shares.
+    """
+
+    upload: NodeValues | None = None
+    """The bytes per second that a node sends, or a text such as "100 Mbit/s"; unlimited by default.
+
+    It takes the same forms as `compute`. Messages that pass a port together share it equally, so
+    with barriers a phase lasts as long as its fullest port.
+    """
+
+    download: NodeValues | None = None
+    """The same for receiving, which a node can do while it sends; unlimited by default."""
+
+    server_bandwidth: float | str | None = None
+    """The bandwidth of a server in each direction, or "unlimited". By default it is that of the
+    fastest node."""
+
+    all_reduce: Literal["ring", "halving", "faster"] = "ring"
+    """How an all-reduce of n nodes is made. Both ways send 2 (n-1) vectors in total.
+
+    "ring" takes 2 (n-1) steps, each with 1/n of a vector. "halving" takes 2 log2(n) steps, and two
+    more if n is no power of two. "faster" is whichever takes less time, as in the named networks.
+    """
 
     stragglers: Stragglers | None = None
     """Active nodes that take longer for their gradients, drawn from the run's seed."""
@@ -93,8 +133,8 @@ class Network(StrictModel):
     """When a phase of messages starts.
 
     "synchronous": when the previous phase has ended everywhere, so that each takes as long as its
-    slowest link. "barrier_free": each model continues as soon as its own messages have arrived, and
-    a node can serve several models at once.
+    slowest link. "barrier_free": each model continues as soon as its own messages have arrived. A
+    node computes one gradient at a time, and its ports keep their queues from phase to phase.
     """
 
     form: Literal["simple", "fused"] = "simple"
@@ -134,16 +174,42 @@ class Network(StrictModel):
     latencies_unit: Literal["s", "ms", "us"] | None = None
     """The unit of `latencies`."""
 
+    @model_validator(mode="before")
+    @classmethod
+    def _read_machines(cls, settings: Any) -> Any:
+        """Fill in the settings of a named network, and turn texts and files into numbers."""
+        if not isinstance(settings, dict):
+            return settings
+        name = settings.get("name")
+        is_named = isinstance(name, str) and name in NAMED_NETWORKS
+        settings = (settings_of_named(str(name)) if is_named else {}) | python_values(settings)
+        readers: dict[str, Callable[[Any], Any]] = {s.name: s.read for s in NODE_SETTINGS}
+        readers["server_bandwidth"] = UPLOAD.read_value
+        mistakes = []
+        for key, read in readers.items():
+            if settings.get(key) is not None:
+                try:
+                    settings[key] = read(settings[key])
+                except UserError as error:
+                    mistakes.append((key, str(error)))
+        if mistakes:
+            raise error_at(*mistakes)
+        return settings
+
     @model_validator(mode="after")
     def _check_combination(self) -> Self:
         """Refuse settings that contradict each other or have no effect."""
         if self.in_seconds and (self.tau != 1 or self.preferred["name"] != "ring"):
             key = "tau" if self.tau != 1 else "preferred"
-            message = f"{key} has no effect with {' or '.join(IN_SECONDS)}: remove it"
+            given = next(name for name in IN_SECONDS if getattr(self, name) is not None)
+            message = f"{key} has no effect with {given}, since times are then seconds: remove it"
             raise error_at((key, message))
         if self.in_seconds and "compute" not in self.model_fields_set:
             message = "is missing: set the seconds of a gradient, as in compute = 0.001"
             raise error_at(("compute", message))
+        if self.transmission is not None and (self.upload or self.download):
+            message = "transmission is another way to set the bandwidth of upload: remove it"
+            raise error_at(("transmission", message))
         if self.delay is None and self.distance != "ring":
             raise error_at(("distance", "distance has no effect without delay: set delay"))
         if (self.latencies is None) != (self.latencies_unit is None):
@@ -161,6 +227,11 @@ class Network(StrictModel):
         """Whether times are in seconds, and not in multiples of one message's time."""
         return is_in_seconds(vars(self))
 
+    @property
+    def has_bandwidths(self) -> bool:
+        """Whether `upload`, `download` or `server_bandwidth` is set."""
+        return any(getattr(self, key) is not None for key in BANDWIDTHS)
+
     def check(self, n_nodes: int) -> None:
         """Check that the network has enough nodes for a run.
 
@@ -168,17 +239,25 @@ class Network(StrictModel):
             n_nodes: The run's number of nodes.
 
         Raises:
-            UserError: If `latencies` has fewer rows.
+            UserError: If `latencies`, or a list with a value for each node, has fewer.
 
         Example:
             >>> network = tb.Network(latencies=[[0, 5], [5, 0]], latencies_unit="ms", compute=0.01)
             >>> network.check(2)
         """
-        if self.latencies is not None and len(self.latencies) < n_nodes:
-            raise UserError(
-                f"the latencies are of {len(self.latencies)} nodes, but a run has {n_nodes}: use "
-                "a larger table, or fewer nodes"
-            )
+        for _, message in find_short_lists(self, n_nodes):
+            raise UserError(message)
+
+
+def find_short_lists(network: Network, n_nodes: int) -> Iterator[tuple[str, str]]:
+    """Yield the key and a message for each setting of a network that describes too few nodes."""
+    counts = {s.name: count_listed(getattr(network, s.name)) for s in NODE_SETTINGS}
+    counts["latencies"] = None if network.latencies is None else len(network.latencies)
+    for key, count in counts.items():
+        if count is not None and count < n_nodes:
+            what = "the latencies" if key == "latencies" else f"the values of {key}"
+            remedy = "use a larger table, or fewer nodes"
+            yield key, f"{what} are of {count} nodes, but a run has {n_nodes}: {remedy}"
 
 
 class LinkTimes:

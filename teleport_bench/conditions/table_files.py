@@ -101,7 +101,11 @@ def _split(text: str) -> list[Row]:
         divides = 2 * sum(is_divided) >= len(rows) > 0 and any(is_divided[-2:])
         if divides and not (separator == "," and _are_decimal_commas(rows)):
             return rows
-    return [Row(row.line, _join_units(row.cells)) for row in _rows(text, BLANKS)]
+    rows = [Row(row.line, _join_units(row.cells)) for row in _rows(text, BLANKS)]
+    if len(rows) > 1 and all(len(row.cells) == 1 for row in rows[len(rows) // 2 :]):
+        # a single column, whose heading may have several words
+        return [Row(row.line, [" ".join(row.cells)]) for row in rows]
+    return rows
 
 
 def _rows(text: str, separator: str) -> list[Row]:

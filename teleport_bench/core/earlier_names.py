@@ -19,6 +19,8 @@ from typing import Any
 
 PACKAGE = "teleport_bench"
 
+TRAFFIC = ("costs.calls", "costs.dry_run", "costs.messages", "costs.rounds")
+
 MODULES: dict[str, tuple[str, ...]] = {
     "activation": (
         "core.seeds",
@@ -27,8 +29,9 @@ MODULES: dict[str, tuple[str, ...]] = {
         "engine.draws",
         "engine.stack",
     ),
-    "analysis.calls": ("analysis.traffic",),
-    "analysis.gossips": ("analysis.traffic",),
+    "analysis.calls": TRAFFIC,
+    "analysis.gossips": TRAFFIC,
+    "analysis.traffic": TRAFFIC,
     "checkpoint": ("record.checkpoint",),
     "cli.console": ("cli",),
     "cli.report": ("report.table_checks",),
@@ -114,7 +117,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "native.library": ("native.calls",),
     "native.network": ("native.chain",),
     "native.tracing": ("native.module_graph",),
-    "network": ("analysis.simulate", "analysis.traffic"),
+    "network": ("analysis.simulate", *TRAFFIC),
     "optimizers.base": ("optimizers",),
     "plugins": ("core.registry", "core.plugins"),
     "problems.classification": ("problems.fleet_learning",),
@@ -134,6 +137,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "seeds": ("core.seeds", "core.sampling", "conditions.active_nodes"),
     "shown": ("suite.items", "suite.settings"),
     "spec": ("spec.run", "spec.settings", "spec.components", "spec.theory"),
+    "spec.epochs": ("spec.lengths",),
     "spec.fields": ("spec.settings", "spec.components", "spec.theory"),
     "spec.settings": ("spec.components", "spec.theory"),
     "suite": ("suite.keys", "suite.expand", "suite.suite"),
@@ -155,12 +159,6 @@ MODULES: dict[str, tuple[str, ...]] = {
 
 RENAMED: dict[str, dict[str, str]] = {
     "analysis.outdated": {"of_suite": "outdated_runs"},
-    "analysis.traffic": {
-        "SOON": "STEADY_ROUND",
-        "Outline": "DryRound",
-        "Calls": "GossipsByRound",
-        "relayed": "relayed_bytes",
-    },
     "analysis.tune": {"decided": "tuned_runs", "CENSORED": "MISSED_TARGET_PENALTY"},
     "cli": {"Stream": "SafeStream", "unfailing": "safe_streams"},
     "cli.cluster": {"chain": "slurm_jobs"},
@@ -193,6 +191,8 @@ RENAMED: dict[str, dict[str, str]] = {
     "core.registry": {"remember": "component_cache", "forget": "clear_component_caches"},
     "core.strict_model": {"in_lines": "format_mistakes", "nested": "walk_nested"},
     "core.trace": {"taking": "recording"},
+    "costs.dry_run": {"Outline": "DryRound"},
+    "costs.rounds": {"SOON": "STEADY_ROUND"},
     "data.dataset": {"chosen": "select_samples", "DESCRIBED": "RESERVED_KEYS"},
     "data.decoding": {"words": "describe_image", "opened": "open_copy"},
     "data.partition": {"deal": "partition_samples", "check_split": "checked_shard_size"},
@@ -284,6 +284,7 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "report.results": {"small": "without_curves", "Outcome": "ReportedRun"},
     "report.statistics": {"STATES": "MISSING_REASONS"},
+    "spec.lengths": {"has_epochs": "has_units"},
     "spec.run": {"flat": "flatten"},
     "spec.settings": {"Share": "SharedDraw"},
     "suite.expand": {"candidates": "candidate_settings"},
@@ -311,8 +312,7 @@ ATTRIBUTES: dict[str, dict[str, str]] = {
         "partial": "partial_participation",
         "ahead": "sends_ahead",
     },
-    "analysis.traffic.DryRound": {"asked": "read_round_number"},
-    "analysis.traffic.GossipsByRound": {"made_until": "count_until"},
+    "costs.dry_run.DryRound": {"asked": "read_round_number"},
     "analysis.tune.Tuned": {"lost": "failures"},
     "conditions.faults.Byzantine": {"lie": "corrupt"},
     "core.registry.Registry": {"briefly": "shortest_form"},

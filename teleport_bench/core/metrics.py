@@ -155,6 +155,13 @@ AXES = {
 Every run records them.
 """
 
+SPENT = {
+    name: Metric(AXES[name], "lower", "{:,.0f}", log=True)
+    for name in ("rounds", "gradients", "bytes_per_node")
+}
+"""The axes whose final values a table can show, such as the rounds that a budget has paid for."""
+METRICS |= SPENT
+
 COSTS = {
     "time": Metric("simulated time", "lower", "{:.4g}", log=True),
     "bytes_busiest": Metric("bytes of the busiest node", "lower", "{:.4g}", log=True),

@@ -10,7 +10,7 @@ holders. Phases 1, 2, ... are the gossip exchanges of the algorithm's step.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -22,11 +22,12 @@ from torch import Tensor
 import teleport_kernels as tk
 from teleport_bench import native
 from teleport_bench.algorithms import State
-from teleport_bench.analysis.traffic import GossipsByRound, Phase, Traffic, gossips_of, links_of
 from teleport_bench.compressors import Compressor
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.seeds import BLOCK
+from teleport_bench.costs.calls import Gossip
+from teleport_bench.costs.messages import GraphLinks, Phase, diagonal, join, links_of
 from teleport_bench.distributed.connections import Receive, TorchWire, Wire, expect, send
 from teleport_bench.distributed.tokens import (
     AllReduce,
@@ -139,9 +140,13 @@ class Nodes:
             warn_if_undeclared(
                 spec.algorithm["name"], algorithm, "supports_outages", 'form = "fused"'
             )
-        graphs = self.run.graphs_before_losses
-        self.traffic = Traffic(gossips_of(graphs), graphs.period, graphs.size, fused=self.fused)
-        self._calls = GossipsByRound(self.run, linear=own_step is None)
+        if spec.budget:
+            raise UserError(
+                f"the messages of '{spec.algorithm['name']}' depend on its values, but real nodes "
+                "must know them in advance: use `teleport-bench run`"
+            )
+        self._links = GraphLinks(self.run.graphs_before_losses)
+        self._calls = self.run.rehearse(linear=own_step is None)
         self._holders = functools.lru_cache(maxsize=4)(self.run.holders)
         self._all_attempts = functools.lru_cache(maxsize=4)(self.run.attempts)
         self._row = torch.empty(1, self.run.problem.n_params, dtype=spec.dtype)
@@ -223,7 +228,7 @@ class Nodes:
 
     def _step(self, t: int, tokens: Ints, state: State) -> State:
         """Compute round t for the models of this process."""
-        n_mixes = len(self._calls.of(t))
+        n_mixes = len(self._gossips(t))
         n_calls = 0
 
         def gossip(x: Tensor, sent: Tensor, mixing: tk.Mixing, differences: bool) -> Tensor:
@@ -261,12 +266,16 @@ class Nodes:
             )
         return after
 
+    def _gossips(self, t: int) -> Sequence[Gossip]:
+        """Return the gossips that the step makes in round t."""
+        return self._calls.of(t).gossips
+
     def _count_gossips(self, t: int) -> int:
         """Count the gossips that round t sends separately.
 
         In the fused form the last gossip is not among them, since it is part of the next teleport.
         """
-        n_mixes = len(self._calls.of(t))
+        n_mixes = len(self._gossips(t))
         if self.fused and t + 1 < self.spec.rounds:
             return n_mixes - 1
         return n_mixes
@@ -277,9 +286,12 @@ class Nodes:
             return
         holders = self.holders(t)
         relay = self.context.draws.relay
-        phases = [self.traffic.fetch(t, self.holders(max(t - 1, 0)), holders)]
-        for mix in self._calls.of(t)[: self._count_gossips(t)]:
-            links = links_of(relay(mix.along)) if mix.along else self.traffic.gossip(t)
+        moves = diagonal(np.ones_like(holders))
+        if self.fused and t:
+            moves = join([self._links.of(t - 1), moves], len(holders))
+        phases = [Phase(moves, self.holders(max(t - 1, 0)), holders)]
+        for mix in self._gossips(t)[: self._count_gossips(t)]:
+            links = links_of(relay(mix.along)) if mix.along else self._links.of(t)
             phases.append(Phase(links, holders, holders))
         self._expected[t] = [self._expect(t, number, phase) for number, phase in enumerate(phases)]
 
@@ -329,7 +341,7 @@ class Nodes:
         if self.wire.rank not in tokens:
             return None
         tags = self._tag(number, 0), self._tag(number, 0) + 1
-        differences = self._calls.of(t)[number - 1].differences
+        differences = self._gossips(t)[number - 1].differences
         n_params = self.run.problem.n_params
         dtype = self.spec.dtype
         return AllReduce(self.wire, tokens, n_params, tags, differences=differences, dtype=dtype)
@@ -413,7 +425,7 @@ class Nodes:
 
     def _compressor(self, t: int, number: int) -> Compressor | None:
         """Return the compressor of exchange `number` in round t; None if it is not compressed."""
-        is_compressed = number and self._calls.of(t)[number - 1].compressed
+        is_compressed = number and self._gossips(t)[number - 1].compressed
         return self.run.algorithm.compressor if is_compressed else None
 
     def _key(self, t: int, token: int) -> Tensor:

@@ -15,9 +15,9 @@ from torch import Tensor
 import teleport_kernels as tk
 from teleport_bench import native
 from teleport_bench.algorithms import State
-from teleport_bench.analysis.traffic import DryRound, dry_run
 from teleport_bench.conditions.faults import message_noise
 from teleport_bench.core.earlier_names import keep_earlier_names
+from teleport_bench.costs.dry_run import DryRound, dry_run
 from teleport_bench.distributed.connections import Receive, Wire, expect, send
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.draws import Draws
@@ -25,6 +25,7 @@ from teleport_bench.engine.native import NativeEngine, NativeRound
 from teleport_bench.engine.round import TorchEngine, TorchRound
 from teleport_bench.engine.stack import Stack
 from teleport_bench.problems.base import Member
+from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import Run
 from teleport_bench.topologies import means
 
@@ -301,7 +302,9 @@ def carried_state(run: Run) -> State:
     """Return one-row tensors with the shapes of the state that moves with a model, except x."""
     outline = DryRound(run.spec.momentum, 1, run.problem.n_params)
     # the state before round 2, since the first round may differ
-    algorithm, state = next(itertools.islice(dry_run(run, outline), 2, None))
+    algorithm = build_algorithm(run.spec.algorithm)
+    states = dry_run(algorithm, outline, momentum=run.spec.has_optimizer_state)
+    state = next(itertools.islice(states, 2, None))
     carried = {name: x for name, x in state.items() if name != "x"}
     if algorithm.momentum_buffer != "travels":
         carried.pop("momentum", None)

@@ -21,6 +21,7 @@ from teleport_bench.core.seeds import BLOCK
 from teleport_bench.engine.capturable import can_capture
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.cuda_graphs import GraphEngine
+from teleport_bench.engine.deadline import Deadline
 from teleport_bench.engine.draws import Draws
 from teleport_bench.engine.evaluation_time import EvaluationWatch
 from teleport_bench.engine.exchange import Exchange
@@ -104,6 +105,9 @@ class Fleet(OfFleet):
             shape=(self.stack.n_rows, run.problem.n_params),
             exchange=Exchange.of(self.runs, self.stack),
         )
+        self._rehearsed = run.rehearse()
+        self._counts_calls = self._rehearsed.needs_counting or self.spec.budget is not None
+        replay = replay and not self._counts_calls
         self.round_engine = _choose_engine(self.context, compiled=compiled, replay=replay)
         """The engine, which computes the rounds."""
         self.engine = self.round_engine.name
@@ -123,7 +127,7 @@ class Fleet(OfFleet):
     @functools.cached_property
     def recorder(self) -> Recorder:
         """The metrics and costs of the runs."""
-        return Recorder(self.runs, self.context, self.round_engine.consensus)
+        return Recorder(self.runs, self.context, self.round_engine.consensus, self._rehearsed)
 
     @property
     def phases(self) -> dict[str, float]:
@@ -167,16 +171,28 @@ class Fleet(OfFleet):
         n_rounds = self.spec.rounds
         n_rows = self.stack.n_rows
         recorder = self.recorder
+        if self._counts_calls:
+            self.round_engine.counted = recorder.tally.count_calls()
         with ExitStack() as contexts:
             contexts.enter_context(on_device(self.stack.device))
             if self.engine == "compiled":  # the C++ library has its own threads
                 contexts.enter_context(native.pool_alone())
             begin, state = self._start_or_resume(on_tick, checkpoint)
+            deadline = Deadline(self.context, recorder.tally) if self.spec.budget else None
             first_block = begin // BLOCK
             contexts.enter_context(draws.drawing(first_block, busy=self.round_engine.busy))
             for block_start in range(first_block * BLOCK, n_rounds, BLOCK):
                 with self.context.phases("data"):
                     recorder.count(block_start, draws.take())
+                if deadline:
+                    for t in range(max(block_start, begin), min(block_start + BLOCK, n_rounds)):
+                        state = self._advance_within(deadline, state, t, on_tick)
+                        if deadline.has_passed or recorder.ended.all():
+                            on_tick(Tick((n_rounds - self.made) * n_rows, n_rounds))
+                            return recorder.outcomes()
+                        if checkpoint:
+                            self._save_if_due(checkpoint, t + 1, state)
+                    continue
                 for first, last in self._split_block(block_start, begin):
                     # With checkpoints, slow rounds are computed in short stretches, so that the
                     # state can be saved in between. The last one is saved after its evaluation.
@@ -199,6 +215,25 @@ class Fleet(OfFleet):
                     if checkpoint and last < n_rounds:
                         self._save_if_due(checkpoint, last, state)
         return recorder.outcomes()
+
+    def _advance_within(
+        self, deadline: Deadline, state: State, t: int, on_tick: Callable[[Tick], None]
+    ) -> State:
+        """Compute round t of a run with a budget. If it exceeds that, the run ends before it."""
+        before = state["x"].clone()
+        with deadline.scheduled(t):
+            state = self.round_engine.advance(state, t - t % BLOCK, t, t + 1)
+        is_due = deadline.spend(t + 1)
+        if not deadline.has_passed:
+            self.made = t + 1
+            on_tick(Tick(self.stack.n_rows, t + 1))
+            self.evaluate(t + 1, state["x"], on_tick, is_due=is_due)
+        elif self.recorder.evaluations[-1].values["rounds"][0] < t:
+            self._target_rounds.discard(t)  # it has been checked
+            self.evaluate(t, before, on_tick, is_due=True)
+        elif self.final is state["x"]:  # the step has changed it in place
+            self.final = before
+        return state
 
     def _start_or_resume(
         self, on_tick: Callable[[Tick], None], checkpoint: Checkpoint | None
@@ -254,7 +289,9 @@ class Fleet(OfFleet):
                 models[run].append(state)
         return models
 
-    def evaluate(self, t: int, x: Tensor, on_tick: Callable[[Tick], None]) -> None:
+    def evaluate(
+        self, t: int, x: Tensor, on_tick: Callable[[Tick], None], *, is_due: bool | None = None
+    ) -> None:
         """Check the runs' target and record their metrics, if either is due in this round.
 
         A run that has just reached its target is recorded even if no evaluation is due.
@@ -263,8 +300,10 @@ class Fleet(OfFleet):
             t: The number of rounds so far.
             x: The parameters after them, (models, parameters).
             on_tick: Called with the evaluation, if there is one.
+            is_due: Whether an evaluation is due; by default the run's `eval_every` decides.
         """
-        is_due = t in self._evaluation_rounds
+        if is_due is None:
+            is_due = t in self._evaluation_rounds
         checks_target = t in self._target_rounds
         if not is_due and not checks_target:
             return

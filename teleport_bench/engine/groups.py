@@ -12,7 +12,8 @@ import torch
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.references import objects_of
 from teleport_bench.core.seeds import BLOCK
-from teleport_bench.spec.run import RunSpec, canonical, family_of
+from teleport_bench.native.tape import is_built_in
+from teleport_bench.spec.run import Run, RunSpec, canonical, family_of
 
 FLEET_BYTES = 4 * 2**20
 """The largest size of all parameters of a fleet on the CPU, so that its tensors stay in cache. On
@@ -109,9 +110,16 @@ def group(specs: Sequence[RunSpec], most: int | None = None) -> list[list[RunSpe
             size = spec.n_active * max(run.problem.n_params, period or BLOCK) * spec.dtype.itemsize
             shared = canonical(spec.model_dump(mode="json", exclude=PER_RUN_SETTINGS))
             candidates = fleets_by_settings.setdefault((shared, objects_of(spec.problem)), [])
-            demands[key] = _Demand(candidates, size, period or 1)
+            demands[key] = _Demand(candidates, most + 1 if _runs_alone(run) else size, period or 1)
         _add_to_fleet(spec, demands[key], most)
     return [fleet.specs for fleets in fleets_by_settings.values() for fleet in fleets]
+
+
+def _runs_alone(run: Run) -> bool:
+    """Whether a run needs a fleet of its own, since its step may decide by all rows' values."""
+    if run.spec.budget:
+        return True
+    return not is_built_in(run.algorithm) and run.rehearse().reads_values
 
 
 def _add_to_fleet(spec: RunSpec, demand: _Demand, max_bytes: int) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -15,12 +14,12 @@ from torch import Tensor
 
 import teleport_kernels as tk
 from teleport_bench import native
-from teleport_bench.analysis.traffic import GossipsByRound, along_w, relayed_bytes, sent
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.metrics import AXES, METRICS, OBJECTIVE
-from teleport_bench.core.seeds import BLOCK
+from teleport_bench.costs.rounds import RehearsedCalls
 from teleport_bench.engine.context import Context
+from teleport_bench.engine.tally import Tally
 from teleport_bench.problems.base import adds_objective, check_metrics
 from teleport_bench.spec.run import Run, RunSpec
 
@@ -38,11 +37,6 @@ metrics it also receives the models of Byzantine nodes, so that model i belongs 
 Values = dict[str, NDArray[np.float64]]
 """For each metric's name, its value in each run, (runs,)."""
 
-MAX_UNCOUNTED = 2**18
-"""Bytes are counted lazily, for many rounds at once. They are counted at the latest when the active
-nodes of the uncounted rounds number this many.
-"""
-
 
 @dataclass
 class RunOutcome:
@@ -59,6 +53,8 @@ class RunOutcome:
     """The seconds spent on data, gradients, mixing and metrics. Runs that were executed together
     share the time in proportion to their numbers of models.
     """
+    calls: dict[str, Any] | None = None
+    """The calls of each round, if they could only be known by counting them."""
 
 
 @dataclass(frozen=True)
@@ -134,128 +130,6 @@ class Target:
         self.reached_at = saved["reached_at"].numpy()
 
 
-class SentBytes:
-    """Counts the bytes that each run in a fleet has sent, round by round.
-
-    Blocks of rounds are collected, and only counted when a total is needed, since counting many
-    rounds at once is faster.
-
-    Args:
-        runs: The runs of the fleet.
-        context: The components and buffers of the runs.
-    """
-
-    def __init__(self, runs: Sequence[Run], context: Context) -> None:
-        self._context = context
-        self._calls = GossipsByRound(context.run)
-        # Runs with the same active nodes, links and lost messages send the same messages, so one of
-        # them is counted for all.
-        keys = [
-            (member, run.graphs_before_losses, run.spec.message_losses)
-            for member, run in zip(context.stack.member_of_run, runs, strict=True)
-        ]
-        self._senders = dict(zip(keys, runs, strict=True))
-        """The runs whose messages are counted. Of runs that send the same messages, only one is."""
-        sender_index = {key: i for i, key in enumerate(self._senders)}
-        self._sender_of_run = np.array([sender_index[key] for key in keys])
-        self._totals = np.zeros((1, len(self._senders)), dtype=np.int64)
-        """(1 + rounds, senders): row j has the bytes sent before round `_totals_start + j`."""
-        self._totals_start = 0
-        self._uncounted: list[list[Ints]] = []
-        """The active nodes of each block of rounds whose messages have not been counted yet."""
-        self._uncounted_start = 0
-        """The first round whose messages have not been counted yet."""
-        self._previous_holders: list[Ints] = []
-        """The active nodes in the last round that has been counted, (k,) for each group of runs
-        with the same random choices.
-        """
-
-    def add(self, start: int, holders: list[Ints]) -> None:
-        """Add the next block of rounds.
-
-        Args:
-            start: The block's first round.
-            holders: The active nodes in the block, (rounds, k) for each distinct seed and size.
-        """
-        if start < self._totals_start + len(self._totals) - 1:
-            return  # the runs resume within these 64 rounds, whose counts are in the checkpoint
-        if not self._uncounted:
-            self._uncounted_start = start
-            if not self._previous_holders:  # in round 0 the tokens start at their holders
-                self._previous_holders = [member_holders[0] for member_holders in holders]
-        self._uncounted.append(holders)
-        holders_per_block = sum(member_holders.size for member_holders in holders)
-        if len(self._uncounted) * holders_per_block > MAX_UNCOUNTED:
-            self._count()
-
-    def until(self, t: int) -> Ints:
-        """Return the bytes that each run has sent so far.
-
-        Args:
-            t: The number of rounds. It must lie in the block that was added last, or at its end.
-
-        Returns:
-            The bytes sent in the first t rounds, (runs,).
-        """
-        self._count()
-        totals: Ints = self._totals[t - self._totals_start][self._sender_of_run]
-        return totals
-
-    def _count(self) -> None:
-        """Count the bytes of the rounds added since the last count, and update `_totals`."""
-        if not self._uncounted:
-            return
-        run = self._context.run
-        start = self._uncounted_start
-        holders = [np.concatenate(blocks) for blocks in zip(*self._uncounted, strict=True)]
-        self._uncounted.clear()
-        n_rounds = len(holders[0])
-        blocks = range(start // BLOCK, (start + n_rounds) // BLOCK)
-        vector_bytes = run.spec.dtype.itemsize * self._context.shape[1]
-        vectors = self._calls.each(start, n_rounds, along_w)
-        gossips = self._calls.each(start, n_rounds, len)
-        bytes_by_sender = []
-        for (member, links, _), sender in self._senders.items():
-            attempts_by_block = [sender.attempts(block) for block in blocks]
-            attempts = [counts for counts in attempts_by_block if counts is not None]
-            relays = sender.algorithm.relays(sender.graphs_before_faults)
-            along_relays = functools.partial(relayed_bytes, relays=relays)
-            bytes_per_round = sent(
-                run.algorithm.communication,
-                links,
-                holders[member],
-                self._previous_holders[member],
-                start,
-                vectors=vectors,
-                carried=run.carried * vector_bytes,
-                attempts=np.concatenate(attempts) if attempts else 1,
-                vector=vector_bytes,
-                gossips=gossips,
-                clients=sender.algorithm.count_clients(links.size),
-                relayed=self._calls.each(start, n_rounds, along_relays) if relays else 0,
-            )
-            bytes_by_sender.append(bytes_per_round)
-        # Running totals that continue from the last count; the first row is the total before
-        # `start`.
-        sums = np.cumsum(bytes_by_sender, axis=1).T
-        self._totals = self._totals[-1] + np.concatenate([np.zeros_like(sums[:1]), sums])
-        self._totals_start = start
-        self._previous_holders = [member_holders[-1] for member_holders in holders]
-
-    def keep(self) -> dict[str, Any]:
-        """Return the state that a checkpoint saves. It is valid in any round of the last block."""
-        self._count()
-        last_block = self._totals[-(1 + BLOCK) :]
-        start = self._totals_start + len(self._totals) - len(last_block)
-        return {"bytes": last_block, "start": start, "last": self._previous_holders}
-
-    def restore(self, saved: Mapping[str, Any]) -> None:
-        """Continue from the state in a checkpoint, where the arrays have become tensors."""
-        self._totals = saved["bytes"].numpy()
-        self._totals_start = saved["start"]
-        self._previous_holders = [holders.numpy() for holders in saved["last"]]
-
-
 class EvaluatedRows(NamedTuple):
     """The models on which metrics are computed: all except those of Byzantine nodes."""
 
@@ -277,6 +151,7 @@ class Recorder:
         context: The components and buffers of the runs.
         consensus: Maps parameters (models, parameters) to each run's mean model, (runs,
             parameters), and the sum of the squared distances to it, (runs,).
+        calls: The rehearsed calls of the runs' step, if the caller has them.
     """
 
     def __init__(
@@ -284,6 +159,7 @@ class Recorder:
         runs: Sequence[Run],
         context: Context,
         consensus: Callable[[Tensor], tuple[Tensor, Tensor]],
+        calls: RehearsedCalls | None = None,
     ) -> None:
         self._context = context
         self._consensus = consensus
@@ -315,7 +191,8 @@ class Recorder:
         self._active = np.array([spec.n_active for spec in self._specs])
         self._nodes = np.array([spec.nodes for spec in self._specs])
 
-        self._sent = SentBytes(runs, context)
+        self.tally = Tally(runs, context, context.run.rehearse() if calls is None else calls)
+        """The gradients, batches and bytes that the runs have spent."""
         self._block: tuple[int, list[Ints]] = 0, []
         """The first round of the latest block of 64 rounds, and its active nodes."""
         byzantine = context.run.spec.byzantine
@@ -329,14 +206,14 @@ class Recorder:
         """(runs, parameters): the mean models of the last evaluation."""
 
     def count(self, start: int, holders: list[Ints]) -> None:
-        """Register the next block of rounds, so that its messages are counted.
+        """Register the next block of rounds, so that its costs are counted.
 
         Args:
             start: The block's first round.
             holders: The active nodes in the block, (rounds, k) for each distinct seed and size.
         """
         self._block = start, holders
-        self._sent.add(start, holders)
+        self.tally.add(start, holders)
 
     def check_target(self, t: int, x: Tensor) -> Values:
         """Check which runs have reached their target, and mark them in `ending`.
@@ -396,13 +273,12 @@ class Recorder:
 
     def _costs(self, t: int) -> Values:
         """Return the costs of t rounds: rounds, epochs, gradients, bytes, and bytes per node."""
-        gradients = self._gradients(t)
+        gradients, batches, sent_bytes = self.tally.until(t).T
         rounds = np.full_like(gradients, t)
         epochs = [
             self._problem.epochs(nodes, count)
-            for nodes, count in zip(self._nodes, gradients, strict=True)
+            for nodes, count in zip(self._nodes, batches, strict=True)
         ]
-        sent_bytes = self._sent.until(t)
         costs = rounds, epochs, gradients, sent_bytes, sent_bytes / self._nodes
         return {name: np.asarray(cost, dtype=float) for name, cost in zip(AXES, costs, strict=True)}
 
@@ -420,6 +296,8 @@ class Recorder:
         has_point = np.array([evaluation.has_point for evaluation in self.evaluations])
         reached_at = self._target.reached_at if self._target else np.full(len(self._specs), -1)
         fleet_seconds = self._context.phases.seconds
+        counted = self.tally.counted
+        calls = counted.to_json() if counted is not None and counted.is_uncertain else None
         outcomes = []
         for run, active in enumerate(self._active):
             points = has_point[:, run]
@@ -430,6 +308,7 @@ class Recorder:
                 diverged_at=_round_or_none(self._diverged_at[run]),
                 reached_at=_round_or_none(reached_at[run]),
                 phases={name: float(seconds * share) for name, seconds in fleet_seconds.items()},
+                calls=calls,
             )
             outcomes.append(outcome)
         return outcomes
@@ -438,20 +317,6 @@ class Recorder:
         """Return an array (evaluations, runs) for each axis and metric."""
         points = [evaluation.values for evaluation in self.evaluations]
         return {name: np.array([point[name] for point in points]) for name in points[0]}
-
-    def _gradients(self, t: int) -> Ints:
-        """Count each run's gradients in t rounds, (runs,); nodes that are away compute none."""
-        steps = self._context.draws.local_steps
-        if not self._context.draws.some_idle:
-            return t * self._active * steps
-        counted, idle = self._idle  # evaluations come in order, so go on from the last one
-        for block in range(counted // BLOCK, -(-t // BLOCK)):
-            rounds = slice(max(counted - block * BLOCK, 0), t - block * BLOCK)
-            masks = (run.finishing(block) for run in self._runs)
-            idle = idle + [0 if mask is None else (~mask[rounds]).sum() for mask in masks]
-        self._idle = t, idle
-        counts: Ints = (t * self._active - idle) * steps
-        return counts
 
     def _all_metrics(self, t: int, x: Tensor, computed: Values) -> Values:
         """Return all recorded metrics after t rounds, reusing those that are already computed."""
@@ -556,7 +421,7 @@ class Recorder:
     def keep(self) -> dict[str, Any]:
         """Return the state that a checkpoint saves, and from which `restore` continues."""
         return {
-            "sent": self._sent.keep(),
+            "sent": self.tally.keep(),
             "over": self.ended,
             "points": self._curves(),
             "whose": np.array([evaluation.has_point for evaluation in self.evaluations]),
@@ -566,7 +431,7 @@ class Recorder:
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Continue from the state in a checkpoint, where the arrays have become tensors."""
-        self._sent.restore(saved["sent"])
+        self.tally.restore(saved["sent"])
         self.ended = saved["over"].numpy()
         points = {name: values.numpy() for name, values in saved["points"].items()}
         self.evaluations = [

@@ -21,6 +21,7 @@ from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.global_settings import matmul_precision
 from teleport_bench.core.seeds import BLOCK
+from teleport_bench.costs.rounds import CountedCalls
 from teleport_bench.engine.clipping import clip_rows
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.draws import entry_of_round, node_weights
@@ -443,6 +444,8 @@ class TorchEngine:
 
     def __init__(self, context: Context) -> None:
         self.context = context
+        self.counted: CountedCalls | None = None
+        """Where the calls of each step are counted, if they cannot be foreseen."""
 
     def round(self, t: int, i: int | Tensor) -> TorchRound:
         """Create the object on which an algorithm calls the operations of a round.
@@ -470,7 +473,12 @@ class TorchEngine:
             UserError: If the algorithm returns an invalid state.
         """
         context = self.context
-        after = context.checked(context.run.algorithm.step(state, round_), "step")
+        algorithm = context.run.algorithm
+        if self.counted is None:
+            after = algorithm.step(state, round_)
+        else:
+            after = self.counted.step(algorithm, state, round_)
+        after = context.checked(after, "step")
         # The step only saw the momentum of the active nodes. Write it back among that of all nodes.
         if context.run.algorithm.momentum_buffer == "stays" and "momentum" in state:
             with context.phases("mix"):

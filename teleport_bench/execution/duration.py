@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from teleport_bench.costs.rounds import STEADY_ROUND
 from teleport_bench.engine.fleet import has_cpp_precision
 from teleport_bench.problems.classification import Supervised
 from teleport_bench.problems.convex.linear import LinearProblem
@@ -69,7 +70,8 @@ def core_seconds(specs: Sequence[RunSpec], *, compiled: bool = False) -> float:
         evaluation_seconds = prediction_seconds * sum(
             problem.predictions(spec.n_active) for spec in specs
         )
-    gradients_per_round = n_rows * run.algorithm.local_steps
+    # all models are computed, also those of nodes that are idle in the simulation
+    gradients_per_round = n_rows * sum(run.rehearse().of(STEADY_ROUND).gradients)
     round_seconds = gradients_per_round * (gradient_seconds + problem.n_params * PARAMETER_SECONDS)
     if not in_cpp:
         round_seconds += TORCH_ROUND_SECONDS

@@ -233,6 +233,7 @@ def _build_record(
         curves=outcome.curves,
         diverged_at=outcome.diverged_at,
         reached_at=outcome.reached_at,
+        calls=outcome.calls,
     )
 
 

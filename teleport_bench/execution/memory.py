@@ -9,13 +9,14 @@ from collections.abc import Sequence
 
 import torch
 
-from teleport_bench.analysis.traffic import DryRound, dry_run
 from teleport_bench.conditions.outages import opening_bytes
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.machine import free_memory
 from teleport_bench.core.seeds import BLOCK
+from teleport_bench.costs.dry_run import DryRound, dry_run
 from teleport_bench.engine.draws import block_bytes, drawn_ahead, loaded_graphs
 from teleport_bench.spec.checks import changes_of_messages
+from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import Run, RunSpec, family_of, member_of
 from teleport_bench.topologies import Topology
 from teleport_bench.topologies.means import Mean, RandomMeans
@@ -163,7 +164,8 @@ def _count_round_tensors(run: Run) -> int:
     """Count the tensors of the models' size that a step holds at once, by running it on scalars."""
     outline = DryRound(run.spec.momentum, linear=True)
     with contextlib.suppress(Exception):  # the user's own algorithm may need real rows
-        states = (state for _, state in dry_run(run, outline))
+        algorithm = build_algorithm(run.spec.algorithm)
+        states = dry_run(algorithm, outline, momentum=run.spec.has_optimizer_state)
         next(states)  # the first round may differ from the others
         # kept alive, as the engine keeps the state at the start of every 64 rounds
         _block_start = next(states)

@@ -16,10 +16,13 @@ import numpy as np
 from teleport_bench.algorithms.client_sampling import Samples
 from teleport_bench.conditions.faults import Away, draw_absence
 from teleport_bench.conditions.outages import Law
+from teleport_bench.core.errors import UserError
 from teleport_bench.core.seeds import BLOCK
+from teleport_bench.native.tape import is_built_in
 from teleport_bench.record.own_components import namesakes_in
 from teleport_bench.record.records import has_one_scale
 from teleport_bench.record.schema import Record
+from teleport_bench.spec.run import RunSpec
 
 NEAR_MINIMUM = 1e-3
 """An earlier rounding error of up to 1e-5 changes a result by a percent or more if the run's gap to
@@ -294,6 +297,26 @@ def _adapts_a_classifier(record: Record) -> bool:
     return bool(has_adapter) and problem.get("loss", {}).get("name") != "next_token"
 
 
+def _has_other_costs(record: Record) -> bool:
+    """Whether earlier code may have counted other costs for a user's algorithm than today's."""
+    if not record.made.code.get("plugins") or not record.curves:
+        return False
+    try:
+        run = RunSpec.model_validate(record.spec).resolve()
+    except UserError:  # its plugin is not loaded
+        return False
+    if is_built_in(run.algorithm):
+        return False
+    rounds = int(record.curves["rounds"][-1])
+    n_params = record.problem.get("parameters", 1)
+    calls, *others = run.rehearse(n_params).alternatives(rounds)
+    if others or not rounds:
+        return bool(others)
+    gradients, _, sent = run.account(calls, n_params).totals(0, rounds).sum(0)
+    has_other_bytes = "parameters" in record.problem and sent != record.curves["bytes_total"][-1]
+    return bool(has_other_bytes or gradients != record.curves["gradients"][-1])
+
+
 CORRECTIONS = (
     Correction(1, "the metrics included the models of Byzantine nodes", _counts_byzantine_models),
     Correction(1, "AdamW treated nodes of unequal weights differently", _weights_adamw_wrongly),
@@ -360,6 +383,7 @@ CORRECTIONS = (
     ),
     Correction(3, "float images with channels last were not transposed", _takes_rows_for_channels),
     Correction(3, "several labels of one sample got a softmax", _may_have_several_labels),
+    Correction(3, "the gradients or bytes of a user's algorithm were miscounted", _has_other_costs),
 )
 
 LATEST = max(correction.number for correction in CORRECTIONS)

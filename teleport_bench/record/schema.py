@@ -201,6 +201,9 @@ class Record(StrictModel):
     """The round in which the run reached its target (`spec.stop`), soon after which it ended."""
     error: str | None = None
     """The error message of a failed run, or None."""
+    calls: dict[str, Any] | None = Field(default=None, exclude_if=lambda calls: calls is None)
+    """The gradients and gossips of each round, if values or chance may have decided them. Simulated
+    time is computed from them."""
     made: Made
     """When, where, how fast and by which code the run was executed."""
     _models: Sequence[dict[str, Any]] = PrivateAttr(default=())  # not stored in files

@@ -17,7 +17,7 @@ from teleport_bench.core.files import remove, write_atomically
 from teleport_bench.record import Records, Store
 from teleport_bench.record.store import SUITE_FILE, refuse_link, writing
 from teleport_bench.spec.run import RunSpec, flatten
-from teleport_bench.suite.keys import Scale
+from teleport_bench.suite.keys import Scale, has_budget_of_time
 from teleport_bench.suite.settings import settings_of, show
 from teleport_bench.suite.suite import Suite, find, from_json, read_source, to_json
 
@@ -106,7 +106,7 @@ def with_current_items(stored: Suite, name: str, scale: Scale) -> tuple[Suite, s
     if stored.source | {"small": None} == source | {"small": None}:
         return stored, None
     current = Suite.load(name, stored.overrides, scale)
-    current = current.with_candidates(stored.candidates)
+    current = current.with_candidates(stored.candidates).with_lengths_of(stored)
     current.styles = stored.styles
     current.file = stored.file
     stored_ids = {run.spec.id for run in stored.all_runs()}
@@ -135,9 +135,8 @@ def differences(was: Any, now: Any) -> str:
 
 def _flatten_run_keys(source: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the keys of a suite file that affect its runs, with names such as `method.0.lr`."""
-    return flatten(
-        _lists_to_dicts({key: value for key, value in source.items() if key not in NOT_OF_RUNS})
-    )
+    ignored = {*NOT_OF_RUNS} - ({"network"} if has_budget_of_time(source) else set())
+    return flatten(_lists_to_dicts({key: source[key] for key in source if key not in ignored}))
 
 
 def _lists_to_dicts(value: Any) -> Any:

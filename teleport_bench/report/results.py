@@ -25,6 +25,7 @@ from teleport_bench.core.metrics import (
     ROUND_TIME,
     TO_TARGET,
 )
+from teleport_bench.costs.rounds import UnknownCostError
 from teleport_bench.record import Record
 from teleport_bench.report.csv_files import frame_to_csv
 from teleport_bench.report.statistics import NO_STEP_SIZE, Result
@@ -141,6 +142,8 @@ class ReportedRun:
     @functools.cached_property
     def messages(self) -> str:
         """A key that is equal for runs that send the same messages, and so cost the same time."""
+        if self.record and self.record.calls:
+            return self.spec.id
         sent = self.spec.model_dump(mode="json", exclude=NOT_SENT)
         sent["momentum"] = self.spec.momentum > 0
         return canonical([sent, self.curves["rounds"], self.parameters or self.spec.id])
@@ -278,21 +281,10 @@ class Results:
         if run.status != "finished":
             return run
         network = self.network(own)
-        compute_per_round = 0.0
-        if "compute" in network and not network.get("stragglers") and not run.spec.away:
-            # All nodes compute in every round, so gradients add the same time to each round. It is
-            # added afterwards, which lets networks that differ only in it share a simulation.
-            compute_per_round = network["compute"] * run.spec.resolve().algorithm.local_steps
-            network["compute"] = 0.0
-
-        rounds = [round(t) for t in run.curves["rounds"]]
         key = (run.messages, canonical(network))
         if key not in self._simulated:
-            costs = simulate(run.spec, Network.model_validate(network), rounds, run.parameters)
-            self._simulated[key] = ([*map(float, costs.time)], [*map(int, costs.busiest_bytes)])
-        times, busiest_bytes = self._simulated[key]
-        times = [time + compute_per_round * t for time, t in zip(times, rounds, strict=True)]
-        cost_curves = dict(zip(COSTS, (times, busiest_bytes), strict=True))
+            self._simulated[key] = _simulate(run, Network.model_validate(network))
+        cost_curves = dict(zip(COSTS, self._simulated[key], strict=True))
         return replace(run, curves={**run.curves, **cost_curves})
 
     def name(self, label: str, spec: RunSpec) -> str:
@@ -300,6 +292,17 @@ class Results:
         settings = settings_of(spec)
         keys = [key for key in self.distinct_settings if settings.get(key) is not None]
         return ", ".join([label, f"n = {spec.nodes}", *(equation(k, settings[k]) for k in keys)])
+
+
+def _simulate(run: ReportedRun, network: Network) -> tuple[list[float], list[float]]:
+    """Return the time and the bytes of the busiest node at each evaluation; NaN if unknown."""
+    rounds = [round(t) for t in run.curves["rounds"]]
+    counted = run.record if run.record and run.record.calls else None
+    try:
+        costs = simulate(counted or run.spec, network, rounds, run.parameters)
+    except UnknownCostError:  # an earlier release has not counted them, so the run is outdated
+        return [math.nan] * len(rounds), [math.nan] * len(rounds)
+    return [*map(float, costs.time)], [*map(int, costs.busiest_bytes)]
 
 
 def _with_time(run: ReportedRun) -> ReportedRun:
@@ -401,7 +404,11 @@ def settings_table(runs: Sequence[AnyRun]) -> pd.DataFrame:
         for run in runs
     ]
     columns = None if rows else ["method", *usual]
-    return pd.DataFrame(rows, pd.Index([run.spec.id for run in runs], name="id"), columns)
+    table = pd.DataFrame(rows, pd.Index([run.spec.id for run in runs], name="id"), columns)
+    planned = (run if isinstance(run, PlannedRun) else run.planned for run in runs)
+    if any(run and "rounds" in run.budgets for run in planned):
+        table = table.rename(columns={"rounds": "budget"})  # "rounds" are those that it paid for
+    return table
 
 
 def csv_of(results: Results) -> bytes:

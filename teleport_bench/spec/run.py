@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from pydantic import model_validator
 
 from teleport_bench.algorithms import Algorithm
+from teleport_bench.algorithms.base import BYTES_PER_PARAMETER
 from teleport_bench.conditions.faults import Losses, Placement, attempts, with_faults
 from teleport_bench.core.earlier_names import OfRun, OfRunSpec, keep_earlier_names
 from teleport_bench.core.errors import UserError
@@ -24,6 +25,10 @@ from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.references import renewed
 from teleport_bench.core.registry import MIXINGS, OPTIMIZERS, TOPOLOGIES, Choice, named_by
 from teleport_bench.core.strict_model import StrictModel, error_at, python_values
+from teleport_bench.costs.account import Account
+from teleport_bench.costs.calls import MessageSizes
+from teleport_bench.costs.messages import entries_between
+from teleport_bench.costs.rounds import CallsByRound, RehearsedCalls, Step
 from teleport_bench.mixing import MixingRule
 from teleport_bench.optimizers import Optimizer
 from teleport_bench.problems import Member, Problem
@@ -34,8 +39,8 @@ from teleport_bench.spec.checks import CHECKS
 from teleport_bench.spec.components import build_algorithm as build_algorithm  # also found here
 from teleport_bench.spec.components import build_problem as build_problem
 from teleport_bench.spec.components import graphs_of, problem_of, schedule_of
-from teleport_bench.spec.epochs import has_epochs, in_rounds
-from teleport_bench.spec.schedules import Factor
+from teleport_bench.spec.lengths import Converter, has_units
+from teleport_bench.spec.schedules import Factor, constant_factor
 from teleport_bench.spec.settings import (
     CHOSEN_FROM,
     FIRST_CHECKS,
@@ -44,6 +49,7 @@ from teleport_bench.spec.settings import (
     usual_eval_every,
 )
 from teleport_bench.topologies import AnyTopology, is_symmetric, topology, with_run_seed
+from teleport_kernels import Mixing
 
 _SHARED = operator.itemgetter(*(key for key in Settings.model_fields if key not in ("seed", "lr")))
 _ENCODER = json.JSONEncoder(sort_keys=True, separators=(",", ":"))
@@ -75,10 +81,10 @@ class RunSpec(Settings, OfRunSpec):
 
     @model_validator(mode="before")
     @classmethod
-    def _convert_epochs(cls, settings: Any) -> Any:
+    def _convert_lengths(cls, settings: Any) -> Any:
         """Replace lengths such as "300 epochs" by numbers of rounds."""
-        if isinstance(settings, dict) and has_epochs(settings):
-            return in_rounds(python_values(settings))
+        if isinstance(settings, dict) and has_units(settings):
+            return Converter(RunSpec.model_validate).in_rounds(python_values(settings)).settings
         return settings
 
     if not TYPE_CHECKING:  # for type checkers, the fields are the arguments
@@ -244,7 +250,8 @@ class RunSpec(Settings, OfRunSpec):
             >>> spec.settings()["optimizer"]
             {'name': 'sgd'}
         """
-        return NO_CONDITIONS | self.model_dump(mode="json", exclude={"losses"} | (exclude or set()))
+        internal = {"losses", "budget"}
+        return NO_CONDITIONS | self.model_dump(mode="json", exclude=internal | (exclude or set()))
 
     @default_settings()
     def resolve(self) -> Run:
@@ -270,7 +277,8 @@ class RunSpec(Settings, OfRunSpec):
             algorithm=algorithm,
             problem=problem_of(self),
             graphs_before_faults=graphs_of(self, algorithm),
-            schedule=schedule_of(self),
+            # with a budget, the fleet applies the schedule as the budget is spent
+            schedule=constant_factor if self.budget else schedule_of(self),
             optimizer=OPTIMIZERS.build(self.optimizer),
             rule=MIXINGS.build(self.mixing),
         )
@@ -310,6 +318,60 @@ class Run(OfRun):
         if self.algorithm.momentum_buffer == "travels":
             vectors += self.optimizer.vectors
         return vectors
+
+    @functools.cached_property
+    @default_settings()
+    def relays(self) -> Mapping[str, Mixing]:
+        """The matrices other than W along which the algorithm sends vectors, by name."""
+        return self.algorithm.relays(self.graphs_before_faults)
+
+    def rehearse(self, n_params: int | None = None, *, linear: bool = True) -> RehearsedCalls:
+        """Find the calls that the step makes in each round, by running it on made-up values.
+
+        Args:
+            n_params: The number of parameters. By default that of the problem, which may have to
+                read its data for it.
+            linear: The value of `Round.linear` if the optimiser is SGD. For others it is False.
+
+        Returns:
+            The calls of each round.
+        """
+        spec = self.spec
+        method = self.algorithm
+        n_params = self.problem.n_params if n_params is None else n_params
+        vector = spec.dtype.itemsize * n_params
+        declared = None
+        if getattr(method.message, "__func__", None) is not Algorithm.message:
+            scale = 1 if method.compressor else spec.dtype.itemsize // BYTES_PER_PARAMETER
+            declared = scale * int(method.message(n_params))
+        without_links: frozenset[str] = frozenset()
+        if method.communication in ("gossip", "periodic"):
+            without_links = frozenset(n for n, W in self.relays.items() if not entries_between(W))
+        compressed = method.compressor.size(n_params) if method.compressor else vector
+        step = Step(
+            build=functools.partial(build_algorithm, spec.algorithm),
+            shape=(spec.n_active, n_params),
+            sizes=MessageSizes(vector, compressed, declared, without_links),
+            beta=spec.momentum,
+            nesterov=spec.nesterov,
+            linear=linear and spec.optimizer["name"] == "sgd",
+            has_optimizer_state=spec.has_optimizer_state,
+        )
+        return RehearsedCalls(step)
+
+    def account(self, calls: CallsByRound | None = None, n_params: int | None = None) -> Account:
+        """Return what each round of the run costs.
+
+        Args:
+            calls: The calls of the step. By default they are rehearsed.
+            n_params: The number of parameters, as in `rehearse`.
+
+        Returns:
+            The account, which counts gradients, batches and messages.
+        """
+        n_params = self.problem.n_params if n_params is None else n_params
+        calls = self.rehearse(n_params) if calls is None else calls
+        return Account(self, calls, self.spec.dtype.itemsize * n_params)
 
     @property
     def objective_decay(self) -> float:

@@ -28,6 +28,7 @@ from teleport_bench.core.registry import (
     Registry,
 )
 from teleport_bench.core.strict_model import ROUNDS, StrictModel
+from teleport_bench.costs.budgets import Budget
 
 MAX_COUNT = 2**31 - 1
 """Upper limit on nodes, and on rounds."""
@@ -194,7 +195,11 @@ class Settings(StrictModel):
     """The local optimiser that turns gradients into steps."""
     rounds: Annotated[Count, ROUNDS]
     """The number of communication rounds (T in the paper). Like every setting and option that
-    counts rounds, it can also be given in epochs, as in "300 epochs"."""
+    counts rounds, it can also be a budget: "300 epochs", "100000 gradients" of all nodes, "50 MB"
+    sent by the average node, or "900 s" on the suite's `[network]`."""
+    budget: Budget | None = Field(default=None, exclude_if=_is_default)
+    """Set automatically if `rounds` is a budget, but the costs of the step depend on its values.
+    The run then stops when the budget is spent."""
     eval_every: Annotated[Count, ROUNDS] | None = None
     """The number of rounds between evaluations of the metrics; by default 1/20 of `rounds`. The
     start and the end of the run are always evaluated."""

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
-from teleport_bench.conditions.network import Network
+from teleport_bench.conditions.network import Network, find_short_lists
 from teleport_bench.core.errors import UserError, suggest_name
 from teleport_bench.core.metrics import (
     AXIS_LABELS,
@@ -15,6 +15,7 @@ from teleport_bench.core.metrics import (
     NOT_EVALUATED,
     ROUND_TIME,
     ROUNDS_TO_TARGET,
+    SPENT,
     TO_TARGET,
     of_test_set,
 )
@@ -23,7 +24,7 @@ from teleport_bench.core.strict_model import Loc
 from teleport_bench.spec.run import RunSpec, family_of, flatten
 from teleport_bench.suite.expand import Plan, PlannedRun
 from teleport_bench.suite.items import ClaimSpec, Item, TableSpec
-from teleport_bench.suite.keys import ITEMS, SuiteSpec, has_nested, merge
+from teleport_bench.suite.keys import ITEMS, SuiteSpec, has_budget_of_time, has_nested, merge
 from teleport_bench.suite.method_notes import notes_on_methods
 from teleport_bench.suite.mistakes import Mistakes
 from teleport_bench.suite.settings import Scalar, is_device, keys_of, matches, show, value_of
@@ -199,7 +200,7 @@ class _Checker:
 
     def check_evaluated(self, metric: str, why: str, place: Loc) -> None:
         """Refuse a metric that has no values during a run."""
-        if metric in (*COSTS, *NOT_EVALUATED) and metric != ROUNDS_TO_TARGET:
+        if metric in (*COSTS, *SPENT, *NOT_EVALUATED) and metric != ROUNDS_TO_TARGET:
             how = "measured" if metric == ROUND_TIME else "computed for a report"
             message = f"'{metric}' is {how}, not evaluated during a run: {why}"
             raise UserError(self.where.at(place, message))
@@ -264,7 +265,8 @@ class _Checker:
             cache_key = (run.spec.problem, run.spec.stop and run.spec.stop.metric)
             message = ""
             if cache_key not in self._metrics:
-                self._metrics[cache_key] = (*run.spec.resolve().known_metrics(), ROUND_TIME, *COSTS)
+                evaluated = run.spec.resolve().known_metrics()
+                self._metrics[cache_key] = (*evaluated, ROUND_TIME, *COSTS, *SPENT)
             if self.mistakes.removed & REQUEST_METRICS and (
                 metric in TO_TARGET or metric in run.spec.resolve().problem.on_request
             ):
@@ -306,10 +308,8 @@ class _Checker:
                 except UserError as error:
                     message = f"network.preferred: {error}"
                     raise UserError(self.where.best(places(("preferred",)), message)) from None
-                try:
-                    network.check(nodes)
-                except UserError as error:
-                    raise UserError(self.where.best(places(("latencies",)), str(error))) from None
+                for key, message in find_short_lists(network, nodes):
+                    raise UserError(self.where.best(places((key,)), message))
 
     def _check_setting(self, key: str, selected: Sequence[PlannedRun], place: Loc) -> None:
         """Refuse a setting that not all of the runs have."""
@@ -424,10 +424,10 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
         representatives[settings, spec.lr == 0] = spec
     for spec in representatives.values():
         yield from _notes_on_run(spec)
-        if suite.equal == "epochs" and spec.stop and not spec.stop.every:
+        if suite.equal != "rounds" and spec.stop and not spec.stop.every:
             yield (
-                'equal = "epochs" does not stretch the checks of stop: set their interval, as in '
-                "every = 10"
+                f'equal = "{suite.equal}" does not stretch the checks of stop: set their interval, '
+                "as in every = 10"
             )
     if tune := suite.tune:
         if metrics := sorted({*tuned_by_test_metric(suite, plan).values()}):
@@ -460,7 +460,8 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
                 'own: add the place that makes it, as in section = "Section 5.1"'
             )
     items = [item for kind in ITEMS for item in getattr(suite, kind)]
-    if suite.method and suite.network and not any(item.simulated for item in items):
+    is_used = any(item.simulated for item in items) or has_budget_of_time(source)
+    if suite.method and suite.network and not is_used:
         yield (
             "[network] has no effect, since no table, figure, claim or profile shows time or "
             "bytes_busiest: add one, or remove [network]"

@@ -14,8 +14,10 @@ import math
 import operator
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from types import MappingProxyType
 from typing import Any, get_args
 
+from teleport_bench.conditions.network import Network
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.metrics import TO_TARGET, of_test_set
@@ -23,9 +25,9 @@ from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.core.registry import ALGORITHMS, Choice
 from teleport_bench.core.strict_model import Loc
 from teleport_bench.spec.components import build_algorithm, graphs_of
-from teleport_bench.spec.epochs import gradients_per_epoch, has_epochs, in_rounds, lengths_of
+from teleport_bench.spec.lengths import Converted, Converter, gradients_per_epoch, has_units
 from teleport_bench.spec.run import RunSpec, canonical, flatten, id_of
-from teleport_bench.spec.settings import MAX_SEED, usual_eval_every
+from teleport_bench.spec.settings import MAX_SEED
 from teleport_bench.suite.keys import (
     Candidates,
     Method,
@@ -43,59 +45,10 @@ from teleport_bench.suite.settings import RECORDED, Scalar, fill_label, settings
 from teleport_bench.suite.toml import SourceMap
 from teleport_bench.suite.tuning import Candidate, Positions, TuningGrid, is_part, is_setting
 
-
-def to_equal_epochs(run: dict[str, Any]) -> None:
-    """Lengthen a run so that it computes as many gradients as D-SGD does.
-
-    If k of n nodes are active and take H local steps each, `rounds` and all other settings that
-    count rounds (such as the warm-up) are multiplied by n/(k H). The other settings are rounded.
-    Lengths that are given in epochs stay as they are.
-
-    Args:
-        run: The settings of the run, not yet validated. They are modified in place.
-
-    Raises:
-        UserError: If the new number of rounds is not an integer.
-    """
-    n = run.get("nodes")
-    k = run.get("active", n)
-    try:
-        steps = ALGORITHMS.resolve(run["algorithm"]).get("local_steps", 1)
-    except (KeyError, ValueError):
-        return  # validation reports the mistake
-    if not (isinstance(n, int) and isinstance(k, int) and n > 0 and k > 0) or n == k * steps:
-        return
-    rounds = run.get("rounds")
-    if isinstance(rounds, int):
-        if rounds * n % (k * steps):
-            raise UserError(
-                'equal = "epochs" needs rounds x nodes / (active x steps) to be an integer, '
-                f"but {rounds} x {n} / {k * steps} is not: change rounds"
-            )
-        if run.get("eval_every") is None:
-            run["eval_every"] = usual_eval_every(rounds)
-    for parent, key, is_fractional in lengths_of(run):
-        table = run if parent is None else run[parent]
-        value = table[key]
-        if is_fractional and isinstance(value, int):
-            value = float(value)
-        table[key] = _scale_rounds(value, n, k * steps)
-
-
-def _scale_rounds(value: Any, numerator: int, denominator: int) -> Any:
-    """Multiply a number of rounds, or a list of them, by a fraction; leave invalid values."""
-    if isinstance(value, list):
-        return [_scale_rounds(entry, numerator, denominator) for entry in value]
-    if isinstance(value, float):
-        return value * numerator / denominator
-    if not isinstance(value, int) or isinstance(value, bool):
-        return value
-    rounded = (value * numerator + denominator // 2) // denominator
-    return max(rounded, min(value, 1))  # a positive number stays positive
-
-
 MAX_RUNS = 100_000  # upper limit on the runs of a suite
 TABLES = "*"  # the key of a grid whose values are tables of settings that go together
+
+NO_LENGTHS: Mapping[str, list[Any]] = MappingProxyType({})
 
 MAX_CHECKED_POINTS = 100
 """If a method has a mistake, at most this many of its grid points are searched for others."""
@@ -136,11 +89,15 @@ class PlannedRun(FillsNewFields):
     variants: Mapping[Positions, RunSpec] = field(default_factory=dict, compare=False, repr=False)
     """The run's settings for each combination of the tuned values other than the step size and k.
     """
+    budgets: Mapping[str, Scalar] = field(default_factory=dict, compare=False)
+    """The lengths as the suite gives them, by dotted key, if their rounds differ between seeds."""
+    has_outdated_length: bool = field(default=False, compare=False)
+    """Whether an earlier release converted its epochs into other rounds than today's would."""
 
     @functools.cached_property
     def settings(self) -> Mapping[str, Scalar]:
-        """All settings by dotted key."""
-        return settings_of(self.spec)
+        """All settings by dotted key, with budgets in place of the rounds that they pay for."""
+        return {**settings_of(self.spec), **self.budgets}
 
     @property
     def tuned(self) -> tuple[str, ...]:
@@ -172,8 +129,12 @@ class Plan(FillsNewFields):
     tuning: list[PlannedRun] = field(default_factory=list)
     """The runs that choose the tuned settings; empty without `[tune]`."""
     epoch_lengths: dict[str, float] = field(default_factory=dict)
-    """If lengths are given in epochs: the gradients of an epoch, by a hash of problem and nodes.
+    """If lengths are given in epochs: the batches of an epoch, by a hash of problem and nodes.
     They are stored with the results, so that these can be opened without the data set."""
+    lengths: dict[str, list[Any]] | None = field(default_factory=dict)
+    """The rounds that each budget pays for, as `Planner` remembers them. They are stored with the
+    results, so that these keep their runs if an account is corrected. None for results of earlier
+    releases, whose epochs are converted by the rule of those."""
 
 
 def expand(
@@ -182,6 +143,7 @@ def expand(
     candidates: Candidates = "paper",
     *,
     epoch_lengths: Mapping[str, float] | None = None,
+    lengths: Mapping[str, list[Any]] | None = NO_LENGTHS,
     mistakes: Mistakes | None = None,
 ) -> Plan:
     """Plan the runs of a suite.
@@ -192,6 +154,7 @@ def expand(
         candidates: The largest k that tuning tries: n ("paper"), or the largest power of two up to
             n ("powers_of_two").
         epoch_lengths: `Plan.epoch_lengths` of an earlier plan, to use instead of the data sets.
+        lengths: `Plan.lengths` of an earlier plan, to use instead of planning the budgets again.
         mistakes: If given, mistakes are added to it instead of being raised. The plan then has what
             is valid of the runs.
 
@@ -203,11 +166,12 @@ def expand(
     """
     collected = mistakes or Mistakes(where)
     plan = Plan(epoch_lengths=dict(epoch_lengths or {}))
+    plan.lengths = None if lengths is None else dict(lengths)
     _check_size(suite, where)
     methods = []
     for index in range(len(suite.method)):
         with collected.collecting():
-            method = _MethodRuns(suite, index, collected, plan.epoch_lengths)
+            method = _MethodRuns(suite, index, collected, plan)
             method.plan_all()
             methods.append(method)
     if len(methods) < len(suite.method):
@@ -285,16 +249,21 @@ class _MethodRuns:
         removed: The paths of its invalid settings, which its runs lack.
     """
 
-    def __init__(
-        self, suite: SuiteSpec, index: int, mistakes: Mistakes, epoch_lengths: dict[str, float]
-    ) -> None:
+    def __init__(self, suite: SuiteSpec, index: int, mistakes: Mistakes, plan: Plan) -> None:
         self.suite = suite
         self.mistakes = mistakes
         self.where = mistakes.where
         self.place: Loc = ("method", index)
         self.runs: list[PlannedRun] = []
         self.removed: set[Loc] = set()
-        self._epoch_lengths = epoch_lengths
+        self._epoch_lengths = plan.epoch_lengths
+        self._converter = Converter(
+            RunSpec.model_validate,
+            self._epoch_length,
+            earlier_rule=plan.lengths is None,
+            network=functools.cache(self._network),
+            stored={} if plan.lengths is None else plan.lengths,
+        )
         self._points: list[dict[str, Any]] = []  # the grid point of each run
         self._first: dict[str, PlannedRun] = {}  # the first run of each cell
         self.method = self._validated(suite.method[index])
@@ -348,9 +317,15 @@ class _MethodRuns:
         # or step size is copied from it, unless the label shows that setting.
         varied = {key: cell[key] for key in valid if valid[key] and f"{{{key}" not in label}
         others = repr([pair for pair in cell.items() if pair[0] not in varied])
-        if first := self._first.get(others):
+        first = self._first.get(others)
+        if first and first.budgets:  # each seed has its own rounds
+            others = repr([others, seed])
+            first = self._first.get(others)
+        if first:
             return dataclasses.replace(first, spec=first.spec.varied(**varied))
-        return self._first.setdefault(others, self._plan(cell))
+        run = self._plan(cell)
+        self._first[others] = self._first[repr([others, seed])] = run
+        return run
 
     @property
     def _is_tuned_at_fixed_lr(self) -> bool:
@@ -367,11 +342,12 @@ class _MethodRuns:
         placeholders: dict[str, Any] = {"lr": grid.lr[0]} if grid.lr else {}
         if search:
             placeholders["active"] = 1
-        variants = {
+        planned = {
             positions: self._spec(cell | grid.values_at(positions), **placeholders)
             for positions in grid.combinations()
         }
-        first_positions, spec = next(iter(variants.items()))
+        variants = {positions: spec for positions, (spec, _) in planned.items()}
+        first_positions, (spec, converted) = next(iter(planned.items()))
         if search and spec.share:
             message = (
                 "share has no effect in a search for k, whose candidates share their draw: "
@@ -379,20 +355,35 @@ class _MethodRuns:
             )
             raise UserError(self.where.best(self._places(("share",)), message))
         tuned_keys = placeholders.keys() | ({"share"} if search else set())
-        label = self._label(spec, tuned_keys)
-        within_cell = {"seed", "eval_every", "eval_at"} | tuned_keys
+        label = self._label(spec, tuned_keys, converted.written)
+        within_cell = {"seed", "eval_every", "eval_at", "budget"} | tuned_keys
         if not self._is_tuned_at_fixed_lr:
             within_cell.add("lr")
         common = spec.model_dump(mode="json", exclude=within_cell)
+        for name, budget in converted.written.items():
+            set_nested(common, name.split("."), budget)
         key = f"{label} | {canonical(common)}"
-        return PlannedRun(label, key, spec, search, grid, first_positions, variants)
+        is_outdated = any(lengths.is_outdated for _, lengths in planned.values())
+        return PlannedRun(
+            label,
+            key,
+            spec,
+            search,
+            grid,
+            first_positions,
+            variants,
+            converted.written,
+            is_outdated,
+        )
 
-    def _label(self, spec: RunSpec, tuned_keys: set[str]) -> str:
+    def _label(self, spec: RunSpec, tuned_keys: set[str], budgets: Mapping[str, Any]) -> str:
         """Fill in the method's label, which cannot show settings that tuning has yet to choose."""
         search = "best" if "active" in self.tuning_grid.others else self.method.search
         label = self.method.label or default_label(spec, search)
         settings = spec.settings(exclude=tuned_keys)
         settings |= {new: settings[old] for new, old in RECORDED.items()}
+        for name, budget in budgets.items():
+            set_nested(settings, name.split("."), budget)
         for key in self.tuning_grid.others:
             *parents, last = key.split(".")
             if has_nested(settings, [*parents, last]):
@@ -450,17 +441,27 @@ class _MethodRuns:
             candidates = "powers_of_two"
         step_sizes = self.tuning_grid.lr or [run.spec.lr]
         for k_settings in candidate_settings(run.spec.nodes, self.method.search, candidates):
-            for positions, variant in run.variants.items():
+            for positions in run.variants:
                 point = cell | self.tuning_grid.values_at(positions)
-                only_at_the_end = {"eval_every": variant.rounds, "eval_at": ()}
-                template = self._spec(point, lr=step_sizes[0], **only_at_the_end, **k_settings)
-                stop = template.stop
-                if stop and of_test_set(stop.metric) and tune.metric not in TO_TARGET:
-                    # a target on the test set would leak into tuning, unasked by the suite
-                    template = template.varied(stop=None)
+                # A budget pays for other rounds with each seed; otherwise one run stands for all.
+                templates = {
+                    seed: self._trial(point, lr=step_sizes[0], seed=seed, **k_settings)
+                    for seed in (tune.seeds if run.budgets else tune.seeds[:1])
+                }
                 for lr, seed in itertools.product(step_sizes, tune.seeds):
+                    template = templates.get(seed, templates[tune.seeds[0]])
                     spec = template.varied(lr=lr, seed=seed)
                     yield dataclasses.replace(run, spec=spec, positions=positions)
+
+    def _trial(self, point: dict[str, Any], **trial: Any) -> RunSpec:
+        """Return the settings of a tuning run, which is only evaluated at its end."""
+        assert self.suite.tune
+        spec, _ = self._spec(point, **trial)
+        spec = spec.varied(eval_every=spec.rounds, eval_at=())
+        if spec.stop and of_test_set(spec.stop.metric) and self.suite.tune.metric not in TO_TARGET:
+            # a target on the test set would leak into tuning, unasked by the suite
+            spec = spec.varied(stop=None)
+        return spec
 
     def _has_graph_on_all_nodes(self, spec: RunSpec) -> bool:
         """Whether the topology exists on all n nodes, so that tuning can try k = n."""
@@ -483,9 +484,10 @@ class _MethodRuns:
             message = f'active = "{search}" needs tuning: add [tune], or set a number'
             if self.suite.tune:
                 message = (
-                    "a search for k compares equal rounds: set active to a number, or remove equal"
+                    "a search for k compares equal rounds: remove equal, or list the values of k, "
+                    "as in tune = { active = [2, 4, 8] }"
                 )
-            if not self.suite.tune or self.suite.equal == "epochs":
+            if not self.suite.tune or self.suite.equal != "rounds":
                 raise UserError(self.where.at((*self.place, "active"), message))
         settings = options | {"run": run_settings}
         method = self.mistakes.validated(
@@ -530,8 +532,8 @@ class _MethodRuns:
                 self.mistakes.add(self.where.at((*place, *path), message))
                 self.removed.add(tuple(key.split(".")))
 
-    def _spec(self, cell: dict[str, Any], **trial: Any) -> RunSpec:
-        """Return the settings of the run at a point of the grid; `trial` overrides all others."""
+    def _spec(self, cell: dict[str, Any], **trial: Any) -> tuple[RunSpec, Converted]:
+        """Return the run at a point of the grid, and its lengths; `trial` overrides settings."""
         merged = copy.deepcopy(self.base)
         key = ""
         try:
@@ -543,38 +545,56 @@ class _MethodRuns:
                     merged = merge(merged, value)
                 else:
                     set_nested(merged, key.split("."), value)
-            if self.suite.equal == "epochs":
-                key = "rounds"
-                to_equal_epochs(merged)
-            if has_epochs(merged):
-                key = "rounds"
-                merged = self._in_rounds(merged)
+            key = "rounds"
+            converted = self._in_rounds(merged | trial, cell)
         except UserError as error:
             self.mistakes.add_faulty_run(merged, (), None)
             raise UserError(self.where.best(self._places((key,)), str(error))) from None
+        merged = converted.settings
         removed = set(self._without_list)
         spec = None
         try:
             spec = self.mistakes.validated(
-                RunSpec, merged | trial, self._places, stand_in=STAND_INS.get, removed=removed
+                RunSpec, merged, self._places, stand_in=STAND_INS.get, removed=removed
             )
         finally:
             self.removed |= removed
             if removed or spec is None:
                 self.mistakes.add_faulty_run(merged, removed, spec)
-        return spec
+        return spec, converted
 
-    def _in_rounds(self, settings: dict[str, Any]) -> dict[str, Any]:
-        """Convert the lengths that are given in epochs."""
+    def _in_rounds(self, settings: dict[str, Any], cell: dict[str, Any]) -> Converted:
+        """Convert the lengths of the run at a grid point that have units, and apply `equal`."""
+        if not has_units(settings) and self.suite.equal == "rounds":
+            return Converted(settings)
         if self.method.search:
             raise UserError(
-                "a search for k compares equal rounds: set lengths in rounds and not in epochs, or "
+                "a search for k compares equal rounds: set lengths in rounds, without a unit, or "
                 "list the values of k, as in tune = { active = [2, 4, 8] }"
             )
-        return in_rounds(settings, self._epoch_length)
+        return self._converter.in_rounds(settings, self.suite.equal, self._topology_of_suite(cell))
+
+    def _topology_of_suite(self, cell: dict[str, Any]) -> Any:
+        """Return the graph at a grid point, as the suite sets it for methods without their own."""
+        of_method = (*self.method.grid, *self.tuning_grid.others)
+        of_suite = {key: value for key, value in cell.items() if key not in of_method}
+        settings = {"topology": copy.deepcopy(self.suite.run.get("topology", "ring"))}
+        for table in (of_suite, self.suite.set):
+            for key, value in _in_order_of_application(table):
+                if key == TABLES and isinstance(value, dict):
+                    settings = merge(settings, value)
+                elif is_part(key, "topology"):
+                    set_nested(settings, key.split("."), value)
+        return settings["topology"]
+
+    def _network(self) -> Network | None:
+        """Return the suite's network, for a budget of time."""
+        if not self.suite.network and self.suite.equal != "time":
+            return None
+        return self.mistakes.validated(Network, self.suite.network, lambda loc: [("network", *loc)])
 
     def _epoch_length(self, problem: Choice, n_nodes: int) -> float:
-        """Return how many stochastic gradients make one epoch. Data are read once per problem."""
+        """Return how many batches make one epoch. Data are read once per problem."""
         key = id_of({"problem": problem, "nodes": n_nodes})
         if key not in self._epoch_lengths:
             try:

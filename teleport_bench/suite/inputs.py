@@ -1,4 +1,4 @@
-"""Inlines the files that a suite names: edge lists of graphs, and tables of latencies."""
+"""Inlines the files that a suite names: edge lists of graphs, and tables of a network."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from teleport_bench.conditions.latencies import read_latencies
+from teleport_bench.conditions.node_values import NODE_SETTINGS
 from teleport_bench.topologies.graph import links_of
 
 
@@ -17,7 +18,7 @@ def written_out(content: Any, folder: Path) -> Any:
         folder: The folder of the suite's file, where paths begin.
 
     Returns:
-        A copy that has the links of each graph, and the latencies of each network.
+        A copy that has the links of each graph, and the latencies and machines of each network.
 
     Raises:
         UserError: A file cannot be read.
@@ -29,7 +30,17 @@ def written_out(content: Any, folder: Path) -> Any:
     content = {key: written_out(value, folder) for key, value in content.items()}
     if content.get("name") == "graph" and isinstance(path := content.get("edges"), str):
         content["edges"] = [list(pair) for pair in links_of(folder / Path(path).expanduser())]
-    network = content.get("network")
-    if isinstance(network, dict) and isinstance(path := network.get("latencies"), str):
-        network["latencies"] = read_latencies(folder / Path(path).expanduser())
+    if isinstance(network := content.get("network"), dict):
+        content["network"] = _with_tables(network, folder)
     return content
+
+
+def _with_tables(network: dict[str, Any], folder: Path) -> dict[str, Any]:
+    """Return the settings of a network with the content of each file that they name."""
+    tables: dict[str, Any] = {}
+    if isinstance(path := network.get("latencies"), str):
+        tables["latencies"] = read_latencies(folder / Path(path).expanduser())
+    for setting in NODE_SETTINGS:
+        if setting.is_file(path := network.get(setting.name)):
+            tables[setting.name] = setting.read_file(folder / Path(str(path)).expanduser())
+    return network | tables

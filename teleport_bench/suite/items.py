@@ -23,6 +23,7 @@ from teleport_bench.core.metrics import (
     COSTS,
     METRICS,
     NOT_EVALUATED,
+    SPENT,
     TO_TARGET,
     Metric,
 )
@@ -394,7 +395,7 @@ class ClaimSpec(Item):
         if self.kind in ("time_to", "drop"):
             verb = "reach a value" if self.kind == "time_to" else "drop"
             for key, name in self.named("metric"):
-                if name in (*COSTS, *NOT_EVALUATED):
+                if name in (*COSTS, *SPENT, *NOT_EVALUATED):
                     yield key, f"'{name}' has no curve that could {verb}: use another metric"
         if self.networks and not self.simulated:
             yield (

@@ -10,7 +10,8 @@ from pydantic import AfterValidator, Field, NonNegativeInt, PositiveFloat, model
 
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief, suggest_name
-from teleport_bench.core.strict_model import Loc, StrictModel, error_at
+from teleport_bench.core.strict_model import Loc, StrictModel, error_at, walk_nested
+from teleport_bench.spec.lengths import Equal, read_length
 from teleport_bench.spec.run import RunSpec, canonical, flatten
 from teleport_bench.spec.theory import TheorySpec
 from teleport_bench.suite.items import (
@@ -39,6 +40,9 @@ Candidates = Literal["paper", "powers_of_two"]
 The second is only needed to read results that earlier releases stored."""
 
 ITEMS = ("table", "figure", "claim", "profile")  # the keys of a suite that describe its report
+OF_RUNS = ("run", "grid", "method", "set", "tune", "equal", "alone")
+"""The keys of a suite that decide which runs it has. With a budget of time, `network` does too."""
+
 MAX_SHOWN = 8  # limit on the values of a list that a note shows in full
 
 MAX_ITEMS = 500  # upper limit on the methods of a suite, and on its items of each kind
@@ -156,16 +160,17 @@ class SuiteSpec(StrictModel):
     alone: bool = False
     """Whether to execute each run by itself, not together with others, so that measured times can
     be compared."""
-    equal: Literal["rounds", "epochs"] = "rounds"
+    equal: Equal = "rounds"
     """What all runs have in common. With "rounds", each has the given number of rounds. With
-    "epochs", each computes as many gradients as D-SGD does in those rounds: a run with k of n nodes
-    active and H local steps gets n/(k H) times as many rounds. All other settings that count rounds
+    "epochs", "time" or "bytes", each gets as much of that as D-SGD spends in those rounds, on the
+    suite's own `topology` and `[network]`. So for equal epochs, a run with k of n nodes active and
+    H local steps gets n/(k H) times as many rounds. All other settings that count rounds
     (evaluations, target checks, outages, warm-ups) are scaled by the same factor."""
     duration: dict[str, str] = {}
     """How long the suite takes, as a string for each machine. `teleport-bench list` shows it."""
     network: dict[str, Any] = {}
-    """The simulated network, from which simulated time and the traffic of the busiest node are
-    computed: the keys of `[network]`."""
+    """The simulated network, from which budgets of time, simulated time and the traffic of the
+    busiest node are computed: the keys of `[network]`."""
     table: Items[TableSpec] = []
     """The tables of the report."""
     figure: Items[FigureSpec] = []
@@ -185,6 +190,13 @@ class SuiteSpec(StrictModel):
         if not self.method and not self.theory:
             raise error_at(("method", "is missing: add at least one [[method]]"))
         return self
+
+
+def has_budget_of_time(source: Mapping[str, Any]) -> bool:
+    """Tell whether the runs of a parsed suite depend on its `[network]`."""
+    values = walk_nested({key: source.get(key) for key in OF_RUNS})
+    lengths = (read_length(value) for path, value in values if path[-1:] != ("label",))
+    return source.get("equal") == "time" or any(each and each.unit == "time" for each in lengths)
 
 
 def override(source: dict[str, Any], text: str) -> Loc:

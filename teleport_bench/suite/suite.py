@@ -38,10 +38,19 @@ from teleport_bench.suite.checks import (
     tuned_by_test_metric,
     with_free_names,
 )
-from teleport_bench.suite.expand import Plan, PlannedRun, expand
+from teleport_bench.suite.expand import NO_LENGTHS, Plan, PlannedRun, expand
 from teleport_bench.suite.inputs import written_out
 from teleport_bench.suite.items import Item
-from teleport_bench.suite.keys import ITEMS, Candidates, Scale, SuiteSpec, at_small_scale, override
+from teleport_bench.suite.keys import (
+    ITEMS,
+    OF_RUNS,
+    Candidates,
+    Scale,
+    SuiteSpec,
+    at_small_scale,
+    has_budget_of_time,
+    override,
+)
 from teleport_bench.suite.mistakes import Mistakes, ReportedError, SuiteError
 from teleport_bench.suite.settings import check_name
 from teleport_bench.suite.styles import Styles, StyleSpec, checked_style
@@ -250,6 +259,7 @@ class Suite(FillsNewFields):
         locator: SourceMap | None = None,
         candidates: Candidates = "paper",
         epoch_lengths: Mapping[str, float] | None = None,
+        lengths: Mapping[str, list[Any]] | None = NO_LENGTHS,
         check: Callable[[Suite, Mistakes], None] | None = None,
     ) -> Suite:
         """Create a suite from a dict with the keys of a suite file.
@@ -261,9 +271,11 @@ class Suite(FillsNewFields):
             locator: The former name of `where`.
             candidates: The largest number of active nodes that tuning tries: all nodes ("paper"),
                 or the largest power of two that does not exceed their number ("powers_of_two").
-            epoch_lengths: The number of gradients in one epoch of each problem, as an earlier load
+            epoch_lengths: The number of batches in one epoch of each problem, as an earlier load
                 of this suite stored it in `plan.epoch_lengths`. With it, settings such as
                 "300 epochs" are converted into rounds without reading the data sets.
+            lengths: The rounds for each budget, as an earlier load stored them in `plan.lengths`.
+                None converts epochs as earlier releases did, which stored none.
             check: A further check, such as that of the columns of tables. It is called with what
                 is valid of the suite, and adds its mistakes to those found so far.
 
@@ -286,7 +298,14 @@ class Suite(FillsNewFields):
         plan = Plan()
         with mistakes.collecting():
             spec = with_free_names(_validate_keys(source, mistakes), where, mistakes)
-            plan = expand(spec, where, candidates, epoch_lengths=epoch_lengths, mistakes=mistakes)
+            plan = expand(
+                spec,
+                where,
+                candidates,
+                epoch_lengths=epoch_lengths,
+                lengths=lengths,
+                mistakes=mistakes,
+            )
             check_report(spec, plan.reported, where, mistakes)
             suite = cls(name, spec, source, plan, _notes=where.notes)
             if check:
@@ -325,8 +344,41 @@ class Suite(FillsNewFields):
         if candidates == self.candidates or not self.depends_on_candidates:
             return self
         where = SourceMap(self.name, "", stored=True)
-        plan = expand(self.spec, where, candidates, epoch_lengths=self.plan.epoch_lengths)
+        plan = expand(
+            self.spec,
+            where,
+            candidates,
+            epoch_lengths=self.plan.epoch_lengths,
+            lengths=self.plan.lengths,
+        )
         return dataclasses.replace(self, plan=plan, candidates=candidates)
+
+    def with_lengths_of(self, stored: Suite) -> Suite:
+        """Return the suite with the rounds that its budgets had when it was stored.
+
+        Args:
+            stored: The suite as it was loaded from its results.
+
+        Returns:
+            A copy with these rounds, or this suite if they are the same.
+
+        Example:
+            >>> run = {"nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": "10 epochs"}
+            >>> source = {"title": "Epochs", "run": run, "method": [{"algorithm": "dsgd"}]}
+            >>> suite = tb.Suite.from_source("epochs", source)
+            >>> suite.with_lengths_of(suite) is suite
+            True
+        """
+        lengths = self.plan.lengths
+        earlier = stored.plan.lengths
+        if not lengths or lengths == earlier:
+            return self
+        if earlier is not None:
+            earlier = {key: earlier.get(key, answer) for key, answer in lengths.items()}
+        where = SourceMap(self.name, "", stored=True)
+        epochs = self.plan.epoch_lengths
+        plan = expand(self.spec, where, self.candidates, epoch_lengths=epochs, lengths=earlier)
+        return dataclasses.replace(self, plan=plan)
 
     def renewed(self) -> Suite:
         """Return the suite with its Python objects hashed again, since they may have changed.
@@ -609,10 +661,6 @@ def read_source(
     return source, where
 
 
-OF_RUNS = ("run", "grid", "method", "set", "tune", "equal", "alone")
-"""The keys of a suite that decide which runs it has."""
-
-
 def _with_runs_of(
     name: str, source: dict[str, Any], folder: Path, where: SourceMap
 ) -> dict[str, Any]:
@@ -625,18 +673,19 @@ def _with_runs_of(
     if "runs_from" in other:
         message = f"runs_from: {name} has no runs of its own: name the suite that has them"
         raise UserError(where.at(("runs_from",), message))
-    for key in OF_RUNS:
+    of_runs = (*OF_RUNS, "network") if has_budget_of_time(other) else OF_RUNS
+    for key in of_runs:
         if key in source:
             message = f"{key} comes from {name}, which runs_from names: remove it here"
             raise UserError(where.at((key,), message))
-    source = source | {key: other[key] for key in OF_RUNS if key in other}
+    source = source | {key: other[key] for key in of_runs if key in other}
     # The other suite's small scale also defines runs, so it is inherited; our own keys take
     # precedence.
     our_small = source.get("small", {})
     other_small = other.get("small")
     if isinstance(our_small, dict) and isinstance(other_small, dict):
         source["small"] = {
-            key: other_small[key] for key in OF_RUNS if key in other_small
+            key: other_small[key] for key in of_runs if key in other_small
         } | our_small
     return source
 
@@ -652,6 +701,8 @@ def to_json(suite: Suite) -> str:
         content["candidates"] = suite.candidates
     if suite.plan.epoch_lengths:
         content["epoch_lengths"] = suite.plan.epoch_lengths
+    if suite.plan.lengths:
+        content["lengths"] = suite.plan.lengths
     if suite.file:
         content["file"] = suite.file
     if used := used_versions(suite.source):
@@ -667,9 +718,14 @@ def from_json(text: str, path: str = "suite.json") -> Suite:
         check_plain(content, SourceMap(path, ""))
         where = SourceMap(path, "", stored=True)
         candidates: Candidates = "paper" if "candidates" in content else "powers_of_two"
-        lengths = {key: float(length) for key, length in content.get("epoch_lengths", {}).items()}
+        epochs = {key: float(length) for key, length in content.get("epoch_lengths", {}).items()}
         suite = Suite.from_source(
-            content["name"], content["suite"], where, candidates=candidates, epoch_lengths=lengths
+            content["name"],
+            content["suite"],
+            where,
+            candidates=candidates,
+            epoch_lengths=epochs,
+            lengths=content.get("lengths"),
         )
         suite.overrides = [str(override) for override in content.get("overrides", [])]
         suite.file = content.get("file")

@@ -29,6 +29,7 @@ NOT_TUNED = {
     "metrics": "name the metric that decides as metric in [tune]",
     "share": "the search for k sets it",
     "storage": "it does not change how a run learns",
+    "budget": "it follows from rounds",
     "losses": "tune message_loss instead",
 }
 """The settings that cannot be tuned, each with a reason or a remedy."""

@@ -7,6 +7,7 @@ from typing import Any
 
 from teleport_bench.core.errors import first_few
 from teleport_bench.core.metrics import TO_TARGET, of_test_set
+from teleport_bench.spec.lengths import read_length
 from teleport_bench.spec.run import RunSpec, canonical, flatten
 from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.settings import RECORDED
@@ -22,11 +23,11 @@ TARGET = "changes the target, so the easiest one wins: list it in [grid]"
 LENGTH = "changes the budget, so the longest run has an advantage: list it in [grid]"
 GRADIENTS = (
     "changes the budget, since equally many rounds then use more or fewer samples: give rounds in "
-    "epochs, or list it in [grid]"
+    "epochs or seconds, or list it in [grid]"
 )
 BYTES = (
-    "changes the budget, since equally many rounds then send more or fewer bytes: list it in "
-    "[grid], and compare by bytes"
+    "changes the budget, since equally many rounds then send more or fewer bytes: give rounds in "
+    "bytes or seconds, or list it in [grid]"
 )
 
 EFFECTS: dict[str, str | None] = {
@@ -77,6 +78,8 @@ def warnings_on_tuning(runs: Iterable[PlannedRun], metric: str) -> list[str]:
 def _unfair_settings(run: PlannedRun, metric: str) -> Iterator[tuple[str, str]]:
     """Yield the tuned keys of a run that change its task, each with its effect."""
     settings = {at: flatten(spec.settings()) for at, spec in run.variants.items()}
+    length = read_length(run.budgets.get("rounds"))
+    has_deadline = length is not None and length.unit == "time"
     for i, tuned in enumerate(run.tuning_grid.others):
         # The runs that differ only in this key, with the first value of all others.
         along = [at for at in settings if not any(at[:i] + at[i + 1 :])]
@@ -87,7 +90,7 @@ def _unfair_settings(run: PlannedRun, metric: str) -> Iterator[tuple[str, str]]:
             if not is_part(key, recorded):
                 continue  # it follows from the tuned key, as rounds do from a length in epochs
             effect = next((text for whole, text in EFFECTS.items() if is_part(key, whole)), None)
-            if effect in (GRADIENTS, BYTES) and not same_rounds:
+            if effect in (GRADIENTS, BYTES) and (has_deadline or not same_rounds):
                 continue  # the rounds make up for it
             if effect == OBJECTIVE and not _is_measured(key, run.spec, metric):
                 continue

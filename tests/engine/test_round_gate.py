@@ -441,8 +441,6 @@ def test_a_step_that_depends_on_more_than_tensors_is_not_replayed(step: Callable
     for compiled in (True, False):
         start_over(kind)
         fleet = Fleet([run], compiled=compiled)
-        if compiled:
-            assert fleet.round_engine.tapes is not None
         found.append(fleet.advance()[0].curves)
         if compiled:
             assert fleet.round_engine.tapes is None

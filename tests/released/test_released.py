@@ -20,6 +20,12 @@ import teleport_bench as tb
 
 pytestmark = pytest.mark.usefixtures("undrawn")
 
+SCAFFOLD_TIMES = (
+    "convex_anew, gap.csv, row 2, time_mean",
+    "convex_folder, merged, gap.csv, row 2, time_mean",
+    "convex_folder, reported again, gap.csv, row 2, time_mean",
+    "convex_folder, time, without the files, 2",
+)
 CORRECTED = {
     "87ffead4, run teleportation, objective_gap": (
         "The gap of a quadratic left out the weight decay, which is a part of the objective."
@@ -27,6 +33,12 @@ CORRECTED = {
     "87ffead4, run teleportation, gradient_norm2": (
         "The gradient of a quadratic left out the weight decay, so it was not 0 at the minimum."
     ),
+    **{
+        f"a7cd79ad, {place}": (
+            "SCAFFOLD's two vectors were charged two round trips, although they travel together."
+        )
+        for place in SCAFFOLD_TIMES
+    },
 }
 """The values that differ from a release on purpose, each with its reason. A key is the place of a
 value, or of a dict of them. A correction also needs an entry in

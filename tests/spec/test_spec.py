@@ -192,7 +192,7 @@ def test_a_varied_run_equals_a_validated_one():
 
 
 def test_the_test_of_ids_changes_every_setting():
-    settings = RunSpec.model_fields.keys() - {"losses"}  # follows from message_loss
+    settings = RunSpec.model_fields.keys() - {"losses", "budget"}  # these follow from others
     assert {key for change in CHANGED.values() for key in change} == settings
 
 

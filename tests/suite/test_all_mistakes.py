@@ -336,7 +336,10 @@ def test_a_dry_run_keeps_the_samples_of_a_convex_problem_sparse(run, write, tmp_
     text = """
         title = "Sparse"
         method = [{ algorithm = "dsgd", nodes = 2, rounds = 1, lr = 0.1 }]
-        run.problem = { name = "logistic_regression", data = { name = "libsvm", source = "wide" } }
+        [run.problem]
+        name = "logistic_regression"
+        data = { name = "libsvm", source = "wide" }
+        l2 = 0.1
     """
     done = run(write(text), "--dry-run", "--data", tmp_path)
     assert done.code == 0, done.err

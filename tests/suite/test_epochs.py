@@ -98,7 +98,10 @@ def test_at_equal_epochs_all_settings_in_rounds_are_stretched():
     assert (dsgd.stop.every, other.stop.every) == (4, 20)
     assert dsgd.stop.window == other.stop.window  # looks, not rounds
     dsgd, other = stretched(away={"share": 0.1, "spell": 3})
-    assert (dsgd.away.spell, other.away.spell) == (3.0, 15.0)
+    # D-SGD loses about a tenth of its gradients, while tokens only move to nodes that are present
+    factor = other.rounds / dsgd.rounds
+    assert 4.25 < factor < 4.75
+    assert (dsgd.away.spell, other.away.spell) == (3.0, pytest.approx(3 * factor, rel=0.01))
     dsgd, other = stretched(rounds=130, eval_every=None)
     assert [5 * t for t in dsgd.resolve().evaluations()] == other.resolve().evaluations()
 

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+import numpy as np
 from matplotlib import ticker
 from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
@@ -198,6 +199,8 @@ def _evaluations(
     axes = [name for name in AXIS_LABELS if name in cell[0].curves]
     # For each seed, the position in its curves of each round at which it was evaluated.
     index = [{t: i for i, t in enumerate(run.curves["rounds"])} for run in cell]
+    if len({run.spec.rounds for run in cell}) > 1 or cell[0].spec.budget:
+        index = _aligned_by_progress(cell)
     ends = [max(rounds) for rounds in index]
     for t in sorted({t for rounds in index for t in rounds}):
         present = (
@@ -213,6 +216,25 @@ def _evaluations(
             for name in axes
         }
         yield means, [curves[metric][i] for curves, i in seeds]
+
+
+def _aligned_by_progress(cell: Sequence[ReportedRun]) -> list[dict[float, int]]:
+    """Match the evaluations of seeds for which one budget has paid different numbers of rounds.
+
+    For each seed, it returns the position in its curves that is nearest to each of some common
+    shares of the whole run. Shares beyond the end of a seed that stopped early are left out.
+    """
+    progress = []
+    for run in cell:
+        rounds = np.array(run.curves["rounds"])
+        has_spent_budget = run.spec.budget and run.record and run.record.reached_at is None
+        progress.append(rounds / (max(rounds[-1], 1) if has_spent_budget else run.spec.rounds))
+    longest = max(shares[-1] for shares in progress)
+    common = min((shares for shares in progress if shares[-1] == longest), key=len)
+    return [
+        {float(at): int(np.abs(shares - at).argmin()) for at in common if at <= shares[-1]}
+        for shares in progress
+    ]
 
 
 def _summarise_seeds(seeds: Sequence[Result], spec: FigureSpec, spread: str) -> Point:

@@ -5,74 +5,15 @@ import itertools
 
 import numpy as np
 import pytest
-import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import teleport_bench as tb
-from teleport_bench.analysis import traffic
 from teleport_bench.analysis.simulate import simulate
-from teleport_bench.analysis.traffic import links_of, with_carried
 from teleport_bench.conditions.active_nodes import draw_holders
 from teleport_bench.conditions.faults import draw_absence
 from teleport_bench.conditions.network import Network, Stragglers
 from teleport_bench.core.seeds import BLOCK, generator
-from teleport_bench.topologies import topology
-from teleport_kernels import Mixing
-
-
-def holders(*rounds):
-    return np.array(rounds, dtype=np.int64)
-
-
-@settings(deadline=None, max_examples=10)
-@given(
-    st.sampled_from(["ring", "star", "exponential", "one_peer_exponential"]),
-    st.integers(1, 6),
-    st.integers(1, 5),
-    st.integers(0, 9),
-    st.integers(0, 2**32 - 1),
-    st.data(),
-)
-def test_a_round_sends_a_message_for_each_move_and_each_entry_off_the_diagonal(
-    name, k, rounds, start, seed, data
-):
-    rng = np.random.default_rng(seed)
-    nodes = np.stack([rng.permutation(k + 2)[:k] for _ in range(rounds + 1)])
-    t = topology(name, k)
-    expected = []
-    for r in range(rounds):
-        W = t.matrix(start + r)
-        sent = sum(1 for a in range(k) for b in range(k) if a != b and W[a, b] != 0)
-        if start + r > 0:
-            sent += sum(1 for a in range(k) if nodes[r + 1][a] != nodes[r][a])
-        expected.append(sent)
-    whole = traffic.sent("gossip", t, nodes[1:], nodes[0], start)
-    assert whole.tolist() == expected
-
-    cut = data.draw(st.integers(1, rounds))
-    parts = [traffic.sent("gossip", t, nodes[1 : cut + 1], nodes[0], start)]
-    if cut < rounds:
-        parts.append(traffic.sent("gossip", t, nodes[cut + 1 :], nodes[cut], start + cut))
-    assert np.concatenate(parts).tolist() == expected
-
-
-def test_momentum_moves_with_its_token():
-    moves = holders([4, 1, 7, 2], [4, 3, 7, 0], [4, 3, 7, 0])
-    sent = traffic.sent(
-        "gossip", topology("ring", 4), moves, np.array([4, 1, 2, 7]), 6, vectors=3, carried=2
-    )
-    assert sent.tolist() == [3 * 8 + 2 * 2, 3 * 8 + 2 * 2, 3 * 8]
-
-
-def test_momentum_is_fetched_even_if_the_parameters_are_not():
-    """On a graph on which two tokens change places and the third stays."""
-    swap = Mixing.from_dense(torch.tensor([[0.0, 1, 0], [1, 0, 0], [0, 0, 1]]))
-    graph = with_carried(links_of(swap), 1)
-    entries = zip(graph.rows, graph.cols, graph.vectors, strict=True)
-    assert list(entries) == [(0, 0, 1), (0, 1, 1), (1, 0, 1), (1, 1, 1), (2, 2, 2)]
-    assert graph.first.tolist() == [0, 2, 4]
-
 
 NAMES = ["ring", "star", "torus", "exponential", "one_peer_exponential", "complete"]
 MODES, FORMS = ("synchronous", "barrier_free"), ("simple", "fused")
@@ -232,9 +173,12 @@ class Events:
 @given(runs(), networks)
 def test_costs_equal_a_simulation_by_events(spec, network):
     costs = simulate(spec, network)
+    # In these events a node serves any number of tokens at once.
+    may_compete = network.mode == "barrier_free" and spec.resolve().algorithm.activation != "all"
     for i, rounds in enumerate(costs.rounds.tolist()):
         events = Events(spec, network)
-        assert costs.time[i] == getattr(events, network.mode)(rounds)
+        time = getattr(events, network.mode)(rounds)
+        assert costs.time[i] >= time if may_compete and network.compute else costs.time[i] == time
         assert costs.total_bytes[i] == 3 * 4 * sum(events.sent)
         assert costs.busiest_bytes[i] == 3 * 4 * max(events.sent)
 
@@ -299,7 +243,7 @@ def test_each_step_of_an_all_reduce_has_a_latency():
     spec, network = a_run("allreduce", nodes=5), Network(transmission=0.5)
     assert simulate(spec, network, [1]).time[0] == pytest.approx(1 + 8 * (1 + 0.5 / 5))
     served = a_run("fedavg", nodes=5, active=2)
-    assert simulate(served, network, [2]).time[0] == 2 * (4 + 1 + 0.5) + 1 + 2 * 0.5
+    assert simulate(served, network, [2]).time[0] == 2 * (4 + 1 + 2 * 0.5) + 1 + 2 * 0.5
 
 
 def test_a_million_nodes_are_counted_by_their_messages():
@@ -321,7 +265,6 @@ def test_rounds_are_counted_from_zero():
 @pytest.mark.parametrize("mode", ["synchronous", "barrier_free"])
 @pytest.mark.parametrize("algorithm", ["dsgd", "teleportation", "allreduce", "fedavg", "local_sgd"])
 def test_the_gradients_of_each_round_are_counted_once(algorithm, mode, form):
-    """A report needs this when it compares several times of a gradient."""
     k = {"active": 3} if algorithm in ("teleportation", "fedavg") else {}
     spec = tb.RunSpec(
         algorithm=algorithm,
@@ -336,7 +279,11 @@ def test_the_gradients_of_each_round_are_counted_once(algorithm, mode, form):
     idle = simulate(spec, Network(tau=5, mode=mode, form=form, compute=0))
     for compute in (0.3, 10):
         costs = simulate(spec, Network(tau=5, mode=mode, form=form, compute=compute))
-        assert costs.time == pytest.approx(idle.time + compute * steps * costs.rounds, rel=1e-12)
+        alone = idle.time + compute * steps * costs.rounds
+        if (algorithm, mode) == ("teleportation", "barrier_free"):  # tokens may meet at a node
+            assert (costs.time >= alone * (1 - 1e-12)).all()
+        else:
+            assert costs.time == pytest.approx(alone, rel=1e-12)
 
 
 @pytest.mark.parametrize("algorithm", ["dsgd", "gossip_pga", "relaysgd", "gradient_tracking"])

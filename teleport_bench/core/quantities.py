@@ -1,0 +1,54 @@
+"""Reads numbers with units, such as "900 s", "50 MB" and "100 Mbit/s"."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+QUANTITY = re.compile(
+    r"\s*(\d[\d_]{0,20}(?:\.\d{0,20})?(?:[eE][+-]?\d{1,2})?|\.\d{1,20})\s*(.*?)\s*"
+)
+"""A number that is not negative, and what follows it."""
+
+SECONDS = {
+    **dict.fromkeys(("s", "sec", "second", "seconds"), 1.0),
+    **dict.fromkeys(("min", "minute", "minutes"), 60.0),
+    **dict.fromkeys(("h", "hour", "hours"), 3600.0),
+    **dict.fromkeys(("day", "days"), 86400.0),
+    "ms": 1e-3,
+    **dict.fromkeys(("us", "µs", "μs"), 1e-6),
+}
+"""The seconds of each unit of time."""
+
+_PREFIXES = {"": 1.0, "k": 1e3, "K": 1e3, "M": 1e6, "G": 1e9, "T": 1e12}
+_PREFIXES |= {"Ki": 2.0**10, "Mi": 2.0**20, "Gi": 2.0**30, "Ti": 2.0**40}
+
+BYTES = {
+    prefix + name: factor * size
+    for prefix, factor in _PREFIXES.items()
+    for name, size in {"B": 1, "byte": 1, "bytes": 1, "bit": 1 / 8, "Bit": 1 / 8}.items()
+}
+"""The bytes of each unit of size. A kB has 1,000 bytes, and a KiB 1,024."""
+
+BYTES_PER_SECOND = {f"{unit}/s": size for unit, size in BYTES.items()} | {
+    prefix + name: factor * size
+    for prefix, factor in _PREFIXES.items()
+    for name, size in {"b/s": 1 / 8, "bps": 1 / 8, "bits/s": 1 / 8, "Bps": 1}.items()
+}
+"""The bytes per second of each unit of bandwidth."""
+
+
+def quantity(text: str, units: Mapping[str, float]) -> float | None:
+    """Read a number with a unit.
+
+    Args:
+        text: The number, followed by the unit.
+        units: The allowed units, each with its factor.
+
+    Returns:
+        The number times the factor, or None if the text is anything else.
+    """
+    match = QUANTITY.fullmatch(text)
+    if match is None or match[2] not in units:
+        return None
+    return float(match[1].replace("_", "")) * units[match[2]]

@@ -1,0 +1,416 @@
+"""The account of a run: which gradients and messages each of its rounds costs."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from teleport_bench.algorithms import Algorithm
+from teleport_bench.core.seeds import BLOCK
+from teleport_bench.costs.calls import Gossip, RoundCalls
+from teleport_bench.costs.messages import (
+    AllReduce,
+    GraphLinks,
+    Links,
+    Phase,
+    bytes_of_all_reduce,
+    diagonal,
+    entries_between,
+    join,
+    links_of,
+)
+from teleport_bench.costs.rounds import STEADY_ROUND, CallsByRound
+from teleport_bench.problems import Member
+from teleport_bench.topologies import AnyTopology
+from teleport_kernels import Mixing
+
+Ints = NDArray[np.int64]
+
+COUNTED = ("gradients", "batches", "bytes")
+"""The columns of `Account.totals`. A second gradient on one batch adds no batch."""
+
+MAX_CACHED = 128
+"""The number of distinct rounds whose messages an account keeps."""
+
+
+class CostedRun(Protocol):
+    """The parts of a `Run` that decide its costs, besides the calls of its step."""
+
+    @property
+    def algorithm(self) -> Algorithm: ...
+    @property
+    def member(self) -> Member: ...
+    @property
+    def carried(self) -> int: ...
+    @property
+    def relays(self) -> Mapping[str, Mixing]: ...
+    @property
+    def graphs_before_losses(self) -> AnyTopology: ...
+    def holders(self, block: int) -> Ints: ...
+    def attempts(self, block: int) -> Ints | None: ...
+    def finishing(self, block: int) -> NDArray[np.bool_] | None: ...
+
+
+Stage = int | Phase | AllReduce
+"""A part of a round: a number of gradients at each working node, or a phase of messages."""
+
+
+class RoundCosts(NamedTuple):
+    """The gradients and messages of one round, in their order."""
+
+    holders: Ints
+    """The node that holds each model, (k,)."""
+
+    working: NDArray[np.bool_] | None
+    """Whether each of these nodes computes gradients, (k,); None if all do."""
+
+    teleport: Phase | None
+    """The messages that first move the models to these nodes, if any."""
+
+    stages: Sequence[Stage]
+    """What follows."""
+
+    deferred: Phase | None = None
+    """The last gossip, if the next teleport carries it. It is only sent if the run ends here."""
+
+
+class _Draws(NamedTuple):
+    """The random choices of a block of 64 rounds that affect costs; (rounds, k) each."""
+
+    holders: Ints
+    attempts: Ints | None
+    working: NDArray[np.bool_] | None
+
+
+@dataclass(frozen=True, eq=False)
+class Account:
+    """What each round of a run costs. Every figure about costs is derived from this.
+
+    A gossip sends one message for each nonzero W[a, b] with a != b, and a model that moves to
+    another node is one more. With `communication = "all_reduce"`, and in the rounds of
+    `Topology.reduced`, each phase is an all-reduce instead. With a server, each client sends its
+    vectors and receives the answer. The last answer of a round goes to the clients of the next one,
+    who in round 0 already have the model.
+    """
+
+    run: CostedRun
+    """The run."""
+
+    calls: CallsByRound
+    """The calls that its step makes in each round."""
+
+    vector: int
+    """The bytes of a vector of parameters."""
+
+    def round(self, t: int, *, fused: bool = False) -> RoundCosts:
+        """List the gradients and messages of a round.
+
+        Args:
+            t: The number of the round, from 0.
+            fused: Whether a teleport also carries the last gossip of the round before; see
+                `Network.form`.
+
+        Returns:
+            Its costs.
+        """
+        draws = self._draws(t // BLOCK)
+        holders = draws.holders[t % BLOCK]
+        working = None if draws.working is None else draws.working[t % BLOCK]
+        calls = self.calls.of(t)
+        if self._has_server:
+            # the nodes that work come first
+            order = slice(None) if working is None else np.argsort(~working, kind="stable")
+            clients = holders[order][: self._n_clients]
+            return RoundCosts(holders, working, None, self._with_server(t, calls, clients))
+        if self._stays:
+            stages = self._among_fixed_nodes(calls, self._first_with_graph_of(t))
+            return RoundCosts(holders, working, None, stages)
+        stages = self._among(holders, calls, t)
+        teleport = self._teleport(t, holders, fused=fused) if t else None
+        if fused and self._can_defer(t):
+            *stages, last = stages
+            assert isinstance(last, Phase)
+            return RoundCosts(holders, working, teleport, stages, last)
+        return RoundCosts(holders, working, teleport, stages)
+
+    def totals(
+        self, start: int, n_rounds: int, holders: Ints | None = None, *, with_bytes: bool = True
+    ) -> Ints:
+        """Add up what all nodes spend in each of some consecutive rounds.
+
+        It gives the sums of what `round` lists, for many rounds at once.
+
+        Args:
+            start: The first round.
+            n_rounds: The number of rounds.
+            holders: The active nodes in the round before and in these rounds, (1 + rounds, k), if
+                the caller has already drawn them.
+            with_bytes: Whether the bytes are needed. Without them no graph is drawn.
+
+        Returns:
+            The gradients, batches and bytes of each round, (rounds, 3).
+        """
+        rounds = np.arange(start, start + n_rounds)
+        kind = self.calls.indices(start, n_rounds)
+
+        def each(count: Callable[[RoundCalls], int]) -> Ints:
+            return np.array([count(calls) for calls in self.calls.kinds], np.int64)[kind]
+
+        working = _of_rounds(self.run.finishing, start, n_rounds) if self._has_idle else None
+        n_working = self._n_models if working is None else working.sum(1)
+        gradients = n_working * each(lambda calls: sum(calls.gradients))
+        batches = n_working * each(lambda calls: calls.batches)
+        sent = np.zeros_like(rounds)
+        if with_bytes and self._has_server:
+            sent = self._n_clients * each(self._bytes_of_client)
+            if start == 0:
+                sent[0] = self._n_clients * self._bytes_of_client(self.calls.of(0), is_first=True)
+        elif with_bytes:
+            sent = each(lambda calls: bytes_of_all_reduce(self._n_models, _size(calls.gossips)))
+            if self.run.algorithm.communication != "all_reduce":
+                gossiped = each(self._relayed_bytes)
+                gossiped += each(_size_along_w) * self._graph_links.count_messages(rounds)
+                sent = np.where(self._is_reduced(rounds), sent, gossiped)
+            if not self._stays:
+                sent += each(self._token_size) * self._count_teleports(rounds, holders)
+        return np.stack([gradients, batches, sent], axis=1)
+
+    @functools.cached_property
+    def repetition(self) -> tuple[int, int] | None:
+        """The round from which the costs repeat, and their period; None if they never do."""
+        self.calls.extend_to(STEADY_ROUND + 2)
+        if not (self._stays and self.calls.is_complete) or self._has_idle:
+            return None
+        is_collective = self.run.algorithm.communication in ("all_reduce", "server")
+        period = 1 if is_collective else self.run.graphs_before_losses.period
+        return (len(self.calls), period) if period else None
+
+    # The run
+
+    @property
+    def _n_models(self) -> int:
+        return self.run.member.active
+
+    @property
+    def _stays(self) -> bool:
+        """Whether model i is at node i in all rounds."""
+        return self.run.algorithm.activation == "all"
+
+    @property
+    def _has_server(self) -> bool:
+        return self.run.algorithm.communication == "server"
+
+    @functools.cached_property
+    def _has_idle(self) -> bool:
+        """Whether there are rounds in which some nodes that hold a model compute nothing."""
+        return self.run.finishing(0) is not None
+
+    @functools.cached_property
+    def _n_clients(self) -> int:
+        return self.run.algorithm.count_clients(self._n_models)
+
+    @functools.cached_property
+    def _carried(self) -> int:
+        return self.run.carried
+
+    @functools.cached_property
+    def _graph_links(self) -> GraphLinks:
+        return GraphLinks(self.run.graphs_before_losses)
+
+    @functools.cached_property
+    def _draws(self) -> Callable[[int], _Draws]:
+        """A function from the number of a block of 64 rounds to its random choices."""
+        run = self.run
+        in_place = np.broadcast_to(np.arange(self._n_models), (BLOCK, self._n_models))
+
+        @functools.lru_cache(maxsize=2)
+        def draw(block: int) -> _Draws:
+            holders = in_place if self._stays else run.holders(block)
+            return _Draws(holders, run.attempts(block), run.finishing(block))
+
+        return draw
+
+    # Gossips and all-reduces
+
+    def _is_reduced(self, rounds: Ints | int) -> NDArray[np.bool_]:
+        """Tell for each round whether its gossips are all-reduces."""
+        if self.run.algorithm.communication == "all_reduce":
+            return np.ones_like(rounds, dtype=bool)
+        if self._reduced is None:
+            return np.zeros_like(rounds, dtype=bool)
+        return np.asarray(self._reduced[rounds % len(self._reduced)])
+
+    @functools.cached_property
+    def _reduced(self) -> NDArray[np.bool_] | None:
+        """Whether each round of the graphs' period is an all-reduce; None if none is."""
+        graphs = self.run.graphs_before_losses
+        reduced = getattr(graphs, "reduced", ())
+        return np.isin(np.arange(graphs.period or 0), [*reduced]) if reduced else None
+
+    def _first_with_graph_of(self, t: int) -> int:
+        """Return the first round that has the same links as round t."""
+        if self.run.algorithm.communication == "all_reduce":
+            return 0
+        period = self.run.graphs_before_losses.period
+        return t % period if period else t
+
+    @functools.cached_property
+    def _among_fixed_nodes(self) -> Callable[[RoundCalls, int], Sequence[Stage]]:
+        """`_among` for models that stay. Equal rounds get the same objects, which clocks reuse."""
+        among = functools.partial(self._among, np.arange(self._n_models))
+        return functools.lru_cache(maxsize=MAX_CACHED if self._links_repeat else 1)(among)
+
+    @functools.cached_property
+    def _links(self) -> Callable[[tuple[Gossip, ...], int], Links]:
+        """A function from the gossips of a phase and the first round with its graph to links."""
+
+        @functools.lru_cache(maxsize=MAX_CACHED if self._links_repeat else 2)
+        def links(gossips: tuple[Gossip, ...], t: int) -> Links:
+            parts = [links_of(self.run.relays[g.along], g.size) for g in gossips if g.along]
+            if any(gossip.along is None for gossip in gossips):
+                parts.append(self._graph_links.of(t, _size_along_w(gossips)))
+            return join(parts, self._n_models)
+
+        return links
+
+    @property
+    def _links_repeat(self) -> bool:
+        return self.run.graphs_before_losses.period is not None
+
+    def _among(self, holders: Ints, calls: RoundCalls, t: int) -> Sequence[Stage]:
+        """Return the stages of round t for models at these nodes, which talk to each other."""
+        stages: list[Stage] = []
+        for n_gradients, gossips in zip(calls.gradients, calls.phases, strict=False):
+            stages.append(n_gradients)
+            if self._is_reduced(t):
+                stages.append(AllReduce(holders, _size(gossips)))
+            else:
+                links = self._links(tuple(gossips), self._first_with_graph_of(t))
+                stages.append(Phase(links, holders, holders))
+        return [stage for stage in (*stages, calls.gradients[-1]) if stage]
+
+    def _relayed_bytes(self, calls: RoundCalls) -> int:
+        """Return the bytes that all nodes send along the algorithm's matrices other than W."""
+        relayed = (gossip for gossip in calls.gossips if gossip.along is not None)
+        return sum(g.size * entries_between(self.run.relays[str(g.along)]) for g in relayed)
+
+    # Teleports
+
+    def _token_size(self, calls: RoundCalls) -> int:
+        """Return the bytes of a model with the state that moves with it."""
+        return (self._carried + calls.added_tensors) * self.vector
+
+    def _can_defer(self, t: int) -> bool:
+        """Whether round t ends with a gossip, which the next holders can receive instead."""
+        calls = self.calls.of(t)
+        return bool(calls.phases) and not calls.gradients[-1] and not self._is_reduced(t)
+
+    def _teleport(self, t: int, holders: Ints, *, fused: bool) -> Phase:
+        """Return the messages that move the models to their nodes of round t."""
+        before = self._draws((t - 1) // BLOCK).holders[(t - 1) % BLOCK]
+        token_size = self._token_size(self.calls.of(t))
+        links = diagonal(np.full(self._n_models, token_size))
+        if fused and self._can_defer(t - 1):
+            gossips = tuple(self.calls.of(t - 1).phases[-1])
+            links = self._fused_links(gossips, self._first_with_graph_of(t - 1), token_size)
+        attempts = self._draws(t // BLOCK).attempts
+        if attempts is not None:  # only a model's own message is sent again when it is lost
+            repeats = np.where(links.rows == links.cols, attempts[t % BLOCK][links.rows], 1)
+            links = links._replace(sizes=links.sizes * repeats)
+        return Phase(links, before, holders)
+
+    @functools.cached_property
+    def _fused_links(self) -> Callable[[tuple[Gossip, ...], int, int], Links]:
+        """A function that adds the models' state to the links of a deferred gossip."""
+
+        @functools.lru_cache(maxsize=MAX_CACHED if self._links_repeat else 1)
+        def fused_links(gossips: tuple[Gossip, ...], t: int, token_size: int) -> Links:
+            links = self._links(gossips, t)
+            # A model's own message has all of its parameters, even if the gossip is compressed.
+            own = np.maximum(links.sizes, self.vector)
+            links = links._replace(sizes=np.where(links.rows == links.cols, own, links.sizes))
+            if token_size == self.vector:
+                return links
+            state = diagonal(np.full(self._n_models, token_size - self.vector))
+            return join([links, state], self._n_models)
+
+        return fused_links
+
+    def _count_teleports(self, rounds: Ints, holders: Ints | None) -> Ints:
+        """Count how often a model is sent to another node in each round, with lost attempts."""
+        start = int(rounds[0])
+        if holders is None:
+            drawn = _of_rounds(self.run.holders, max(start - 1, 0), len(rounds) + (start > 0))
+            holders = drawn if start else np.concatenate([drawn[:1], drawn])
+        moves = holders[1:] != holders[:-1]
+        if self.run.attempts(0) is not None:
+            moves = moves * _of_rounds(self.run.attempts, start, len(rounds))
+        return np.where(rounds > 0, moves.sum(1), 0)
+
+    # A server
+
+    def _answer_size(self, gossips: Sequence[Gossip]) -> int:
+        """Return the bytes that the server sends to one client, in answer to a phase.
+
+        The mean of compressed vectors is not compressed, so the server sends it whole, or passes
+        on the messages of all clients if that is less. New clients need the whole vector.
+        """
+        has_same_clients = self._stays and self._n_clients == self._n_models
+        size = 0
+        for gossip in gossips:
+            passed_on = self._n_clients * gossip.size if has_same_clients else self.vector
+            size += min(self.vector, passed_on) if gossip.compressed else gossip.size
+        return size
+
+    def _server_sizes(self, calls: RoundCalls, *, is_first: bool) -> list[tuple[int, int]]:
+        """Return the bytes that a client receives before each phase, and those that it sends."""
+        phases = calls.phases
+        # the first download of a round is the answer to a last phase
+        before = [phases[i - 1] for i in range(len(phases))]
+        if is_first and before:
+            before[0] = before[0][1:]  # the clients already have the model
+        pairs = zip(before, phases, strict=True)
+        return [(self._answer_size(answered), _size(sent)) for answered, sent in pairs]
+
+    def _bytes_of_client(self, calls: RoundCalls, *, is_first: bool = False) -> int:
+        return sum(map(sum, self._server_sizes(calls, is_first=is_first)))
+
+    def _with_server(self, t: int, calls: RoundCalls, clients: Ints) -> Sequence[Stage]:
+        """Return the stages of round t, in which these nodes talk to a server."""
+        server = np.array([self.run.member.nodes])
+        each = np.arange(len(clients))
+        only = np.zeros_like(each)
+        stages: list[Stage] = []
+        sizes = self._server_sizes(calls, is_first=t == 0)
+        for n_gradients, (received, sent) in zip(calls.gradients, sizes, strict=False):
+            if received:
+                down = Links(each, only, np.full_like(each, received))
+                stages.append(Phase(down, server, clients, together=True))
+            up = Links(only, each, np.full_like(each, sent))
+            stages += [n_gradients, Phase(up, clients, server, together=True)]
+        return [stage for stage in (*stages, calls.gradients[-1]) if stage]
+
+
+def _size(gossips: Sequence[Gossip]) -> int:
+    """Return the bytes of one message of each gossip that sends any."""
+    return sum(gossip.size for gossip in gossips if gossip.phase is not None)
+
+
+def _size_along_w(gossips: RoundCalls | Sequence[Gossip]) -> int:
+    """Return the bytes that gossips send over each link of the mixing matrix W."""
+    listed = gossips.gossips if isinstance(gossips, RoundCalls) else gossips
+    return _size([gossip for gossip in listed if gossip.along is None])
+
+
+def _of_rounds(
+    of_block: Callable[[int], NDArray[np.generic] | None], start: int, n_rounds: int
+) -> Ints:
+    """Join the draws of consecutive rounds, (rounds, k), from those of blocks of 64 rounds."""
+    numbers = range(start // BLOCK, (start + n_rounds - 1) // BLOCK + 1)
+    blocks = [np.asarray(of_block(number)) for number in numbers]
+    return np.concatenate(blocks)[start % BLOCK :][:n_rounds]

@@ -1,0 +1,243 @@
+"""The clock: plays the account of a run on the machines of a network, round by round.
+
+It knows no algorithm, only gradients at nodes and messages on links. `Network` sets out the model.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from teleport_bench.conditions.network import Network
+from teleport_bench.costs.account import Account, RoundCosts
+from teleport_bench.costs.machines import Machines
+from teleport_bench.costs.messages import AllReduce, Phase
+from teleport_bench.costs.queues import Queues
+from teleport_bench.costs.sharing import Sent, delayed_at_receivers, delayed_at_senders
+
+Floats = NDArray[np.float64]
+
+
+class _Snapshot(NamedTuple):
+    """The state of a clock between two rounds."""
+
+    times: Floats
+    """When each model is ready, followed by the times of all queues."""
+    sent: Floats
+    """The bytes that each node has sent."""
+
+
+class Clock:
+    """The simulated time and the traffic of a run, after a growing number of rounds.
+
+    Args:
+        account: What the rounds cost.
+        network: The machines.
+
+    Attributes:
+        rounds: The number of rounds so far.
+
+    Raises:
+        UserError: If the network describes too few nodes, or its graph does not exist on them.
+    """
+
+    def __init__(self, account: Account, network: Network) -> None:
+        member = account.run.member
+        self._account = account
+        self._machines = Machines(network, member, account.vector)
+        self._has_barriers = network.mode == "synchronous"
+        self._fused = network.form == "fused"
+        self._sends_ahead = account.run.algorithm.sends_ahead
+        self.rounds = 0
+        self._ready = np.zeros(member.active)
+        """When each model has finished its last stage. It is replaced, never changed in place."""
+        self._ready_before = self._ready
+        """The same, a round earlier."""
+        self._deferred: Phase | None = None
+        self._last_gossip: Sent | None = None
+        """The last stage so far, if it is a phase whose messages share their senders' ports."""
+        self._sent = np.zeros(member.nodes + 1)
+        # With barriers every phase finds its ports empty, so queues are not needed.
+        n_queues = 0 if self._has_barriers else member.nodes + 1
+        self._processors, self._uploads, self._downloads = (Queues(n_queues) for _ in range(3))
+        self._repetition = None if network.stragglers else account.repetition
+        self._period_before: _Snapshot | None = None
+        self._gain: _Snapshot | None = None
+        """What each further period adds to the state, once that is known."""
+
+    @property
+    def time(self) -> float:
+        """When every model has received all of its messages, if the run ends here."""
+        if self._deferred is None:
+            return float(self._ready.max())
+        return float(self._send(self._ready, self._deferred, book=False).max())
+
+    @property
+    def bytes_by_node(self) -> Floats:
+        """The bytes that each node and the server have sent, if the run ends here; (n + 1,)."""
+        sent = self._sent.copy()
+        if self._deferred is not None:
+            sent[self._deferred.source] += self._deferred.bytes_by_source
+        return sent
+
+    @property
+    def time_per_round(self) -> float | None:
+        """The mean time of all later rounds; None unless they are known to repeat."""
+        if self._gain is None or self._repetition is None:
+            return None
+        return float(self._gain.times.max()) / self._repetition[1]
+
+    def advance_to(self, rounds: int) -> None:
+        """Play rounds until there are so many. Periods that repeat are skipped."""
+        while self.rounds < rounds:
+            if self._repetition:
+                self._skip_periods(rounds, *self._repetition)
+            if self.rounds < rounds:
+                self._play_round()
+
+    def _skip_periods(self, rounds: int, first: int, period: int) -> None:
+        """Find out whether all periods now take the same time, and then skip the whole ones."""
+        if self.rounds < first or (self.rounds - first) % period:
+            return
+        if self._gain is None:
+            before, self._period_before = self._period_before, self._snapshot()
+            if before is None:
+                return
+            now = self._period_before
+            gain = now.times - before.times
+            # Times that stand still belong to ports that are not used, or to old idle times.
+            is_equal = (gain == 0) | (np.abs(gain - gain.max()) <= 1e-12 * now.times.max())
+            if not is_equal.all() or np.ptp(gain[: len(self._ready)]) > 1e-12 * now.times.max():
+                return
+            self._gain = _Snapshot(gain, now.sent - before.sent)
+        n_periods = (rounds - self.rounds) // period
+        if n_periods:
+            self.rounds += n_periods * period
+            self._sent += n_periods * self._gain.sent
+            of_models, of_queues = np.split(n_periods * self._gain.times, [len(self._ready)])
+            self._ready = self._ready + of_models
+            for queues, gain in zip(self._queues, np.split(of_queues, 3), strict=True):
+                queues.times += gain.reshape(queues.times.shape)
+
+    @property
+    def _queues(self) -> tuple[Queues, ...]:
+        return self._processors, self._uploads, self._downloads
+
+    def _snapshot(self) -> _Snapshot:
+        times = [self._ready, *(queues.times.ravel() for queues in self._queues)]
+        return _Snapshot(np.concatenate(times), self._sent.copy())
+
+    def _play_round(self) -> None:
+        """Add the time and the bytes of the next round."""
+        costs = self._account.round(self.rounds, fused=self._fused)
+        gradient_time = self._machines.gradient_times(self.rounds, costs.holders)
+        if costs.working is not None:
+            gradient_time = gradient_time * costs.working
+        ready = self._ready
+        head_start = None
+        if costs.teleport is not None:
+            if self._last_gossip is not None:
+                transfer = self._machines.transfer(costs.teleport)
+                self._ready = delayed_at_senders(ready, self._last_gossip, costs.teleport, transfer)
+            ready = self._teleport(costs.teleport)
+            if not self._has_barriers and not self._sends_ahead:
+                ready = self._with_early_gossip(ready, costs, gradient_time)
+            if self._sends_ahead:  # the parameters took as long, but left a round earlier
+                head_start = self._ready_before + (ready - self._ready)
+        for stage in costs.stages:
+            self._last_gossip = None
+            if isinstance(stage, Phase):
+                ready = self._send(ready, stage)
+                self._sent[stage.source] += stage.bytes_by_source
+            elif isinstance(stage, AllReduce):
+                ready = self._all_reduce(ready, stage)
+            else:
+                work = stage * gradient_time
+                start = ready if head_start is None else head_start
+                if not self._has_barriers:
+                    start = self._processors.serve(costs.holders, start, work)
+                ready = np.maximum(ready, start + work)
+            head_start = None
+        if self._has_barriers and costs.deferred is None:
+            ready = np.full_like(ready, ready.max())
+        self._ready_before, self._ready = self._ready, ready
+        self._deferred = costs.deferred
+        self.rounds += 1
+
+    def _teleport(self, phase: Phase) -> Floats:
+        """Move the models to their next nodes, and return when each has arrived."""
+        self._sent[phase.source] += phase.bytes_by_source
+        network = self._machines.network
+        shares_ports = network.has_bandwidths or (network.transmission and not self._has_barriers)
+        if self._sends_ahead and not shares_ports:
+            # Half of a token has travelled a round earlier, and has delayed no other message.
+            links = phase.links
+            early = (links.rows == links.cols) * links.sizes / 2
+            phase = Phase(links._replace(sizes=links.sizes - early), phase.source, phase.target)
+        return self._send(self._ready, phase)
+
+    def _with_early_gossip(
+        self, arrival: Floats, costs: RoundCosts, gradient_time: Floats
+    ) -> Floats:
+        """Delay the models whose teleport shares its port with the gossip of earlier models."""
+        assert costs.teleport is not None
+        match costs.stages:
+            case [int() as n_gradients, Phase(together=False) as gossip, *_]:
+                work = n_gradients * gradient_time
+            case [Phase(together=False) as gossip, *_]:
+                work = np.zeros_like(arrival)
+            case _:
+                return arrival
+        transfer = self._machines.transfer
+        phases = (costs.teleport, transfer(costs.teleport)), (gossip, transfer(gossip))
+        return delayed_at_receivers(self._ready, arrival, work, *phases)
+
+    def _all_reduce(self, ready: Floats, reduce: AllReduce) -> Floats:
+        """Return when an all-reduce ends, which begins when the last of its nodes is ready."""
+        steps, duration = self._machines.all_reduce(reduce)
+        for step, repetitions in steps:
+            self._sent[step.source] += repetitions * step.bytes_by_source
+        return np.full_like(ready, ready.max() + duration)
+
+    def _send(self, ready: Floats, phase: Phase, *, book: bool = True) -> Floats:
+        """Return when each model has its messages of a phase, given when each is ready; (k,)."""
+        transfer = self._machines.transfer(phase)
+        if self._has_barriers or phase.together:
+            return np.full_like(ready, ready.max() + transfer.duration)
+        rows, cols, _ = phase.links
+        start = passed = ready[cols]
+        if transfer.sending is not None and transfer.leaves is not None:
+            port_free = self._uploads.serve(phase.source, ready, transfer.sending, book=book)
+            start = np.where(phase.sizes > 0, port_free[cols], start)
+            passed = start + transfer.leaves
+            if book and self._machines.network.upload is not None:
+                self._last_gossip = Sent(phase, transfer, passed)
+        if transfer.receiving is not None:
+            received = self._receive(phase, start, transfer.receiving, book=book)
+            passed = np.where(transfer.receiving > 0, np.maximum(passed, received[rows]), passed)
+        arrival = ready.copy()
+        np.maximum.at(arrival, rows, passed + transfer.link)
+        return arrival
+
+    def _receive(self, phase: Phase, start: Floats, work: Floats, *, book: bool) -> Floats:
+        """Return when each target's port has taken in its messages, (k,).
+
+        A message begins at `start`, and needs the port for the time `work`; (entries,) each.
+        """
+        rows = phase.links.rows
+        total = np.bincount(rows, work, len(phase.target)).astype(float)
+        order = np.lexsort((start, rows))
+        # A port cannot end before a message has begun, and it and all later ones have passed.
+        work_from = np.cumsum(total)[rows[order]] - np.cumsum(work[order]) + work[order]
+        end = np.zeros_like(total)
+        np.maximum.at(end, rows[order], np.where(work[order] > 0, start[order] + work_from, 0))
+        return self._downloads.serve(phase.target, end - total, total, book=book) + total
+
+
+def whole_bytes(amount: float) -> int:
+    """Round bytes up. The shares of an all-reduce are fractions, whose sum has rounding errors."""
+    nearest = round(amount)
+    return nearest if math.isclose(amount, nearest, rel_tol=1e-11) else math.ceil(amount)

@@ -1,0 +1,164 @@
+"""Sets of messages that are sent at the same time: who sends how much to whom."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from teleport_bench.core.earlier_names import keep_earlier_names
+from teleport_bench.core.seeds import BLOCK
+from teleport_bench.topologies import AnyTopology, RandomTopology
+from teleport_bench.topologies.means import Mean, RandomMeans
+from teleport_kernels import Mixing
+
+Ints = NDArray[np.int64]
+
+
+class Links(NamedTuple):
+    """Messages between models, as a sparse matrix: entry (a, b) is a message from b to a."""
+
+    rows: Ints
+    """The receiving model of each entry, (entries,)."""
+
+    cols: Ints
+    """The sending model of each entry, (entries,)."""
+
+    sizes: NDArray[Any]
+    """The bytes of each message, (entries,). Only the parts of an all-reduce may be fractions."""
+
+
+@dataclass(frozen=True, eq=False)
+class Phase:
+    """Messages between nodes that are sent at the same time, such as those of one gossip.
+
+    Entry (a, b) of the links goes from node source[b] to node target[a]. If these are the same
+    node nothing is sent, but model a still has to wait for model b.
+    """
+
+    links: Links
+    """The messages, between models."""
+
+    source: Ints
+    """The node that sends the messages of each model. All differ, and a server is node n."""
+
+    target: Ints
+    """The node that receives the messages for each model. All differ, and a server is node n."""
+
+    together: bool = False
+    """Whether all nodes wait for each other in any network, as they do for a server."""
+
+    @functools.cached_property
+    def senders(self) -> Ints:
+        """The sending node of each entry."""
+        return self.source[self.links.cols]
+
+    @functools.cached_property
+    def receivers(self) -> Ints:
+        """The receiving node of each entry."""
+        return self.target[self.links.rows]
+
+    @functools.cached_property
+    def sizes(self) -> NDArray[Any]:
+        """The bytes that each entry sends: 0 within a node."""
+        sizes: NDArray[Any] = self.links.sizes * (self.senders != self.receivers)
+        return sizes
+
+    @functools.cached_property
+    def bytes_by_source(self) -> NDArray[np.float64]:
+        """The bytes that each node of `source` sends."""
+        return np.bincount(self.links.cols, self.sizes, len(self.source)).astype(float)
+
+
+@dataclass(frozen=True, eq=False)
+class AllReduce:
+    """A mean over some nodes, which all of them receive. The network chooses its messages."""
+
+    nodes: Ints
+    """The nodes that take part, (k,)."""
+
+    size: int
+    """The bytes that each contributes."""
+
+
+def bytes_of_all_reduce(n_nodes: int, size: int) -> int:
+    """Return the least that n nodes send in an all-reduce (Patarasuk and Yuan 2009)."""
+    return 2 * (n_nodes - 1) * size
+
+
+def links_of(mixing: Mixing, size: int = 1) -> Links:
+    """Return the links of a matrix, whose messages all have the same size."""
+    rows = mixing.rows.numpy()
+    return Links(rows, mixing.indices.numpy(), np.full_like(rows, size))
+
+
+@functools.lru_cache(maxsize=1024)
+def entries_between(W: Mixing) -> int:
+    """Count the entries W[a, b], a != b: the messages of a gossip."""
+    if isinstance(W, Mean):  # its entries are not stored
+        return W.nnz - len(W.among)
+    return int((W.rows != W.indices).sum())
+
+
+def diagonal(sizes: Ints) -> Links:
+    """Return a message from each model to itself, with which it moves to another node."""
+    models = np.arange(len(sizes))
+    return Links(models, models, sizes)
+
+
+def join(parts: Sequence[Links], n_models: int) -> Links:
+    """Merge links, so that two models exchange one message with the total size."""
+    if len(parts) == 1:
+        return parts[0]
+    rows, cols, sizes = map(np.concatenate, zip(*parts, strict=True))
+    entries, position = np.unique(rows * n_models + cols, return_inverse=True)
+    total = np.zeros_like(entries)
+    np.add.at(total, position, sizes)
+    return Links(entries // n_models, entries % n_models, total)
+
+
+class GraphLinks:
+    """The links of each round of a topology.
+
+    Args:
+        graphs: The mixing matrices.
+    """
+
+    def __init__(self, graphs: AnyTopology) -> None:
+        self._graphs = graphs
+        self._in_blocks = isinstance(graphs, RandomTopology) and not isinstance(graphs, RandomMeans)
+        # two blocks of 64 rounds, since the first round of one needs the last of the one before
+        self._drawn = functools.lru_cache(maxsize=2)(self._draw)
+
+    def of(self, t: int, size: int = 1) -> Links:
+        """Return the links of W^(t), whose messages all have the same size."""
+        if not self._in_blocks:
+            return links_of(self._graphs.mixing(t), size)
+        rows, cols, n_entries = (part[t % BLOCK] for part in self._drawn(t // BLOCK))
+        return Links(rows[:n_entries], cols[:n_entries], np.full(n_entries, size))
+
+    def count_messages(self, rounds: Ints) -> Ints:
+        """Count the entries W^(t)[a, b], a != b, in each of some consecutive rounds."""
+        graphs = self._graphs
+        if not self._in_blocks:
+            in_period = rounds % graphs.period if graphs.period else rounds
+            used, position = np.unique(in_period, return_inverse=True)
+            return np.array([entries_between(graphs.mixing(t)) for t in used.tolist()])[position]
+        counts = []
+        for number in range(rounds[0] // BLOCK, rounds[-1] // BLOCK + 1):
+            rows, cols, n_entries = self._drawn(number)
+            is_entry = np.arange(rows.shape[1]) < n_entries[:, None]
+            counts.append((is_entry & (rows != cols)).sum(1))
+        return np.concatenate(counts)[rounds[0] % BLOCK :][: len(rounds)]
+
+    def _draw(self, number: int) -> tuple[Ints, Ints, Ints]:
+        """Return padded rows and columns, (rounds, entries), and the entries of each round."""
+        block = self._graphs.draw(number)
+        return block.rows, block.indices, block.indptr[:, -1]
+
+
+keep_earlier_names(__name__)

@@ -1,0 +1,63 @@
+"""Ends a run when its budget is spent, for steps whose costs are only known as they run."""
+
+from __future__ import annotations
+
+import bisect
+import contextlib
+from collections.abc import Iterator
+
+from teleport_bench.conditions.network import Network
+from teleport_bench.core.seeds import BLOCK
+from teleport_bench.costs.budgets import TOLERANCE, Spending
+from teleport_bench.engine.context import Context
+from teleport_bench.engine.tally import Tally
+from teleport_bench.spec.components import schedule_of
+
+
+class Deadline:
+    """Follows how much of its `budget` a run has spent.
+
+    The run's `rounds` are only a limit, so its schedule and evaluations follow its progress: the
+    share of the budget that is spent, times `rounds`.
+
+    Args:
+        context: The components and buffers of a fleet with only this run.
+        tally: Its costs, which are counted from the calls of its steps.
+
+    Attributes:
+        has_passed: Whether the last round has exceeded the budget.
+    """
+
+    def __init__(self, context: Context, tally: Tally) -> None:
+        spec = context.run.spec
+        assert spec.budget is not None
+        assert tally.counted is not None
+        (account,) = tally.accounts
+        network = Network.model_validate(spec.budget.network) if spec.budget.network else None
+        self._spending = Spending(account, spec.budget.unit, network)
+        self._amount = spec.budget.amount
+        self._rounds = spec.rounds
+        self._draws = context.draws
+        self._schedule = schedule_of(spec)
+        self._evaluations = context.run.evaluations()[:-1]  # the end is evaluated when it comes
+        self.has_passed = False
+        self._progress = 0
+        self.spend(len(tally.counted))
+
+    @contextlib.contextmanager
+    def scheduled(self, t: int) -> Iterator[None]:
+        """Scale the step size of round t by the schedule, in this block."""
+        lr = self._draws.lr[t % BLOCK]
+        unscaled = lr.clone()
+        lr *= float(self._schedule(min(self._progress, self._rounds - 1)))
+        yield
+        lr.copy_(unscaled)  # later blocks may use the same tensor
+
+    def spend(self, rounds: int) -> bool:
+        """Take note that so many rounds are made, and tell whether an evaluation is due."""
+        share = self._spending.after(rounds) / self._amount
+        self.has_passed = share > 1 + TOLERANCE
+        n_passed = bisect.bisect_right(self._evaluations, self._progress)
+        self._progress = max(rounds, int(share * self._rounds))
+        is_due = bisect.bisect_right(self._evaluations, self._progress) > n_passed
+        return is_due or rounds == self._rounds

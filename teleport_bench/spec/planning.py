@@ -1,0 +1,205 @@
+"""Plans how many rounds a run gets for a budget, and remembers the answers for stored suites."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from teleport_bench.conditions.network import Network
+from teleport_bench.core.errors import UserError
+from teleport_bench.core.registry import BuiltIn
+from teleport_bench.core.strict_model import SettingsError
+from teleport_bench.costs.budgets import Spending, Unit
+from teleport_bench.costs.rounds import PROBED_ROUNDS, CallsByRound
+from teleport_bench.spec.settings import MAX_COUNT
+
+MAX_SAVINGS = 100
+"""A step whose costs depend on its values gets at most so many times the rounds that its budget
+would pay for at the highest rehearsed costs. This ends a run that no longer spends anything.
+"""
+
+LIKE_DSGD = ("nodes", "problem", "precision", "seed", "away")
+"""The settings that the D-SGD of a suite's `equal` has in common with the run."""
+
+
+class Planned(NamedTuple):
+    """The rounds for a budget."""
+
+    rounds: float
+    """The rounds that it pays for, with a fraction of the next one."""
+    amount: float
+    """The budget."""
+    is_certain: bool = True
+    """Whether the costs are known in advance. If not, `rounds` is only a limit."""
+    depends_on_seed: bool = False
+    """Whether another seed may get other rounds."""
+    network: dict[str, Any] | None = None
+    """For a budget of time: the settings of the network."""
+
+
+class Planner:
+    """Finds the rounds that budgets pay for.
+
+    Args:
+        validate: Turns settings into a `RunSpec`.
+        network: Returns the network, if a budget of time needs it.
+        stored: The answers so far, by a hash of their question. New ones are added. A suite stores
+            them, so that its results open with the same runs, and without data sets.
+    """
+
+    def __init__(
+        self,
+        validate: Callable[[dict[str, Any]], Any],
+        network: Callable[[], Network | None] = lambda: None,
+        stored: dict[str, list[Any]] | None = None,
+    ) -> None:
+        self._validate = validate
+        self._network = network
+        self._stored = stored
+
+    def plan(self, settings: Mapping[str, Any], unit: Unit, amount: float) -> Planned | None:
+        """Plan the rounds in which a run spends an amount.
+
+        Args:
+            settings: Those of its settings that costs can depend on, not yet validated.
+            unit: The kind of cost.
+            amount: The budget.
+
+        Returns:
+            The rounds; None if the settings are invalid.
+
+        Raises:
+            UserError: If the budget cannot be planned.
+        """
+        return self._remembered(settings, unit, amount, lambda _: amount)
+
+    def plan_as_dsgd(
+        self,
+        settings: Mapping[str, Any],
+        unit: Unit,
+        reference: Mapping[str, Any],
+        topology: Any,
+        rounds: int,
+    ) -> Planned | None:
+        """Plan the rounds in which a run spends as much as D-SGD does in some rounds.
+
+        Args:
+            settings: Those of its settings that costs can depend on, not yet validated.
+            unit: The kind of cost.
+            reference: The settings from which D-SGD takes its nodes, problem and outages.
+            topology: The graph of D-SGD.
+            rounds: The rounds of D-SGD.
+
+        Returns:
+            The rounds; None if the settings are invalid.
+
+        Raises:
+            UserError: If the budget cannot be planned.
+        """
+        if unit == "batches" and settings.get("active") in (None, settings.get("nodes")):
+            # Outages cost this run and D-SGD the same share of their gradients.
+            settings = {key: value for key, value in settings.items() if key != "away"}
+            reference = settings
+        dsgd = {key: reference[key] for key in LIKE_DSGD if key in reference and key != "seed"}
+        dsgd |= {"algorithm": BuiltIn("dsgd")} | (
+            {} if unit == "batches" else {"topology": topology}
+        )
+
+        def spent_by_dsgd(seed: int) -> float:
+            if unit == "batches" and not dsgd.get("away"):
+                return float(rounds * dsgd["nodes"])
+            try:
+                run = self._validate(dsgd | {"seed": seed, "lr": 0.1, "rounds": 1}).resolve()
+            except UserError as error:
+                raise UserError(
+                    f"equal compares with D-SGD on the suite's graph: {error}"
+                ) from None
+            account = run.account(n_params=1 if unit == "batches" else None)
+            return Spending(account, unit, self._network_for(unit)).after(rounds)
+
+        return self._remembered(settings, unit, [dsgd, rounds], spent_by_dsgd)
+
+    def _network_for(self, unit: Unit) -> Network | None:
+        if unit != "time":
+            return None
+        network = self._network()
+        if network is None:
+            raise UserError(
+                "a budget of time needs machines: add a [network] to the suite, or in Python use "
+                "tb.with_budget(spec, network, budget)"
+            )
+        return network
+
+    def _remembered(
+        self, settings: Mapping[str, Any], unit: Unit, budget: Any, amount: Callable[[int], float]
+    ) -> Planned | None:
+        """Look up or compute the rounds for a budget, whose amount is a function of the seed."""
+        # Only outages make epochs differ noticeably between seeds; others can share a fleet.
+        depends_on_seed = unit != "batches" or bool(settings.get("away"))
+        if not depends_on_seed:
+            settings = {key: value for key, value in settings.items() if key != "seed"}
+        network = self._network_for(unit)
+        machines = None
+        if network:
+            machines = network.model_dump(mode="json", exclude_defaults=True)
+            machines["compute"] = network.compute
+            if not network.in_seconds and not isinstance(budget, list):
+                raise UserError(
+                    "the network counts time in messages, not in seconds: give it a latency, a "
+                    "bandwidth or a name"
+                )
+        key = None
+        answer = None
+        if self._stored is not None:
+            question = json.dumps([settings, unit, budget, machines], sort_keys=True, default=repr)
+            key = hashlib.sha256(question.encode()).hexdigest()[:16]
+            answer = self._stored.get(key)
+        if answer is None:
+            answer = self._compute(settings, unit, amount, network)
+            if answer is None:
+                return None
+            if self._stored is not None and key is not None:
+                self._stored[key] = answer
+        rounds, planned_amount, is_certain = answer
+        return Planned(rounds, planned_amount, is_certain, depends_on_seed, machines)
+
+    def _compute(
+        self,
+        settings: Mapping[str, Any],
+        unit: Unit,
+        amount_of: Callable[[int], float],
+        network: Network | None,
+    ) -> list[Any] | None:
+        """Return the rounds, the amount, and whether they are certain; None for a mistake."""
+        has_sizes = unit in ("time", "bytes")
+        try:
+            spec = self._validate({**settings, "lr": 0.1, "rounds": 1})
+        except SettingsError:
+            return None
+        try:
+            run = spec.resolve()
+        except UserError:
+            if has_sizes:
+                raise
+            return None  # such as a graph that does not exist, which is reported with the others
+        n_params = run.problem.n_params if has_sizes else 1
+        amount = amount_of(spec.seed)
+        rehearsed = run.rehearse(n_params)
+
+        def rounds_of(calls: CallsByRound) -> float:
+            return Spending(run.account(calls, n_params), unit, network).rounds_for(amount)
+
+        # A step may only begin to read its values in a late round.
+        answers = [] if rehearsed.reads_values else [rounds_of(rehearsed)]
+        if rehearsed.is_uncertain:
+            alternatives = rehearsed.alternatives(max(len(rehearsed), PROBED_ROUNDS))
+            answers = [rounds_of(calls) for calls in alternatives]
+        if min(answers) == math.inf:
+            raise UserError(f"the run spends no {unit}, and so would never end: set rounds")
+        rounds = min(max(answers), MAX_SAVINGS * min(answers))
+        if len(set(answers)) > 1:
+            return [min(max(rounds, 1), MAX_COUNT), amount, False]
+        return [rounds, amount, True]
