@@ -14,6 +14,7 @@ from teleport_bench.core.errors import UserError, counted, first_few
 from teleport_bench.problems.base import checked_description
 from teleport_bench.record import Record, Records
 from teleport_bench.record.corrections import faults_of
+from teleport_bench.record.own_components import NAMESAKE
 from teleport_bench.spec.components import problem_of
 from teleport_bench.spec.run import canonical
 from teleport_bench.suite.suite import Suite
@@ -41,7 +42,9 @@ class Outdated:
     def cause(self) -> str:
         """What has outdated the runs, to follow the word "by"."""
         faults = {fault for faults in self.faults.values() for fault in faults}
-        causes = ["a later correction"] if faults - {CHANGED_DATA} else []
+        namesakes = {fault for fault in faults if fault.startswith(NAMESAKE)}
+        causes = ["a later correction"] if faults - {CHANGED_DATA} - namesakes else []
+        causes += [NAMESAKE] if namesakes else []
         causes += [CHANGE_OF_DATA] if CHANGED_DATA in faults else []
         return " or ".join(causes)
 
@@ -55,19 +58,21 @@ class Outdated:
 
     @property
     def reasons(self) -> list[str]:
-        """A sentence for each correction, and one for changed data."""
+        """A sentence for each fault."""
         counts = Counter(fault for faults in self.faults.values() for fault in faults)
-        return [
-            f"Some runs ({count}) were made on data that have changed since."
-            if fault == CHANGED_DATA
-            else f"Some runs ({count}) were made by earlier rules, by which {fault}."
-            for fault, count in counts.items()
-        ]
+        return [f"Some runs ({count}) were made {_how(fault)}." for fault, count in counts.items()]
 
     @property
     def in_full(self) -> str:
         """A longer warning: the affected methods, and then each reason on its own line."""
         return "\n".join([f"Results of {first_few(self.methods)} are outdated.", *self.reasons])
+
+
+def _how(fault: str) -> str:
+    """Say how the runs with a fault were made."""
+    if fault == CHANGED_DATA:
+        return "on data that have changed since"
+    return f"with {fault}" if fault.startswith(NAMESAKE) else f"by earlier rules, by which {fault}"
 
 
 def outdated_runs(suite: Suite, records: Mapping[str, Record]) -> Outdated | None:

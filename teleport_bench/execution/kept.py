@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from teleport_bench.core.errors import UserError, first_line
 from teleport_bench.core.files import replacing
+from teleport_bench.core.registry import MODELS
 from teleport_bench.data.tokenizer import Tokenizer
 from teleport_bench.models.module import ModuleRows
 from teleport_bench.models.pretrained import Pretrained
@@ -158,7 +159,7 @@ def _tokenizer_of(record: Record) -> Tokenizer | None:
     with contextlib.suppress(UserError):  # a folder may have none, if the user has made the tokens
         if data.get("tokenizer"):
             return Tokenizer(data["tokenizer"], data.get("tokenizer_revision"))
-        if model["name"] == "pretrained":
+        if MODELS.built_in_name(model) == "pretrained":
             return Tokenizer(model["source"], model["revision"])
     return None
 

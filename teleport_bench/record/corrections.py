@@ -19,7 +19,7 @@ from teleport_bench.conditions.outages import Law
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.native.tape import is_built_in
-from teleport_bench.record.own_components import namesakes_in
+from teleport_bench.record.own_components import NAMESAKE, namesakes_in
 from teleport_bench.record.records import has_one_scale
 from teleport_bench.record.schema import Record
 from teleport_bench.spec.run import RunSpec
@@ -404,7 +404,7 @@ def faults_of(record: Record, run_id: str) -> list[str]:
     if record.status == "failed":
         return []
     faults = [c.fault for c in CORRECTIONS if c.number > contained and c.affects(record)]
-    faults += namesakes_in(record)
+    faults += [f"{NAMESAKE}: {namesake}" for namesake in namesakes_in(record)]
     # Two early corrections changed the ids of the affected runs, and so have no number.
     if record.id != run_id and has_one_scale(record.spec):
         faults.append("QSGD had one scale for a whole message")

@@ -13,6 +13,9 @@ from teleport_bench.core import plugins, registry
 from teleport_bench.problems.losses import BUILT_IN_MEASURES, MEASURES
 from teleport_bench.record.schema import Record
 
+NAMESAKE = "another component of the same name"
+"""The start of the fault of a record for which `namesakes_in` finds any."""
+
 UNKNOWN_NAMESAKE = "a plugin that is not loaded took the place of a built-in component"
 
 

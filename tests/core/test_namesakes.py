@@ -166,7 +166,7 @@ def test_a_folder_with_the_runs_of_the_other_one_is_refused_marked_and_updated(
         assert "in which the algorithm 'extra' was" in refused.err
         with pytest.warns(RuntimeWarning, match=r"suite\.json was run with"):
             tb.load_results("out/s")
-        assert "the algorithm 'extra' was" in capsys.readouterr().err
+        assert "of the same name: the algorithm 'extra' was" in capsys.readouterr().err
         assert " 2 of them new" in "".join(bench(*command, "--update")[1:])
         assert Store(Path("out/s")).read()[run("extra").id].curves == expected
         assert " 0 of them new" in "".join(bench(*command)[1:])

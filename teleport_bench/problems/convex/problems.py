@@ -108,7 +108,8 @@ class LogisticRegression(LinearProblem):
         values = [_as_number(label) for label in labels]
         if all(value is None for value in values):
             values = targets.tolist()
-        if self.data["name"] == "table" and self.data["standardise"] and not written:
+        is_table = DATA.built_in_name(self.data) == "table"
+        if is_table and self.data["standardise"] and not written:
             self._check_classes_of_table(targets)
         chosen = [
             {
@@ -184,7 +185,7 @@ class LeastSquares(LinearProblem):
     def samples(self, part: str) -> Arrays | None:
         arrays = self.features.parts().get(part)
         labels = self.features.labels
-        if arrays is not None and self.data["name"] == "npz" and len(labels) > 2:
+        if arrays is not None and DATA.built_in_name(self.data) == "npz" and len(labels) > 2:
             raise UserError(
                 f"{self.features.name} has {len(labels)} classes as targets, such as "
                 f"{labels[0]!r}, expected numbers: use the problem 'classification'"
