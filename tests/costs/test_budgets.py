@@ -153,7 +153,8 @@ def test_tables_and_figures_group_by_the_budget(tmp_path):
     assert (tmp_path / "budgets/tables/t.md").read_text().count("T = 30 s") == 2
     points = (tmp_path / "budgets/figures/f.csv").read_text().splitlines()
     assert sum("TELEPORTATION" in line for line in points) >= 40
-    assert results.runs["rounds"].tolist() == [run.spec.rounds for run in suite.planned()]
+    assert results.runs["rounds"].to_dict() == {r.spec.id: r.spec.rounds for r in suite.planned()}
+    assert set(results.runs["budget"]) == {"30 s", "60 s"}
 
 
 def test_a_stored_suite_keeps_its_rounds(monkeypatch):
