@@ -14,13 +14,14 @@ from typing import Annotated, ClassVar, Literal, Protocol, TypeVar
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 from pydantic import Field
 from torch import Tensor
 
 from teleport_bench.compressors import Compressor
 from teleport_bench.core.earlier_names import AdoptsEarlierAttributes, keep_earlier_names
 from teleport_bench.core.errors import UserError
+from teleport_bench.core.node_data import NodeData
 from teleport_bench.core.registry import Choice
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.topologies import AnyTopology, topology, with_run_seed
@@ -45,7 +46,7 @@ Activation = Literal["all", "uniform"]
 """Which nodes are active in a round.
 
 "all": every node is active and keeps its own model. "uniform": k distinct nodes are drawn in each
-round, and the k models move to them.
+round, and the k models move to them. An algorithm that overrides `holders` chooses these itself.
 """
 
 MomentumBuffer = Literal["travels", "stays", "reset"]
@@ -548,6 +549,59 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
             True
         """
         return {}
+
+    def holders(
+        self,
+        previous: NDArray[np.int64] | None,
+        n_tokens: int,
+        nodes: NodeData,
+        random: np.random.Generator,
+    ) -> ArrayLike:
+        """Choose the active nodes of the next round. Unless it is overridden, `activation` decides.
+
+        Rounds are chosen ahead of the training, and sometimes again. So the choice must only depend
+        on the arguments, and nothing may be kept on `self`.
+
+        Args:
+            previous: The node that has held each model in the round before, (k,); None for round 0.
+            n_tokens: The number k of models.
+            nodes: The run's `n_nodes` and `seed`, and the `sizes` and `labels` of the nodes' data.
+            random: The source of randomness.
+
+        Returns:
+            k distinct nodes, of which the a-th gets model a.
+
+        Example:
+            >>> @tb.ALGORITHMS.register("by_size")
+            ... class BySize(tb.ALGORITHMS["teleportation"].component):
+            ...     def holders(self, previous, n_tokens, nodes, random):
+            ...         chance = nodes.sizes / nodes.sizes.sum()
+            ...         return random.choice(nodes.n_nodes, n_tokens, replace=False, p=chance)
+            >>> settings = dict(nodes=8, active=2, problem="quadratic", lr=0.1, rounds=5)
+            >>> tb.run(tb.RunSpec(algorithm="by_size", **settings)).status
+            'finished'
+        """
+        return random.choice(nodes.n_nodes, n_tokens, replace=False)
+
+    def physical_graph(self, n_nodes: int, seed: int) -> AnyTopology | None:
+        """Return the links that messages must follow, if not all nodes can reach each other.
+
+        Teleports and gossips then take shortest paths, and are counted on each of their links.
+
+        Args:
+            n_nodes: The number of nodes.
+            seed: The run's seed.
+
+        Returns:
+            A static, connected graph on all nodes; by default None, for a direct link between any
+            two.
+
+        Example:
+            >>> walk = tb.ALGORITHMS.build(tb.ALGORITHMS.resolve("teleportation_walk"))
+            >>> walk.physical_graph(8, seed=0)
+            <Topology: 8 nodes, static>
+        """
+        return None
 
     def finishes(self, n_nodes: int, seed: int) -> NDArray[np.bool_] | None:
         """Say which nodes finish a gradient in each round. `Round.lr` is 0 for the others.

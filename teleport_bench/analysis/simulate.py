@@ -72,14 +72,14 @@ def simulate(
         >>> costs.total_bytes.tolist()
         [6400, 64000]
     """
-    counted = None
+    counted = node_data = None
     if isinstance(spec, Record):
-        counted = spec.calls
+        counted, node_data = spec.calls, spec.node_data
         n_params = spec.problem.get("parameters") if n_params is None else n_params
         if at is None and spec.curves:
             at = [round(t) for t in spec.curves["rounds"]]
         spec = RunSpec.model_validate(spec.spec)
-    run = spec.resolve()
+    run = spec.resolve(node_data)
     rounds = np.array(run.evaluations() if at is None else at, dtype=np.int64)
     if rounds.size and rounds.min() < 0:
         raise ValueError(f"rounds must be at least 0, got {rounds.min()}")

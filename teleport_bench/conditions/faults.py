@@ -15,6 +15,7 @@ from pydantic import Field, PositiveFloat, model_validator
 from torch import Tensor
 
 from teleport_bench.conditions.active_nodes import draw_holders
+from teleport_bench.conditions.itinerary import Itinerary
 from teleport_bench.conditions.outages import Chains, Law, draw_opening
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.seeds import BLOCK, generator
@@ -169,8 +170,13 @@ class Placement(NamedTuple):
     away: Away | None = None
     """The outages of nodes, if there are any."""
 
+    itinerary: Itinerary | None = None
+    """The active nodes, if the algorithm chooses them itself."""
+
     def holders(self, block: int) -> Ints:
         """Draw the active nodes for a block of 64 rounds, one for each model; (rounds, k)."""
+        if self.itinerary:
+            return self.itinerary.holders(block)
         member = self.member
         absence = None
         if self.away and self.activation != "all":
@@ -226,7 +232,7 @@ def with_faults(graphs: AnyTopology, losses: Losses, placement: Placement) -> An
     Returns:
         The matrices W' with which the run mixes; `graphs` itself if no fault affects them.
     """
-    activation, member, away = placement
+    activation, member, away, _ = placement
     nodes_drop_out = away is not None and activation == "all"
     if not (nodes_drop_out or losses):
         return graphs

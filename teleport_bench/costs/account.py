@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
@@ -12,6 +13,7 @@ from numpy.typing import NDArray
 
 from teleport_bench.algorithms import Algorithm
 from teleport_bench.core.seeds import BLOCK
+from teleport_bench.costs.all_reduce import ring_steps
 from teleport_bench.costs.calls import Gossip, RoundCalls
 from teleport_bench.costs.messages import (
     AllReduce,
@@ -25,6 +27,7 @@ from teleport_bench.costs.messages import (
     links_of,
 )
 from teleport_bench.costs.rounds import STEADY_ROUND, CallsByRound
+from teleport_bench.costs.routes import Routes, routes_of
 from teleport_bench.problems import Member
 from teleport_bench.topologies import AnyTopology
 from teleport_kernels import Mixing
@@ -95,7 +98,8 @@ class Account:
     another node is one more. With `communication = "all_reduce"`, and in the rounds of
     `Topology.reduced`, each phase is an all-reduce instead. With a server, each client sends its
     vectors and receives the answer. The last answer of a round goes to the clients of the next one,
-    who in round 0 already have the model.
+    who in round 0 already have the model. If the algorithm has a `physical_graph`, each hop of a
+    phase's messages is a phase of its own.
     """
 
     run: CostedRun
@@ -127,12 +131,16 @@ class Account:
             order = slice(None) if working is None else np.argsort(~working, kind="stable")
             clients = holders[order][: self._n_clients]
             return RoundCosts(holders, working, None, self._with_server(t, calls, clients))
+        teleport = None
         if self._stays:
             stages = self._among_fixed_nodes(calls, self._first_with_graph_of(t))
-            return RoundCosts(holders, working, None, stages)
-        stages = self._among(holders, calls, t)
-        teleport = self._teleport(t, holders, fused=fused) if t else None
-        if fused and self._can_defer(t):
+        else:
+            stages = self._among(holders, calls, t)
+            teleport = self._teleport(t, holders, fused=fused and not self._routes) if t else None
+        if self._routes:
+            hops = (self._hops(stage) for stage in (teleport, *stages) if stage)
+            return RoundCosts(holders, working, None, [*itertools.chain(*hops)])
+        if fused and not self._stays and self._can_defer(t):
             *stages, last = stages
             assert isinstance(last, Phase)
             return RoundCosts(holders, working, teleport, stages, last)
@@ -170,6 +178,8 @@ class Account:
             sent = self._n_clients * each(self._bytes_of_client)
             if start == 0:
                 sent[0] = self._n_clients * self._bytes_of_client(self.calls.of(0), is_first=True)
+        elif with_bytes and self._routes:
+            sent = np.array([self._routed_bytes(t) for t in rounds.tolist()])
         elif with_bytes:
             sent = each(lambda calls: bytes_of_all_reduce(self._n_models, _size(calls.gossips)))
             if self.run.algorithm.communication != "all_reduce":
@@ -352,6 +362,31 @@ class Account:
             moves = moves * _of_rounds(self.run.attempts, start, len(rounds))
         return np.where(rounds > 0, moves.sum(1), 0)
 
+    # Nodes that cannot all reach each other
+
+    @functools.cached_property
+    def _routes(self) -> Routes | None:
+        member = self.run.member
+        graph = self.run.algorithm.physical_graph(member.nodes, member.seed)
+        return None if graph is None else routes_of(graph)
+
+    def _hops(self, stage: Stage) -> Sequence[Stage]:
+        """Divide a stage into one for each link that its messages pass, one after the other."""
+        assert self._routes is not None
+        if isinstance(stage, int):
+            return [stage]
+        return [hop for phase in _phases_of(stage) for hop in self._routes.hops(phase)]
+
+    def _routed_bytes(self, t: int) -> int:
+        """Return the bytes of round t, where a message counts once for each link of its path."""
+        assert self._routes is not None
+        holders = self._draws(t // BLOCK).holders[t % BLOCK]
+        stages = [*self._among(holders, self.calls.of(t), t)]
+        if t and not self._stays:
+            stages.append(self._teleport(t, holders, fused=False))
+        sending = (stage for stage in stages if not isinstance(stage, int))
+        return sum(self._routes.count_bytes(p) for stage in sending for p in _phases_of(stage))
+
     # A server
 
     def _answer_size(self, gossips: Sequence[Gossip]) -> int:
@@ -394,6 +429,13 @@ class Account:
             up = Links(only, each, np.full_like(each, sent))
             stages += [n_gradients, Phase(up, clients, server, together=True)]
         return [stage for stage in (*stages, calls.gradients[-1]) if stage]
+
+
+def _phases_of(stage: Phase | AllReduce) -> list[Phase]:
+    """Return a phase, or the steps of an all-reduce around a ring."""
+    if isinstance(stage, Phase):
+        return [stage]
+    return [step for step, repetitions in ring_steps(stage) for _ in range(repetitions)]
 
 
 def _size(gossips: Sequence[Gossip]) -> int:

@@ -23,7 +23,7 @@ from torch import Tensor
 
 import teleport_kernels as tk
 from teleport_bench import native
-from teleport_bench.conditions.faults import Placement, message_noise
+from teleport_bench.conditions.faults import message_noise
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import of_this_package
@@ -189,7 +189,8 @@ class Draws:
         if (algorithm.local_steps > 1 or self._has_server) and weights is not None:
             self._node_weights = weights[:, 0].to(spec.dtype).cpu().numpy()
             self.weighs_steps = True
-        self._placements = [Placement(algorithm.activation, m, spec.away) for m in stack.members]
+        placements = {run.member: run.placement for run in runs}
+        self._placements = [placements[member] for member in stack.members]
         self.some_idle = any(run.finishing(0) is not None for run in runs)
         """Whether some nodes take no step in some rounds, as they are away, slow or not sampled."""
 

@@ -19,6 +19,7 @@ from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import used_versions
+from teleport_bench.costs import calls
 from teleport_bench.engine.fleet import Fleet, Tick
 from teleport_bench.engine.recorder import RunOutcome
 from teleport_bench.execution import memory
@@ -149,7 +150,9 @@ def _advance(
 
 def with_place(error: Exception) -> str:
     """Format an error as "Type: message (file.py:line)", naming the line that raised it."""
-    frame = traceback.extract_tb(error.__traceback__)[-1]
+    frames = traceback.extract_tb(error.__traceback__)
+    # a step's calls may pass through the object that counts them
+    frame = next(frame for frame in reversed(frames) if frame.filename != calls.__file__)
     return f"{type(error).__name__}: {error} ({Path(frame.filename).name}:{frame.lineno})"
 
 
@@ -233,8 +236,16 @@ def _build_record(
         curves=outcome.curves,
         diverged_at=outcome.diverged_at,
         reached_at=outcome.reached_at,
+        node_data=_node_data_of(run),
         calls=outcome.calls,
     )
+
+
+def _node_data_of(run: Run) -> dict[str, Any] | None:
+    """Return what the run's method or graph has read of the nodes' data, if anything."""
+    if run.placement.itinerary:
+        run.holders(0)  # another run of the fleet may have chosen the active nodes for this one
+    return dict(run.node_data.read) if run.node_data and run.node_data.read else None
 
 
 def _describe_origin(fleet: Fleet, device: torch.device) -> dict[str, Any]:

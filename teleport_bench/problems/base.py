@@ -605,6 +605,23 @@ class Problem(ABC):
             True
         """
 
+    def count_samples(self, seed: int, n_nodes: int) -> NDArray[np.int64]:
+        """Count the training samples of each class at each node, for methods that use them.
+
+        Args:
+            seed: The run's seed.
+            n_nodes: Its number of nodes.
+
+        Returns:
+            The counts, (n_nodes, classes), with one column if there are no classes. By default,
+            each node has one sample.
+
+        Example:
+            >>> tb.PROBLEMS["quadratic"].component().count_samples(0, 2).tolist()
+            [[1], [1]]
+        """
+        return np.ones((n_nodes, 1), dtype=np.int64)
+
     @abstractmethod
     def describe(self, seed: int, n_nodes: int) -> dict[str, Any]:
         """Describe the problem for a run's record, such as its data and partition, or constants.

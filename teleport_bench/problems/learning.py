@@ -565,6 +565,13 @@ class Learning(Problem):
         """The training targets for partitions: (N,) if each is one number, else (N, 0)."""
         return labels_of(self.dataset.train.targets, len(self.dataset.train))
 
+    def count_samples(self, seed: int, n_nodes: int) -> NDArray[np.int64]:
+        shards = self.shards(seed, n_nodes)
+        n_classes = self.dataset.n_classes
+        if n_classes is None or self.labels.ndim != 1:
+            return shard_sizes(shards)[:, None]
+        return label_histogram(self.labels, shards, n_classes)
+
     def describe(self, seed: int, n_nodes: int) -> dict[str, Any]:
         shards = self.shards(seed, n_nodes)
         first_shards = shards[:MAX_DESCRIBED_NODES]

@@ -201,6 +201,8 @@ class Record(StrictModel):
     """The round in which the run reached its target (`spec.stop`), soon after which it ended."""
     error: str | None = None
     """The error message of a failed run, or None."""
+    node_data: dict[str, Any] | None = Field(default=None, exclude_if=lambda data: data is None)
+    """The "sizes" or "labels" of the nodes' data, if the run's method or graph has used them."""
     calls: dict[str, Any] | None = Field(default=None, exclude_if=lambda calls: calls is None)
     """The gradients and gossips of each round, if values or chance may have decided them. Simulated
     time is computed from them."""

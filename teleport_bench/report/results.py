@@ -142,11 +142,16 @@ class ReportedRun:
     @functools.cached_property
     def messages(self) -> str:
         """A key that is equal for runs that send the same messages, and so cost the same time."""
-        if self.record and self.record.calls:
+        if self.needs_record:
             return self.spec.id
         sent = self.spec.model_dump(mode="json", exclude=NOT_SENT)
         sent["momentum"] = self.spec.momentum > 0
         return canonical([sent, self.curves["rounds"], self.parameters or self.spec.id])
+
+    @property
+    def needs_record(self) -> bool:
+        """Whether the run's messages depend on its values or data, which its record describes."""
+        return bool(self.record and (self.record.calls or self.record.node_data))
 
     @property
     def parameters(self) -> int | None:
@@ -297,7 +302,7 @@ class Results:
 def _simulate(run: ReportedRun, network: Network) -> tuple[list[float], list[float]]:
     """Return the time and the bytes of the busiest node at each evaluation; NaN if unknown."""
     rounds = [round(t) for t in run.curves["rounds"]]
-    counted = run.record if run.record and run.record.calls else None
+    counted = run.record if run.needs_record else None
     try:
         costs = simulate(counted or run.spec, network, rounds, run.parameters)
     except UnknownCostError:  # an earlier release has not counted them, so the run is outdated

@@ -65,6 +65,7 @@ FIRST_STYLES = {
     "slowmo": (TEAL, "D"),
     "teleportation_ahead": (VIOLET, "o"),
     "teleportation_compressed": (WINE, "o"),
+    "teleportation_walk": (NAVY, "o"),
 }
 """Colour and marker of each algorithm; for other algorithms they follow from the name."""
 TOKENS = (CYAN, AZURE, BLUE, NAVY, INK)
@@ -158,6 +159,8 @@ def style_of(algorithm: str, active: int | str, topology: str) -> Style:
     ):
         step = active if isinstance(active, str) else min(round(math.log2(active)), 6)
         marker = K_MARKERS[step]
+        if algorithm == "teleportation_walk" and isinstance(step, int):
+            marker = "<>p8dhH"[step]  # no colour is left with all of the usual markers
         if algorithm == "teleportation":
             colour = BLUE if isinstance(step, str) else TOKENS[min(step, len(TOKENS) - 1)]
     dashes = DASHES.get(topology, (2 + _hash(topology) % 4, 1, 1 + _hash(topology) % 2, 1))

@@ -16,7 +16,7 @@ import pandas as pd
 from tabulate import tabulate
 
 from teleport_bench.core.errors import escape_controls
-from teleport_bench.core.metrics import METRICS, TO_TARGET, setting
+from teleport_bench.core.metrics import AXES, METRICS, TO_TARGET, setting
 from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.report.csv_files import to_csv
 from teleport_bench.report.latex import latex, split, tabular
@@ -188,7 +188,7 @@ class Table(FillsNewFields):
         Returns:
             The table.
         """
-        headings = {key: metric.label for key, metric in METRICS.items()} | dict(heads)
+        headings = {key: METRICS[key].label for key in METRICS if key not in AXES} | dict(heads)
         keys = [*rows[0]] if rows else ["method"]
         columns = [headings.get(key) or setting(key).short for key in keys]
         return cls(name, caption, columns, keys, [[*row.values()] for row in rows], **more)

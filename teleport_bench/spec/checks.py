@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 import numpy as np
 
 from teleport_bench.algorithms import Algorithm
+from teleport_bench.conditions.itinerary import chooses_holders
 from teleport_bench.core.errors import TeleportRuntimeWarning, UserError, suggest_name
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.metrics import AXES
@@ -52,6 +53,10 @@ def _check_nodes(spec: Settings, method: Algorithm) -> Mistakes:
     elif not method.partial_participation and spec.active != spec.nodes:
         got = f"{spec.active} of {spec.nodes}"
         yield "active", f"all nodes are active in {name}, got {got}: remove it"
+    for key in ("share", "away") if chooses_holders(method) else ():
+        if getattr(spec, key):
+            remedy = 'use active = "best" to tune k' if key == "share" else "remove away"
+            yield key, f"{name} chooses its active nodes itself, which rules out {key}: {remedy}"
     if not spec.share:
         return
     if method.activation == "all":

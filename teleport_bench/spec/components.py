@@ -5,6 +5,7 @@ from __future__ import annotations
 import torch
 
 from teleport_bench.algorithms import Algorithm
+from teleport_bench.conditions.itinerary import chooses_holders
 from teleport_bench.core.earlier_names import adopt_earlier_attributes
 from teleport_bench.core.errors import ComponentError
 from teleport_bench.core.global_settings import default_settings
@@ -26,6 +27,8 @@ def build_algorithm(choice: Choice) -> Algorithm:
     """Build the chosen algorithm. It is not cached, since it may keep state between rounds."""
     algorithm: Algorithm = ALGORITHMS.build(choice)
     adopt_earlier_attributes(type(algorithm))  # those assigned after the class was defined
+    if chooses_holders(algorithm):
+        algorithm.activation = "uniform"  # its models move
     return algorithm
 
 

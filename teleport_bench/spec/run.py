@@ -19,9 +19,11 @@ from pydantic import model_validator
 from teleport_bench.algorithms import Algorithm
 from teleport_bench.algorithms.base import BYTES_PER_PARAMETER
 from teleport_bench.conditions.faults import Losses, Placement, attempts, with_faults
+from teleport_bench.conditions.itinerary import Itinerary, chooses_holders
 from teleport_bench.core.earlier_names import OfRun, OfRunSpec, keep_earlier_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.global_settings import default_settings
+from teleport_bench.core.node_data import NodeData
 from teleport_bench.core.references import renewed
 from teleport_bench.core.registry import MIXINGS, OPTIMIZERS, TOPOLOGIES, Choice, named_by
 from teleport_bench.core.strict_model import StrictModel, error_at, python_values
@@ -29,6 +31,7 @@ from teleport_bench.costs.account import Account
 from teleport_bench.costs.calls import MessageSizes
 from teleport_bench.costs.messages import entries_between
 from teleport_bench.costs.rounds import CallsByRound, RehearsedCalls, Step
+from teleport_bench.costs.routes import routes_of
 from teleport_bench.mixing import MixingRule
 from teleport_bench.optimizers import Optimizer
 from teleport_bench.problems import Member, Problem
@@ -254,8 +257,12 @@ class RunSpec(Settings, OfRunSpec):
         return NO_CONDITIONS | self.model_dump(mode="json", exclude=internal | (exclude or set()))
 
     @default_settings()
-    def resolve(self) -> Run:
+    def resolve(self, node_data: Mapping[str, Any] | None = None) -> Run:
         """Build the components that the spec chooses. This is fast, since runs share them.
+
+        Args:
+            node_data: The field of that name in the run's record. With it, a method that looks at
+                the sizes or labels of the nodes' data does not read the data.
 
         Returns:
             The run with its algorithm, problem, graphs, schedule, optimiser and mixing rule.
@@ -270,17 +277,24 @@ class RunSpec(Settings, OfRunSpec):
             algorithm.compressor = copy.copy(algorithm.compressor)  # other runs may share it
             algorithm.compressor.dtype = self.dtype
         member = member_of(self)
+        problem = problem_of(self)
+        count = functools.partial(problem.count_samples, self.seed, self.nodes)
+        nodes = NodeData(self.nodes, self.seed, count, node_data)
+        itinerary = (
+            Itinerary(algorithm, self.n_active, nodes) if chooses_holders(algorithm) else None
+        )
         return Run(
             spec=self,
             member=member,
-            placement=Placement(algorithm.activation, member, self.away),
+            placement=Placement(algorithm.activation, member, self.away, itinerary),
             algorithm=algorithm,
-            problem=problem_of(self),
+            problem=problem,
             graphs_before_faults=graphs_of(self, algorithm),
             # with a budget, the fleet applies the schedule as the budget is spent
             schedule=constant_factor if self.budget else schedule_of(self),
             optimizer=OPTIMIZERS.build(self.optimizer),
             rule=MIXINGS.build(self.mixing),
+            node_data=nodes,
         )
 
 
@@ -306,6 +320,8 @@ class Run(OfRun):
     """The local optimiser."""
     rule: MixingRule
     """The rule that aggregates the neighbours' messages."""
+    node_data: NodeData | None = None
+    """The sizes and labels of the nodes' data, for an algorithm or topology that asks for them."""
 
     def resolve(self) -> Run:
         """Return the run itself, so that functions can accept either a spec or a run."""
@@ -485,6 +501,8 @@ class Run(OfRun):
 def check_graph(spec: RunSpec) -> None:
     """Raise UserError if a run's algorithm does not work on its graph."""
     method = build_algorithm(spec.algorithm)
+    if physical := method.physical_graph(spec.nodes, spec.seed):
+        routes_of(physical)
     graph = with_run_seed(spec.topology, spec.seed)
     if method.needs_doubly_stochastic and not getattr(
         topology(graph, spec.n_active), "balanced", True

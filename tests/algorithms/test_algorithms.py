@@ -142,7 +142,7 @@ def loop_of(*names: str) -> Callable[[Loop], Loop]:
     return register
 
 
-@loop_of("dsgd", "teleportation", "local_sgd")
+@loop_of("dsgd", "teleportation", "teleportation_walk", "local_sgd")
 def gossiped_sgd(c: Case) -> list[Array]:
     X, m, out = c.x0, np.zeros_like(c.x0), []
     buffer, at_nodes = c.run.algorithm.get("momentum_buffer"), np.zeros((c.run.nodes, X.shape[1]))

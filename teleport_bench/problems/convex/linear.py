@@ -20,6 +20,7 @@ from teleport_bench.data.partition import (
     NONE,
     Shards,
     checked_shard_size,
+    label_histogram,
     partition_samples,
     shard_sizes,
 )
@@ -133,6 +134,12 @@ class LinearProblem(Problem):
         _ = self.train  # refuses targets that the loss does not take
         targets = self.features.train.targets
         return np.unique(targets, return_inverse=True)[1] if are_integers(targets) else targets
+
+    def count_samples(self, seed: int, n_nodes: int) -> NDArray[np.int64]:
+        shards = self.shards(seed, n_nodes)
+        if isinstance(self.loss, SquaredLoss) or self._labels.dtype.kind != "i":
+            return shard_sizes(shards)[:, None]
+        return label_histogram(self._labels, shards, int(self._labels.max()) + 1)
 
     def node_weights(self, shards: Shards) -> Floats:
         """Return the weight w_i of each node's loss in the objective, (n,), with the mean 1."""
