@@ -160,7 +160,7 @@ SPENT = {
     for name in ("rounds", "gradients", "bytes_per_node")
 }
 """The axes whose final values a table can show, such as the rounds that a budget has paid for."""
-METRICS |= SPENT
+METRICS.add_built_in(SPENT)
 
 COSTS = {
     "time": Metric("simulated time", "lower", "{:.4g}", log=True),

@@ -15,12 +15,19 @@ from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.quantities import BYTES, QUANTITY, SECONDS, quantity
 from teleport_bench.core.registry import ALGORITHMS, PROBLEMS, Choice
-from teleport_bench.core.strict_model import counts_rounds, error_at
+from teleport_bench.core.strict_model import counts_rounds
 from teleport_bench.costs.budgets import Unit
 from teleport_bench.data.watched import forget_changed_data
 from teleport_bench.spec.components import build_algorithm, build_problem
 from teleport_bench.spec.planning import Planned, Planner
-from teleport_bench.spec.settings import CHOSEN_FROM, MAX_COUNT, Settings, Stop, usual_eval_every
+from teleport_bench.spec.settings import (
+    CHOSEN_FROM,
+    EVALUATIONS,
+    MAX_COUNT,
+    Settings,
+    Stop,
+    usual_eval_every,
+)
 
 UNITS: dict[Unit, Mapping[str, float]] = {
     "time": SECONDS,
@@ -104,6 +111,18 @@ def _models_of(settings: Mapping[str, Any]) -> dict[str | None, type[BaseModel]]
         if isinstance(choice, Mapping) and choice.get("name") in registry:
             models[setting] = registry.entry_of(choice).options
     return models
+
+
+class LengthError(UserError):
+    """A length cannot be converted into rounds.
+
+    Attributes:
+        key: The dotted key of its setting.
+    """
+
+    def __init__(self, message: str, key: str = "rounds") -> None:
+        super().__init__(message)
+        self.key = key
 
 
 class Length(NamedTuple):
@@ -240,7 +259,7 @@ class Converter:
         if length is None:
             if isinstance(value, str) and (match := QUANTITY.fullmatch(value)) and match[2]:
                 message = f"expected a number of rounds, or a length such as {EXAMPLES}"
-                raise error_at((name, f"{message}, got {brief(value)}"))
+                raise LengthError(f"{name}: {message}, got {brief(value)}", name)
             return value
         settings = converted.settings
         amount, unit = length
@@ -249,9 +268,13 @@ class Converter:
         try:
             planned = self._plan(settings, unit, amount, earlier_rule=earlier_rule)
         except UserError as error:
-            raise UserError(f"{name} = {brief(value)}: {error}") from None
+            if not str(error):  # the suite has already reported the cause
+                raise
+            raise LengthError(f"{name} = {brief(value)}: {error}", name) from None
         if planned.depends_on_seed:
             converted.written[name] = given if isinstance(given, str) else str(list(given))
+            if name == "rounds" and settings.get("eval_every") is None:
+                converted.written["eval_every"] = f"{given} / {EVALUATIONS}"
         if name == "rounds":
             _set_budget(settings, planned, unit, f"rounds = {brief(value)}")
         rounds = planned.rounds
@@ -325,6 +348,8 @@ class Converter:
                     f"but {rounds} x {n} / {declared} is not: change rounds"
                 )
         if planned.depends_on_seed:
+            if has_rounds and settings.get("eval_every") is None:
+                converted.written["eval_every"] = usual_eval_every(rounds)
             for parent, key, _ in lengths:
                 given = _table_of(settings, parent)[key]
                 name = f"{parent}.{key}" if parent else key
@@ -349,9 +374,8 @@ def _whole(rounds: float, unit: Unit) -> int:
 def _set_budget(settings: dict[str, Any], planned: Planned, unit: Unit, what: str) -> None:
     """Check that a budget pays for a round, and add it to the settings if it cannot be planned."""
     if planned.amount and planned.rounds < 1 and unit != "batches":
-        raise UserError(
-            f"{what} pays for only {planned.rounds:.2g} rounds of this method: set a larger budget"
-        )
+        method = ALGORITHMS.resolve(settings["algorithm"])["name"]
+        raise UserError(f"{what} does not pay for one round of {method}: set a larger budget")
     if not planned.is_certain:
         settings["budget"] = {"amount": planned.amount, "unit": unit, "network": planned.network}
 

@@ -25,7 +25,13 @@ from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.core.registry import ALGORITHMS, Choice
 from teleport_bench.core.strict_model import Loc
 from teleport_bench.spec.components import build_algorithm, graphs_of
-from teleport_bench.spec.lengths import Converted, Converter, gradients_per_epoch, has_units
+from teleport_bench.spec.lengths import (
+    Converted,
+    Converter,
+    LengthError,
+    gradients_per_epoch,
+    has_units,
+)
 from teleport_bench.spec.run import RunSpec, canonical, flatten, id_of
 from teleport_bench.spec.settings import MAX_SEED
 from teleport_bench.suite.keys import (
@@ -549,7 +555,10 @@ class _MethodRuns:
             converted = self._in_rounds(merged | trial, cell)
         except UserError as error:
             self.mistakes.add_faulty_run(merged, (), None)
-            raise UserError(self.where.best(self._places((key,)), str(error))) from None
+            if isinstance(error, ReportedError):
+                raise
+            loc = tuple(error.key.split(".")) if isinstance(error, LengthError) else (key,)
+            raise UserError(self.where.best(self._places(loc), str(error))) from None
         merged = converted.settings
         removed = set(self._without_list)
         spec = None
@@ -591,7 +600,13 @@ class _MethodRuns:
         """Return the suite's network, for a budget of time."""
         if not self.suite.network and self.suite.equal != "time":
             return None
-        return self.mistakes.validated(Network, self.suite.network, lambda loc: [("network", *loc)])
+        removed: set[Loc] = set()
+        network = self.mistakes.validated(
+            Network, self.suite.network, lambda loc: [("network", *loc)], removed=removed
+        )
+        if removed:  # what is left of it would plan other runs
+            raise ReportedError
+        return network
 
     def _epoch_length(self, problem: Choice, n_nodes: int) -> float:
         """Return how many batches make one epoch. Data are read once per problem."""

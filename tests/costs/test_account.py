@@ -6,10 +6,12 @@ import random
 import numpy as np
 import pytest
 import torch
+from killed import KilledError, advance
 
 import teleport_bench as tb
 from teleport_bench.costs.messages import AllReduce, Phase
 from teleport_bench.engine.fleet import Fleet
+from teleport_bench.record.checkpoint import Checkpoint
 from teleport_bench.record.corrections import faults_of
 
 pytestmark = pytest.mark.usefixtures("restored")
@@ -261,6 +263,18 @@ def test_a_step_that_decides_stops_before_the_round_that_exceeds_its_budget(budg
     assert len(record.curves["rounds"]) > 10
     plain = tb.run(spec.varied(budget=None, rounds=int(rounds)))
     assert record.final("objective_gap") == plain.final("objective_gap")
+
+
+def test_such_a_run_resumes_with_what_it_has_spent(monkeypatch, tmp_path):
+    monkeypatch.setattr(Checkpoint, "due", True)
+    spec = register(when_moved, start=start_counting).varied(schedule={"name": "cosine"})
+    spec = tb.with_budget(spec, tb.Network(latency=1, compute=0.25), "40 s")
+    (whole,), *_ = advance([spec], False)
+    with pytest.raises(KilledError):
+        advance([spec], False, tmp_path, killed_at=70)
+    (resumed,), _, reached = advance([spec], False, tmp_path)
+    assert reached[0] == 69 < whole.curves["rounds"][-1]
+    assert (resumed.curves, resumed.calls) == (whole.curves, whole.calls)
 
 
 def test_the_schedule_of_such_a_run_follows_its_budget():

@@ -93,13 +93,34 @@ def test_epochs_count_only_the_nodes_that_work(method):
     [
         ("900 s", "needs machines"),
         ("900 parsecs", "expected a number of rounds, or a length such as"),
-        ("10 B", "pays for only 0.05 rounds"),
+        ("10 B", "does not pay for one round of dsgd"),
         ("1e15 gradients", "expected at most"),
     ],
 )
 def test_a_budget_that_cannot_be_planned_is_refused(rounds, message):
     with pytest.raises(tb.UserError, match=message):
         a_run(algorithm="dsgd", rounds=rounds)
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (
+            "rounds=15 mins",
+            "--set rounds=15 mins: rounds: expected a number of rounds, or a length",
+        ),
+        ("schedule.warmup=3 x", "--set schedule.warmup=3 x: schedule.warmup: expected a number"),
+        ("network.name=wan", "--set network.name=wan: name: input should be 'datacenter'"),
+    ],
+)
+def test_a_mistake_in_a_suite_is_one_line_with_its_place(change, message, tmp_path):
+    (tmp_path / "s.toml").write_text(
+        'title = "t"\nnetwork = { name = "home", compute = 1 }\n[[method]]\nalgorithm = "dsgd"\n'
+        'nodes = 4\nproblem = "quadratic"\nlr = 0.1\nrounds = "9 s"\nschedule = "cosine"\n'
+    )
+    with pytest.raises(tb.UserError, match=message) as error:
+        tb.Suite.load(str(tmp_path / "s.toml"), [change])
+    assert "\n" not in str(error.value)
 
 
 def test_a_run_that_spends_nothing_is_refused():
@@ -131,6 +152,7 @@ def test_each_seed_and_trial_has_its_own_rounds_and_schedule():
 def test_equal_gives_each_run_what_dsgd_spends_on_the_graph_of_the_suite(equal, axis):
     content = source(40, equal=equal)
     content["run"] |= {"topology": "torus", "schedule": {"name": "cosine", "warmup": 10}}
+    content["figure"] = [{"name": "f", "x": "time", "y": "objective_gap"}]
     for planned in tb.Suite.from_source("equal", content).planned():
         spec = planned.spec
         amount = spent(a_run(algorithm="dsgd", topology="torus", seed=spec.seed), axis, 40)
@@ -142,7 +164,7 @@ def test_equal_gives_each_run_what_dsgd_spends_on_the_graph_of_the_suite(equal, 
 def test_tables_and_figures_group_by_the_budget(tmp_path):
     table = {"name": "t", "values": ["rounds", "time"], "pivot": "rounds"}
     figure = {"name": "f", "x": "time", "y": "objective_gap", "columns": "rounds"}
-    grid = {"seed": [0, 1, 2], "rounds": ["30 s", "60 s"]}
+    grid = {"seed": [0, 1, 2], "rounds": ["30 s", "100 s"]}
     content = source(0, grid=grid, table=[table], figure=[figure])
     del content["run"]["rounds"]
     suite = tb.Suite.from_source("budgets", content)
@@ -154,7 +176,7 @@ def test_tables_and_figures_group_by_the_budget(tmp_path):
     points = (tmp_path / "budgets/figures/f.csv").read_text().splitlines()
     assert sum("TELEPORTATION" in line for line in points) >= 40
     assert results.runs["rounds"].to_dict() == {r.spec.id: r.spec.rounds for r in suite.planned()}
-    assert set(results.runs["budget"]) == {"30 s", "60 s"}
+    assert set(results.runs["budget"]) == {"30 s", "100 s"}
 
 
 def test_a_stored_suite_keeps_its_rounds(monkeypatch):

@@ -235,6 +235,8 @@ def _build_details(results: Results, spec: TableSpec) -> Table:
     rows = []
     for runs, columns in zip(cells, setting_columns(differ, settings), strict=True):
         row: dict[str, Cell] = {"method": runs[0].label, "nodes": runs[0].spec.nodes, **columns}
+        if "rounds" in spec.values:  # the rounds that were made, beside those that were set
+            row = {"budget" if key == "rounds" else key: cell for key, cell in row.items()}
         for key in ("lr", *tuned_keys):
             row[key] = "none" if runs[0].lacks_choice_of(key) else show(runs[0].value(key))
         row |= {metric: _stat(runs, metric, spec) for metric in spec.values}
@@ -245,6 +247,7 @@ def _build_details(results: Results, spec: TableSpec) -> Table:
             row["megabytes_per_node"] = round(megabytes, 2)  # numpy rounds 0.735 up
         rows.append(row)
     heads = {"megabytes_per_node": "MB sent per node"}
+    heads |= {name: METRICS[name].label for name in spec.values}
     return Table.of(spec.name, spec.caption or spec.name, rows, heads)
 
 
