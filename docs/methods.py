@@ -162,6 +162,8 @@ def describe_messages(method: Entry[Any]) -> str:
     vectors = counted(len(gossips), "vector")
     if algorithm.communication == "all_reduce":
         return f"An all-reduce of {vectors}."
+    if algorithm.communication == "groups":
+        return f"An all-reduce of {vectors} in each group."
     if algorithm.communication == "server":
         return f"{vectors} from the server to each active node, and {len(gossips)} back."
 

@@ -56,11 +56,12 @@ MomentumBuffer = Literal["travels", "stays", "reset"]
 the buffer of its new node. "reset": it starts from zero.
 """
 
-Communication = Literal["gossip", "all_reduce", "periodic", "server"]
+Communication = Literal["gossip", "all_reduce", "groups", "periodic", "server"]
 """The pattern in which an algorithm communicates, which decides how its messages are counted.
 
 "gossip": with the neighbours in the graph. "all_reduce": a mean over all nodes. "server": with a
-central server. "periodic": a gossip that is replaced by an all-reduce in some rounds.
+central server. "periodic": a gossip that is replaced by an all-reduce in some rounds. "groups": W
+averages disjoint groups of nodes, each by an all-reduce.
 """
 
 
@@ -467,8 +468,9 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
     """The name of the topology that all its runs use, or None if each run chooses one."""
 
     communication: ClassVar[Communication] = "gossip"
-    """The pattern of messages: "gossip", "all_reduce", "server", or "periodic" for a gossip with an
-    all-reduce in some rounds. It decides how bytes and simulated time are counted.
+    """The pattern of messages: "gossip", "all_reduce", "server", "groups" for an all-reduce in
+    each group of nodes that W averages, or "periodic" for a gossip with an all-reduce in some
+    rounds. It decides how bytes and simulated time are counted.
     """
 
     vectors: ClassVar[int] = 1

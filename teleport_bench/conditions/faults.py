@@ -206,7 +206,9 @@ class Losses(NamedTuple):
 
 
 @functools.lru_cache(maxsize=64)
-def with_faults(graphs: AnyTopology, losses: Losses, placement: Placement) -> AnyTopology:
+def with_faults(
+    graphs: AnyTopology, losses: Losses, placement: Placement, *, in_groups: bool = False
+) -> AnyTopology:
     """Apply lost messages and absent nodes to a topology.
 
     A node replaces each message that it does not receive by its own value. With q = `losses.usual`,
@@ -228,6 +230,8 @@ def with_faults(graphs: AnyTopology, losses: Losses, placement: Placement) -> An
         losses: How messages are lost.
         placement: At which nodes the models are. If all nodes are active, messages from and to an
             absent node are not sent, and have no entry.
+        in_groups: Whether W averages groups by all-reduces. The present nodes of a group then take
+            their exact mean.
 
     Returns:
         The matrices W' with which the run mixes; `graphs` itself if no fault affects them.
@@ -270,6 +274,8 @@ def with_faults(graphs: AnyTopology, losses: Losses, placement: Placement) -> An
         if not nodes_drop_out:
             return block._replace(weights=weights)
         degrees = np.bincount(receiver[sent], minlength=BLOCK * n).reshape(BLOCK, n)
+        if in_groups:
+            weights[sent] = 1 / degrees.ravel()[receiver[sent]]
         return block_of_entries(sent, degrees, columns, weights)
 
     return transform_blocks(graphs, change)

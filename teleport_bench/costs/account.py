@@ -30,6 +30,7 @@ from teleport_bench.costs.rounds import STEADY_ROUND, CallsByRound
 from teleport_bench.costs.routes import Routes, routes_of
 from teleport_bench.problems import Member
 from teleport_bench.topologies import AnyTopology
+from teleport_bench.topologies.groups import groups_of
 from teleport_kernels import Mixing
 
 Ints = NDArray[np.int64]
@@ -182,7 +183,10 @@ class Account:
             sent = np.array([self._routed_bytes(t) for t in rounds.tolist()])
         elif with_bytes:
             sent = each(lambda calls: bytes_of_all_reduce(self._n_models, _size(calls.gossips)))
-            if self.run.algorithm.communication != "all_reduce":
+            if self._in_groups:
+                n_groups = np.array([len(self._groups(t)) for t in rounds.tolist()])
+                sent = 2 * (self._n_models - n_groups) * each(lambda calls: _size(calls.gossips))
+            elif self.run.algorithm.communication != "all_reduce":
                 gossiped = each(self._relayed_bytes)
                 gossiped += each(_size_along_w) * self._graph_links.count_messages(rounds)
                 sent = np.where(self._is_reduced(rounds), sent, gossiped)
@@ -214,6 +218,10 @@ class Account:
     @property
     def _has_server(self) -> bool:
         return self.run.algorithm.communication == "server"
+
+    @property
+    def _in_groups(self) -> bool:
+        return self.run.algorithm.communication == "groups"
 
     @functools.cached_property
     def _has_idle(self) -> bool:
@@ -262,6 +270,10 @@ class Account:
         reduced = getattr(graphs, "reduced", ())
         return np.isin(np.arange(graphs.period or 0), [*reduced]) if reduced else None
 
+    def _groups(self, t: int) -> Sequence[Ints]:
+        """Return the models of each group that averages by an all-reduce in round t."""
+        return groups_of(self.run.graphs_before_losses.mixing(t))
+
     def _first_with_graph_of(self, t: int) -> int:
         """Return the first round that has the same links as round t."""
         if self.run.algorithm.communication == "all_reduce":
@@ -299,6 +311,8 @@ class Account:
             stages.append(n_gradients)
             if self._is_reduced(t):
                 stages.append(AllReduce(holders, _size(gossips)))
+            elif self._in_groups:
+                stages.append(AllReduce(holders, _size(gossips), self._groups(t)))
             else:
                 links = self._links(tuple(gossips), self._first_with_graph_of(t))
                 stages.append(Phase(links, holders, holders))
@@ -318,7 +332,8 @@ class Account:
     def _can_defer(self, t: int) -> bool:
         """Whether round t ends with a gossip, which the next holders can receive instead."""
         calls = self.calls.of(t)
-        return bool(calls.phases) and not calls.gradients[-1] and not self._is_reduced(t)
+        is_reduced = self._in_groups or self._is_reduced(t)
+        return bool(calls.phases) and not calls.gradients[-1] and not is_reduced
 
     def _teleport(self, t: int, holders: Ints, *, fused: bool) -> Phase:
         """Return the messages that move the models to their nodes of round t."""
@@ -435,7 +450,8 @@ def _phases_of(stage: Phase | AllReduce) -> list[Phase]:
     """Return a phase, or the steps of an all-reduce around a ring."""
     if isinstance(stage, Phase):
         return [stage]
-    return [step for step, repetitions in ring_steps(stage) for _ in range(repetitions)]
+    steps = (step for part in stage.parts for step in ring_steps(part))
+    return [step for step, repetitions in steps for _ in range(repetitions)]
 
 
 def _size(gossips: Sequence[Gossip]) -> int:

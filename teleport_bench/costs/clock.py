@@ -196,11 +196,14 @@ class Clock:
         return delayed_at_receivers(self._ready, arrival, work, *phases)
 
     def _all_reduce(self, ready: Floats, reduce: AllReduce) -> Floats:
-        """Return when an all-reduce ends, which begins when the last of its nodes is ready."""
-        steps, duration = self._machines.all_reduce(reduce)
-        for step, repetitions in steps:
-            self._sent[step.source] += repetitions * step.bytes_by_source
-        return np.full_like(ready, ready.max() + duration)
+        """Return when an all-reduce ends, which begins when the last node of a group is ready."""
+        end = np.empty_like(ready)
+        for group, part in zip(reduce.groups or [slice(None)], reduce.parts, strict=True):
+            steps, duration = self._machines.all_reduce(part)
+            for step, repetitions in steps:
+                self._sent[step.source] += repetitions * step.bytes_by_source
+            end[group] = (ready if self._has_barriers else ready[group]).max() + duration
+        return np.full_like(ready, end.max()) if self._has_barriers else end
 
     def _send(self, ready: Floats, phase: Phase, *, book: bool = True) -> Floats:
         """Return when each model has its messages of a phase, given when each is ready; (k,)."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
@@ -66,9 +65,8 @@ class Machines:
         self.upload, self.download = self._seconds_per_byte()
         """The time per byte of the port of each node and the server, (n + 1,); None for 0."""
         self._transfers: weakref.WeakKeyDictionary[Phase, Transfer] = weakref.WeakKeyDictionary()
-        self.all_reduce: Callable[[AllReduce], tuple[Steps, float]]
-        """Returns the steps of an all-reduce, and their total time."""
-        self.all_reduce = functools.lru_cache(maxsize=8)(self._choose_all_reduce)
+        self._all_reduces: weakref.WeakKeyDictionary[AllReduce, tuple[Steps, float]]
+        self._all_reduces = weakref.WeakKeyDictionary()
         self._paces = functools.lru_cache(maxsize=1)(self._draw_paces)
 
     def gradient_times(self, t: int, holders: Ints) -> Floats:
@@ -81,6 +79,12 @@ class Machines:
         if phase not in self._transfers:
             self._transfers[phase] = self._time_messages(phase)
         return self._transfers[phase]
+
+    def all_reduce(self, reduce: AllReduce) -> tuple[Steps, float]:
+        """Return the steps of an all-reduce in one group, and their total time."""
+        if reduce not in self._all_reduces:
+            self._all_reduces[reduce] = self._choose_all_reduce(reduce)
+        return self._all_reduces[reduce]
 
     def _seconds_per_byte(self) -> tuple[Floats | None, Floats | None]:
         """Return the inverse bandwidths for sending and for receiving, with the server's last."""

@@ -84,6 +84,15 @@ class AllReduce:
     size: int
     """The bytes that each contributes."""
 
+    groups: Sequence[Ints] | None = None
+    """If the nodes form groups that each take their own mean: their positions in `nodes`."""
+
+    @functools.cached_property
+    def parts(self) -> Sequence[AllReduce]:
+        """The all-reduce of each group."""
+        groups = [slice(None)] if self.groups is None else self.groups
+        return [AllReduce(self.nodes[group], self.size) for group in groups]
+
 
 def bytes_of_all_reduce(n_nodes: int, size: int) -> int:
     """Return the least that n nodes send in an all-reduce (Patarasuk and Yuan 2009)."""

@@ -31,6 +31,7 @@ from teleport_bench.costs.messages import GraphLinks, Phase, diagonal, join, lin
 from teleport_bench.distributed.connections import Receive, TorchWire, Wire, expect, send
 from teleport_bench.distributed.tokens import (
     AllReduce,
+    GroupAllReduces,
     LocalDraws,
     LocalNativeRound,
     LocalRound,
@@ -44,6 +45,7 @@ from teleport_bench.engine.exchange import Exchange
 from teleport_bench.engine.native import NativeEngine
 from teleport_bench.spec.checks import warn_if_undeclared
 from teleport_bench.topologies import means
+from teleport_bench.topologies.groups import groups_of
 
 Ints = NDArray[np.int64]
 
@@ -73,7 +75,7 @@ class PostedReceives:
     """The pending receives of each model. If a model has several, all but the last simulate
     attempts that were lost.
     """
-    all_reduce: AllReduce | None = None
+    all_reduce: AllReduce | GroupAllReduces | None = None
     """The all-reduce that replaces these messages if the phase averages over all models."""
 
 
@@ -326,21 +328,29 @@ class Nodes:
         return expected
 
     def _uses_all_reduce(self, t: int) -> bool:
-        """Return whether round t ends with the mean over all active nodes."""
+        """Return whether round t ends with the mean over all active nodes, or over groups."""
         if self.context.exchange or self.run.algorithm.compressor:
             return False
         graphs = self.run.graphs_after_faults
         if graphs.period and t % graphs.period in getattr(graphs, "reduced", ()):
             return True
-        return self.run.algorithm.communication in ("all_reduce", "server")
+        return self.run.algorithm.communication in ("all_reduce", "groups", "server")
 
-    def _all_reduce(self, t: int, number: int) -> AllReduce | None:
-        """Prepare for a mean over all models; None if this process has no model."""
-        processes = self.process[self.holders(t)]
+    def _all_reduce(self, t: int, number: int) -> AllReduce | GroupAllReduces | None:
+        """Prepare for the mean over all models, or over each of their groups."""
+        if self.run.algorithm.communication != "groups":
+            return self._reduce_among(t, number, np.arange(self.spec.n_active))
+        groups = groups_of(self.run.graphs_after_faults.mixing(t))
+        reduces = ((group, self._reduce_among(t, number, group)) for group in groups)
+        return GroupAllReduces(self.tokens(t), [(group, own) for group, own in reduces if own])
+
+    def _reduce_among(self, t: int, number: int, group: Ints) -> AllReduce | None:
+        """Prepare for a mean over some models; None if this process has none of them."""
+        processes = self.process[self.holders(t)[group]]
         tokens = {int(p): np.flatnonzero(processes == p).tolist() for p in np.unique(processes)}
         if self.wire.rank not in tokens:
             return None
-        tags = self._tag(number, 0), self._tag(number, 0) + 1
+        tags = self._tag(number, int(group[0])), self._tag(number, int(group[-1]))
         differences = self._gossips(t)[number - 1].differences
         n_params = self.run.problem.n_params
         dtype = self.spec.dtype
@@ -351,8 +361,7 @@ class Nodes:
 
         All rounds use the same tags, which is safe since messages with one tag arrive in order.
         """
-        tags_per_phase = self.spec.n_active + 1  # an all-reduce needs two tags, even with one token
-        return OTHER_TAGS + number * tags_per_phase + token
+        return OTHER_TAGS + number * (self.spec.n_active + 1) + token
 
     @functools.cached_property
     def _carried(self) -> State:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -296,6 +297,35 @@ class AllReduce:
     def _width(self, process: int) -> int:
         part = self._parts[process]
         return part.stop - part.start
+
+
+class GroupAllReduces:
+    """The all-reduces of all groups that have a model in this process.
+
+    Args:
+        tokens: The indices of the models of this process, in ascending order.
+        reduces: The indices of each group's models with its all-reduce, in an order that all
+            processes share.
+    """
+
+    def __init__(
+        self, tokens: NDArray[np.int64], reduces: Sequence[tuple[NDArray[np.int64], AllReduce]]
+    ) -> None:
+        self._tokens = tokens
+        self._reduces = reduces
+
+    def __call__(self, x: Tensor, _: tk.Mixing) -> tuple[Tensor, int]:
+        """Return the mean of each model's group, and the bytes that this process has sent."""
+        out = torch.empty_like(x)
+        sent = 0
+        for group, reduce in self._reduces:
+            rows = torch.from_numpy(np.isin(self._tokens, group))
+            out[rows], size = reduce(x[rows], _mean_of(len(group)))
+            sent += size
+        return out, sent
+
+
+_mean_of = functools.lru_cache(maxsize=64)(means.complete_mixing)
 
 
 def carried_state(run: Run) -> State:

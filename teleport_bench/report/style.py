@@ -38,6 +38,7 @@ PALETTE = (
 
 FIRST_STYLES = {
     "dsgd": (VERMILION, "X"),
+    "accelerated_gossip": (VERMILION, "D"),
     "ad_psgd": (GREEN, "v"),
     "allreduce": (BLACK, "p"),
     "choco_sgd": (OLIVE, "s"),
@@ -55,6 +56,7 @@ FIRST_STYLES = {
     "gradient_tracking": (GREEN, "P"),
     "local_sgd": (TEAL, "<"),
     "momentum_tracking": (OLIVE, "P"),
+    "moshpit": (BLACK, "P"),
     "nids": (TEAL, "h"),
     "noloco": (GREY, "o"),
     "proxskip": (MAGENTA, "D"),

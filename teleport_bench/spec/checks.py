@@ -25,6 +25,7 @@ Mistakes = Iterator[tuple[str, str]]
 
 WITHOUT_GOSSIP = {
     "all_reduce": "it averages by an all-reduce, not by gossip",
+    "groups": "it averages by all-reduces in groups, not by gossip",
     "periodic": "it averages by an all-reduce in some rounds",
     "server": "it averages at a server, not by gossip",
 }
@@ -102,7 +103,7 @@ def _check_faults(spec: Settings, method: Algorithm) -> Mistakes:
     if spec.message_losses and not method.supports_message_faults:
         yield key, f"{name} does not work if messages are lost: remove {key}"
     if spec.away and method.activation == "all":
-        if not gossips:
+        if method.communication not in ("gossip", "groups"):
             yield "away", f"{name} needs all nodes in every round: remove away"
         if not method.supports_outages:
             reason = "keeps more than parameters, or does more in a round than step and gossip"

@@ -424,13 +424,17 @@ class Run(OfRun):
     @default_settings()
     def graphs_after_faults(self) -> AnyTopology:
         """The mixing matrices that the run uses, with message loss and outages applied."""
-        return with_faults(self.graphs_before_faults, self.spec.message_losses, self.placement)
+        return self._with_faults(self.spec.message_losses)
 
     @functools.cached_property
     @default_settings()
     def graphs_before_losses(self) -> AnyTopology:
         """The matrices of the messages that are sent: outages are applied, but losses are not."""
-        return with_faults(self.graphs_before_faults, Losses(0.0), self.placement)
+        return self._with_faults(Losses(0.0))
+
+    def _with_faults(self, losses: Losses) -> AnyTopology:
+        in_groups = self.algorithm.communication == "groups"
+        return with_faults(self.graphs_before_faults, losses, self.placement, in_groups=in_groups)
 
     def evaluations(self) -> list[int]:
         """List the rounds after which metrics are evaluated, in ascending order."""

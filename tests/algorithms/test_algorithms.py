@@ -21,7 +21,7 @@ from teleport_bench.analysis.simulate import simulate
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS, of_this_package
-from teleport_bench.core.seeds import BLOCK
+from teleport_bench.core.seeds import BLOCK, generator
 from teleport_bench.engine.cuda_graphs import GraphEngine
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.engine.round import TorchRound
@@ -518,6 +518,49 @@ def qg_dsgdm(c: Case) -> list[Array]:
     return out
 
 
+@loop_of("moshpit")
+def moshpit(c: Case) -> list[Array]:
+    """Only the nodes' cells are taken from the run's seed. Absent nodes leave theirs empty."""
+    n, present = c.run.nodes, c.run.resolve().presence()
+    M = c.run.algorithm["group_size"] or int(np.ceil(n**0.5))
+    d = int(np.ceil(np.log(n) / np.log(M)))
+    cell = generator(c.run.seed, "moshpit", nodes=n).permutation(n)
+    x, m, out = c.x0, np.zeros_like(c.x0), []
+    for t, eta in enumerate(c.eta):
+        here = np.ones(n, dtype=bool) if present is None else present[t]
+        for h in range(c.steps):
+            m = c.beta * m + c.g(t, h, x)
+            x = x - eta * m * here[:, None]
+        grid = np.ma.masked_all((M**d, x.shape[1]))
+        grid[cell[here]] = x[here]
+        grid = grid.reshape(*[M] * d, -1)
+        means = grid.mean(d - 1 - t % d, keepdims=True).filled(np.nan)
+        x[here] = np.broadcast_to(means, grid.shape).reshape(M**d, -1)[cell[here]]
+        out.append(x)
+    return out
+
+
+@loop_of("accelerated_gossip")
+def accelerated_gossip(c: Case) -> list[Array]:
+    """With the recurrence of the polynomials themselves, and their normalisation at the end."""
+    W = c.matrix(0)
+    L = np.eye(len(W)) - W
+    _, least, *_, largest = np.linalg.eigvalsh((L + L.T) / 2)
+    gamma = least / largest
+    c2, c3 = (1 + gamma) / (1 - gamma), 2 / ((1 + gamma) * largest)
+    x, m, out = c.x0, np.zeros_like(c.x0), []
+    for t, eta in enumerate(c.eta):
+        m = c.beta * m + c.g(t, 0, x)
+        y = x - eta * m
+        a, z = [1, c2], [y, c2 * (y - c3 * L @ y)]
+        for _ in range(c.run.algorithm["gossips"] - 1):
+            a.append(2 * c2 * a[-1] - a[-2])
+            z.append(2 * c2 * (z[-1] - c3 * L @ z[-1]) - z[-2])
+        x = z[-1] / a[-1]
+        out.append(x)
+    return out
+
+
 VARIANTS = [
     pytest.param(name, settings, id=f"{name}-{'-'.join(settings) or 'plain'}")
     for name in NAMES
@@ -534,6 +577,10 @@ VARIANTS = [
 
 NESTEROV = {"momentum": 0.7, "nesterov": True, "weight_decay": 0.2}
 OPTIONS: list[tuple[str, dict[str, Any], dict[str, Any]]] = [
+    ("accelerated_gossip", {"gossips": 1}, {"topology": "star"}),
+    ("accelerated_gossip", {"gossips": 7}, {"topology": "ring", "nodes": 20}),
+    ("moshpit", {"group_size": 2}, {"nodes": 7}),
+    ("moshpit", {"local_steps": 2}, {"nodes": 9, "away": {"share": 0.3, "spell": 2}}),
     ("d2", {}, NESTEROV),
     ("qg_dsgdm", {}, NESTEROV),
     ("nids", {"consensus_lr": 0.7}, {}),

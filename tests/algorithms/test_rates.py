@@ -31,6 +31,9 @@ METHODS = [(name, steps) for name in NAMES for steps in ((1, 4) if name in STEPS
 COMMON = [("dsgd", 1), ("local_sgd", 4), ("teleportation", 1)]
 MOMENTA = [(name, (0.0, 0.5) if COMPONENTS[name].momentum else (0.0,)) for name in NAMES]
 
+ONE_GOSSIP = [n for n in NAMES if COMPONENTS[n].graph is None and n != "accelerated_gossip"]
+"""Methods whose nodes approach each other at the rate of the run's topology."""
+
 DELAYED = ("relaysgd", "teleportation_ahead")
 """Methods whose rows move by one-round-old values of others (for relays on a star). Their rates are
 the same if steps are small."""
@@ -197,7 +200,7 @@ def _lazy(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.extended
 @pytest.mark.usefixtures("_lazy")
-@pytest.mark.parametrize(("name", "steps"), [m for m in METHODS if COMPONENTS[m[0]].graph is None])
+@pytest.mark.parametrize(("name", "steps"), [m for m in METHODS if m[0] in ONE_GOSSIP])
 def test_heterogeneity_separates_fixed_nodes_by_1_over_p2_and_redrawn_ones_by_1_over_p(
     name: str, steps: int
 ) -> None:

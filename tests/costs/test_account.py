@@ -43,6 +43,7 @@ def every_method():
         active = {"active": 3} if entry.component.partial_participation else {}
         yield pytest.param({"algorithm": entry.name} | active, id=entry.name)
     yield {"algorithm": {"name": "scaffold", "sampled": 3}}
+    yield {"algorithm": "moshpit", "away": {"share": 0.3, "spell": 2}}
     yield {"algorithm": "dsgd", "away": {"share": 0.3, "spell": 2}, "topology": "random_regular"}
     yield {"algorithm": "teleportation", "active": 4, "momentum": 0.5, "message_loss": 0.3}
 
@@ -56,7 +57,7 @@ def test_totals_are_the_sums_of_the_listed_gradients_and_messages(settings):
         stages = [costs.teleport, *costs.stages]
         n_working = len(costs.holders) if costs.working is None else costs.working.sum()
         sent = sum(stage.sizes.sum() for stage in stages if isinstance(stage, Phase))
-        reduced = [stage for stage in stages if isinstance(stage, AllReduce)]
+        reduced = [part for s in stages if isinstance(s, AllReduce) for part in s.parts]
         sent += sum(2 * (len(stage.nodes) - 1) * stage.size for stage in reduced)
         listed.append([n_working * sum(s for s in stages if isinstance(s, int)), sent])
     assert account.totals(0, 70)[:, [0, 2]].tolist() == listed

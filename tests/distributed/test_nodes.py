@@ -104,6 +104,14 @@ def test_later_outages_are_the_simulator_s(name: str, together: Together) -> Non
     assert sent_as_simulated(together, spec, 2, "simple")
 
 
+@pytest.mark.parametrize("size", [3, 7])
+def test_groups_reduce_among_their_present_nodes(size: int, together: Together) -> None:
+    spec = a_run("moshpit", nodes=7, away={"share": 0.3, "spell": 2}, rounds=12)
+    sent = sent_as_simulated(together, spec, size, "simple")
+    if size == spec.nodes:
+        assert sent == simulate(spec, Network(), [spec.rounds]).total_bytes[0]
+
+
 @pytest.mark.parametrize(
     "algorithm", ["proxskip", "d2", "allreduce", {"name": "scaffold", "sampled": 3}], ids=str
 )
