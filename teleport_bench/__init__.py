@@ -25,6 +25,7 @@ _MODULES = {
     "Dataset": "data",
     "FleetProblem": "problems",
     "LOSSES": "core.registry",
+    "Layers": "core.layers",
     "LoadedResults": "report.loaded_results",
     "MIXINGS": "core.registry",
     "MLflow": "execution.loggers",

@@ -9,6 +9,7 @@ from teleport_bench.compressors import Compressor as Compressor
 from teleport_bench.conditions.network import Network as Network
 from teleport_bench.core.errors import TeleportWarning as TeleportWarning
 from teleport_bench.core.errors import UserError as UserError
+from teleport_bench.core.layers import Layers as Layers
 from teleport_bench.core.registry import ALGORITHMS as ALGORITHMS
 from teleport_bench.core.registry import COMPRESSORS as COMPRESSORS
 from teleport_bench.core.registry import DATA as DATA

@@ -21,6 +21,7 @@ from torch import Tensor
 from teleport_bench.compressors import Compressor
 from teleport_bench.core.earlier_names import AdoptsEarlierAttributes, keep_earlier_names
 from teleport_bench.core.errors import UserError
+from teleport_bench.core.layers import Layers
 from teleport_bench.core.node_data import NodeData
 from teleport_bench.core.registry import Choice
 from teleport_bench.core.seeds import BLOCK
@@ -95,7 +96,7 @@ class Rate:
         if isinstance(factor, Tensor) and factor.ndim:
             raise UserError(
                 "each row has its own step size, so r.lr cannot multiply a tensor: pass both to "
-                "r.combine, as in r.combine((1, x), (-r.lr, g))"
+                "r.combine, as in r.combine((1, x), (-r.lr, g)), or use r.step_sizes()"
             )
         return Rate(factor * self.factor, self.power)
 
@@ -114,7 +115,8 @@ class Round(Protocol):
 
     The methods take tensors (models, parameters) with contiguous rows, on the run's device. They
     are float32, or float64 if the run sets that `precision`. Every engine raises a `UserError` for
-    any other.
+    any other. `mix`, `differences`, `mean`, `compress` and `combine` also take tensors (models,
+    width) of any width, such as a part of the parameters or one number for each model.
 
     Example:
         A step of D-SGD, written with separate operations:
@@ -136,6 +138,23 @@ class Round(Protocol):
     @property
     def lr(self) -> Rate:
         """The step size eta of this round, as a coefficient for `combine`."""
+
+    def step_sizes(self) -> Tensor:
+        """Return the step size eta of this round as a tensor, for steps that are not linear in it.
+
+        Returns:
+            Each model's step size, (models, 1). It is 0 at a node that takes no step in this round.
+
+        Example:
+            >>> def step(state, r):
+            ...     y = r.sgd_step(state["x"], r.gradient(state["x"]), None)
+            ...     shrunk = y.sign() * (y.abs() - 0.01 * r.step_sizes()).clamp(min=0)
+            ...     return {"x": r.mix(shrunk)}
+        """
+
+    @property
+    def layers(self) -> Layers:
+        """The names, shapes and places of the trainable tensors, with `split` and `join`."""
 
     @property
     def beta(self) -> float:
@@ -276,9 +295,9 @@ class Round(Protocol):
         """Gossip: replace each model by the weighted sum of its neighbours' models and its own.
 
         Args:
-            x: The models that are sent, (models, parameters).
-            direction: A direction d, (models, parameters), along which each model steps before it
-                is sent.
+            x: What is sent, (models, width): the models, a part of them, or any other values. A
+                message is counted at that width.
+            direction: A direction d, (models, width), along which x steps before it is sent.
             along: The name of a matrix in `Algorithm.relays` to use instead of W.
 
         Returns:
@@ -300,11 +319,11 @@ class Round(Protocol):
         tracker.
 
         Args:
-            x: The models that are sent, (models, parameters).
+            x: What is sent, (models, width).
             along: The name of a matrix in `Algorithm.relays` to use instead of W.
 
         Returns:
-            The differences, (models, parameters). With a mixing rule, the rule's result minus x.
+            The differences, (models, width). With a mixing rule, the rule's result minus x.
 
         Example:
             >>> def step(state, r):
@@ -313,17 +332,74 @@ class Round(Protocol):
             ...     return {"x": r.combine((1, y), (0.5, r.differences(y)))}  # half a gossip
         """
 
+    def mean(self, x: Tensor) -> Tensor:
+        """Average over all models of the run, whatever its graph is.
+
+        It is counted as an all-reduce, or as messages to and from the server if the algorithm has
+        one. These are never lost, but noise, Byzantine nodes and a mixing rule apply as in `mix`.
+
+        Args:
+            x: What each model contributes, (models, width).
+
+        Returns:
+            The mean over its run in each row, (models, width).
+
+        Example:
+            >>> def step(state, r):
+            ...     g = r.gradient(state["x"])
+            ...     scale = r.mean(g.square().sum(1, keepdim=True)).sqrt()  # one number is sent
+            ...     return {"x": r.mix(state["x"], g / (scale + 1e-8))}
+        """
+
+    def normal(self, width: int | None = None, *, shared: bool = False) -> Tensor:
+        """Draw standard normal numbers from the run's seed.
+
+        They depend only on the seed, the round, the model, and how many calls of `normal` and
+        `uniform` the round has made before. So they are the same in every engine and fleet, after a
+        resume, and on real nodes.
+
+        Args:
+            width: The number of values for each model; by default its number of parameters.
+            shared: Whether all models of a run get the same values. That needs no message, since
+                the nodes know the seed.
+
+        Returns:
+            The numbers, (models, width).
+
+        Example:
+            >>> def step(state, r):
+            ...     x = state["x"]
+            ...     return {"x": r.mix(x, r.gradient(x) + 0.1 * r.normal())}
+        """
+
+    def uniform(self, width: int | None = None, *, shared: bool = False) -> Tensor:
+        """Draw numbers in [0, 1) from the run's seed, as `normal` does.
+
+        Args:
+            width: The number of values for each model; by default its number of parameters.
+            shared: Whether all models of a run get the same values.
+
+        Returns:
+            The numbers, (models, width).
+
+        Example:
+            >>> def step(state, r):
+            ...     y = r.sgd_step(state["x"], r.gradient(state["x"]), None)
+            ...     part = r.uniform(shared=True).topk(10).indices  # the same at all nodes
+            ...     return {"x": y.scatter(1, part, r.mix(y.gather(1, part)))}
+        """
+
     def compress(self, x: Tensor) -> Tensor:
         """Compress each model's vector with the algorithm's `compressor`.
 
-        Call it at most once in a round: a second call would repeat the random choices of the first.
+        Each call in a round makes its own random choices.
 
         Args:
-            x: The models, (models, parameters).
+            x: The vectors, (models, width).
 
         Returns:
-            C(x_a) as dense vectors, (models, parameters). A gossip of this tensor is counted at its
-            compressed size.
+            C(x_a) as dense vectors, (models, width). A gossip of this very tensor is counted at its
+            compressed size, and one of anything that is computed from it at the full size.
 
         Example:
             >>> def step(state, r):
@@ -355,11 +431,11 @@ class Round(Protocol):
         from left to right.
 
         Args:
-            *terms: Pairs (c, x) of a coefficient and a tensor (models, parameters). A coefficient
-                is a number or a `Rate`, such as `-r.lr`.
+            *terms: Pairs (c, x) of a coefficient and a tensor (models, width). A coefficient is a
+                number or a `Rate`, such as `-r.lr`.
 
         Returns:
-            c_1 x_1 + c_2 x_2 + ..., (models, parameters).
+            c_1 x_1 + c_2 x_2 + ..., (models, width).
 
         Example:
             >>> def step(state, r):

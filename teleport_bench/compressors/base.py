@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from teleport_bench.core.earlier_names import keep_earlier_names
+from teleport_bench.core.layers import Layers
 
 
 class Compressor(ABC):
@@ -18,8 +19,8 @@ class Compressor(ABC):
     A simulation only needs `compress` and `size`. Real nodes also use `pack` and `unpack`.
 
     Each vector is compressed on its own. Random choices must be functions of the position in the
-    vector and of a key, which is drawn from the run's seed for each model and round. They are then
-    the same whichever runs advance together, and on every device.
+    vector and of a key, which is drawn from the run's seed for each model, round and call. They are
+    then the same whichever runs advance together, and on every device.
 
     Example:
         >>> class Half(tb.Compressor):
@@ -49,6 +50,9 @@ class Compressor(ABC):
 
     dtype: torch.dtype = torch.float32
     """The type of the vectors, and of the numbers in a message. A run in float64 sets it."""
+
+    layers: Layers
+    """The tensors of the model. A run sets it before it calls any method, but after `__init__`."""
 
     @abstractmethod
     def size(self, n_params: int) -> int:
@@ -140,6 +144,14 @@ def random_bits(key: Tensor, n_params: int) -> Tensor:
     for shift, factor in ((16, 0x7FEB352D), (15, 0x846CA68B)):
         h = ((h ^ (h >> shift)) * factor) & low_32_bits
     return h ^ (h >> 16)
+
+
+def key_of_call(key: Tensor, call: int) -> Tensor:
+    """Derive the keys of a round's call of `Round.compress`, from 0, from those of the first."""
+    if not call:
+        return key
+    # The constant keeps these keys apart from the bits that the first call derives from its own.
+    return random_bits(key.reshape(-1, 1) ^ 0x5BD1E995, call)[:, -1].reshape(key.shape).contiguous()
 
 
 def pack_bits(values: Tensor) -> Tensor:

@@ -6,7 +6,7 @@ import functools
 import itertools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -45,6 +45,8 @@ MAX_CACHED = 128
 class CostedRun(Protocol):
     """The parts of a `Run` that decide its costs, besides the calls of its step."""
 
+    @property
+    def spec(self) -> Any: ...
     @property
     def algorithm(self) -> Algorithm: ...
     @property
@@ -185,9 +187,10 @@ class Account:
             sent = each(lambda calls: bytes_of_all_reduce(self._n_models, _size(calls.gossips)))
             if self._in_groups:
                 n_groups = np.array([len(self._groups(t)) for t in rounds.tolist()])
-                sent = 2 * (self._n_models - n_groups) * each(lambda calls: _size(calls.gossips))
+                sent = 2 * (self._n_models - n_groups) * each(_size_along_w)
+                sent += each(self._bytes_off_graph)
             elif self.run.algorithm.communication != "all_reduce":
-                gossiped = each(self._relayed_bytes)
+                gossiped = each(self._bytes_off_graph)
                 gossiped += each(_size_along_w) * self._graph_links.count_messages(rounds)
                 sent = np.where(self._is_reduced(rounds), sent, gossiped)
             if not self._stays:
@@ -209,6 +212,10 @@ class Account:
     @property
     def _n_models(self) -> int:
         return self.run.member.active
+
+    @property
+    def _value_size(self) -> int:
+        return self.run.spec.dtype.itemsize
 
     @property
     def _stays(self) -> bool:
@@ -309,19 +316,24 @@ class Account:
         stages: list[Stage] = []
         for n_gradients, gossips in zip(calls.gradients, calls.phases, strict=False):
             stages.append(n_gradients)
-            if self._is_reduced(t):
-                stages.append(AllReduce(holders, _size(gossips)))
-            elif self._in_groups:
-                stages.append(AllReduce(holders, _size(gossips), self._groups(t)))
-            else:
-                links = self._links(tuple(gossips), self._first_with_graph_of(t))
+            is_reduced = bool(self._is_reduced(t))
+            on_links = tuple(g for g in gossips if not (is_reduced or g.is_mean))
+            if self._in_groups and (size := _size_along_w(on_links)):
+                stages.append(AllReduce(holders, size, self._groups(t)))
+                on_links = tuple(g for g in on_links if g.along is not None)
+            if on_links:
+                links = self._links(on_links, self._first_with_graph_of(t))
                 stages.append(Phase(links, holders, holders))
+            if reduced := [g for g in gossips if is_reduced or g.is_mean]:
+                stages.append(AllReduce(holders, _size(reduced)))
         return [stage for stage in (*stages, calls.gradients[-1]) if stage]
 
-    def _relayed_bytes(self, calls: RoundCalls) -> int:
-        """Return the bytes that all nodes send along the algorithm's matrices other than W."""
+    def _bytes_off_graph(self, calls: RoundCalls) -> int:
+        """Return the bytes that all nodes send for means, and along matrices other than W."""
         relayed = (gossip for gossip in calls.gossips if gossip.along is not None)
-        return sum(g.size * entries_between(self.run.relays[str(g.along)]) for g in relayed)
+        sent = sum(g.size * entries_between(self.run.relays[str(g.along)]) for g in relayed)
+        means = [gossip for gossip in calls.gossips if gossip.is_mean]
+        return sent + bytes_of_all_reduce(self._n_models, _size(means))
 
     # Teleports
 
@@ -332,8 +344,9 @@ class Account:
     def _can_defer(self, t: int) -> bool:
         """Whether round t ends with a gossip, which the next holders can receive instead."""
         calls = self.calls.of(t)
-        is_reduced = self._in_groups or self._is_reduced(t)
-        return bool(calls.phases) and not calls.gradients[-1] and not is_reduced
+        if not calls.phases or calls.gradients[-1] or self._in_groups or self._is_reduced(t):
+            return False
+        return not any(gossip.is_mean for gossip in calls.phases[-1])
 
     def _teleport(self, t: int, holders: Ints, *, fused: bool) -> Phase:
         """Return the messages that move the models to their nodes of round t."""
@@ -413,8 +426,9 @@ class Account:
         has_same_clients = self._stays and self._n_clients == self._n_models
         size = 0
         for gossip in gossips:
-            passed_on = self._n_clients * gossip.size if has_same_clients else self.vector
-            size += min(self.vector, passed_on) if gossip.compressed else gossip.size
+            dense = self.vector if gossip.width is None else gossip.width * self._value_size
+            passed_on = self._n_clients * gossip.size if has_same_clients else dense
+            size += min(dense, passed_on) if gossip.compressed else gossip.size
         return size
 
     def _server_sizes(self, calls: RoundCalls, *, is_first: bool) -> list[tuple[int, int]]:
@@ -462,7 +476,7 @@ def _size(gossips: Sequence[Gossip]) -> int:
 def _size_along_w(gossips: RoundCalls | Sequence[Gossip]) -> int:
     """Return the bytes that gossips send over each link of the mixing matrix W."""
     listed = gossips.gossips if isinstance(gossips, RoundCalls) else gossips
-    return _size([gossip for gossip in listed if gossip.along is None])
+    return _size([gossip for gossip in listed if gossip.along is None and not gossip.is_mean])
 
 
 def _of_rounds(

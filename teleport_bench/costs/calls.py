@@ -8,10 +8,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, cast
 
+import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from teleport_bench.algorithms import Algorithm, Round, State
+from teleport_bench.core.layers import Layers
 
 MAX_OPERATIONS = 100_000
 """A rehearsed step is stopped after so many operations: on made-up values, a loop may never end."""
@@ -26,9 +28,14 @@ READS_VALUES = frozenset(
 )
 """The functions of torch through which the values of a tensor reach Python."""
 
+CUTS = frozenset(
+    {"__getitem__", "chunk", "narrow", "split", "split_with_sizes", "tensor_split", "unfold"}
+)
+"""The functions of torch that may return all columns of a short vector, but not of a long one."""
+
 
 class Gossip(NamedTuple):
-    """One call of `Round.mix`, `sgd_mix` or `differences`."""
+    """One call of `Round.mix`, `sgd_mix`, `differences` or `mean`."""
 
     along: str | None
     """The name of its matrix in `Algorithm.relays`; None for the mixing matrix W."""
@@ -46,6 +53,15 @@ class Gossip(NamedTuple):
     """Its phase of the round, from 0: later than that of every message on which its content
     depends. None if its matrix has no links, so that nothing is sent.
     """
+
+    width: int | None = None
+    """The number of values in a message; None for as many as the model has parameters."""
+
+    is_mean: bool = False
+    """Whether it is a call of `Round.mean`, which does not use the graph."""
+
+    compression: int = 0
+    """If it is compressed: by which of the round's calls of `Round.compress`, from 0."""
 
 
 class RoundCalls(NamedTuple):
@@ -86,9 +102,24 @@ class MessageSizes:
     without_links: frozenset[str] = frozenset()
     """The names of the matrices in `Algorithm.relays` that only scale a node's own vector."""
 
+    value: int = 4
+    """One uncompressed value."""
+
+    compressed_part: Callable[[int], int] | None = None
+    """The result of `Round.compress` for another number of values than the model's."""
+
+    def of_message(self, width: int | None, *, compressed: bool) -> int:
+        """Return the bytes of so many values, or with None of a whole vector."""
+        if width is None:
+            return self.compressed if compressed else self.vector
+        if compressed and self.compressed_part:
+            return int(self.compressed_part(width))
+        return self.value * width
+
     def of_round(self, gossips: Sequence[Gossip]) -> tuple[Gossip, ...]:
         """Divide the declared size, if there is one, among a round's gossips along W."""
         along_w = [i for i, gossip in enumerate(gossips) if gossip.along is None]
+        along_w = [i for i in along_w if not gossips[i].is_mean] or along_w
         sized = list(gossips)
         if self.declared is not None:
             for position, i in enumerate(along_w):
@@ -109,11 +140,13 @@ class Dependence(TorchFunctionMode):
     Attributes:
         read_values: Whether the values of a tensor have reached Python, where they may decide which
             calls follow.
+        has_cut: Whether a part of a tensor has been taken.
     """
 
     def __init__(self, limit: int | None) -> None:
         super().__init__()
         self.read_values = False
+        self.has_cut = False
         self._operations_left = limit
         self._depth_by_memory: dict[int, int] = {}  # views share the entry of their base
         self._least_depth = 0  # anything may depend on a value that Python has read
@@ -155,12 +188,22 @@ class Dependence(TorchFunctionMode):
         name = getattr(func, "__name__", "")
         with self.operation():
             depth = self.depth([args, kwargs])
-            if name in READS_VALUES:
+            self.has_cut |= name in CUTS
+            if name in READS_VALUES or _selects_by_values(name, args):
                 self.read_values = True
                 self._least_depth = depth
             result = func(*args, **kwargs)
             self.mark(args[0] if name == "__setitem__" else result, depth)
         return result
+
+
+def _selects_by_values(name: str, args: Sequence[Any]) -> bool:
+    """Tell whether a call of torch is an index whose values decide the shape of the result."""
+    if name != "__getitem__":
+        return False
+    indices = args[1] if isinstance(args[1], tuple) else (args[1],)
+    bounds = [[i.start, i.stop, i.step] for i in indices if isinstance(i, slice)]
+    return any(x.dtype == torch.bool for x in _tensors_in(indices)) or bool([*_tensors_in(bounds)])
 
 
 def _tensors_in(values: object) -> Iterator[Tensor]:
@@ -196,9 +239,14 @@ class WatchedRound:
         self._gossips: list[Gossip] = []
         self._gradients: Counter[int] = Counter()  # by the phases that they wait for
         self._batches: set[int] = set()
+        self._n_compressions = 0
+        self._n_params = 0
+        self.read_layers = False
+        """Whether the step has read `layers`, which a rehearsal only knows if it has the data."""
 
     def step(self, algorithm: Algorithm, state: State) -> State:
         """Let the algorithm take its step on this round, and return the new state."""
+        self._n_params = state["x"].shape[1]
         with self.dependence:
             return algorithm.step(state, cast(Round, self))
 
@@ -208,6 +256,19 @@ class WatchedRound:
         gradients = tuple(self._gradients[i] for i in range(max(phases, default=0) + 1))
         gossips = self._sizes.of_round(self._gossips)
         return RoundCalls(gossips, gradients, len(self._batches), added_tensors)
+
+    @property
+    def depends_on_width(self) -> bool:
+        """Whether the sizes of messages may be others for another number of parameters."""
+        if not self._gossips:
+            return False
+        return self.dependence.has_cut or any(g.width is not None for g in self._gossips)
+
+    @property
+    def layers(self) -> Layers:
+        self.read_layers = True
+        with self.dependence.operation():
+            return cast(Layers, self._inner.layers)
 
     def __getattr__(self, name: str) -> Any:
         """Return a property of the round, or one of its methods that cost nothing."""
@@ -239,7 +300,8 @@ class WatchedRound:
         compressed, _ = self._call("compress", x)
         with self.dependence.operation():
             compressed = compressed.view_as(compressed)  # a compressor may return x itself
-        compressed.is_compressed = True
+        compressed.compression = self._n_compressions
+        self._n_compressions += 1
         return cast(Tensor, compressed)
 
     def sgd_step(self, x: Tensor, grad: Tensor, momentum: Tensor | None) -> Tensor:
@@ -252,32 +314,42 @@ class WatchedRound:
     ) -> Tensor:
         mixed, depth = self._call("sgd_mix", x, grad, momentum, along=along)
         self._mark(momentum, depth)
-        return self._note_gossip(mixed, depth, along, compressed=False)
+        return self._note_gossip(None, mixed, depth, along)
 
     def mix(
         self, x: Tensor, direction: Tensor | None = None, *, along: str | None = None
     ) -> Tensor:
         mixed, depth = self._call("mix", x, direction, along=along)
-        compressed = direction is None and hasattr(x, "is_compressed")
-        return self._note_gossip(mixed, depth, along, compressed=compressed)
+        return self._note_gossip(x if direction is None else None, mixed, depth, along)
 
     def differences(self, x: Tensor, *, along: str | None = None) -> Tensor:
         mixed, depth = self._call("differences", x, along=along)
-        compressed = hasattr(x, "is_compressed")
-        return self._note_gossip(mixed, depth, along, compressed=compressed, differences=True)
+        return self._note_gossip(x, mixed, depth, along, differences=True)
+
+    def mean(self, x: Tensor) -> Tensor:
+        mean, depth = self._call("mean", x)
+        return self._note_gossip(x, mean, depth, None, is_mean=True)
 
     def _note_gossip(
-        self,
-        result: Tensor,
-        depth: int,
-        along: str | None,
-        *,
-        compressed: bool,
-        differences: bool = False,
+        self, sent: Tensor | None, result: Tensor, depth: int, along: str | None, **kind: Any
     ) -> Tensor:
-        """Note a gossip whose content has waited for `depth` phases, and return its result."""
-        size = self._sizes.compressed if compressed else self._sizes.vector
+        """Note a gossip whose content has waited for `depth` phases, and return its result.
+
+        `sent` is the step's tensor if that is sent as it is, and `kind` has fields of `Gossip`.
+        """
+        with self.dependence.operation():
+            width = None if result.shape[-1] == self._n_params else result.shape[-1]
+        compressed = hasattr(sent, "compression")
         sends = along not in self._sizes.without_links
-        self._gossips.append(Gossip(along, size, compressed, differences, depth if sends else None))
+        gossip = Gossip(
+            along,
+            self._sizes.of_message(width, compressed=compressed),
+            compressed,
+            phase=depth if sends else None,
+            width=width,
+            compression=getattr(sent, "compression", 0),
+            **kind,
+        )
+        self._gossips.append(gossip)
         self._mark(result, depth + sends)
         return result

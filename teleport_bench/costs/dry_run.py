@@ -16,8 +16,13 @@ from torch import Tensor
 from teleport_bench.algorithms import Algorithm, Rate, Round, State
 from teleport_bench.algorithms.base import Fetched
 from teleport_bench.core.earlier_names import keep_earlier_names
+from teleport_bench.core.layers import Layers
 from teleport_bench.core.seeds import generator
 from teleport_bench.native.tape import Buffers, is_built_in
+
+
+class NeedsRealWidthError(Exception):
+    """A step's calls depend on the number of parameters, but it is rehearsed on another one."""
 
 
 class DryRound:
@@ -30,6 +35,7 @@ class DryRound:
         linear: The value of `Round.linear`.
         nesterov: The value of `Round.nesterov`.
         scale: The standard deviation of the random values in these tensors; 0 for zeros.
+        layers: The value of `Round.layers`; by default one layer.
 
     Attributes:
         read_round_number: Whether the step has read `t` in the current round.
@@ -50,7 +56,9 @@ class DryRound:
         linear: bool = False,
         nesterov: bool = False,
         scale: float = 0.0,
+        layers: Layers | None = None,
     ) -> None:
+        self._layers = Layers.of({"x": (width,)}) if layers is None else layers
         self.beta = beta
         self.linear = linear
         self.nesterov = nesterov
@@ -71,9 +79,22 @@ class DryRound:
         self.read_round_number = True
         return self._t
 
+    @property
+    def layers(self) -> Layers:
+        if self._layers.n_params != self._buffers.shape[1]:
+            raise NeedsRealWidthError
+        return self._layers
+
     def gradient(self, *_: object, **__: object) -> Tensor:
-        buffer = self._buffers.take()
-        self.places.add(buffer.data_ptr())
+        return self._made_up(self._buffers.shape[1])
+
+    def _made_up(self, width: int) -> Tensor:
+        """Return a new tensor, (rows, width)."""
+        if width == self._buffers.shape[1]:
+            buffer = self._buffers.take()
+            self.places.add(buffer.data_ptr())
+        else:
+            buffer = torch.empty(self._buffers.shape[0], width, dtype=self._buffers.dtype)
         if not self._scale:
             return buffer.zero_()
         return buffer.copy_(torch.from_numpy(self.random.normal(0, self._scale, buffer.shape)))
@@ -81,10 +102,30 @@ class DryRound:
     # these also return a new tensor
     sgd_step = gradient
     sgd_mix = gradient
-    mix = gradient
-    differences = gradient
-    combine = gradient
-    compress = gradient
+
+    def mix(self, x: Tensor, *_: object, **__: object) -> Tensor:
+        return self._made_up(x.shape[1])
+
+    differences = mix
+    mean = mix
+    compress = mix
+
+    def combine(self, *terms: tuple[object, Tensor]) -> Tensor:
+        return self._made_up(terms[0][1].shape[1])
+
+    def step_sizes(self) -> Tensor:
+        return torch.full((self._buffers.shape[0], 1), 0.1, dtype=self._buffers.dtype)
+
+    def normal(self, width: int | None = None, *, shared: bool = False) -> Tensor:
+        return self._drawn(self.random.standard_normal, width, shared=shared)
+
+    def uniform(self, width: int | None = None, *, shared: bool = False) -> Tensor:
+        return self._drawn(self.random.random, width, shared=shared)
+
+    def _drawn(self, draw: Callable[..., Any], width: int | None, *, shared: bool) -> Tensor:
+        """Return numbers of the right distribution, at any scale."""
+        drawn = self._made_up(self._buffers.shape[1] if width is None else width)
+        return drawn.copy_(torch.from_numpy(draw((1 if shared else len(drawn), drawn.shape[1]))))
 
     def own(self, x: Tensor) -> Tensor:
         """Copy x into a buffer of this object, so that it counts towards the step's memory.

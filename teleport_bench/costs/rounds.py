@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from teleport_bench.algorithms import Algorithm, Round, State
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError
+from teleport_bench.core.layers import DeferredLayers
 from teleport_bench.costs.calls import (
     MAX_OPERATIONS,
     EndlessStepError,
@@ -22,7 +23,7 @@ from teleport_bench.costs.calls import (
     RoundCalls,
     WatchedRound,
 )
-from teleport_bench.costs.dry_run import DryRound, dry_run, global_random_state
+from teleport_bench.costs.dry_run import DryRound, NeedsRealWidthError, dry_run, global_random_state
 from teleport_bench.native.tape import is_built_in, python_state
 
 STEADY_ROUND = 3
@@ -36,6 +37,9 @@ PROBED_ROUNDS = 128
 
 SMALL = 4096
 """A step is rehearsed on tensors of the run's shape if they have at most so many entries."""
+
+SHORT = 61
+"""The width of larger tensors in a rehearsal; one that a step is unlikely to choose itself."""
 
 
 class UnknownCostError(UserError):
@@ -129,6 +133,8 @@ class Step:
     """The value of `Round.linear`."""
     has_optimizer_state: bool
     """Whether the state has a "momentum"."""
+    layers: DeferredLayers
+    """The value of `Round.layers`."""
 
 
 class RehearsedCalls(CallsByRound):
@@ -199,10 +205,7 @@ class RehearsedCalls(CallsByRound):
 
     def _rehearse(self) -> Iterator[RoundCalls]:
         """Yield the calls of each round, and stop when all later rounds repeat the last one."""
-        rows, width = self.step.shape
-        # a small shape is faster, but some steps only work on the real one
-        shapes = [(rows, width)] if rows * width <= SMALL else [(min(rows, 4), 8), (rows, width)]
-        for shape in shapes:
+        for shape in self._shapes():
             try:
                 yield from itertools.islice(self._rehearse_on(shape), len(self), None)
             except Exception:
@@ -211,6 +214,19 @@ class RehearsedCalls(CallsByRound):
         self.is_uncertain = True
         self.has_failed = True
         yield self._declared_calls()
+
+    def _shapes(self) -> Iterator[tuple[int, int]]:
+        """Yield the shapes to try: a small one is faster, but some steps need the real one."""
+        rows, width = self.step.shape
+        if rows * width > SMALL:
+            yield min(rows, 4), SHORT
+        if self.step.layers.were_read:  # callers that need no sizes make up the width
+            width = self.step.layers.n_params
+        if rows * width > SMALL and rows > 4:
+            yield 4, width
+        yield rows, width
+        if self.step.layers.were_read and self.step.layers.n_params != width:
+            yield rows, self.step.layers.n_params
 
     def _rehearse_on(self, shape: tuple[int, int]) -> Iterator[RoundCalls]:
         """Yield the calls on tensors of one shape, until nothing changes that they can depend on.
@@ -221,7 +237,12 @@ class RehearsedCalls(CallsByRound):
         algorithm = step.build()
         built_in = is_built_in(algorithm)
         r = DryRound(
-            step.beta, *shape, linear=step.linear, nesterov=step.nesterov, scale=self._scale
+            step.beta,
+            *shape,
+            linear=step.linear,
+            nesterov=step.nesterov,
+            scale=self._scale,
+            layers=step.layers,
         )
         watched = WatchedRound(r, step.sizes)
 
@@ -242,6 +263,8 @@ class RehearsedCalls(CallsByRound):
                 self.is_uncertain = True
                 yield watched.calls(n_added)
                 return
+            if shape[1] == SHORT != step.shape[1] and watched.depends_on_width:
+                raise NeedsRealWidthError
             self.is_uncertain |= watched.dependence.read_values or r.drew_numbers
             yield watched.calls(n_added)
             variables = python_state(algorithm, built_in=built_in)
@@ -289,6 +312,7 @@ class CountedCalls(CallsByRound):
         if not self.is_uncertain:
             drew_numbers = global_random_state() != random_state
             self.is_uncertain = watched.dependence.read_values or drew_numbers
+            self.is_uncertain |= watched.read_layers  # a report cannot rehearse without the data
         return after
 
     def keep(self) -> dict[str, Any]:

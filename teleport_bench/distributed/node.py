@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from teleport_bench.algorithms import State
 from teleport_bench.core.errors import TeleportUserWarning, UserError, counted
+from teleport_bench.core.layers import Layers
 from teleport_bench.core.registry import BuiltIn
 from teleport_bench.distributed.collectives import mean_over
 from teleport_bench.distributed.connections import TorchWire, Wire
@@ -524,6 +525,9 @@ class _ModuleLoss(FleetProblem):
 
     def use_float64(self) -> None:
         """Do nothing, since the run is only in float64 if the user's module is."""
+
+    def parameter_layers(self) -> Layers:
+        return Layers.of({"x": (self.n_params,)})
 
     def drawn(self) -> int:
         return 0

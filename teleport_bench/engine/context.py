@@ -12,6 +12,7 @@ from teleport_bench import native
 from teleport_bench.algorithms import State
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, type_in_words
+from teleport_bench.core.layers import Layers, give_layers
 from teleport_bench.engine.draws import Draws
 from teleport_bench.engine.exchange import Exchange
 from teleport_bench.engine.phases import Phases
@@ -40,6 +41,21 @@ class Context:
     exchange: Exchange | None = None
     """Noise, Byzantine nodes and the mixing rule; None if a gossip is simply W x."""
 
+    def __post_init__(self) -> None:
+        give_layers(self.run.optimizer, self.layers)
+        give_layers(self.run.algorithm.compressor, self.layers)
+
+    @functools.cached_property
+    def layers(self) -> Layers:
+        """The tensors of which the parameters consist."""
+        layers = self.run.problem.parameter_layers()
+        if not isinstance(layers, Layers) or layers.n_params != self.shape[1]:
+            raise UserError(
+                f"parameter_layers of the problem must return tb.Layers with {self.shape[1]} "
+                f"parameters in all, got {layers!r:.200}"
+            )
+        return layers
+
     @functools.cached_property
     def dtype(self) -> torch.dtype:
         """The type of the parameters: float32, or float64 if the runs set that precision."""
@@ -61,6 +77,29 @@ class Context:
         """
         device = self.stack.device
         return native.checked_tensor(name, value, self.shape, self.dtype, device, rows=True)
+
+    def columns(self, name: str, value: object) -> Tensor:
+        """Check a value as `rows` does, but accept any number of columns."""
+        with torch._C.DisableTorchFunction():
+            shape = value.shape if isinstance(value, Tensor) and not value.is_nested else self.shape
+        if shape == self.shape:
+            return self.rows(name, value)
+        if len(shape) != 2 or shape[0] != self.shape[0]:
+            raise UserError(
+                f"{name} must be a matrix with a row for each of the {self.shape[0]} models, got "
+                f"shape {tuple(shape)}: use keepdim=True, [:, None] or .flatten(1)"
+            )
+        device = self.stack.device
+        dense = native.checked_dense(name, value, device).contiguous()
+        return native.checked_tensor(name, dense, tuple(shape), self.dtype, device)
+
+    def like(self, name: str, value: object, other: Tensor) -> Tensor:
+        """Check a value as `columns` does, and that it is as wide as a tensor that is checked."""
+        with torch._C.DisableTorchFunction():
+            if other.shape == self.shape:
+                return self.rows(name, value)
+        checked = self.columns(name, value)
+        return native.checked_tensor(name, checked, tuple(other.shape), self.dtype, other.device)
 
     def initial_models(self, seed: int, n_nodes: int) -> Tensor:
         """Ask the problem for the models with which a run starts.

@@ -35,6 +35,8 @@ class GraphRound(TorchRound):
     """The tensor for the result of the first mix; None to allocate one."""
 
     def _mix(self, x: Tensor, mixing: tk.Mixing, **step: Any) -> Tensor:
+        if x.shape != self._context.shape:
+            return super()._mix(x, mixing, **step)
         out = self.spare
         self.spare = None
         return super()._mix(x, mixing, out=out, **step)

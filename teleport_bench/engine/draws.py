@@ -11,10 +11,10 @@ import functools
 import itertools
 import math
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -34,7 +34,7 @@ from teleport_bench.spec.checks import changes_of_messages
 from teleport_bench.spec.run import Run
 from teleport_bench.spec.schedules import constant_factor
 from teleport_bench.topologies import AnyTopology
-from teleport_bench.topologies.means import Product, RandomMeans, join, later_factors
+from teleport_bench.topologies.means import Mean, Product, RandomMeans, join, later_factors
 from teleport_bench.topologies.rounds import Diagonal
 
 
@@ -86,6 +86,30 @@ def entry_of_round(block: Tensor, i: int | Tensor) -> Tensor:
         `block[i]`.
     """
     return block.index_select(0, i).squeeze(0) if isinstance(i, Tensor) else block[i]
+
+
+Distribution = Literal["standard_normal", "random"]
+"""The name of a method of NumPy's generators."""
+
+
+def random_rows(
+    seed: int,
+    tokens: Sequence[int],
+    distribution: Distribution,
+    width: int,
+    dtype: type[np.floating],
+    *,
+    shared: bool,
+    **names: int,
+) -> NDArray[Any]:
+    """Draw a step's random numbers for some models of a run, (models, width).
+
+    Each model has a stream of its own, or if `shared` all have the same. `names` select the call.
+    """
+    streams = [-1] if shared else tokens
+    generators = (generator(seed, "step", token=token, **names) for token in streams)
+    rows = np.stack([getattr(rng, distribution)(width, dtype=dtype) for rng in generators])
+    return rows.repeat(len(tokens), axis=0) if shared else rows
 
 
 def block_bytes(numbers: int, n_active: int) -> int:
@@ -354,6 +378,11 @@ class Draws:
         ]
         return torch.from_numpy(np.stack(noise)).to(self._stack.device)[self._stack.member_row]
 
+    def of_step(self, draw: Callable[[int, Sequence[int]], NDArray[Any]]) -> Tensor:
+        """Join the rows that `draw` returns for the seed and the models of each run."""
+        rows = np.concatenate([draw(m.seed, range(m.active)) for m in self._stack.members])
+        return torch.from_numpy(rows).to(self._stack.device)[self._stack.member_row]
+
     def _draw(self, block: int) -> Drawn:
         """Draw all random choices of a block of 64 rounds on the CPU. This is thread-safe."""
         holders = [placement.holders(block) for placement in self._placements]
@@ -510,6 +539,11 @@ class Draws:
     def identity(self) -> tk.Mixing:
         """The identity matrix, with which an SGD step is taken without gossip."""
         return tk.Mixing.identity(self._stack.n_rows).to(self._stack.device)
+
+    @functools.cached_property
+    def mean(self) -> tk.Mixing:
+        """The matrix that gives each model the mean of all models of its run."""
+        return join([Mean(run.spec.n_active) for run in self._runs], self._stack.device)
 
     def relay(self, name: str) -> tk.Mixing:
         """Return one of the algorithm's extra matrices, which it uses besides W.

@@ -73,6 +73,8 @@ class NativeRound(TorchRound):
             return gradient
 
     def _mix(self, x: Tensor, mixing: tk.Mixing, **step: Any) -> Tensor:
+        if not self._is_whole(x):
+            return super()._mix(x, mixing, **step)
         with unwatched():
             alias = self._buffers.alias
             update = None
@@ -90,6 +92,8 @@ class NativeRound(TorchRound):
             return out
 
     def _differences(self, x: Tensor, mixing: tk.Mixing) -> Tensor:
+        if not self._is_whole(x):
+            return super()._differences(x, mixing)
         with unwatched():
             out = self._buffers.take()
             operands = self._buffers.alias(x), mixing, self._buffers.alias(out)
@@ -100,6 +104,8 @@ class NativeRound(TorchRound):
     def _combine(
         self, terms: list[tuple[float | Rate, Tensor]], factors: Tensor | None = None
     ) -> Tensor:
+        if not self._is_whole(terms[0][1]):
+            return super()._combine(terms, factors)
         with unwatched():
             alias = self._buffers.alias
             out = self._buffers.take()
@@ -109,13 +115,13 @@ class NativeRound(TorchRound):
             self._call(native.combine(products, lr, alias(out), self._engine.threads))
             return out
 
-    def _compress(self, compressor: Compressor, x: Tensor) -> Tensor:
-        if type(compressor) not in native.COMPRESSORS or self._context.dtype != torch.float32:
-            return super()._compress(compressor, x)
+    def _compress(self, compressor: Compressor, x: Tensor, key: Tensor) -> Tensor:
+        is_native = type(compressor) in native.COMPRESSORS and self._context.dtype == torch.float32
+        if not is_native or not self._is_whole(x):
+            return super()._compress(compressor, x, key)
         with unwatched():
             alias = self._buffers.alias
             out = self._buffers.take()
-            key = self._context.draws.key[self._index]
             self._call(native.compress(compressor, alias(x), key, self._engine.rows, alias(out)))
             return out
 
@@ -129,6 +135,11 @@ class NativeRound(TorchRound):
             threads = self._engine.threads
             self._call(native.adamw(optimizer, alias(grad), buffers, alias(out), threads))
             return out
+
+    def _is_whole(self, x: Tensor) -> bool:
+        """Whether x is as wide as the buffers. Torch computes others, which ends the replay."""
+        with unwatched():
+            return x.shape == self._buffers.shape
 
     def _call(self, call: native.Call) -> None:
         """Make a call of the library, and record it if the round is being recorded."""

@@ -54,7 +54,7 @@ class RunOutcome:
     share the time in proportion to their numbers of models.
     """
     calls: dict[str, Any] | None = None
-    """The calls of each round, if they could only be known by counting them."""
+    """The calls of each round, if a rehearsal without the data cannot know them."""
 
 
 @dataclass(frozen=True)
@@ -296,8 +296,7 @@ class Recorder:
         has_point = np.array([evaluation.has_point for evaluation in self.evaluations])
         reached_at = self._target.reached_at if self._target else np.full(len(self._specs), -1)
         fleet_seconds = self._context.phases.seconds
-        counted = self.tally.counted
-        calls = counted.to_json() if counted is not None and counted.is_uncertain else None
+        calls = self.tally.calls_to_store(int(self.evaluations[-1].values["rounds"][0]))
         outcomes = []
         for run, active in enumerate(self._active):
             points = has_point[:, run]

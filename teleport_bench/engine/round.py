@@ -6,9 +6,10 @@ import ctypes
 import functools
 import operator
 from collections.abc import Sequence
-from numbers import Real
+from numbers import Integral, Real
 from typing import Any, ClassVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -17,14 +18,16 @@ from teleport_bench import native
 from teleport_bench.algorithms import Rate, State
 from teleport_bench.algorithms.base import Fetched
 from teleport_bench.compressors import Compressor
+from teleport_bench.compressors.base import key_of_call
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.global_settings import matmul_precision
+from teleport_bench.core.layers import Layers
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.costs.rounds import CountedCalls
 from teleport_bench.engine.clipping import clip_rows
 from teleport_bench.engine.context import Context
-from teleport_bench.engine.draws import entry_of_round, node_weights
+from teleport_bench.engine.draws import Distribution, entry_of_round, node_weights, random_rows
 from teleport_bench.topologies.means import Factored
 
 unwatched = torch._C.DisableTorchFunction  # private, but fast: a round enters it about 40 times
@@ -51,7 +54,9 @@ class TorchRound:
         self._t = t
         self._i = i
         self.read_round_number = False
-        """Whether the algorithm has read the number of the round."""
+        """Whether the algorithm has read the number of the round, or drawn numbers by it."""
+        self._n_compressions = 0
+        self._n_draws = 0
         self._n_gossips = 0
         """The number of gossips with noise or Byzantine nodes so far in this round. Each gets
         different noise.
@@ -69,6 +74,13 @@ class TorchRound:
     @property
     def lr(self) -> Rate:
         return Rate()
+
+    def step_sizes(self) -> Tensor:
+        return entry_of_round(self._context.draws.lr, self._i)[:, None].clone()
+
+    @property
+    def layers(self) -> Layers:
+        return self._context.layers
 
     @property
     def beta(self) -> float:
@@ -144,17 +156,17 @@ class TorchRound:
         mixing = self._matrix(along=along)
         if along is None:
             self._gradients_are_local = False
-        x = self._context.rows("the x of r.mix", x)
+        x = self._context.columns("the x of r.mix", x)
         if direction is None:
             return self._exchange(x, mixing)
-        direction = self._context.rows("the direction of r.mix", direction)
+        direction = self._context.like("the direction of r.mix", direction, x)
         return self._exchange(x, mixing, grad=direction, weight_decay=0.0)
 
     def differences(self, x: Tensor, *, along: str | None = None) -> Tensor:
         mixing = self._matrix(along=along)
         if along is None:
             self._gradients_are_local = False
-        x = self._context.rows("the x of r.differences", x)
+        x = self._context.columns("the x of r.differences", x)
         if self._context.exchange is None:
             first, *later = self._factors(mixing, differences=True)
             u = self._differences(x, first)
@@ -165,6 +177,49 @@ class TorchRound:
         sent = self._sent(x, self._node, self._n_gossips)
         return self._received(x, sent, mixing, differences=True)
 
+    def mean(self, x: Tensor) -> Tensor:
+        run = self._context.run
+        n_models = run.spec.n_active
+        some_are_away = run.spec.away and run.algorithm.activation == "all"
+        if some_are_away or run.algorithm.count_clients(n_models) != n_models:
+            raise UserError(
+                "r.mean needs all nodes, but some are away or not sampled in this run: use r.mix, "
+                "whose matrix leaves them out"
+            )
+        x = self._context.columns("the x of r.mean", x)
+        self._gradients_are_local = False
+        with unwatched():
+            mixing = self._context.draws.mean
+        return self._exchange(x, mixing)
+
+    def normal(self, width: int | None = None, *, shared: bool = False) -> Tensor:
+        return self._draw("standard_normal", width, shared=shared)
+
+    def uniform(self, width: int | None = None, *, shared: bool = False) -> Tensor:
+        return self._draw("random", width, shared=shared)
+
+    def _draw(self, distribution: Distribution, width: int | None, *, shared: bool) -> Tensor:
+        """Draw numbers from the streams of this round's next call, (models, width)."""
+        context = self._context
+        width = context.shape[1] if width is None else width
+        if not isinstance(width, Integral) or isinstance(width, bool) or width < 0:
+            raise UserError(
+                "r.normal and r.uniform take the number of values for each model, such as 1 or "
+                f"x.shape[1], got {width!r:.80}"
+            )
+        draw = functools.partial(
+            random_rows,
+            distribution=distribution,
+            width=int(width),
+            dtype=np.float64 if context.dtype == torch.float64 else np.float32,
+            shared=shared,
+            round=int(self.t),
+            call=self._n_draws,
+        )
+        self._n_draws += 1
+        with context.phases("data"):
+            return context.draws.of_step(draw)
+
     def compress(self, x: Tensor) -> Tensor:
         compressor = self._context.run.algorithm.compressor
         if compressor is None:
@@ -172,7 +227,13 @@ class TorchRound:
                 "r.compress needs self.compressor, which the algorithm lacks: set it in __init__, "
                 'as by COMPRESSORS.build(COMPRESSORS.resolve("sign"))'
             )
-        return self._compress(compressor, self._context.rows("the x of r.compress", x))
+        x = self._context.columns("the x of r.compress", x)
+        with unwatched():
+            key = entry_of_round(self._context.draws.key, self._i)
+        if compressor.random:
+            key = key_of_call(key, self._n_compressions)
+        self._n_compressions += 1
+        return self._compress(compressor, x, key)
 
     def decayed(self, grad: Tensor, x: Tensor) -> Tensor:
         decay = self._context.run.spec.weight_decay
@@ -185,7 +246,10 @@ class TorchRound:
         for term in terms:
             if not isinstance(term, tuple | list) or len(term) != 2:
                 raise UserError(f"r.combine needs pairs (coefficient, tensor), got {term!r:.200}")
-            x = self._context.rows("a tensor of r.combine", term[1])
+            if checked:
+                x = self._context.like("a tensor of r.combine", term[1], checked[0][1])
+            else:
+                x = self._context.columns("a tensor of r.combine", term[1])
             checked.append((_validate_coefficient(term[0], self._context.dtype), x))
         if not checked:
             raise UserError("r.combine needs at least one pair (coefficient, tensor), got none")
@@ -328,14 +392,12 @@ class TorchRound:
         with self._context.phases("mix"):
             return tk.gossip_mix(x, mixing, differences=True)
 
-    def _compress(self, compressor: Compressor, x: Tensor) -> Tensor:
-        """Compress each model's vector with its random key for this round."""
+    def _compress(self, compressor: Compressor, x: Tensor, key: Tensor) -> Tensor:
+        """Compress each model's vector. Runs with the same random choices share their keys."""
         context = self._context
         with context.phases("mix"):
-            key = entry_of_round(context.draws.key, self._i)[context.stack.member_row]
-            return context.rows(
-                "the result of the compressor", compressor.compress(x, key[:, None])
-            )
+            compressed = compressor.compress(x, key[context.stack.member_row][:, None])
+            return context.like("the result of the compressor", compressed, x)
 
     def _combine(
         self, terms: list[tuple[float | Rate, Tensor]], factors: Tensor | None = None

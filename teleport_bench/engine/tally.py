@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.costs.account import COUNTED
-from teleport_bench.costs.rounds import CountedCalls, RehearsedCalls
+from teleport_bench.costs.rounds import CallsByRound, CountedCalls, RehearsedCalls
 from teleport_bench.engine.context import Context
 from teleport_bench.spec.run import Run
 
@@ -65,6 +65,18 @@ class Tally:
         self.counted = CountedCalls(rehearsed.step.sizes, is_uncertain=rehearsed.reads_values)
         self.accounts = [replace(account, calls=self.counted) for account in self.accounts]
         return self.counted
+
+    def calls_to_store(self, rounds: int) -> dict[str, Any] | None:
+        """Return the calls of so many rounds, if a report could not rehearse them without data."""
+        if self.counted is not None and self.counted.is_uncertain:
+            return self.counted.to_json()
+        if not self._rehearsed.step.layers.were_read:
+            return None
+        known = self._rehearsed if self.counted is None else self.counted
+        calls = CallsByRound()
+        for t in range(rounds):
+            calls.append(known.of(t))
+        return calls.to_json()
 
     def add(self, start: int, holders: list[Ints]) -> None:
         """Add the next block of rounds.

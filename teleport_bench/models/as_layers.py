@@ -81,7 +81,9 @@ def recognised(make: Callable[[], nn.Module], input_shape: Shape) -> Chain | Non
         return state
 
     layers = [SAME[type(part)](part) for part in parts]
-    chain = Chain([Flatten(), *layers] if is_vector else layers, start, load)
+    name_of = {id(p): name for name, p in module.named_parameters()}
+    names = [name_of[id(p)] for p in parameters]
+    chain = Chain([Flatten(), *layers] if is_vector else layers, start, load, names)
     rng = np.random.default_rng(0)
     samples = torch.from_numpy(rng.standard_normal((1, 2, *input_shape)))
     perturbed = copy_of(module).cpu().double()

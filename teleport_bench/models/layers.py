@@ -18,6 +18,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional as F
 
+from teleport_bench.core.layers import Layers
+
 Shape = tuple[int, ...]
 
 GROUPED = ("cuda",)
@@ -320,6 +322,8 @@ class Chain:
     """Draws the initial parameters, (parameters,); None for each layer's default."""
     load: Callable[[Sequence[Tensor]], dict[str, Any]] | None = None
     """If these layers replace a user's module: turns parameters into its `state_dict`."""
+    names: Sequence[str] | None = None
+    """If these layers replace a user's module: the names of its parameters."""
     sizes: list[int] = field(init=False)
     """The number of elements of each parameter."""
     draws: ClassVar[bool] = False
@@ -355,6 +359,12 @@ class Chain:
         """Return the size of a sample before the first layer and after each one."""
         after = (layer.output(shape) for layer, shape in traced(self.layers, input_shape))
         return [math.prod(input_shape), *map(math.prod, after)]
+
+    def parameter_layers(self) -> Layers:
+        """Describe the parameters as torch has them: a linear weight is (outputs, inputs)."""
+        names = tuple(self.names or _parameter_names(self.layers))
+        shapes = tuple(shape[::-1] if len(shape) == 2 else shape for shape in self._shapes)
+        return Layers(names, shapes, tuple(len(shape) == 2 for shape in shapes))
 
     def views(self, x: Tensor) -> list[Tensor]:
         """Split flat parameter vectors into one view for each parameter, (models, *shape)."""

@@ -8,6 +8,8 @@ from typing import ClassVar
 
 from torch import Tensor
 
+from teleport_bench.core.layers import Layers
+
 
 class Optimizer(ABC):
     """The base class of optimisers, which turn a gradient g into a direction d.
@@ -37,6 +39,9 @@ class Optimizer(ABC):
     It must then depend only on its arguments and on constant options. None means True for the
     classes of this package, and False for others.
     """
+
+    layers: Layers
+    """The tensors of the model. A run sets it before its first step, and so after `__init__`."""
 
     @abstractmethod
     def direction(self, grad: Tensor, kept: Sequence[Tensor], step: Tensor) -> Tensor:

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import ComponentError, UserError, suggest_name
+from teleport_bench.core.layers import Layers
 from teleport_bench.core.metrics import METRICS, OBJECTIVE
 from teleport_bench.native.calls import Call, Rows
 
@@ -553,6 +554,16 @@ class Problem(ABC):
             220
         """
         return self.operations()
+
+    def parameter_layers(self) -> Layers:
+        """Say which tensors the parameters consist of, for `r.layers`. By default they are one.
+
+        Example:
+            >>> from teleport_bench.problems.quadratic import Quadratic
+            >>> Quadratic(dim=10).parameter_layers().shapes
+            ((10,),)
+        """
+        return Layers.of({"x": (self.n_params,)})
 
     def drawn(self) -> int:
         """Estimate the size of a node's batch indices or noise in a round, in 4-byte values.

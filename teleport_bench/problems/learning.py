@@ -23,6 +23,7 @@ from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import TeleportRuntimeWarning, UserError
+from teleport_bench.core.layers import Layers
 from teleport_bench.core.references import NAME, Digest, referenced_object
 from teleport_bench.core.registry import (
     DATA,
@@ -251,6 +252,14 @@ class Learning(Problem):
     @property
     def n_params(self) -> int:
         return self.untried_network.n_params
+
+    def parameter_layers(self) -> Layers:
+        network = self.untried_network
+        if isinstance(network, Chain):
+            return network.parameter_layers()
+        if isinstance(network.module, ChainModule):
+            return network.module.chain.parameter_layers()
+        return Layers.of(network.shapes)
 
     @functools.cached_property
     def network(self) -> Chain | ModuleRows:

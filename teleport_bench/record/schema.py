@@ -204,8 +204,8 @@ class Record(StrictModel):
     node_data: dict[str, Any] | None = Field(default=None, exclude_if=lambda data: data is None)
     """The "sizes" or "labels" of the nodes' data, if the run's method or graph has used them."""
     calls: dict[str, Any] | None = Field(default=None, exclude_if=lambda calls: calls is None)
-    """The gradients and gossips of each round, if values or chance may have decided them. Simulated
-    time is computed from them."""
+    """The gradients and gossips of each round, if values, chance or the model's layers may have
+    decided them. Simulated time is computed from them."""
     made: Made
     """When, where, how fast and by which code the run was executed."""
     _models: Sequence[dict[str, Any]] = PrivateAttr(default=())  # not stored in files

@@ -23,6 +23,7 @@ from teleport_bench.conditions.itinerary import Itinerary, chooses_holders
 from teleport_bench.core.earlier_names import OfRun, OfRunSpec, keep_earlier_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.global_settings import default_settings
+from teleport_bench.core.layers import DeferredLayers, give_layers
 from teleport_bench.core.node_data import NodeData
 from teleport_bench.core.references import renewed
 from teleport_bench.core.registry import MIXINGS, OPTIMIZERS, TOPOLOGIES, Choice, named_by
@@ -346,14 +347,19 @@ class Run(OfRun):
 
         Args:
             n_params: The number of parameters. By default that of the problem, which may have to
-                read its data for it.
+                read its data for it. It must also do so if the step reads the layers.
             linear: The value of `Round.linear` if the optimiser is SGD. For others it is False.
 
         Returns:
             The calls of each round.
         """
         spec = self.spec
+        layers = DeferredLayers(self.problem.parameter_layers)
         method = self.algorithm
+        if method.compressor:  # a copy, since the run's own has the layers for good
+            method = copy.copy(method)
+            method.compressor = copy.copy(method.compressor)
+            give_layers(method.compressor, layers)
         n_params = self.problem.n_params if n_params is None else n_params
         vector = spec.dtype.itemsize * n_params
         declared = None
@@ -364,14 +370,18 @@ class Run(OfRun):
         if method.communication in ("gossip", "periodic"):
             without_links = frozenset(n for n, W in self.relays.items() if not entries_between(W))
         compressed = method.compressor.size(n_params) if method.compressor else vector
+        compressed_part = method.compressor.size if method.compressor else None
         step = Step(
             build=functools.partial(build_algorithm, spec.algorithm),
             shape=(spec.n_active, n_params),
-            sizes=MessageSizes(vector, compressed, declared, without_links),
+            sizes=MessageSizes(
+                vector, compressed, declared, without_links, spec.dtype.itemsize, compressed_part
+            ),
             beta=spec.momentum,
             nesterov=spec.nesterov,
             linear=linear and spec.optimizer["name"] == "sgd",
             has_optimizer_state=spec.has_optimizer_state,
+            layers=layers,
         )
         return RehearsedCalls(step)
 

@@ -219,7 +219,9 @@ def test_cpp_and_torch_accept_the_same_tensors(
     (compiled, sentence), (in_torch, other) = found
     assert sentence == other
     overlaps = "momentum" in name and what[-1] in ("a row again and again", "rows that overlap")
-    assert (compiled is None) == (not set(what) <= set(TAKEN) or overlaps), sentence
+    takes_any_width = name.startswith(("mix", "combine"))
+    if not (takes_any_width and what[0] in ("too few columns", "too many columns")):
+        assert (compiled is None) == (not set(what) <= set(TAKEN) or overlaps), sentence
     if compiled is None:
         assert len(sentence) > 30
         return
