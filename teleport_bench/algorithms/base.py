@@ -847,13 +847,10 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
         """Carry out one round.
 
         The calls of `r` may be recorded in one round and replayed in later ones without Python.
-        Which calls are made may therefore depend on the keys of the state (the first round may lack
-        some), but on nothing else that changes between rounds.
+        Operations of torch, `r.t`, random numbers and changing Python variables turn that off.
 
-        Some code is detected and turns the replay off, which only costs time: operations of torch,
-        reading `r.t`, changing attributes of the algorithm, and random numbers from the global
-        generators of Python and NumPy. Other changing values are not detected, and a replay would
-        freeze them: a global variable, a closure or a clock.
+        Treat each row on its own, and keep all that changes in the state. Otherwise runs are
+        executed one by one, or have no checkpoints; a warning then says why.
 
         Args:
             state: The tensors that `start` or the previous step returned.
@@ -868,7 +865,8 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
             ...     label = "Mine"
             ...
             ...     def step(self, state, r):
-            ...         return {"x": r.mix(state["x"], r.gradient(state["x"]))}
+            ...         x = state["x"]
+            ...         return state | {"x": r.sgd_mix(x, r.gradient(x), state.get("momentum"))}
             >>> spec = tb.RunSpec(algorithm="mine", nodes=4, problem="quadratic", lr=0.1, rounds=5)
             >>> tb.run(spec, compile="off").status
             'finished'

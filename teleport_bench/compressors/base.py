@@ -16,7 +16,8 @@ from teleport_bench.core.layers import Layers
 class Compressor(ABC):
     """The base class of compressors, which turn a vector v into a C(v) that takes fewer bytes.
 
-    A simulation only needs `compress` and `size`. Real nodes also use `pack` and `unpack`.
+    Implement `compress` and `size`. Real nodes send C(v) as a dense vector, unless `pack` and
+    `unpack` encode it in `size` bytes.
 
     Each vector is compressed on its own. Random choices must be functions of the position in the
     vector and of a key, which is drawn from the run's seed for each model, round and call. They are
@@ -29,6 +30,12 @@ class Compressor(ABC):
         ...
         ...     def compress(self, x, key):
         ...         return x.half().float()
+        ...
+        ...     def pack(self, row, key):
+        ...         return row.half().view(torch.uint8)
+        ...
+        ...     def unpack(self, message, n_params, key):
+        ...         return message.view(torch.float16).float()
         >>> Half().compress(torch.tensor([[2049.0]]), key=torch.zeros(1, 1, dtype=torch.int64))
         tensor([[2048.]])
     """
@@ -105,6 +112,22 @@ class Compressor(ABC):
             12
         """
         return row.view(torch.uint8)
+
+    def packed_size(self, n_params: int) -> int:
+        """Return the length of the messages of `pack`.
+
+        Args:
+            n_params: The length of the vector.
+
+        Returns:
+            `size` if `pack` is overridden, and otherwise the bytes of the dense vector.
+
+        Example:
+            >>> tb.COMPRESSORS["sign"].component().packed_size(64)
+            12
+        """
+        is_dense = type(self).pack is Compressor.pack
+        return self.dtype.itemsize * n_params if is_dense else self.size(n_params)
 
     def unpack(self, message: Tensor, n_params: int, key: Tensor) -> Tensor:
         """Decode a message of `pack`.

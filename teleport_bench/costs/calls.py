@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from types import CodeType
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -32,6 +34,10 @@ CUTS = frozenset(
     {"__getitem__", "chunk", "narrow", "split", "split_with_sizes", "tensor_split", "unfold"}
 )
 """The functions of torch that may return all columns of a short vector, but not of a long one."""
+
+
+Place = tuple[CodeType, int]
+"""Where code calls a function of torch: the calling function, and the offset of the instruction."""
 
 
 class Gossip(NamedTuple):
@@ -141,12 +147,14 @@ class Dependence(TorchFunctionMode):
         read_values: Whether the values of a tensor have reached Python, where they may decide which
             calls follow.
         has_cut: Whether a part of a tensor has been taken.
+        places: Where the step has called functions of torch.
     """
 
     def __init__(self, limit: int | None) -> None:
         super().__init__()
         self.read_values = False
         self.has_cut = False
+        self.places: set[Place] = set()
         self._operations_left = limit
         self._depth_by_memory: dict[int, int] = {}  # views share the entry of their base
         self._least_depth = 0  # anything may depend on a value that Python has read
@@ -154,13 +162,13 @@ class Dependence(TorchFunctionMode):
 
     def depth(self, values: object) -> int:
         """Return the phases that all tensors in a nested list or dict have waited for."""
-        depths = (self._depth_by_memory.get(_address(x), 0) for x in _tensors_in(values))
+        depths = (self._depth_by_memory.get(address_of(x), 0) for x in tensors_in(values))
         return max(self._least_depth, *depths, 0)
 
     def mark(self, values: object, depth: int) -> None:
         """Note that the tensors in a nested list or dict have waited for so many phases."""
-        for x in _tensors_in(values):
-            self._depth_by_memory[_address(x)] = depth
+        for x in tensors_in(values):
+            self._depth_by_memory[address_of(x)] = depth
 
     @contextlib.contextmanager
     def operation(self) -> Iterator[None]:
@@ -186,6 +194,7 @@ class Dependence(TorchFunctionMode):
         if self._is_paused:
             return func(*args, **kwargs)
         name = getattr(func, "__name__", "")
+        self.places.add(_calling_place())
         with self.operation():
             depth = self.depth([args, kwargs])
             self.has_cut |= name in CUTS
@@ -203,19 +212,27 @@ def _selects_by_values(name: str, args: Sequence[Any]) -> bool:
         return False
     indices = args[1] if isinstance(args[1], tuple) else (args[1],)
     bounds = [[i.start, i.stop, i.step] for i in indices if isinstance(i, slice)]
-    return any(x.dtype == torch.bool for x in _tensors_in(indices)) or bool([*_tensors_in(bounds)])
+    return any(x.dtype == torch.bool for x in tensors_in(indices)) or bool([*tensors_in(bounds)])
 
 
-def _tensors_in(values: object) -> Iterator[Tensor]:
+def _calling_place() -> Place:
+    """Return the place outside of torch that has called the present `__torch_function__`."""
+    frame = sys._getframe(2)
+    while frame.f_back and str(frame.f_globals.get("__name__")).startswith("torch."):
+        frame = frame.f_back
+    return frame.f_code, frame.f_lasti
+
+
+def tensors_in(values: object) -> Iterator[Tensor]:
     """Yield the tensors in nested lists, tuples and dicts."""
     if isinstance(values, Tensor):
         yield values
     elif isinstance(values, list | tuple | dict):
         for value in values.values() if isinstance(values, dict) else values:
-            yield from _tensors_in(value)
+            yield from tensors_in(value)
 
 
-def _address(x: Tensor) -> int:
+def address_of(x: Tensor) -> int:
     """Return a number that is equal for tensors that share their memory."""
     try:
         return x.untyped_storage().data_ptr()
@@ -243,6 +260,8 @@ class WatchedRound:
         self._n_params = 0
         self.read_layers = False
         """Whether the step has read `layers`, which a rehearsal only knows if it has the data."""
+        self.used: set[str] = set()
+        """The members of `r` that the step has used, and "momentum" if it has given a buffer."""
 
     def step(self, algorithm: Algorithm, state: State) -> State:
         """Let the algorithm take its step on this round, and return the new state."""
@@ -273,12 +292,16 @@ class WatchedRound:
     def __getattr__(self, name: str) -> Any:
         """Return a property of the round, or one of its methods that cost nothing."""
         member = getattr(self._inner, name)
+        self.used.add(name)
         if not callable(member):
             return member
         return lambda *args, **kwargs: self._call(name, *args, **kwargs)[0]
 
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> tuple[Any, int]:
         """Call a method of the round; return its result, and the phases that it has waited for."""
+        self.used.add(name)
+        if name in ("sgd_step", "sgd_mix") and args[2] is not None:
+            self.used.add("momentum")
         with self.dependence.operation():
             depth = self.dependence.depth([args, kwargs])
             result = getattr(self._inner, name)(*args, **kwargs)

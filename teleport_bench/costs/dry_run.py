@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import random
-import threading
 from collections.abc import Callable, Iterator
 from typing import Any, cast
 
@@ -18,7 +17,11 @@ from teleport_bench.algorithms.base import Fetched
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.layers import Layers
 from teleport_bench.core.seeds import generator
+from teleport_bench.models.seeding import GLOBAL_GENERATORS, generator_states, seeding_all
+from teleport_bench.native.step_variables import StepVariables
 from teleport_bench.native.tape import Buffers, is_built_in
+
+CPU = torch.device("cpu")
 
 
 class NeedsRealWidthError(Exception):
@@ -39,7 +42,9 @@ class DryRound:
 
     Attributes:
         read_round_number: Whether the step has read `t` in the current round.
-        drew_numbers: Whether a step has used the global generators of Python or NumPy.
+        generators: The global generators that the algorithm has used: "python", "numpy", "cpu".
+        changed_variable: A Python variable that the latest step has changed, or None.
+        sees_all_variables: Whether every such change would have been noticed.
         places: The addresses of all tensors so far. Freed ones are reused, so their number is the
             largest number of tensors that were alive at once.
     """
@@ -66,7 +71,9 @@ class DryRound:
         self.random = generator(0, "dry_run", scale=repr(scale))
         self._buffers = Buffers(rows, width)
         self.places: set[int] = set()
-        self.drew_numbers = False
+        self.generators: set[str] = set()
+        self.changed_variable: str | None = None
+        self.sees_all_variables = True
         self.begin(0)
 
     def begin(self, t: int) -> None:
@@ -148,12 +155,26 @@ class DryRound:
         return grad
 
 
+class StandIn(Algorithm):
+    """An algorithm that only exists to call another `component` of the user in a dry run."""
+
+    component: Any
+
+
+def components_of(algorithm: Algorithm) -> tuple[object, ...]:
+    """Return the user's objects whose Python variables a dry run of an algorithm may change."""
+    if isinstance(algorithm, StandIn):
+        return (algorithm.component,)
+    return () if is_built_in(algorithm) else (algorithm,)
+
+
 def dry_run(
     algorithm: Algorithm,
     r: DryRound,
     *,
     momentum: bool,
     step: Callable[[State], State] | None = None,
+    x: Tensor | None = None,
 ) -> Iterator[State]:
     """Call the `step` of an algorithm on made-up tensors, round after round, forever.
 
@@ -162,17 +183,16 @@ def dry_run(
         r: Stands in for the engine.
         momentum: Whether the run has a momentum buffer or other optimiser state.
         step: Takes the algorithm's step on `r`, for a caller that watches it.
+        x: The initial parameters; by default `r` makes them up.
 
     Yields:
         The state before round 0, 1, and so on.
     """
-    built_in = is_built_in(algorithm)
-
-    def guarded() -> contextlib.AbstractContextManager[None]:
-        return contextlib.nullcontext() if built_in else _own_random_state(r)
-
+    guarded = (
+        _Isolation(algorithm, r).of_call if components_of(algorithm) else contextlib.nullcontext
+    )
     with guarded():
-        state = algorithm.start(r.gradient(), momentum=momentum)
+        state = algorithm.start(r.gradient() if x is None else x, momentum=momentum)
     state = {name: r.own(x) for name, x in state.items()}
     for t in itertools.count():
         yield state
@@ -181,29 +201,38 @@ def dry_run(
             state = step(state) if step else algorithm.step(state, cast(Round, r))
 
 
-_RANDOM_STATE_LOCK = threading.RLock()
-"""Lets one thread at a time save and restore the global generators. Two that read torch's state at
-once can deadlock: one holds the generator's mutex and waits for the GIL, which the other has.
-"""
+class _Isolation:
+    """Gives a dry run its own global generators and Python variables, to leave no trace."""
 
+    def __init__(self, algorithm: Algorithm, r: DryRound) -> None:
+        self._components = components_of(algorithm)
+        self._r = r
+        self._outside = StepVariables(*self._components)
+        self._inside: StepVariables | None = None  # None while the dry run has changed nothing
 
-@contextlib.contextmanager
-def _own_random_state(r: DryRound) -> Iterator[None]:
-    """Seed the global generators from `r` in this block, and restore them afterwards."""
-    seed = int(r.random.integers(2**32))
-    with _RANDOM_STATE_LOCK, torch.random.fork_rng(devices=[]):
-        state_of_python = random.getstate()
-        state_of_numpy = np.random.get_state()  # noqa: NPY002
-        random.seed(seed)
-        np.random.seed(seed)  # noqa: NPY002
-        torch.default_generator.manual_seed(seed)
-        seeded = global_random_state()
-        try:
-            yield
-            r.drew_numbers |= global_random_state() != seeded
-        finally:
-            random.setstate(state_of_python)
-            np.random.set_state(state_of_numpy)  # noqa: NPY002
+    @contextlib.contextmanager
+    def of_call(self) -> Iterator[None]:
+        """Call the algorithm in this block. What it uses and changes is noted in the round."""
+        r = self._r
+        with GLOBAL_GENERATORS, seeding_all(CPU, int(r.random.integers(2**32))):
+            seeded = generator_states(CPU)
+            if self._outside.change():
+                self._outside = StepVariables(*self._components)
+            if self._inside:
+                self._inside.restore()
+            before = StepVariables(*self._components) if self._inside else self._outside
+            try:
+                yield
+            finally:
+                r.changed_variable = before.change()
+                r.sees_all_variables = before.is_complete
+                if r.changed_variable:
+                    self._inside = StepVariables(*self._components)
+                if self._inside:
+                    self._outside.restore()
+            r.generators |= {
+                key for key, now in generator_states(CPU).items() if now != seeded[key]
+            }
 
 
 def global_random_state() -> tuple[object, ...]:

@@ -15,16 +15,24 @@ from teleport_bench.algorithms import Algorithm, Round, State
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.layers import DeferredLayers
+from teleport_bench.core.registry import of_this_package
 from teleport_bench.costs.calls import (
     MAX_OPERATIONS,
     EndlessStepError,
     Gossip,
     MessageSizes,
+    Place,
     RoundCalls,
     WatchedRound,
 )
-from teleport_bench.costs.dry_run import DryRound, NeedsRealWidthError, dry_run, global_random_state
-from teleport_bench.native.tape import is_built_in, python_state
+from teleport_bench.costs.dry_run import (
+    DryRound,
+    NeedsRealWidthError,
+    components_of,
+    dry_run,
+    global_random_state,
+)
+from teleport_bench.native.step_variables import StepVariables
 
 STEADY_ROUND = 3
 """The round from which nearly all algorithms make the same calls in every round."""
@@ -40,6 +48,14 @@ SMALL = 4096
 
 SHORT = 61
 """The width of larger tensors in a rehearsal; one that a step is unlikely to choose itself."""
+
+APPLIED_BY = {
+    "weight_decay": {"decayed", "sgd_step", "sgd_mix"},
+    "momentum": {"beta", "momentum"},
+    "nesterov": {"nesterov", "momentum"},
+    "optimizer": {"sgd_step", "sgd_mix"},
+}
+"""For each setting that a step must apply itself, the entries of `WatchedRound.used` that do so."""
 
 
 class UnknownCostError(UserError):
@@ -136,6 +152,17 @@ class Step:
     layers: DeferredLayers
     """The value of `Round.layers`."""
 
+    def dry_round(self, shape: tuple[int, int], scale: float = 0.0) -> DryRound:
+        """Return a stand-in for the run's rounds, with made-up values of this shape and size."""
+        return DryRound(
+            self.beta,
+            *shape,
+            linear=self.linear,
+            nesterov=self.nesterov,
+            scale=scale,
+            layers=self.layers,
+        )
+
 
 class RehearsedCalls(CallsByRound):
     """The calls that a step makes on made-up values. Rounds are rehearsed when they are needed.
@@ -148,6 +175,12 @@ class RehearsedCalls(CallsByRound):
         is_uncertain: Whether the step has read values, drawn random numbers or failed, so that real
             rounds may make other calls.
         has_failed: Whether it could not be rehearsed, so that the algorithm's declarations count.
+        shape: The shape of the made-up tensors.
+        operations: The places at which the step has called torch, each with the first such round.
+        overrides_start: Whether the user's code creates the first state.
+        draws: Whether the algorithm has used a global generator of torch, NumPy or Python.
+        changed_variable: A Python variable that a step has changed, such as "Mine.count", or None.
+        shared_variable: One that it keeps changing, and that other instances see too, or None.
     """
 
     def __init__(self, step: Step, scale: float = 0.0) -> None:
@@ -155,6 +188,13 @@ class RehearsedCalls(CallsByRound):
         self.step = step
         self.is_uncertain = False
         self.has_failed = False
+        self.shape = step.shape
+        self.operations: dict[Place, int] = {}
+        self.overrides_start = False
+        self.draws = False
+        self.changed_variable: str | None = None
+        self.shared_variable: str | None = None
+        self._used: set[str] = set()
         self._scale = scale
         self._later_rounds = self._rehearse()
 
@@ -176,6 +216,14 @@ class RehearsedCalls(CallsByRound):
     def needs_counting(self) -> bool:
         """Whether a run must watch its steps, since they are uncertain or do not simply repeat."""
         return self.reads_values or not self.is_complete
+
+    def ignores(self, setting: str, rounds: int) -> bool:
+        """Whether the step does not apply a setting of `APPLIED_BY` in its first rounds."""
+        while not self._used & APPLIED_BY[setting]:
+            if self.is_complete or len(self) >= rounds:
+                return not self.has_failed
+            self.extend_to(len(self) + 1)
+        return False
 
     def alternatives(self, rounds: int) -> list[RehearsedCalls]:
         """Return a rehearsal for each distinct way in which the first rounds may go."""
@@ -235,27 +283,27 @@ class RehearsedCalls(CallsByRound):
         """
         step = self.step
         algorithm = step.build()
-        built_in = is_built_in(algorithm)
-        r = DryRound(
-            step.beta,
-            *shape,
-            linear=step.linear,
-            nesterov=step.nesterov,
-            scale=self._scale,
-            layers=step.layers,
-        )
+        unused = step.build() if components_of(algorithm) else algorithm
+        self.shape = shape
+        self.overrides_start = not of_this_package(algorithm.start)
+        r = step.dry_round(shape, self._scale)
         watched = WatchedRound(r, step.sizes)
 
         def watch(state: State) -> State:
             nonlocal watched
             watched = WatchedRound(r, step.sizes, MAX_OPERATIONS)
-            return watched.step(algorithm, state)
+            if not components_of(algorithm) or len(self) != STEADY_ROUND:
+                return watched.step(algorithm, state)
+            # What a new instance can reach is not the rehearsed one's own.
+            shared = StepVariables(*components_of(unused))
+            after = watched.step(algorithm, state)
+            self.shared_variable = shared.change(growth=False)
+            return after
 
         states = dry_run(algorithm, r, momentum=step.has_optimizer_state, step=watch)
         names = first_names = list(next(states))
-        variables = python_state(algorithm, built_in=built_in)
         for t in itertools.count():
-            before = names, variables
+            names_before = names
             n_added = len({*names} - {*first_names})
             try:
                 names = list(next(states))
@@ -265,10 +313,15 @@ class RehearsedCalls(CallsByRound):
                 return
             if shape[1] == SHORT != step.shape[1] and watched.depends_on_width:
                 raise NeedsRealWidthError
-            self.is_uncertain |= watched.dependence.read_values or r.drew_numbers
+            drew_in_python = bool(r.generators & {"python", "numpy"})
+            self.is_uncertain |= watched.dependence.read_values or drew_in_python
+            self.draws = bool(r.generators)
+            self.changed_variable = self.changed_variable or r.changed_variable
+            self._used |= watched.used
+            for place in watched.dependence.places:
+                self.operations.setdefault(place, t)
             yield watched.calls(n_added)
-            variables = python_state(algorithm, built_in=built_in)
-            repeats = variables is not None and (names, variables) == before
+            repeats = names == names_before and r.sees_all_variables and not r.changed_variable
             is_probed = not self.is_uncertain or t + 1 >= PROBED_ROUNDS
             if repeats and is_probed and not r.read_round_number:
                 return
@@ -293,12 +346,14 @@ class CountedCalls(CallsByRound):
     Attributes:
         is_uncertain: Whether values or chance may have decided calls, so that only this count
             knows them.
+        places: Where the steps in this process have called torch.
     """
 
     def __init__(self, sizes: MessageSizes, *, is_uncertain: bool) -> None:
         super().__init__()
         self._sizes = sizes
         self.is_uncertain = is_uncertain
+        self.places: set[Place] = set()
         self._first_names: list[str] = []
 
     def step(self, algorithm: Algorithm, state: State, r: Round) -> State:
@@ -309,6 +364,7 @@ class CountedCalls(CallsByRound):
         watched = WatchedRound(r, self._sizes)
         after = watched.step(algorithm, state)
         self.append(watched.calls(n_added))
+        self.places |= watched.dependence.places
         if not self.is_uncertain:
             drew_numbers = global_random_state() != random_state
             self.is_uncertain = watched.dependence.read_values or drew_numbers

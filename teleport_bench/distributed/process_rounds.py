@@ -40,6 +40,7 @@ from teleport_bench.distributed.tokens import (
     carried_state,
     engine_of,
 )
+from teleport_bench.distributed.users_code import seeded_steps_of
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.exchange import Exchange
 from teleport_bench.engine.native import NativeEngine
@@ -149,6 +150,7 @@ class Nodes:
             )
         self._links = GraphLinks(self.run.graphs_before_losses)
         self._calls = self.run.rehearse(linear=own_step is None)
+        self._seeded = seeded_steps_of(self.run, self._calls, wire.size)
         self._holders = functools.lru_cache(maxsize=4)(self.run.holders)
         self._all_attempts = functools.lru_cache(maxsize=4)(self.run.attempts)
         self._row = torch.empty(1, self.run.problem.n_params, dtype=spec.dtype)
@@ -223,7 +225,8 @@ class Nodes:
         """Create the initial state of some models."""
         models = self.context.initial_models(self.spec.seed, self.spec.nodes)
         x = models.expand(self.spec.n_active, -1)[torch.from_numpy(tokens)]
-        state = dict(self.context.start(x))
+        with self._seeded.round(-1, int(tokens[0]) if len(tokens) else 0):
+            state = dict(self.context.start(x))
         if shape := self.run.buffer(len(tokens), self._n_local_nodes):
             state["momentum"] = x.new_zeros(shape)
         return state
@@ -246,9 +249,10 @@ class Nodes:
                 # In the fused form, the nodes that receive the models compute this gossip in the
                 # next round. Any other extra gossip is refused later.
                 return x
-            self._barrier()
-            mixed = self._gossip(t, n_calls, tokens, x, sent, mixing, differences=differences)
-            self._barrier()
+            with self._seeded.waiting():
+                self._barrier()
+                mixed = self._gossip(t, n_calls, tokens, x, sent, mixing, differences=differences)
+                self._barrier()
             return mixed
 
         engine = self._engine(len(tokens))
@@ -260,7 +264,8 @@ class Nodes:
         round_.gossip = gossip
         round_.own_step = self._own_step
         round_.skipped = self._skipped
-        after: State = engine.step(state, round_)
+        with self._seeded.round(t, int(tokens[0])):
+            after: State = engine.step(state, round_)
         if n_calls != n_mixes:
             raise UserError(
                 f"algorithm '{self.spec.algorithm['name']}' mixes more or less often than "
@@ -318,7 +323,7 @@ class Nodes:
             if moves_here:
                 templates += self._carried.values()
             if compressor := self._compressor(t, number):
-                size = compressor.size(self.run.problem.n_params)
+                size = compressor.packed_size(self.run.problem.n_params)
                 templates = [torch.empty(size, dtype=torch.uint8)]
             attempts = self._attempts(t, token) if moves_here else 1
             expected.messages[token] = [

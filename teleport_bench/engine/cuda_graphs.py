@@ -126,10 +126,9 @@ class GraphEngine(TorchEngine):
                 return
         # A graph would miss a step that reads the round's number or changes Python variables.
         algorithm = self.context.run.algorithm
-        before = python_state(algorithm) if warming else b""
+        variables = python_state(algorithm) if warming else None
         reads_round_number = self._round(t, eager=True).read_round_number
-        after = python_state(algorithm) if warming else b""
-        self.steady &= not reads_round_number and before is not None and before == after
+        self.steady &= not reads_round_number and not (variables and variables.change())
 
     def _round(self, t: int, *, eager: bool = False) -> TorchRound:
         """Compute a round into the state's fixed tensors; `eager` if it is not being captured."""

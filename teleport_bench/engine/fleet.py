@@ -18,6 +18,7 @@ from teleport_bench.core.earlier_names import OfFleet, keep_earlier_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.global_settings import default_settings, matmul_precision, on_device
 from teleport_bench.core.seeds import BLOCK
+from teleport_bench.costs.rounds import PROBED_ROUNDS
 from teleport_bench.engine.capturable import can_capture
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.cuda_graphs import GraphEngine
@@ -30,10 +31,14 @@ from teleport_bench.engine.pacing import Pacer
 from teleport_bench.engine.phases import Phases
 from teleport_bench.engine.recorder import Evaluation, Recorder, RunOutcome
 from teleport_bench.engine.round import TorchEngine
+from teleport_bench.engine.seeded_steps import SeededSteps
 from teleport_bench.engine.stack import Stack
+from teleport_bench.native.step_variables import StepVariables
+from teleport_bench.native.tape import is_built_in
 from teleport_bench.problems.base import FleetProblem, worlds_of
 from teleport_bench.record.checkpoint import Checkpoint
 from teleport_bench.spec.run import Run, RunSpec
+from teleport_bench.spec.users_code import DRAWS, READS, warn
 
 
 @dataclass(frozen=True)
@@ -52,6 +57,10 @@ class Tick:
     """The mean of that metric over the runs that continue."""
     evaluation: Evaluation | None = None
     """The metrics of all runs, if they have just been evaluated; otherwise None."""
+
+
+class SharedFleetError(UserError):
+    """In a late round, the user's code may have let the runs of a fleet influence each other."""
 
 
 class Fleet(OfFleet):
@@ -107,11 +116,17 @@ class Fleet(OfFleet):
         )
         self._rehearsed = run.rehearse()
         self._counts_calls = self._rehearsed.needs_counting or self.spec.budget is not None
+        self._users_code = run.users_code(self._rehearsed) if run.has_users_code else None
+        self._variables = StepVariables()
+        """The Python variables of the user's code before round 0."""
         replay = replay and not self._counts_calls
+        replay = replay and not (self._users_code and self._users_code.draws)
         self.round_engine = _choose_engine(self.context, compiled=compiled, replay=replay)
         """The engine, which computes the rounds."""
         self.engine = self.round_engine.name
         """How rounds are computed: "compiled" (in C++), "graph" (as CUDA graphs) or "torch"."""
+        seed = self.spec.seed if self._users_code else None
+        self._seeded = SeededSteps(seed, self.stack.device, watch=len(self.runs) > 1)
         self._may_use_cpp = compiled and has_cpp_precision(self.spec)
         self.made = 0
         """Number of rounds so far."""
@@ -166,6 +181,9 @@ class Fleet(OfFleet):
 
         Returns:
             The outcome of each run, in order.
+
+        Raises:
+            SharedFleetError: If the runs turn out to need fleets of their own.
         """
         draws = self.context.draws
         n_rounds = self.spec.rounds
@@ -173,6 +191,8 @@ class Fleet(OfFleet):
         recorder = self.recorder
         if self._counts_calls:
             self.round_engine.counted = recorder.tally.count_calls()
+        if self._users_code and self._users_code.may_draw and self.engine != "graph":
+            self.round_engine.seeded = self._seeded
         with ExitStack() as contexts:
             contexts.enter_context(on_device(self.stack.device))
             if self.engine == "compiled":  # the C++ library has its own threads
@@ -203,6 +223,7 @@ class Fleet(OfFleet):
                         state = self.round_engine.advance(
                             state, block_start, stretch_start, stretch_end
                         )
+                        self._check_independence()
                         if checkpoint and stretch_end < last:
                             self._save_if_due(checkpoint, stretch_end, state)
                     self.made = last
@@ -215,6 +236,26 @@ class Fleet(OfFleet):
                     if checkpoint and last < n_rounds:
                         self._save_if_due(checkpoint, last, state)
         return recorder.outcomes()
+
+    def _check_independence(self) -> None:
+        """Raise SharedFleetError if steps have done what the rehearsed rounds did not show."""
+        if not self._users_code or len(self.runs) == 1:
+            return
+        name = f"algorithm '{self.spec.algorithm['name']}'"
+        if self._seeded.have_drawn:
+            raise SharedFleetError(f"{name}, or a component that it calls, {DRAWS}")
+        counted = self.round_engine.counted
+        if counted is None or is_built_in(self.runs[0].algorithm):
+            return
+        if counted.is_uncertain:
+            raise SharedFleetError(f"{name} {READS}")
+        probed = {place for place, t in self._rehearsed.operations.items() if t < PROBED_ROUNDS}
+        if unknown := counted.places - probed:
+            function = min(code.co_name for code, _ in unknown)
+            raise SharedFleetError(
+                f"{name} has operations in {function} that its rehearsal did not reach, so it is "
+                "unknown whether they treat each row on its own"
+            )
 
     def _advance_within(
         self, deadline: Deadline, state: State, t: int, on_tick: Callable[[Tick], None]
@@ -240,8 +281,12 @@ class Fleet(OfFleet):
     ) -> tuple[int, State]:
         """Return the first round to compute and the state before it, and report the progress."""
         saved = checkpoint.load() if checkpoint else None
+        if self._users_code or not saved:  # a user's `start` may also set attributes
+            with self._seeded.round(-1):
+                state = self.start()
+        if self._users_code and checkpoint:
+            self._variables = self._users_code.variables()
         if not saved:
-            state = self.start()
             self.evaluate(0, state["x"], on_tick)
             return 0, state
         begin = saved["round"]
@@ -264,7 +309,15 @@ class Fleet(OfFleet):
 
     def _save_if_due(self, checkpoint: Checkpoint, t: int, state: State) -> None:
         """Save a checkpoint after t rounds if one is due. Round t must be evaluated already."""
-        if checkpoint.due:
+        if not checkpoint.due:
+            return
+        if variable := self._variables.change():
+            checkpoint.postpone()
+            warn(
+                f"runs of '{self.spec.algorithm['name']}' start over if they are interrupted, "
+                f"since a checkpoint would lose {variable}: keep it in the state, or use r.t"
+            )
+        else:
             saved = {"round": t, "state": state, "phases": self.phases}
             checkpoint.save(saved | {"recorder": self.recorder.keep()})
 

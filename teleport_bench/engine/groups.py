@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -12,8 +13,8 @@ import torch
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.references import objects_of
 from teleport_bench.core.seeds import BLOCK
-from teleport_bench.native.tape import is_built_in
 from teleport_bench.spec.run import Run, RunSpec, canonical, family_of
+from teleport_bench.spec.users_code import warn
 
 FLEET_BYTES = 4 * 2**20
 """The largest size of all parameters of a fleet on the CPU, so that its tensors stay in cache. On
@@ -73,6 +74,8 @@ class _Demand(NamedTuple):
     """The bytes that the run adds to a fleet."""
     period: int
     """The number of rounds after which its topology repeats; 1 if it is random."""
+    run: Run
+    """One of the runs."""
 
 
 def group(specs: Sequence[RunSpec], most: int | None = None) -> list[list[RunSpec]]:
@@ -80,7 +83,8 @@ def group(specs: Sequence[RunSpec], most: int | None = None) -> list[list[RunSpe
 
     The runs of a fleet differ only in the settings listed in `PER_RUN_SETTINGS`, such as the seed
     and the step size, and their graphs repeat together within `MAX_PERIOD` rounds. Each run joins
-    the first fleet that has room.
+    the first fleet that has room. A run whose step would let the runs of a fleet influence each
+    other gets a fleet of its own, with a warning that says why.
 
     Args:
         specs: The runs.
@@ -96,6 +100,7 @@ def group(specs: Sequence[RunSpec], most: int | None = None) -> list[list[RunSpe
     # cheap key for runs that only differ in seed and step size; equal families get one exact key.
     key_of_family: dict[object, object] = {}
     demands: dict[object, _Demand] = {}
+    keys = []
     for spec in specs:
         family = family_of(spec)
         if family not in key_of_family:
@@ -110,16 +115,31 @@ def group(specs: Sequence[RunSpec], most: int | None = None) -> list[list[RunSpe
             size = spec.n_active * max(run.problem.n_params, period or BLOCK) * spec.dtype.itemsize
             shared = canonical(spec.model_dump(mode="json", exclude=PER_RUN_SETTINGS))
             candidates = fleets_by_settings.setdefault((shared, objects_of(spec.problem)), [])
-            demands[key] = _Demand(candidates, most + 1 if _runs_alone(run) else size, period or 1)
+            demands[key] = _Demand(candidates, size, period or 1, run)
+        keys.append(key)
+    n_compatible = Counter(id(demands[key].candidates) for key in keys)
+    for key, demand in demands.items():
+        could_share = n_compatible[id(demand.candidates)] > 1 and demand.size < most
+        if could_share and _runs_alone(demand.run):
+            demands[key] = demand._replace(size=most + 1)
+    for spec, key in zip(specs, keys, strict=True):
         _add_to_fleet(spec, demands[key], most)
     return [fleet.specs for fleets in fleets_by_settings.values() for fleet in fleets]
 
 
 def _runs_alone(run: Run) -> bool:
-    """Whether a run needs a fleet of its own, since its step may decide by all rows' values."""
+    """Whether a run needs a fleet of its own. If the user's code is the cause, it says so."""
     if run.spec.budget:
         return True
-    return not is_built_in(run.algorithm) and run.rehearse().reads_values
+    reason = run.users_code().reason_to_run_alone if run.has_users_code else None
+    if reason:
+        warn_of_lone_runs(reason)
+    return reason is not None
+
+
+def warn_of_lone_runs(reason: str) -> None:
+    """Tell the user that runs do not share a fleet, and why."""
+    warn(f"runs are executed one by one, which is slower, because {reason}")
 
 
 def _add_to_fleet(spec: RunSpec, demand: _Demand, max_bytes: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
 import operator
@@ -28,6 +29,7 @@ from teleport_bench.costs.rounds import CountedCalls
 from teleport_bench.engine.clipping import clip_rows
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.draws import Distribution, entry_of_round, node_weights, random_rows
+from teleport_bench.engine.seeded_steps import SeededSteps
 from teleport_bench.topologies.means import Factored
 
 unwatched = torch._C.DisableTorchFunction  # private, but fast: a round enters it about 40 times
@@ -508,6 +510,8 @@ class TorchEngine:
         self.context = context
         self.counted: CountedCalls | None = None
         """Where the calls of each step are counted, if they cannot be foreseen."""
+        self.seeded: SeededSteps | None = None
+        """Seeds the global generators for each step, if a user's code may draw from them."""
 
     def round(self, t: int, i: int | Tensor) -> TorchRound:
         """Create the object on which an algorithm calls the operations of a round.
@@ -536,10 +540,11 @@ class TorchEngine:
         """
         context = self.context
         algorithm = context.run.algorithm
-        if self.counted is None:
-            after = algorithm.step(state, round_)
-        else:
-            after = self.counted.step(algorithm, state, round_)
+        with self.seeded.round(round_._t) if self.seeded else contextlib.nullcontext():
+            if self.counted is None:
+                after = algorithm.step(state, round_)
+            else:
+                after = self.counted.step(algorithm, state, round_)
         after = context.checked(after, "step")
         # The step only saw the momentum of the active nodes. Write it back among that of all nodes.
         if context.run.algorithm.momentum_buffer == "stays" and "momentum" in state:

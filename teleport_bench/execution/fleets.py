@@ -20,7 +20,8 @@ from teleport_bench.core.errors import UserError
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import used_versions
 from teleport_bench.costs import calls
-from teleport_bench.engine.fleet import Fleet, Tick
+from teleport_bench.engine.fleet import Fleet, SharedFleetError, Tick
+from teleport_bench.engine.groups import warn_of_lone_runs
 from teleport_bench.engine.recorder import RunOutcome
 from teleport_bench.execution import memory
 from teleport_bench.problems.base import checked_description
@@ -68,7 +69,11 @@ def execute_fleet(
         # In a fleet, a run trains on after it has reached its target, which would change its model.
         return execute_separately([spec] for spec in specs)
 
-    result = _advance(specs, device, on_tick, compiled, checkpoints, note, keep)
+    try:
+        result = _advance(specs, device, on_tick, compiled, checkpoints, note, keep)
+    except SharedFleetError as error:
+        warn_of_lone_runs(str(error))
+        return execute_separately([spec] for spec in specs)
     if result.short_of_memory:
         gc.collect()  # the failed fleet has reference cycles, which keep its tensors alive
         if len(specs) > 1:
@@ -113,7 +118,7 @@ def _advance(
     note: Callable[[str], None],
     keep: Keep | None,
 ) -> FleetResult:
-    """Train the runs together; an error is returned in the result instead of raised."""
+    """Train the runs together. An error other than SharedFleetError is returned in the result."""
     result = FleetResult()
     runs: list[Run] = []
     checkpoint: Checkpoint | None = None
@@ -130,6 +135,10 @@ def _advance(
         if keep:
             result.models = fleet.models(rows=keep == "rows")
         result.outcomes = list(zip(runs, outcomes, strict=True))
+    except SharedFleetError:
+        assert fleet is not None
+        on_tick(Tick(-fleet.made * fleet.stack.n_rows, 0))  # its runs start over
+        raise
     except Exception as error:  # an outside component, or its data, may raise anything
         result.error = with_place(error)
         if runs and memory.is_shortage(error):

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import torch
 
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.errors import UserError, brief, counted
+from teleport_bench.core.errors import UserError, brief, counted, escape_controls
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import refresh_versions
 from teleport_bench.data.watched import forget_changed_data
@@ -20,7 +21,7 @@ from teleport_bench.execution.device import COMPILE_MODES, limit_threads, pick_d
 from teleport_bench.execution.fleets import execute_fleet, failure_records
 from teleport_bench.execution.progress import Meter
 from teleport_bench.record.schema import Keep, Record, check_keep
-from teleport_bench.spec.run import RunSpec
+from teleport_bench.spec.run import RunSpec, warn_of_users_code
 
 
 def run(
@@ -46,7 +47,7 @@ def run(
 
     Returns:
         The record. A run that fails, diverges or is interrupted does not raise: its record has that
-        `status`.
+        `status`. The error of a failed run is also printed.
 
     Raises:
         UserError: Before anything runs, if the device or a setting is invalid.
@@ -112,6 +113,7 @@ def run_fleet(
     distinct = list({spec.id: spec for spec in requested}.values())
     for spec in distinct:
         spec.check()
+    warn_of_users_code(distinct)
     torch_device = pick_device(device)
     limit_threads()
     compiled = pick_engine(compile, torch_device)
@@ -144,7 +146,16 @@ def run_fleet(
                 "others have their curves so far",
                 file=sys.stderr,
             )
+    _print_failures(records.values())
     return [records[spec.id] for spec in requested]
+
+
+def _print_failures(records: Iterable[Record]) -> None:
+    """Print each distinct error that has ended runs, since it is not raised."""
+    errors = Counter(record.error for record in records if record.status == "failed")
+    for error, count in errors.items():
+        message = f"teleport_bench: {counted(count, 'run')} failed: {error}"
+        print(escape_controls(message), file=sys.stderr)
 
 
 def _check_on_tick(on_tick: object) -> None:

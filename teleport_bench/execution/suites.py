@@ -34,7 +34,7 @@ from teleport_bench.record.provenance import code
 from teleport_bench.record.records import Records
 from teleport_bench.record.schema import Status
 from teleport_bench.record.store import Store
-from teleport_bench.spec.run import RunSpec
+from teleport_bench.spec.run import RunSpec, warn_of_users_code
 from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.suite import Suite, suite_name, to_json
 
@@ -231,6 +231,7 @@ def _prepare_setup(suite: Suite, meter: Meter, setup: Setup, mode: str) -> Setup
             run.spec.check()
         except UserError as error:
             raise UserError(f"{suite.name}, {run.label}, nodes {run.spec.nodes}: {error}") from None
+    warn_of_users_code(run.spec for run in suite.all_runs())
     code()  # hashes the files as they are now: runs may take hours, in which somebody edits them
     compiled = pick_engine(mode, torch.device(setup.device))
     return dataclasses.replace(setup, compiled=compiled, replaced=frozenset(replaced()))

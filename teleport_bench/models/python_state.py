@@ -8,6 +8,7 @@ follows everything that the code can name: attributes, items, closures and globa
 
 from __future__ import annotations
 
+import abc
 import argparse
 import builtins
 import collections
@@ -126,7 +127,7 @@ class PythonState:
     """
 
     def __init__(self, roots: Mapping[str, object]) -> None:
-        search = _Search(roots)
+        search = Search(roots)
         self._watched = search.watched
         self._collections = [watched.values for watched in search.watched]
         self._contents = [list(values) for values in self._collections]
@@ -174,7 +175,7 @@ class _Lookups:
         return map(self._read, self._keys)
 
 
-class _Search:
+class Search:
     """Visits all objects that some roots can reach, and collects what can change."""
 
     def __init__(self, roots: Mapping[str, object]) -> None:
@@ -278,7 +279,9 @@ class _Search:
 
     def _visit_class(self, kind: type) -> None:
         is_basic = kind.__module__ in ("builtins", "types") or kind is argparse.Namespace
-        is_known = is_basic or _is_pure(kind.__module__)
+        # `type(name, bases, members)` gives the subclass of an abstract class the module "abc"
+        is_built_by_call = kind.__module__ == "abc" and not hasattr(abc, kind.__name__)
+        is_known = is_basic or (_is_pure(kind.__module__) and not is_built_by_call)
         if is_known or kind in self._namespaces or issubclass(kind, CONSTANTS):
             return
         if not _is_written_in_python(kind):
@@ -311,8 +314,7 @@ class _Search:
         self._add(f"a default of {name}", [function.__defaults__, function.__kwdefaults__])
         self._watch(f"an attribute of {name}", vars(function).values())
         global_names, libraries, names = _names_in(function.__code__)
-        if unseen := names & UNSEEN_READS:
-            raise UntraceableError(f"a trace would miss what {name} reads with {min(unseen)}")
+        self._refuse_unseen_reads(name, names)
         self._names |= names
         self._watch_variables("", function.__globals__, global_names)
         for builtin in sorted(global_names - function.__globals__.keys()):
@@ -321,6 +323,10 @@ class _Search:
             if library not in sys.modules:
                 raise UntraceableError(f"a trace would miss what {name} imports")
             self._add(library, [sys.modules[library], sys.modules[library.partition(".")[0]]])
+
+    def _refuse_unseen_reads(self, function: str, names: frozenset[str]) -> None:
+        if unseen := names & UNSEEN_READS:
+            raise UntraceableError(f"a trace would miss what {function} reads with {min(unseen)}")
 
     def _follow_names(self) -> None:
         """Visit the attributes of classes and Python modules that the code so far may read."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import pickle
 import random
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
@@ -13,6 +14,11 @@ import numpy as np
 import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
+
+GLOBAL_GENERATORS = threading.RLock()
+"""Lets one thread at a time seed the global generators for a step. Two that read torch's state at
+once can also deadlock: one holds the generator's mutex and waits for the GIL, which the other has.
+"""
 
 
 def seeded(make: Callable[[], Any], seed: int) -> Any:

@@ -23,7 +23,8 @@ from teleport_bench.native.calls import (
 )
 from teleport_bench.native.network import NativeNetwork
 from teleport_bench.native.operations import COMPRESSORS, NativeQuadratic, adamw, combine, compress
-from teleport_bench.native.tape import Buffers, Recorded, SideEffectWatch, Tape, python_state
+from teleport_bench.native.step_variables import python_state
+from teleport_bench.native.tape import Buffers, Recorded, SideEffectWatch, Tape
 
 __all__ = [
     "COMPRESSORS",

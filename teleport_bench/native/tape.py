@@ -5,7 +5,7 @@ other random choices. So the calls of one round are recorded, repeated in a list
 `Tape`), and replayed in C++.
 
 This is only correct if a step does nothing but these calls. `SideEffectWatch` detects other torch
-operations, and most state that Python code keeps between rounds; such steps are not replayed.
+operations, and what Python code keeps between rounds; such steps are not replayed.
 
 Where it saves time, threads do not wait for each other after each call: a model continues as soon
 as its neighbours are ready (csrc/stages.hpp). The results are identical.
@@ -14,17 +14,12 @@ as its neighbours are ready (csrc/stages.hpp). The results are identical.
 from __future__ import annotations
 
 import ctypes
-import functools
-import pickle
-import random
 import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from types import FunctionType
 from typing import Any
 
-import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
@@ -44,6 +39,7 @@ from teleport_bench.native.calls import (
     Rows,
     library,
 )
+from teleport_bench.native.step_variables import python_state
 
 
 class Buffers:
@@ -93,10 +89,6 @@ class Buffers:
         return self._all[tensor.data_ptr()] if self.has(tensor) else tensor
 
 
-CHANGING = (int, float, str, list, dict, set, random.Random, np.random.Generator, np.ndarray)
-"""The mutable types in whose variables an algorithm could keep state between rounds."""
-
-
 def is_built_in(algorithm: Any, *others: object) -> bool:
     """Tell whether an algorithm and some functions all belong to this package.
 
@@ -107,48 +99,11 @@ def is_built_in(algorithm: Any, *others: object) -> bool:
     return all(map(of_this_package, parts))
 
 
-def python_state(algorithm: object, *, built_in: bool = False) -> tuple[object, ...] | None:
-    """Take a snapshot of the Python state that an algorithm's step could change.
-
-    It covers the attributes of the algorithm and its classes, the global and closure variables that
-    its methods use, and the global random generators of Python and NumPy.
-
-    Args:
-        algorithm: The algorithm.
-        built_in: Whether the algorithm belongs to this package. If so, the snapshot is empty.
-
-    Returns:
-        A value that is equal for equal states, or None if the state cannot be pickled.
-    """
-    if built_in:
-        return ()
-    members = [item for kind in type(algorithm).__mro__ for item in vars(kind).items()]
-    class_values = [x for name, x in members if isinstance(x, CHANGING) and name[:2] != "__"]
-    numpy_state: Any = np.random.get_state()  # noqa: NPY002 - a step may use it
-    try:
-        outer_values = [
-            _outer_values(value) for _, value in members if isinstance(value, FunctionType)
-        ]
-        pickled = pickle.dumps((algorithm.__getstate__(), class_values, outer_values))
-    except Exception:  # a user's class may raise anything
-        return None
-    return pickled, random.getstate(), numpy_state[1].tobytes(), numpy_state[2:]
-
-
-def _outer_values(function: FunctionType) -> list[object]:
-    """Return the values of the global and closure variables that a function uses."""
-    module_globals = function.__globals__
-    names = function.__code__.co_names
-    values = [module_globals[name] for name in names if name in module_globals]
-    values += [cell.cell_contents for cell in function.__closure__ or ()]
-    return [value for value in values if isinstance(value, CHANGING)]
-
-
 class SideEffectWatch(TorchFunctionMode):
     """A context manager that detects side effects of a step, which a replay would miss.
 
-    Side effects are torch operations (the native engine hides its own) and changes of the state
-    that `python_state` covers.
+    Side effects are torch operations (the native engine hides its own) and changes of Python
+    variables. A step that can reach what cannot be watched, such as a clock, counts as having some.
 
     Args:
         algorithm: The algorithm whose steps are watched.
@@ -161,12 +116,11 @@ class SideEffectWatch(TorchFunctionMode):
     def __init__(self, algorithm: object, *, built_in: bool = False) -> None:
         super().__init__()
         self.seen = False
-        self._take_snapshot = functools.partial(python_state, algorithm, built_in=built_in)
-        self._snapshot = self._take_snapshot()
+        self._variables = python_state(algorithm, built_in=built_in)
 
     def __exit__(self, *error: object) -> None:
         super().__exit__(*error)  # type: ignore[no-untyped-call]
-        self.seen |= self._snapshot is None or self._take_snapshot() != self._snapshot
+        self.seen |= not self._variables.is_complete or self._variables.change() is not None
 
     def __torch_function__(
         self,

@@ -61,6 +61,10 @@ class Checkpoint:
         """Whether it is time to save the state again."""
         return time.monotonic() - self._last >= EVERY
 
+    def postpone(self) -> None:
+        """Leave out the checkpoint that is due."""
+        self._last = time.monotonic()
+
     def load(self) -> dict[str, Any] | None:
         """Read the state that was saved last.
 

@@ -6,6 +6,7 @@ To add a correction, append it to `CORRECTIONS` with the next number.
 
 from __future__ import annotations
 
+import json
 import math
 import re
 from collections.abc import Callable
@@ -17,12 +18,15 @@ from teleport_bench.algorithms.client_sampling import Samples
 from teleport_bench.conditions.faults import Away, draw_absence
 from teleport_bench.conditions.outages import Law
 from teleport_bench.core.errors import UserError
+from teleport_bench.core.registry import component_cache, used_versions
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.native.tape import is_built_in
+from teleport_bench.record.checkpoint import EVERY
 from teleport_bench.record.own_components import NAMESAKE, namesakes_in
 from teleport_bench.record.records import has_one_scale
 from teleport_bench.record.schema import Record
-from teleport_bench.spec.run import RunSpec
+from teleport_bench.spec.checks import check_declared_values
+from teleport_bench.spec.run import RunSpec, canonical
 
 NEAR_MINIMUM = 1e-3
 """An earlier rounding error of up to 1e-5 changes a result by a percent or more if the run's gap to
@@ -317,6 +321,56 @@ def _has_other_costs(record: Record) -> bool:
     return bool(has_other_bytes or gradients != record.curves["gradients"][-1])
 
 
+class _Flaws(NamedTuple):
+    """What the user's step, optimiser, compressor or mixing rule of a stored run does."""
+
+    mixes_up_runs: bool = False
+    """Whether it lets the runs of a fleet influence each other."""
+    draws: bool = False
+    """Whether it draws from a global generator."""
+    changes_variable: bool = False
+    """Whether it changes a Python variable."""
+    shares_variable: bool = False
+    """Whether that variable outlives the run."""
+    has_unknown_name: bool = False
+    """Whether it declares an unknown `activation` or the like."""
+
+
+def _flaws_of(record: Record) -> _Flaws:
+    """Rehearse the user's code of a record. Nothing is found if its plugin is not loaded."""
+    if not record.made.code.get("plugins"):
+        return _Flaws()
+    settings = canonical(record.spec | {"seed": 0, "lr": 1.0})
+    versions = canonical(used_versions(record.spec))
+    return _rehearse_flaws(settings, record.problem.get("parameters", 1), versions)
+
+
+@component_cache(maxsize=256)
+def _rehearse_flaws(settings: str, n_params: int, _versions: str) -> _Flaws:
+    try:
+        run = RunSpec.model_validate(json.loads(settings)).resolve()
+    except UserError:
+        return _Flaws()
+    if not run.has_users_code:
+        return _Flaws()
+    try:
+        check_declared_values(run.spec)
+    except UserError:
+        return _Flaws(has_unknown_name=True)
+    code = run.users_code(run.rehearse(n_params))
+    return _Flaws(code.mixes_up_runs, code.draws, bool(code.changed_variable), code.shares_variable)
+
+
+def _shared_a_fleet(record: Record) -> bool:
+    return record.made.fleet["runs"] > 1 and _flaws_of(record).mixes_up_runs
+
+
+def _may_have_lost_a_variable(record: Record) -> bool:
+    """Whether a replay or a resume may have lost a variable. Records do not note a resume."""
+    flaws = _flaws_of(record)
+    return flaws.shares_variable or (flaws.changes_variable and record.made.seconds >= EVERY)
+
+
 CORRECTIONS = (
     Correction(1, "the metrics included the models of Byzantine nodes", _counts_byzantine_models),
     Correction(1, "AdamW treated nodes of unequal weights differently", _weights_adamw_wrongly),
@@ -384,6 +438,22 @@ CORRECTIONS = (
     Correction(3, "float images with channels last were not transposed", _takes_rows_for_channels),
     Correction(3, "several labels of one sample got a softmax", _may_have_several_labels),
     Correction(3, "the gradients or bytes of a user's algorithm were miscounted", _has_other_costs),
+    Correction(3, "a user's code let the runs of a fleet influence each other", _shared_a_fleet),
+    Correction(
+        3,
+        "the random numbers of a user's step were not seeded",
+        lambda record: _flaws_of(record).draws,
+    ),
+    Correction(
+        3,
+        "a Python variable of a user's step could be frozen, or be lost in a resume",
+        _may_have_lost_a_variable,
+    ),
+    Correction(
+        3,
+        "an unknown activation, momentum_buffer or communication was accepted",
+        lambda record: _flaws_of(record).has_unknown_name,
+    ),
 )
 
 LATEST = max(correction.number for correction in CORRECTIONS)

@@ -5,10 +5,12 @@ from __future__ import annotations
 import functools
 import warnings
 from collections.abc import Callable, Iterator
+from typing import get_args
 
 import numpy as np
 
 from teleport_bench.algorithms import Algorithm
+from teleport_bench.algorithms.base import Activation, Communication, MomentumBuffer
 from teleport_bench.conditions.itinerary import chooses_holders
 from teleport_bench.core.errors import TeleportRuntimeWarning, UserError, suggest_name
 from teleport_bench.core.global_settings import default_settings
@@ -16,7 +18,7 @@ from teleport_bench.core.metrics import AXES
 from teleport_bench.core.registry import MIXINGS, PROBLEMS, of_this_package
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.problems.base import usual_metrics
-from teleport_bench.spec.components import build_problem, graphs_of, schedule_of
+from teleport_bench.spec.components import build_algorithm, build_problem, graphs_of, schedule_of
 from teleport_bench.spec.settings import MAX_DRAWN, MAX_EVALUATIONS, Settings
 from teleport_bench.topologies import RandomTopology
 
@@ -42,6 +44,29 @@ PERMISSIVE = {
 """The attributes by which an algorithm declares what it supports, with their defaults, which allow
 everything.
 """
+
+DECLARED_VALUES = {
+    "activation": get_args(Activation),
+    "momentum_buffer": get_args(MomentumBuffer),
+    "communication": get_args(Communication),
+}
+"""The attributes of an algorithm that choose among a few names, with these names."""
+
+
+def check_declared_values(spec: Settings) -> None:
+    """Raise UserError if an attribute of a run's algorithm is none of its `DECLARED_VALUES`.
+
+    It is not among `CHECKS`, since runs that earlier releases accepted must still be read.
+    """
+    method = build_algorithm(spec.algorithm)
+    for attribute, names in DECLARED_VALUES.items():
+        value = getattr(method, attribute)
+        if not isinstance(value, str) or value not in names:
+            remedy = ". To choose the active nodes, override holders" * (attribute == "activation")
+            raise UserError(
+                f"algorithm '{spec.algorithm['name']}' has {attribute} = {value!r:.80}: set it to "
+                f"{' or '.join(map(repr, names))}{remedy}"
+            )
 
 
 def _check_nodes(spec: Settings, method: Algorithm) -> Mistakes:

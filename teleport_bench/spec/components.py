@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+
 import torch
 
 from teleport_bench.algorithms import Algorithm
@@ -15,7 +17,9 @@ from teleport_bench.core.registry import (
     SCHEDULES,
     Choice,
     component_cache,
+    of_this_package,
 )
+from teleport_bench.models.seeding import GLOBAL_GENERATORS, seeding_all
 from teleport_bench.problems import Problem
 from teleport_bench.problems.learning import Learning
 from teleport_bench.spec.schedules import Factor
@@ -25,7 +29,11 @@ from teleport_bench.topologies import AnyTopology, checked_topology
 
 def build_algorithm(choice: Choice) -> Algorithm:
     """Build the chosen algorithm. It is not cached, since it may keep state between rounds."""
-    algorithm: Algorithm = ALGORITHMS.build(choice)
+    with ExitStack() as stack:
+        if not of_this_package(ALGORITHMS.entry_of(choice).component):  # it may draw numbers
+            stack.enter_context(GLOBAL_GENERATORS)
+            stack.enter_context(seeding_all(torch.device("cpu"), 0))
+        algorithm: Algorithm = ALGORITHMS.build(choice)
     adopt_earlier_attributes(type(algorithm))  # those assigned after the class was defined
     if chooses_holders(algorithm):
         algorithm.activation = "uniform"  # its models move

@@ -8,7 +8,7 @@ import hashlib
 import itertools
 import json
 import operator
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -34,12 +34,13 @@ from teleport_bench.costs.messages import entries_between
 from teleport_bench.costs.rounds import CallsByRound, RehearsedCalls, Step
 from teleport_bench.costs.routes import routes_of
 from teleport_bench.mixing import MixingRule
+from teleport_bench.native.tape import is_built_in
 from teleport_bench.optimizers import Optimizer
 from teleport_bench.problems import Member, Problem
 from teleport_bench.problems.base import usual_metrics
 from teleport_bench.problems.convex.linear import LinearProblem
 from teleport_bench.spec.cautions import warn_of_surprises
-from teleport_bench.spec.checks import CHECKS
+from teleport_bench.spec.checks import CHECKS, check_declared_values
 from teleport_bench.spec.components import build_algorithm as build_algorithm  # also found here
 from teleport_bench.spec.components import build_problem as build_problem
 from teleport_bench.spec.components import graphs_of, problem_of, schedule_of
@@ -52,6 +53,7 @@ from teleport_bench.spec.settings import (
     Settings,
     usual_eval_every,
 )
+from teleport_bench.spec.users_code import UsersCode, warn
 from teleport_bench.topologies import AnyTopology, is_symmetric, topology, with_run_seed
 from teleport_kernels import Mixing
 
@@ -234,6 +236,7 @@ class RunSpec(Settings, OfRunSpec):
             >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
             >>> spec.check()
         """
+        check_declared_values(self)
         check_graph(self)
         problem_of(self).check(self.nodes)
         check_attack(self)
@@ -385,6 +388,24 @@ class Run(OfRun):
         )
         return RehearsedCalls(step)
 
+    def users_code(self, rehearsal: RehearsedCalls | None = None) -> UsersCode:
+        """Examine the user's step, optimiser, compressor and mixing rule, if the run has any.
+
+        Args:
+            rehearsal: The rehearsal of the step, if there already is one.
+
+        Returns:
+            What rehearsals show about them, such as `couples_rows`.
+        """
+        rehearsal = self.rehearse() if rehearsal is None else rehearsal
+        return UsersCode(self.spec, self.algorithm, self.optimizer, self.rule, rehearsal)
+
+    @property
+    def has_users_code(self) -> bool:
+        """Whether the step, optimiser, compressor or mixing rule is a user's."""
+        parts = filter(None, (self.optimizer, self.algorithm.compressor, self.rule))
+        return not is_built_in(self.algorithm, *map(type, parts))
+
     def account(self, calls: CallsByRound | None = None, n_params: int | None = None) -> Account:
         """Return what each round of the run costs.
 
@@ -530,6 +551,18 @@ def check_graph(spec: RunSpec) -> None:
             f"{method.label} needs a symmetric W, unlike '{spec.topology['name']}': use an "
             "undirected graph, or the algorithm 'gradient_tracking'"
         )
+
+
+def warn_of_users_code(specs: Iterable[RunSpec]) -> None:
+    """Warn if a user's step ignores settings of its runs, or changes variables that outlive one."""
+    components = operator.attrgetter("algorithm", "optimizer", "mixing")
+    applied = operator.attrgetter("weight_decay", "momentum", "nesterov")
+    distinct = {(components(spec), *map(bool, applied(spec))): spec for spec in specs}
+    for spec in distinct.values():
+        run = spec.resolve()
+        if run.has_users_code:
+            for caution in run.users_code().cautions():
+                warn(caution)
 
 
 def check_attack(spec: RunSpec) -> None:

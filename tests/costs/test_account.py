@@ -202,6 +202,7 @@ def count_gossips(spec):
     return np.array(counts)
 
 
+@pytest.mark.filterwarnings("ignore:.*executed one by one")
 def test_a_step_that_decides_by_its_values_is_counted_while_it_runs():
     spec = register(when_moved, start=start_counting).varied(rounds=150, eval_every=7)
     specs = [spec, spec.varied(lr=0.02)]

@@ -452,7 +452,9 @@ def test_a_step_that_depends_on_more_than_tensors_is_not_replayed(step: Callable
     fleet = Fleet([run])
     fleet.round_engine = GraphEngine(fleet.context)
     assert fleet.advance()[0].curves == found[1]
-    assert fleet.round_engine.steady == (step in (of_torch, detached, as_array, in_place, by_value))
+    draws = step in (of_numpy, of_python, of_torch)  # such a step never gets this engine
+    assert run.resolve().users_code().draws == draws
+    assert fleet.round_engine.steady == (draws or step in (detached, as_array, in_place, by_value))
 
 
 def test_steps_that_only_depend_on_tensors_are_replayed() -> None:

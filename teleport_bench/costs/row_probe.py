@@ -1,0 +1,234 @@
+"""Finds out whether a user's code treats each row on its own, so that runs can share a tensor.
+
+In a fleet, a step gets the rows of all runs at once, so `y.mean(0)` or `g.norm()` would span runs.
+The step is therefore rehearsed several times, with the same values in one row and other values in
+the rest. All that it passes to `r` or returns must then be the same in that row.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import enum
+import functools
+import itertools
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from teleport_bench.algorithms import Rate, Round, State
+from teleport_bench.compressors import Compressor
+from teleport_bench.core.layers import Layers
+from teleport_bench.costs.calls import MAX_OPERATIONS, WatchedRound, address_of, tensors_in
+from teleport_bench.costs.dry_run import StandIn, dry_run
+from teleport_bench.costs.rounds import RehearsedCalls, Step
+from teleport_bench.mixing import MixingRule
+from teleport_bench.optimizers import Optimizer
+
+CONTRAST = 1e4
+"""The other rows are this many times larger or smaller, which a maximum or a clipping notices."""
+
+ADDED_ROWS = 3
+"""The rows of another run that one rehearsal puts before the run's own."""
+
+ROUNDING = 1e-3
+"""The relative difference that rounding may explain between tensors of different shapes."""
+
+
+class RowFinding(enum.Enum):
+    """Why code cannot be given the rows of several runs at once, in words that follow its name."""
+
+    COUPLES = (
+        "lets rows influence each other outside of r, as x.mean(0) or g.norm() do, which is "
+        "communication that is not counted: use r.mean(x), r.mix(x), or dim=1 for a node's own row"
+    )
+    COUNTS = (
+        "depends on the number or the order of the rows, as len(x) or a generator of its own do"
+    )
+    VARIES = (
+        "gives other results each time, so its runs are not reproducible: take random numbers from "
+        "r.normal() or r.uniform(), and keep counters in the state"
+    )
+    FAILS = "fails on made-up values, so it is unknown whether it treats each row on its own"
+
+
+class _Values(NamedTuple):
+    """The made-up values of one rehearsal."""
+
+    rows: int
+    """The number of the run's own rows."""
+    kept: int | None = None
+    """The only row that has its usual values; None for all."""
+    factor: float = 1.0
+    """The size of the values in the other rows."""
+    added: int = 0
+    """The number of further rows before the run's own."""
+
+    def draw(self, like: Tensor, seed: int) -> Tensor:
+        """Return values for a tensor (added + rows, ...); those of a row only depend on `seed`."""
+        generator = torch.Generator().manual_seed(seed)
+        usual = torch.randn(self.rows, *like.shape[1:], generator=generator)
+        values = self.factor * torch.randn(like.shape, generator=generator)
+        if self.kept is None:
+            values[self.added :] = usual
+        else:
+            values[self.kept] = usual[self.kept]
+        return values
+
+    def draw_shared(self, like: Tensor, seed: int) -> Tensor:
+        """Return values that are equal in all rows of a run, such as its step size."""
+        values = self._replace(kept=None).draw(like, seed)
+        values[self.added :] = values[-1].clone()
+        return values
+
+
+class _RecordedRound(WatchedRound):
+    """Notes the arguments of each call of `r`, and fills its result with made-up values."""
+
+    def __init__(self, inner: Any, step: Step, values: _Values, seeds: Iterator[int]) -> None:
+        super().__init__(inner, step.sizes, MAX_OPERATIONS)
+        self._values = values
+        self._seeds = seeds
+        self.arguments: list[object] = []
+
+    def _call(self, name: str, /, *args: Any, **kwargs: Any) -> tuple[Any, int]:
+        with self.dependence.operation():
+            self.arguments += [name, *_leaves([args, kwargs])]
+        result, depth = super()._call(name, *args, **kwargs)
+        with self.dependence.operation():
+            given = {address_of(x) for x in tensors_in([args, kwargs])}
+            new = [x for x in tensors_in(result) if address_of(x) not in given]
+            if name in ("sgd_step", "sgd_mix"):  # they update the momentum in place
+                new += tensors_in(args[2])
+            is_shared = name == "step_sizes" or kwargs.get("shared")
+            draw = self._values.draw_shared if is_shared else self._values.draw
+            for x in new:
+                values = draw(x, next(self._seeds))
+                x.copy_(values.sigmoid() if name in ("step_sizes", "uniform") else values)
+        return result, depth
+
+
+def _leaves(values: object) -> Iterator[object]:
+    """Yield copies of the tensors in nested lists and dicts, and their numbers and strings."""
+    if isinstance(values, Tensor):
+        yield values.detach().to_dense().clone()
+    elif isinstance(values, Rate):
+        yield from _leaves([values.factor, values.power])
+    elif isinstance(values, list | tuple | Mapping):
+        for value in values.items() if isinstance(values, Mapping) else values:
+            yield from _leaves(value)
+    elif isinstance(values, int | float):
+        yield torch.tensor(float(values), dtype=torch.float64)
+    elif isinstance(values, str):
+        yield values
+
+
+def _outputs(step: Step, width: int, values: _Values) -> Iterator[list[object]]:
+    """Yield what the algorithm's `start` returns, and then all that each step passes on."""
+    algorithm = step.build()
+    shape = values.added + values.rows, width
+    r = step.dry_round(shape)
+    seeds = itertools.count()
+    arguments: list[object] = []
+
+    def record(state: State) -> State:
+        recorded = _RecordedRound(r, step, values, seeds)
+        after = recorded.step(algorithm, state)
+        arguments[:] = recorded.arguments
+        return after
+
+    x = values.draw(torch.empty(shape), next(seeds))
+    for state in dry_run(algorithm, r, momentum=step.has_optimizer_state, step=record, x=x):
+        yield [*arguments, *_leaves(state)]
+
+
+def _agree(usual: object, other: object, values: _Values) -> bool:
+    """Whether an output of a rehearsal with these values is the usual one in the unchanged rows."""
+    if not isinstance(usual, Tensor) or not isinstance(other, Tensor):
+        return type(usual) is type(other) and usual == other
+    if usual.ndim != other.ndim:
+        return False
+    for dim, size in enumerate(usual.shape):
+        if values.added and other.shape[dim] == size + values.added:
+            other = other.narrow(dim, values.added, size)
+    if usual.shape != other.shape:
+        return False
+    if values.kept is not None and values.rows in usual.shape:
+        dim = usual.shape.index(values.rows)
+        usual, other = usual.select(dim, values.kept), other.select(dim, values.kept)
+    usual, other = (x.to(torch.complex128).nan_to_num() for x in (usual, other))
+    size = float(usual.abs().max()) if values.added and usual.numel() else 0.0
+    return torch.allclose(usual, other, rtol=0, atol=ROUNDING * size)
+
+
+def probe_rows(rehearsal: RehearsedCalls) -> RowFinding | None:
+    """Find out whether a step may be given the rows of several runs.
+
+    Args:
+        rehearsal: The step's rehearsal. The probe covers the operations of its rounds so far.
+
+    Returns:
+        The reason why not, or None if it may. A step that only calls `r` is not called again.
+    """
+    if rehearsal.has_failed:
+        return RowFinding.FAILS
+    if not rehearsal.operations and not rehearsal.overrides_start:
+        return None
+    rows, width = rehearsal.shape
+    trials = [(RowFinding.VARIES, _Values(rows))]
+    if rows > 1:
+        trials.append((RowFinding.COUPLES, _Values(rows, kept=0, factor=CONTRAST)))
+        trials.append((RowFinding.COUPLES, _Values(rows, kept=rows - 1, factor=1 / CONTRAST)))
+    trials.append((RowFinding.COUNTS, _Values(rows, factor=CONTRAST, added=ADDED_ROWS)))
+    # one more round, since a part of the state is still zero when an operation is first used
+    n_outputs = max(rehearsal.operations.values(), default=0) + 3
+    for finding, values in trials:
+        both = (_outputs(rehearsal.step, width, each) for each in (_Values(rows), values))
+        try:
+            for usual, other in itertools.islice(zip(*both, strict=True), n_outputs):
+                pairs = zip(usual, other, strict=False)
+                if len(usual) != len(other) or not all(_agree(*pair, values) for pair in pairs):
+                    return finding
+        except Exception:  # a user's code may raise anything
+            return finding if values.added else RowFinding.FAILS
+    return None
+
+
+class _Calling(StandIn):
+    """A step that only calls an optimiser, a compressor or a mixing rule, to rehearse that."""
+
+    label = "Calling"
+
+    def __init__(self, component: Optimizer | Compressor | MixingRule, layers: Layers) -> None:
+        own_layers = getattr(component, "layers", None)  # they refer to the problem and its data
+        replaced = {id(own_layers): layers} if isinstance(own_layers, Layers) else {}
+        try:
+            self.component = copy.deepcopy(component, replaced)
+        except TypeError:  # it has a lock or a file, for example
+            self.component = copy.copy(component)
+
+    def step(self, state: State, r: Round) -> State:
+        x = r.gradient(state["x"])
+        match self.component:
+            case Optimizer() as optimizer:
+                kept = {str(i): state.get(str(i), 0 * x) for i in range(optimizer.vectors)}
+                count = state.get("count", 0 * x[:, :1]) + 1
+                return kept | {"count": count, "x": optimizer.direction(x, [*kept.values()], count)}
+            case Compressor() as compressor:
+                key = (x[:, :1] * 2**20).long() % 2**32 * compressor.random
+                return {"x": compressor.compress(x.to(compressor.dtype), key).float()}
+            case rule:
+                others = (r.gradient(x) for _ in range(max(rule.min_values, 3) - 1))
+                values = torch.stack([x, *others], 1)
+                weights = values[:, :, 0].sigmoid() + 1
+                return {"x": rule.combine(x, values, weights / weights.sum(1, keepdim=True))}
+
+
+def rehearse_component(
+    component: Optimizer | Compressor | MixingRule, step: Step
+) -> RehearsedCalls:
+    """Rehearse a user's optimiser, compressor or mixing rule, for a run with this step."""
+    build = functools.partial(_Calling, component, step.layers)
+    return RehearsedCalls(dataclasses.replace(step, build=build, has_optimizer_state=False))

@@ -1,0 +1,94 @@
+"""A user's steps and compressors on real nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+import torch
+
+import teleport_bench as tb
+from teleport_bench.distributed.executor import execute
+
+SHARED: dict[str, Any] = {"nodes": 4, "problem": "quadratic", "lr": 0.01, "rounds": 6}
+
+
+class Half(tb.Compressor):
+    """Half precision."""
+
+    def size(self, n_params: int) -> int:
+        return 2 * n_params
+
+    def compress(self, x: Any, key: Any) -> Any:
+        return x.half().float()
+
+
+class PackedHalf(Half):
+    """Half precision, also in messages."""
+
+    def pack(self, row: Any, key: Any) -> Any:
+        return row.half().view(torch.uint8)
+
+    def unpack(self, message: Any, n_params: int, key: Any) -> Any:
+        return message.view(torch.float16).float()
+
+
+class Overlong(PackedHalf):
+    """Half precision, with a wrong size."""
+
+    def size(self, n_params: int) -> int:
+        return n_params
+
+
+class Noisy(tb.Algorithm):
+    """Noise before and after a gossip."""
+
+    label = "Noisy"
+
+    def step(self, state: Any, r: Any) -> Any:
+        x = r.mix(state["x"] + torch.randn_like(state["x"]))
+        return {"x": x + torch.randn_like(x)}
+
+
+@pytest.fixture(autouse=True)
+def _forget_components() -> Iterator[None]:
+    before = [(kind, kind.entries()) for kind in (tb.ALGORITHMS, tb.COMPRESSORS) if kind.names()]
+    yield
+    for kind, entries in before:
+        kind.restore(entries)
+
+
+def choco_with(compressor: type[tb.Compressor]) -> tb.RunSpec:
+    tb.COMPRESSORS.register("half")(compressor)
+    return tb.RunSpec(algorithm={"name": "choco_sgd", "compressor": "half"}, **SHARED)
+
+
+@pytest.mark.parametrize(("compressor", "excess"), [(Half, 2), (PackedHalf, 1)])
+def test_a_compressor_needs_no_packing(
+    compressor: type[tb.Compressor], excess: int, together: Callable[..., list[Any]]
+) -> None:
+    spec = choco_with(compressor)
+    first, *_ = together(lambda wire: execute(spec, wire), 4)
+    simulated = tb.run(spec, "cpu", "off")
+    assert first.outcomes[0][1].curves["consensus"][-1] == simulated.final("consensus")
+    assert first.network.bytes_sent == excess * simulated.final("bytes_total")
+
+
+def test_a_message_of_another_size_is_refused(together: Callable[..., list[Any]]) -> None:
+    spec = choco_with(Overlong)
+    with pytest.raises(tb.UserError, match=r"Overlong\.pack returns \d+ bytes"):
+        together(lambda wire: execute(spec, wire), 2)
+
+
+@pytest.mark.filterwarnings("ignore:.*real nodes may end with other results")
+def test_each_process_draws_its_own_seeded_numbers(together: Callable[..., list[Any]]) -> None:
+    tb.ALGORITHMS.register("noisy")(Noisy)
+    spec = tb.RunSpec(algorithm="noisy", **SHARED)
+
+    def consensus(processes: int) -> float:
+        first, *_ = together(lambda wire: execute(spec, wire), processes)
+        return float(first.outcomes[0][1].curves["consensus"][-1])
+
+    assert consensus(1) == tb.run(spec, "cpu", "off").final("consensus")
+    assert consensus(4) == consensus(4) > 1
