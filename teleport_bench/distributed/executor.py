@@ -20,7 +20,6 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor
 
-import teleport_kernels as tk
 from teleport_bench import native
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError
@@ -34,8 +33,10 @@ from teleport_bench.execution.executors.processes import follow_parent, process_
 from teleport_bench.execution.fleets import FleetResult, records_of, with_place
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.work_units import Done, Setup, Unit
+from teleport_bench.native.tape import is_built_in
 from teleport_bench.record.schema import Keep, RealNetwork, Record
 from teleport_bench.spec.run import RunSpec
+from teleport_bench.topologies import means
 
 ROWS = 0
 """The tag of the parameters that each process sends to process 0 for an evaluation."""
@@ -59,6 +60,10 @@ def set_up_run(
         A `Fleet` with only this run, which is used to evaluate it, and the nodes of this process.
     """
     fleet = Fleet([spec], compiled=compiled)
+    algorithm = fleet.context.run.algorithm
+    if algorithm.communication == "server" and is_built_in(algorithm):
+        # The server answers the next clients. A user's step may still need the answer itself.
+        options["form"] = "fused"
     return fleet, Nodes(fleet.context, wire, compiled=fleet.engine == "compiled", **options)
 
 
@@ -138,7 +143,7 @@ class _Evaluator:
             their_costs, x[held] = expect(wire, other, ROWS, spent, x[held])()
             all_costs.append(their_costs)
         if nodes.fused and 0 < t < nodes.spec.rounds:  # the fused form defers this gossip
-            x = tk.gossip_mix(x, nodes.run.graphs_after_faults.mixing(t - 1))
+            x = means.gossip(x, nodes.run.graphs_after_faults.mixing(t - 1))
         self._seconds += max(float(each[0]) for each in all_costs)
         self._sent = sum(float(each[1]) for each in all_costs)
         self._on_tick(Tick((t - self._last_round) * k, t))

@@ -22,13 +22,13 @@ from torch import Tensor
 import teleport_kernels as tk
 from teleport_bench import native
 from teleport_bench.algorithms import State
-from teleport_bench.compressors import Compressor
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.costs.calls import Gossip
 from teleport_bench.costs.messages import GraphLinks, Phase, diagonal, join, links_of
 from teleport_bench.distributed.connections import Receive, TorchWire, Wire, expect, send
+from teleport_bench.distributed.server import Encoding, ServerMean
 from teleport_bench.distributed.tokens import (
     AllReduce,
     GroupAllReduces,
@@ -44,6 +44,7 @@ from teleport_bench.distributed.users_code import seeded_steps_of
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.exchange import Exchange
 from teleport_bench.engine.native import NativeEngine
+from teleport_bench.native.tape import is_built_in
 from teleport_bench.spec.checks import warn_if_undeclared
 from teleport_bench.topologies import means
 from teleport_bench.topologies.groups import groups_of
@@ -53,7 +54,8 @@ Ints = NDArray[np.int64]
 Form = Literal["simple", "fused"]
 """How models move: "simple" gossips and then moves them, "fused" does both in one phase.
 
-In the fused form the next node collects the neighbours' models and averages them itself.
+In the fused form the next node collects the neighbours' models and averages them itself. With a
+server, it gets the server's answer in place of the node before.
 """
 
 AHEAD = 1
@@ -78,6 +80,8 @@ class PostedReceives:
     """
     all_reduce: AllReduce | GroupAllReduces | None = None
     """The all-reduce that replaces these messages if the phase averages over all models."""
+    server: ServerMean | None = None
+    """The exchange with the server that replaces these messages, if the algorithm has one."""
 
 
 class Nodes:
@@ -85,7 +89,7 @@ class Nodes:
 
     Node i is in process `i * wire.size // n`. The results are bit for bit those of the simulator: a
     model's whole state moves to its next node, which takes the algorithm's step, and each gossip
-    sends parameters to the processes that need them.
+    sends parameters to the processes that need them. A server is in process 0.
 
     Args:
         context: The components and buffers of the run.
@@ -134,7 +138,10 @@ class Nodes:
         self._n_local_nodes = len(local_nodes)
         algorithm = self.run.algorithm
         self._moves = algorithm.activation != "all"
+        self._has_server = algorithm.communication == "server"
         self.fused = form == "fused" and self._moves and algorithm.supports_outages
+        if self.fused and self._has_server and self._carried:
+            self.fused = False  # the server's answer cannot bring the rest of the state
         if self.fused and self.context.exchange:
             raise UserError(
                 'noise, Byzantine nodes and mixing rules need form = "simple", got "fused": set it'
@@ -155,6 +162,16 @@ class Nodes:
         self._all_attempts = functools.lru_cache(maxsize=4)(self.run.attempts)
         self._row = torch.empty(1, self.run.problem.n_params, dtype=spec.dtype)
         """A template with the shape and dtype of one model's parameters."""
+        self._knows_steps = (
+            spec.optimizer["name"] != "sgd"
+            and algorithm.momentum_buffer == "travels"
+            and is_built_in(algorithm)
+        )
+        """Whether the step count in the optimiser's state need not be sent. It is the number of
+        gradients so far, unless a user's algorithm does something else with that state.
+        """
+        self._n_gradients = 0
+        """The number of gradients of each model in the rounds so far."""
         self.sent = 0
         """The number of bytes that rounds have sent to other processes so far."""
         self._expected: dict[int, list[PostedReceives]] = {}
@@ -183,6 +200,9 @@ class Nodes:
         tokens = self.tokens(max(begin - 1, 0))
         if state is None:
             state = self._start(tokens)
+        kinds = self._calls.indices(0, begin + 1)[:begin]
+        per_kind = np.array([sum(calls.gradients) for calls in self._calls.kinds])
+        self._n_gradients = int(per_kind[kinds].sum())
         with draws.drawing(begin // BLOCK):
             draws.take()
             self._post_receives(begin)
@@ -199,9 +219,9 @@ class Nodes:
                 tokens = self.tokens(t)
                 if len(tokens):
                     state = self._step(t, tokens, state)
-                else:  # an idle process still joins the barriers around each gossip
-                    for _ in range(2 * self._count_gossips(t)):
-                        self._barrier()
+                else:
+                    self._idle(t)
+                self._n_gradients += sum(self._calls.of(t).gradients)
                 del self._expected[t]
                 if isinstance(self.wire, TorchWire):
                     self.wire.end_round()
@@ -273,6 +293,20 @@ class Nodes:
             )
         return after
 
+    def _idle(self, t: int) -> None:
+        """Take part in round t without a model: join the barriers, and do the server's work."""
+        for expected in self._expected[t][1:]:
+            self._barrier()
+            if expected.server:
+                self._ask(expected.server, self._row[:0])
+            self._barrier()
+
+    def _ask(self, server: ServerMean, x: Tensor) -> Tensor:
+        """Send this process's vectors to the server, and return its answers."""
+        answers, size = server(x)
+        self.sent += size
+        return answers
+
     def _gossips(self, t: int) -> Sequence[Gossip]:
         """Return the gossips that the step makes in round t."""
         return self._calls.of(t).gossips
@@ -294,11 +328,14 @@ class Nodes:
         holders = self.holders(t)
         relay = self.context.draws.relay
         moves = diagonal(np.ones_like(holders))
-        if self.fused and t:
+        if self.fused and t and not self._has_server:
             moves = join([self._links.of(t - 1), moves], len(holders))
         phases = [Phase(moves, self.holders(max(t - 1, 0)), holders)]
         for mix in self._gossips(t)[: self._count_gossips(t)]:
-            links = links_of(relay(mix.along)) if mix.along else self._links.of(t)
+            if self._has_server:
+                links = moves  # a mean may have too many entries to list, and the server needs none
+            else:
+                links = links_of(relay(mix.along)) if mix.along else self._links.of(t)
             phases.append(Phase(links, holders, holders))
         self._expected[t] = [self._expect(t, number, phase) for number, phase in enumerate(phases)]
 
@@ -308,23 +345,24 @@ class Nodes:
         is_fetch = number == 0
         if is_fetch and (t == 0 or not self._moves):
             return expected
-        if not is_fetch and self._uses_all_reduce(t):
+        if self._has_server and (self.fused or not is_fetch):
+            expected.server = self._server_mean(t, number, phase)
+            return expected
+        if not is_fetch and self._uses_all_reduce(t, number):
             expected.all_reduce = self._all_reduce(t, number)
             return expected
         source = self.process[phase.senders]
         target = self.process[phase.receivers]
         incoming = (target == self.wire.rank) & (source != self.wire.rank)
+        encoding = self._encoding(t, number)
         for link in np.flatnonzero(incoming):
             token = int(phase.links.cols[link])
             if token in expected.messages:  # one message serves all nodes of this process
                 continue
             moves_here = is_fetch and token in self.tokens(t)
-            templates = [self._row]
+            templates = [encoding.like]
             if moves_here:
-                templates += self._carried.values()
-            if compressor := self._compressor(t, number):
-                size = compressor.packed_size(self.run.problem.n_params)
-                templates = [torch.empty(size, dtype=torch.uint8)]
+                templates += self._to_send(self._carried).values()
             attempts = self._attempts(t, token) if moves_here else 1
             expected.messages[token] = [
                 expect(self.wire, int(source[link]), self._tag(number, token), *templates)
@@ -332,14 +370,39 @@ class Nodes:
             ]
         return expected
 
-    def _uses_all_reduce(self, t: int) -> bool:
-        """Return whether round t ends with the mean over all active nodes, or over groups."""
-        if self.context.exchange or self.run.algorithm.compressor:
+    def _server_mean(self, t: int, number: int, phase: Phase) -> ServerMean:
+        """Prepare for an exchange with the server; number 0 is the last mean of round t - 1."""
+        mean_of, gossip = (t, self._gossips(t)[number - 1]) if number else (t - 1, None)
+        return ServerMean(
+            self.wire,
+            self.process[phase.source],
+            self.process[phase.target],
+            self._matrix(mean_of, gossip.along if gossip else None),
+            self._row,
+            self._encoding(t, number),
+            self._tag(number, 0),
+            differences=gossip is not None and gossip.differences,
+        )
+
+    def _matrix(self, t: int, along: str | None) -> tk.Mixing:
+        """Return the matrix of a gossip in round t: W, or one of the algorithm's others."""
+        return self.run.relays[along] if along else self.run.graphs_after_faults.mixing(t)
+
+    def _uses_all_reduce(self, t: int, number: int) -> bool:
+        """Return whether a gossip of round t averages whole vectors, of all nodes or in groups.
+
+        A sum of compressed vectors is not compressed, so these are sent to all nodes instead.
+        """
+        gossip = self._gossips(t)[number - 1]
+        if self.context.exchange or gossip.compressed or gossip.phase is None:
             return False
-        graphs = self.run.graphs_after_faults
-        if graphs.period and t % graphs.period in getattr(graphs, "reduced", ()):
+        if self.run.algorithm.communication == "groups":
             return True
-        return self.run.algorithm.communication in ("all_reduce", "groups", "server")
+        graphs = self.run.graphs_after_faults
+        is_reduced = graphs.period and t % graphs.period in getattr(graphs, "reduced", ())
+        if not is_reduced and self.run.algorithm.communication != "all_reduce":
+            return False
+        return gossip.differences or means.has_equal_rows(self._matrix(t, gossip.along))
 
     def _all_reduce(self, t: int, number: int) -> AllReduce | GroupAllReduces | None:
         """Prepare for the mean over all models, or over each of their groups."""
@@ -373,10 +436,22 @@ class Nodes:
         """Tensors with the shapes of the state, such as momentum, that moves along with a model."""
         return carried_state(self.run)
 
+    def _to_send(self, state: State) -> State:
+        """Return the parts of a state that are sent with a model's parameters when it moves."""
+        parts = {name: state[name] for name in self._carried}
+        if self._knows_steps:
+            parts["momentum"] = parts["momentum"][:, :-1]
+        return parts
+
+    def _with_steps(self, momentum: Tensor) -> Tensor:
+        """Add the step count to an optimiser's state that has arrived without it, (1, width)."""
+        largest = 2 / torch.finfo(momentum.dtype).eps  # adding 1 no longer changes this number
+        return torch.cat([momentum, momentum.new_full((1, 1), min(self._n_gradients, largest))], 1)
+
     def _send(self, t: int, number: int, tokens: Ints, x: Tensor, state: State) -> None:
         """Send models to the processes that need them, with the state of models that move."""
         phase = self._expected[t][number].phase
-        compressor = self._compressor(t, number)
+        encoding = self._encoding(t, number)
         source = self.process[phase.senders]
         target = self.process[phase.receivers]
         outgoing = (source == self.wire.rank) & (target != self.wire.rank)
@@ -385,11 +460,9 @@ class Nodes:
         for token, process in sorted(deliveries):
             row = int(np.searchsorted(tokens, token))
             moves_there = number == 0 and self.process[self.holders(t)[token]] == process
-            message = [x[row]]
+            message = [encoding.pack(x[row], token)]
             if moves_there:
-                message += [state[name][row] for name in self._carried]
-            if compressor:
-                message = [compressor.pack(x[row], self._key(t, token))]
+                message += [part[row] for part in self._to_send(state).values()]
             attempts = self._attempts(t, int(token)) if moves_there else 1
             # Lost attempts are really sent, so that they cost time. The receiver discards them.
             for _ in range(attempts):
@@ -411,18 +484,18 @@ class Nodes:
         `sent` is what the neighbours receive, which differs from x under noise or Byzantine
         attacks. With `differences`, the result is W x - x.
         """
+        if server := self._expected[t][number].server:
+            return self._ask(server, sent)
         if reduce := self._expected[t][number].all_reduce:
             out, size = reduce(sent, mixing)
             self.sent += size
             return out
         self._send(t, number, tokens, sent, {})
         rows = {int(token): sent[a : a + 1] for a, token in enumerate(tokens)}
-        compressor = self._compressor(t, number)
+        encoding = self._encoding(t, number)
         for token, messages in self._expected[t][number].messages.items():
-            (row,) = messages[0]()
-            if compressor:
-                row = compressor.unpack(row, x.shape[1], self._key(t, token))[None]
-            rows[token] = row
+            (message,) = messages[0]()
+            rows[token] = encoding.unpack(message, token)[None]
         return mix_rows(rows, tokens, mixing, x, self.context.exchange, differences=differences)
 
     def _outgoing_parameters(self, t: int, tokens: Ints, x: Tensor) -> Tensor:
@@ -437,10 +510,17 @@ class Nodes:
         stays = (senders == receivers)[:, None]
         return torch.where(stays, x, exchange.sent(x, senders, draws, t, 0))
 
-    def _compressor(self, t: int, number: int) -> Compressor | None:
-        """Return the compressor of exchange `number` in round t; None if it is not compressed."""
-        is_compressed = number and self._gossips(t)[number - 1].compressed
-        return self.run.algorithm.compressor if is_compressed else None
+    def _encoding(self, t: int, number: int) -> Encoding:
+        """Return how vectors are sent in exchange `number` of round t: whole, or compressed."""
+        compressor = self.run.algorithm.compressor
+        if not (compressor and number and self._gossips(t)[number - 1].compressed):
+            return Encoding(self._row[0], lambda x, _: x, lambda message, _: message)
+        n_params = self.run.problem.n_params
+        return Encoding(
+            torch.empty(compressor.packed_size(n_params), dtype=torch.uint8),
+            lambda x, token: compressor.pack(x, self._key(t, token)),
+            lambda message, token: compressor.unpack(message, n_params, self._key(t, token)),
+        )
 
     def _key(self, t: int, token: int) -> Tensor:
         """Return the random key, (1, 1), with which a model is compressed in round t."""
@@ -452,6 +532,8 @@ class Nodes:
         tokens = self.tokens(t)
         carried = self._carried
         state = state | {"x": self._outgoing_parameters(t, previous_tokens, state["x"])}
+        if server := self._expected[t][0].server:
+            return self._with_new_momentum(state | {"x": self._ask(server, state["x"])})
         self._send(t, 0, previous_tokens, state["x"], state)
         names = ("x", *carried)
         token_states = {
@@ -460,9 +542,12 @@ class Nodes:
         }
         for token, messages in self._expected[t][0].messages.items():
             # All messages but the last simulate lost attempts.
-            *_, arrived = [receive() for receive in messages]
+            *_, (parameters, *rest) = [receive() for receive in messages]
             # in the fused form, a neighbour's token arrives with its parameters only
-            token_states[token] = dict(zip(names, arrived, strict=False))
+            arrived = dict(zip(names, [parameters[None], *rest], strict=False))
+            if rest and self._knows_steps:
+                arrived["momentum"] = self._with_steps(arrived["momentum"])
+            token_states[token] = arrived
         new_state = dict(state)
         if not len(tokens):
             return new_state | {name: state[name][:0] for name in names if name in state}
@@ -473,11 +558,14 @@ class Nodes:
             new_state["x"] = mix_rows(x, tokens, self.run.graphs_after_faults.mixing(t - 1))
         else:
             new_state["x"] = torch.cat([x[token] for token in tokens.tolist()])
-        if "momentum" in state and self.run.algorithm.momentum_buffer == "reset":
-            new_state["momentum"] = state["momentum"].new_zeros(
-                len(tokens), state["momentum"].shape[1]
-            )
-        return new_state
+        return self._with_new_momentum(new_state)
+
+    def _with_new_momentum(self, state: State) -> State:
+        """Give the models that have just arrived a momentum of zero, if the algorithm resets it."""
+        if "momentum" not in state or self.run.algorithm.momentum_buffer != "reset":
+            return state
+        momentum = state["momentum"]
+        return state | {"momentum": momentum.new_zeros(len(state["x"]), momentum.shape[1])}
 
 
 def mix_rows(

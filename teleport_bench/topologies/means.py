@@ -119,6 +119,17 @@ def complete_mixing(n: int) -> Mixing:
     return circulant(n, range(n)) if n <= MAX_STORED else Mean(n)
 
 
+def has_equal_rows(W: Mixing) -> bool:
+    """Tell whether a gossip gives all nodes the same vector, as a mean does."""
+    if isinstance(W, Mean):
+        return W.pull == 1
+    lengths = np.diff(W.indptr.numpy())
+    if (lengths != lengths[0]).any():
+        return False
+    parts = (part.numpy().reshape(W.n_rows, lengths[0]) for part in (W.indices, W.weights))
+    return all((rows == rows[0]).all() for rows in parts)
+
+
 def _factors_of_block(W: Mixing, *, differences: bool) -> Sequence[Mixing]:
     """Return two factors of any matrix, or three for differences, so that blocks can be joined."""
     factors = W.factors(differences=differences) if isinstance(W, Factored) else (W,)
