@@ -64,7 +64,7 @@ def test_the_examples_of_a_module_run(
 @pytest.mark.parametrize("docstring", ROUND_EXAMPLES, ids=lambda d: d.name)
 def test_the_steps_in_the_examples_of_a_round_train(docstring: doctest.DocTest) -> None:
     """These examples only define a function `step`, which doctest never calls."""
-    names: dict[str, Any] = {}
+    names: dict[str, Any] = dict(PREDEFINED)
     for example in docstring.examples:
         exec(example.source, names)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Annotated, ClassVar, Literal, Protocol, TypeVar
+from typing import Annotated, ClassVar, Literal, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 import torch
@@ -106,6 +106,24 @@ class Rate:
         return Rate(factor / self.factor, -self.power)
 
 
+class Neighbours(NamedTuple):
+    """The messages of one gossip before they are averaged, as `Round.neighbours` returns them.
+
+    Each model has m places: first its own, then those of its neighbours by ascending number. m is
+    the most that any model of the run needs in this round. Where no message has arrived, or a model
+    has fewer neighbours, it finds its own vector. So `(weights * values).sum(0)` is the gossip.
+    """
+
+    values: Tensor
+    """The vectors, (m, models, width)."""
+
+    weights: Tensor
+    """Their entries of W, (m, models, 1); 0 for a spare place or a lost message."""
+
+    arrived: Tensor
+    """Whether a place is the model's own or has a neighbour's message, (m, models, 1)."""
+
+
 class Round(Protocol):
     """The operations with which an algorithm's `step` carries out one round.
 
@@ -115,8 +133,8 @@ class Round(Protocol):
 
     The methods take tensors (models, parameters) with contiguous rows, on the run's device. They
     are float32, or float64 if the run sets that `precision`. Every engine raises a `UserError` for
-    any other. `mix`, `differences`, `mean`, `compress` and `combine` also take tensors (models,
-    width) of any width, such as a part of the parameters or one number for each model.
+    any other. `mix`, `differences`, `neighbours`, `mean`, `compress` and `combine` also take
+    tensors (models, width) of any width, such as a part of the parameters or one number for each.
 
     Example:
         A step of D-SGD, written with separate operations:
@@ -250,6 +268,27 @@ class Round(Protocol):
             ...     return {"x": r.mix(x, r.gradient(lookahead, 1))}
         """
 
+    def loss(self, x: Tensor, step: int = 0) -> Tensor:
+        """Compute the loss of any models, each on a batch of the node in whose row it is.
+
+        It is counted as a forward pass: it adds no gradient, its batch counts towards the epochs,
+        and it takes the network's share `forward` of the time of a gradient.
+
+        Args:
+            x: The parameters, such as a node's own or those of a neighbour, (models, parameters).
+            step: The number of the local step, whose batch or noise it shares with `gradient`.
+
+        Returns:
+            The function of which `gradient` is the gradient, (models, 1). So it includes the node's
+            weight in the objective, and no weight decay.
+
+        Example:
+            >>> def step(state, r):
+            ...     x = state["x"]
+            ...     y = r.sgd_mix(x, r.gradient(x), None)
+            ...     return {"x": torch.where(r.loss(y) < r.loss(x), y, x)}
+        """
+
     def sgd_step(self, x: Tensor, grad: Tensor, momentum: Tensor | None) -> Tensor:
         """Take a step of the run's optimiser, without communication.
 
@@ -290,7 +329,12 @@ class Round(Protocol):
         """
 
     def mix(
-        self, x: Tensor, direction: Tensor | None = None, *, along: str | None = None
+        self,
+        x: Tensor,
+        direction: Tensor | None = None,
+        *,
+        along: str | None = None,
+        senders: Tensor | None = None,
     ) -> Tensor:
         """Gossip: replace each model by the weighted sum of its neighbours' models and its own.
 
@@ -299,6 +343,9 @@ class Round(Protocol):
                 message is counted at that width.
             direction: A direction d, (models, width), along which x steps before it is sent.
             along: The name of a matrix in `Algorithm.relays` to use instead of W.
+            senders: Which models are sent, booleans (models,). The others cost nothing, and their
+                weight stays with the receiver, as for a lost message. The costs of such a run are
+                counted while it runs, and it is executed by itself.
 
         Returns:
             sum_b W[a, b] x_b, or with a direction sum_b W[a, b] (x_b - eta d_b).
@@ -310,7 +357,9 @@ class Round(Protocol):
             ...     return {"x": r.mix(y)}  # a second gossip
         """
 
-    def differences(self, x: Tensor, *, along: str | None = None) -> Tensor:
+    def differences(
+        self, x: Tensor, *, along: str | None = None, senders: Tensor | None = None
+    ) -> Tensor:
         """Return sum_b W[a, b] (x_b - x_a): how far a gossip moves each model.
 
         It sends the same messages as `mix`, and equals `mix(x) - x` up to rounding. But it is
@@ -321,6 +370,7 @@ class Round(Protocol):
         Args:
             x: What is sent, (models, width).
             along: The name of a matrix in `Algorithm.relays` to use instead of W.
+            senders: Which models are sent, as in `mix`. The others add nothing to the sum.
 
         Returns:
             The differences, (models, width). With a mixing rule, the rule's result minus x.
@@ -330,6 +380,33 @@ class Round(Protocol):
             ...     x = state["x"]
             ...     y = r.sgd_step(x, r.gradient(x), None)
             ...     return {"x": r.combine((1, y), (0.5, r.differences(y)))}  # half a gossip
+        """
+
+    def neighbours(
+        self, x: Tensor, *, along: str | None = None, senders: Tensor | None = None
+    ) -> Neighbours:
+        """Send the messages of a gossip, and return them one by one, for weights of your own.
+
+        It costs what `mix` does. A run that calls it is executed by itself, since the number of
+        places depends on its graph.
+
+        Args:
+            x: What is sent, (models, width).
+            along: The name of a matrix in `Algorithm.relays` to use instead of W.
+            senders: Which models are sent, as in `mix`.
+
+        Returns:
+            `values`, (m, models, width): each model's own vector, and then its neighbours'.
+            `weights`, (m, models, 1): their entries of W. `arrived`, (m, models, 1): False where a
+            message is missing or a model has fewer neighbours; the value there is its own.
+
+        Example:
+            >>> def step(state, r):
+            ...     y = r.sgd_step(state["x"], r.gradient(state["x"]), None)
+            ...     values, _, arrived = r.neighbours(y)
+            ...     losses = torch.stack([r.loss(value) for value in values])
+            ...     weights = (-losses).masked_fill(~arrived, -torch.inf).softmax(0)
+            ...     return {"x": (weights * values).sum(0)}
         """
 
     def mean(self, x: Tensor) -> Tensor:
@@ -347,8 +424,8 @@ class Round(Protocol):
         Example:
             >>> def step(state, r):
             ...     g = r.gradient(state["x"])
-            ...     scale = r.mean(g.square().sum(1, keepdim=True)).sqrt()  # one number is sent
-            ...     return {"x": r.mix(state["x"], g / (scale + 1e-8))}
+            ...     norm = r.mean(g.norm(dim=1, keepdim=True))  # one number is sent
+            ...     return {"x": r.mix(state["x"], g / (norm / 10).clamp(min=1))}
         """
 
     def normal(self, width: int | None = None, *, shared: bool = False) -> Tensor:
@@ -406,6 +483,24 @@ class Round(Protocol):
             ...     x = state["x"]
             ...     y = r.sgd_step(x, r.gradient(x), None)
             ...     return {"x": r.combine((1, y), (1, r.differences(r.compress(y))))}
+        """
+
+    def log(self, name: str, value: Tensor | float) -> None:
+        """Report a number, which records, tables and figures have as the metric "log.NAME".
+
+        Each evaluation records the value that was logged last, and NaN before the first. Logging
+        costs nothing, and the step learns nothing from it.
+
+        Args:
+            name: Letters, digits and underscores.
+            value: A number, or one for each model, (models,) or (models, 1). The run records their
+                mean.
+
+        Example:
+            >>> def step(state, r):
+            ...     g = r.gradient(state["x"])
+            ...     r.log("gradient_norm", g.norm(dim=1))  # y = "log.gradient_norm" in a figure
+            ...     return {"x": r.mix(state["x"], g)}
         """
 
     def decayed(self, grad: Tensor, x: Tensor) -> Tensor:

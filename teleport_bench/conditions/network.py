@@ -105,6 +105,10 @@ class Network(StrictModel):
     settings with the same shares.
     """
 
+    forward: Annotated[float, Field(ge=0, le=1)] = 1.0
+    """The time of a loss without its gradient (`r.loss`), as a share of `compute`. The default is
+    the most that it can take: measure it for your model."""
+
     upload: NodeValues | None = None
     """The bytes per second that a node sends, or a text such as "100 Mbit/s"; unlimited by default.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -49,12 +50,30 @@ class Metric:
         return 1 if self.better == "higher" else -1
 
 
+LOGGED = "log."
+"""What the names of the metrics from `Round.log` begin with."""
+
+
+def is_logged(name: str) -> bool:
+    """Tell whether a name is valid for a metric from `Round.log`."""
+    return name.startswith(LOGGED) and re.fullmatch(r"\w+", name[len(LOGGED) :], re.A) is not None
+
+
 class _Metrics(dict[str, Metric]):
     """A dict of metrics by name. Users may redefine a built-in one, but not one of their own."""
 
     def __init__(self) -> None:
         super().__init__()
         self._replaceable: set[str] = set()
+
+    def __contains__(self, name: object) -> bool:
+        return super().__contains__(name) or (isinstance(name, str) and is_logged(name))
+
+    def __missing__(self, name: str) -> Metric:
+        """Describe a number that a step logs. Users may add it with another label or format."""
+        if not is_logged(name):
+            raise KeyError(name)
+        return Metric(name.removeprefix(LOGGED).replace("_", " "), "lower", "{:.4g}", log=True)
 
     def add_built_in(self, metrics: dict[str, Metric]) -> None:
         """Add metrics that users may redefine once, or already have: releases add names."""

@@ -62,8 +62,15 @@ class CostedRun(Protocol):
     def finishing(self, block: int) -> NDArray[np.bool_] | None: ...
 
 
-Stage = int | Phase | AllReduce
-"""A part of a round: a number of gradients at each working node, or a phase of messages."""
+@dataclass(frozen=True)
+class ForwardPasses:
+    """Losses without a gradient, which each working node computes."""
+
+    count: int
+
+
+Stage = int | ForwardPasses | Phase | AllReduce
+"""A part of a round: a number of gradients or losses at each working node, or some messages."""
 
 
 class RoundCosts(NamedTuple):
@@ -167,10 +174,12 @@ class Account:
             The gradients, batches and bytes of each round, (rounds, 3).
         """
         rounds = np.arange(start, start + n_rounds)
-        kind = self.calls.indices(start, n_rounds)
+        # with `senders`, a run may have as many kinds of rounds as rounds
+        used, kind = np.unique(self.calls.indices(start, n_rounds), return_inverse=True)
+        kinds = [self.calls.kinds[i] for i in used]
 
         def each(count: Callable[[RoundCalls], int]) -> Ints:
-            return np.array([count(calls) for calls in self.calls.kinds], np.int64)[kind]
+            return np.array([count(calls) for calls in kinds], np.int64)[kind]
 
         working = _of_rounds(self.run.finishing, start, n_rounds) if self._has_idle else None
         n_working = self._n_models if working is None else working.sum(1)
@@ -192,6 +201,8 @@ class Account:
             elif self.run.algorithm.communication != "all_reduce":
                 gossiped = each(self._bytes_off_graph)
                 gossiped += each(_size_along_w) * self._graph_links.count_messages(rounds)
+                if any(g.senders is not None for calls in kinds for g in calls.gossips):
+                    gossiped -= [self._bytes_of_silent(t) for t in rounds.tolist()]
                 sent = np.where(self._is_reduced(rounds), sent, gossiped)
             if not self._stays:
                 sent += each(self._token_size) * self._count_teleports(rounds, holders)
@@ -300,12 +311,34 @@ class Account:
 
         @functools.lru_cache(maxsize=MAX_CACHED if self._links_repeat else 2)
         def links(gossips: tuple[Gossip, ...], t: int) -> Links:
-            parts = [links_of(self.run.relays[g.along], g.size) for g in gossips if g.along]
-            if any(gossip.along is None for gossip in gossips):
-                parts.append(self._graph_links.of(t, _size_along_w(gossips)))
+            of_all = [g for g in gossips if g.along is None and g.senders is None]
+            parts = [self._links_of(g, t) for g in gossips if g not in of_all]
+            if of_all:
+                parts.append(self._graph_links.of(t, _size(of_all)))
             return join(parts, self._n_models)
 
         return links
+
+    def _links_of(self, gossip: Gossip, t: int) -> Links:
+        """Return the messages of one gossip in round t."""
+        if gossip.along is None:
+            links = self._graph_links.of(t, gossip.size)
+        else:
+            links = links_of(self.run.relays[gossip.along], gossip.size)
+        if gossip.senders is None:
+            return links
+        is_sent = gossip.sending(self._n_models)[links.cols]
+        waits_for_itself = diagonal(np.zeros(self._n_models, dtype=np.int64))
+        return join([Links(*(part[is_sent] for part in links)), waits_for_itself], self._n_models)
+
+    def _bytes_of_silent(self, t: int) -> int:
+        """Return the bytes that the models which are no `senders` have saved in round t."""
+        saved = 0
+        for gossip in self.calls.of(t).gossips:
+            if gossip.senders is not None:
+                rows, cols, sizes = self._links_of(gossip._replace(senders=None), t)
+                saved += int(sizes[(rows != cols) & ~gossip.sending(self._n_models)[cols]].sum())
+        return saved
 
     @property
     def _links_repeat(self) -> bool:
@@ -314,8 +347,8 @@ class Account:
     def _among(self, holders: Ints, calls: RoundCalls, t: int) -> Sequence[Stage]:
         """Return the stages of round t for models at these nodes, which talk to each other."""
         stages: list[Stage] = []
-        for n_gradients, gossips in zip(calls.gradients, calls.phases, strict=False):
-            stages.append(n_gradients)
+        for phase, gossips in enumerate(calls.phases):
+            stages += _computing(calls, phase)
             is_reduced = bool(self._is_reduced(t))
             on_links = tuple(g for g in gossips if not (is_reduced or g.is_mean))
             if self._in_groups and (size := _size_along_w(on_links)):
@@ -326,7 +359,7 @@ class Account:
                 stages.append(Phase(links, holders, holders))
             if reduced := [g for g in gossips if is_reduced or g.is_mean]:
                 stages.append(AllReduce(holders, _size(reduced)))
-        return [stage for stage in (*stages, calls.gradients[-1]) if stage]
+        return stages + _computing(calls, -1)
 
     def _bytes_off_graph(self, calls: RoundCalls) -> int:
         """Return the bytes that all nodes send for means, and along matrices other than W."""
@@ -344,7 +377,7 @@ class Account:
     def _can_defer(self, t: int) -> bool:
         """Whether round t ends with a gossip, which the next holders can receive instead."""
         calls = self.calls.of(t)
-        if not calls.phases or calls.gradients[-1] or self._in_groups or self._is_reduced(t):
+        if not calls.phases or _computing(calls, -1) or self._in_groups or self._is_reduced(t):
             return False
         return not any(gossip.is_mean for gossip in calls.phases[-1])
 
@@ -401,7 +434,7 @@ class Account:
     def _hops(self, stage: Stage) -> Sequence[Stage]:
         """Divide a stage into one for each link that its messages pass, one after the other."""
         assert self._routes is not None
-        if isinstance(stage, int):
+        if isinstance(stage, int | ForwardPasses):
             return [stage]
         return [hop for phase in _phases_of(stage) for hop in self._routes.hops(phase)]
 
@@ -412,7 +445,7 @@ class Account:
         stages = [*self._among(holders, self.calls.of(t), t)]
         if t and not self._stays:
             stages.append(self._teleport(t, holders, fused=False))
-        sending = (stage for stage in stages if not isinstance(stage, int))
+        sending = (stage for stage in stages if isinstance(stage, Phase | AllReduce))
         return sum(self._routes.count_bytes(p) for stage in sending for p in _phases_of(stage))
 
     # A server
@@ -451,13 +484,21 @@ class Account:
         only = np.zeros_like(each)
         stages: list[Stage] = []
         sizes = self._server_sizes(calls, is_first=t == 0)
-        for n_gradients, (received, sent) in zip(calls.gradients, sizes, strict=False):
+        for phase, (received, sent) in enumerate(sizes):
             if received:
                 down = Links(each, only, np.full_like(each, received))
                 stages.append(Phase(down, server, clients, together=True))
             up = Links(only, each, np.full_like(each, sent))
-            stages += [n_gradients, Phase(up, clients, server, together=True)]
-        return [stage for stage in (*stages, calls.gradients[-1]) if stage]
+            stages += [*_computing(calls, phase), Phase(up, clients, server, together=True)]
+        return stages + _computing(calls, -1)
+
+
+def _computing(calls: RoundCalls, phase: int) -> list[Stage]:
+    """Return the gradients and losses before a phase of messages; with -1, after the last."""
+    stages: list[Stage] = [calls.gradients[phase]] if calls.gradients[phase] else []
+    if calls.losses and calls.losses[phase]:
+        stages.append(ForwardPasses(calls.losses[phase]))
+    return stages
 
 
 def _phases_of(stage: Phase | AllReduce) -> list[Phase]:

@@ -10,12 +10,16 @@ from dataclasses import dataclass
 from types import CodeType
 from typing import Any, NamedTuple, cast
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from teleport_bench.algorithms import Algorithm, Round, State
+from teleport_bench.algorithms.base import Neighbours
 from teleport_bench.core.layers import Layers
+from teleport_bench.costs.dry_run import DryRound
 
 MAX_OPERATIONS = 100_000
 """A rehearsed step is stopped after so many operations: on made-up values, a loop may never end."""
@@ -41,7 +45,7 @@ Place = tuple[CodeType, int]
 
 
 class Gossip(NamedTuple):
-    """One call of `Round.mix`, `sgd_mix`, `differences` or `mean`."""
+    """One call of `Round.mix`, `sgd_mix`, `differences`, `neighbours` or `mean`."""
 
     along: str | None
     """The name of its matrix in `Algorithm.relays`; None for the mixing matrix W."""
@@ -69,6 +73,16 @@ class Gossip(NamedTuple):
     compression: int = 0
     """If it is compressed: by which of the round's calls of `Round.compress`, from 0."""
 
+    senders: str | None = None
+    """If only some models are sent: a bit for each, as hex digits. Missing bits are 0."""
+
+    def sending(self, n_models: int) -> NDArray[np.bool_]:
+        """Return whether each model is sent, (models,)."""
+        if self.senders is None:
+            return np.ones(n_models, dtype=bool)
+        packed = bytes.fromhex(self.senders).ljust(n_models // 8 + 1, b"\0")
+        return np.unpackbits(np.frombuffer(packed, np.uint8), count=n_models).astype(bool)
+
 
 class RoundCalls(NamedTuple):
     """The calls of one round that cost something."""
@@ -80,10 +94,13 @@ class RoundCalls(NamedTuple):
     """A node's gradients before each phase of messages, and then those after the last phase."""
 
     batches: int
-    """The number of distinct batches of these gradients."""
+    """The number of distinct batches of the gradients and losses."""
 
     added_tensors: int = 0
     """The tensors that earlier steps have added to the state. They move with their model."""
+
+    losses: tuple[int, ...] = ()
+    """A node's calls of `Round.loss`, listed as its gradients are; empty if there is none."""
 
     @property
     def phases(self) -> list[list[Gossip]]:
@@ -255,9 +272,12 @@ class WatchedRound:
         self.dependence = Dependence(limit)
         self._gossips: list[Gossip] = []
         self._gradients: Counter[int] = Counter()  # by the phases that they wait for
+        self._losses: Counter[int] = Counter()
         self._batches: set[int] = set()
         self._n_compressions = 0
         self._n_params = 0
+        self.picks_messages = False
+        """Whether the step has used `senders` or `neighbours`, whose costs only a run can tell."""
         self.read_layers = False
         """Whether the step has read `layers`, which a rehearsal only knows if it has the data."""
         self.used: set[str] = set()
@@ -274,7 +294,8 @@ class WatchedRound:
         phases = [gossip.phase + 1 for gossip in self._gossips if gossip.phase is not None]
         gradients = tuple(self._gradients[i] for i in range(max(phases, default=0) + 1))
         gossips = self._sizes.of_round(self._gossips)
-        return RoundCalls(gossips, gradients, len(self._batches), added_tensors)
+        losses = tuple(self._losses[i] for i in range(len(gradients))) if self._losses else ()
+        return RoundCalls(gossips, gradients, len(self._batches), added_tensors, losses)
 
     @property
     def depends_on_width(self) -> bool:
@@ -319,6 +340,13 @@ class WatchedRound:
             self._batches.add(int(step))
         return cast(Tensor, gradient)
 
+    def loss(self, x: Tensor, step: int = 0) -> Tensor:
+        loss, depth = self._call("loss", x, step)
+        self._losses[depth] += 1
+        with self.dependence.operation():
+            self._batches.add(int(step))
+        return cast(Tensor, loss)
+
     def compress(self, x: Tensor) -> Tensor:
         compressed, _ = self._call("compress", x)
         with self.dependence.operation():
@@ -340,14 +368,43 @@ class WatchedRound:
         return self._note_gossip(None, mixed, depth, along)
 
     def mix(
-        self, x: Tensor, direction: Tensor | None = None, *, along: str | None = None
+        self,
+        x: Tensor,
+        direction: Tensor | None = None,
+        *,
+        along: str | None = None,
+        senders: Tensor | None = None,
     ) -> Tensor:
-        mixed, depth = self._call("mix", x, direction, along=along)
-        return self._note_gossip(x if direction is None else None, mixed, depth, along)
+        mixed, depth = self._call("mix", x, direction, along=along, senders=senders)
+        sent = x if direction is None else None
+        return self._note_gossip(sent, mixed, depth, along, senders=self._as_bits(senders))
 
-    def differences(self, x: Tensor, *, along: str | None = None) -> Tensor:
-        mixed, depth = self._call("differences", x, along=along)
-        return self._note_gossip(x, mixed, depth, along, differences=True)
+    def differences(
+        self, x: Tensor, *, along: str | None = None, senders: Tensor | None = None
+    ) -> Tensor:
+        mixed, depth = self._call("differences", x, along=along, senders=senders)
+        bits = self._as_bits(senders)
+        return self._note_gossip(x, mixed, depth, along, differences=True, senders=bits)
+
+    def neighbours(
+        self, x: Tensor, *, along: str | None = None, senders: Tensor | None = None
+    ) -> Neighbours:
+        received, depth = self._call("neighbours", x, along=along, senders=senders)
+        self.picks_messages = True
+        self._note_gossip(x, received.values, depth, along, senders=self._as_bits(senders))
+        with self.dependence.operation():
+            self.dependence.mark(received, self.dependence.depth(received.values))
+        return cast(Neighbours, received)
+
+    def _as_bits(self, senders: Tensor | None) -> str | None:
+        """Return the argument `senders` as a `Gossip` has it."""
+        if senders is None:
+            return None
+        self.picks_messages = True
+        if isinstance(self._inner, DryRound):
+            return None if self._inner.everyone_sends else ""
+        with self.dependence.operation():
+            return np.packbits(senders.cpu().numpy()).tobytes().hex()
 
     def mean(self, x: Tensor) -> Tensor:
         mean, depth = self._call("mean", x)

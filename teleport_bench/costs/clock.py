@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from teleport_bench.conditions.network import Network
-from teleport_bench.costs.account import Account, RoundCosts
+from teleport_bench.costs.account import Account, ForwardPasses, RoundCosts
 from teleport_bench.costs.machines import Machines
 from teleport_bench.costs.messages import AllReduce, Phase
 from teleport_bench.costs.queues import Queues
@@ -155,7 +155,9 @@ class Clock:
             elif isinstance(stage, AllReduce):
                 ready = self._all_reduce(ready, stage)
             else:
-                work = stage * gradient_time
+                forward = self._machines.network.forward
+                amount = forward * stage.count if isinstance(stage, ForwardPasses) else stage
+                work = amount * gradient_time
                 start = ready if head_start is None else head_start
                 if not self._has_barriers:
                     start = self._processors.serve(costs.holders, start, work)

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from teleport_bench.algorithms import Algorithm, Rate, Round, State
-from teleport_bench.algorithms.base import Fetched
+from teleport_bench.algorithms.base import Fetched, Neighbours
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.layers import Layers
 from teleport_bench.core.seeds import generator
@@ -45,6 +45,7 @@ class DryRound:
         generators: The global generators that the algorithm has used: "python", "numpy", "cpu".
         changed_variable: A Python variable that the latest step has changed, or None.
         sees_all_variables: Whether every such change would have been noticed.
+        logged: The names that the step has passed to `log`.
         places: The addresses of all tensors so far. Freed ones are reused, so their number is the
             largest number of tensors that were alive at once.
     """
@@ -74,6 +75,7 @@ class DryRound:
         self.generators: set[str] = set()
         self.changed_variable: str | None = None
         self.sees_all_variables = True
+        self.logged: set[str] = set()
         self.begin(0)
 
     def begin(self, t: int) -> None:
@@ -116,6 +118,24 @@ class DryRound:
     differences = mix
     mean = mix
     compress = mix
+
+    def loss(self, *_: object, **__: object) -> Tensor:
+        return self._made_up(1)
+
+    def neighbours(self, x: Tensor, **_: object) -> Neighbours:
+        # Their number differs between rehearsals, which shows whether the costs depend on it.
+        m = 3 if self._scale else 2
+        values = torch.stack([self.mix(x) for _ in range(m)])
+        weights = torch.full_like(values[:, :, :1], 1 / m)
+        return Neighbours(values, weights, weights > 0)
+
+    @property
+    def everyone_sends(self) -> bool:
+        """Whether `senders` counts as all models or as none: rehearsals only bound its costs."""
+        return bool(self._scale)
+
+    def log(self, name: str, value: object) -> None:
+        self.logged.add(name)
 
     def combine(self, *terms: tuple[object, Tensor]) -> Tensor:
         return self._made_up(terms[0][1].shape[1])
@@ -199,6 +219,16 @@ def dry_run(
         r.begin(t)
         with guarded():
             state = step(state) if step else algorithm.step(state, cast(Round, r))
+
+
+def logged_names(algorithm: Algorithm, *, momentum: bool) -> set[str] | None:
+    """Return what a step passes to `Round.log` in its first rounds; None if they fail."""
+    r = DryRound(0.0, 2, 8, linear=True, scale=1.0)
+    try:
+        list(itertools.islice(dry_run(algorithm, r, momentum=momentum), 8))
+    except Exception:  # a user's step may need the real model
+        return None
+    return r.logged
 
 
 class _Isolation:

@@ -109,6 +109,7 @@ class CallsByRound:
                 **kind._asdict(),
                 "gossips": [*map(list, kind.gossips)],
                 "gradients": [*kind.gradients],
+                "losses": [*kind.losses],
             }
             for kind in self.kinds
         ]
@@ -123,6 +124,7 @@ class CallsByRound:
                 tuple(kind["gradients"]),
                 kind["batches"],
                 kind["added_tensors"],
+                tuple(kind.get("losses", ())),
             )
             for kind in stored["kinds"]
         ]
@@ -174,6 +176,7 @@ class RehearsedCalls(CallsByRound):
     Attributes:
         is_uncertain: Whether the step has read values, drawn random numbers or failed, so that real
             rounds may make other calls.
+        decides_in_python: Whether its own code is a cause, besides `senders` or `neighbours`.
         has_failed: Whether it could not be rehearsed, so that the algorithm's declarations count.
         shape: The shape of the made-up tensors.
         operations: The places at which the step has called torch, each with the first such round.
@@ -187,6 +190,7 @@ class RehearsedCalls(CallsByRound):
         super().__init__()
         self.step = step
         self.is_uncertain = False
+        self.decides_in_python = False
         self.has_failed = False
         self.shape = step.shape
         self.operations: dict[Place, int] = {}
@@ -308,13 +312,15 @@ class RehearsedCalls(CallsByRound):
             try:
                 names = list(next(states))
             except EndlessStepError:
+                self.decides_in_python = True
                 self.is_uncertain = True
                 yield watched.calls(n_added)
                 return
             if shape[1] == SHORT != step.shape[1] and watched.depends_on_width:
                 raise NeedsRealWidthError
             drew_in_python = bool(r.generators & {"python", "numpy"})
-            self.is_uncertain |= watched.dependence.read_values or drew_in_python
+            self.decides_in_python |= watched.dependence.read_values or drew_in_python
+            self.is_uncertain |= self.decides_in_python or watched.picks_messages
             self.draws = bool(r.generators)
             self.changed_variable = self.changed_variable or r.changed_variable
             self._used |= watched.used
@@ -368,6 +374,7 @@ class CountedCalls(CallsByRound):
         if not self.is_uncertain:
             drew_numbers = global_random_state() != random_state
             self.is_uncertain = watched.dependence.read_values or drew_numbers
+            self.is_uncertain |= watched.picks_messages
             self.is_uncertain |= watched.read_layers  # a report cannot rehearse without the data
         return after
 

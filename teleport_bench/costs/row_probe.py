@@ -100,6 +100,8 @@ class _RecordedRound(WatchedRound):
         with self.dependence.operation():
             given = {address_of(x) for x in tensors_in([args, kwargs])}
             new = [x for x in tensors_in(result) if address_of(x) not in given]
+            if name == "neighbours":
+                new = list(result.values)
             if name in ("sgd_step", "sgd_mix"):  # they update the momentum in place
                 new += tensors_in(args[2])
             is_shared = name == "step_sizes" or kwargs.get("shared")

@@ -10,7 +10,7 @@ from teleport_bench.core.registry import of_this_package
 from teleport_bench.costs.rounds import RehearsedCalls
 from teleport_bench.engine.seeded_steps import SeededSteps
 from teleport_bench.spec.run import Run
-from teleport_bench.spec.users_code import warn
+from teleport_bench.spec.users_code import PICKS, warn
 
 
 def seeded_steps_of(run: Run, rehearsal: RehearsedCalls, n_processes: int) -> SeededSteps:
@@ -26,7 +26,7 @@ def seeded_steps_of(run: Run, rehearsal: RehearsedCalls, n_processes: int) -> Se
     if compressor and not of_this_package(type(compressor)):
         _check_packing(compressor, run.problem.n_params)
     code = run.users_code(rehearsal)
-    if n_processes > 1 and (reason := code.reason_to_run_alone):
+    if n_processes > 1 and (reason := code.reason_to_run_alone) and PICKS not in reason:
         warn(f"real nodes may end with other results than a simulation, because {reason}")
     return SeededSteps(run.spec.seed if code.may_draw else None, cpu)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
@@ -40,6 +40,8 @@ class Context:
     """The shape of the parameters of all runs, (models, parameters)."""
     exchange: Exchange | None = None
     """Noise, Byzantine nodes and the mixing rule; None if a gossip is simply W x."""
+    logged: dict[str, Tensor] = field(default_factory=dict)
+    """The latest values of `Round.log` by the name of their metric, (models,) of float64 each."""
 
     def __post_init__(self) -> None:
         give_layers(self.run.optimizer, self.layers)

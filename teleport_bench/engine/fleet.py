@@ -30,7 +30,7 @@ from teleport_bench.engine.native import NativeEngine, has_native_gradient
 from teleport_bench.engine.pacing import Pacer
 from teleport_bench.engine.phases import Phases
 from teleport_bench.engine.recorder import Evaluation, Recorder, RunOutcome
-from teleport_bench.engine.round import TorchEngine
+from teleport_bench.engine.round import SharedFleetError, TorchEngine
 from teleport_bench.engine.seeded_steps import SeededSteps
 from teleport_bench.engine.stack import Stack
 from teleport_bench.native.step_variables import StepVariables
@@ -57,10 +57,6 @@ class Tick:
     """The mean of that metric over the runs that continue."""
     evaluation: Evaluation | None = None
     """The metrics of all runs, if they have just been evaluated; otherwise None."""
-
-
-class SharedFleetError(UserError):
-    """In a late round, the user's code may have let the runs of a fleet influence each other."""
 
 
 class Fleet(OfFleet):
@@ -262,6 +258,8 @@ class Fleet(OfFleet):
     ) -> State:
         """Compute round t of a run with a budget. If it exceeds that, the run ends before it."""
         before = state["x"].clone()
+        logged = self.context.logged
+        logged_before = {name: values.clone() for name, values in logged.items()}
         with deadline.scheduled(t):
             state = self.round_engine.advance(state, t - t % BLOCK, t, t + 1)
         is_due = deadline.spend(t + 1)
@@ -271,6 +269,8 @@ class Fleet(OfFleet):
             self.evaluate(t + 1, state["x"], on_tick, is_due=is_due)
         elif self.recorder.evaluations[-1].values["rounds"][0] < t:
             self._target_rounds.discard(t)  # it has been checked
+            logged.clear()
+            logged |= logged_before
             self.evaluate(t, before, on_tick, is_due=True)
         elif self.final is state["x"]:  # the step has changed it in place
             self.final = before

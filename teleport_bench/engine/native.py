@@ -21,7 +21,7 @@ from teleport_bench.engine.context import Context
 from teleport_bench.engine.round import TorchEngine, TorchRound, unwatched
 from teleport_bench.native.tape import is_built_in
 from teleport_bench.optimizers.adamw import AdamW
-from teleport_bench.problems.base import FleetProblem
+from teleport_bench.problems.base import FleetProblem, follows_gradient
 from teleport_kernels import checks
 from teleport_kernels.backends import cpu
 from teleport_kernels.backends.reference import Step
@@ -310,12 +310,7 @@ def has_native_gradient(problem: FleetProblem) -> bool:
 
     It cannot if a subclass has overridden `gradient` or `draw`, but inherits `call`.
     """
-    classes = type(problem).__mro__
-
-    def depth_of(method: str) -> int:
-        return next(depth for depth, kind in enumerate(classes) if method in vars(kind))
-
-    return depth_of("call") <= min(depth_of("gradient"), depth_of("draw"))
+    return follows_gradient(problem, "call", also=("draw",))
 
 
 keep_earlier_names(__name__)

@@ -259,6 +259,7 @@ class Recorder:
         with self._context.phases("metric"):
             values = self._all_metrics(t, x, known)
         diverged = self._has_diverged(values)
+        values |= self._logged()
         values = {name: np.where(np.isfinite(v), v, np.nan) for name, v in values.items()}
         # The models of runs that have ended stay in the fleet, but their curves no longer grow.
         gets_point = ~self.ended if all_runs else self.ending
@@ -270,6 +271,15 @@ class Recorder:
         if self.ended.all():
             return None
         return self._main_metric, float(values[self._main_metric][~self.ended].mean())
+
+    def _logged(self) -> Values:
+        """Return the mean over each run's models of what the step has logged."""
+        ends = np.cumsum(self._active)[:-1]
+        with np.errstate(all="ignore"):  # a run may diverge
+            return {
+                name: np.array([part.mean() for part in np.split(_to_numpy(values), ends)])
+                for name, values in self._context.logged.items()
+            }
 
     def _costs(self, t: int) -> Values:
         """Return the costs of t rounds: rounds, epochs, gradients, bytes, and bytes per node."""
@@ -315,7 +325,9 @@ class Recorder:
     def _curves(self) -> Values:
         """Return an array (evaluations, runs) for each axis and metric."""
         points = [evaluation.values for evaluation in self.evaluations]
-        return {name: np.array([point[name] for point in points]) for name in points[0]}
+        missing = np.full(len(self._specs), np.nan)  # before a step first logs a name
+        names = dict.fromkeys(name for point in points for name in point)
+        return {name: np.array([point.get(name, missing) for point in points]) for name in names}
 
     def _all_metrics(self, t: int, x: Tensor, computed: Values) -> Values:
         """Return all recorded metrics after t rounds, reusing those that are already computed."""
@@ -421,6 +433,7 @@ class Recorder:
         """Return the state that a checkpoint saves, and from which `restore` continues."""
         return {
             "sent": self.tally.keep(),
+            "logged": self._context.logged,
             "over": self.ended,
             "points": self._curves(),
             "whose": np.array([evaluation.has_point for evaluation in self.evaluations]),
@@ -431,6 +444,8 @@ class Recorder:
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Continue from the state in a checkpoint, where the arrays have become tensors."""
         self.tally.restore(saved["sent"])
+        for name, values in saved.get("logged", {}).items():
+            self._context.logged[name] = values.to(self._context.stack.device)
         self.ended = saved["over"].numpy()
         points = {name: values.numpy() for name, values in saved["points"].items()}
         self.evaluations = [

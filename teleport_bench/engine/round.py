@@ -17,25 +17,33 @@ from torch import Tensor
 import teleport_kernels as tk
 from teleport_bench import native
 from teleport_bench.algorithms import Rate, State
-from teleport_bench.algorithms.base import Fetched
+from teleport_bench.algorithms.base import Fetched, Neighbours
 from teleport_bench.compressors import Compressor
 from teleport_bench.compressors.base import key_of_call
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.global_settings import matmul_precision
 from teleport_bench.core.layers import Layers
+from teleport_bench.core.metrics import LOGGED, is_logged
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.costs.rounds import CountedCalls
 from teleport_bench.engine.clipping import clip_rows
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.draws import Distribution, entry_of_round, node_weights, random_rows
+from teleport_bench.engine.neighbours import Mask, neighbours_of, only_from
 from teleport_bench.engine.seeded_steps import SeededSteps
+from teleport_bench.problems.base import follows_gradient
+from teleport_bench.spec.users_code import PICKS
 from teleport_bench.topologies.means import Factored
 
 unwatched = torch._C.DisableTorchFunction  # private, but fast: a round enters it about 40 times
 """A context in which the engine's own torch operations are not mistaken for the algorithm's. An
 algorithm that uses torch directly cannot be replayed in C++, so its steps are watched for that.
 """
+
+
+class SharedFleetError(UserError):
+    """In a late round, a step has turned out to need a fleet for each run."""
 
 
 class TorchRound:
@@ -132,17 +140,38 @@ class TorchRound:
 
     def gradient(self, x: Tensor, step: int = 0) -> Tensor:
         context = self._context
-        steps = self._context.draws.local_steps
         x = context.rows("the x of r.gradient", x)
+        step = self._checked_step(step)
+        self._gradients_are_local = True
+        gradient = self._gradient(x, step)
+        return self._clip(gradient) if context.run.spec.clip else gradient
+
+    def loss(self, x: Tensor, step: int = 0) -> Tensor:
+        context = self._context
+        problem = context.problem
+        x = context.rows("the x of r.loss", x)
+        data = self._data(self._checked_step(step))
+        if not follows_gradient(problem, "batch_loss"):
+            raise UserError(
+                f"r.loss needs the function of which {type(problem).__name__} computes the "
+                "gradient: implement its method batch_loss"
+            )
+        device = context.stack.device
+        with context.phases("gradient"), matmul_precision(context.run.spec.precision, device):
+            loss = problem.batch_loss(x, self._node, data)
+        name = "the batch_loss of the problem"
+        return native.checked_tensor(name, loss, (len(x),), context.dtype, device)[:, None]
+
+    def _checked_step(self, step: int) -> int:
+        """Return the number of a local step, if the round has a batch for it."""
+        steps = self._context.draws.local_steps
         try:
             step = operator.index(step)
         except TypeError:
             raise UserError(f"a local step must be an integer, got {step!r:.200}") from None
         if not 0 <= step < steps:
             raise UserError(f"a round has batches for the local steps 0..{steps - 1}, got {step}")
-        self._gradients_are_local = True
-        gradient = self._gradient(x, step)
-        return self._clip(gradient) if context.run.spec.clip else gradient
+        return step
 
     def sgd_step(self, x: Tensor, grad: Tensor, momentum: Tensor | None) -> Tensor:
         return self._sgd("sgd_step", x, grad, momentum, self._matrix(gossip=False))
@@ -153,9 +182,16 @@ class TorchRound:
         return self._sgd("sgd_mix", x, grad, momentum, self._matrix(along=along))
 
     def mix(
-        self, x: Tensor, direction: Tensor | None = None, *, along: str | None = None
+        self,
+        x: Tensor,
+        direction: Tensor | None = None,
+        *,
+        along: str | None = None,
+        senders: Tensor | None = None,
     ) -> Tensor:
         mixing = self._matrix(along=along)
+        if senders is not None:
+            mixing = self._only_from(mixing, self._checked_senders(senders))
         if along is None:
             self._gradients_are_local = False
         x = self._context.columns("the x of r.mix", x)
@@ -164,8 +200,12 @@ class TorchRound:
         direction = self._context.like("the direction of r.mix", direction, x)
         return self._exchange(x, mixing, grad=direction, weight_decay=0.0)
 
-    def differences(self, x: Tensor, *, along: str | None = None) -> Tensor:
+    def differences(
+        self, x: Tensor, *, along: str | None = None, senders: Tensor | None = None
+    ) -> Tensor:
         mixing = self._matrix(along=along)
+        if senders is not None:
+            mixing = self._only_from(mixing, self._checked_senders(senders))
         if along is None:
             self._gradients_are_local = False
         x = self._context.columns("the x of r.differences", x)
@@ -178,6 +218,75 @@ class TorchRound:
         self._n_gossips += 1
         sent = self._sent(x, self._node, self._n_gossips)
         return self._received(x, sent, mixing, differences=True)
+
+    def neighbours(
+        self, x: Tensor, *, along: str | None = None, senders: Tensor | None = None
+    ) -> Neighbours:
+        context = self._context
+        self._check_single_messages("r.neighbours")
+        if (rule := context.run.spec.mixing["name"]) != "average":
+            raise UserError(
+                f"the mixing rule '{rule}' has no effect on r.neighbours, whose messages the step "
+                "combines itself: remove mixing"
+            )
+        mixing = self._matrix(along=along)
+        if along is None:
+            self._gradients_are_local = False
+        sent = x = context.columns("the x of r.neighbours", x)
+        mask = None if senders is None else self._checked_senders(senders)
+        if context.exchange is not None:
+            self._n_gossips += 1
+            sent = self._sent(x, self._node, self._n_gossips)
+        return self._neighbours(x, sent, mixing, mask)
+
+    def _check_single_messages(self, what: str) -> None:
+        """Raise an error unless the run sends a message on each link, and is alone in its fleet."""
+        communication = self._context.run.algorithm.communication
+        if communication != "gossip":
+            raise UserError(
+                f'{what} needs communication = "gossip", got "{communication}", in which nodes '
+                "only receive sums: remove that attribute, and use r.mean for a mean over all"
+            )
+        if self._context.stack.n_runs > 1:
+            name = self._context.run.spec.algorithm["name"]
+            raise SharedFleetError(f"algorithm '{name}' {PICKS}")
+
+    def _checked_senders(self, senders: object) -> Mask:
+        """Return on the host which models are sent, (models,)."""
+        self._check_single_messages("senders=")
+        n_rows = self._context.shape[0]
+        mask = native.checked_dense("senders", senders, self._context.stack.device)
+        if mask.dtype != torch.bool or mask.shape not in ((n_rows,), (n_rows, 1)):
+            raise UserError(
+                f"senders must be booleans of shape ({n_rows},), one for each model, got "
+                f"{mask.dtype} of shape {tuple(mask.shape)}: use a comparison, such as "
+                "x.norm(dim=1) > 1"
+            )
+        return mask.flatten().cpu().numpy()
+
+    def log(self, name: str, value: Tensor | float) -> None:
+        context = self._context
+        n_rows = context.shape[0]
+        if not isinstance(name, str) or not is_logged(LOGGED + name):
+            raise UserError(f"r.log needs a name of letters, digits and _, got {name!r:.80}")
+        if not isinstance(value, Real):
+            value = native.checked_dense(
+                f'the value of r.log("{name}")', value, context.stack.device
+            )
+            if value.shape not in ((n_rows,), (n_rows, 1)) or value.is_complex():
+                raise UserError(
+                    f'r.log("{name}") needs a real number for each model, of shape ({n_rows},), '
+                    f"got {value.dtype} of shape {tuple(value.shape)}: reduce with dim=1, since "
+                    "the run takes the mean over its models itself"
+                )
+        metric = LOGGED + name
+        if metric not in context.logged:  # it keeps its address, for CUDA graphs
+            device = context.stack.device
+            context.logged[metric] = torch.empty(n_rows, dtype=torch.float64, device=device)
+        if isinstance(value, Tensor):
+            context.logged[metric].copy_(value.flatten())
+        else:
+            context.logged[metric].fill_(float(value))
 
     def mean(self, x: Tensor) -> Tensor:
         run = self._context.run
@@ -355,6 +464,18 @@ class TorchRound:
             return self._context.exchange.received(own, sent, mixing, differences=differences)
 
     # Other engines override the following operations.
+
+    def _only_from(self, mixing: tk.Mixing, senders: Mask) -> tk.Mixing:
+        """Return the matrix for the next gossip, in which only these models are sent."""
+        return only_from(mixing, senders)
+
+    def _neighbours(
+        self, own: Tensor, sent: Tensor, mixing: tk.Mixing, senders: Mask | None
+    ) -> Neighbours:
+        """Return the messages of a gossip one by one."""
+        rows = np.arange(len(own))
+        with self._context.phases("mix"):
+            return neighbours_of(own, sent, mixing, senders, tokens=rows, available=rows)
 
     def _factors(self, mixing: tk.Mixing, *, differences: bool) -> Sequence[tk.Mixing]:
         """Return the sparse factors by which a matrix is applied; usually just the matrix."""

@@ -146,6 +146,10 @@ class Backend(OfBackend, ABC):
         """
 
     @abstractmethod
+    def losses(self, x: Tensor, inputs: Any, targets: Any, seeds: Sequence[int]) -> Tensor:
+        """Compute the loss that `gradients` differentiates in training, (models,)."""
+
+    @abstractmethod
     def means(
         self, x: Tensor, inputs: Any, targets: Any, measures: Sequence[str], statistics: Statistics
     ) -> Tensor:

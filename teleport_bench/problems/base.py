@@ -140,6 +140,26 @@ class FleetProblem(ABC):
             torch.Size([4, 2])
         """
 
+    def batch_loss(self, x: Tensor, node: Tensor, data: Tensor) -> Tensor:
+        """Compute the function of which `gradient` is the gradient, for steps that call `r.loss`.
+
+        Args:
+            x: The models, (models, parameters).
+            node: The node whose function each model uses, as in `gradient`.
+            data: Each model's random choices from `draw`, (models, ...).
+
+        Returns:
+            The loss of each model, (models,).
+
+        Example:
+            >>> from teleport_bench.problems.base import Member
+            >>> from teleport_bench.problems.quadratic import Quadratic
+            >>> fleet = Quadratic(dim=2).fleet([Member(0, 4, 4)], torch.device("cpu"))
+            >>> fleet.batch_loss(torch.ones(4, 2), torch.arange(4), torch.zeros(4, 2)).shape
+            torch.Size([4])
+        """
+        raise NotImplementedError
+
     def initial_of_nodes(self, seed: int, n_nodes: int) -> Tensor:
         """Create a model for each node, in place of `initial`, if the problem `starts_apart`.
 
@@ -694,6 +714,19 @@ class Problem(ABC):
             >>> Quadratic(dim=2).epochs(n_nodes=4, gradients=100)
             25.0
         """
+
+
+def follows_gradient(problem: FleetProblem, method: str, also: Sequence[str] = ()) -> bool:
+    """Tell whether a method is defined no higher among the classes than `gradient` and `also`.
+
+    Otherwise a subclass has changed the function, and the inherited method computes another one.
+    """
+    classes = type(problem).__mro__
+
+    def depth_of(name: str) -> int:
+        return next(depth for depth, kind in enumerate(classes) if name in vars(kind))
+
+    return depth_of(method) <= min(map(depth_of, ("gradient", *also)))
 
 
 def usual_metrics(problem: Problem) -> tuple[str, ...]:

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn import functional as F
 
 from teleport_bench.models import Chain
 from teleport_bench.models.layers import ReLU
@@ -85,6 +86,11 @@ class ChainBackend(Backend):
         statistics: Statistics | None,
     ) -> Tensor:
         return self._chain.gradients(x, inputs, targets)
+
+    def losses(self, x: Tensor, inputs: Any, targets: Any, seeds: Sequence[int]) -> Tensor:
+        scores = self._chain.logits(self._chain.views(x), inputs).flatten(0, 1)
+        losses = F.cross_entropy(scores, targets.flatten(), reduction="none")
+        return losses.view(targets.shape).mean(1)
 
     def means(
         self, x: Tensor, inputs: Any, targets: Any, measures: Sequence[str], statistics: Statistics

@@ -118,6 +118,9 @@ class FleetConsensus(FleetProblem):
     def gradient(self, x: Tensor, node: Tensor, data: Tensor) -> Tensor:
         return torch.zeros_like(x)
 
+    def batch_loss(self, x: Tensor, node: Tensor, data: Tensor) -> Tensor:
+        return x.new_zeros(len(x))
+
     def compile(self, rows: Rows) -> bool:
         n_nodes = sum(n for _, n in self._starts)
         zeros = torch.zeros(n_nodes, self._problem.dim, dtype=self._dtype)

@@ -146,17 +146,26 @@ class FleetLearning(EvaluatedModels):
         return np.concatenate([ids.reshape(*holders.shape, -1), seeds], axis=2)
 
     def gradient(self, x: Tensor, node: Tensor, data: Tensor) -> Tensor:
+        return self.weighted(self.scorer.batch_gradients(x, *self._batches(data)), node)
+
+    def batch_loss(self, x: Tensor, node: Tensor, data: Tensor) -> Tensor:
+        with self.backend.threads(x.device, len(x), self.problem.batch_size):
+            losses = self.backend.losses(x, *self._batches(data)).to(x.dtype)
+        return self.weighted(losses[:, None], node)[:, 0]
+
+    def _batches(self, data: Tensor) -> tuple[Any, Any, list[int]]:
+        """Return the inputs, the targets and the seed of each model, given its random choices."""
         batch = self.problem.batch_size
         views = None
-        seeds = [0] * len(x)
+        seeds = [0] * len(data)
         # Each row of `data` has the sample ids, then any augmentations, then any seed for dropout.
         data = data.flatten(1)
         if self.problem.augment != "none":
             views = data[:, batch : 2 * batch]
         if self.network.draws:
             seeds = [high << 31 | low for high, low in data[:, -SEED_PARTS:].tolist()]
-        samples = self.sets.take(self.trained_on, data[:, :batch], views)
-        return self.weighted(self.scorer.batch_gradients(x, *samples, seeds), node)
+        inputs, targets = self.sets.take(self.trained_on, data[:, :batch], views)
+        return inputs, targets, seeds
 
     def compile(self, rows: Rows) -> bool:
         if self.problem.dtype == torch.float64 or self.backend.native_program() is None:

@@ -236,6 +236,13 @@ class ModuleBackend(Backend):
             problem.loss_of, x, inputs, targets, seeds, statistics, compiled=problem.compile
         )
 
+    def losses(self, x: Tensor, inputs: Any, targets: Any, seeds: Sequence[int]) -> Tensor:
+        # Only the way with a backward pass has been checked against plain torch in training mode.
+        # It gets a copy, since a module may change its parameters.
+        loss = self._problem.loss_of
+        with torch.enable_grad():
+            return self._network.losses_and_gradients(loss, x.clone(), inputs, targets, seeds)[0]
+
     def means(
         self, x: Tensor, inputs: Any, targets: Any, measures: Sequence[str], statistics: Statistics
     ) -> Tensor:

@@ -253,6 +253,24 @@ class FleetQuadratic(FleetProblem):
         exact: Tensor = _apply_hessian(self.hessian[node], x) - self.linear[node]
         return exact + (data if self.problem.sigma2 else 0.0)
 
+    def batch_loss(self, x: Tensor, node: Tensor, data: Tensor) -> Tensor:
+        hessian, v, optimum, minimum = (part[node] for part in self._functions)
+        offset = x.double() - optimum
+        slope = 0.5 * _apply_hessian(hessian, offset) + v + (data if self.problem.sigma2 else 0.0)
+        loss: Tensor = (offset * slope).sum(1) + minimum
+        return loss.to(x.dtype)
+
+    @functools.cached_property
+    def _functions(self) -> list[Tensor]:
+        """H_i, v_i, x* and f* for each node of all worlds, in float64 and without weight decay."""
+        worlds = [self.problem.world(*world) for world in worlds_of(self.members)]
+        by_world = [
+            (w.hessian, w.v, np.broadcast_to(w.optimum, w.v.shape), np.full(len(w.v), w.minimum))
+            for w in worlds
+        ]
+        parts = map(np.concatenate, zip(*by_world, strict=True))
+        return [torch.from_numpy(part).to(self.device) for part in parts]
+
     def compile(self, rows: Rows) -> bool:
         self._rows = rows
         self._native = NativeQuadratic(self.hessian, self.linear)

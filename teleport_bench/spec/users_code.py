@@ -27,6 +27,7 @@ DRAWS = (
     "r.normal() and r.uniform() are faster, and give the same numbers on all devices and real nodes"
 )
 READS = "reads the values of tensors into Python, where they could decide for all runs at once"
+PICKS = "uses senders= or r.neighbours, whose costs are counted for each run while it runs"
 
 
 class UsersCode:
@@ -70,7 +71,7 @@ class UsersCode:
         for name, part in self._parts.items():
             rehearsals[name] = rehearse_component(part, self._step.step)
         for rehearsal in rehearsals.values():
-            if not rehearsal.reads_values:
+            if not (rehearsal.reads_values and rehearsal.decides_in_python):
                 rehearsal.extend_to(min(self._spec.rounds, PROBED_ROUNDS))
         return rehearsals
 
@@ -103,11 +104,11 @@ class UsersCode:
         for name, rehearsal in self._rehearsals.items():
             if rehearsal.draws:
                 return f"{name} {DRAWS}"
-            if rehearsal is self._step and rehearsal.reads_values and not rehearsal.has_failed:
+            if rehearsal is self._step and rehearsal.decides_in_python and not rehearsal.has_failed:
                 return f"{name} {READS}"
             if finding := probe_rows(rehearsal):
                 return f"{name} {finding.value}"
-        return None
+        return f"{self._name} {PICKS}" if self._algorithm and self._step.reads_values else None
 
     @property
     def mixes_up_runs(self) -> bool:

@@ -12,16 +12,19 @@ from teleport_bench.core.errors import UserError, suggest_name
 from teleport_bench.core.metrics import (
     AXIS_LABELS,
     COSTS,
+    LOGGED,
     NOT_EVALUATED,
     ROUND_TIME,
     ROUNDS_TO_TARGET,
     SPENT,
     TO_TARGET,
+    is_logged,
     of_test_set,
 )
 from teleport_bench.core.registry import PROBLEMS, SCHEDULES
 from teleport_bench.core.strict_model import Loc
-from teleport_bench.spec.run import RunSpec, family_of, flatten
+from teleport_bench.costs.dry_run import logged_names
+from teleport_bench.spec.run import RunSpec, build_algorithm, family_of, flatten
 from teleport_bench.suite.expand import Plan, PlannedRun
 from teleport_bench.suite.items import ClaimSpec, Item, TableSpec
 from teleport_bench.suite.keys import ITEMS, SuiteSpec, has_budget_of_time, has_nested, merge
@@ -259,6 +262,9 @@ class _Checker:
 
     def _check_metric(self, metric: str, selected: Sequence[PlannedRun], place: Loc) -> None:
         """Refuse a metric that the runs do not report."""
+        if is_logged(metric):
+            self._check_logged(metric, selected, place)
+            return
         if self.mistakes.removed & DECIDE_METRICS:
             return
         for run in selected:
@@ -288,6 +294,20 @@ class _Checker:
                     message += ", or a problem with a known minimum, such as logistic_regression"
             if message:
                 raise UserError(self.where.at(place, message))
+
+    def _check_logged(self, metric: str, selected: Sequence[PlannedRun], place: Loc) -> None:
+        """Add a note if no step seems to log a metric. Only a run can tell for certain."""
+        specs = {run.spec.algorithm: run.spec for run in selected}.values()
+        logged: set[str] = set()
+        for spec in specs:
+            algorithm = build_algorithm(spec.algorithm)
+            names = logged_names(algorithm, momentum=spec.has_optimizer_state)
+            if names is None:
+                return
+            logged |= {LOGGED + name for name in names}
+        if specs and metric not in logged:
+            message = f"no method logs '{metric}' in its first rounds{suggest_name(metric, logged)}"
+            self.where.note(place, message)
 
     def _check_networks(self, item: Item, place: Loc) -> None:
         """Refuse invalid settings of a network, and add notes on unused ones."""

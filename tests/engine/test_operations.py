@@ -10,6 +10,8 @@ from teleport_bench.core.errors import UserError
 from teleport_bench.engine.cuda_graphs import GraphEngine
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.problems.learning import Learning
+from teleport_bench.problems.quadratic import FleetQuadratic, Quadratic
+from teleport_bench.record.checkpoint import Checkpoint
 
 pytestmark = pytest.mark.usefixtures("restored")
 
@@ -116,7 +118,9 @@ def test_a_part_is_counted_at_its_width(dim, precision, size):
         y[:, :100] = r.mix(y[:, :100])
         return {"x": y}
 
-    run = a_run(step, problem={"name": "quadratic", "dim": dim}, precision=precision)
+    run = a_run(
+        step, problem={"name": "quadratic", "family": "paper", "dim": dim}, precision=precision
+    )
     assert finished(run).final("bytes_total") == T * 2 * N * 100 * size
     assert tb.simulate(run, tb.Network(), [T]).total_bytes[0] == T * 2 * N * 100 * size
 
@@ -262,3 +266,222 @@ def test_an_optimizer_has_the_layers():
     run = tb.RunSpec(algorithm="dsgd", nodes=2, problem=MLP, lr=1, rounds=2, optimizer="biases")
     before, after = (tb.run(run.varied(lr=lr), keep="mean").state_dict() for lr in (0.0, 1.0))
     assert all(torch.equal(before[name], after[name]) == ("weight" in name) for name in before)
+
+
+SENDERS = torch.tensor([True, False, False, True, True, False])
+
+
+def test_the_weight_of_a_silent_node_stays_with_the_receiver():
+    r = first_round(a_run(narrow))
+    W = RING * SENDERS.numpy()
+    W += np.diag(1 - W.sum(1))
+    x = torch.randn(N, 3, generator=torch.manual_seed(0))
+    np.testing.assert_allclose(r.mix(x, senders=SENDERS), W @ x.numpy(), atol=1e-6)
+    moved = r.differences(x, senders=SENDERS[:, None])
+    np.testing.assert_allclose(moved, (W - np.eye(N)) @ x.numpy(), atol=1e-6)
+    assert torch.equal(r.mix(x, senders=torch.ones(N, dtype=torch.bool)), r.mix(x))
+    with pytest.raises(UserError, match="senders must be booleans"):
+        r.mix(x, senders=SENDERS.float())
+
+
+def hub_in_even_rounds(state, r):
+    senders = (torch.arange(len(state["x"])) == 0) & (r.t % 2 == 0)
+    return {"x": r.mix(descend(state, r), senders=senders)}
+
+
+def test_only_senders_cost_bytes_and_time():
+    run = a_run(hub_in_even_rounds, topology="star")
+    with pytest.warns(tb.TeleportWarning, match="one by one"):
+        records = tb.run_fleet([run, run.varied(lr=0.01)])
+    sent = 3 * (N - 1) * 4 * P
+    assert [record.final("bytes_total") for record in records] == [sent, sent]
+    for mode in ("synchronous", "barrier_free"):
+        network = tb.Network(latency=1, compute=0, upload=4 * P, mode=mode)
+        costs = tb.simulate(records[0], network, [1, 2, T])
+        assert costs.time[:2].tolist() == [N, N]
+        assert costs.total_bytes[-1] == costs.busiest_bytes[-1] == sent
+    with pytest.raises(UserError, match="unknown without training"):
+        tb.simulate(run, tb.Network())
+
+
+def test_silence_makes_a_budget_last_longer():
+    def step(state, r):
+        r.log("round", r.t)
+        return hub_in_even_rounds(state, r)
+
+    record = finished(tb.with_budget(a_run(step), None, "60 B"))  # 4.5 times 80 B in all
+    assert (record.final("rounds"), record.final("bytes_total")) == (8, 320)
+    assert record.final("log.round") == 7
+
+
+def test_runs_leave_their_fleet_if_senders_only_appear_late():
+    def step(state, r):
+        y = descend(state, r)
+        return {"x": r.mix(y, senders=y[:, 0] > 0 if r.t == 150 else None)}
+
+    run = a_run(step, rounds=151)
+    runs = [run, run.varied(seed=1)]
+    with pytest.warns(tb.TeleportWarning, match="uses senders= or r.neighbours"):
+        records = tb.run_fleet(runs)
+    assert [record.curves for record in records] == [finished(each).curves for each in runs]
+
+
+def test_senders_are_refused_where_nodes_only_receive_sums():
+    run = a_run(hub_in_even_rounds, {"communication": "all_reduce", "graph": "complete"})
+    assert 'needs communication = "gossip"' in tb.run(run).error
+
+
+def test_neighbours_are_listed_in_order_and_padded_with_the_own_vector():
+    r = first_round(a_run(narrow, topology="star"))
+    x = torch.arange(float(N))[:, None]
+    values, weights, arrived = r.neighbours(x, senders=SENDERS)
+    assert values[:, 0, 0].tolist() == [0, 0, 0, 3, 4, 0]
+    assert arrived[:, 0, 0].tolist() == SENDERS.tolist()
+    assert values[:, 2, 0].tolist() == [2, 0, 2, 2, 2, 2]
+    assert arrived[:, 2, 0].tolist() == [True, True, False, False, False, False]
+    torch.testing.assert_close((weights * values).sum(0), r.mix(x, senders=SENDERS))
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"topology": "one_peer_exponential", "nodes": 8},
+        {"topology": "random_regular", "message_loss": 0.3},
+        {"noise": 0.1, "byzantine": {"share": 0.2, "attack": "sign_flip"}},
+    ],
+)
+def test_the_weighted_sum_of_the_neighbours_is_the_gossip(settings):
+    def step(state, r):
+        values, weights, _ = r.neighbours(descend(state, r))
+        return {"x": (weights * values).sum(0)}
+
+    run = a_run(step, **settings)
+    ours, dsgd = finished(run), finished(run.varied(algorithm="dsgd"))
+    assert ours.curves["bytes_total"] == dsgd.curves["bytes_total"]
+    np.testing.assert_allclose(ours.curves["consensus"], dsgd.curves["consensus"], 1e-4, 1e-9)
+    assert seconds(ours) == seconds(run) == 1
+
+
+def with_dropout():
+    return nn.Sequential(nn.Linear(5, 4), nn.BatchNorm1d(4), nn.Dropout(0.3), nn.Linear(4, 2))
+
+
+UNEVEN = {"name": "by_size", "alpha": 2.0}
+
+
+@pytest.mark.parametrize(
+    "problem",
+    [
+        lambda: {"name": "quadratic", "dim": P},
+        lambda: {"name": "relaysum_quadratic", "sigma2": 1.0},
+        lambda: {"name": "consensus"},
+        lambda: {"name": "least_squares", "data": "digits", "l2": 0.1},
+        lambda: {"name": "least_squares", "data": "digits", "batch_size": 4, "partition": UNEVEN},
+        lambda: MLP | {"partition": UNEVEN},
+        lambda: of_module(with_dropout, batch_size=8),
+    ],
+)
+def test_the_gradient_is_the_derivative_of_the_loss(problem):
+    r = first_round(a_run(narrow, {"local_steps": 2}, problem=problem(), precision="float64"))
+    x, direction = 0.1 * r.normal(), r.normal()
+    slope = (r.loss(x + 1e-8 * direction, 1) - r.loss(x - 1e-8 * direction, 1)) / 2e-8
+    expected = (r.gradient(x, 1) * direction).sum(1, keepdim=True)
+    torch.testing.assert_close(slope, expected, rtol=1e-4, atol=1e-5)
+
+
+def test_the_mean_loss_of_a_quadratic_is_its_objective():
+    def step(state, r):
+        r.log("loss", r.loss(state["x"]))
+        return state
+
+    record = finished(a_run(step, problem={"name": "quadratic", "sigma2": 0.0}))
+    assert record.final("log.loss") == pytest.approx(record.final("objective"), rel=1e-5)
+
+
+def test_a_problem_with_another_gradient_does_not_inherit_a_loss():
+    class Doubled(FleetQuadratic):
+        def gradient(self, x, node, data):
+            return 2 * super().gradient(x, node, data)
+
+    @tb.PROBLEMS.register("doubled")
+    class Steeper(Quadratic):
+        def fleet(self, members, device):
+            return Doubled(self, members, device)
+
+    run = a_run(lambda state, r: {"x": r.loss(state["x"]) * state["x"]}, problem="doubled")
+    assert "implement its method batch_loss" in tb.run(run).error
+
+
+def best_neighbour(state, r):
+    values = r.neighbours(descend(state, r)).values
+    losses = torch.stack([r.loss(value, 1) for value in values])
+    return {"x": (losses.neg().softmax(0) * values).sum(0)}
+
+
+def test_a_loss_costs_a_forward_pass_and_its_batch_but_no_gradient():
+    run = a_run(best_neighbour, {"local_steps": 2})
+    record = finished(run)
+    assert (record.final("gradients"), record.final("epochs")) == (T * N, 2 * T)
+    assert seconds(record, compute=10) == 10 + 1 + 3 * 10
+    assert seconds(record, compute=10, forward=0.25) == 10 + 1 + 3 * 2.5
+    with pytest.raises(UserError, match="unknown without training"):  # the graph decides
+        seconds(run)
+
+
+def logging(state, r):
+    y = descend(state, r) + 0.01 * r.normal()
+    if r.t % 3 == 1:
+        r.log("first", y[:, 0])
+        r.log("round", r.t)
+    return {"x": r.mix(y)}
+
+
+def test_evaluations_record_the_latest_logged_mean_of_each_run():
+    run = a_run(logging, eval_every=1)
+    runs = [run, run.varied(seed=1, nodes=3, active=3)]
+    for each, record in zip(runs, tb.run_fleet(runs, keep="mean"), strict=True):
+        np.testing.assert_equal(record.curves, finished(each).curves)
+        np.testing.assert_equal(record.curves["log.round"], [np.nan, np.nan, 1, 1, 1, 4])
+        assert record.final("log.first") == pytest.approx(
+            record.state_dict()["x"][0].item(), rel=1e-5
+        )
+    with pytest.raises(UserError, match="reduce with dim=1"):
+        first_round(run).log("all", torch.ones(()))
+    with pytest.raises(UserError, match="letters"):
+        first_round(run).log("a b", 1.0)
+
+
+@pytest.mark.parametrize("step", [logging, hub_in_even_rounds])
+def test_a_resumed_run_has_the_same_numbers_logs_and_costs(step, tmp_path, monkeypatch):
+    def stop(tick):
+        if tick.round == 3:
+            raise KeyboardInterrupt
+
+    run = a_run(step, eval_every=1)
+    monkeypatch.setattr(Checkpoint, "due", True)
+    with pytest.raises(KeyboardInterrupt):
+        Fleet([run]).advance(stop, Checkpoint(tmp_path, [run]))
+    assert Checkpoint(tmp_path, [run]).load()["round"] == 2
+    (resumed,) = Fleet([run]).advance(checkpoint=Checkpoint(tmp_path, [run]))
+    (whole,) = Fleet([run]).advance()
+    np.testing.assert_equal(resumed.curves, whole.curves)
+    assert resumed.calls == whole.calls
+
+
+def test_a_suite_shows_a_logged_number_beside_methods_that_lack_it(tmp_path, capsys):
+    a_run(logging)
+    source = {
+        "title": "Logs",
+        "run": {"nodes": 4, "rounds": 20, "lr": 0.1, "problem": "quadratic"},
+        "method": [{"algorithm": "dsgd"}, {"algorithm": "mine", "label": "Mine"}],
+        "table": [{"name": "final", "values": ["log.round", "distance"]}],
+        "figure": [{"name": "logged", "y": "log.round"}, {"name": "typo", "y": "log.rounds"}],
+    }
+    results = tb.run_suite(tb.Suite.from_source("logs", source), tmp_path)
+    assert "no method logs 'log.rounds'" in "".join(capsys.readouterr())
+    table = results.table("final").to_frame()
+    (column,) = (name for name in table if name.startswith("log.round") and "mean" in name)
+    assert table[column].isna().tolist() == [True, False]
+    assert table[column][1] == 19
+    (drawn,) = tmp_path.rglob("logged.csv")
+    assert drawn.read_text().splitlines()[-1].startswith("Mine,20")

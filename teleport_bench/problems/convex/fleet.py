@@ -128,6 +128,20 @@ class FleetLinear(FleetProblem):
         gradient = self._to_device(gradients)
         return gradient if self.weights is None else gradient * self.weights[node]
 
+    def batch_loss(self, x: Tensor, node: Tensor, data: Tensor) -> Tensor:
+        problem = self._problem
+        inputs, targets = self._samples
+        shards = [self._ids_of_node[i] for i in node.tolist()]
+        losses = []
+        with np.errstate(over="ignore", invalid="ignore"):  # a run may diverge
+            for model, ids in zip(
+                x.cpu().numpy(), data.cpu().numpy() if self._samplers else shards, strict=True
+            ):
+                mean = problem.loss.value(inputs[ids] @ model, targets[ids]).mean()
+                losses.append(mean + problem.l2 / 2 * (model @ model) if problem.l2 else mean)
+        loss = self._to_device(np.array(losses, self._dtype))
+        return loss if self.weights is None else loss * self.weights[node, 0]
+
     @functools.cached_property
     def _samples(self) -> Arrays:
         """The training samples in the run's precision."""
