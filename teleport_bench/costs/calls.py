@@ -84,6 +84,11 @@ class Gossip(NamedTuple):
         return np.unpackbits(np.frombuffer(packed, np.uint8), count=n_models).astype(bool)
 
 
+def as_bits(senders: NDArray[np.bool_]) -> str:
+    """Return `Gossip.senders`, given whether each model is sent."""
+    return np.packbits(senders).tobytes().hex()
+
+
 class RoundCalls(NamedTuple):
     """The calls of one round that cost something."""
 
@@ -404,7 +409,7 @@ class WatchedRound:
         if isinstance(self._inner, DryRound):
             return None if self._inner.everyone_sends else ""
         with self.dependence.operation():
-            return np.packbits(senders.cpu().numpy()).tobytes().hex()
+            return as_bits(senders.cpu().numpy())
 
     def mean(self, x: Tensor) -> Tensor:
         mean, depth = self._call("mean", x)

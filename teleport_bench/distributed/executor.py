@@ -27,6 +27,7 @@ from teleport_bench.core.seeds import BLOCK
 from teleport_bench.distributed.connections import SILENCE, PeerError, TorchWire, Wire, expect, send
 from teleport_bench.distributed.process_rounds import Form, Nodes
 from teleport_bench.distributed.rendezvous import PATIENCE, Rendezvous
+from teleport_bench.distributed.reports import merge_reports
 from teleport_bench.engine.fleet import Fleet, Tick
 from teleport_bench.execution.executors.local import LocalExecutor
 from teleport_bench.execution.executors.processes import follow_parent, process_context
@@ -92,14 +93,18 @@ def execute(
         traffic. In other processes an empty result.
     """
     fleet, nodes = set_up_run(spec, wire, compiled=compiled, form=form)
+    nodes.reports.counts_calls = nodes.needs_counting
     evaluator = _Evaluator(fleet, nodes, on_tick) if wire.rank == 0 else None
     evaluation_rounds = {*nodes.run.evaluations(), *nodes.run.target_checks()}
     resumed = time.perf_counter()
     for t, tokens, state in nodes.rounds():
         if t in evaluation_rounds:
-            costs = torch.tensor([time.perf_counter() - resumed, nodes.sent], dtype=torch.float64)
+            seconds = time.perf_counter() - resumed
+            report = nodes.reports.take()
+            costs = torch.tensor([seconds, nodes.sent, len(report)], dtype=torch.float64)
             rows = state["x"] if len(tokens) else torch.empty(0, dtype=spec.dtype)
-            over = evaluator.take(t, costs, rows) if evaluator else _report(wire, costs, rows)
+            parts = costs, rows, report
+            over = evaluator.take(t, *parts) if evaluator else _report(wire, *parts)
             if over:
                 wire.renew()  # cancels the receives that were posted for the next rounds
                 break
@@ -109,9 +114,10 @@ def execute(
     return evaluator.result(keep) if evaluator else FleetResult(engine="distributed")
 
 
-def _report(wire: Wire, costs: Tensor, rows: Tensor) -> bool:
-    """Send this process's time, bytes and models to process 0; return whether the run is over."""
+def _report(wire: Wire, costs: Tensor, rows: Tensor, report: Tensor) -> bool:
+    """Send this process's costs, models and report to process 0; return whether the run is over."""
     send(wire, 0, ROWS, costs, rows)
+    send(wire, 0, ROWS, report)
     (over,) = expect(wire, 0, VERDICT, torch.empty(1, dtype=torch.bool))()
     return bool(over)
 
@@ -124,24 +130,33 @@ class _Evaluator:
         self._nodes = nodes
         self._on_tick = on_tick
         self.recorder = fleet.recorder
+        self._counted = self.recorder.tally.count_calls() if nodes.reports.counts_calls else None
         self._last_round = 0
         self._seconds = 0.0
         self._sent = 0.0
 
-    def take(self, t: int, spent: Tensor, rows: Tensor) -> bool:
+    def take(self, t: int, spent: Tensor, rows: Tensor, report: Tensor) -> bool:
         """Evaluate after t rounds; tell all processes whether the run is over, and return it."""
         nodes = self._nodes
         wire = nodes.wire
         k = nodes.spec.n_active
         process: NDArray[np.int64] = nodes.process[nodes.holders(max(t - 1, 0))]
         x = torch.empty(k, nodes.run.problem.n_params, dtype=nodes.spec.dtype)
-        # for each process: the seconds since the last evaluation, and the total bytes
+        # for each process: seconds since the last evaluation, total bytes, length of its report
         all_costs = [spent]
+        reports = [report]
         x[torch.from_numpy(process == 0)] = rows.view(-1, x.shape[1])
         for other in range(1, wire.size):
             held = torch.from_numpy(process == other)
             their_costs, x[held] = expect(wire, other, ROWS, spent, x[held])()
             all_costs.append(their_costs)
+            reports += expect(wire, other, ROWS, report.new_empty(int(their_costs[2])))()
+        logged, calls = merge_reports(reports, k)
+        self._fleet.context.logged.update(logged)
+        if self._counted is not None:
+            self._counted.is_uncertain = nodes.is_uncertain
+            for of_round in calls:
+                self._counted.append(of_round)
         if nodes.fused and 0 < t < nodes.spec.rounds:  # the fused form defers this gossip
             x = means.gossip(x, nodes.run.graphs_after_faults.mixing(t - 1))
         self._seconds += max(float(each[0]) for each in all_costs)

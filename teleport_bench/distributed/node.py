@@ -160,13 +160,18 @@ class Node:
         """The number of nodes."""
         return self.wire.size
 
+    @property
+    def logged(self) -> dict[str, float]:
+        """The last value that this node's steps have passed to `r.log`, by its metric's name."""
+        return {name: values[0] for name, (_, _, values) in self._nodes.reports.logged.items()}
+
     def step(self, loss: Callable[[], Tensor]) -> bool:
         """Train for one round: compute gradients, take a step, and exchange messages.
 
         Args:
             loss: Computes the loss of the module on a batch of this node. It is called once for
-                each gradient: not at all in a round in which this node is inactive, and several
-                times by algorithms with local steps.
+                each gradient or `r.loss`: not at all in a round in which this node is inactive, and
+                several times by algorithms with local steps.
 
         Returns:
             Whether this node was active in the round.
@@ -279,12 +284,21 @@ class Node:
         self.loss = float(self._replica.backward(self._loss))
         return self._replica.gradient()[None]
 
+    def _loss_at(self, x: Tensor) -> Tensor:
+        """Compute the loss that `step` was given at x, (1, parameters), and return it as (1,)."""
+        self._replica.load(x[0])
+        with torch.no_grad():
+            return self._loss().detach().to(x).view(1)
+
     def _step_optimizer(self, x: Tensor, gradient: Tensor) -> Tensor:
         return self._replica.step(x[0], gradient[0], self._loss)[None]
 
     def _begin(self, state: State | None) -> None:
         """Set up the rounds from `self.round` on, for the currently trained parameters."""
-        problem: Any = _ModuleLoss(self.flat(), self.gradient)  # has what a fleet uses of `Problem`
+        # it has what a fleet uses of `Problem`
+        problem: Any = _ModuleLoss(
+            self.flat(), self.gradient, self._loss_at, Layers.of(self._replica.layout)
+        )
         run = replace(self._run, problem=problem)
         self._nodes = Nodes(
             Fleet([run]).context,
@@ -515,8 +529,16 @@ class _ModuleLoss(FleetProblem):
     in_order = False
     starts_apart = False  # every node starts from the parameters of process 0
 
-    def __init__(self, start: Tensor, gradient: Callable[[Tensor], Tensor]) -> None:
+    def __init__(
+        self,
+        start: Tensor,
+        gradient: Callable[[Tensor], Tensor],
+        loss: Callable[[Tensor], Tensor],
+        layers: Layers,
+    ) -> None:
         self._start = start
+        self._loss = loss
+        self._layers = layers
         self._gradient = gradient
         self.n_params = start.numel()
 
@@ -527,7 +549,7 @@ class _ModuleLoss(FleetProblem):
         """Do nothing, since the run is only in float64 if the user's module is."""
 
     def parameter_layers(self) -> Layers:
-        return Layers.of({"x": (self.n_params,)})
+        return self._layers
 
     def drawn(self) -> int:
         return 0
@@ -540,6 +562,9 @@ class _ModuleLoss(FleetProblem):
 
     def gradient(self, x: Tensor, node: Tensor, data: Tensor) -> Tensor:
         return self._gradient(x)
+
+    def batch_loss(self, x: Tensor, node: Tensor, data: Tensor) -> Tensor:
+        return self._loss(x)
 
     def evaluate(self, x: Tensor, mean: Tensor, run: Tensor, world: Tensor) -> dict[str, Tensor]:
         raise NotImplementedError("evaluate the module in your own loop")

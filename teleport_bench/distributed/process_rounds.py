@@ -22,15 +22,20 @@ from torch import Tensor
 import teleport_kernels as tk
 from teleport_bench import native
 from teleport_bench.algorithms import State
+from teleport_bench.algorithms.base import Neighbours
+from teleport_bench.compressors.base import key_of_call
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.costs.calls import Gossip
 from teleport_bench.costs.messages import GraphLinks, Phase, diagonal, join, links_of
+from teleport_bench.costs.rounds import CountedCalls
 from teleport_bench.distributed.connections import Receive, TorchWire, Wire, expect, send
+from teleport_bench.distributed.reports import StepReports
 from teleport_bench.distributed.server import Encoding, ServerMean
 from teleport_bench.distributed.tokens import (
     AllReduce,
+    GossipCall,
     GroupAllReduces,
     LocalDraws,
     LocalNativeRound,
@@ -44,6 +49,7 @@ from teleport_bench.distributed.users_code import seeded_steps_of
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.exchange import Exchange
 from teleport_bench.engine.native import NativeEngine
+from teleport_bench.engine.neighbours import Mask, neighbours_of, only_from
 from teleport_bench.native.tape import is_built_in
 from teleport_bench.spec.checks import warn_if_undeclared
 from teleport_bench.topologies import means
@@ -67,6 +73,9 @@ With gloo, a message that nobody is waiting for takes several times the latency.
 OTHER_TAGS = 2
 """The number of message tags that are reserved for messages between rounds, such as evaluations."""
 
+SENDS = torch.empty(1, dtype=torch.bool)
+"""The form of the message that tells whether a model is one of a gossip's `senders`."""
+
 
 @dataclass
 class PostedReceives:
@@ -76,7 +85,8 @@ class PostedReceives:
     """Which node sends which model to which node."""
     messages: dict[int, list[Receive]]
     """The pending receives of each model. If a model has several, all but the last simulate
-    attempts that were lost.
+    attempts that were lost. If the step chooses its `senders`, each is one byte that tells whether
+    a message follows.
     """
     all_reduce: AllReduce | GroupAllReduces | None = None
     """The all-reduce that replaces these messages if the phase averages over all models."""
@@ -174,6 +184,8 @@ class Nodes:
         """The number of gradients of each model in the rounds so far."""
         self.sent = 0
         """The number of bytes that rounds have sent to other processes so far."""
+        self.reports = StepReports()
+        """What the steps of this process have logged, and the calls that they have made."""
         self._expected: dict[int, list[PostedReceives]] = {}
         """The pending receives of the current and the next round, by round and then by exchange (0
         is the teleport, 1, 2, .. are the gossips).
@@ -256,22 +268,20 @@ class Nodes:
         n_mixes = len(self._gossips(t))
         n_calls = 0
 
-        def gossip(x: Tensor, sent: Tensor, mixing: tk.Mixing, differences: bool) -> Tensor:
+        def gossip(call: GossipCall) -> Tensor | Neighbours:
             nonlocal n_calls
             n_calls += 1
-            if differences and self.fused and n_calls == n_mixes:
-                raise UserError(
-                    f"a step of '{self.spec.algorithm['name']}' ends with r.differences, which "
-                    "the next holders cannot compute: set supports_outages = False, or form = "
-                    '"simple"'
-                )
+            if n_calls <= n_mixes:
+                self._check_call(t, n_calls, call)
+            elif call.result == "neighbours":
+                raise self._unforeseen_calls(t)
             if n_calls > self._count_gossips(t):
                 # In the fused form, the nodes that receive the models compute this gossip in the
                 # next round. Any other extra gossip is refused later.
-                return x
+                return call.own
             with self._seeded.waiting():
                 self._barrier()
-                mixed = self._gossip(t, n_calls, tokens, x, sent, mixing, differences=differences)
+                mixed = self._gossip(t, n_calls, tokens, call)
                 self._barrier()
             return mixed
 
@@ -284,21 +294,62 @@ class Nodes:
         round_.gossip = gossip
         round_.own_step = self._own_step
         round_.skipped = self._skipped
+        if self.reports.counts_calls:
+            engine.counted = CountedCalls(self._calls.step.sizes, is_uncertain=True)
         with self._seeded.round(t, int(tokens[0])):
             after: State = engine.step(state, round_)
         if n_calls != n_mixes:
-            raise UserError(
-                f"algorithm '{self.spec.algorithm['name']}' mixes more or less often than "
-                f"{n_mixes} times in round {t}: the mixes of a round must not depend on data"
-            )
+            raise self._unforeseen_calls(t)
+        calls = None
+        if self.reports.counts_calls:
+            calls = engine.counted.of(0)._replace(added_tensors=self._calls.of(t).added_tensors)
+        self.reports.add(t, tokens, engine.context.logged, calls)
         return after
+
+    def _unforeseen_calls(self, t: int) -> UserError:
+        return UserError(
+            f"algorithm '{self.spec.algorithm['name']}' mixes more or less often than "
+            f"{len(self._gossips(t))} times in round {t}: the mixes of a round must not depend on "
+            "data, except through senders="
+        )
+
+    def _check_call(self, t: int, number: int, call: GossipCall) -> None:
+        """Raise UserError unless a step's gossip is the one whose messages are expected."""
+        gossips = self._gossips(t)
+        expected = gossips[number - 1]
+        name = self.spec.algorithm["name"]
+        width = self._vector(t, number).shape[1]
+        if call.own.shape[1] != width or (call.senders is None) != (expected.senders is None):
+            raise UserError(
+                f"gossip {number} of '{name}' in round {t} has another width or use of senders= "
+                "than in its rehearsal, but real nodes must know both in advance: select a fixed "
+                "number of entries, as topk does"
+            )
+        is_plain = expected.width is None and expected.senders is None and not expected.is_mean
+        if self.fused and number == len(gossips) and not (is_plain and call.result == "mix"):
+            what = f"r.{call.result}" if is_plain else "another gossip than that of all models"
+            raise UserError(
+                f"a step of '{name}' ends with {what}, which the next holders cannot compute: set "
+                'supports_outages = False, or form = "simple"'
+            )
+
+    @property
+    def needs_counting(self) -> bool:
+        """Whether the rehearsal may fail to foresee what some round costs."""
+        calls = self._calls
+        return calls.reads_values or (calls.needs_counting and not is_built_in(self.run.algorithm))
+
+    @property
+    def is_uncertain(self) -> bool:
+        """Whether only the counted calls can tell what the rounds so far have cost."""
+        return self._calls.is_uncertain
 
     def _idle(self, t: int) -> None:
         """Take part in round t without a model: join the barriers, and do the server's work."""
-        for expected in self._expected[t][1:]:
+        for number, expected in enumerate(self._expected[t][1:], 1):
             self._barrier()
             if expected.server:
-                self._ask(expected.server, self._row[:0])
+                self._ask(expected.server, self._vector(t, number)[:0])
             self._barrier()
 
     def _ask(self, server: ServerMean, x: Tensor) -> Tensor:
@@ -332,8 +383,10 @@ class Nodes:
             moves = join([self._links.of(t - 1), moves], len(holders))
         phases = [Phase(moves, self.holders(max(t - 1, 0)), holders)]
         for mix in self._gossips(t)[: self._count_gossips(t)]:
-            if self._has_server:
-                links = moves  # a mean may have too many entries to list, and the server needs none
+            if self._has_server or (mix.is_mean and self._uses_all_reduce(t, len(phases))):
+                links = moves  # a mean may have too many entries to list, and these need none
+            elif mix.is_mean:
+                links = links_of(self._matrix(t, mix))
             else:
                 links = links_of(relay(mix.along)) if mix.along else self._links.of(t)
             phases.append(Phase(links, holders, holders))
@@ -360,7 +413,7 @@ class Nodes:
             if token in expected.messages:  # one message serves all nodes of this process
                 continue
             moves_here = is_fetch and token in self.tokens(t)
-            templates = [encoding.like]
+            templates = [SENDS if self._chooses_senders(t, number) else encoding.like]
             if moves_here:
                 templates += self._to_send(self._carried).values()
             attempts = self._attempts(t, token) if moves_here else 1
@@ -377,16 +430,33 @@ class Nodes:
             self.wire,
             self.process[phase.source],
             self.process[phase.target],
-            self._matrix(mean_of, gossip.along if gossip else None),
-            self._row,
+            self._matrix(mean_of, gossip),
+            self._vector(t, number),
             self._encoding(t, number),
             self._tag(number, 0),
             differences=gossip is not None and gossip.differences,
         )
 
-    def _matrix(self, t: int, along: str | None) -> tk.Mixing:
-        """Return the matrix of a gossip in round t: W, or one of the algorithm's others."""
-        return self.run.relays[along] if along else self.run.graphs_after_faults.mixing(t)
+    def _matrix(self, t: int, gossip: Gossip | None) -> tk.Mixing:
+        """Return the matrix of a gossip in round t: a mean, one of the algorithm's, or else W."""
+        if gossip and gossip.is_mean:
+            return self._mean
+        if gossip and gossip.along:
+            return self.run.relays[gossip.along]
+        return self.run.graphs_after_faults.mixing(t)
+
+    @functools.cached_property
+    def _mean(self) -> tk.Mixing:
+        return means.Mean(self.spec.n_active)
+
+    def _vector(self, t: int, number: int) -> Tensor:
+        """Return a tensor with the shape and dtype of one model's vector in an exchange."""
+        width = self._gossips(t)[number - 1].width if number else None
+        return self._row if width is None else self._row.new_empty(1, width)
+
+    def _chooses_senders(self, t: int, number: int) -> bool:
+        """Whether the step decides which models an exchange sends."""
+        return number > 0 and self._gossips(t)[number - 1].senders is not None
 
     def _uses_all_reduce(self, t: int, number: int) -> bool:
         """Return whether a gossip of round t averages whole vectors, of all nodes or in groups.
@@ -396,17 +466,17 @@ class Nodes:
         gossip = self._gossips(t)[number - 1]
         if self.context.exchange or gossip.compressed or gossip.phase is None:
             return False
-        if self.run.algorithm.communication == "groups":
+        if gossip.is_mean or self.run.algorithm.communication == "groups":
             return True
         graphs = self.run.graphs_after_faults
         is_reduced = graphs.period and t % graphs.period in getattr(graphs, "reduced", ())
         if not is_reduced and self.run.algorithm.communication != "all_reduce":
             return False
-        return gossip.differences or means.has_equal_rows(self._matrix(t, gossip.along))
+        return gossip.differences or means.has_equal_rows(self._matrix(t, gossip))
 
     def _all_reduce(self, t: int, number: int) -> AllReduce | GroupAllReduces | None:
         """Prepare for the mean over all models, or over each of their groups."""
-        if self.run.algorithm.communication != "groups":
+        if self.run.algorithm.communication != "groups" or self._gossips(t)[number - 1].is_mean:
             return self._reduce_among(t, number, np.arange(self.spec.n_active))
         groups = groups_of(self.run.graphs_after_faults.mixing(t))
         reduces = ((group, self._reduce_among(t, number, group)) for group in groups)
@@ -420,16 +490,17 @@ class Nodes:
             return None
         tags = self._tag(number, int(group[0])), self._tag(number, int(group[-1]))
         differences = self._gossips(t)[number - 1].differences
-        n_params = self.run.problem.n_params
+        width = self._vector(t, number).shape[1]
         dtype = self.spec.dtype
-        return AllReduce(self.wire, tokens, n_params, tags, differences=differences, dtype=dtype)
+        return AllReduce(self.wire, tokens, width, tags, differences=differences, dtype=dtype)
 
-    def _tag(self, number: int, token: int) -> int:
+    def _tag(self, number: int, token: int, *, announced: bool = False) -> int:
         """Return the tag for a model's messages in exchange `number` of a round.
 
+        A message that is `announced` by an earlier one has a tag of its own.
         All rounds use the same tags, which is safe since messages with one tag arrive in order.
         """
-        return OTHER_TAGS + number * (self.spec.n_active + 1) + token
+        return OTHER_TAGS + (2 * number + announced) * (self.spec.n_active + 1) + token
 
     @functools.cached_property
     def _carried(self) -> State:
@@ -448,7 +519,15 @@ class Nodes:
         largest = 2 / torch.finfo(momentum.dtype).eps  # adding 1 no longer changes this number
         return torch.cat([momentum, momentum.new_full((1, 1), min(self._n_gradients, largest))], 1)
 
-    def _send(self, t: int, number: int, tokens: Ints, x: Tensor, state: State) -> None:
+    def _send(
+        self,
+        t: int,
+        number: int,
+        tokens: Ints,
+        x: Tensor,
+        state: State,
+        senders: Mask | None = None,
+    ) -> None:
         """Send models to the processes that need them, with the state of models that move."""
         phase = self._expected[t][number].phase
         encoding = self._encoding(t, number)
@@ -459,6 +538,12 @@ class Nodes:
         deliveries = set(zip(phase.links.cols[outgoing], target[outgoing], strict=True))
         for token, process in sorted(deliveries):
             row = int(np.searchsorted(tokens, token))
+            tag = self._tag(number, int(token))
+            if senders is not None:  # a receiver cannot tell silence from a slow message
+                self.sent += send(self.wire, int(process), tag, torch.tensor([bool(senders[row])]))
+                if not senders[row]:
+                    continue
+                tag = self._tag(number, int(token), announced=True)
             moves_there = number == 0 and self.process[self.holders(t)[token]] == process
             message = [encoding.pack(x[row], token)]
             if moves_there:
@@ -466,36 +551,47 @@ class Nodes:
             attempts = self._attempts(t, int(token)) if moves_there else 1
             # Lost attempts are really sent, so that they cost time. The receiver discards them.
             for _ in range(attempts):
-                self.sent += send(self.wire, int(process), self._tag(number, int(token)), *message)
+                self.sent += send(self.wire, int(process), tag, *message)
 
-    def _gossip(
-        self,
-        t: int,
-        number: int,
-        tokens: Ints,
-        x: Tensor,
-        sent: Tensor,
-        mixing: tk.Mixing,
-        *,
-        differences: bool,
-    ) -> Tensor:
-        """Send and receive one gossip, and return W x for the models of this process.
-
-        `sent` is what the neighbours receive, which differs from x under noise or Byzantine
-        attacks. With `differences`, the result is W x - x.
-        """
+    def _gossip(self, t: int, number: int, tokens: Ints, call: GossipCall) -> Tensor | Neighbours:
+        """Send and receive one gossip, and return its result for the models of this process."""
+        x, sent, mixing, result, own_senders = call
         if server := self._expected[t][number].server:
             return self._ask(server, sent)
         if reduce := self._expected[t][number].all_reduce:
             out, size = reduce(sent, mixing)
             self.sent += size
             return out
-        self._send(t, number, tokens, sent, {})
+        self._send(t, number, tokens, sent, {}, own_senders)
         rows = {int(token): sent[a : a + 1] for a, token in enumerate(tokens)}
         encoding = self._encoding(t, number)
-        for token, messages in self._expected[t][number].messages.items():
-            (message,) = messages[0]()
+        receives = {token: only for token, (only,) in self._expected[t][number].messages.items()}
+        senders = None
+        if own_senders is not None:
+            receives = {
+                token: expect(
+                    self.wire,
+                    int(self.process[self.holders(t)[token]]),
+                    self._tag(number, token, announced=True),
+                    encoding.like,
+                )
+                for token, announcement in receives.items()
+                if announcement()[0]
+            }
+            senders = np.zeros(self.spec.n_active, dtype=bool)
+            senders[[*tokens[own_senders], *receives]] = True
+        for token, receive in receives.items():
+            (message,) = receive()
             rows[token] = encoding.unpack(message, token)[None]
+        if result == "neighbours":
+            available = sorted(rows)
+            arrived = torch.cat([rows[token] for token in available])
+            return neighbours_of(
+                x, arrived, mixing, senders, tokens=tokens, available=np.array(available)
+            )
+        if senders is not None:
+            mixing = only_from(mixing, senders)
+        differences = result == "differences"
         return mix_rows(rows, tokens, mixing, x, self.context.exchange, differences=differences)
 
     def _outgoing_parameters(self, t: int, tokens: Ints, x: Tensor) -> Tensor:
@@ -513,18 +609,19 @@ class Nodes:
     def _encoding(self, t: int, number: int) -> Encoding:
         """Return how vectors are sent in exchange `number` of round t: whole, or compressed."""
         compressor = self.run.algorithm.compressor
+        vector = self._vector(t, number)[0]
         if not (compressor and number and self._gossips(t)[number - 1].compressed):
-            return Encoding(self._row[0], lambda x, _: x, lambda message, _: message)
-        n_params = self.run.problem.n_params
-        return Encoding(
-            torch.empty(compressor.packed_size(n_params), dtype=torch.uint8),
-            lambda x, token: compressor.pack(x, self._key(t, token)),
-            lambda message, token: compressor.unpack(message, n_params, self._key(t, token)),
-        )
+            return Encoding(vector, lambda x, _: x, lambda message, _: message)
+        call = self._gossips(t)[number - 1].compression if compressor.random else 0
 
-    def _key(self, t: int, token: int) -> Tensor:
-        """Return the random key, (1, 1), with which a model is compressed in round t."""
-        return self.context.draws.key[t % BLOCK, token].view(1, 1)
+        def key(token: int) -> Tensor:
+            return key_of_call(self.context.draws.key[t % BLOCK, token].view(1, 1), call)
+
+        return Encoding(
+            torch.empty(compressor.packed_size(len(vector)), dtype=torch.uint8),
+            lambda x, token: compressor.pack(x, key(token)),
+            lambda message, token: compressor.unpack(message, len(vector), key(token)),
+        )
 
     def _fetch(self, t: int, state: State) -> State:
         """Move the models to the nodes that are active in round t (the teleport)."""

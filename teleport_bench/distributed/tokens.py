@@ -6,7 +6,7 @@ import dataclasses
 import functools
 import itertools
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Literal, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -16,6 +16,7 @@ from torch import Tensor
 import teleport_kernels as tk
 from teleport_bench import native
 from teleport_bench.algorithms import State
+from teleport_bench.algorithms.base import Neighbours
 from teleport_bench.conditions.faults import message_noise
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.costs.dry_run import DryRound, dry_run
@@ -23,6 +24,7 @@ from teleport_bench.distributed.connections import Receive, Wire, expect, send
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.draws import Draws
 from teleport_bench.engine.native import NativeEngine, NativeRound
+from teleport_bench.engine.neighbours import Mask
 from teleport_bench.engine.round import TorchEngine, TorchRound
 from teleport_bench.engine.stack import Stack
 from teleport_bench.problems.base import Member
@@ -30,12 +32,24 @@ from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import Run
 from teleport_bench.topologies import means
 
-Exchanged = Callable[[Tensor, Tensor, tk.Mixing, bool], Tensor]
-"""A gossip across processes, which returns the new parameters of this process's models.
 
-It takes their parameters and the messages that they send, both of shape (models, parameters), the
-matrix W on all models, and whether to mix differences.
-"""
+class GossipCall(NamedTuple):
+    """A gossip that the step of this process asks for."""
+
+    own: Tensor
+    """The vectors of this process's models, (models, width)."""
+    sent: Tensor
+    """What their neighbours receive, which differs under noise or Byzantine attacks."""
+    mixing: tk.Mixing
+    """The matrix on all models of the run."""
+    result: Literal["mix", "differences", "neighbours"]
+    """The operation of `Round` whose result the step needs."""
+    senders: Mask | None
+    """Which of this process's models are sent; None if the step does not choose."""
+
+
+Exchanged = Callable[[GossipCall], Any]
+"""Carries out a gossip across processes, and returns its result for this process's models."""
 
 OwnStep = Callable[[Tensor, Tensor], Tensor]
 """A step of the user's optimiser: takes x and the gradient, shape (1, parameters) each, and returns
@@ -95,6 +109,14 @@ class LocalDraws(Draws):
         drawn = [message_noise(self._seed, token, t, number, size) for token in self._tokens]
         return torch.from_numpy(np.stack(drawn))
 
+    def of_step(self, draw: Callable[[int, Sequence[int]], NDArray[Any]]) -> Tensor:
+        return torch.from_numpy(draw(self._seed, self._tokens))
+
+    @functools.cached_property
+    def mean(self) -> tk.Mixing:
+        """The matrix that averages all models."""
+        return self._all_draws.mean
+
     def mixing(self, t: int, i: int | Tensor = 0) -> tk.Mixing:
         """Return the selected round's mixing matrix, on all models."""
         if self._all_draws.later_factors:
@@ -115,6 +137,8 @@ class LocalRound(TorchRound):
     """The user's optimiser, if it takes the steps."""
     skipped: Skipped | None = None
     """Finds the parameters that steps must not change, if there can be any."""
+    _senders: Mask | None = None
+    """The models of this process that the next gossip sends; None for all."""
 
     @property
     def linear(self) -> bool:
@@ -128,7 +152,7 @@ class LocalRound(TorchRound):
             x = self.own_step(x, step["grad"])
         elif step:
             x = self._step_without_gossip(x, step, skip)
-        return x if mixing is identity else self.gossip(x, x, mixing, False)
+        return x if mixing is identity else self._received(x, x, mixing)
 
     def _step_without_gossip(self, x: Tensor, step: dict[str, Any], skip: Tensor | None) -> Tensor:
         """Take an SGD step. Parameters in the mask `skip` keep their value and momentum."""
@@ -164,7 +188,7 @@ class LocalRound(TorchRound):
         return (mixing,)  # messages are exchanged once, and the receiver applies the factors
 
     def _differences(self, x: Tensor, mixing: tk.Mixing) -> Tensor:
-        return self.gossip(x, x, mixing, True)
+        return self._received(x, x, mixing, differences=True)
 
     def _moved(self, x: Tensor) -> Tensor:
         return x  # `Nodes` has already applied noise and attacks when the token was sent
@@ -172,7 +196,18 @@ class LocalRound(TorchRound):
     def _received(
         self, own: Tensor, sent: Tensor, mixing: tk.Mixing, *, differences: bool = False
     ) -> Tensor:
-        return self.gossip(own, sent, mixing, differences)
+        senders, self._senders = self._senders, None
+        call = GossipCall(own, sent, mixing, "differences" if differences else "mix", senders)
+        return cast(Tensor, self.gossip(call))
+
+    def _only_from(self, mixing: tk.Mixing, senders: Mask) -> tk.Mixing:
+        self._senders = senders  # only the gossip tells which models of other processes are sent
+        return mixing
+
+    def _neighbours(
+        self, own: Tensor, sent: Tensor, mixing: tk.Mixing, senders: Mask | None
+    ) -> Neighbours:
+        return cast(Neighbours, self.gossip(GossipCall(own, sent, mixing, "neighbours", senders)))
 
 
 class LocalNativeRound(LocalRound, NativeRound):
@@ -211,7 +246,7 @@ def engine_of(whole: Context, n_rows: int, first_node: int, *, compiled: bool) -
     stack = dataclasses.replace(stack, home=torch.full((n_rows,), -first_node))
     draws = LocalDraws(whole.draws, n_rows, spec.seed)
     shape = (n_rows, whole.shape[1])
-    context = dataclasses.replace(whole, stack=stack, draws=draws, shape=shape)
+    context = dataclasses.replace(whole, stack=stack, draws=draws, shape=shape, logged={})
     if compiled:
         return NativeEngine(context, native.Rows(stack.member_row), replay=False)
     return TorchEngine(context)
@@ -330,7 +365,9 @@ _mean_of = functools.lru_cache(maxsize=64)(means.complete_mixing)
 
 def carried_state(run: Run) -> State:
     """Return one-row tensors with the shapes of the state that moves with a model, except x."""
-    outline = DryRound(run.spec.momentum, 1, run.problem.n_params)
+    outline = DryRound(
+        run.spec.momentum, 1, run.problem.n_params, layers=run.problem.parameter_layers()
+    )
     # the state before round 2, since the first round may differ
     algorithm = build_algorithm(run.spec.algorithm)
     states = dry_run(algorithm, outline, momentum=run.spec.has_optimizer_state)

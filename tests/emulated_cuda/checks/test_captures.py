@@ -86,6 +86,52 @@ def test_a_step_is_captured_if_it_declares_it() -> None:
     assert_like_the_cpu(run_of(Declared), engine="graph")
 
 
+def test_parts_means_losses_and_logs_are_captured() -> None:
+    class Rich(Plain):
+        """Uses the operations that only depend on tensors."""
+
+        captured = True
+        compressor = tb.COMPRESSORS["random_k"].component(share=0.5)
+
+        def step(self, state: Any, r: Any) -> Any:
+            loss = r.loss(state["x"])
+            r.log("scaled", r.mix(loss) * r.step_sizes())
+            (y,) = r.layers.split(super().step(state, r)["x"])
+            pulls = [(0.1, r.differences(r.compress(y))) for _ in range(2)]
+            y = r.combine((1, y), *pulls)
+            y[:, :4] = r.mean(y[:, :4])
+            return {"x": y}
+
+    run = run_of(Rich)
+    assert_like_the_cpu(run, run.varied(seed=1), engine="graph")
+
+
+def test_random_numbers_are_those_of_the_cpu_in_every_round() -> None:
+    class Noisy(Plain):
+        """Adds noise."""
+
+        captured = True
+
+        def step(self, state: Any, r: Any) -> Any:
+            return super().step({"x": state["x"] + r.normal() * r.uniform(1, shared=True)}, r)
+
+    assert_like_the_cpu(run_of(Noisy), engine=None)
+
+
+def test_senders_and_neighbours_work_on_the_device() -> None:
+    class Choosy(Plain):
+        """Gossips twice with half of the nodes."""
+
+        captured = True
+
+        def step(self, state: Any, r: Any) -> Any:
+            y = r.mix(super().step(state, r)["x"], senders=r.uniform(1) < 0.5)
+            values, weights, _ = r.neighbours(y, senders=r.uniform(1) < 0.5)
+            return {"x": (weights * values).sum(0)}
+
+    assert_like_the_cpu(run_of(Choosy), engine="torch")
+
+
 def test_rounds_that_cannot_be_captured_run_one_by_one() -> None:
     class Waiting(Plain):
         """Reads a value on the host."""
