@@ -485,7 +485,7 @@ class Round(Protocol):
             ...     return {"x": r.combine((1, y), (1, r.differences(r.compress(y))))}
         """
 
-    def log(self, name: str, value: Tensor | float) -> None:
+    def log(self, name: str, value: Tensor | float, *, spread: bool = False) -> None:
         """Report a number, which records, tables and figures have as the metric "log.NAME".
 
         Each evaluation records the value that was logged last, and NaN before the first. Logging
@@ -495,6 +495,9 @@ class Round(Protocol):
             name: Letters, digits and underscores.
             value: A number, or one for each model, (models,) or (models, 1). The run records their
                 mean.
+            spread: Whether `value` is a vector for each model, (models, width), of which the run
+                records mean_a ||v_a - mean(v)||^2. That is the error of a gradient tracker, without
+                the costs of `mean`.
 
         Example:
             >>> def step(state, r):

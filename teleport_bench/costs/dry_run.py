@@ -134,7 +134,7 @@ class DryRound:
         """Whether `senders` counts as all models or as none: rehearsals only bound its costs."""
         return bool(self._scale)
 
-    def log(self, name: str, value: object) -> None:
+    def log(self, name: str, value: object, *, spread: bool = False) -> None:
         self.logged.add(name)
 
     def combine(self, *terms: tuple[object, Tensor]) -> Tensor:

@@ -162,8 +162,10 @@ class Node:
 
     @property
     def logged(self) -> dict[str, float]:
-        """The last value that this node's steps have passed to `r.log`, by its metric's name."""
-        return {name: values[0] for name, (_, _, values) in self._nodes.reports.logged.items()}
+        """The last number that this node's steps have passed to `r.log`, by its metric's name."""
+        logged = self._nodes.reports.logged.items()
+        # a spread would need the vectors of all nodes
+        return {name: values.item() for name, (_, _, values) in logged if values.ndim == 1}
 
     def step(self, loss: Callable[[], Tensor]) -> bool:
         """Train for one round: compute gradients, take a step, and exchange messages.

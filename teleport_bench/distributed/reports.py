@@ -26,7 +26,7 @@ class StepReports:
     """
 
     def __init__(self) -> None:
-        self.logged: dict[str, tuple[int, list[int], list[float]]] = {}
+        self.logged: dict[str, tuple[int, list[int], Tensor]] = {}
         self.counts_calls = False
         self._calls = CallsByRound()
         self._rounds: list[tuple[int, list[int]]] = []
@@ -37,7 +37,7 @@ class StepReports:
     ) -> None:
         """Note the step of round t on these models, and empty its `logged`."""
         for name, values in logged.items():
-            self.logged[name] = t, tokens.tolist(), values.tolist()
+            self.logged[name] = t, tokens.tolist(), values
         logged.clear()
         if calls is not None:
             self._calls.append(calls)
@@ -50,7 +50,9 @@ class StepReports:
         report = {"logged": self.logged, "rounds": self._rounds, "calls": self._calls.to_json()}
         self._calls = CallsByRound()
         self._rounds = []
-        return torch.frombuffer(bytearray(json.dumps(report).encode()), dtype=torch.uint8)
+        return torch.frombuffer(
+            bytearray(json.dumps(report, default=Tensor.tolist).encode()), dtype=torch.uint8
+        )
 
 
 def merge_reports(
@@ -66,8 +68,10 @@ def merge_reports(
     entries = [entry for report in reports for entry in report["logged"].items()]
     # a model may have moved, so later rounds overwrite earlier ones
     for name, (_, tokens, values) in sorted(entries, key=lambda entry: entry[1][0]):
-        of_all = logged.setdefault(name, torch.full((n_models,), torch.nan, dtype=torch.float64))
-        of_all[tokens] = of_all.new_tensor(values)
+        rows = torch.tensor(values, dtype=torch.float64)
+        if name not in logged or logged[name].shape[1:] != rows.shape[1:]:
+            logged[name] = rows.new_full((n_models, *rows.shape[1:]), torch.nan)
+        logged[name][tokens] = rows
 
     parts_of_round: dict[int, list[Any]] = {}
     for report in reports:

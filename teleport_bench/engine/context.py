@@ -41,7 +41,8 @@ class Context:
     exchange: Exchange | None = None
     """Noise, Byzantine nodes and the mixing rule; None if a gossip is simply W x."""
     logged: dict[str, Tensor] = field(default_factory=dict)
-    """The latest values of `Round.log` by the name of their metric, (models,) of float64 each."""
+    """The latest values of `Round.log` by the name of their metric: (models,) of float64, or
+    (models, width) if their spread is recorded."""
 
     def __post_init__(self) -> None:
         give_layers(self.run.optimizer, self.layers)

@@ -273,11 +273,15 @@ class Recorder:
         return self._main_metric, float(values[self._main_metric][~self.ended].mean())
 
     def _logged(self) -> Values:
-        """Return the mean over each run's models of what the step has logged."""
+        """Return the mean over each run's models of what the step has logged, or the spread."""
         ends = np.cumsum(self._active)[:-1]
+
+        def summary(rows: NDArray[np.float64]) -> float:
+            return float(rows.mean() if rows.ndim == 1 else rows.var(0).sum())
+
         with np.errstate(all="ignore"):  # a run may diverge
             return {
-                name: np.array([part.mean() for part in np.split(_to_numpy(values), ends)])
+                name: np.array([*map(summary, np.split(_to_numpy(values), ends))])
                 for name, values in self._context.logged.items()
             }
 

@@ -264,29 +264,31 @@ class TorchRound:
             )
         return mask.flatten().cpu().numpy()
 
-    def log(self, name: str, value: Tensor | float) -> None:
+    def log(self, name: str, value: Tensor | float, *, spread: bool = False) -> None:
         context = self._context
         n_rows = context.shape[0]
+        device = context.stack.device
         if not isinstance(name, str) or not is_logged(LOGGED + name):
             raise UserError(f"r.log needs a name of letters, digits and _, got {name!r:.80}")
-        if not isinstance(value, Real):
-            value = native.checked_dense(
-                f'the value of r.log("{name}")', value, context.stack.device
-            )
-            if value.shape not in ((n_rows,), (n_rows, 1)) or value.is_complex():
+        description = f'the value of r.log("{name}")'
+        if spread:
+            values = context.columns(description, value)
+        elif isinstance(value, Real | np.bool_):
+            values = torch.full((n_rows,), float(value), dtype=torch.float64, device=device)
+        else:
+            values = native.checked_dense(description, value, device)
+            if values.shape not in ((n_rows,), (n_rows, 1)) or values.is_complex():
                 raise UserError(
-                    f'r.log("{name}") needs a real number for each model, of shape ({n_rows},), '
-                    f"got {value.dtype} of shape {tuple(value.shape)}: reduce with dim=1, since "
+                    f"{description} must be a real number for each model, of shape ({n_rows},), "
+                    f"got {values.dtype} of shape {tuple(values.shape)}: reduce with dim=1, since "
                     "the run takes the mean over its models itself"
                 )
-        metric = LOGGED + name
-        if metric not in context.logged:  # it keeps its address, for CUDA graphs
-            device = context.stack.device
-            context.logged[metric] = torch.empty(n_rows, dtype=torch.float64, device=device)
-        if isinstance(value, Tensor):
-            context.logged[metric].copy_(value.flatten())
+            values = values.flatten().double()
+        earlier = context.logged.get(LOGGED + name)
+        if earlier is not None and earlier.shape == values.shape:
+            earlier.copy_(values)  # a CUDA graph needs a fixed address
         else:
-            context.logged[metric].fill_(float(value))
+            context.logged[LOGGED + name] = values.clone()
 
     def mean(self, x: Tensor) -> Tensor:
         run = self._context.run

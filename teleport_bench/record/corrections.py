@@ -332,6 +332,8 @@ class _Flaws(NamedTuple):
     """Whether it changes a Python variable."""
     shares_variable: bool = False
     """Whether that variable outlives the run."""
+    repeats_choices: bool = False
+    """Whether it sends the results of several calls of a random compressor in a round."""
     has_unknown_name: bool = False
     """Whether it declares an unknown `activation` or the like."""
 
@@ -357,8 +359,14 @@ def _rehearse_flaws(settings: str, n_params: int, _versions: str) -> _Flaws:
         check_declared_values(run.spec)
     except UserError:
         return _Flaws(has_unknown_name=True)
-    code = run.users_code(run.rehearse(n_params))
-    return _Flaws(code.mixes_up_runs, code.draws, bool(code.changed_variable), code.shares_variable)
+    rehearsal = run.rehearse(n_params)
+    code = run.users_code(rehearsal)
+    flaws = _Flaws(
+        code.mixes_up_runs, code.draws, bool(code.changed_variable), code.shares_variable
+    )
+    is_random = run.algorithm.compressor is not None and run.algorithm.compressor.random
+    gossips = (gossip for calls in rehearsal.kinds for gossip in calls.gossips)
+    return flaws._replace(repeats_choices=is_random and any(g.compression for g in gossips))
 
 
 def _shared_a_fleet(record: Record) -> bool:
@@ -448,6 +456,11 @@ CORRECTIONS = (
         3,
         "a Python variable of a user's step could be frozen, or be lost in a resume",
         _may_have_lost_a_variable,
+    ),
+    Correction(
+        3,
+        "all compressions of a round made the same random choices",
+        lambda record: _flaws_of(record).repeats_choices,
     ),
     Correction(
         3,

@@ -75,12 +75,20 @@ def made(folder: Path, suite: str) -> list[Record]:
 
 
 def test_the_page_has_one_example_of_each_kind() -> None:
+    kinds = "algorithm", "compressed", "data", "optimizer", "problem", "topology"
     assert sorted(FILES) == [
         "clipping.toml",
-        *(f"my_{kind}.py" for kind in ("algorithm", "data", "optimizer", "problem", "topology")),
+        "compressed.toml",
+        *(f"my_{kind}.py" for kind in kinds),
     ]
     for name in FILES:
         assert any(name in command for command in COMMANDS)
+
+
+def test_the_page_lists_every_operation_of_a_round() -> None:
+    table = PAGE.partition("## The operations of r")[2].partition("\n## ")[0]
+    operations = {name for name in vars(tb.Round) if not name.startswith("_")}
+    assert operations == set(re.findall(r"`r\.(\w+)", table))
 
 
 @pytest.mark.usefixtures("undrawn")
@@ -100,10 +108,10 @@ def test_every_command_of_the_page_works(folder: Path, bench: Bench, command: st
         if arguments[0] != "run":
             assert arguments[0] == "report" or all(name in done.out for name in names)
             continue
-        records = made(folder, "clipping")
+        records = made(folder, Path(arguments[1]).stem)
         assert {record.status for record in records} == {"finished"}
         mine = [record for record in records if file in record.made.code.get("plugins", {})]
-        assert len(mine) == (4 if file == "my_algorithm.py" else 6)
+        assert len(mine) == {"my_algorithm.py": 4, "my_compressed.py": 1}.get(file, 6)
         assert all(f'"{name}"' in json.dumps(record.spec) for record in mine for name in names)
 
 

@@ -43,6 +43,7 @@ def parts_and_means(state, r):
     y = y.scatter(1, chosen, r.mean(y.gather(1, chosen)))
     last = r.layers.places[-1]
     y[:, last] += r.differences(y[:, last]) / 2
+    r.log("spread", y[:, :3], spread=True)
     if r.t % 3 == 0:
         r.log("size", r.mean(y.abs().amax(1, keepdim=True)) + y[:, :1])
     return {"x": y}

@@ -6,12 +6,14 @@ import torch
 from torch import nn
 
 import teleport_bench as tb
+from teleport_bench import native
 from teleport_bench.core.errors import UserError
 from teleport_bench.engine.cuda_graphs import GraphEngine
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.problems.learning import Learning
 from teleport_bench.problems.quadratic import FleetQuadratic, Quadratic
 from teleport_bench.record.checkpoint import Checkpoint
+from teleport_bench.record.corrections import faults_of
 
 pytestmark = pytest.mark.usefixtures("restored")
 
@@ -173,6 +175,23 @@ def test_each_compression_of_a_round_makes_its_own_choices():
     assert torch.equal(first, random_k()["compressor"].compress(x, key))
     assert len({str(mask.tolist()) for mask in (first, second, third)}) == 3
     assert finished(run).final("bytes_total") == T * 2 * N * 2 * 4 * 5
+
+
+def test_earlier_records_with_repeated_choices_are_outdated():
+    for step, n_faults in ((compressed_twice, 1), (compressed_once, 0)):
+        record = finished(a_run(step, random_k()))
+        code = record.made.code | {"corrections": 2, "plugins": {"mine.py": step.__name__}}
+        earlier = record.model_copy(update={"made": record.made.model_copy(update={"code": code})})
+        assert sum("same random" in fault for fault in faults_of(earlier, record.id)) == n_faults
+
+
+@pytest.mark.skipif(not native.available(), reason="no C++ compiler on this machine")
+@pytest.mark.parametrize("step", [with_means, compressed_twice])
+def test_means_and_repeated_top_k_are_replayed_in_cpp(step):
+    top_k = {"compressor": tb.COMPRESSORS["top_k"].component()}
+    fleet = Fleet([a_run(step, top_k, rounds=70)], compiled=True)
+    fleet.advance()
+    assert fleet.round_engine.tapes
 
 
 def test_a_compressed_part_is_counted_at_its_compressed_size():
@@ -433,7 +452,9 @@ def logging(state, r):
     if r.t % 3 == 1:
         r.log("first", y[:, 0])
         r.log("round", r.t)
-    return {"x": r.mix(y)}
+    x = r.mix(y)
+    r.log("spread", x, spread=True)
+    return {"x": x}
 
 
 def test_evaluations_record_the_latest_logged_mean_of_each_run():
@@ -442,6 +463,8 @@ def test_evaluations_record_the_latest_logged_mean_of_each_run():
     for each, record in zip(runs, tb.run_fleet(runs, keep="mean"), strict=True):
         np.testing.assert_equal(record.curves, finished(each).curves)
         np.testing.assert_equal(record.curves["log.round"], [np.nan, np.nan, 1, 1, 1, 4])
+        spread = record.curves["log.spread"][1:]
+        assert spread == pytest.approx(record.curves["consensus"][1:], rel=1e-4, abs=1e-9)
         assert record.final("log.first") == pytest.approx(
             record.state_dict()["x"][0].item(), rel=1e-5
         )

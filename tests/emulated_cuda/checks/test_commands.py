@@ -41,7 +41,7 @@ def test_the_plugins_of_the_docs(
         (tmp_path / name).write_text(block)
     done = bench(*shlex.split(command), "--set", "rounds=4")
     assert done.code == 0, done.err
-    finished_on_the_device(tmp_path / "results" / "clipping")
+    finished_on_the_device(tmp_path / "results" / Path(command.split()[1]).stem)
 
 
 def test_a_process_for_each_device_gives_the_records_of_one_process(
