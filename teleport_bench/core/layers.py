@@ -94,7 +94,7 @@ class Layers:
                 f"layers.split needs whole vectors, (models, {self.n_params}), got shape "
                 f"{tuple(x.shape)}"
             )
-        parts = zip(x.split(list(self.sizes), 1), self.shapes, self.transposed, strict=True)
+        parts = zip(torch.split(x, list(self.sizes), 1), self.shapes, self.transposed, strict=True)
         return [
             part.view(len(x), *shape[::-1]).mT if transposed else part.view(len(x), *shape)
             for part, shape, transposed in parts

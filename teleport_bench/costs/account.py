@@ -226,7 +226,7 @@ class Account:
 
     @property
     def _value_size(self) -> int:
-        return self.run.spec.dtype.itemsize
+        return int(self.run.spec.dtype.itemsize)
 
     @property
     def _stays(self) -> bool:
