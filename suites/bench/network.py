@@ -1,15 +1,18 @@
-"""Compare the time model of simulated networks, `teleport_bench.conditions.network`, with rounds on
-real nodes.
+"""Compare simulated time, `teleport_bench.Network`, with rounds on real nodes.
 
     python suites/bench/network.py                    # delayed messages: four minutes, no root
     sudo python suites/bench/network.py --namespaces  # TCP between network namespaces: four minutes
+    sudo python suites/bench/network.py --unequal     # TCP over unequal links: three minutes
+    python suites/bench/network.py --report           # the stored measurements, with today's clock
 
 Every node is a thread or a process, and makes the rounds of `teleport-bench launch`. In place of a
 gradient it pauses for the time of the model. A message is delayed until a link of the model would
 have delivered it. With --namespaces, messages are TCP packets, delayed by a program that connects a
-TUN device of each node, since not every kernel has netem. Nothing leaves the machine.
+TUN device of each node, since not every kernel has netem. With --unequal, no program of ours is in
+their way: the nodes hang on a bridge, and the kernel limits each direction of their links with a
+token bucket. Nothing leaves the machine.
 
-Writes OUT/held.json or OUT/namespaces.json, and a table and a figure of both.
+Writes OUT/held.json, OUT/namespaces.json or OUT/unequal.json, and tables and figures of all.
 """
 
 from __future__ import annotations
@@ -45,9 +48,19 @@ from teleport_bench.distributed.executor import set_up_run
 from teleport_bench.distributed.rendezvous import Rendezvous
 from teleport_bench.distributed.threads import Mailboxes
 
+sys.path.append(str(Path(__file__).parents[2] / "tests" / "helpers"))
+import events
+
 NODES, ROUNDS = 8, 10
 PARAMETERS = 2000
 """Size of a vector, which then fits into a packet."""
+
+UPLOAD = [1e6, 2e6, 0.5e6, 1e6, 4e6, 1e6, 2e6, 0.5e6]
+DOWNLOAD = [2e6, 1e6, 2e6, 4e6, 1e6, 0.5e6, 4e6, 1e6]
+"""The bytes per second of each node's link in the unequal cases. Node 0 is the hub of the star."""
+
+BUFFER = 0.1
+"""The seconds of traffic that wait at such a link before it drops packets."""
 
 
 @dataclass(frozen=True)
@@ -57,6 +70,7 @@ class Case:
     group: str
     run: dict[str, Any]
     network: dict[str, Any] = field(default_factory=dict)
+    parameters: int = PARAMETERS
 
     @property
     def name(self) -> str:
@@ -67,11 +81,12 @@ class Case:
     @property
     def spec(self) -> tb.RunSpec:
         shared = {"nodes": NODES, "rounds": ROUNDS, "eval_every": ROUNDS, "lr": 0.1}
-        problem = {"name": "quadratic", "family": "curvature", "dim": PARAMETERS}
+        problem = {"name": "quadratic", "family": "curvature", "dim": self.parameters}
         return tb.RunSpec(**({"problem": problem} | shared | self.run))
 
     def on(self, **network: Any) -> tb.Network:
-        return tb.Network(**({"transmission": 0.0} | self.network | network))
+        default = {} if "upload" in self.network else {"transmission": 0.0}
+        return tb.Network(**(default | self.network | network))
 
 
 DSGD: dict[str, Any] = {"algorithm": "dsgd"}
@@ -82,7 +97,7 @@ def teleportation(active: int, **more: Any) -> dict[str, Any]:
 
 
 def cases() -> list[Case]:
-    """Return all cases. The first ones have one vector per message, and only latency counts."""
+    """Return the cases on equal links. In the first ones, only latency counts."""
     found = []
     for tau, mode in itertools.product((1, 5), ("synchronous", "barrier_free")):
         network = {"tau": tau, "mode": mode}
@@ -100,6 +115,22 @@ def cases() -> list[Case]:
     return found
 
 
+def unequal_cases() -> list[Case]:
+    """Return the cases on links of unequal bandwidth, in seconds. A vector has 100 kB."""
+    machines = {"compute": 0.1, "upload": UPLOAD, "download": DOWNLOAD}
+    runs = [
+        (DSGD, "simple"),
+        (DSGD | {"topology": "star"}, "simple"),
+        (teleportation(4), "simple"),
+        (teleportation(4), "fused"),
+        (teleportation(NODES), "simple"),
+    ]
+    return [
+        Case("unequal", run | {"rounds": 15}, machines | {"mode": mode, "form": form}, 25_000)
+        for (run, form), mode in itertools.product(runs, ("synchronous", "barrier_free"))
+    ]
+
+
 Barrier = Callable[[], object]
 
 
@@ -109,7 +140,7 @@ def seconds_of(wire: Wire, case: Case, unit: float, barrier: Barrier) -> tuple[f
     unit: seconds of a message over a preferred link. barrier: waits for all nodes in no time.
     """
     spec, network, t = case.spec, case.on(), 0
-    machines = Machines(network, spec.resolve().member, 4 * PARAMETERS)
+    machines = Machines(network, spec.resolve().member, 4 * case.parameters)
 
     def step(x: Tensor, gradient: Tensor) -> Tensor:
         (token,) = nodes.tokens(t)
@@ -155,10 +186,18 @@ def held(case: Case, unit: float) -> float:
     return max(end for _, end in spans) - min(begin for begin, _ in spans)
 
 
-# Each node has a network namespace. Its only exit is a TUN device, which `relay` reads.
+# Each node has a network namespace. Its only exit is a TUN device, which `relay` reads, or a link
+# to a bridge in a further namespace.
 
 CLONE_NEWNET, TUNSETIFF, IFF_TUN_NO_PI = 0x40000000, 0x400454CA, 0x1001
 HOST = "10.77.0."
+SWITCH = "tbswitch"
+
+
+def call(*commands: str) -> None:
+    """Run some programs, one after the other."""
+    for command in commands:
+        subprocess.run(command.split(), check=True)
 
 
 def enter(namespace: str) -> None:
@@ -168,30 +207,68 @@ def enter(namespace: str) -> None:
             raise OSError(ctypes.get_errno(), f"cannot enter {namespace}")
 
 
-def device(node: int) -> int:
-    """Make a node's namespace with its TUN device, and return the file of the device."""
-    name, home = f"tb{node}", f"/proc/{os.getpid()}/ns/net"
-    subprocess.run(["ip", "netns", "add", name], check=True)
-    with open(home) as back:  # noqa: PTH123
+@contextlib.contextmanager
+def inside(name: str) -> Iterator[None]:
+    """Move this thread to a named network namespace for a while."""
+    with open(f"/proc/{os.getpid()}/ns/net") as home:  # noqa: PTH123
         enter(f"/run/netns/{name}")
+        try:
+            yield
+        finally:
+            ctypes.CDLL(None).setns(home.fileno(), CLONE_NEWNET)
+
+
+def add_namespace(name: str, cleanup: contextlib.ExitStack) -> None:
+    """Make a network namespace, which `cleanup` deletes."""
+    call(f"ip netns add {name}")
+    cleanup.callback(call, f"ip netns del {name}")
+
+
+def configure(node: int, mtu: int) -> None:
+    """Give a node's device its address, and set up TCP. The thread must be in its namespace."""
+    name = f"tb{node}"
+    call(f"ip addr add {HOST}{node + 1}/24 dev {name}", f"ip link set {name} mtu {mtu} up")
+    call("ip link set lo up")
+    settings = Path("/proc/sys/net/ipv4")
+    (settings / "tcp_congestion_control").write_text("reno")  # bbr measures, and paces
+    (settings / "tcp_slow_start_after_idle").write_text("0")
+
+
+def device(node: int, cleanup: contextlib.ExitStack) -> int:
+    """Give a node's namespace a TUN device, and return the file of the device."""
+    name = f"tb{node}"
+    with inside(name):
         tun = os.open("/dev/net/tun", os.O_RDWR)
+        cleanup.callback(os.close, tun)
         fcntl.ioctl(tun, TUNSETIFF, struct.pack("16sH22s", name.encode(), IFF_TUN_NO_PI, b""))
-        for command in (
-            f"ip addr add {HOST}{node + 1}/24 dev {name}",
-            f"ip link set {name} mtu 9000 up",
-            "ip link set lo up",
-        ):
-            subprocess.run(command.split(), check=True)
-        settings = Path("/proc/sys/net/ipv4")
-        (settings / "tcp_congestion_control").write_text("reno")  # bbr measures, and paces
-        (settings / "tcp_slow_start_after_idle").write_text("0")
-        ctypes.CDLL(None).setns(back.fileno(), CLONE_NEWNET)
+        configure(node, mtu=9000)
     return tun
 
 
+def connect_unequally(cleanup: contextlib.ExitStack) -> None:
+    """Connect the namespaces of all nodes to a bridge, by links of `UPLOAD` and `DOWNLOAD`."""
+
+    def limit(name: str, rate: float) -> None:
+        bucket = f"rate {8 * rate:.0f}bit burst 4000 limit {BUFFER * rate:.0f}"
+        call(f"tc qdisc add dev {name} root tbf {bucket}")
+
+    add_namespace(SWITCH, cleanup)
+    with inside(SWITCH):
+        call("ip link add name switch up type bridge")
+    for node in range(NODES):
+        name, port = f"tb{node}", f"port{node}"
+        with inside(SWITCH):
+            call(f"ip link add name {port} type veth peer name {name} netns {name}")
+            call(f"ip link set {port} master switch up")
+            limit(port, DOWNLOAD[node])
+        with inside(name):
+            configure(node, mtu=1500)
+            limit(name, UPLOAD[node])
+
+
 def relay(devices: list[int], told: Any, unit: float) -> None:
-    """Carry packets from device to device, each when it is due. told: a pipe that sends the number
-    of each case, and None at the end."""
+    """Carry packets from device to device, each when it is due. told: a pipe that sends each
+    case, and None at the end."""
     lines: Lines | None = None
     waiting: list[tuple[float, int, int, bytes]] = []
     number = itertools.count()
@@ -201,7 +278,7 @@ def relay(devices: list[int], told: Any, unit: float) -> None:
             if ready is told:
                 if (case := told.recv()) is None:
                     return
-                lines = Lines(cases()[case], unit)
+                lines = Lines(case, unit)
                 told.send(None)
                 continue
             packet, now = os.read(ready, 65536), time.monotonic()
@@ -216,55 +293,79 @@ def relay(devices: list[int], told: Any, unit: float) -> None:
 
 
 def live(
-    rank: int, chosen: list[int], unit: float, nodes: Any, everybody: Any, results: Any
+    rank: int, chosen: list[Case], unit: float, nodes: Any, everybody: Any, results: Any
 ) -> None:
     """Make the rounds of one node in its namespace, for one case after the other."""
     enter(f"/run/netns/tb{rank}")
     os.environ["GLOO_SOCKET_IFNAME"] = f"tb{rank}"
     torch.set_num_threads(1)
     world, store = Rendezvous(rank, NODES, f"{HOST}1", 29500).open()
-    wire = world.join(store, "")
-    for number in chosen:
-        everybody.wait()  # wait until the relay has the case's number
-        results.put(seconds_of(wire, cases()[number], unit, nodes.wait))
+    wire, _ = world.join(store, "")
+    for case in chosen:
+        everybody.wait()  # wait until the network is ready for the case
+        results.put(seconds_of(wire, case, unit, nodes.wait))
         wire.drain()
 
 
-def in_namespaces(chosen: list[int], unit: float) -> Iterator[float]:
-    """Measure cases with TCP between namespaces."""
+def in_namespaces(chosen: list[Case], unit: float, *, unequal: bool) -> Iterator[float]:
+    """Measure cases with TCP between namespaces: over unequal links, or else through the relay."""
     context: Any = multiprocessing.get_context("fork")
-    devices, children = [], []
-    try:
-        for node in range(NODES):
-            devices.append(device(node))
-        told, theirs = context.Pipe()
-        children.append(context.Process(target=relay, args=(devices, theirs, unit)))
-        nodes, everybody = context.Barrier(NODES), context.Barrier(NODES + 1)
-        results = context.SimpleQueue()
-        for rank in range(NODES):
-            arguments = rank, chosen, unit, nodes, everybody, results
-            children.append(context.Process(target=live, args=arguments))
-        for child in children:
+    with contextlib.ExitStack() as cleanup:
+
+        def start(target: Callable[..., None], *arguments: Any) -> None:
+            child = context.Process(target=target, args=arguments)
             child.start()
-        for number in chosen:
-            told.send(number)
-            told.recv()
+            cleanup.callback(child.kill)
+            cleanup.callback(child.join, 1)
+
+        for node in range(NODES):
+            add_namespace(f"tb{node}", cleanup)
+        told, theirs = context.Pipe()
+        if unequal:
+            connect_unequally(cleanup)
+        else:
+            start(relay, [device(node, cleanup) for node in range(NODES)], theirs, unit)
+        nodes, everybody = context.Barrier(NODES), context.Barrier(NODES + 1)
+        results = context.Queue()
+        for rank in range(NODES):
+            start(live, rank, chosen, unit, nodes, everybody, results)
+        for case in chosen:
+            if not unequal:
+                told.send(case)
+                told.recv()
             everybody.wait(120)
-            spans = [results.get() for _ in range(NODES)]
+            spans = [results.get(timeout=120) for _ in range(NODES)]
             yield max(end for _, end in spans) - min(begin for begin, _ in spans)
         told.send(None)
-    finally:
-        for child in children:
-            child.join(5)
-            child.kill()
-        for node, tun in enumerate(devices):
-            os.close(tun)
-            subprocess.run(["ip", "netns", "del", f"tb{node}"], check=False)
 
 
 def predicted(case: Case, **network: Any) -> float:
-    """Return the model's time of all rounds, in units."""
-    return float(simulate(case.spec, case.on(**network), [ROUNDS]).time[0])
+    """Return the clock's time of all rounds, in units."""
+    return float(simulate(case.spec, case.on(**network), [case.spec.rounds]).time[0])
+
+
+def by_events(case: Case) -> float:
+    """Return the seconds of an unequal case in the event simulation, which shares links fairly."""
+    network = case.on()
+    world = events.World(NODES, compute=network.compute, upload=UPLOAD, download=DOWNLOAD)
+    steps = events.steps_of(case.spec, 4 * case.parameters, fused=network.form == "fused")
+    return events.duration(world, steps, barriers=network.mode == "synchronous")
+
+
+def describe(case: Case) -> dict[str, Any]:
+    """Return the row of a case without its measurement: its settings and its simulated times."""
+    network = case.on()
+    row = {
+        "group": case.group,
+        "run": case.name,
+        "tau": network.tau,
+        "mode": network.mode,
+        "form": network.form if case.run.get("active") else "",
+        "predicted": predicted(case),
+    }
+    if network.has_bandwidths:
+        return row | {"events": by_events(case)}
+    return row | {"without transmission": predicted(case, transmission=None)}
 
 
 def undisturbed() -> None:
@@ -273,72 +374,114 @@ def undisturbed() -> None:
         os.sched_setscheduler(0, os.SCHED_RR, os.sched_param(5))
 
 
-def measure(chosen: list[int], unit: float, namespaces: bool) -> list[dict[str, Any]]:
-    """Measure cases by their number, one after the other."""
+def cases_of(kind: str) -> list[Case]:
+    """Return the cases that are measured as "held", "namespaces" or "unequal"."""
+    return unequal_cases() if kind == "unequal" else cases()
+
+
+def measure(chosen: list[Case], unit: float, kind: str) -> list[dict[str, Any]]:
+    """Measure cases one after the other, and return a row for each."""
     undisturbed()
-    every, rows = cases(), []
-    again = [0, *chosen]  # the first case of a process takes longer
-    times = in_namespaces(again, unit) if namespaces else (held(every[i], unit) for i in again)
+    again = [chosen[0], *chosen]  # the first case of a process takes longer
+    if kind == "held":
+        times: Iterator[float] = (held(case, unit) for case in again)
+    else:
+        times = in_namespaces(again, unit, unequal=kind == "unequal")
     next(times)
-    for number, seconds in zip(chosen, times, strict=True):
-        case, network = every[number], every[number].on()
-        rows.append(
-            {
-                "group": case.group,
-                "run": case.name,
-                "tau": network.tau,
-                "mode": network.mode,
-                "form": network.form if case.run.get("active") else "",
-                "predicted": predicted(case),
-                "without transmission": predicted(case, transmission=None),
-                "measured": seconds / unit,
-            }
-        )
+    rows = []
+    for case, seconds in zip(chosen, times, strict=True):
+        rows.append(describe(case) | {"measured": seconds / unit})
         print(" ".join(f"{v:.2f}" if isinstance(v, float) else str(v) for v in rows[-1].values()))
     return rows
 
 
 KINDS = {"held": "held messages", "namespaces": "TCP"}
-"""Ways to measure, with their names in the table and the figure."""
+"""Ways to measure the cases on equal links, with their names in the table and the figure."""
+
+
+def save(out: Path, kind: str, made: dict[str, Any]) -> None:
+    """Write the measurements of one kind."""
+    out.mkdir(parents=True, exist_ok=True)
+    (out / f"{kind}.json").write_text(json.dumps(made, indent=1) + "\n")
 
 
 def report(out: Path) -> None:
-    """Write README.md and the figure from the measurements."""
+    """Simulate the stored cases with today's clock, and write README.md and the figure."""
+    stored = {}
+    for kind in (*KINDS, "unequal"):
+        if (path := out / f"{kind}.json").exists():
+            made = stored[kind] = json.loads(path.read_text())
+            pairs = zip(made["rows"], cases_of(kind), strict=True)
+            made["rows"] = [describe(case) | {"measured": row["measured"]} for row, case in pairs]
+            save(out, kind, made)
+    unequal = stored.pop("unequal", None)
+    parts = [
+        "# Simulated time, measured\n",
+        "`suites/bench/network.py` makes this page, and describes the method.\n",
+    ]
+    if stored:
+        parts.append(section_of_equal_links(stored, out))
+    if unequal:
+        parts.append(section_of_unequal_links(unequal))
+    (out / "README.md").write_text("\n".join(parts))
+
+
+def section_of_equal_links(stored: dict[str, Any], out: Path) -> str:
+    """Draw the figure of the cases on equal links, and return their section as Markdown."""
     import pandas as pd
 
-    parts = []
-    for kind, label in KINDS.items():
-        if (path := out / f"{kind}.json").exists():
-            made = json.loads(path.read_text())
-            parts.append(pd.DataFrame(made["rows"]).assign(by=label))
-    rows = pd.concat(parts)
+    rows = pd.concat(
+        [pd.DataFrame(made["rows"]).assign(by=KINDS[kind]) for kind, made in stored.items()]
+    )
     rows["ratio"] = rows["measured"] / rows["predicted"]
     draw(rows, out)
-    unit = made["unit"]
+    unit = [*stored.values()][-1]["unit"]
     keys = ["group", "run", "tau", "mode", "form", "predicted", "without transmission"]
     table = rows.pivot(index=keys, columns="by", values=["measured", "ratio"])
     table = table.reindex(rows.drop_duplicates(keys).set_index(keys).index)
     table.columns = [label if name == "measured" else f"{label} / model" for name, label in table]
     table = table.reset_index().rename(columns={"predicted": "model", "group": "subject"})
     table["tau"] = table["tau"].map("{:g}".format)
-    lines = table.round(2).to_markdown(index=False)
     low, high = rows["ratio"].min(), rows["ratio"].max()
-    (out / "README.md").write_text(
-        f"""# Simulated time, measured
+    return f"""## Equal links
 
 {ROUNDS} rounds of {NODES} nodes, in units of a message over a preferred link. "model" is what
-`conditions.network.Network` computes with `transmission` (0, and 0.5 in the last rows). By default,
-without it, a message takes its time once for each vector in it, even if its node sends others.
+`tb.simulate` computes with `transmission` (0, and 0.5 in the last rows). By default, without it, a
+message takes its time once for each vector in it, even if its node sends others.
 
 The measured time is {low:.2f} to {high:.2f} times the time of the model. The excess is the work of
 the processes, which the model omits: a few milliseconds per round, while a fast message takes
-{unit * 1000:g} ms. `suites/bench/network.py` makes this page, and describes the method.
+{unit * 1000:g} ms.
 
 ![Measured over simulated time](ratios.svg)
 
-{lines}
+{table.round(2).to_markdown(index=False)}
 """
-    )
+
+
+def section_of_unequal_links(made: dict[str, Any]) -> str:
+    """Return the section of the cases on unequal links as Markdown."""
+    import pandas as pd
+
+    table = pd.DataFrame(made["rows"]).rename(columns={"predicted": "model", "measured": "TCP"})
+    table = table[["run", "mode", "form", "model", "events", "TCP"]]
+    ratios = table["TCP / model"] = table["TCP"] / table["model"]
+    table["TCP / events"] = table["TCP"] / table["events"]
+    upload, download = (", ".join(f"{r / 1e6:g}" for r in rates) for rates in (UPLOAD, DOWNLOAD))
+    return f"""## Links of unequal bandwidth
+
+The seconds of {made["rounds"]} rounds of {NODES} nodes, with vectors of 100 kB and gradients of 0.1 s.
+The nodes send {upload} MB/s and receive {download} MB/s.
+The first is the hub of the star. "model" is what `tb.simulate` computes, and "events" is the time
+in an [event simulation](../../docs/costs.md#how-far-simulated-time-is-right) with fair sharing.
+
+The measured time is {ratios.min():.2f} to {ratios.max():.2f} times the time of the model, and more
+than 20 % above it in {(ratios > 1.2).sum()} of {len(table)} cases. Neither simulation has the
+headers of packets, which add 4.6 %, or TCP's acknowledgements and lost packets. A link drops
+packets when {BUFFER * 1000:g} ms of traffic are waiting.
+
+{table.round(2).to_markdown(index=False)}
+"""
 
 
 def draw(rows: Any, out: Path) -> None:
@@ -361,20 +504,29 @@ def draw(rows: Any, out: Path) -> None:
 def main() -> None:
     """Measure, and write the table and the figure."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n\n")[0])
-    parser.add_argument("--namespaces", action="store_true", help="TCP instead of held messages")
+    kinds = parser.add_mutually_exclusive_group()
+    for kind, text in (
+        ("namespaces", "TCP instead of held messages"),
+        ("unequal", "only the cases on links of unequal bandwidth, with TCP"),
+        ("report", "measure nothing; write the page from the stored measurements"),
+    ):
+        kinds.add_argument(f"--{kind}", dest="kind", action="store_const", const=kind, help=text)
     parser.add_argument("--unit", type=float, default=0.1, help="seconds of a fast message")
     parser.add_argument("--cases", type=int, nargs="*", help="only print some cases, by number")
     parser.add_argument("--out", type=Path, default=Path("results/network"))
     options = parser.parse_args()
-    if options.namespaces and os.geteuid():
-        sys.exit("--namespaces needs root to make network namespaces: use sudo")
-    rows = measure(options.cases or list(range(len(cases()))), options.unit, options.namespaces)
-    if not options.cases:
-        kind = "namespaces" if options.namespaces else "held"
-        options.out.mkdir(parents=True, exist_ok=True)
-        made = {"unit": options.unit, "nodes": NODES, "rounds": ROUNDS, "rows": rows}
-        (options.out / f"{kind}.json").write_text(json.dumps(made, indent=1) + "\n")
-        report(options.out)
+    kind = options.kind or "held"
+    if kind in ("namespaces", "unequal") and os.geteuid():
+        sys.exit(f"--{kind} needs root to make network namespaces: use sudo")
+    if kind != "report":
+        every = cases_of(kind)
+        unit = 1.0 if kind == "unequal" else options.unit
+        rows = measure([every[i] for i in options.cases or range(len(every))], unit, kind)
+        if options.cases:
+            return
+        made = {"unit": unit, "nodes": NODES, "rounds": every[0].spec.rounds, "rows": rows}
+        save(options.out, kind, made)
+    report(options.out)
 
 
 if __name__ == "__main__":

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import importlib.util
+import json
 import sys
 from pathlib import Path
 from types import ModuleType
 
 import pytest
 
-SCRIPT = Path(__file__).parents[2] / "suites" / "bench" / "network.py"
+ROOT = Path(__file__).parents[2]
+SCRIPT = ROOT / "suites" / "bench" / "network.py"
 
 
 @pytest.fixture(scope="module")
@@ -37,3 +39,15 @@ def test_delayed_messages_take_at_least_the_simulated_time(network: ModuleType) 
     ]
     for case in chosen:
         assert network.held(case, UNIT) / UNIT >= network.predicted(case), case.name
+
+
+@pytest.mark.parametrize("kind", ["held", "namespaces", "unequal"])
+def test_stored_measurements_are_compared_with_today_s_clock(
+    kind: str, network: ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If the clock has changed, `python suites/bench/network.py --report` updates them."""
+    stored = json.loads((ROOT / "results" / "network" / f"{kind}.json").read_text())
+    monkeypatch.setattr(network, "ROUNDS", stored["rounds"])
+    for row, case in zip(stored["rows"], network.cases_of(kind), strict=True):
+        del row["measured"]
+        assert row == pytest.approx(network.describe(case))
