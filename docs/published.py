@@ -25,14 +25,15 @@ authors'. To compute ours again, which takes minutes on a CPU, download
 [a9a](https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary/a9a) (2 MB) into a folder DIR:
 
 ```sh
-teleport-bench run published --data DIR --rerun    # the five suites with results
+teleport-bench run published --data DIR --rerun    # the five suites without deep networks
+teleport-bench run published/unequal_machines_2026 --rerun    # downloads CIFAR-10
 python docs/published.py                           # this page, from their records
 ```
 
 Without a9a, `run` skips ProxSkip and executes the others.
 
 *Reproduced* means that a result of the paper is compared below. *Runs* means that none is. The
-suites that train deep networks or read gigabytes have only been run at
+other suites that train deep networks or read gigabytes have only been run at
 [small scale](#the-large-suites), and their results are **not reproduced**. `assumed` in each suite
 says where it differs from the original.
 """
@@ -40,8 +41,9 @@ says where it differs from the original.
 LARGE_SUITES = """\
 ## The large suites
 
-`run published` skips the suites without results above. Run one by its name, and look at its time
-and memory first. `--scale small` only shows that it works, and also applies to `run published`.
+`run published` skips the suites that train deep networks or read gigabytes. Run one by its name,
+and look at its time and memory first. `--scale small` only shows that it works, and also applies to
+`run published`.
 
 ```sh
 teleport-bench run published/qg_2021 --dry-run

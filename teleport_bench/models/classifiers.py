@@ -74,6 +74,30 @@ def lenet(input_shape: tuple[int, ...], n_classes: int) -> Chain:
     return Chain([*layers, Linear(84, n_classes)])
 
 
+@MODELS.register("gn_lenet")
+def gn_lenet(input_shape: tuple[int, ...], n_classes: int) -> nn.Module:
+    """A LeNet of three convolutions with GroupNorm: 85,354 parameters for 3x32x32 and 10 classes.
+
+    Three 5x5 convolutions of 32, 32 and 64 filters, each with GroupNorm in 2 groups, overlapping
+    max pooling (3x3, stride 2) and ReLU, and then one linear layer. Only the first stage pools
+    before its norm. This is the GN-LeNet of Hsieh et al. (2020, "The non-IID data quagmire of
+    decentralized machine learning").
+    """
+    channels, height, width = input_shape
+    if height < 15 or width < 15:
+        raise UserError(
+            f"gn_lenet needs images of at least 15x15, got {height}x{width}: use logistic or mlp"
+        )
+    layers: list[nn.Module] = [nn.Conv2d(channels, 32, 5, padding=2), nn.MaxPool2d(3, 2)]
+    layers += [nn.GroupNorm(2, 32), nn.ReLU()]
+    for filters in (32, 64):
+        layers += [nn.Conv2d(32, filters, 5, padding=2), nn.GroupNorm(2, filters)]
+        layers += [nn.MaxPool2d(3, 2), nn.ReLU()]
+    # Each pooling turns s pixels into (s - 1) // 2.
+    flat = 64 * ((height - 7) // 8) * ((width - 7) // 8)
+    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(flat, n_classes))
+
+
 @MODELS.register("resnet20")
 def resnet20(
     input_shape: tuple[int, ...],

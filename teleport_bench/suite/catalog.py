@@ -40,6 +40,7 @@ TOO_LARGE_FOR_GROUPS = frozenset(
         "published/qg_2021",
         "published/relaysum_2021_cifar10",
         "published/spectral_gap_2022_cifar10",
+        "published/unequal_machines_2026",
     }
 )
 """The suites that train deep networks or read gigabytes, and reproduce no published number yet.

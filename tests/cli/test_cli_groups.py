@@ -28,10 +28,10 @@ def executed(monkeypatch):
     return names
 
 
-def test_the_published_suites_that_run_together_are_those_with_results(bench, executed, tmp_path):
+def test_the_published_suites_that_run_together_are_the_small_ones(bench, executed, tmp_path):
     done = bench("run", "published", "--out", tmp_path)
     assert done.code == 0
-    assert set(executed) == REPRODUCED
+    assert set(executed) == REPRODUCED - TOO_LARGE_FOR_GROUPS
     assert set(of_group("published")) == REPRODUCED | TOO_LARGE_FOR_GROUPS
     assert all(name in done.err for name in TOO_LARGE_FOR_GROUPS)
     assert "Claims" not in done.out  # these suites have none

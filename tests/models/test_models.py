@@ -21,7 +21,9 @@ from teleport_bench.core.registry import MODELS
 from teleport_bench.models import layers
 
 MNIST = (1, 28, 28)
-REGISTERED = [name for name in MODELS.names() if name not in ("gpt", "pretrained")]  # for texts
+MODULES = ("gn_lenet", "gpt", "pretrained")
+"""The models that are torch modules, and no chains of built-in layers."""
+REGISTERED = [name for name in MODELS.names() if name not in MODULES]
 
 
 def plain_lenet():
@@ -201,6 +203,14 @@ def leaves(chain):
 )
 def test_models_have_the_expected_number_of_parameters(name, shape, count):
     assert build(name, shape).n_params == count
+
+
+def test_gn_lenet_has_its_published_size_and_fits_every_image_that_it_accepts():
+    assert sum(p.numel() for p in build("gn_lenet", CIFAR).parameters()) == 85_354
+    for shape in (CIFAR, MNIST, (2, 15, 22), (1, 23, 16)):
+        assert build("gn_lenet", shape, 7)(torch.zeros(2, *shape)).shape == (2, 7)
+    with pytest.raises(UserError, match="15x15, got 14x32"):
+        build("gn_lenet", (3, 14, 32))
 
 
 @pytest.mark.parametrize(
