@@ -470,8 +470,8 @@ def section_of_unequal_links(made: dict[str, Any]) -> str:
     upload, download = (", ".join(f"{r / 1e6:g}" for r in rates) for rates in (UPLOAD, DOWNLOAD))
     return f"""## Links of unequal bandwidth
 
-The seconds of {made["rounds"]} rounds of {NODES} nodes, with vectors of 100 kB and gradients of 0.1 s.
-The nodes send {upload} MB/s and receive {download} MB/s.
+The seconds of {made["rounds"]} rounds of {NODES} nodes, with vectors of 100 kB and gradients of
+0.1 s. The nodes send {upload} MB/s and receive {download} MB/s.
 The first is the hub of the star. "model" is what `tb.simulate` computes, and "events" is the time
 in an [event simulation](../../docs/costs.md#how-far-simulated-time-is-right) with fair sharing.
 

@@ -152,7 +152,7 @@ SIZES: dict[str, Sizes] = {
     "cifar10": (50_000, 10_000, (3, 32, 32)),
 }
 """The numbers of training and test images, and the image shape, of each known data set. They reveal
-incomplete downloads.
+incomplete downloads. All have 10 classes.
 """
 
 
@@ -172,6 +172,11 @@ def training_size(data: Mapping[str, Any]) -> int | None:
     n_left = n_images - _count_held_out(data["validation"], n_images)
     n_used = data["limit"] or n_left
     return n_used if 0 < n_used <= n_left else None
+
+
+def image_format(data: Mapping[str, Any]) -> tuple[tuple[int, ...], int] | None:
+    """Return the shape of a known data set's images and its number of classes, or else None."""
+    return (SIZES[data["name"]][2], 10) if DATA.built_in_name(data) in SIZES else None
 
 
 def _count_held_out(validation: Held, n_images: int) -> int:

@@ -506,6 +506,11 @@ class Problem(ABC):
         """The number of trained parameters of a model, P."""
 
     @property
+    def planned_n_params(self) -> int:
+        """`n_params` for planning budgets. Override it if that is possible without the data."""
+        return self.n_params
+
+    @property
     @abstractmethod
     def metrics(self) -> tuple[str, ...]:
         """The names of the metrics that `FleetProblem.evaluate` returns.

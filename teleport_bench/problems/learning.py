@@ -46,7 +46,7 @@ from teleport_bench.data.conventions import (
     with_channel,
     with_channels_first,
 )
-from teleport_bench.data.hub import training_size
+from teleport_bench.data.hub import image_format, training_size
 from teleport_bench.data.next_tokens import has_unshifted_labels
 from teleport_bench.data.partition import (
     Shards,
@@ -58,7 +58,7 @@ from teleport_bench.data.partition import (
 )
 from teleport_bench.data.samples import leaves, map_leaves
 from teleport_bench.data.tokenizer import with_tokenizer_of
-from teleport_bench.models import Chain
+from teleport_bench.models import Chain, classifiers
 from teleport_bench.models.as_layers import ChainModule, recognised
 from teleport_bench.models.copying import copy_of
 from teleport_bench.models.footprint import Footprint, footprint_of
@@ -252,6 +252,17 @@ class Learning(Problem):
     @property
     def n_params(self) -> int:
         return self.untried_network.n_params
+
+    @functools.cached_property
+    def planned_n_params(self) -> int:
+        images = image_format(self.data)
+        name = MODELS.built_in_name(self.model)
+        if not (images and name and hasattr(classifiers, name)):
+            return self.n_params
+        model = seeded(lambda: MODELS.build(self.model, *images), 0)
+        if isinstance(model, Chain):
+            return model.n_params
+        return sum(parameter.numel() for parameter in model.parameters())
 
     def parameter_layers(self) -> Layers:
         network = self.untried_network

@@ -185,7 +185,7 @@ class Planner:
             if has_sizes:
                 raise
             return None  # such as a graph that does not exist, which is reported with the others
-        n_params = run.problem.n_params if has_sizes else 1
+        n_params = run.problem.planned_n_params if has_sizes else 1
         amount = amount_of(spec.seed)
         rehearsed = run.rehearse(n_params)
 
