@@ -372,7 +372,7 @@ class Account:
 
     def _token_size(self, calls: RoundCalls) -> int:
         """Return the bytes of a model with the state that moves with it."""
-        return (self._carried + calls.added_tensors) * self.vector
+        return (self._carried + calls.added_tensors) * self.vector + calls.extra_state
 
     def _can_defer(self, t: int) -> bool:
         """Whether round t ends with a gossip, which the next holders can receive instead."""

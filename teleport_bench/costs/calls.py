@@ -34,10 +34,8 @@ READS_VALUES = frozenset(
 )
 """The functions of torch through which the values of a tensor reach Python."""
 
-CUTS = frozenset(
-    {"__getitem__", "chunk", "narrow", "split", "split_with_sizes", "tensor_split", "unfold"}
-)
-"""The functions of torch that may return all columns of a short vector, but not of a long one."""
+CUTS = frozenset({"chunk", "narrow", "split", "split_with_sizes", "tensor_split", "unfold"})
+"""Like a slice, these functions may return all columns of a short vector, but not of a long one."""
 
 
 Place = tuple[CodeType, int]
@@ -107,6 +105,9 @@ class RoundCalls(NamedTuple):
     losses: tuple[int, ...] = ()
     """A node's calls of `Round.loss`, listed as its gradients are; empty if there is none."""
 
+    extra_state: int = 0
+    """The bytes by which the tensors of a moving state differ from as many parameter vectors."""
+
     @property
     def phases(self) -> list[list[Gossip]]:
         """The gossips of each phase."""
@@ -135,6 +136,9 @@ class MessageSizes:
 
     compressed_part: Callable[[int], int] | None = None
     """The result of `Round.compress` for another number of values than the model's."""
+
+    measures_state: bool = False
+    """Whether models move, and the algorithm does not declare which tensors move with them."""
 
     def of_message(self, width: int | None, *, compressed: bool) -> int:
         """Return the bytes of so many values, or with None of a whole vector."""
@@ -219,8 +223,10 @@ class Dependence(TorchFunctionMode):
         self.places.add(_calling_place())
         with self.operation():
             depth = self.depth([args, kwargs])
-            self.has_cut |= name in CUTS
-            if name in READS_VALUES or _selects_by_values(name, args):
+            indices = args[1] if name == "__getitem__" else ()
+            indices = indices if isinstance(indices, tuple) else (indices,)
+            self.has_cut |= name in CUTS or bool(_bounds(indices))
+            if name in READS_VALUES or _selects_by_values(indices):
                 self.read_values = True
                 self._least_depth = depth
             result = func(*args, **kwargs)
@@ -228,13 +234,16 @@ class Dependence(TorchFunctionMode):
         return result
 
 
-def _selects_by_values(name: str, args: Sequence[Any]) -> bool:
-    """Tell whether a call of torch is an index whose values decide the shape of the result."""
-    if name != "__getitem__":
-        return False
-    indices = args[1] if isinstance(args[1], tuple) else (args[1],)
-    bounds = [[i.start, i.stop, i.step] for i in indices if isinstance(i, slice)]
-    return any(x.dtype == torch.bool for x in tensors_in(indices)) or bool([*tensors_in(bounds)])
+def _selects_by_values(indices: Sequence[Any]) -> bool:
+    """Tell whether the values of some indices decide the shape of what they select."""
+    has_mask = any(x.dtype == torch.bool for x in tensors_in(indices))
+    return has_mask or any(isinstance(bound, Tensor) for bound in _bounds(indices))
+
+
+def _bounds(indices: Sequence[Any]) -> list[object]:
+    """Return the starts, ends and steps that the slices among some indices have."""
+    slices = (index for index in indices if isinstance(index, slice))
+    return [bound for s in slices for bound in (s.start, s.stop, s.step) if bound is not None]
 
 
 def _calling_place() -> Place:
@@ -281,6 +290,7 @@ class WatchedRound:
         self._batches: set[int] = set()
         self._n_compressions = 0
         self._n_params = 0
+        self._extra_state = 0
         self.picks_messages = False
         """Whether the step has used `senders` or `neighbours`, whose costs only a run can tell."""
         self.read_layers = False
@@ -291,8 +301,19 @@ class WatchedRound:
     def step(self, algorithm: Algorithm, state: State) -> State:
         """Let the algorithm take its step on this round, and return the new state."""
         self._n_params = state["x"].shape[1]
+        if self._sizes.measures_state:
+            self._measure(state)
         with self.dependence:
             return algorithm.step(state, cast(Round, self))
+
+    def _measure(self, state: State) -> None:
+        """Note the size of the tensors in a state that are unlike the parameters."""
+        x = state["x"]
+        for name, tensor in state.items():
+            if name != "momentum" and (tensor.shape, tensor.dtype) != (x.shape, x.dtype):
+                count = tensor.numel() // (len(x) if tensor.shape[:1] == x.shape[:1] else 1)
+                size = self._sizes.value if tensor.dtype == x.dtype else tensor.itemsize
+                self._extra_state += count * size - self._sizes.vector
 
     def calls(self, added_tensors: int) -> RoundCalls:
         """Return the calls so far, of a step whose state had so many more tensors than at first."""
@@ -300,13 +321,15 @@ class WatchedRound:
         gradients = tuple(self._gradients[i] for i in range(max(phases, default=0) + 1))
         gossips = self._sizes.of_round(self._gossips)
         losses = tuple(self._losses[i] for i in range(len(gradients))) if self._losses else ()
-        return RoundCalls(gossips, gradients, len(self._batches), added_tensors, losses)
+        return RoundCalls(
+            gossips, gradients, len(self._batches), added_tensors, losses, self._extra_state
+        )
 
     @property
     def depends_on_width(self) -> bool:
         """Whether the sizes of messages may be others for another number of parameters."""
-        if not self._gossips:
-            return False
+        if self._extra_state or not self._gossips:
+            return bool(self._extra_state)
         return self.dependence.has_cut or any(g.width is not None for g in self._gossips)
 
     @property

@@ -125,6 +125,7 @@ class CallsByRound:
                 kind["batches"],
                 kind["added_tensors"],
                 tuple(kind.get("losses", ())),
+                kind.get("extra_state", 0),
             )
             for kind in stored["kinds"]
         ]

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.costs.account import COUNTED
-from teleport_bench.costs.rounds import CallsByRound, CountedCalls, RehearsedCalls
+from teleport_bench.costs.rounds import SMALL, CallsByRound, CountedCalls, RehearsedCalls
 from teleport_bench.engine.context import Context
 from teleport_bench.spec.run import Run
 
@@ -67,10 +67,11 @@ class Tally:
         return self.counted
 
     def calls_to_store(self, rounds: int) -> dict[str, Any] | None:
-        """Return the calls of so many rounds, if a report could not rehearse them without data."""
+        """Return the calls of so many rounds, if a report could not rehearse them cheaply."""
         if self.counted is not None and self.counted.is_uncertain:
             return self.counted.to_json()
-        if not self._rehearsed.step.layers.were_read:
+        needs_long_vectors = self._rehearsed.shape[1] > SMALL
+        if not (self._rehearsed.step.layers.were_read or needs_long_vectors):
             return None
         known = self._rehearsed if self.counted is None else self.counted
         calls = CallsByRound()

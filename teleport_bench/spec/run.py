@@ -26,7 +26,14 @@ from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.layers import DeferredLayers, give_layers
 from teleport_bench.core.node_data import NodeData
 from teleport_bench.core.references import renewed
-from teleport_bench.core.registry import MIXINGS, OPTIMIZERS, TOPOLOGIES, Choice, named_by
+from teleport_bench.core.registry import (
+    MIXINGS,
+    OPTIMIZERS,
+    TOPOLOGIES,
+    Choice,
+    named_by,
+    of_this_package,
+)
 from teleport_bench.core.strict_model import StrictModel, error_at, python_values
 from teleport_bench.costs.account import Account
 from teleport_bench.costs.calls import MessageSizes
@@ -373,12 +380,20 @@ class Run(OfRun):
         if method.communication in ("gossip", "periodic"):
             without_links = frozenset(n for n, W in self.relays.items() if not entries_between(W))
         compressed = method.compressor.size(n_params) if method.compressor else vector
+        declares_state = not all(map(of_this_package, (method.tensors, method.carried)))
+        measures_state = method.activation != "all" and not declares_state
         compressed_part = method.compressor.size if method.compressor else None
         step = Step(
             build=functools.partial(build_algorithm, spec.algorithm),
             shape=(spec.n_active, n_params),
             sizes=MessageSizes(
-                vector, compressed, declared, without_links, spec.dtype.itemsize, compressed_part
+                vector,
+                compressed,
+                declared,
+                without_links,
+                spec.dtype.itemsize,
+                compressed_part,
+                measures_state,
             ),
             beta=spec.momentum,
             nesterov=spec.nesterov,

@@ -119,6 +119,20 @@ def test_the_counted_bytes_are_sent(together):
     assert sent == counted
 
 
+@pytest.mark.parametrize("dim", [8, 5000])
+def test_a_narrow_tensor_of_the_state_moves_at_its_size(together, dim):
+    def start(_, x, *, momentum):  # noqa: ARG001
+        return {"x": x, "count": torch.zeros(len(x), 1), "half": x[:, : x.shape[1] // 2].clone()}
+
+    def step(state, r):
+        return state | {"x": r.mix(descend(state, r)), "count": state["count"] + 1}
+
+    problem = {"name": "quadratic", "family": "paper", "dim": dim}
+    spec = a_run(step, MOVING | {"start": start}, active=3, problem=problem)
+    sent, counted = as_simulated(together, spec, N)
+    assert sent == counted
+
+
 @pytest.mark.parametrize("rounds", [3, pytest.param(140, marks=pytest.mark.extended)])
 def test_a_node_sends_one_byte_to_say_whether_a_message_follows(together, rounds):
     sent, counted = as_simulated(together, a_run(some_senders, rounds=rounds, eval_every=100), N)
