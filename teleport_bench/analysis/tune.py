@@ -377,7 +377,7 @@ def _count_gradients(spec: RunSpec, record: Record, rounds: int) -> int:
     if record.calls is not None:
         calls = CallsByRound()
         calls.extend_from_json(record.calls)
-    account = spec.resolve().account(calls, record.problem.get("parameters", 1))
+    account = spec.resolve(record.node_data).account(calls, record.problem.get("parameters", 1))
     return int(Spending(account, "gradients").after(rounds))
 
 

@@ -54,12 +54,16 @@ class NodeData:
         Raises:
             UserError: If the samples of the problem have no classes.
         """
+        if self.counts.shape[1] < 2:
+            raise UserError(
+                "the labels of the nodes are needed, but the samples of this problem have no "
+                "classes: use a problem such as classification"
+            )
+        return self.counts
+
+    @functools.cached_property
+    def counts(self) -> NDArray[np.int64]:
+        """The same as `labels`, but samples without classes count as one class."""
         if "labels" not in self.read:
-            counts = self._count()
-            if counts.shape[1] < 2:
-                raise UserError(
-                    "the labels of the nodes are needed, but the samples of this problem have no "
-                    "classes: use a problem such as classification"
-                )
-            self.read["labels"] = counts.tolist()
+            self.read["labels"] = self._count().tolist()
         return np.array(self.read["labels"], dtype=np.int64)

@@ -306,7 +306,7 @@ def _has_other_costs(record: Record) -> bool:
     if not record.made.code.get("plugins") or not record.curves:
         return False
     try:
-        run = RunSpec.model_validate(record.spec).resolve()
+        run = RunSpec.model_validate(record.spec).resolve(record.node_data)
     except UserError:  # its plugin is not loaded
         return False
     if is_built_in(run.algorithm):

@@ -44,6 +44,7 @@ FIRST_STYLES = {
     "choco_sgd": (OLIVE, "s"),
     "client_sampling": (GREEN, "s"),
     "d2": (MAGENTA, "*"),
+    "d_cliques": (OCHRE, "p"),
     "dcd": (MAGENTA, "p"),
     "decentlam": (OLIVE, "h"),
     "deep_squeeze": (GREEN, "8"),
@@ -57,6 +58,7 @@ FIRST_STYLES = {
     "local_sgd": (TEAL, "<"),
     "momentum_tracking": (OLIVE, "P"),
     "moshpit": (BLACK, "P"),
+    "motef": (WINE, "P"),
     "nids": (TEAL, "h"),
     "noloco": (GREY, "o"),
     "proxskip": (MAGENTA, "D"),
@@ -103,6 +105,7 @@ DASHES: dict[str, tuple[float, ...]] = {
     "u_equi_static": (2, 1, 1, 3),
     "od_equi_dyn": (5, 1, 3, 1),
     "dynamic_regular": (2, 3),
+    "d_cliques": (4, 3),
 }
 """Dash patterns, as lengths of dashes and gaps in line widths. Each is short enough to repeat
 within a legend entry.

@@ -9,8 +9,9 @@ import torch
 from teleport_bench.algorithms import Algorithm
 from teleport_bench.conditions.itinerary import chooses_holders
 from teleport_bench.core.earlier_names import adopt_earlier_attributes
-from teleport_bench.core.errors import ComponentError
+from teleport_bench.core.errors import ComponentError, UserError
 from teleport_bench.core.global_settings import default_settings
+from teleport_bench.core.node_data import NodeData
 from teleport_bench.core.registry import (
     ALGORITHMS,
     PROBLEMS,
@@ -24,7 +25,7 @@ from teleport_bench.problems import Problem
 from teleport_bench.problems.learning import Learning
 from teleport_bench.spec.schedules import Factor
 from teleport_bench.spec.settings import Settings
-from teleport_bench.topologies import AnyTopology, checked_topology
+from teleport_bench.topologies import AnyTopology, checked_topology, needs_labels
 
 
 def build_algorithm(choice: Choice) -> Algorithm:
@@ -65,9 +66,21 @@ def _build_in_float64(choice: Choice) -> Learning:
     return problem
 
 
-def graphs_of(spec: Settings, method: Algorithm) -> AnyTopology:
-    """Return the validated graphs on which an algorithm mixes, given the run's topology."""
-    graphs = method.graphs(spec.topology, spec.n_active, spec.seed)
+def graphs_of(spec: Settings, method: Algorithm, nodes: NodeData | None = None) -> AnyTopology:
+    """Return the validated graphs on which an algorithm mixes, given the run's topology.
+
+    Without `nodes` no data are read, and a topology that asks for labels sees a single class.
+    """
+    choice = spec.topology
+    if needs_labels(choice):
+        if method.activation != "all" or spec.n_active != spec.nodes:
+            raise UserError(
+                f"'{choice['name']}' links nodes by their labels, but the models of "
+                f"{spec.algorithm['name']} do not each stay at one of all nodes: use another graph"
+            )
+        if nodes is not None:
+            choice = Choice(choice | {"label_counts": nodes.counts.tolist()})
+    graphs = method.graphs(choice, spec.n_active, spec.seed)
     what = f"algorithm '{spec.algorithm['name']}': its graph"
     # columns of an algorithm's own graphs may only sum to 1 on average, as in Epidemic Learning
     return checked_topology(graphs, what, spec.n_active, columns=False)

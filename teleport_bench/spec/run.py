@@ -300,7 +300,6 @@ class RunSpec(Settings, OfRunSpec):
             placement=Placement(algorithm.activation, member, self.away, itinerary),
             algorithm=algorithm,
             problem=problem,
-            graphs_before_faults=graphs_of(self, algorithm),
             # with a budget, the fleet applies the schedule as the budget is spent
             schedule=constant_factor if self.budget else schedule_of(self),
             optimizer=OPTIMIZERS.build(self.optimizer),
@@ -323,8 +322,6 @@ class Run(OfRun):
     """The algorithm; every run has its own instance."""
     problem: Problem
     """The problem, which is shared with other runs."""
-    graphs_before_faults: AnyTopology
-    """The algorithm's communication graphs, before message loss and outages are applied."""
     schedule: Factor
     """The factor on the step size, as a function of the round."""
     optimizer: Optimizer
@@ -465,6 +462,15 @@ class Run(OfRun):
         # Other optimisers keep their vectors side by side, and one more column for the step count.
         width = n_params if is_sgd else self.optimizer.vectors * n_params + 1
         return (nodes if stays else rows), width
+
+    @functools.cached_property
+    @default_settings()
+    def graphs_before_faults(self) -> AnyTopology:
+        """The algorithm's communication graphs, before message loss and outages are applied.
+
+        They are built when first needed, since a graph that depends on labels reads the data.
+        """
+        return graphs_of(self.spec, self.algorithm, self.node_data)
 
     @functools.cached_property
     @default_settings()

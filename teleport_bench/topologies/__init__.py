@@ -78,6 +78,8 @@ def topology(name: str | Mapping[str, Any], n_nodes: int, **options: Any) -> Any
 @default_settings()
 def _build(choice: Choice, n_nodes: int) -> AnyTopology:
     """Build and validate a topology, once for each choice and size."""
+    if needs_labels(choice):  # there are no data, as when settings are validated
+        choice = Choice(choice | {"label_counts": [[1] for _ in range(n_nodes)]})
     built = TOPOLOGIES.build(choice, n_nodes)
     return checked_topology(built, f"topology '{choice['name']}'", n_nodes)
 
@@ -87,6 +89,11 @@ def with_run_seed(choice: Choice, seed: int) -> Choice:
     if "seed" in choice and choice["seed"] is None:
         return Choice(choice | {"seed": seed})
     return choice
+
+
+def needs_labels(choice: Choice) -> bool:
+    """Tell whether a topology has the option `label_counts`, and leaves it to the run."""
+    return "label_counts" in choice and choice["label_counts"] is None
 
 
 TOLERANCE = 1e-6

@@ -561,6 +561,38 @@ def accelerated_gossip(c: Case) -> list[Array]:
     return out
 
 
+@loop_of("motef")
+def motef(c: Case) -> list[Array]:
+    """In the paper's order, which begins with x, and with the copies themselves."""
+    gamma, weight = c.run.algorithm["consensus_lr"], c.run.algorithm["gradient_weight"]
+    pull = gamma * (c.matrix(0) - np.eye(c.run.nodes))
+    X = H = c.x0
+    M = V = c.g(0, 0, X)
+    G, out = top_half(V), []
+    for t, eta in enumerate(c.eta):
+        X = X + pull @ H - eta * V
+        H = H + top_half(X - H)
+        out.append(X)
+        if t + 1 < len(c.eta):
+            change = weight * (c.g(t + 1, 0, X) - M)
+            M, V = M + change, V + pull @ G + change
+            G = G + top_half(V - G)
+    return out
+
+
+@loop_of("d_cliques")
+def d_cliques(c: Case) -> list[Array]:
+    graphs = c.run.resolve().graphs_before_faults
+    x, m, out = c.x0, np.zeros_like(c.x0), []
+    for t, eta in enumerate(c.eta):
+        g = c.g(t, 0, x) - c.decay * x
+        shared = np.array([g[graphs.clique == own].mean(0) for own in graphs.clique])
+        m = c.beta * m + shared + c.decay * x
+        x = graphs.matrix().numpy() @ (x - eta * m)
+        out.append(x)
+    return out
+
+
 VARIANTS = [
     pytest.param(name, settings, id=f"{name}-{'-'.join(settings) or 'plain'}")
     for name in NAMES
@@ -582,6 +614,7 @@ OPTIONS: list[tuple[str, dict[str, Any], dict[str, Any]]] = [
     ("moshpit", {"group_size": 2}, {"nodes": 7}),
     ("moshpit", {"local_steps": 2}, {"nodes": 9, "away": {"share": 0.3, "spell": 2}}),
     ("d2", {}, NESTEROV),
+    ("d_cliques", {"clique_size": 3}, {"nodes": 11, "momentum": 0.7, "weight_decay": 0.2}),
     ("qg_dsgdm", {}, NESTEROV),
     ("nids", {"consensus_lr": 0.7}, {}),
     ("proxskip", {"probability": 0.5}, {"topology": "complete"}),
