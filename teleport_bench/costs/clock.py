@@ -200,7 +200,8 @@ class Clock:
     def _all_reduce(self, ready: Floats, reduce: AllReduce) -> Floats:
         """Return when an all-reduce ends, which begins when the last node of a group is ready."""
         end = np.empty_like(ready)
-        for group, part in zip(reduce.groups or [slice(None)], reduce.parts, strict=True):
+        groups = reduce.groups or [np.arange(len(ready))]
+        for group, part in zip(groups, reduce.parts, strict=True):
             steps, duration = self._machines.all_reduce(part)
             for step, repetitions in steps:
                 self._sent[step.source] += repetitions * step.bytes_by_source

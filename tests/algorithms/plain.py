@@ -20,7 +20,14 @@ PLAIN: dict[str, dict[str, Any]] = {
     "proxskip": {"probability": 1.0},
     "teleportation_compressed": ALL,
     "slowmo": {"slow_momentum": 0.0},
+    "streaming_diloco": {"fragments": 1, "outer_lr": 1.0, "outer_momentum": 0.0},
 }
+
+SIGNED = ("demo",)
+"""Methods that step along a sign, and so have none of the rates of SGD."""
+
+USE_TORCH = ("demo", "streaming_diloco")
+"""Methods that call torch between the operations of a round, so that C++ cannot replay them."""
 
 ADAPTS_LAST = ("dcd",)
 """Methods that add the step of a round after the gossip."""

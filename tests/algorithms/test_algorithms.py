@@ -12,7 +12,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
-from plain import HALF, PLAIN
+from plain import HALF, PLAIN, USE_TORCH
+from scipy import fft
 from watched import Gradient, WatchedFleet, first_round
 
 from teleport_bench import RunSpec, native, topology
@@ -593,6 +594,49 @@ def d_cliques(c: Case) -> list[Array]:
     return out
 
 
+@loop_of("demo")
+def demo(c: Case) -> list[Array]:
+    """On a model that is one vector."""
+    options, (n, P) = c.run.algorithm, c.x0.shape
+    side = max(d for d in range(1, options["chunk"] + 1) if P % d == 0)
+    x, m, out = c.x0, np.zeros_like(c.x0), []
+    for t, eta in enumerate(c.eta):
+        m = options["decay"] * m + eta * (c.g(t, 0, x) - c.decay * x)
+        q = fft.dct(m.reshape(n, -1, side), norm="ortho")
+        is_sent = np.argsort(np.argsort(-np.abs(q))) < options["keep"]
+        m = m - fft.idct(q * is_sent, norm="ortho").reshape(n, P)
+        mean = (q * is_sent).sum(0) / np.maximum(is_sent.sum(0), 1)
+        x = (1 - eta * c.decay) * x - eta * np.sign(fft.idct(mean, norm="ortho")).ravel()
+        out.append(x)
+    return out
+
+
+@loop_of("streaming_diloco")
+def streaming_diloco(c: Case) -> list[Array]:
+    """With one count of steps over all rounds, and a list of the fragments that are travelling."""
+    options, H, P = c.run.algorithm, c.steps, c.x0.shape[1]
+    F, mu, alpha = min(options["fragments"], H), options["outer_momentum"], options["local_share"]
+    x, m, z, u = c.x0, np.zeros_like(c.x0), c.x0[0].copy(), np.zeros(P)
+    arrives_at, out = {}, []
+    for step in range(1, H * len(c.eta) + 1):
+        t, h = divmod(step - 1, H)
+        m = c.beta * m + c.g(t, h, x)
+        x = x - c.eta[t] * m
+        for f in range(F):
+            if (step - (f + 1) * H // F) % H == 0:
+                part = np.arange(f * P // F, (f + 1) * P // F)
+                d = (z[part] - x[:, part]).mean(0)
+                u[part] = mu * u[part] + d
+                z[part] -= options["outer_lr"] * (d + mu * u[part])
+                arrives_at[step + options["delay"]] = part, z[part]
+        if step in arrives_at:
+            part, outer = arrives_at[step]
+            x[:, part] = alpha * x[:, part] + (1 - alpha) * outer
+        if h == H - 1:
+            out.append(x)
+    return out
+
+
 VARIANTS = [
     pytest.param(name, settings, id=f"{name}-{'-'.join(settings) or 'plain'}")
     for name in NAMES
@@ -614,6 +658,9 @@ OPTIONS: list[tuple[str, dict[str, Any], dict[str, Any]]] = [
     ("moshpit", {"group_size": 2}, {"nodes": 7}),
     ("moshpit", {"local_steps": 2}, {"nodes": 9, "away": {"share": 0.3, "spell": 2}}),
     ("d2", {}, NESTEROV),
+    ("demo", {"chunk": 8, "keep": 2, "decay": 0.9}, {"problem": NOISY | {"dim": 18}}),
+    ("streaming_diloco", {"local_steps": 5, "fragments": 2, "delay": 4}, {"momentum": 0.5}),
+    ("streaming_diloco", {"local_steps": 6, "fragments": 3, "delay": 1, "local_share": 0.5}, {}),
     ("d_cliques", {"clique_size": 3}, {"nodes": 11, "momentum": 0.7, "weight_decay": 0.2}),
     ("qg_dsgdm", {}, NESTEROV),
     ("nids", {"consensus_lr": 0.7}, {}),
@@ -669,14 +716,14 @@ def test_algorithms_refuse_unbalanced_graphs_that_their_equations_exclude(name: 
 @needs_compiler
 @pytest.mark.parametrize("name", NAMES)
 def test_engines_agree_and_rounds_are_replayed_and_captured(name: str) -> None:
-    """No algorithm of the package calls torch between the operations of a round."""
+    """Few algorithms of the package call torch between the operations of a round."""
     run = spec(name, schedule="cosine", momentum=0.6 if name in MOMENTUM else 0.0)
     fleet = Fleet([run], compiled=True)
     (replayed,) = [o.curves for o in fleet.advance()]
-    assert fleet.round_engine.tapes
+    assert bool(fleet.round_engine.tapes) == (name not in USE_TORCH)
     assert [o.curves for o in Fleet([run], compiled=True, replay=False).advance()] == [replayed]
     (in_torch,) = curves(run)
-    if name in ("d2", "dsgd", "gradient_tracking", "teleportation"):
+    if name in ("d2", "dsgd", "gradient_tracking", "motef", "teleportation", *USE_TORCH):
         graphed = Fleet([run])
         graphed.round_engine = GraphEngine(graphed.context)
         assert [o.curves for o in graphed.advance()] == [in_torch]

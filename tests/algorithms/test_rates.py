@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 import torch
 from numpy.typing import ArrayLike, NDArray
-from plain import ADAPTS_LAST, PLAIN
+from plain import ADAPTS_LAST, PLAIN, SIGNED
 
 from teleport_bench import RunSpec
 from teleport_bench.core.registry import ALGORITHMS, SCHEDULES, TOPOLOGIES
@@ -24,7 +24,7 @@ from teleport_bench.spec.schedules import Factor
 from teleport_bench.topologies import Topology
 from teleport_kernels import Mixing
 
-NAMES = ALGORITHMS.names()
+NAMES = [name for name in ALGORITHMS.names() if name not in SIGNED]
 COMPONENTS = {entry.name: entry.component for entry in ALGORITHMS}
 STEPS = [name for name in NAMES if "local_steps" in ALGORITHMS[name].options.model_fields]
 METHODS = [(name, steps) for name in NAMES for steps in ((1, 4) if name in STEPS else (1,))]

@@ -95,6 +95,22 @@ def test_later_outages_are_the_simulator_s(name: str, together: Together) -> Non
     assert sent_as_simulated(together, spec, 2, "simple")
 
 
+WITH_LAYERS: list[dict[str, Any]] = [
+    {"algorithm": "demo", "lr": 0.01},
+    {"algorithm": {"name": "streaming_diloco", "delay": 2, "local_share": 0.5}},
+    {"algorithm": {"name": "d_cliques", "clique_size": 2}},
+    {"algorithm": {"name": "motef", "compressor": "random_k"}},
+    {"algorithm": "dsgd", "optimizer": "muon", "lr": 0.01},
+]
+
+
+@pytest.mark.parametrize("settings", WITH_LAYERS, ids=str)
+def test_layers_labels_and_parts_are_the_simulator_s(settings: Any, together: Together) -> None:
+    spec = a_run("dsgd", problem=DIGITS | {"model": "mlp"}, **settings)
+    sent = sent_as_simulated(together, spec, 5, "simple")
+    assert sent == simulate(spec, Network(), [spec.rounds]).total_bytes[0]
+
+
 @pytest.mark.parametrize("size", [3, 7])
 def test_groups_reduce_among_their_present_nodes(size: int, together: Together) -> None:
     spec = a_run("moshpit", nodes=7, away={"share": 0.3, "spell": 2}, rounds=12)

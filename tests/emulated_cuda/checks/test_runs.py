@@ -35,6 +35,21 @@ def test_algorithms_with_options_that_change_their_messages() -> None:
     assert_like_the_cpu(small_run({"name": "relaysgd", "trees": 2}, topology="double_binary_trees"))
 
 
+@extended
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"algorithm": {"name": "demo", "chunk": 8, "keep": 4}},
+        {"algorithm": {"name": "streaming_diloco", "delay": 1, "local_share": 0.5}},
+        {"algorithm": {"name": "d_cliques", "clique_size": 2}},
+        {"optimizer": "muon"},
+    ],
+    ids=str,
+)
+def test_methods_that_use_layers_parts_or_labels(settings: dict[str, Any]) -> None:
+    assert_like_the_cpu(small_run(problem=DIGITS, nodes=4, lr=0.01, **settings), engine=None)
+
+
 REPLAYED: dict[str, dict[str, Any]] = {
     "nesterov": {"momentum": 0.9, "nesterov": True, "weight_decay": 0.01},
     "adamw": {"optimizer": "adamw"},

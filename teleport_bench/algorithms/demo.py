@@ -1,0 +1,79 @@
+"""DeMo: decoupled momentum, of which nodes only share the strongest frequencies."""
+
+from typing import Annotated
+
+import torch
+from pydantic import Field, PositiveInt
+from torch import Tensor
+
+from teleport_bench.algorithms.base import Algorithm, Round, State
+from teleport_bench.compressors.cosines import (
+    MAX_SIDE,
+    StrongestFrequencies,
+    from_frequencies,
+    to_frequencies,
+)
+from teleport_bench.core.registry import ALGORITHMS
+
+
+@ALGORITHMS.register("demo")
+class DeMo(Algorithm):
+    """DeMo: nodes share the strongest frequencies of their momenta, and step along the sign.
+
+        m_i <- beta m_i + eta grad F_i(x)
+        q_i  = the k largest entries of each chunk of DCT(m_i)      sent to all nodes
+        m_i <- m_i - IDCT(q_i)
+        q    = for each frequency, the mean of q_i over the nodes that have sent it
+        x   <- x - eta (sign(IDCT(q)) + lambda x)                   the same x at every node
+
+    DCT is the cosine transform of each chunk of a layer, and lambda is the run's `weight_decay`.
+    Every parameter moves by eta in a round, so the method needs step sizes like those of AdamW, and
+    a schedule that lowers them. The equations and defaults are those of the authors' code, where
+    the messages are an all-gather too. Indices of 16 bits are our choice, and so is treating a
+    convolution as a matrix with a row for each output channel.
+
+    Source: Peng, Quesnelle and Kingma 2024, "DeMo: Decoupled momentum optimization",
+    https://arxiv.org/abs/2411.19870.
+
+    Args:
+        decay: The decay rate beta of the momentum.
+        chunk: The longest side of a chunk. Each side is the largest divisor of the layer's that
+            does not exceed it.
+        keep: The number k of frequencies of each chunk that are sent.
+    """
+
+    label = "DeMo"
+    graph = "complete"  # the indices differ, so every node needs the message of every other
+    momentum = False  # it has its own, which is set by decay
+    nesterov = False  # the method is defined for the heavy ball
+    needs_common_start = True  # only momenta are shared, never the models
+    supports_outages = False  # a node that misses a step never catches up
+    supports_message_faults = False  # nor does one that takes another step than the rest
+
+    def __init__(
+        self,
+        *,
+        decay: Annotated[float, Field(ge=0, lt=1)] = 0.999,
+        chunk: Annotated[int, Field(gt=0, le=MAX_SIDE)] = 64,
+        keep: PositiveInt = 32,
+    ) -> None:
+        self.beta = decay
+        self.chunk = chunk
+        self.compressor = StrongestFrequencies(chunk, keep)
+
+    def start(self, x: Tensor, *, momentum: bool) -> State:
+        return {"x": x, "m": torch.zeros_like(x)}
+
+    def step(self, state: State, r: Round) -> State:
+        x = state["x"]
+        m = r.combine((self.beta, state["m"]), (r.lr, r.gradient(x)))
+        # the second half of a message marks the frequencies that it has
+        message = r.compress(to_frequencies(m, r.layers, self.chunk).repeat(1, 2))
+        own, _ = message.chunk(2, 1)
+        m = m - from_frequencies(own, r.layers, self.chunk)
+        mean, share_of_senders = r.mix(message).chunk(2, 1)
+        q = torch.where(share_of_senders > 0, mean / share_of_senders, 0)
+        direction = from_frequencies(q, r.layers, self.chunk)
+        # sign turns NaN into 0, which would hide that a run has diverged
+        direction = torch.where(direction.isnan(), direction, direction.sign())
+        return {"x": r.combine((1, x), (-r.lr, r.decayed(direction, x))), "m": m}

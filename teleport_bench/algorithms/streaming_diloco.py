@@ -1,0 +1,100 @@
+"""Streaming DiLoCo: DiLoCo that averages one fragment of the model at a time."""
+
+from typing import Annotated
+
+import torch
+from pydantic import Field, NonNegativeInt, PositiveFloat, PositiveInt
+
+from teleport_bench.algorithms.base import Algorithm, LocalSteps, Round, State
+from teleport_bench.core.errors import UserError
+from teleport_bench.core.registry import ALGORITHMS
+
+
+@ALGORITHMS.register("streaming_diloco")
+class StreamingDiLoCo(Algorithm):
+    """Streaming DiLoCo: the outer step of DiLoCo, for one fragment of the parameters after another.
+
+        x_i <- x_i after a step of the run's optimiser      H times in a round
+
+        after every (H / F)-th step, on the next of F fragments:
+        d    = z - mean(x)                  all-reduce; weighted if shards differ in size
+        u   <- mu u + d
+        z   <- z - outer_lr (d + mu u)
+        x_i <- alpha x_i + (1 - alpha) z    tau steps later
+
+    A round has the gradients and bytes of DiLoCo's, in F all-reduces that are F times smaller. With
+    F = 1, tau = 0 and alpha = 0 it is DiLoCo. The equations are those of Google's MaxText. Our
+    fragments are equal slices of the parameters, not sets of layers, so that they suit any model.
+
+    The paper also sends 4 bits for a value, which we do not. And it computes the tau steps while a
+    fragment travels, whereas simulated time never overlaps the two: here a delay shows what it
+    costs in accuracy, but saves no time.
+
+    Source: Douillard et al. 2025, "Streaming DiLoCo with overlapping communication: Towards a
+    distributed free lunch", https://arxiv.org/abs/2501.18512.
+
+    Args:
+        local_steps: The number H of steps between two all-reduces of a fragment. The default is our
+            choice for small problems.
+        fragments: The number F of fragments. At most H are used.
+        delay: The number tau of steps until the nodes use an outer step. It must be less than H.
+        local_share: The share alpha of a node's own fragment that it then keeps.
+        outer_lr: The step size of the outer step.
+        outer_momentum: The momentum mu of the outer step.
+    """
+
+    label = "Streaming DiLoCo"
+    optimizers = True  # the local steps are those of the run's optimiser
+    supports_outages = False  # the outer step follows the average, and has a state z and u
+    graph = "complete"  # a mix on this graph is the mean over all nodes
+    communication = "all_reduce"  # counted as a ring all-reduce, not as n (n - 1) messages
+
+    def __init__(
+        self,
+        *,
+        local_steps: LocalSteps = 4,
+        fragments: PositiveInt = 4,
+        delay: NonNegativeInt = 0,
+        local_share: Annotated[float, Field(ge=0, lt=1)] = 0.0,
+        outer_lr: PositiveFloat = 0.7,
+        outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9,
+    ) -> None:
+        if delay >= local_steps:
+            raise UserError(
+                f"a fragment must arrive before it is sent again, got delay = {delay} with "
+                f"local_steps = {local_steps}: lower the delay, or take more steps"
+            )
+        self.local_steps = local_steps
+        self.n_fragments = min(fragments, local_steps)
+        self.delay = delay
+        self.alpha = local_share
+        self.outer_lr = outer_lr
+        self.mu = outer_momentum
+
+    def step(self, state: State, r: Round) -> State:
+        x = state["x"]
+        is_first_round = "z" not in state
+        z = (x if is_first_round else state["z"]).clone()
+        u = torch.zeros_like(x) if is_first_round else state["u"].clone()
+        lr, mu = self.outer_lr, self.mu
+        fragment_after = self._fragments(x.shape[1])
+        for h in range(self.local_steps):
+            x = r.sgd_step(x, r.unweighted(r.gradient(x, h)), state.get("momentum"))
+            if part := fragment_after.get(h):
+                mean = r.mix(r.weighted(z, x)[:, part])
+                u[:, part] = r.combine((mu, u[:, part]), (1, z[:, part]), (-1, mean))
+                # written as in DiLoCo, so that exactly the mean remains for lr = 1 and mu = 0
+                z[:, part] = r.combine((1 - lr, z[:, part]), (lr, mean), (-lr * mu, u[:, part]))
+            sent_after = h - self.delay  # negative for a step of the round before
+            part = fragment_after.get(sent_after % self.local_steps)
+            if part and (sent_after >= 0 or not is_first_round):
+                x[:, part] = r.combine((self.alpha, x[:, part]), (1 - self.alpha, z[:, part]))
+        return state | {"x": x, "z": z, "u": u}
+
+    def _fragments(self, n_params: int) -> dict[int, slice]:
+        """Return the columns of each fragment, by the local step after which it is averaged."""
+        n = min(self.n_fragments, n_params)
+        return {
+            (f + 1) * self.local_steps // n - 1: slice(f * n_params // n, (f + 1) * n_params // n)
+            for f in range(n)
+        }

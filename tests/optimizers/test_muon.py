@@ -1,0 +1,92 @@
+"""Muon against torch.optim.Muon, and against the singular values that it should give."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import Tensor
+from watched import WatchedFleet
+
+import teleport_bench as tb
+
+DIGITS = {"name": "classification", "model": {"name": "mlp", "hidden": [96]}, "data": "digits"}
+
+
+def first_direction(gradients: dict[str, Tensor]) -> list[Tensor]:
+    muon = tb.OPTIMIZERS["muon"].component()
+    muon.layers = tb.Layers.of({name: g.shape[1:] for name, g in gradients.items()})
+    grad = muon.layers.join(gradients.values())
+    kept = [torch.zeros_like(grad), torch.zeros_like(grad)]
+    return muon.layers.split(muon.direction(grad, kept, torch.ones(len(grad), 1)))
+
+
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="this torch has no Muon")
+@pytest.mark.parametrize(
+    ("ours", "theirs"),
+    [
+        ({}, {}),
+        (
+            {"beta": 0.8, "nesterov": False, "iterations": 3, "scale": "match_rms_adamw"},
+            {"momentum": 0.8, "nesterov": False, "ns_steps": 3, "adjust_lr_fn": "match_rms_adamw"},
+        ),
+    ],
+)
+@pytest.mark.parametrize("rounded", [False, True])
+def test_a_run_takes_the_steps_of_torch(
+    ours: Any, theirs: Any, rounded: bool, compiled: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """At the gradients of the run. Torch iterates in bfloat16, unless that is turned off here."""
+    if not rounded:
+        monkeypatch.setattr(Tensor, "bfloat16", Tensor.clone)
+    optimizer = {"name": "muon", "adamw_factor": 0.5} | ours
+    settings = {"nodes": 1, "problem": DIGITS, "lr": 0.02, "weight_decay": 0.1, "rounds": 10}
+    run = tb.RunSpec(algorithm="dsgd", optimizer=optimizer, **settings)
+    layers = run.resolve().problem.parameter_layers()
+    seen = []
+
+    def on_round(_: int, state: Any, gradients: Any) -> None:
+        tensors = [state["x"], *(gradient.value for gradient in gradients)]
+        seen.append([[layer[0].double() for layer in layers.split(x)] for x in tensors])
+
+    WatchedFleet([run], on_round, compiled=compiled).advance()
+    (start,), *rounds = seen
+    parameters = [torch.nn.Parameter(x.clone()) for x in start]
+    matrices, vectors = ([p for p in parameters if p.ndim == ndim] for ndim in (2, 1))
+    assert {p.shape[0] > p.shape[1] for p in matrices} == {True, False}
+    muon = torch.optim.Muon(matrices, lr=0.02, weight_decay=0.1, **theirs)
+    adamw = torch.optim.AdamW(vectors, lr=0.01, weight_decay=0.2)
+    for _, gradients in rounds:
+        for parameter, gradient in zip(parameters, gradients, strict=True):
+            parameter.grad = gradient
+        muon.step()
+        adamw.step()
+    for first, last, expected in zip(start, rounds[-1][0], parameters, strict=True):
+        assert (last - expected).norm() < (0.1 if rounded else 1e-4) * (last - first).norm()
+
+
+def test_each_matrix_keeps_its_singular_vectors_and_gets_values_near_one() -> None:
+    rng = np.random.default_rng(0)
+    shapes = {"tall": (12, 3), "convolution": (4, 2, 3, 3), "bias": (5,), "scalar": ()}
+    sizes = np.array([1e-3, 1, 1e3])  # of three models
+    gradients = {
+        name: torch.from_numpy((rng.normal(size=(*shape, 3)) * sizes).T.reshape(3, *shape))
+        for name, shape in shapes.items()
+    }
+    tall, convolution, bias, scalar = first_direction(gradients)
+    for name, found, factor in (("tall", tall, 2), ("convolution", convolution, 1)):
+        U, s, V = np.linalg.svd(gradients[name].flatten(2).numpy(), full_matrices=False)
+        s = s / np.linalg.norm(s, axis=1, keepdims=True)
+        for _ in range(5):
+            s = 3.4445 * s - 4.775 * s**3 + 2.0315 * s**5
+        assert (np.abs(s - 1) < 0.35).all()
+        np.testing.assert_allclose(found.flatten(2), factor * U * s[:, None] @ V, atol=1e-10)
+    np.testing.assert_allclose(bias, gradients["bias"].sign(), atol=1e-2)
+    np.testing.assert_allclose(scalar, gradients["scalar"].sign(), atol=1e-2)
+
+
+def test_a_gradient_of_zero_gives_no_step() -> None:
+    (direction,) = first_direction({"frozen": torch.zeros(2, 3, 4)})
+    assert not direction.any()
