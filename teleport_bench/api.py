@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Iterable
 from pathlib import Path
 
-from teleport_bench.analysis.changed_weights import reasons_to_rerun
+from teleport_bench.analysis.changed_weights import changed_weights
 from teleport_bench.analysis.tune import tuned_runs
 from teleport_bench.core.errors import TeleportRuntimeWarning, counted
 from teleport_bench.execution.callbacks import Callback
@@ -104,7 +104,7 @@ def run_suite(
         except KeyboardInterrupt:
             print("interrupted: repeat the call to resume", file=sys.stderr)
             return load_results(folder)
-        for text in reasons_to_rerun(records.values()):
+        for text in changed_weights(records.values()):
             print(f"{suite.name}: {text}; use rerun=True to repeat all of them", file=sys.stderr)
         results = load_results(folder)
         reported = (records[run.spec.id] for run in tuned_runs(suite, records))

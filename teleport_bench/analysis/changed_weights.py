@@ -1,19 +1,14 @@
-"""Finds stored runs that were made with other plugins or pretrained weights than today's."""
+"""Finds stored runs that were made with other pretrained weights than today's."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 
-from teleport_bench.core.registry import PROBLEMS, outdated
+from teleport_bench.core.earlier_names import keep_earlier_names
+from teleport_bench.core.registry import PROBLEMS
 from teleport_bench.problems.learning import Learning
 from teleport_bench.record import Record
 from teleport_bench.spec.run import build_problem, canonical
-
-
-def reasons_to_rerun(records: Collection[Record]) -> list[str]:
-    """Return a sentence for each plugin or model that has changed since some runs were stored."""
-    plugin_versions = (record.made.code.get("plugins", {}) for record in records)
-    return [*outdated(plugin_versions), *changed_weights(records)]
 
 
 def changed_weights(records: Iterable[Record]) -> list[str]:
@@ -42,3 +37,6 @@ def changed_weights(records: Iterable[Record]) -> list[str]:
         for name, count in counts.items()
         if count
     ]
+
+
+keep_earlier_names(__name__)

@@ -11,6 +11,7 @@ from typing import Any, cast
 from teleport_bench.analysis.tune import tuned_runs
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, counted, first_few
+from teleport_bench.core.registry import edited_plugins
 from teleport_bench.problems.base import checked_description
 from teleport_bench.record import Record, Records
 from teleport_bench.record.corrections import faults_of
@@ -23,6 +24,7 @@ EARLIER_EPOCHS = "epochs also counted the gradients of nodes that were idle"
 EARLIER_SEARCH = "the search for k ended with a power of two, and not with k = n"
 CHANGED_DATA = "the data have changed"
 CHANGE_OF_DATA = "a change of the data"  # the same, in the note on tables
+EDITED = "another version of "  # followed by the name of a plugin
 
 CHECKSUMS = ("sha256", "clients_sha256")
 """The keys in a record's description of its data that depend on their content."""
@@ -30,7 +32,7 @@ CHECKSUMS = ("sha256", "clients_sha256")
 
 @dataclass(frozen=True)
 class Outdated:
-    """The runs of a suite whose results a later correction, or a change of the data, affects."""
+    """The runs whose results a correction, or a change of data or plugins, affects."""
 
     faults: Mapping[str, list[str]]
     """What is wrong with each of these runs, by its id."""
@@ -43,7 +45,9 @@ class Outdated:
         """What has outdated the runs, to follow the word "by"."""
         faults = {fault for faults in self.faults.values() for fault in faults}
         namesakes = {fault for fault in faults if fault.startswith(NAMESAKE)}
-        causes = ["a later correction"] if faults - {CHANGED_DATA} - namesakes else []
+        edits = {fault for fault in faults if fault.startswith(EDITED)}
+        causes = ["a later correction"] if faults - {CHANGED_DATA} - namesakes - edits else []
+        causes += [f"an edit of {fault.removeprefix(EDITED)}" for fault in sorted(edits)]
         causes += [NAMESAKE] if namesakes else []
         causes += [CHANGE_OF_DATA] if CHANGED_DATA in faults else []
         return " or ".join(causes)
@@ -72,13 +76,25 @@ def _how(fault: str) -> str:
     """Say how the runs with a fault were made."""
     if fault == CHANGED_DATA:
         return "on data that have changed since"
-    return f"with {fault}" if fault.startswith(NAMESAKE) else f"by earlier rules, by which {fault}"
+    if fault.startswith((NAMESAKE, EDITED)):
+        return f"with {fault}"
+    return f"by earlier rules, by which {fault}"
+
+
+def _faults_of_code(record: Record, run_id: str) -> list[str]:
+    """Find the corrections that a record lacks, and the edits of its plugins since it was made."""
+    faults = faults_of(record, run_id)
+    code = record.made.code
+    # An empty "own" means that a string in the settings only happens to be a plugin's name.
+    if not code.get("plugins") or code.get("own") == [] or record.status == "failed":
+        return faults
+    return faults + [EDITED + name for name in edited_plugins(code["plugins"], record.spec)]
 
 
 def outdated_runs(suite: Suite, records: Mapping[str, Record]) -> Outdated | None:
-    """Find the tuning runs and reported runs of a suite that a correction or changed data affect.
+    """Find the tuning runs and reported runs of a suite that are outdated.
 
-    It reads no data: the result depends only on the results folder.
+    It reads no data: the result depends only on the results folder and on the loaded plugins.
 
     Args:
         suite: The suite as it was run.
@@ -114,7 +130,7 @@ def _find_outdated(suite: Suite, records: Mapping[str, Record]) -> Outdated | No
         record = records.get(run.spec.id)
         if record is None:
             continue
-        run_faults = faults_of(record, run.spec.id)
+        run_faults = _faults_of_code(record, run.spec.id)
         if run.cell in earlier_search:
             run_faults.append(EARLIER_SEARCH)
         if run.has_outdated_length:
@@ -134,7 +150,7 @@ def without_outdated(records: Records) -> Records:
     outdated = [
         key
         for key, record in records.items()
-        if record.id in on_earlier_data or faults_of(record, current_ids.get(key, record.id))
+        if record.id in on_earlier_data or _faults_of_code(record, current_ids.get(key, record.id))
     ]
     return records.without(outdated)
 

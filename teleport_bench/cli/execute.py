@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from teleport_bench.analysis.changed_weights import reasons_to_rerun
+from teleport_bench.analysis.changed_weights import changed_weights
 from teleport_bench.analysis.tune import tuned_runs
 from teleport_bench.cli import BAD_INPUT, OK, warn
 from teleport_bench.cli.parser import suites_of
@@ -210,7 +210,7 @@ def _execute(
         finally:
             meter.close()
         print(f"{counted(len(records), 'run')}, {meter.executed} of them new", file=sys.stderr)
-        for text in reasons_to_rerun(records.values()):
+        for text in changed_weights(records.values()):
             warn(f"{text}; use --rerun to repeat all of them")
         if setup.keep and not tuning_only:
             reported = (records[run.spec.id] for run in tuned_runs(suite, records))

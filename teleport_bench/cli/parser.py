@@ -80,7 +80,7 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     },
     "--update": {
         "action": "store_true",
-        "help": "also repeat the runs that are outdated by a correction, or by changed data",
+        "help": "also repeat the runs outdated by a correction, changed data or an edited plugin",
     },
     "--keep": {
         "choices": ("mean", "rows"),

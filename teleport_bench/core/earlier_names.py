@@ -158,6 +158,7 @@ MODULES: dict[str, tuple[str, ...]] = {
 """For each module that was renamed or has lost names, the modules that have its names today."""
 
 RENAMED: dict[str, dict[str, str]] = {
+    "analysis.changed_weights": {"reasons_to_rerun": "changed_weights"},
     "analysis.outdated": {"of_suite": "outdated_runs"},
     "analysis.tune": {"decided": "tuned_runs", "CENSORED": "MISSED_TARGET_PENALTY"},
     "cli": {"Stream": "SafeStream", "unfailing": "safe_streams"},

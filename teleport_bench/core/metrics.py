@@ -120,6 +120,12 @@ METRICS.add_built_in(
         "test_accuracy_worst": Metric("test accuracy, worst local model", "higher", "{:.3f}"),
         "test_accuracy_local": Metric("test accuracy on a node's own classes", "higher", "{:.3f}"),
         "validation_accuracy": Metric("validation accuracy, mean model", "higher", "{:.3f}"),
+        "validation_accuracy_worst": Metric(
+            "validation accuracy, worst local model", "higher", "{:.3f}"
+        ),
+        "validation_accuracy_local": Metric(
+            "validation accuracy on a node's own classes", "higher", "{:.3f}"
+        ),
         "train_loss": Metric("training loss f(x̄)", "lower", "{:.3f}", log=True),
         "objective_gap": Metric("f(x̄) − f*", "lower", "{:.3g}", log=True),
         "gradient_norm2": Metric("‖∇f(x̄)‖²", "lower", "{:.3g}", log=True),
@@ -134,6 +140,8 @@ METRICS.add_built_in(
   distances to the minimiser x* refer to this function.
 - `test_accuracy_local`: the accuracy of each node's local model on the test set, with classes
   weighted as in that node's training data, averaged over the nodes.
+- `validation_accuracy_rows`, `_worst` and `_local`: the same as the test metrics of the local
+  models, on the validation set. They are only evaluated on request.
 - `relative_error`: `distance_rows` divided by its value at the start; for the problem `consensus`.
 - `consensus`: the mean squared distance between the local models and the mean model.
 """

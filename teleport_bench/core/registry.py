@@ -18,7 +18,6 @@ import json
 import pkgutil
 import threading
 import traceback
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -681,22 +680,23 @@ def used_versions(settings: Any) -> dict[str, str]:
     }
 
 
-def outdated(recorded: Iterable[Mapping[str, str]]) -> list[str]:
-    """Describe the plugins whose version has changed since some runs were recorded.
+def edited_plugins(recorded: Mapping[str, str], settings: Any) -> list[str]:
+    """Find the loaded plugins that differ from those with which a run was made.
 
     Args:
-        recorded: For each record, the versions of its plugins by name.
+        recorded: The versions of the run's plugins, by name.
+        settings: The settings of the run.
 
     Returns:
-        One sentence for each changed plugin, with the number of affected runs.
+        Their present names. A file that was only renamed is not among them.
     """
-    current = _loaded_plugins()
-    counts: Counter[str] = Counter()
-    for versions in recorded:
-        for name, version in versions.items():
-            if name in current and current[name].version != version:
-                counts[name] += 1
-    return [f"another version of {name} made {n} of the runs" for name, n in counts.items()]
+    current = used_versions(settings)
+    has_replaced_one = bool(recorded.keys() - _loaded_plugins().keys())
+    return [
+        name
+        for name, version in current.items()
+        if version not in recorded.values() and (name in recorded or has_replaced_one)
+    ]
 
 
 _digest = functools.cache(digests.digest_of)

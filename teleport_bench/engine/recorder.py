@@ -29,9 +29,9 @@ DIVERGED = 1e4
 """A run has diverged if its objective is not finite, or more than this factor times its value at
 the start (or more than this value, if it started below 1). No other metric decides that."""
 
-OWN_CLASSES = "test_accuracy_local"
-"""The name of the metric that tests each node's model on the classes of its own data. Unlike other
-metrics it also receives the models of Byzantine nodes, so that model i belongs to node i.
+OWN_CLASSES = ("test_accuracy_local", "validation_accuracy_local")
+"""The metrics that score each node's model on the classes of its own data. Unlike other
+metrics they also receive the models of Byzantine nodes, so that model i belongs to node i.
 """
 
 Values = dict[str, NDArray[np.float64]]
@@ -426,7 +426,7 @@ class Recorder:
         stack = self._context.stack
         decay = self._context.run.objective_decay
         models = self._models(t, x)
-        if name == OWN_CLASSES:  # row i must be the model of node i, so no row is left out
+        if name in OWN_CLASSES:  # row i must be the model of node i, so no row is left out
             models = models._replace(x=x, run=stack.run)
         value = self._context.problem.requested(
             name, models.x, models.mean, models.run, stack.world, decay

@@ -67,7 +67,8 @@ def run_suite(
         tuning_only: Whether to stop after the tuning runs.
         exhaustive: If the suite searches for the number of active nodes, whether to also run each
             candidate separately.
-        update: Whether to also repeat the runs that a correction or changed data have outdated.
+        update: Whether to also repeat the runs that a correction, changed data or an edited
+            plugin have outdated.
 
     Returns:
         The records of the suite's runs, by run id.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 from typing import Annotated, Literal
 
@@ -48,10 +49,15 @@ class Supervised(Learning):
             metric. The mean model is evaluated on every m-th sample of a larger set. The local
             models divide the test samples among them: model i takes every m-th sample from the i-th
             on, so that their mean still covers the test set. The statistics of BatchNorm come from
-            the evaluated training samples. Metrics on request use whole sets.
+            the evaluated training samples. Metrics on request use whole sets, except for the local
+            models' `validation_*_rows`.
     """
 
-    on_request: tuple[str, ...] = ("gradient_norm2",)
+    @functools.cached_property
+    def on_request(self) -> tuple[str, ...]:  # type: ignore[override]
+        """The gradient's norm, and the validation metrics of the local models."""
+        measures = self.measures if self.has_validation else ()
+        return ("gradient_norm2", *(f"validation_{name}_rows" for name in measures))
 
     @property
     def model_backend(self) -> Backend:
@@ -92,8 +98,8 @@ class Classification(Supervised):
     """f_i = mean cross-entropy of a model on the shard of node i.
 
     This is the problem "supervised" with a fixed loss; see there for details of the options.
-    `gradient_norm2`, the accuracy of the worst node's model, and the accuracy on a node's own
-    classes are evaluated on request (`metrics`).
+    `gradient_norm2`, the validation metrics of the local models, the accuracy of the worst node's
+    model, and the accuracy on a node's own classes are evaluated on request (`metrics`).
 
     Args:
         model: The model: a registered name, or a dict with the name and options.
@@ -105,8 +111,6 @@ class Classification(Supervised):
             mirrors half of them.
         eval_samples: Limits an evaluation to about this many predictions for each metric.
     """
-
-    on_request = ("gradient_norm2", "test_accuracy_worst", "test_accuracy_local")
 
     def __init__(
         self,
@@ -129,6 +133,9 @@ class Classification(Supervised):
             eval_samples=eval_samples,
             loss=LOSSES.resolve(BuiltIn("cross_entropy")),
         )
+        splits = ("test", "validation") if self.has_validation else ("test",)
+        kinds = ("worst", "local")
+        self.on_request += tuple(f"{split}_accuracy_{kind}" for split in splits for kind in kinds)
 
 
 keep_earlier_names(__name__)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import itertools
 import math
 from collections.abc import Mapping, Sequence
@@ -10,6 +9,7 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
+from teleport_bench.core.errors import UserError
 from teleport_bench.data.partition import Shards, label_histogram
 from teleport_bench.problems.base import FleetProblem, penalty
 from teleport_bench.problems.learning import Learning
@@ -31,6 +31,7 @@ class EvaluatedModels(FleetProblem):
         self.scorer = scorer
         self.sets = scorer.sets
         self._shards = shards
+        self._proportions_by_split: dict[str, list[Tensor]] = {}
         self._objectives = [Objective(scorer, world_shards) for world_shards in shards]
 
     def scores(self, x: Tensor, wanted: Mapping[str, Sequence[str]]) -> dict[str, Tensor]:
@@ -63,22 +64,32 @@ class EvaluatedModels(FleetProblem):
         if len(self.problem.dataset.validation):
             measures_by_set["validation"] = names
         mean_scores = self._scores_of_mean(mean, measures_by_set)
-        row_scores = mean_scores["test"][:, run]
-        # at the start, or after an exact average, all models equal their mean, whose score is known
-        differs_from_mean = (x != mean[run]).any(1)
-        rows_per_run = torch.bincount(run, minlength=len(mean))
-        for part, tested in self._test_parts(run, rows_per_run, differs_from_mean).items():
-            row_scores[:, tested] = self.scores(x[tested], {part: names})[part]
+        local_scores = self._scores_of_rows("test", names, x, mean, run, mean_scores["test"])
         values = {"train_loss": mean_scores["train"][0]}
         for i, name in enumerate(names):
-            sums = torch.zeros_like(mean_scores["test"][i]).index_add_(0, run, row_scores[i])
             values |= {
                 f"test_{name}": mean_scores["test"][i],
-                f"test_{name}_rows": sums / rows_per_run,
+                f"test_{name}_rows": local_scores[i],
             }
             if "validation" in mean_scores:
                 values[f"validation_{name}"] = mean_scores["validation"][i]
         return values
+
+    def _scores_of_rows(
+        self, split: str, names: Sequence[str], x: Tensor, mean: Tensor, run: Tensor, known: Tensor
+    ) -> list[Tensor]:
+        """Return each metric's mean over a run's local models, (runs,).
+
+        `known` has the metrics of the mean models, (metrics, runs).
+        """
+        row_scores = known[:, run]
+        # at the start, or after an exact average, all models equal their mean, whose score is known
+        differs_from_mean = (x != mean[run]).any(1)
+        rows_per_run = torch.bincount(run, minlength=len(mean))
+        for part, scored in self._parts(split, run, rows_per_run, differs_from_mean).items():
+            row_scores[:, scored] = self.scores(x[scored], {part: names})[part]
+        sums = (torch.zeros_like(known[0]).index_add_(0, run, scores) for scores in row_scores)
+        return [of_metric / rows_per_run for of_metric in sums]
 
     def _scores_of_mean(
         self, mean: Tensor, wanted: Mapping[str, Sequence[str]]
@@ -89,14 +100,14 @@ class EvaluatedModels(FleetProblem):
         scores = self.scores(mean, {parts[name]: measures for name, measures in wanted.items()})
         return {name: scores[part] for name, part in parts.items()}
 
-    def _test_parts(self, run: Tensor, rows: Tensor, tested: Tensor) -> dict[str, list[int]]:
-        """Group the models to be tested by the subset of test samples that each one gets."""
+    def _parts(self, split: str, run: Tensor, rows: Tensor, tested: Tensor) -> dict[str, list[int]]:
+        """Group the models to be tested by the subset of a split that each one gets."""
         counts = rows.tolist()
         starts = [0, *itertools.accumulate(counts)]
         runs = run.tolist()
         parts: dict[str, list[int]] = {}
         for row in tested.nonzero()[:, 0].tolist():
-            part = self._subset_for("test", counts[runs[row]], row - starts[runs[row]])
+            part = self._subset_for(split, counts[runs[row]], row - starts[runs[row]])
             parts.setdefault(part, []).append(row)
         return parts
 
@@ -164,64 +175,69 @@ class EvaluatedModels(FleetProblem):
     def requested(
         self, name: str, x: Tensor, mean: Tensor, run: Tensor, world: Tensor, decay: float
     ) -> Tensor:
-        match name:
-            case "gradient_norm2":
-                return self.gradient_norm2(mean, decay, world)
-            case "test_accuracy_worst":
-                accuracy = self._accuracy(x, "test")
-                upper_bound = torch.ones(len(mean), dtype=torch.float64, device=x.device)
-                return upper_bound.scatter_reduce(0, run, accuracy, "amin")
-            case "test_accuracy_local":
-                by_class = self._accuracy_by_class(x)
-                values = [
-                    self._local_accuracy(by_class[run == r], int(w))
-                    for r, w in enumerate(world.tolist())
-                ]
-                return torch.stack(values)
+        if name == "gradient_norm2":
+            return self.gradient_norm2(mean, decay, world)
+        split, _, measure = name.partition("_")
+        if split == "validation" and not len(self.problem.dataset.validation):
+            raise UserError(f"{name} needs validation samples, but the data have none: remove it")
+        if measure == "accuracy_worst":
+            upper_bound = torch.ones(len(mean), dtype=torch.float64, device=x.device)
+            return upper_bound.scatter_reduce(0, run, self._accuracy(x, split), "amin")
+        if measure == "accuracy_local":
+            by_class = self._accuracy_by_class(x, split)
+            proportions = self._class_proportions(split)
+            values = [
+                self._local_accuracy(by_class[run == r], proportions[w])
+                for r, w in enumerate(world.tolist())
+            ]
+            return torch.stack(values)
+        if split == "validation" and measure.endswith("_rows"):
+            names = [measure.removesuffix("_rows")]
+            known = self._scores_of_mean(mean, {split: names})[split]
+            return self._scores_of_rows(split, names, x, mean, run, known)[0]
         return super().requested(name, x, mean, run, world, decay)
 
-    def _local_accuracy(self, accuracy: Tensor, world: int) -> Tensor:
+    def _local_accuracy(self, accuracy: Tensor, shares: Tensor) -> Tensor:
         """Return the mean over nodes of the accuracy under each node's class proportions.
 
-        `accuracy` is (models, C), for the models of one run. If every node has a model, model i is
-        the model of node i; otherwise a node may get any of them.
+        `accuracy` is (models, C), for the models of one run, and `shares` is (n, C). If every node
+        has a model, model i is the model of node i; otherwise a node may get any of them.
         """
-        shares = self._class_proportions[world]
         if len(accuracy) != len(shares):
             accuracy = accuracy.mean(0, keepdim=True)
             shares = shares.mean(0, keepdim=True)
         return (accuracy * shares).sum(1).mean()
 
-    @functools.cached_property
-    def _class_proportions(self) -> list[Tensor]:
-        """Each node's class proportions, (n, C), for each seed and network size.
+    def _class_proportions(self, split: str) -> list[Tensor]:
+        """Return each node's class proportions, (n, C), for each seed and network size.
 
-        Classes without test samples are left out.
+        Classes without samples in the split are left out.
         """
-        proportions = []
+        if split in self._proportions_by_split:
+            return self._proportions_by_split[split]
+        proportions = self._proportions_by_split.setdefault(split, [])
         n_classes = int(self.problem.dataset.n_classes or 0)
-        is_tested = torch.bincount(self.sets.pairs["test"][1], minlength=n_classes) > 0
+        is_tested = torch.bincount(self.sets.pairs[split][1], minlength=n_classes) > 0
         for shards in self._shards:
             counts = label_histogram(self.problem.labels, shards, n_classes)
             tested_counts = torch.from_numpy(counts).to(is_tested.device).double() * is_tested
             proportions.append(tested_counts / tested_counts.sum(1, keepdim=True).clamp(min=1))
         return proportions
 
-    def _accuracy_by_class(self, x: Tensor) -> Tensor:
-        """Return each model's accuracy on each class, (models, C); 0 without test samples."""
-        sets = [
-            self._class_subset(label) for label in range(int(self.problem.dataset.n_classes or 0))
-        ]
+    def _accuracy_by_class(self, x: Tensor, split: str) -> Tensor:
+        """Return each model's accuracy on each class, (models, C); 0 for one without samples."""
+        n_classes = int(self.problem.dataset.n_classes or 0)
+        sets = [self._class_subset(split, label) for label in range(n_classes)]
         zeros = torch.zeros(len(x), dtype=torch.float64, device=x.device)
         columns = [self._accuracy(x, name) if self.sets.size(name) else zeros for name in sets]
         return torch.stack(columns, dim=1)
 
-    def _class_subset(self, label: int) -> str:
-        """Return the name of the set with the test samples of a class."""
-        name = f"test {label}"
+    def _class_subset(self, split: str, label: int) -> str:
+        """Return the name of the set with a split's samples of a class."""
+        name = f"{split} {label}"
         if name not in self.sets.pairs:
-            labels = self.sets.pairs["test"][1]
-            self.scorer.add_subset(name, "test", (labels == label).nonzero()[:, 0])
+            labels = self.sets.pairs[split][1]
+            self.scorer.add_subset(name, split, (labels == label).nonzero()[:, 0])
         return name
 
     def _accuracy(self, x: Tensor, name: str) -> Tensor:

@@ -318,6 +318,7 @@ def _curves_of(
         f"test_{name}": f"test {full_label}, mean model",
         f"test_{name}_rows": f"test {full_label}, mean over local models",
         f"validation_{name}": f"validation {full_label}, mean model",
+        f"validation_{name}_rows": f"validation {full_label}, mean over local models",
     }
     return {curve: Metric(label, better, number_format, log=log) for curve, label in labels.items()}
 

@@ -198,6 +198,8 @@ def _dump_figure(results: Results, drawing: Drawing) -> dict[str, Any]:
         return ", ".join(figures.panel_name(key, point[key]) for key in keys)
 
     def label_axis(name: str) -> str:
+        if name == spec.x and spec.xlabel:
+            return str(spec.xlabel)
         if name in AXIS_LABELS:
             return results.axis_label(name, spec.network)
         return setting(name).label
@@ -215,7 +217,7 @@ def _dump_figure(results: Results, drawing: Drawing) -> dict[str, Any]:
         ],
         "axes": {name: label_axis(name) for name in axes},
         "x": spec.x,
-        "y": {"label": METRICS[spec.y].label, "log": METRICS[spec.y].log},
+        "y": {"label": spec.label_of_y, "log": METRICS[spec.y].log},
         "ylim": spec.ylim,
         "curve": spec.curve,
         "panels": panels,

@@ -17,6 +17,7 @@ import seaborn as sns
 from matplotlib.axes import Axes
 from matplotlib.axis import Axis
 from matplotlib.backends.backend_agg import FigureCanvasAgg
+from matplotlib.cbook import is_math_text
 from matplotlib.figure import Figure
 from matplotlib.font_manager import findfont, findSystemFonts, fontManager
 from matplotlib.legend import Legend
@@ -210,7 +211,7 @@ def render(
 ) -> dict[str, bytes]:
     """Add a legend and a note to a figure, and render it.
 
-    The figure grows to make room for both, except that it keeps a width that the style sets.
+    The figure grows to make room for both, except that it keeps a size that the style sets.
 
     Args:
         figure: A figure from `canvas` or `panels`.
@@ -223,7 +224,8 @@ def render(
         The content of the figure's files by format, such as "svg" and "png".
 
     Raises:
-        UserError: If the format "pgf" is asked for, and pdflatex is missing or fails.
+        UserError: If the format "pgf" is asked for, and pdflatex is missing or fails; or if the
+            style's height is too small.
     """
     panels, height = figure.get_size_inches()
     title = title if look.titles else None
@@ -235,6 +237,10 @@ def render(
     lines = textwrap.wrap(note or "", int(19 * width))  # letters of 6 points to an inch
     foot = 0.12 * len(lines) + 0.08 * bool(lines)
     total = max(height, legend_height if right else 0.0) + below + foot
+    if look.height:
+        _check_height(figure, look.height, below + foot, legend_height + foot if right else 0.0)
+        total = look.height
+        height = total - below - foot
     figure.set_size_inches(width, total)
     layout: Any = figure.get_layout_engine()
     layout.set(rect=(0, 1 - height / total, 1 - right / width, height / total))
@@ -252,6 +258,20 @@ def render(
 
 
 FORMS = ("svg", "png", "pdf", "pgf")
+
+MIN_ROW = 0.8  # least height of a row of panels in inches, with its labels
+
+
+def _check_height(figure: Figure, height: float, below: float, beside: float) -> None:
+    """Refuse a height without room for the panels and for what is below or beside them (inches)."""
+    grid = figure.axes[0].get_subplotspec()
+    rows = grid.get_gridspec().get_geometry()[0] if grid else 1
+    least = math.ceil(10 * max(rows * MIN_ROW + below, beside)) / 10
+    if height < least:
+        raise UserError(
+            f"a figure needs {least:g} inches for its panels and legend, got height = {height:g}: "
+            'raise it, or set legend = "inside" or "none"'
+        )
 
 
 def _fit_labels(figure: Figure, width: float, height: float) -> None:
@@ -271,7 +291,8 @@ def _fit_labels(figure: Figure, width: float, height: float) -> None:
         across = int((width / columns - 0.4) / letter)
         down = int((height / rows - 0.5) / letter)
         for text, letters in ((ax.title, across), (ax.xaxis.label, across), (ax.yaxis.label, down)):
-            text.set_text(textwrap.fill(text.get_text(), max(letters, 12)))
+            if not is_math_text(text.get_text()) and "\n" not in text.get_text():
+                text.set_text(textwrap.fill(text.get_text(), max(letters, 12)))
 
 
 def _add_legend(
@@ -293,9 +314,12 @@ def _add_legend(
     legend = add(1, loc="upper right")
     legend_width, legend_height = _size(legend)
     fits_beside = not look.inches or legend_width <= MAX_LEGEND_SHARE * look.inches
+    max_height = look.height or MAX_LEGEND_HEIGHT
+    if look.height and legend_height > look.height:
+        fits_beside = False
     if look.legend == "right" or (look.legend != "below" and fits_beside):
-        if legend_height > MAX_LEGEND_HEIGHT:
-            legend = add(math.ceil(legend_height / MAX_LEGEND_HEIGHT), loc="upper right")
+        if legend_height > max_height:
+            legend = add(math.ceil(legend_height / max_height), loc="upper right")
         return legend, "right"
     width = look.inches or figure.get_size_inches()[0]
     if title:
@@ -370,6 +394,9 @@ def _set_in_latex(figure: Figure) -> None:
     def source(text: Text) -> str:
         if tick := re.fullmatch(r"\$\\mathdefault\{(.*)\}\$", text.get_text()):
             return f"${tick[1]}$"  # a power of ten is LaTeX already
+        if text.get_parse_math() and is_math_text(text.get_text()):  # the user's own formulas
+            parts = re.split(r"(\$[^$]*\$)", text.get_text())
+            return "".join(part if i % 2 else latex(part) for i, part in enumerate(parts))
         return "\n".join(map(latex, text.get_text().split("\n")))
 
     ticks: set[Text] = set()

@@ -16,6 +16,7 @@ import pandas as pd
 from teleport_bench.analysis.outdated import outdated_runs
 from teleport_bench.core import html
 from teleport_bench.core.errors import UserError, counted, suggest_name
+from teleport_bench.core.strict_model import python_values
 from teleport_bench.record import Records
 from teleport_bench.report import folders
 from teleport_bench.report.build import build, parts_of
@@ -29,6 +30,9 @@ from teleport_bench.suite.suite import Suite
 from teleport_bench.suite.toml import SourceMap
 
 T = TypeVar("T")
+
+FIGURE_KEYS = ("xlabel", "ylabel", "scale", "ylim")
+"""The keys of a `[[figure]]` that `LoadedResults.figure` can change besides its style."""
 
 
 class LoadedResults:
@@ -158,7 +162,7 @@ class LoadedResults:
         Args:
             name: One of `figures`.
             **style: Keys of a suite's `[style]`, such as `column="single"`, which override the
-                suite's values.
+                suite's values; and the figure's `xlabel`, `ylabel`, `scale` and `ylim`.
 
         Returns:
             The figure. A notebook shows it, and its `save(path)` writes SVG, PNG or PDF.
@@ -175,7 +179,11 @@ class LoadedResults:
             >>> results.figure("curves", column="single").save("curves.svg")
         """
         items = {figure.name: figure for figure in self.suite.spec.figure}
-        results = self._with_figures([_look_up("figure", name, items)])
+        item = _look_up("figure", name, items)
+        if changes := {key: style.pop(key) for key in FIGURE_KEYS if key in style}:
+            keys = item.model_dump(exclude_unset=True) | python_values(changes)
+            item = SourceMap("figure", "").validated(type(item), keys, lambda loc: [loc])
+        results = self._with_figures([item])
         defaults, options = self.suite.styles
         options = {
             **options,

@@ -6,12 +6,14 @@ import hashlib
 import itertools
 import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 from teleport_bench.algorithms import Algorithm
 from teleport_bench.core.registry import ALGORITHMS
+from teleport_bench.record.own_components import own_components
 from teleport_bench.report.results import Results
+from teleport_bench.spec.run import RunSpec
 from teleport_bench.suite.styles import StyleSpec, of_label
 
 # Any two colours differ by 15 or more (CIE 1976), also for readers with red-green colour blindness,
@@ -35,6 +37,14 @@ PALETTE = (
     *(VERMILION, BLUE, GREEN, MAGENTA, BLACK, CYAN, OLIVE, VIOLET, OCHRE, NAVY, GREY, WINE),
     *(AZURE, TEAL, INK),
 )
+
+USERS_COLOURS = ("#d00850", "#0000f8", "#684030", "#f830b8", "#285870", "#c00818")
+"""The colours of users' methods. They differ from each other and from those of `PALETTE` by 28 or
+more, and by 13 or more for readers with red-green colour blindness.
+"""
+
+METHOD_PARTS = ("algorithm", "optimizer", "mixing", "topology")
+"""The settings in which a user's component can make a method the user's own."""
 
 FIRST_STYLES = {
     "dsgd": (VERMILION, "X"),
@@ -124,6 +134,8 @@ class Style(NamedTuple):
     """The marker of its points, as a code of matplotlib."""
     dashes: tuple[float, ...]
     """The lengths of dashes and gaps, in line widths; empty for a solid line."""
+    is_users: bool = False
+    """Whether the method is a user's. Its line is then thicker, and its markers are outlined."""
 
     @property
     def linestyle(self) -> Any:
@@ -133,12 +145,14 @@ class Style(NamedTuple):
     @property
     def line(self) -> dict[str, Any]:
         """Colour, marker and dashes as arguments of `Axes.plot`."""
-        return self.marks | {"linestyle": self.linestyle}
+        width = {"linewidth": 2.2} if self.is_users else {}
+        return self.marks | {"linestyle": self.linestyle} | width
 
     @property
     def marks(self) -> dict[str, Any]:
         """Arguments of `Axes.plot` for points that no line joins."""
-        look = {"color": self.colour, "marker": self.marker, "markeredgecolor": "white"}
+        edge = "black" if self.is_users else "white"
+        look = {"color": self.colour, "marker": self.marker, "markeredgecolor": edge}
         return look | {"linestyle": "none"}
 
 
@@ -197,11 +211,28 @@ def _hash(name: str) -> int:
     return hashlib.blake2b(name.encode(), digest_size=4).digest()[0]
 
 
+def _users_methods(specs: Mapping[str, RunSpec]) -> list[str]:
+    """Return the labels of the methods with a user's algorithm or another part of the user's own.
+
+    A part that all methods have, such as a topology, belongs to the task and does not count.
+    """
+    own = {}
+    for label, spec in specs.items():
+        settings = spec.model_dump(mode="json", include={*METHOD_PARTS})
+        own[label] = set(own_components(settings | {"problem": {"name": None}}))
+    common = set.intersection(*own.values()) if own else set()
+    return [
+        label
+        for label, spec in specs.items()
+        if own[label] - common or ALGORITHMS.describe(spec.algorithm["name"]) in own[label]
+    ]
+
+
 def styles_of(results: Results) -> dict[str, Style]:
     """Give each method a style, so that no two of the suite share both colour and dashes.
 
-    Methods of one built-in algorithm share its colour. Other algorithms get unused colours, as long
-    as there are any.
+    Methods of one built-in algorithm share its colour. Users' methods have colours that no built-in
+    one has, in the order of the suite.
 
     Args:
         results: The results of a suite, or the part of them that a figure shows.
@@ -210,21 +241,20 @@ def styles_of(results: Results) -> dict[str, Style]:
         The style of each method that has reported runs, by label, in the order of the legend.
     """
     runs = {run.label: run for run in results.suite.planned()}
-    built_in = {*FIRST_STYLES, "teleportation"}
-    is_custom = {label: run.spec.algorithm["name"] not in built_in for label, run in runs.items()}
+    users_labels = _users_methods({label: run.spec for label, run in runs.items()})
     styles: dict[str, Style] = {}
     used_lines: set[tuple[str, tuple[float, ...]]] = set()  # colour and dashes
     marker_uses: Counter[tuple[str, str]] = Counter()  # by colour and marker
-    for label in sorted(runs, key=lambda label: is_custom[label]):  # built-in ones choose first
+    for label in sorted(runs, key=lambda label: label in users_labels):  # built-in ones first
         spec = runs[label].spec
         active = runs[label].search or spec.n_active
         preferred = style_of(spec.algorithm["name"], active, spec.topology["name"])
-        candidates = alternatives(preferred, colours=is_custom[label])
-        used_colours = {colour for colour, _ in used_lines}
-        if is_custom[label] and len(used_colours) < len(PALETTE):
-            style = next(s for s in candidates if s.colour not in used_colours)
-        else:
-            style = next(s for s in candidates if (s.colour, s.dashes) not in used_lines)
+        if label in users_labels:
+            colour = USERS_COLOURS[users_labels.index(label) % len(USERS_COLOURS)]
+            uses = Counter(style.marker for style in styles.values())
+            marker = min(MARKERS, key=lambda marker: uses[marker])
+            preferred = preferred._replace(colour=colour, marker=marker, is_users=True)
+        style = next(s for s in alternatives(preferred) if (s.colour, s.dashes) not in used_lines)
 
         # Take the marker that this colour has used least, starting at the preferred one.
         start = MARKERS.index(style.marker)

@@ -24,6 +24,7 @@ from teleport_bench.core.metrics import (
 from teleport_bench.core.registry import PROBLEMS, SCHEDULES
 from teleport_bench.core.strict_model import Loc
 from teleport_bench.costs.dry_run import logged_names
+from teleport_bench.spec.components import build_problem
 from teleport_bench.spec.run import RunSpec, build_algorithm, family_of, flatten
 from teleport_bench.suite.expand import Plan, PlannedRun
 from teleport_bench.suite.items import ClaimSpec, Item, TableSpec
@@ -273,6 +274,8 @@ class _Checker:
             if cache_key not in self._metrics:
                 evaluated = run.spec.resolve().known_metrics()
                 self._metrics[cache_key] = (*evaluated, ROUND_TIME, *COSTS, *SPENT)
+            if place == ("tune", "metric") and metric in build_problem(run.spec.problem).on_request:
+                continue  # tuning runs request it
             if self.mistakes.removed & REQUEST_METRICS and (
                 metric in TO_TARGET or metric in run.spec.resolve().problem.on_request
             ):
@@ -284,7 +287,9 @@ class _Checker:
                 )
             elif metric not in (*self._metrics[cache_key], *TO_TARGET):
                 reason = ""
-                if metric.replace("validation_", "test_", 1) in self._metrics[cache_key]:
+                if metric in build_problem(run.spec.problem).on_request:
+                    reason = f' unless [run] has metrics = ["{metric}"]'
+                elif metric.replace("validation_", "test_", 1) in self._metrics[cache_key]:
                     reason = ", since its data have validation = 0"
                 message = (
                     f"the problem {run.spec.problem['name']} does not report '{metric}'{reason}: "

@@ -24,7 +24,7 @@ from teleport_bench.core.metrics import TO_TARGET, of_test_set
 from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.core.registry import ALGORITHMS, Choice
 from teleport_bench.core.strict_model import Loc
-from teleport_bench.spec.components import build_algorithm, graphs_of
+from teleport_bench.spec.components import build_algorithm, build_problem, graphs_of
 from teleport_bench.spec.lengths import (
     Converted,
     Converter,
@@ -464,6 +464,10 @@ class _MethodRuns:
         assert self.suite.tune
         spec, _ = self._spec(point, **trial)
         spec = spec.varied(eval_every=spec.rounds, eval_at=())
+        metric = self.suite.tune.metric
+        is_requested = metric in (*spec.metrics, spec.stop and spec.stop.metric)
+        if not is_requested and metric in build_problem(spec.problem).on_request:
+            spec = spec.varied(metrics=(*spec.metrics, metric))
         if spec.stop and of_test_set(spec.stop.metric) and self.suite.tune.metric not in TO_TARGET:
             # a target on the test set would leak into tuning, unasked by the suite
             spec = spec.varied(stop=None)

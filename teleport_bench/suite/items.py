@@ -178,7 +178,7 @@ class _Captioned(Item):
     @property
     def own_style(self) -> dict[str, Any]:
         """The style keys that this item sets, in `style` or, for a figure, directly."""
-        direct_keys = self.model_dump(include={"xlim", "xscale"}, exclude_unset=True)
+        direct_keys = self.model_dump(include={"xlim", "xscale", "height"}, exclude_unset=True)
         return self.style.model_dump(exclude_unset=True) | direct_keys
 
 
@@ -251,6 +251,38 @@ class TableSpec(_Captioned):
         return [name for _, name in self.named("setting")] or None
 
 
+def _check_formulas(label: str) -> str:
+    """Refuse a label that matplotlib cannot draw, before any run is executed."""
+    if "$" in label:
+        from matplotlib.cbook import is_math_text  # slow to import, and a run does not need it
+        from matplotlib.mathtext import MathTextParser
+
+        try:
+            for line in filter(is_math_text, label.split("\n")):
+                MathTextParser("path").parse(line)
+        except ValueError as error:
+            cause = str(error).strip().splitlines()[-1]
+            raise UserError(
+                f"cannot draw the formula in {brief(label)} ({cause:.120}): correct it, and put it "
+                "in single quotes, so that TOML keeps its backslashes"
+            ) from None
+    return label
+
+
+def _check_printable(label: str) -> str:
+    if any(character < " " and character != "\n" for character in label):
+        raise UserError(
+            f"expected printable characters, got {label!r}: put a label with backslashes in single "
+            "quotes"
+        )
+    return label
+
+
+AxisLabel = Annotated[
+    str, Field(max_length=200), AfterValidator(_check_printable), AfterValidator(_check_formulas)
+]
+
+
 class FigureSpec(_Captioned):
     """A plot of a metric: training curves if `x` is an axis, final values if `x` is a setting."""
 
@@ -262,10 +294,18 @@ class FigureSpec(_Captioned):
     """A setting; the figure has a column of panels for each of its values."""
     rows: str | None = None
     """A setting; the figure has a row of panels for each of its values."""
+    xlabel: AxisLabel | None = None
+    """The label of the x axis. Formulas go between dollar signs."""
+    ylabel: AxisLabel | None = None
+    """The label of the y axis; by default that of the metric, with the `scale`."""
+    scale: Annotated[float, Field(ge=1e-30, le=1e30)] = 1.0
+    """A factor on the values of `y`. 100 shows percentages."""
+    height: Annotated[float, Field(ge=1, le=40)] | None = None
+    """The height of the figure in inches, with its legend."""
     xlim: Limits | None = None
     """The lower and upper limit of the x axis."""
     ylim: Limits | None = None
-    """The lower and upper limit of the y axis."""
+    """The lower and upper limit of the y axis, in the units after `scale`."""
     xscale: Literal["linear", "log"] | None = None
     """The scale of the x axis. By default, a cost axis is logarithmic if the curves end far apart.
     """
@@ -292,6 +332,14 @@ class FigureSpec(_Captioned):
             )
             raise error_at(("ylim", message))
         return self
+
+    @property
+    def label_of_y(self) -> str:
+        """The text along the y axis."""
+        if self.ylabel is not None:
+            return self.ylabel
+        unit = {1.0: "", 100.0: " (%)"}.get(self.scale, f" × {self.scale:g}")
+        return f"{METRICS[self.y].label}{unit}"
 
     @property
     def curve(self) -> bool:

@@ -53,6 +53,8 @@ class StyleSpec(StrictModel):
     """The text column that figures and tables must fit: "single" (240 pt) or "double" (397 pt)."""
     width: Annotated[float, Field(ge=1, le=40)] | None = None
     """The width of figures in inches. It overrides `column`."""
+    height: Annotated[float, Field(ge=1, le=40)] | None = None
+    """The height of figures in inches, with their legend."""
     font: str = "sans-serif"
     """The font family, such as "serif" or "Arial"."""
     font_size: Annotated[float, Field(ge=3, le=40)] | None = None

@@ -232,7 +232,7 @@ def forget() -> None:
     plugins.LOADED.clear()
 
 
-def test_runs_of_another_plugin_version_are_reported_and_rerun_repeats_them(
+def test_runs_of_another_plugin_version_are_outdated_and_update_repeats_them(
     folder: Path, bench: Bench
 ) -> None:
     run = ["run", "clipping.toml", "--set", "rounds=2", "--device", "cpu"]
@@ -243,7 +243,9 @@ def test_runs_of_another_plugin_version_are_reported_and_rerun_repeats_them(
     path.write_text(path.read_text() + "# edited\n")
     done = bench(*run)
     assert "6 runs, 0 of them new" in done.err
-    assert "another version of my_algorithm.py made 4 of the runs; use --rerun" in done.err
+    assert "Some runs (4) were made with another version of my_algorithm.py." in done.err
+    table = folder / "results" / "clipping" / "tables" / "loss.md"
+    assert "may be wrong by an edit of my_algorithm.py" in table.read_text()
 
     with Store(folder / "results" / "clipping") as store:
         store.prepare()
@@ -254,7 +256,10 @@ def test_runs_of_another_plugin_version_are_reported_and_rerun_repeats_them(
     page = (folder / "results" / "clipping" / "index.html").read_text()
     assert "These runs were made by different versions of my_algorithm.py." in page
 
-    assert "another version" not in bench(*run, "--rerun").err
+    done = bench(*run, "--update")
+    assert "6 runs, 3 of them new" in done.err
+    assert "another version" not in done.err
+    assert "Outdated" not in table.read_text()
     page = (folder / "results" / "clipping" / "index.html").read_text()
     assert "different versions" not in page
 
@@ -673,7 +678,7 @@ def test_runs_of_an_edited_cell_are_reported_and_repeated_on_request(
         change()
         kept, said = gaps()
         assert kept == first
-        assert "another version of algorithm 'of_a_cell' made 1 of the runs; use rerun=True" in said
-        first, said = gaps(rerun=True)
+        assert "(1) were made with another version of algorithm 'of_a_cell'" in said
+        first, said = gaps(update=True)
         assert first != kept
         assert said == ""

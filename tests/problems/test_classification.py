@@ -420,3 +420,17 @@ def test_worst_model_and_own_classes_are_metrics_on_request():
         ValueError, match="'test_acuracy_worst' is not a metric that can be requested"
     ):
         tb.RunSpec(problem=problem, metrics=("test_acuracy_worst",), **shared)
+
+
+def test_validation_metrics_of_local_models_are_those_of_each_model():
+    names = tuple(f"validation_accuracy_{kind}" for kind in ("rows", "worst", "local"))
+    problem = SETTINGS_OF_A_LOOK | {"partition": {"name": "dirichlet", "alpha": 0.1}}
+    spec = tb.RunSpec(algorithm="dsgd", nodes=6, lr=0.5, rounds=5, problem=problem, metrics=names)
+    fleet = Fleet([spec.varied(seed=1), spec])
+    curves = fleet.advance()[1].curves
+    problem = fleet.runs[0].problem
+    accuracies = [exact_score(problem, x, problem.dataset.validation)[1] for x in fleet.final[6:]]
+    rows, worst, local = (curves[name][-1] for name in names)
+    assert rows == pytest.approx(sum(accuracies) / 6)
+    assert worst == pytest.approx(min(accuracies))
+    assert local > rows > worst

@@ -395,3 +395,33 @@ def test_each_file_name_belongs_to_one_item():
     names = re.findall(r'id="([a-z][0-9]+)"', svg)
     assert len(names) == len(set(names)) == 3, "two panels and a marker"
     assert set(re.findall(r"#([a-z][0-9]+)\b", svg)) == set(names)
+
+
+def test_a_figure_takes_labels_a_scale_and_a_height(hand):
+    def drawn(**keys):
+        return draw(*hand(edit=lambda source: source.update(figure=[ONE_FIGURE | keys])))
+
+    plain = drawn()
+    changed = drawn(xlabel="peers", scale=100, height=1.75)
+    for before, after in zip(*(csv_rows(f["csv"]) for f in (plain, changed)), strict=True):
+        assert float(after["mean"]) == pytest.approx(100 * float(before["mean"]))
+        assert after["seeds"] == before["seeds"]
+    svg = changed["svg"].decode()
+    assert ">peers<" in svg
+    assert "(%)" in svg
+    assert ET.fromstring(svg).get("height") == "126pt"
+    assert "(%)" not in drawn(scale=100, ylabel=r"gap $\Delta$")["svg"].decode()
+
+
+@pytest.mark.parametrize(
+    ("label", "message"), [(r"$\etta$", "cannot draw the formula"), ("$\beta$", "single quotes")]
+)
+def test_a_label_that_cannot_be_drawn_is_refused(label, message):
+    with pytest.raises(ValueError, match=message):
+        FigureSpec(**ONE_FIGURE, xlabel=label)
+
+
+def test_a_height_without_room_for_the_legend_is_refused(hand):
+    figure = ONE_FIGURE | {"height": 1, "style": {"legend": "below"}}
+    with pytest.raises(ValueError, match=r"needs [\d.]+ inches"):
+        draw(*hand(edit=lambda source: source.update(figure=[figure])))

@@ -10,7 +10,7 @@ from pages import ONE_FIGURE, colours, draw
 
 from teleport_bench.core.registry import ALGORITHMS, TOPOLOGIES
 from teleport_bench.report.results import Results
-from teleport_bench.report.style import DASHES, PALETTE, style_of, styles_of
+from teleport_bench.report.style import DASHES, PALETTE, USERS_COLOURS, style_of, styles_of
 
 METHODS = {
     "D-SGD": {"algorithm": "dsgd"},
@@ -65,8 +65,16 @@ def test_any_two_colours_differ_for_every_reader(vision):
     assert near == []
 
 
+@pytest.mark.parametrize("vision", VISION)
+def test_the_colours_of_users_differ_from_all_others(vision):
+    seen = {c: lab(np.array(VISION[vision]) @ linear(c)) for c in (*USERS_COLOURS, *PALETTE)}
+    pairs = [(a, b) for a, b in combinations(seen, 2) if a in USERS_COLOURS]
+    least = min(np.linalg.norm(seen[a] - seen[b]) for a, b in pairs)
+    assert round(least) >= (28 if vision == "normal" else 13)
+
+
 def test_every_colour_can_be_seen_on_white():
-    contrast = {c: 1.05 / (XYZ[1] @ linear(c) + 0.05) for c in PALETTE}
+    contrast = {c: 1.05 / (XYZ[1] @ linear(c) + 0.05) for c in (*PALETTE, *USERS_COLOURS)}
     assert min(contrast.values()) >= 3, contrast
 
 
@@ -91,10 +99,10 @@ def test_dashes_appear_twice_in_a_legend():
 def test_your_own_methods_differ_in_colour_or_dashes(hand, monkeypatch):
     """With 17 of them and two of the project's, which keep their style."""
     names = [f"own_{i}" for i in range(17)]
+    component = type("Own", (ALGORITHMS["dsgd"].component,), {})
     for name in names:
-        monkeypatch.setitem(
-            ALGORITHMS._entries, name, dataclasses.replace(ALGORITHMS["dsgd"], name=name)
-        )
+        entry = dataclasses.replace(ALGORITHMS["dsgd"], name=name, component=component)
+        monkeypatch.setitem(ALGORITHMS._entries, name, entry)
 
     def edit(source):
         source["method"] = [{"algorithm": n, "label": n} for n in names]
@@ -105,7 +113,8 @@ def test_your_own_methods_differ_in_colour_or_dashes(hand, monkeypatch):
     looks = styles_of(Results.of(*hand(edit=edit)))
     assert len(looks) == 19
     assert len({(look.colour, look.dashes) for look in looks.values()}) == 19
-    assert len({look.colour for look in looks.values()}) == len(PALETTE)
+    assert {looks[name].colour for name in names} == set(USERS_COLOURS)
+    assert [label for label, look in looks.items() if look.is_users] == names
     assert looks["D-SGD"] == style_of("dsgd", 4, "ring")
 
 

@@ -126,15 +126,17 @@ def draw_panel(
             ax.xaxis.set_major_formatter("{x:g}")
     if spec.curve:
         for value in targets(runs, spec):
-            ax.axhline(value, zorder=1, **TARGET)
+            ax.axhline(spec.scale * value, zorder=1, **TARGET)
 
     chosen = {"xscale": look.xscale, "xlim": look.xlim, "ylim": spec.ylim}
     ax.set(**{name: value for name, value in chosen.items() if value})
-    ax.set_ylabel(METRICS[spec.y].label)
+    ax.set_ylabel(spec.label_of_y)
+    if spec.xlabel is not None:
+        ax.set_xlabel(spec.xlabel)
     if spec.y in TO_TARGET and panel_points:
         ax.yaxis.set_major_locator(ticker.LogLocator(subs=(1, 2, 5)))
         ax.yaxis.set_minor_locator(ticker.NullLocator())
-        ax.yaxis.set_major_formatter("{x:,.0f}")
+        ax.yaxis.set_major_formatter("{x:,.0f}" if spec.scale >= 1 else "{x:g}")
     for i, line in enumerate(_explain_gaps(runs, spec)):
         note = ax.text(0.02, 0.02 + 0.07 * i, line, transform=ax.transAxes, fontsize=7)
         note.set(color="#a00000", parse_math=False, in_layout=False)
@@ -176,7 +178,8 @@ def points(runs: Sequence[ReportedRun], spec: FigureSpec, spread: str = "range")
             _, results = samples.setdefault((run.label, x), ({spec.x: x}, []))
             results.append(run.result(spec.y))
     return [
-        {"method": label, spec.x: x, "axes": axes} | _summarise_seeds(results, spec, spread)
+        {"method": label, spec.x: x, "axes": axes}
+        | _scaled(_summarise_seeds(results, spec, spread), spec.scale)
         for (label, x), (axes, results) in samples.items()
         if not any(math.isnan(result.value) for result in results)
     ]
@@ -261,6 +264,12 @@ def _summarise_seeds(seeds: Sequence[Result], spec: FigureSpec, spread: str) -> 
     return point | {"low": mean - half_width, "high": mean + half_width}
 
 
+def _scaled(point: Point, scale: float) -> Point:
+    """Multiply the y values of a point by the figure's `scale`."""
+    names = ("mean", "min", "max", "low", "high", "bound") if scale != 1 else ()
+    return point | {name: scale * point[name] for name in names if point.get(name) is not None}
+
+
 def height(point: Mapping[str, Any]) -> float:
     """Return the y value of a point: the mean over seeds, or a lower bound if that is unknown."""
     return float(point["bound"] if point["mean"] is None else point["mean"])
@@ -316,7 +325,9 @@ def lines_of(results: Results, spec: FigureSpec) -> dict[str, tuple[Style, list[
     for label, style in styles_of(results).items():
         # Against k, "TELEPORTATION, k=2" and "TELEPORTATION, k=4" are points of one line.
         name = re.sub(r",? *k ?= ?\d+$", "", label) if spec.x == "active" else label
-        if name in lines:
+        if name in lines and style.is_users:
+            lines[name][1].append(label)
+        elif name in lines:
             first_style, labels = lines[name]
             lines[name] = (first_style._replace(colour=BLUE, marker="o"), [*labels, label])
         else:
