@@ -161,8 +161,8 @@ def _agree(usual: object, other: object, values: _Values) -> bool:
         dim = usual.shape.index(values.rows)
         usual, other = usual.select(dim, values.kept), other.select(dim, values.kept)
     usual, other = (x.to(torch.complex128).nan_to_num() for x in (usual, other))
-    size = float(usual.abs().max()) if values.added and usual.numel() else 0.0
-    return torch.allclose(usual, other, rtol=0, atol=ROUNDING * size)
+    largest = float(usual.abs().max()) if values.added and usual.numel() else 0.0
+    return torch.allclose(usual, other, rtol=0, atol=ROUNDING * largest)
 
 
 def probe_rows(rehearsal: RehearsedCalls) -> RowFinding | None:

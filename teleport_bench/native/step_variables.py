@@ -78,8 +78,8 @@ class StepVariables:
             for index, (new, old) in enumerate(zip(watched.values, before, strict=False)):
                 if not _are_same(new, old):
                     return watched.names[index] if watched.names else watched.place
-        for (place, value), before in zip(self._search.opaque, self._fingerprints, strict=True):
-            if _fingerprint(value) != before:
+        for (place, value), earlier in zip(self._search.opaque, self._fingerprints, strict=True):
+            if _fingerprint(value) != earlier:
                 return place
         return None
 
