@@ -165,7 +165,6 @@ def test_the_gradients_of_the_problem_of_the_page_are_those_of_its_objective() -
     torch.testing.assert_close(found["gradient_norm2"], (expected**2).sum(1))
 
 
-@pytest.mark.filterwarnings("ignore:.*executed one by one")
 def test_an_algorithm_without_a_label_has_its_name_and_one_that_raises_fails_its_run(
     folder: Path, bench: Bench
 ) -> None:
