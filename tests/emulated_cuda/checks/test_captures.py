@@ -139,7 +139,8 @@ def test_rounds_that_cannot_be_captured_run_one_by_one() -> None:
         captured = True
 
         def step(self, state: Any, r: Any) -> Any:
-            assert state["x"].isfinite().all()
+            if state["x"].is_cuda:  # unseen by the rehearsal, which would rule out a capture
+                assert state["x"].isfinite().all()
             return super().step(state, r)
 
     stream, captures = torch.cuda.current_stream(), graphs.counts["captures"]
