@@ -328,7 +328,9 @@ class RehearsedCalls(CallsByRound):
             for place in watched.dependence.places:
                 self.operations.setdefault(place, t)
             yield watched.calls(n_added)
-            repeats = names == names_before and r.sees_all_variables and not r.changed_variable
+            # `captured` declares that nothing unseen, such as a logger, influences the step
+            has_no_unseen_state = r.sees_all_variables or bool(algorithm.captured)
+            repeats = names == names_before and has_no_unseen_state and not r.changed_variable
             is_probed = not self.is_uncertain or t + 1 >= PROBED_ROUNDS
             if repeats and is_probed and not r.read_round_number:
                 return
