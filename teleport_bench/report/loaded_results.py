@@ -23,7 +23,13 @@ from teleport_bench.report.build import build, parts_of
 from teleport_bench.report.drawing import Drawing
 from teleport_bench.report.folders import open_report
 from teleport_bench.report.items import claims, figures
-from teleport_bench.report.results import Results, run_table, settings_table, with_final_values
+from teleport_bench.report.results import (
+    ReportedRun,
+    Results,
+    run_table,
+    settings_table,
+    with_final_values,
+)
 from teleport_bench.report.table import Table
 from teleport_bench.suite.styles import checked_style
 from teleport_bench.suite.suite import Suite
@@ -110,12 +116,9 @@ class LoadedResults:
     def tuning(self) -> pd.DataFrame:
         """A row for each run that served to tune the step size or k, with columns like `runs`."""
         frame = settings_table(self.suite.tuning)
-        records = [self.records.get(run_id) for run_id in frame.index]
-        frame["status"] = [record.status if record else "missing" for record in records]
-        finals = []
-        for record in records:
-            curves = record.curves if record and record.status == "finished" else {}
-            finals.append({name: values[-1] for name, values in curves.items()})
+        trials = [ReportedRun.of(run, self.records.get(run.spec.id)) for run in self.suite.tuning]
+        frame["status"] = [trial.status for trial in trials]
+        finals = [trial.final for trial in trials]
         return with_final_values(frame, finals)
 
     @functools.cached_property

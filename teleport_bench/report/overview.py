@@ -6,6 +6,7 @@ many suites, at equal rounds, gradients and bytes.
 
 from __future__ import annotations
 
+import bisect
 import json
 import math
 import sys
@@ -31,7 +32,7 @@ from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.statistics import CONFIDENCE, Result, t_interval
 from teleport_bench.report.table import equation
 from teleport_bench.spec.run import build_algorithm
-from teleport_bench.suite.settings import order, value_of, varying
+from teleport_bench.suite.settings import Scalar, order, value_of, varying
 
 SUBJECTS = {
     "paper": "The paper's experiments",
@@ -137,6 +138,10 @@ MIN_TASKS = 5
 exist.
 """
 
+NEAR = 0.9
+"""Runs are compared at one cost if each was evaluated when it had spent at least this share of it.
+"""
+
 RESAMPLES = 2000  # draws of the bootstrap
 
 
@@ -151,7 +156,8 @@ class Task:
     metric: Metric
     """The quantity by which the methods are ranked."""
     results: Mapping[str, Sequence[Result]]
-    """The result of each seed, by the method's label."""
+    """The result of each seed, by the method's label; none if the runs were never evaluated at
+    about the same cost."""
     failed: Mapping[str, int]
     """The number of runs that raised an error, by label. They rank last, like diverged ones."""
     chosen: Mapping[str, str]
@@ -163,6 +169,11 @@ class Task:
     def name(self) -> str:
         """The settings in words, such as `n = 8, α = 0.1`; empty if the suite has only one task."""
         return ", ".join(equation(key, value) for key, value in self.key)
+
+    @property
+    def is_measured(self) -> bool:
+        """Whether the methods have results at this kind of cost."""
+        return all(self.results.values())
 
     @property
     def to_target(self) -> bool:
@@ -182,6 +193,8 @@ class Task:
         if label not in self.results:
             return ""
         results = self.results[label]
+        if not results:
+            return "not evaluated at one cost"
         if failed := self.failed[label]:
             return f"failed ({failed} of {len(results)})"
         if any(r.censored for r in results):
@@ -327,32 +340,44 @@ def rank_methods(methods: Sequence[str], tasks: Sequence[Mapping[str, Task]]) ->
 
     Returns:
         Under "tasks" their number. Under "ranks", by method and axis, the mean rank and the ends of
-        its 95 % interval, from a bootstrap over tasks and over the seeds of each task.
+        its 95 % interval, from a bootstrap over tasks and over the seeds of each task. An axis on
+        which no task is measured is left out.
     """
     by_method: dict[str, dict[str, tuple[float, float, float]]] = {name: {} for name in methods}
     for axis in COMPARED_COSTS:
         rng = generator(0, "leaderboard")
-        ranks = [task[axis].ranks([task[axis].chosen[name] for name in methods]) for task in tasks]
+        measured = [task[axis] for task in tasks if task[axis].is_measured]
+        if not measured:
+            continue
+        ranks = [task.ranks([task.chosen[name] for name in methods]) for task in measured]
         resampled = []  # for each task: (resamples, methods)
         for by_seed in ranks:
             seeds = rng.integers(len(by_seed), size=(RESAMPLES, len(by_seed)))
             resampled.append(by_seed[seeds].mean(1))
         # The seeds of each task were resampled above. Now resample the tasks themselves.
-        weights = rng.multinomial(len(tasks), [1 / len(tasks)] * len(tasks), size=RESAMPLES)
-        means = np.einsum("rt,rtm->rm", weights / len(tasks), np.stack(resampled, 1))
+        weights = rng.multinomial(len(ranks), [1 / len(ranks)] * len(ranks), size=RESAMPLES)
+        means = np.einsum("rt,rtm->rm", weights / len(ranks), np.stack(resampled, 1))
         ends = np.quantile(means, [(1 - CONFIDENCE) / 2, (1 + CONFIDENCE) / 2], axis=0)
         mean = np.mean([by_seed.mean(0) for by_seed in ranks], axis=0)
         for name, middle, low, high in zip(methods, mean, *ends, strict=True):
             by_method[name][axis] = (float(middle), float(low), float(high))
-    names = sorted(by_method, key=lambda name: (name not in PAPER, by_method[name]["rounds"]))
+    names = sorted(by_method, key=lambda name: (name not in PAPER, [*by_method[name].values()]))
     return {"tasks": len(tasks), "ranks": {name: by_method[name] for name in names}}
 
 
 def tasks(results: Results, axis: str) -> Iterator[Task]:
     """Yield the tasks of a suite in which two methods or more have records of enough seeds."""
+
     # Each combination of the settings that vary within a method, such as n, is one task.
-    by = varying([r.label for r in results.runs], [r.planned_settings for r in results.runs])
-    cases = grouped(results.runs, lambda r: tuple((k, value_of(r.settings, k)) for k in by))
+    # Lengths count as they were given, since methods get other rounds for them.
+    def given(run: ReportedRun, settings: Mapping[str, Scalar]) -> dict[str, Scalar]:
+        return {**settings, **(run.planned.given_lengths if run.planned else {})}
+
+    planned = [given(run, run.planned_settings) for run in results.runs]
+    by = varying([run.label for run in results.runs], planned)
+    cases = grouped(
+        results.runs, lambda r: tuple((k, value_of(given(r, r.settings), k)) for k in by)
+    )
     for key in sorted(cases, key=lambda key: [order(value) for _, value in key]):
         methods: dict[str, dict[int, ReportedRun]] = {}
         for label, of_method in grouped(cases[key], lambda run: run.label).items():
@@ -395,22 +420,39 @@ def _measure_at_equal_cost(
     """Return the compared metric, and the results of each method's runs.
 
     With a target, that is the cost of reaching it. Otherwise it is the problem's main metric at the
-    largest cost that all runs have spent.
+    last evaluation within a common cost. No value is interpolated.
     """
     all_runs = [run for of_label in runs.values() for run in of_label]
     if all_runs[0].spec.stop:
         name = next(name for name, of in TO_TARGET.items() if of == axis)
         return METRICS[name], {m: [run.result(name) for run in of] for m, of in runs.items()}
     name = all_runs[0].spec.resolve().problem.metrics[1]
-    # All curves are read at the largest cost that every run has reached.
-    budget = min((run.final[axis] for run in all_runs if run.final), default=0.0)
+    budget = _find_common_cost([np.array(run.curves[axis]) for run in all_runs if run.final])
+    if budget is None:
+        return METRICS[name], {label: [] for label in runs}
 
     def result(run: ReportedRun) -> Result:
         if not run.final:
             return run.result(name)
-        return Result(float(np.interp(budget, run.curves[axis], run.curves[name])))
+        return Result(run.curves[name][bisect.bisect_right(run.curves[axis], budget) - 1])
 
     return METRICS[name], {label: [*map(result, of)] for label, of in runs.items()}
+
+
+def _find_common_cost(curves: Sequence[NDArray[np.float64]]) -> float | None:
+    """Return the largest cost that all runs have reached, and near which all were evaluated.
+
+    `curves` has the costs at each run's evaluations. None if the cost would be less than half of
+    what the cheapest run has spent.
+    """
+    if not curves:
+        return 0.0
+    most = min(curve[-1] for curve in curves)
+    costs = np.unique(np.concatenate(curves))
+    costs = costs[(costs >= most / 2) & (costs <= most) & (costs > 0)]
+    for curve in curves:
+        costs = costs[curve[np.searchsorted(curve, costs, side="right") - 1] >= NEAR * costs]
+    return float(costs[-1]) if len(costs) else None
 
 
 keep_earlier_names(__name__)

@@ -83,6 +83,20 @@ class ReportedRun:
     list that was tried.
     """
 
+    @classmethod
+    def of(cls, run: PlannedRun, record: Record | None) -> ReportedRun:
+        """Join a run, whose settings are all known, with its record if it has one."""
+        joined = cls(run.label, run.cell, run.spec, run.settings, "missing", planned=run)
+        if record is None:
+            return replace(joined, positions=run.positions)
+        return replace(
+            joined,
+            status=record.status,
+            record=without_curves(record),
+            curves=record.curves,
+            positions=run.positions,
+        )
+
     @property
     def tuned(self) -> Sequence[str]:
         """The dotted keys of the settings that tuning chooses for this run."""
@@ -211,23 +225,13 @@ class Results:
             suite = replace(suite, warning=outdated.in_short)
 
         def join(run: PlannedRun, chosen: Mapping[str, Mapping[str, Any]]) -> ReportedRun:
-            outcome = ReportedRun(
-                run.label, run.cell, run.spec, run.settings, "missing", planned=run
-            )
-            if run.tuned and run.cell not in chosen:
+            if not run.tuned:
+                return ReportedRun.of(run, records.get(run.spec.id))
+            if run.cell not in chosen:
                 status = NO_STEP_SIZE if run.cell in choices else "missing"
-                return replace(outcome, status=status, untuned=run.tuned)
-            if run.tuned:
-                tuned = run.with_choice(chosen[run.cell])
-                outcome = replace(
-                    outcome, spec=tuned.spec, settings=tuned.settings, positions=tuned.positions
-                )
-            record = records.get(outcome.spec.id)
-            if not record:
-                return outcome
-            return replace(
-                outcome, status=record.status, record=without_curves(record), curves=record.curves
-            )
+                return replace(ReportedRun.of(run, None), status=status, untuned=run.tuned)
+            tuned = run.with_choice(chosen[run.cell])
+            return replace(ReportedRun.of(tuned, records.get(tuned.spec.id)), planned=run)
 
         def join_all(chosen: Mapping[str, Mapping[str, Any]]) -> Results:
             """Return the results at the given tuned settings of each configuration."""

@@ -165,7 +165,10 @@ class Converted:
     """The settings, not yet validated."""
 
     written: dict[str, Any] = field(default_factory=dict)
-    """By dotted key, the lengths as they were given, if their rounds differ between seeds."""
+    """By dotted key, the converted lengths as they were given."""
+
+    depends_on_seed: bool = False
+    """Whether another seed may get other rounds."""
 
     is_outdated: bool = False
     """Whether the rule of earlier releases was used for epochs, and today's gives other rounds."""
@@ -271,10 +274,10 @@ class Converter:
             if not str(error):  # the suite has already reported the cause
                 raise
             raise LengthError(f"{name} = {brief(value)}: {error}", name) from None
-        if planned.depends_on_seed:
-            converted.written[name] = given if isinstance(given, str) else str(list(given))
-            if name == "rounds" and settings.get("eval_every") is None:
-                converted.written["eval_every"] = f"{given} / {EVALUATIONS}"
+        converted.depends_on_seed |= planned.depends_on_seed
+        converted.written[name] = given if isinstance(given, str) else str(list(given))
+        if name == "rounds" and settings.get("eval_every") is None:
+            converted.written["eval_every"] = f"{given} / {EVALUATIONS}"
         if name == "rounds":
             _set_budget(settings, planned, unit, f"rounds = {brief(value)}")
         rounds = planned.rounds
@@ -347,19 +350,16 @@ class Converter:
                     'equal = "epochs" needs rounds x nodes / (active x steps) to be an integer, '
                     f"but {rounds} x {n} / {declared} is not: change rounds"
                 )
-        if planned.depends_on_seed:
-            if has_rounds and settings.get("eval_every") is None:
-                converted.written["eval_every"] = usual_eval_every(rounds)
-            for parent, key, _ in lengths:
-                given = _table_of(settings, parent)[key]
-                name = f"{parent}.{key}" if parent else key
-                converted.written[name] = str(given) if isinstance(given, list) else given
+        converted.depends_on_seed |= planned.depends_on_seed
         if has_rounds and settings.get("eval_every") is None:
             settings["eval_every"] = usual_eval_every(rounds)
             lengths.append((None, "eval_every", False))
         for parent, key, is_fractional in lengths:
             table = _table_of(settings, parent)
-            table[key] = _scale(table[key], *fraction, is_fractional=is_fractional)
+            given = table[key]
+            name = f"{parent}.{key}" if parent else key
+            converted.written[name] = str(given) if isinstance(given, list) else given
+            table[key] = _scale(given, *fraction, is_fractional=is_fractional)
         if has_rounds:
             planned = plan()  # outages may have become longer or shorter
             _set_budget(settings, planned, unit, f"the {unit} of {rounds} rounds of D-SGD")

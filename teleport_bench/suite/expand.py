@@ -97,6 +97,8 @@ class PlannedRun(FillsNewFields):
     """
     budgets: Mapping[str, Scalar] = field(default_factory=dict, compare=False)
     """The lengths as the suite gives them, by dotted key, if their rounds differ between seeds."""
+    given_lengths: Mapping[str, Scalar] = field(default_factory=dict, compare=False)
+    """All converted lengths as the suite gives them, also those that are equal for all seeds."""
     has_outdated_length: bool = field(default=False, compare=False)
     """Whether an earlier release converted its epochs into other rounds than today's would."""
 
@@ -361,25 +363,21 @@ class _MethodRuns:
             )
             raise UserError(self.where.best(self._places(("share",)), message))
         tuned_keys = placeholders.keys() | ({"share"} if search else set())
-        label = self._label(spec, tuned_keys, converted.written)
+        budgets = converted.written if converted.depends_on_seed else {}
+        label = self._label(spec, tuned_keys, budgets)
         within_cell = {"seed", "eval_every", "eval_at", "budget"} | tuned_keys
         if not self._is_tuned_at_fixed_lr:
             within_cell.add("lr")
         common = spec.model_dump(mode="json", exclude=within_cell)
-        for name, budget in converted.written.items():
+        for name, budget in budgets.items():
             set_nested(common, name.split("."), budget)
         key = f"{label} | {canonical(common)}"
         is_outdated = any(lengths.is_outdated for _, lengths in planned.values())
         return PlannedRun(
-            label,
-            key,
-            spec,
-            search,
-            grid,
-            first_positions,
-            variants,
-            converted.written,
-            is_outdated,
+            *(label, key, spec, search, grid, first_positions, variants),
+            budgets=budgets,
+            given_lengths=converted.written,
+            has_outdated_length=is_outdated,
         )
 
     def _label(self, spec: RunSpec, tuned_keys: set[str], budgets: Mapping[str, Any]) -> str:

@@ -15,6 +15,7 @@ import pytest
 from pages import Page
 from scipy.stats import rankdata
 
+import teleport_bench as tb
 from teleport_bench import Suite
 from teleport_bench.analysis.tune import choose, step_sizes
 from teleport_bench.core.metrics import METRICS
@@ -54,7 +55,7 @@ def best(*arguments: Any, **run: Any) -> list[set[str]]:
 
 
 def test_the_best_method_depends_on_the_axis(make_record: Callable[..., Any]) -> None:
-    """D-SGD ends with half the norm, for four times the bytes."""
+    """D-SGD ends with half the norm, for four times the bytes; at a quarter it is worse."""
 
     def values(run: Any) -> dict[str, float]:
         noise = 1 + 0.01 * run.spec.seed
@@ -62,8 +63,13 @@ def test_the_best_method_depends_on_the_axis(make_record: Callable[..., Any]) ->
             return {"gradient_norm2": 0.1 * noise, "bytes_per_node": 401.0}
         return {"gradient_norm2": 0.2 * noise, "bytes_per_node": 101.0}
 
-    assert best(make_record, values, "rounds") == [{"D-SGD"}] * 2
-    assert best(make_record, values, "bytes_per_node") == [{"TELEPORTATION"}] * 2
+    def with_a_quarter(spec: Any, **finals: float) -> Any:
+        record = make_record(spec, **finals)
+        curves = {name: [a, a + (b - a) / 4, b] for name, (a, b) in record.curves.items()}
+        return record.model_copy(update={"curves": curves})
+
+    assert best(with_a_quarter, values, "rounds") == [{"D-SGD"}] * 2
+    assert best(with_a_quarter, values, "bytes_per_node") == [{"TELEPORTATION"}] * 2
 
 
 @pytest.mark.parametrize("status", ["diverged", "failed"])
@@ -210,3 +216,41 @@ def test_the_page_follows_from_the_records(
         assert "50 % für #1?/index.html" in files
         assert all((tmp_path / "all" / file).exists() for file in files)
     assert "leaderboard.html" in files
+
+
+def tasks_of(tmp_path, axis, **keys):
+    run = {"rounds": 40, "lr": 0.1, "problem": {"name": "quadratic", "dim": 4}} | keys.pop("run")
+    methods = [{"algorithm": "dsgd"}, {"algorithm": "teleportation", "active": 4}]
+    grid = {"nodes": keys.pop("nodes", [16]), "seed": [*range(5)]}
+    source = {"title": "t", "run": run, "grid": grid, "method": methods} | keys
+    loaded = tb.run_suite(tb.Suite.from_source("t", source), out=tmp_path, progress=False)
+    return loaded, list(overview.tasks(Results.of(loaded.suite, loaded.records), axis))
+
+
+def test_a_value_at_equal_cost_is_one_that_a_run_had(tmp_path):
+    loaded, (task,) = tasks_of(tmp_path, "gradients", run={"eval_every": 3})
+    curves = loaded.curves
+    evaluated = curves[(curves["method"] == "D-SGD") & (curves["rounds"] == 9)]
+    assert [r.value for r in task.results["D-SGD"]] == evaluated["gradient_norm2"].tolist()
+
+
+def test_runs_that_were_never_evaluated_at_one_cost_are_not_compared(tmp_path):
+    _, (task,) = tasks_of(tmp_path, "gradients", run={"eval_every": 40})
+    assert task.cell("D-SGD") == "not evaluated at one cost"
+    assert "<td>not evaluated</td>" in overview.leaderboard(tmp_path)
+
+
+@pytest.mark.parametrize("keys", [{"equal": "epochs", "run": {}}, {"run": {"rounds": "40 epochs"}}])
+def test_lengths_that_differ_between_methods_do_not_split_a_task(tmp_path, keys):
+    _, tasks = tasks_of(tmp_path, "gradients", nodes=[4, 16], **keys)
+    assert [len(task.results) for task in tasks] == [2, 2]
+
+
+def test_the_frame_of_tuning_has_the_metric_that_decided(tmp_path):
+    run = {"nodes": 4, "rounds": 50, "problem": "quadratic"}
+    run["stop"] = {"metric": "objective_gap", "value": 0.5, "window": 1}
+    tune = {"lr": [0.1, 0.2], "seeds": [100], "metric": "rounds_to_target"}
+    source = {"title": "t", "run": run, "tune": tune, "method": [{"algorithm": "dsgd"}]}
+    loaded = tb.run_suite(tb.Suite.from_source("t", source), out=tmp_path, progress=False)
+    reached = [loaded.records[run_id].reached_at for run_id in loaded.tuning.index]
+    assert loaded.tuning["rounds_to_target"].tolist() == reached
