@@ -95,13 +95,13 @@ for dtype in (torch.float64, torch.bfloat16):
 
 def test_the_files_named_in_the_recipes_exist() -> None:
     for name in re.findall(r"[\w./-]+\.(?:py|cpp|md)", PAGE):
-        if name in FILES or name.startswith("changes/") or Path(name).stem == "NAME":
+        if name in FILES or Path(name).stem == "NAME":
             continue
         assert any((ROOT / place / name).is_file() for place in PLACES), name
     for line in COMMANDS:
         words = shlex.split(line, comments=True)
         program, *arguments = itertools.dropwhile(lambda word: "=" in word, words)
-        assert program in ("git", "make", "python", "echo", "pytest")
+        assert program in ("git", "make", "python", "pytest")
         if program == "pytest":
             assert all((ROOT / path).exists() for path in arguments if "/" in path)
 

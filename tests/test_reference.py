@@ -60,7 +60,7 @@ def test_sections_of_docstrings_are_rendered_and_not_copied() -> None:
 
 def test_links_between_files_are_valid() -> None:
     """`make docs` also checks the links of the built site, including headings."""
-    pages = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "kernels" / "README.md"]
+    pages = [*ROOT.glob("*.md"), ROOT / "kernels" / "README.md"]
     for page in [*pages, *(ROOT / "docs").rglob("*.md"), *(ROOT / "results").glob("**/README.md")]:
         text = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
         for link in re.findall(r"\]\(([^)\s#:]+)(?=[)\s#])", text):

@@ -84,7 +84,7 @@ def test_the_makefile_has_every_command() -> None:
 def test_nothing_installs_this_project_by_its_name() -> None:
     """It is not on PyPI, where the name could belong to anybody."""
     by_name = re.compile(r"teleport-bench\[|pip install ['\"]?teleport-(bench|kernels)")
-    folders = ("teleport_bench", "kernels", "docs", "changes", "examples", "suites")
+    folders = ("teleport_bench", "kernels", "docs", "examples", "suites")
     paths = [*ROOT.glob("*.md"), *(path for name in folders for path in (ROOT / name).rglob("*"))]
     texts = (path for path in paths if path.suffix in (".py", ".md", ".toml", ".ipynb"))
     assert [path for path in texts if by_name.search(path.read_text("utf-8"))] == []
