@@ -45,20 +45,20 @@ class Member(NamedTuple):
 
 
 class FleetProblem(ABC):
-    """Computes a problem's gradients and metrics for all models of a fleet, on one device.
+    """Computes gradients and metrics for all models of a fleet. See examples/my_problem.py.
 
     A fleet is a set of runs that are trained together. Its models are the rows of one tensor,
-    (rows, P). A subclass implements `initial`, `draw`, `gradient` and `evaluate`, and
-    `Problem.fleet` builds it. The other methods are optional.
+    (rows, P), on one device. `Problem.fleet` builds this object.
 
-    Example:
-        >>> from teleport_bench.problems.base import Member
-        >>> from teleport_bench.problems.quadratic import Quadratic
-        >>> problem = Quadratic(dim=3, sigma2=0.0)
-        >>> fleet = problem.fleet([Member(seed=0, nodes=4, active=4)], torch.device("cpu"))
-        >>> x = fleet.initial(seed=0).repeat(4, 1)
-        >>> fleet.gradient(x, node=torch.arange(4), data=torch.empty(4, 0)).shape
-        torch.Size([4, 3])
+    Implement `initial`, `draw`, `gradient` and `evaluate`. Override the others as needed:
+
+    - for settings: `add_weight_decay`, `use_float64` and `flip_labels`;
+    - for metrics: `distance`, `objective_from`, `at_mean`, `requested` and `gradient_norm2`;
+    - for steps that call `r.loss`: `batch_loss`;
+    - for the first models and the saved ones: `initial_of_nodes` and `state_dicts`.
+
+    `expect_rounds`, `compile`, `call` and `drop_outdated_call` serve the engines of the built-in
+    problems, and a plugin does not need them.
     """
 
     in_order: bool = True
@@ -77,21 +77,7 @@ class FleetProblem(ABC):
 
     @abstractmethod
     def initial(self, seed: int) -> Tensor:
-        """Create the model with which all nodes start.
-
-        Args:
-            seed: The run's seed, on which alone the result may depend.
-
-        Returns:
-            The parameters, (parameters,).
-
-        Example:
-            >>> from teleport_bench.problems.base import Member
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> fleet = Quadratic(dim=2).fleet([Member(0, 4, 4)], torch.device("cpu"))
-            >>> fleet.initial(seed=0).shape
-            torch.Size([2])
-        """
+        """Return the model with which all nodes start, (P,). It may only depend on the seed."""
 
     @abstractmethod
     def draw(self, member: int, block: int, holders: NDArray[np.int64]) -> NDArray[Any]:
@@ -108,14 +94,6 @@ class FleetProblem(ABC):
 
         Returns:
             The random choices, (BLOCK * s, k, ...), which `gradient` later receives as `data`.
-
-        Example:
-            >>> from teleport_bench.problems.base import Member
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> fleet = Quadratic(dim=2).fleet([Member(0, 4, 4)], torch.device("cpu"))
-            >>> holders = np.tile(np.arange(4), (64, 1))  # all four nodes in each of 64 rounds
-            >>> fleet.draw(member=0, block=0, holders=holders).shape
-            (64, 4, 2)
         """
 
     @abstractmethod
@@ -123,77 +101,27 @@ class FleetProblem(ABC):
         """Compute a stochastic gradient for each model.
 
         Args:
-            x: The models, (models, parameters).
-            node: The node whose function each model uses, (models,). The nodes of all seeds and
+            x: The models, (rows, P).
+            node: The node whose function each model uses, (rows,). The nodes of all seeds and
                 network sizes are numbered consecutively.
-            data: Each model's random choices from `draw`, (models, ...).
+            data: Each model's random choices from `draw`, (rows, ...).
 
         Returns:
-            The gradient of f_node[a] at x[a] for each model a, (models, parameters).
-
-        Example:
-            >>> from teleport_bench.problems.base import Member
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> fleet = Quadratic(dim=2).fleet([Member(0, 4, 4)], torch.device("cpu"))
-            >>> noise = torch.zeros(4, 2)
-            >>> fleet.gradient(torch.ones(4, 2), torch.arange(4), noise).shape
-            torch.Size([4, 2])
+            The gradient of f_node[a] at x[a] for each model a, (rows, P).
         """
 
     def batch_loss(self, x: Tensor, node: Tensor, data: Tensor) -> Tensor:
-        """Compute the function of which `gradient` is the gradient, for steps that call `r.loss`.
-
-        Args:
-            x: The models, (models, parameters).
-            node: The node whose function each model uses, as in `gradient`.
-            data: Each model's random choices from `draw`, (models, ...).
-
-        Returns:
-            The loss of each model, (models,).
-
-        Example:
-            >>> from teleport_bench.problems.base import Member
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> fleet = Quadratic(dim=2).fleet([Member(0, 4, 4)], torch.device("cpu"))
-            >>> fleet.batch_loss(torch.ones(4, 2), torch.arange(4), torch.zeros(4, 2)).shape
-            torch.Size([4])
-        """
+        """Return the loss of which `gradient` is the gradient, (rows,), for the same arguments."""
         raise NotImplementedError
 
     def initial_of_nodes(self, seed: int, n_nodes: int) -> Tensor:
-        """Create a model for each node, in place of `initial`, if the problem `starts_apart`.
-
-        Args:
-            seed: The run's seed.
-            n_nodes: The run's number of nodes.
-
-        Returns:
-            The parameters, (n_nodes, P).
-
-        Example:
-            >>> from teleport_bench.problems.base import Member
-            >>> from teleport_bench.problems.consensus import Consensus
-            >>> fleet = Consensus(dim=2).fleet([Member(0, 4, 4)], torch.device("cpu"))
-            >>> fleet.initial_of_nodes(seed=0, n_nodes=4).shape
-            torch.Size([4, 2])
-        """
+        """Return a first model for each node, (n_nodes, P), if the problem `starts_apart`."""
         raise NotImplementedError
 
     def use_float64(self) -> None:
         """Take and return models and gradients in float64, if the problem `supports_float64`.
 
         It is called before any other method, for runs with `precision = "float64"`.
-
-        Raises:
-            UserError: If the class does not implement it, which is the default.
-
-        Example:
-            >>> from teleport_bench.problems.base import Member
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> fleet = Quadratic(dim=2).fleet([Member(0, 4, 4)], torch.device("cpu"))
-            >>> fleet.use_float64()
-            >>> fleet.initial(seed=0).dtype
-            torch.float64
         """
         raise UserError(
             f"{type(self).__name__} only computes in float32: remove precision, or implement its "
@@ -203,18 +131,7 @@ class FleetProblem(ABC):
     def flip_labels(self, nodes: Sequence[NDArray[np.bool_]]) -> None:
         """Let some nodes learn from wrong labels; called before anything is drawn or compiled.
 
-        Args:
-            nodes: A mask of those nodes, (n,), for each distinct pair of seed and number of nodes.
-
-        Raises:
-            UserError: If the problem has no class labels, which is the default.
-
-        Example:
-            >>> problem = {"name": "classification", "model": "logistic", "data": "digits"}
-            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem=problem, lr=0.1, rounds=5)
-            >>> run = spec.resolve()
-            >>> fleet = run.problem.fleet([run.member], torch.device("cpu"))
-            >>> fleet.flip_labels([np.array([True, False, False, False])])  # only node 0
+        `nodes` has a mask of them, (n,), for each distinct pair of seed and number of nodes.
         """
         raise UserError(
             "label_flip needs samples with one class each, which this problem does not have"
@@ -224,15 +141,6 @@ class FleetProblem(ABC):
         """Learn how long the runs are, to decide whether a faster way is worth its preparation.
 
         It is called once, before the first round, and must not change any result.
-
-        Args:
-            rounds: The number of rounds of each run.
-
-        Example:
-            >>> from teleport_bench.problems.base import Member
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> fleet = Quadratic(dim=2).fleet([Member(0, 4, 4)], torch.device("cpu"))
-            >>> fleet.expect_rounds(1000)
         """
 
     def add_weight_decay(self, decay: float) -> None:  # noqa: B027 - optional
@@ -240,84 +148,26 @@ class FleetProblem(ABC):
 
         It is called once, before the first round, if the runs have a weight decay. `gradient` must
         not change, since the algorithm adds the decay.
-
-        Args:
-            decay: The weight decay of the runs, greater than 0.
-
-        Example:
-            >>> from teleport_bench.problems.base import Member
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> problem = Quadratic(family="paper", dim=2, zeta2=1.0)
-            >>> fleet = problem.fleet([Member(0, 4, 4)], torch.device("cpu"))
-            >>> mean = fleet.initial(seed=0)[None]
-            >>> world = torch.tensor([0])
-            >>> before = fleet.distance(mean, world)
-            >>> fleet.add_weight_decay(1.0)  # it moves the minimum
-            >>> bool(fleet.distance(mean, world) != before)
-            True
         """
 
     def compile(self, rows: Rows) -> bool:
-        """Prepare to compute gradients in C++, through `call`.
+        """Prepare `call` for this layout of rows, and return whether C++ implements the problem.
 
-        It may only be called if the C++ library is available.
-
-        Args:
-            rows: The layout of the runs' models, for the C++ library.
-
-        Returns:
-            False if the library does not implement this problem, which is the default.
-
-        Example:
-            >>> from teleport_bench import native
-            >>> from teleport_bench.problems.base import Member
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> fleet = Quadratic(dim=2).fleet([Member(0, 4, 4)], torch.device("cpu"))
-            >>> if native.available():
-            ...     assert fleet.compile(native.Rows(torch.arange(4)))
+        The C++ library must be available.
         """
         return False
 
     def call(self, x: Tensor, grad: Tensor, node: Tensor, data: Tensor) -> Call:
-        """Describe the C++ call that does the work of `gradient`. `compile` must have succeeded.
+        """Return the C++ call that writes `gradient` into `grad`, once `compile` has succeeded.
 
-        Args:
-            x: The models, (models, parameters).
-            grad: The buffer into which the call writes the gradients, (models, parameters).
-            node: The active nodes. Runs that share their random choices are listed only once.
-            data: The random choices of each of these nodes, from `draw`.
-
-        Returns:
-            The call, which the engine records and replays.
-
-        Example:
-            >>> from teleport_bench import native
-            >>> from teleport_bench.problems.base import Member
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> fleet = Quadratic(dim=2, sigma2=0.0).fleet([Member(0, 4, 4)], torch.device("cpu"))
-            >>> x, grad = torch.ones(4, 2), torch.zeros(4, 2)
-            >>> node, no_noise = torch.arange(4), torch.empty(4, 0)
-            >>> if native.available() and fleet.compile(native.Rows(torch.arange(4))):
-            ...     call = fleet.call(x, grad, node, no_noise)
-            ...     call()  # fills grad
-            ...     assert torch.allclose(grad, fleet.gradient(x, node, no_noise))
+        `node` and `data` list runs that share their random choices only once.
         """
         raise NotImplementedError
 
     def drop_outdated_call(self) -> bool:
-        """Stop using C++ if it no longer computes the same as `gradient`.
+        """Return whether the engine must use `gradient` in place of `call` from now on.
 
         That happens if a callback changes a variable that a user's module reads.
-
-        Returns:
-            Whether the engine must use `gradient` in place of `call` from now on.
-
-        Example:
-            >>> from teleport_bench.problems.base import Member
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> fleet = Quadratic(dim=2).fleet([Member(0, 4, 4)], torch.device("cpu"))
-            >>> fleet.drop_outdated_call()  # a quadratic reads no variables of the user
-            False
         """
         return False
 
@@ -326,178 +176,70 @@ class FleetProblem(ABC):
         """Compute the metrics of each run.
 
         Args:
-            x: The models of all runs, (models, parameters).
-            mean: The mean model of each run, (runs, parameters).
-            run: The run to which each model belongs, (models,), in ascending order.
+            x: The models of all runs, (rows, P).
+            mean: The mean model of each run, (runs, P).
+            run: The run to which each model belongs, (rows,), in ascending order.
             world: The index of each run's pair of seed and number of nodes, (runs,).
 
         Returns:
             A tensor (runs,) for each name in `Problem.metrics`.
-
-        Example:
-            >>> from teleport_bench.problems.base import Member
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> fleet = Quadratic(dim=2).fleet([Member(0, 4, 4)], torch.device("cpu"))
-            >>> x = torch.ones(4, 2)  # the four models of one run
-            >>> run = torch.zeros(4, dtype=torch.int64)
-            >>> list(fleet.evaluate(x, x[:1], run, world=torch.tensor([0])))
-            ['objective_gap', 'gradient_norm2']
         """
 
     def at_mean(self, metric: str, mean: Tensor) -> Tensor | None:
-        """Compute one metric from the mean models alone, so that checking a target is cheap.
+        """Compute a metric from the mean models, (runs, P), so that checking a target is cheap.
 
-        Args:
-            metric: The metric's name.
-            mean: The mean model of each run, (runs, parameters).
-
-        Returns:
-            Exactly the values that `evaluate` gives, (runs,); None if the metric needs all models.
-
-        Example:
-            >>> problem = {"name": "classification", "model": "logistic", "data": "digits"}
-            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem=problem, lr=0.1, rounds=5)
-            >>> run = spec.resolve()
-            >>> fleet = run.problem.fleet([run.member], torch.device("cpu"))
-            >>> mean = fleet.initial(seed=0)[None]
-            >>> fleet.at_mean("test_accuracy", mean).shape
-            torch.Size([1])
+        Return exactly the values of `evaluate`, (runs,), or None if the metric needs all models.
         """
         return None
 
     def objective_from(
         self, metrics: Mapping[str, Tensor], mean: Tensor, world: Tensor, decay: float
     ) -> Tensor:
-        """Compute the metric `objective`, by default as the first metric plus decay/2 ||x||^2.
+        """Return the metric `objective` at each mean model, (runs,), in float64.
 
-        Args:
-            metrics: Values of `evaluate` in the order of `Problem.metrics`, at least the first.
-            mean: The mean model of each run, (runs, parameters).
-            world: The index of each run's pair of seed and number of nodes, (runs,).
-            decay: The weight decay of the runs.
-
-        Returns:
-            The function that each run minimises, at its mean model, (runs,), in float64.
-
-        Example:
-            >>> problem = {"name": "classification", "model": "logistic", "data": "digits"}
-            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem=problem, lr=0.1, rounds=5)
-            >>> run = spec.resolve()
-            >>> fleet = run.problem.fleet([run.member], torch.device("cpu"))
-            >>> mean = fleet.initial(seed=0)[None]
-            >>> metrics = {"train_loss": fleet.at_mean("train_loss", mean)}
-            >>> fleet.objective_from(metrics, mean, torch.tensor([0]), decay=0.0).dtype
-            torch.float64
+        By default it is the first metric plus decay/2 ||x||^2. `metrics` has the values of
+        `evaluate` in the order of `Problem.metrics`, at least the first.
         """
         first = next(iter(metrics.values()))
         return first.double() + penalty(mean, decay)
 
     def distance(self, mean: Tensor, world: Tensor) -> Tensor:
-        """Compute the squared distance to the minimum, if the problem `knows_optimum`.
-
-        Args:
-            mean: The mean model of each run, (runs, parameters).
-            world: The index of each run's pair of seed and number of nodes, (runs,).
-
-        Returns:
-            ||mean - x*||^2 of each run, (runs,), in float64.
-
-        Example:
-            >>> from teleport_bench.problems.base import Member
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> fleet = Quadratic(dim=2).fleet([Member(0, 4, 4)], torch.device("cpu"))
-            >>> mean = fleet.initial(seed=0)[None]
-            >>> fleet.distance(mean, world=torch.tensor([0])).shape
-            torch.Size([1])
-        """
+        """Return ||mean - x*||^2, (runs,), in float64, if the problem `knows_optimum`."""
         raise NotImplementedError
 
     def requested(
         self, name: str, x: Tensor, mean: Tensor, run: Tensor, world: Tensor, decay: float
     ) -> Tensor:
-        """Compute an expensive metric, by default with the method of the same name.
+        """Compute a metric of `Problem.on_request`, (runs,), from the arguments of `evaluate`.
 
-        Args:
-            name: One of `Problem.on_request`.
-            x: The models of all runs, (models, parameters).
-            mean: The mean model of each run, (runs, parameters).
-            run: The run to which each model belongs, (models,), in ascending order.
-            world: The index of each run's pair of seed and number of nodes, (runs,).
-            decay: The weight decay of the runs.
-
-        Returns:
-            The metric of each run, (runs,).
-
-        Example:
-            >>> problem = {"name": "classification", "model": "logistic", "data": "digits"}
-            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem=problem, lr=0.1, rounds=5)
-            >>> run = spec.resolve()
-            >>> fleet = run.problem.fleet([run.member], torch.device("cpu"))
-            >>> mean = fleet.initial(seed=0)[None]
-            >>> first = torch.tensor([0])
-            >>> fleet.requested("gradient_norm2", mean, mean, first, first, decay=0.0).shape
-            torch.Size([1])
+        By default this calls the method of that name with `mean` and the runs' weight decay.
         """
         value: Tensor = getattr(self, name)(mean, decay)
         return value
 
     def gradient_norm2(self, mean: Tensor, decay: float) -> Tensor:
-        """Compute the squared norm of the full gradient, if `Problem.on_request` names this metric.
-
-        Args:
-            mean: The mean model of each run, (runs, parameters).
-            decay: The weight decay of the runs.
-
-        Returns:
-            ||grad f(x) + decay x||^2 on all data at each mean model, (runs,).
-
-        Example:
-            >>> problem = {"name": "classification", "model": "logistic", "data": "digits"}
-            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem=problem, lr=0.1, rounds=5)
-            >>> run = spec.resolve()
-            >>> fleet = run.problem.fleet([run.member], torch.device("cpu"))
-            >>> mean = fleet.initial(seed=0)[None]
-            >>> bool(fleet.gradient_norm2(mean, decay=0.0) > 0)
-            True
-        """
+        """Return ||grad f(x) + decay x||^2 on all data at each mean model, (runs,), on request."""
         raise NotImplementedError
 
     def state_dicts(self, x: Tensor) -> list[dict[str, Any]]:
-        """Convert models to the form in which they are saved.
-
-        Args:
-            x: The models, (rows, P).
-
-        Returns:
-            A `state_dict` on the CPU for each row; by default {"x": row}.
-
-        Example:
-            >>> from teleport_bench.problems.base import Member
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> fleet = Quadratic(dim=2).fleet([Member(0, 4, 4)], torch.device("cpu"))
-            >>> fleet.state_dicts(torch.ones(1, 2))
-            [{'x': tensor([1., 1.])}]
-        """
+        """Return a `state_dict` on the CPU for each row of x, the form in which it is saved."""
         return [{"x": row} for row in x.cpu()]
 
 
 class Problem(ABC):
-    """An objective f = (1/n) sum_i f_i that n nodes minimise together.
+    """An objective f = (1/n) sum_i f_i that n nodes minimise. See examples/my_problem.py.
 
     A problem holds its options, and is independent of the seed, the number of nodes and the device.
-    `fleet` builds the object that computes gradients and metrics. To add a problem, subclass this
-    class, and register it with `tb.PROBLEMS.register`; the keyword arguments of its constructor are
+    Register a subclass with `tb.PROBLEMS.register`; the keyword arguments of its constructor are
     its options in a suite.
 
-    Example:
-        >>> from teleport_bench.problems.quadratic import Quadratic
-        >>> problem = Quadratic(dim=3)
-        >>> isinstance(problem, tb.Problem), problem.n_params
-        (True, 3)
-        >>> problem.metrics
-        ('objective_gap', 'gradient_norm2')
-        >>> problem.epochs(n_nodes=4, gradients=100)
-        25.0
+    Implement `n_params`, `metrics`, `check`, `operations`, `describe`, `epochs`, and `fleet`, which
+    builds the `FleetProblem`. Override the others as needed:
+
+    - for methods that use the model's layers or the nodes' labels: `parameter_layers` and
+      `count_samples`;
+    - for estimates and budgets: `operations_at`, `drawn`, `memory` and `planned_n_params`;
+    - for the record: `describe_gradients` and `model_origin`.
     """
 
     @property
@@ -540,185 +282,67 @@ class Problem(ABC):
 
     @abstractmethod
     def check(self, n_nodes: int) -> None:
-        """Check that the problem is defined for a number of nodes.
-
-        Args:
-            n_nodes: The number of nodes.
-
-        Raises:
-            UserError: If it is not, for example because there are fewer samples than nodes.
-
-        Example:
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> Quadratic(dim=2).check(n_nodes=4)  # it would raise if it were not defined
-        """
+        """Raise a `UserError` if the problem is not defined for this number of nodes."""
 
     @abstractmethod
     def operations(self) -> int:
-        """Return the floating-point operations of one stochastic gradient.
-
-        Example:
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> Quadratic(dim=10).operations()
-            220
-        """
+        """Return the floating-point operations of one stochastic gradient."""
 
     def operations_at(self, n_nodes: int) -> int:
-        """Count the operations of one gradient, for a problem where they depend on the network.
-
-        Args:
-            n_nodes: The run's number of nodes. A full gradient costs less the more nodes share the
-                samples.
-
-        Returns:
-            The floating-point operations, by default those of `operations`.
-
-        Example:
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> Quadratic(dim=10).operations_at(n_nodes=4)
-            220
-        """
+        """Return `operations` if they depend on the number of nodes, as for a full gradient."""
         return self.operations()
 
     def parameter_layers(self) -> Layers:
-        """Say which tensors the parameters consist of, for `r.layers`. By default they are one.
-
-        Example:
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> Quadratic(dim=10).parameter_layers().shapes
-            ((10,),)
-        """
+        """Say which tensors the parameters consist of, for `r.layers`. By default they are one."""
         return Layers.of({"x": (self.n_params,)})
 
     def drawn(self) -> int:
-        """Estimate the size of a node's batch indices or noise in a round, in 4-byte values.
-
-        Example:
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> Quadratic(dim=10, sigma2=1.0).drawn()  # the noise of each coordinate
-            10
-        """
+        """Estimate the size of a node's batch indices or noise in a round, in 4-byte values."""
         return 0
 
     def memory(
         self, members: Sequence[Member], rows: int, device: torch.device, *, compiled: bool
     ) -> int:
-        """Estimate the memory that `fleet(members, device)` needs.
+        """Estimate the bytes that `fleet(members, device)` needs for `rows` models.
 
-        Args:
-            members: The distinct random settings of the runs.
-            rows: The number of models of all runs.
-            device: The device of the runs.
-            compiled: Whether the compiled engine will be used.
-
-        Returns:
-            The bytes of the problem's tensors, and of the temporary tensors of a gradient or an
-            evaluation. Tensors of shape (models, parameters) are counted by the caller.
-
-        Example:
-            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
-            >>> run = spec.resolve()
-            >>> run.problem.memory([run.member], 4, torch.device("cpu"), compiled=False) > 0
-            True
+        They include the temporary tensors of a gradient or an evaluation, in C++ if `compiled`.
+        Tensors of shape (rows, P) are counted by the caller.
         """
         return 0
 
     @abstractmethod
     def fleet(self, members: Sequence[Member], device: torch.device) -> FleetProblem:
-        """Build the object that computes gradients and metrics for a fleet (runs trained together).
+        """Build the object that computes gradients and metrics for runs that are trained together.
 
-        Args:
-            members: The distinct random settings of the runs: seed, nodes and active nodes.
-            device: The device on which it computes.
-
-        Returns:
-            A new object, whose `draw` takes an index into `members`.
-
-        Example:
-            >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)
-            >>> run = spec.resolve()
-            >>> isinstance(run.problem.fleet([run.member], torch.device("cpu")), tb.FleetProblem)
-            True
+        `members` has their distinct random settings; `FleetProblem.draw` takes an index into it.
         """
 
     def count_samples(self, seed: int, n_nodes: int) -> NDArray[np.int64]:
-        """Count the training samples of each class at each node, for methods that use them.
+        """Count the training samples of each class at each node, (n_nodes, classes).
 
-        Args:
-            seed: The run's seed.
-            n_nodes: Its number of nodes.
-
-        Returns:
-            The counts, (n_nodes, classes), with one column if there are no classes. By default,
-            each node has one sample.
-
-        Example:
-            >>> tb.PROBLEMS["quadratic"].component().count_samples(0, 2).tolist()
-            [[1], [1]]
+        Without classes there is one column. By default, each node has one sample.
         """
         return np.ones((n_nodes, 1), dtype=np.int64)
 
     @abstractmethod
     def describe(self, seed: int, n_nodes: int) -> dict[str, Any]:
-        """Describe the problem for a run's record, such as its data and partition, or constants.
-
-        Args:
-            seed: The run's seed.
-            n_nodes: The run's number of nodes.
-
-        Returns:
-            A dict that JSON can represent.
-
-        Example:
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> Quadratic(dim=2).describe(seed=0, n_nodes=4)["parameters"]
-            2
-        """
+        """Return facts for a run's record, such as its data and partition, as JSON values."""
 
     def describe_gradients(self, device: torch.device, rows: int, *, compiled: bool) -> str | None:
-        """Say how the gradients of a torch module are computed, and what prevents a faster way.
+        """Say how the gradients of `rows` torch modules are computed, and why in no faster way.
 
-        Args:
-            device: The device of the run.
-            rows: The number of models that are trained together.
-            compiled: Whether the run may use C++.
-
-        Returns:
-            A short text for `--dry-run` and for records, such as "C++"; None without a module.
-
-        Example:
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> Quadratic(dim=2).describe_gradients(torch.device("cpu"), 4, compiled=True) is None
-            True
+        The text, such as "C++", is for `--dry-run` and records; None without a module. `compiled`
+        says whether the run may use C++.
         """
         return None
 
     def model_origin(self) -> dict[str, Any]:
-        """Return the hash of pretrained weights and the libraries' versions, for the record.
-
-        Example:
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> Quadratic(dim=2).model_origin()  # it loads no weights
-            {}
-        """
+        """Return the hash of pretrained weights and the libraries' versions, for the record."""
         return {}
 
     @abstractmethod
     def epochs(self, n_nodes: int, gradients: int) -> float:
-        """Convert a number of stochastic gradients into passes over the data.
-
-        Args:
-            n_nodes: The run's number of nodes.
-            gradients: The number of gradients that all nodes have computed together.
-
-        Returns:
-            The number of epochs.
-
-        Example:
-            >>> from teleport_bench.problems.quadratic import Quadratic
-            >>> Quadratic(dim=2).epochs(n_nodes=4, gradients=100)
-            25.0
-        """
+        """Convert the stochastic gradients of all nodes together into passes over the data."""
 
 
 def follows_gradient(problem: FleetProblem, method: str, also: Sequence[str] = ()) -> bool:
@@ -742,27 +366,14 @@ def usual_metrics(problem: Problem) -> tuple[str, ...]:
 
 
 def adds_objective(problem: Problem) -> bool:
-    """Tell whether runs add the metric `objective` to those of a problem.
-
-    Args:
-        problem: Any problem.
-
-    Returns:
-        False if the problem has a metric of that name itself.
-    """
+    """Tell whether runs add the metric `objective`, since the problem has none of that name."""
     return OBJECTIVE not in (*problem.metrics, *problem.on_request)
 
 
 def penalty(x: Tensor, decay: float) -> Tensor:
-    """Compute the term of the weight decay in the objective.
+    """Return decay/2 ||x||^2 of each row, (rows,), in float64.
 
-    Args:
-        x: Models, (models, parameters).
-        decay: The weight decay.
-
-    Returns:
-        decay/2 ||x||^2 of each model, (models,), in float64. For a model that is not finite it is
-        not finite either, even without decay.
+    For a row that is not finite it is not finite either, even without decay.
     """
     return decay / 2 * x.double().square().sum(1)
 
@@ -785,19 +396,7 @@ def check_metrics(problem: Problem) -> tuple[str, ...]:
 
 
 def checked_description(problem: Problem, seed: int, n_nodes: int) -> dict[str, Any]:
-    """Call a problem's `describe`, and check that a record can store the result.
-
-    Args:
-        problem: Any problem, possibly a user's.
-        seed: The run's seed.
-        n_nodes: The run's number of nodes.
-
-    Returns:
-        The description.
-
-    Raises:
-        ComponentError: If `describe` fails, or returns anything except a dict of JSON values.
-    """
+    """Call `describe`. Raises ComponentError if it fails, or if a record cannot store it."""
     context = f"problem '{type(problem).__name__}': describe"
     try:
         description = problem.describe(seed, n_nodes)
