@@ -1,13 +1,14 @@
 """Writes the pages of docs/reference; run it after changing docstrings, settings or commands.
 
 Suite keys come from the descriptions of their pydantic fields, components from the registries, and
-commands from the argument parser. The Python page only lists the public names, which mkdocstrings
+commands from the argument parser. The Python pages only list the public names, which mkdocstrings
 expands when the site is built. With `--check`, outdated pages are named but not written.
 """
 
 from __future__ import annotations
 
 import argparse
+import functools
 import inspect
 import itertools
 import json
@@ -16,18 +17,16 @@ import sys
 import textwrap
 import tomllib
 import types
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import Enum
 from importlib import metadata
 from pathlib import Path
-from typing import Annotated, Any, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin
 
 from packaging.requirements import Requirement
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-import teleport_bench
-import teleport_kernels
 from teleport_bench.cli.parser import build_parser
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.docstrings import Docstring, describe_arguments
@@ -50,6 +49,81 @@ LIMITS = {"ge": "≥", "gt": ">", "le": "≤", "lt": "<"}
 TYPE_NAMES = {int: "integer", float: "number", str: "string", bool: "boolean", Any: "any value"}
 DERIVED_FIELDS = {"losses", "scale_note", "search", "run", "others"}
 """Fields that are not keys of a file, since they follow from others."""
+
+
+class PythonPage(NamedTuple):
+    """A page of the Python reference."""
+
+    title: str
+    introduction: str
+    sections: dict[str, str]
+    """The public names under each heading, separated by spaces, the most important first."""
+
+    @property
+    def names(self) -> list[str]:
+        """All names of the page, in their order."""
+        return " ".join(self.sections.values()).split()
+
+
+PACKAGES = {"tb": "teleport_bench", "tk": "teleport_kernels"}
+
+PYTHON_PAGES = {
+    "running.md": PythonPage(
+        "Running",
+        "Describe runs and execute them. [From Python](../python.md) is the introduction.",
+        {
+            "Runs": "tb.run tb.run_fleet tb.RunSpec tb.from_module tb.topology",
+            "Suites": "tb.run_suite tb.Suite",
+            "Costs and budgets": "tb.with_budget tb.simulate tb.Network",
+            "Live curves": "tb.Callback tb.TensorBoard tb.MLflow tb.WandB",
+            "Real nodes": "tb.Node",
+            "Errors and warnings": "tb.UserError tb.TeleportWarning",
+        },
+    ),
+    "results.md": PythonPage(
+        "Results",
+        "Read what runs and suites have measured, and save their models.",
+        {
+            "Of a suite": "tb.load_results tb.LoadedResults",
+            "Of a run": "tb.Record tb.to_frame",
+            "Trained models": "tb.save_models tb.load_state_dict",
+        },
+    ),
+    "plugins.md": PythonPage(
+        "Plugins",
+        "Base classes and registries for [your own components](../extend.md).",
+        {
+            "Algorithms": "tb.Algorithm tb.Round tb.Layers",
+            "Parts of a round": "tb.Optimizer tb.Compressor tb.MixingRule tb.Topology",
+            "Data and problems": "tb.Dataset tb.metric tb.Problem tb.FleetProblem",
+            "Registries": "tb.load_plugin tb.ALGORITHMS tb.COMPRESSORS tb.DATA tb.LOSSES "
+            "tb.MIXINGS tb.MODELS tb.OPTIMIZERS tb.PARTITIONS tb.PROBLEMS tb.SCHEDULES "
+            "tb.TOPOLOGIES",
+        },
+    ),
+    "kernels.md": PythonPage(
+        "Kernels",
+        "The [mixing kernels](../../kernels/README.md), which also work without `teleport_bench`.",
+        {
+            "Operations": "tk.gossip_mix tk.teleport_mix tk.sgd_mix tk.consensus",
+            "Matrices": "tk.Mixing tk.block_diag",
+            "Backends": "tk.backend tk.TeleportWarning",
+        },
+    ),
+}
+"""The pages by their files. Each name in `__all__` of the two packages is on one of them."""
+
+PUBLIC_IN_MODULES = {
+    "algorithms.base": ("Round", "State"),
+    "core.metrics": ("METRICS", "Metric"),
+    "core.registry": ("ROUNDS",),
+    "core.seeds": ("generator",),
+    "data": ("Samples", "Split", "split_by_class"),
+    "distributed.threads": ("Mailboxes",),
+    "problems": ("worlds_of",),
+    "topologies": ("metropolis_hastings", "static"),
+}
+"""The public names that are imported from modules of `teleport_bench`."""
 
 
 def anchor(text: str) -> str:
@@ -290,32 +364,54 @@ def _option(action: argparse.Action) -> tuple[str, str]:
 
 
 def api_page() -> str:
-    """Return the page of all public names, as directives that mkdocstrings expands."""
-    page = [
-        "# Python\n",
-        "The examples assume these imports:\n",
+    """Return the page that says what is public, and leads to the pages of the names."""
+    pages = (
+        (f"[{page.title}]({file})", ", ".join(f"`{name}`" for name in page.names))
+        for file, page in PYTHON_PAGES.items()
+    )
+    modules = (
+        (f"`teleport_bench.{module}`", ", ".join(f"`{name}`" for name in names))
+        for module, names in PUBLIC_IN_MODULES.items()
+    )
+    return "\n".join(
+        [
+            "# Python\n",
+            "`tb` is `teleport_bench`, and `tk` is `teleport_kernels`.\n",
+            table(("page", "names"), pages),
+            "## What is public\n",
+            "Public are the names above, with their arguments and their members that do not begin "
+            "with an underscore, and `tb.__version__`. So are the [keys of a suite](suite.md), the "
+            "[components](components.md) with their options, the [commands](commands.md), the "
+            "[fields of a record](../../results/README.md#a-record), and these names:\n",
+            table(("module", "names"), modules),
+            "What is public keeps working in later releases, also under its earlier name, and "
+            "stored results keep opening. The [changelog](../../CHANGELOG.md) lists exceptions "
+            "and corrected results first. Everything else in the packages' modules is internal.\n",
+        ]
+    )
+
+
+def python_page(page: PythonPage) -> str:
+    """Return a page of public names, as directives that mkdocstrings expands."""
+    parts = [
+        f"# {page.title}\n",
+        f"{page.introduction}\n",
+        "The built site (`make docs`) shows the documentation of each [public name](api.md), and "
+        "so does `help`. The examples assume these imports:\n",
         "```python\nimport numpy as np\nimport torch\n\n"
         "import teleport_bench as tb\nimport teleport_kernels as tk\n```\n",
-        "The built site (`make docs`) shows the documentation of each name below, and so does "
-        "`help(tb.run)`. The registries hold the [components](components.md).\n",
     ]
-    for alias, package in (("tb", teleport_bench), ("tk", teleport_kernels)):
-        page.append(f"## {package.__name__}\n")
-        for name in sorted(package.__all__, key=lambda name: _rank(getattr(package, name))):
-            page.append(
-                f"::: {package.__name__}.{name}\n"
+    for heading, names in page.sections.items():
+        parts.append(f"## {heading}\n")
+        for name in names.split():
+            alias, _, member = name.partition(".")
+            parts.append(
+                f"::: {PACKAGES[alias]}.{member}\n"
                 "    options:\n"
-                f"      heading: {alias}.{name}\n"
-                f"      toc_label: {alias}.{name}\n"
+                f"      heading: {name}\n"
+                f"      toc_label: {name}\n"
             )
-    return "\n".join(page)
-
-
-def _rank(value: Any) -> int:
-    """Order public names: functions first, then classes, then everything else."""
-    if inspect.isclass(value):
-        return 1
-    return 0 if callable(value) else 2
+    return "\n".join(parts)
 
 
 def licences_page() -> str:
@@ -355,8 +451,9 @@ def _licence(about: Any) -> str:
     return about.get("License-Expression") or ", ".join(named) or about.get("License") or "not said"
 
 
-PAGES = {
+PAGES: dict[str, Callable[[], str]] = {
     "api.md": api_page,
+    **{file: functools.partial(python_page, page) for file, page in PYTHON_PAGES.items()},
     "suite.md": suite_page,
     "components.md": components_page,
     "commands.md": commands_page,

@@ -40,15 +40,25 @@ def test_every_key_of_a_suite_has_a_meaning() -> None:
         assert f"## {model}\n" in page
 
 
-def test_components_commands_and_public_names_are_listed() -> None:
+def test_components_and_commands_are_listed() -> None:
     components = (REFERENCE / "components.md").read_text()
     for kind in KINDS:
         own = (e.name for e in kind if e.component.__module__.startswith("teleport_bench."))
         assert all(f"### `{name}`" in components for name in own)
     assert "`--shard I/N`" in (REFERENCE / "commands.md").read_text()
-    names = (REFERENCE / "api.md").read_text()
-    for package in (teleport_bench, teleport_kernels):
-        assert all(f"::: {package.__name__}.{name}\n" in names for name in package.__all__)
+
+
+def test_each_public_name_is_on_one_page() -> None:
+    """If not, add it to `PYTHON_PAGES` in docs/reference.py."""
+    pages = "".join(page.read_text() for page in REFERENCE.glob("*.md"))
+    packages = (teleport_bench, teleport_kernels)
+    public = [f"{package.__name__}.{name}" for package in packages for name in package.__all__]
+    assert sorted(re.findall(r"^::: (\S+)", pages, re.MULTILINE)) == sorted(public)
+
+
+def test_the_public_names_of_modules_are_those_that_releases_pin() -> None:
+    pinned = runpy.run_path(str(ROOT / "tests/released/pinned_interface.py"))["DOCUMENTED"]
+    assert runpy.run_path(str(ROOT / "docs/reference.py"))["PUBLIC_IN_MODULES"] == pinned
 
 
 def test_sections_of_docstrings_are_rendered_and_not_copied() -> None:
