@@ -183,8 +183,9 @@ class Settings(StrictModel):
     nesterov: bool = False
     """Whether to use Nesterov momentum instead of heavy-ball momentum."""
     weight_decay: NonNegativeFloat = 0.0
-    """The weight decay lambda in the update x <- x - lr (d + lambda x), where d is the direction of
-    the optimiser."""
+    """The weight decay lambda. SGD uses g + lambda x in place of the gradient g, also in its
+    momentum, as `torch.optim.SGD` does. Other optimisers decouple it: x <- x - lr (d + lambda x),
+    where d is their direction."""
     clip: NonNegativeFloat = Field(default=0.0, exclude_if=_is_default)
     """The largest norm of a node's stochastic gradient; 0 for no clipping. As with
     `torch.nn.utils.clip_grad_norm_`, a longer gradient is scaled down before momentum and weight
