@@ -12,9 +12,13 @@ class ReadableReference(griffe.Extension):
     """Shows examples as code, and pydantic fields as users write them."""
 
     def on_instance(self, *, obj: griffe.Object, **_: Any) -> None:
-        """Rename `Example:` sections, since griffe only finds doctests under `Examples:`."""
-        if obj.docstring:
-            obj.docstring.value = re.sub(r"(?m)^Example:$", "Examples:", obj.docstring.value)
+        """Write the sections of a docstring as griffe expects them."""
+        if not obj.docstring:
+            return
+        # griffe only finds doctests under `Examples:`
+        text = re.sub(r"(?m)^Example:$", "Examples:", obj.docstring.value)
+        # It takes everything before a colon for the returned type, so give it an empty one.
+        obj.docstring.value = re.sub(r"(?m)^((?:Returns|Yields):\n +)", r"\1: ", text)
 
     def on_attribute_instance(self, *, attr: griffe.Attribute, **_: Any) -> None:
         """Replace `Field(default=x, ...)` by x, and `REGISTRY.field()` by the types it accepts."""
