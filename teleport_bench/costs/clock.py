@@ -234,7 +234,7 @@ class Clock:
         A message begins at `start`, and needs the port for the time `work`; (entries,) each.
         """
         rows = phase.links.rows
-        total = np.bincount(rows, work, len(phase.target)).astype(float)
+        total: Floats = np.bincount(rows, work, len(phase.target)).astype(float)
         order = np.lexsort((start, rows))
         # A port cannot end before a message has begun, and it and all later ones have passed.
         work_from = np.cumsum(total)[rows[order]] - np.cumsum(work[order]) + work[order]
