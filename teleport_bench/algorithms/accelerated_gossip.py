@@ -28,7 +28,7 @@ class AcceleratedGossip(Algorithm):
     least T_K(1 / rho), where T_K is the Chebyshev polynomial. So about sqrt(b / a) gossips do what
     takes b / a plain ones. All nodes are assumed to know a and b.
 
-    Source: for the gossip, Algorithm 2 of Scaman, Bach, Bubeck, Lee and Massoulie 2017, "Optimal
+    Source: for the gossip, Scaman, Bach, Bubeck, Lee and Massoulie 2017, "Optimal
     algorithms for smooth and strongly convex distributed optimization in networks",
     https://arxiv.org/abs/1702.08711. Its use after a step of SGD is our choice.
 
