@@ -12,7 +12,10 @@ from torch.nn import functional as F
 import teleport_bench as tb
 from teleport_bench import native
 
-pytestmark = pytest.mark.filterwarnings("ignore:teleport_bench. computing the models")
+pytestmark = [
+    pytest.mark.usefixtures("restored"),
+    pytest.mark.filterwarnings("ignore:teleport_bench. computing the models"),
+]
 
 POINTS = torch.randn(400, 6, generator=torch.Generator().manual_seed(0))
 CLASSES = POINTS[:, :5].argmax(1)
@@ -87,7 +90,6 @@ def test_a_loss_may_change_outputs_and_targets(way):
     assert_same_curves(actual, expected)
 
 
-@tb.metric(better="higher")
 def destructive(outputs, targets):
     scores = getattr(outputs, "logits", outputs)
     value = (scores.argmax(1) == targets).float().mean()
@@ -108,7 +110,7 @@ class WithObject(Net):
 
 @pytest.mark.parametrize("make", [Net, lambda: Net(between=F.elu), WithObject])
 def test_a_metric_does_not_affect_other_metrics_or_models(make):
-    record = run(make, metrics=[destructive, "accuracy", "loss"])
+    record = run(make, metrics=[tb.metric(better="higher")(destructive), "accuracy", "loss"])
     assert_same_curves(record, run(make, metrics=["accuracy", "loss"]))
     assert record.curves["test_destructive_rows"] == record.curves["test_accuracy_rows"]
 

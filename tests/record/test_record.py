@@ -86,7 +86,8 @@ def test_a_result_is_the_record_without_made(record):
     other = change(record, made=record.made.model_dump() | {"seconds": 99.0, "date": "tomorrow"})
     assert other != record
     assert other.result() == record.result()
-    assert set(record.result()) == set(Record.model_fields) - {"made"}
+    only_of_some_methods = {"calls", "node_data"}
+    assert set(record.result()) == set(Record.model_fields) - {"made"} - only_of_some_methods
 
 
 def test_the_example_of_the_results_readme_is_a_record(make_record):

@@ -81,9 +81,11 @@ def test_tables_figures_and_page_follow_from_the_records(committed: Opened) -> N
     assert check(RESULTS / suite.name, files) == []
 
 
-def test_the_index_links_every_suite() -> None:
+def test_the_index_names_every_suite_and_links_the_pages_that_were_made() -> None:
     page = overview.index(RESULTS)
-    assert all(f'href="{name}/index.html"' in page for name in SUITES)
+    for name in SUITES:
+        assert name in page
+        assert (f'href="{name}/index.html"' in page) == (RESULTS / name / "index.html").exists()
 
 
 def test_a_checkout_has_a_limited_size() -> None:

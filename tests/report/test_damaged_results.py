@@ -12,6 +12,7 @@ import pytest
 from systems import make_pipe
 
 from teleport_bench import UserError
+from teleport_bench.record.corrections import LATEST
 from teleport_bench.report.items.claim_tables import summary
 from teleport_bench.report.statistics import Result, compare, summarise
 
@@ -144,8 +145,9 @@ def test_texts_of_records_are_escaped_and_add_no_columns(
     hostile: Path, bench: Callable[..., Any]
 ) -> None:
     tables = (hostile / "tables" / "gap.md").read_bytes()
+    code = {"version": HOSTILE, "commit": HOSTILE, "plugins": {HOSTILE: HOSTILE}}
     for damage in (
-        of_made(code={"version": HOSTILE, "commit": HOSTILE, "plugins": {HOSTILE: HOSTILE}}),
+        of_made(code=code | {"corrections": LATEST, "own": [HOSTILE]}),
         of_made(environment={"id": HOSTILE, "device": HOSTILE, "processor": HOSTILE}),
         of_made(date=HOSTILE, phases={HOSTILE: 1e308}),
         curves(label=[0.0, 0.0, 0.0], cell=[0.0, 0.0, 0.0], status=[0.0, 0.0, 0.0]),

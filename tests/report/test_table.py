@@ -162,7 +162,7 @@ def test_latex_is_ascii_with_rules_and_as_many_columns_everywhere(every_metric):
         for row in rows:
             assert len(re.findall(r"(?<!\\)&", row)) == align.count("l") + align.count("r") - 1
         found += table.count(r"$0.250 \pm 0.000$")
-    assert found == 6 * 6  # the metrics with three decimals
+    assert found == 6 * 9  # the metrics with three decimals
     assert text.replace(r"\$", "").count("$") % 2 == 0
 
 
