@@ -38,6 +38,10 @@ DELAYED = ("relaysgd", "teleportation_ahead")
 """Methods whose rows move by one-round-old values of others (for relays on a star). Their rates are
 the same if steps are small."""
 
+WALKING = ("teleportation_walk",)
+"""Methods whose next holders are free neighbours of the last ones. The rates for independent draws
+only hold for them without heterogeneity, and with k = n no token can move."""
+
 ALIKE = {"name": "quadratic", "mu": 1.0, "L": 1.0, "dim": 64, "zeta2": 1.0, "sigma2": 1.0}
 """f_i = 1/2 |x|^2 + v_i^T x"""
 Array = NDArray[np.float64]
@@ -141,7 +145,8 @@ def test_the_error_falls_as_one_over_rounds_and_active_nodes(
         start = torch.zeros(ALIKE["dim"])
         monkeypatch.setattr(FleetQuadratic, "initial", lambda *_: start)
     schedule = {"name": "harmonic", "steps": steps, "since": since}
-    shared = {"problem": ALIKE, "lr": 1.0, "schedule": schedule}
+    problem = ALIKE | {"zeta2": 0.0} if name in WALKING else ALIKE
+    shared = {"problem": problem, "lr": 1.0, "schedule": schedule}
     shared |= {"rounds": 64, "eval_every": 16}
     runs = [spec(name, steps, nodes=n, active=k, **shared) for n, k in sizes]
     rounds, gap = mean_over_seeds(runs, 16, GAP)
@@ -228,7 +233,7 @@ def test_heterogeneity_separates_fixed_nodes_by_1_over_p2_and_redrawn_ones_by_1_
         fixed = fixed / each**2
     if COMPONENTS[name].exact:  # what is on its way is a step of the mean behind
         assert (distance < (5e-3 if name in DELAYED else 1e-3) * fixed).all()
-    elif Promise(runs[0]).drawn:
+    elif Promise(runs[0]).drawn and name not in WALKING:
         drawn = ((1 - q) * each) ** 2 / (1 - (each * q) ** 2)
         assert (distance < 1.15 * drawn).all()
         assert slopes(distance, p) == pytest.approx([-1], abs=0.3)
