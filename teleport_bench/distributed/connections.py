@@ -134,6 +134,17 @@ class TorchWire:
         """Wait until all sent messages have arrived."""
         self._release(0)
 
+    @contextlib.contextmanager
+    def delivering(self) -> Iterator[None]:
+        """Wait at the end of a block until the messages that it has sent have arrived."""
+        earlier, self._sent = self._sent, deque([[]])
+        try:
+            yield
+            self.drain()
+        finally:
+            earlier[-1].extend(sent for sends in self._sent for sent in sends)
+            self._sent = earlier
+
     def disconnect(self) -> None:
         """Close the connections, unless they are the user's. No process may need them any more."""
         if self._owns_group:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import warnings
 from collections.abc import Callable, Sequence
@@ -227,7 +228,10 @@ class Node:
         self._read_module()
         self._save_if_due()
         processes = self._nodes.process[self._nodes.holders(max(self.round - 1, 0))]
-        mean = mean_over(self.wire, self.flat(), processes.tolist())
+        # a script may exit right after this call, which would lose the messages still on their way
+        wire = self.wire
+        with wire.delivering() if isinstance(wire, TorchWire) else contextlib.nullcontext():
+            mean = mean_over(wire, self.flat(), processes.tolist())
         self._replica.load(mean)
         if len(self._tokens):
             # the neighbours' earlier messages are replaced by the mean, which all nodes know

@@ -118,3 +118,14 @@ def train_side_by_side(store: Path) -> None:
 
 def test_nodes_work_beside_each_other_and_the_group_of_the_script(tmp_path: Path) -> None:
     launch(2, train_side_by_side, tmp_path / "store")
+
+
+def exit_after_the_average() -> None:
+    node = tb.Node(nn.Linear(2048, 2048, bias=False), lr=0.1)  # more than a socket buffers
+    node.close()
+    node.average()
+    os._exit(0)
+
+
+def test_a_process_may_exit_right_after_the_average() -> None:
+    launch(2, exit_after_the_average)
