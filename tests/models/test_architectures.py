@@ -67,7 +67,9 @@ CAUSAL += " mixtral mamba rwkv"
 @pytest.mark.parametrize("kind", cases(CAUSAL))
 def test_a_kept_language_model_has_the_recorded_loss(kind, adapts, tmp_path):
     auto_class = transformers.AutoModelForCausalLM
-    source = saved_model(auto_class, kind, tmp_path / "base")
+    # with their small default weights, adapters of these two hardly change the loss
+    options = {"initializer_range": 0.3} if kind in ("bloom", "openai-gpt") else {}
+    source = saved_model(auto_class, kind, tmp_path / "base", **options)
     lora = {"rank": 2, "targets": TARGETS.get(kind, [])} if adapts else None
     record, folder = kept(spec_of({"source": source, "lora": lora}), tmp_path)
     start = next_token_loss(auto_class.from_pretrained(source))
