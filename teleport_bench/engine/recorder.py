@@ -163,8 +163,6 @@ class Recorder:
     ) -> None:
         self._context = context
         self._consensus = consensus
-        self._runs = runs
-        self._idle = 0, np.zeros(len(runs), dtype=np.int64)
         self._specs = [run.spec for run in runs]
         self._problem = context.run.problem
         self._metrics = check_metrics(self._problem)
