@@ -5,6 +5,7 @@ from typing import Annotated
 import torch
 from pydantic import Field, PositiveInt
 from torch import Tensor
+from torch.overrides import wrap_torch_function
 
 from teleport_bench.algorithms.base import Algorithm, Round, State
 from teleport_bench.compressors.cosines import (
@@ -13,6 +14,7 @@ from teleport_bench.compressors.cosines import (
     from_frequencies,
     to_frequencies,
 )
+from teleport_bench.core.layers import Layers
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.core.spaces import Range
 
@@ -73,14 +75,26 @@ class DeMo(Algorithm):
 
     def step(self, state: State, r: Round) -> State:
         x = state["x"]
-        m = r.combine((self.beta, state["m"]), (r.lr, r.gradient(x)))
+        # The transform is linear, so the momentum is kept as frequencies and never turned back.
+        grad = to_frequencies(r.gradient(x), r.layers, self.chunk)
+        m = r.combine((self.beta, state["m"]), (r.lr, grad))
         # the second half of a message marks the frequencies that it has
-        message = r.compress(to_frequencies(m, r.layers, self.chunk).repeat(1, 2))
+        message = r.compress(torch.cat([m, m], 1))
         own, _ = message.chunk(2, 1)
-        m = m - from_frequencies(own, r.layers, self.chunk)
-        mean, share_of_senders = r.mix(message).chunk(2, 1)
-        q = torch.where(share_of_senders > 0, mean / share_of_senders, 0)
-        direction = from_frequencies(q, r.layers, self.chunk)
-        # sign turns NaN into 0, which would hide that a run has diverged
-        direction = torch.where(direction.isnan(), direction, direction.sign())
-        return {"x": r.combine((1, x), (-r.lr, r.decayed(direction, x))), "m": m}
+        direction = _direction(r.mix(message), r.layers, self.chunk)
+        return {"x": r.combine((1, x), (-r.lr, r.decayed(direction, x))), "m": m - own}
+
+
+# It counts as one operation of torch, since the values that it reads decide no call of r.
+@wrap_torch_function(lambda received, *_: (received,))
+def _direction(received: Tensor, layers: Layers, side: int) -> Tensor:
+    """Turn the mean of the messages, (models, 2 parameters), into the signs of a step."""
+    copies: Tensor | slice = slice(None)
+    if received.is_cpu:  # a CUDA graph needs fixed shapes
+        # All nodes of a run have received the same, which only has to be transformed once.
+        received, copies = torch.unique_consecutive(received, dim=0, return_inverse=True)
+    mean, share_of_senders = received.chunk(2, 1)
+    q = torch.where(share_of_senders > 0, mean / share_of_senders, 0)
+    direction = from_frequencies(q, layers, side)
+    # sign turns NaN into 0, which would hide that a run has diverged
+    return torch.where(direction.isnan(), direction, direction.sign())[copies]

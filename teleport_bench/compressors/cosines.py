@@ -6,6 +6,7 @@ import functools
 import math
 from collections.abc import Iterator
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -47,9 +48,9 @@ def to_frequencies(x: Tensor, layers: Layers, side: int) -> Tensor:
     """Transform each chunk of vectors (models, parameters). The chunks follow each other."""
     parts = []
     for layer, tiling in zip(layers.split(x), _tilings(layers, side), strict=True):
-        chunks = layer.reshape(len(x), *tiling).transpose(2, 3).double()
+        chunks = layer.reshape(len(x), *tiling).transpose(2, 3).contiguous().double()
         down, across = (_basis(n, x.device) for n in chunks.shape[-2:])
-        parts.append((down @ chunks @ across.T).flatten(1).to(x.dtype))
+        parts.append((down @ (chunks @ across.T)).flatten(1).to(x.dtype))
     return torch.cat(parts, 1)
 
 
@@ -59,9 +60,23 @@ def from_frequencies(q: Tensor, layers: Layers, side: int) -> Tensor:
     by_layer = torch.split(q, list(layers.sizes), 1), layers.shapes, _tilings(layers, side)
     for part, shape, (n_down, height, n_across, width) in zip(*by_layer, strict=True):
         chunks = part.reshape(len(q), n_down, n_across, height, width).double()
-        chunks = _basis(height, q.device).T @ chunks @ _basis(width, q.device)
+        chunks = _basis(height, q.device).T @ (chunks @ _basis(width, q.device))
         parts.append(chunks.transpose(2, 3).reshape(len(q), *shape).to(q.dtype))
     return layers.join(parts)
+
+
+def _strongest(strength: Tensor, k: int) -> Tensor:
+    """Return the same indices as `largest`, (rows, k), but in any order."""
+    n_entries = strength.shape[1]
+    if not strength.is_cpu or n_entries <= k:
+        return largest(strength, k)
+    # Sorting takes thirty times as long as finding the k-th entry, so it only decides ties.
+    values = strength.numpy()
+    is_kept = ~(values < np.partition(values, -k)[:, -k, None])  # NaN counts as the largest
+    (tied,) = np.nonzero(np.count_nonzero(is_kept, axis=1) > k)
+    is_kept[tied] = False
+    is_kept[tied[:, None], largest(strength[tied], k).numpy()] = True
+    return torch.from_numpy(np.flatnonzero(is_kept) % n_entries).view(-1, k)
 
 
 class StrongestFrequencies(Compressor):
@@ -103,13 +118,13 @@ class StrongestFrequencies(Compressor):
 
     def compress(self, x: Tensor, key: Tensor) -> Tensor:
         frequencies, _ = x.chunk(2, 1)
-        marks = []
-        for chunks in self._chunks(frequencies):
-            strength = chunks.abs().flatten(0, 1)
-            kept = torch.zeros_like(strength).scatter_(1, largest(strength, self.k), 1)
-            marks.append(kept.view(chunks.shape).flatten(1))
-        is_kept = torch.cat(marks, 1)
-        return torch.cat([torch.where(is_kept > 0, frequencies, 0), is_kept], 1)
+        message = torch.zeros_like(x)
+        by_layer = map(self._chunks, (frequencies, *message.chunk(2, 1)))
+        for chunks, values, marks in zip(*by_layer, strict=True):
+            indices = _strongest(chunks.abs().flatten(0, 1), self.k).unflatten(0, chunks.shape[:2])
+            values.scatter_(2, indices, chunks.gather(2, indices))
+            marks.scatter_(2, indices, 1)
+        return message
 
     def pack(self, row: Tensor, key: Tensor) -> Tensor:
         frequencies, is_kept = row.chunk(2)

@@ -15,6 +15,7 @@ from teleport_bench.compressors.cosines import (
     from_frequencies,
     to_frequencies,
 )
+from teleport_bench.compressors.sparse import keep_only, largest
 from teleport_bench.problems.learning import Learning
 
 LAYERS = tb.Layers(
@@ -58,6 +59,26 @@ def test_a_message_has_the_strongest_values_and_their_indices(
         message = compressor.pack(row, key[:1])
         assert len(message) == compressor.size(len(row)) == dtype.itemsize * values + 2 * indices
         assert torch.equal(compressor.unpack(message, len(row), key[:1]), row)
+
+
+@pytest.mark.parametrize("k", [1, 3, 11])
+def test_equal_strengths_and_nan_are_chosen_as_by_sorting(k: int) -> None:
+    compressor = StrongestFrequencies(12, k)
+    compressor.layers, compressor.dtype = tb.Layers.of({"x": (12,)}), X.dtype
+    x = X[:, :84].reshape(-1, 12).clone()
+    x[:14] = x[:14].round()
+    x[0], x[1, 5:], x[2, 7], x[15, 4], x[16, :2] = 0, torch.nan, torch.nan, torch.nan, torch.inf
+    indices = largest(x.abs(), k)
+    expected = torch.cat([keep_only(x, indices), keep_only(torch.ones_like(x), indices)], 1)
+    message = compressor.compress(x.repeat(1, 2), torch.zeros(len(x), 1, dtype=torch.int64))
+    torch.testing.assert_close(message, expected, rtol=0, atol=0, equal_nan=True)
+
+
+def test_runs_of_a_fleet_take_their_own_steps() -> None:
+    specs = [spec(seed=0), spec(seed=1), spec(seed=1, lr=0.02)]
+    for alone, record in zip(specs, tb.run_fleet(specs), strict=True):
+        assert record.curves == tb.run(alone).curves
+        assert record.made.fleet["runs"] == 3
 
 
 def test_each_node_sends_to_all_others_at_once_and_the_record_knows_how_much(monkeypatch) -> None:
