@@ -10,7 +10,6 @@ from teleport_bench.benchmark.entries import Entry
 from teleport_bench.benchmark.ranks import Standings, advantage, mean_ranks
 from teleport_bench.benchmark.tasks import Task
 from teleport_bench.core.errors import first_few
-from teleport_bench.core.metrics import after_ending
 from teleport_bench.report.items.claim_tables import format_advantage
 from teleport_bench.report.items.trials import format_edges, format_settings
 from teleport_bench.report.table import Cell, Stat, Table
@@ -135,8 +134,8 @@ def warnings_of(standings: Sequence[Standings]) -> Iterator[str]:
 
 
 def _stat(task: Task, entry: Entry, *, local: bool = False) -> Stat:
-    metric = after_ending(task.score, "average")
-    return Stat(entry.summary(local=local), metric, form="{:.2e}" if task.is_gap else "{:.3f}")
+    form = "{:.2e}" if task.is_gap else "{:.3f}"
+    return Stat(entry.summary(local=local), task.averaged_score, form=form)
 
 
 def _advantage(task: Task, a: Entry, b: Entry) -> str:

@@ -63,9 +63,14 @@ class Task:
         return re.sub("^validation_", "test_", self.source["tune"]["metric"])
 
     @property
+    def averaged_score(self) -> str:
+        """The metric that has the score after an average, when all nodes hold the same model."""
+        return after_ending(self.score, "average")
+
+    @property
     def metric(self) -> Metric:
         """How scores are shown and compared."""
-        return METRICS[after_ending(self.score, "average")]
+        return METRICS[self.averaged_score]
 
     @property
     def is_gap(self) -> bool:
@@ -75,7 +80,7 @@ class Task:
     @property
     def score_name(self) -> str:
         """The score in a few words, such as "test accuracy"."""
-        return after_ending(self.score, "average").replace("_", " ")
+        return self.averaged_score.replace("_", " ")
 
     @property
     def data(self) -> str | None:

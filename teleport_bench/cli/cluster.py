@@ -271,10 +271,10 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
         command = run_command(options, options.suite, options.scale, suite.overrides)
         report.warn_of_outdated(outdated, command)
     phases = {"tuning": tuning_runs(suite, records)}
+    chosen = choose(suite, records)
+    untuned = [run for run in suite.planned() if run.tuned and run.cell not in chosen]
     if not options.tuning_only:
-        chosen = choose(suite, records)
         # Runs whose tuning is unfinished have no final settings yet, but will cost about the same.
-        untuned = [run for run in suite.planned() if run.tuned and run.cell not in chosen]
         phases["reported"] = [*tuned_runs(suite, records), *untuned]
     missing = {
         phase: [run for run in runs if not records.has_result(run.spec.id)]
@@ -290,11 +290,7 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
     heads.append("rounds")
     report.show([Table("plan", f"{suite.name}: runs without a record", heads, heads, rows)])
 
-    if (tune := suite.spec.tune) and any(
-        run.tuned and run.cell not in choose(suite, records)
-        for run in suite.planned()
-        if tune.stages > 1
-    ):
+    if untuned and (tune := suite.spec.tune) and tune.stages > 1:
         print(
             f"Each method has up to {tune.trials} trials in {tune.stages} stages. Those of later "
             "stages depend on results, and are not counted here or below."

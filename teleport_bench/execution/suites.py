@@ -100,7 +100,7 @@ def run_suite(
     tuning = sweep.pending_of(trials)
     # The reported runs are only known after tuning. Until then the bar counts placeholders.
     planned = [run.spec for run in suite.planned()] if tuning and not tuning_only else []
-    n_stages = len(tuning_stages(suite, sweep.records))
+    n_stages = suite.spec.tune.stages if suite.spec.tune else 1
     # So do later stages of tuning, which are about as long as the first.
     meter.start([*sweep.left(tuning) * n_stages, *planned])
     sweep.execute("tuning", tuning)
@@ -166,7 +166,7 @@ def run_shard(
     store.keep_changed_data(records)
     sweep = _Sweep(suite, store, executor, meter, setup, records)
 
-    n_stages = len(tuning_stages(suite, records))
+    n_stages = suite.spec.tune.stages if suite.spec.tune else 1
     for stage in range(n_stages):
         trials = tuning_stages(suite, sweep.records)[stage]
         tuning = group_into_units(trials, setup, alone=suite.spec.alone)

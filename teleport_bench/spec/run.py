@@ -634,13 +634,15 @@ def family_of(spec: RunSpec) -> tuple[int, ...]:
     return tuple(map(id, _SHARED(spec.__dict__)))
 
 
-def flatten(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Flatten nested dicts into one dict with dotted keys, each starting with `prefix`."""
+def flatten(
+    table: Mapping[str, Any], prefix: str = "", *, is_leaf: Callable[[Any], bool] | None = None
+) -> dict[str, Any]:
+    """Flatten nested dicts into dotted keys that start with `prefix`; `is_leaf` keeps one whole."""
     flattened: dict[str, Any] = {}
     for key, value in table.items():
         dotted_key = f"{prefix}{key}"
-        if isinstance(value, dict):
-            flattened |= flatten(value, f"{dotted_key}.")
+        if isinstance(value, dict) and not (is_leaf and is_leaf(value)):
+            flattened |= flatten(value, f"{dotted_key}.", is_leaf=is_leaf)
         else:
             flattened[dotted_key] = value
     return flattened

@@ -23,7 +23,7 @@ from teleport_bench.core.spaces import (
     share_of,
     value_at,
 )
-from teleport_bench.spec.run import RunSpec, canonical
+from teleport_bench.spec.run import RunSpec, canonical, flatten
 
 Positions = tuple[int, ...]
 """One combination of tuned values: the position of each in its list, in the order of the keys."""
@@ -189,13 +189,7 @@ def is_tuned_setting(key: str) -> bool:
 
 def by_dotted_key(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Flatten the tables in a `tune` into dotted keys, except for those that are ranges."""
-    flat: dict[str, Any] = {}
-    for key, value in table.items():
-        if isinstance(value, dict) and not is_range_table(value):
-            flat |= by_dotted_key(value, f"{prefix}{key}.")
-        else:
-            flat[f"{prefix}{key}"] = value
-    return flat
+    return flatten(table, prefix, is_leaf=is_range_table)
 
 
 def mistakes_in_lists(lists: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
