@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import glob
 import hashlib
@@ -12,7 +13,7 @@ import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from pathlib import Path, PurePosixPath
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import numpy as np
 from pydantic import Field, NonNegativeInt, PositiveInt
@@ -20,7 +21,9 @@ from pydantic import Field, NonNegativeInt, PositiveInt
 from teleport_bench.core.errors import TeleportRuntimeWarning, UserError
 from teleport_bench.core.registry import DATA
 from teleport_bench.data.dataset import (
+    PARTS,
     Dataset,
+    Split,
     hold_out,
     select_samples,
     stratified,
@@ -49,6 +52,9 @@ NAME = r'\w[^/\\:*?"<>|\x00-\x1f]*'
 """A regex for the name of a file or folder, such as `a9a (1)`, that cannot lead out of --data."""
 
 Id = Annotated[str, Field(pattern=rf"^{NAME}(/{NAME})?$")]
+
+Shrink = Annotated[Literal[1, 2, 4], Field(exclude_if=lambda factor: factor == 1)]
+"""A factor by which images become smaller. At 1 it is no part of a run's id."""
 
 T = TypeVar("T")
 
@@ -100,7 +106,9 @@ def hub(
 
 
 @DATA.register("mnist")
-def mnist(*, validation: Held = 5000, limit: PositiveInt | None = None) -> Dataset:
+def mnist(
+    *, validation: Held = 5000, limit: PositiveInt | None = None, shrink: Shrink = 1
+) -> Dataset:
     """70,000 grey 28x28 images of handwritten digits, 10,000 for test (hub: ylecun/mnist).
 
     Source: LeCun et al. 1998.
@@ -109,12 +117,17 @@ def mnist(*, validation: Held = 5000, limit: PositiveInt | None = None) -> Datas
         validation: The number or fraction of the training images to hold out for validation; 0 to
             train on all of them.
         limit: How many of the remaining images to train on; None for all.
+        shrink: Replaces each square of so many pixels a side by its mean, for cheaper runs.
     """
-    return from_hub("mnist", Source("ylecun/mnist"), validation, limit, SIZES["mnist"])
+    return _shrunk(
+        from_hub("mnist", Source("ylecun/mnist"), validation, limit, SIZES["mnist"]), shrink
+    )
 
 
 @DATA.register("fashion_mnist")
-def fashion_mnist(*, validation: Held = 5000, limit: PositiveInt | None = None) -> Dataset:
+def fashion_mnist(
+    *, validation: Held = 5000, limit: PositiveInt | None = None, shrink: Shrink = 1
+) -> Dataset:
     """70,000 grey 28x28 images of clothes, 10,000 for test (hub: zalando-datasets/fashion_mnist).
 
     Source: Xiao et al. 2017.
@@ -123,13 +136,18 @@ def fashion_mnist(*, validation: Held = 5000, limit: PositiveInt | None = None) 
         validation: The number or fraction of the training images to hold out for validation; 0 to
             train on all of them.
         limit: How many of the remaining images to train on; None for all.
+        shrink: Replaces each square of so many pixels a side by its mean, for cheaper runs.
     """
     source = Source("zalando-datasets/fashion_mnist")
-    return from_hub("fashion_mnist", source, validation, limit, SIZES["fashion_mnist"])
+    return _shrunk(
+        from_hub("fashion_mnist", source, validation, limit, SIZES["fashion_mnist"]), shrink
+    )
 
 
 @DATA.register("cifar10")
-def cifar10(*, validation: Held = 5000, limit: PositiveInt | None = None) -> Dataset:
+def cifar10(
+    *, validation: Held = 5000, limit: PositiveInt | None = None, shrink: Shrink = 1
+) -> Dataset:
     """60,000 RGB 32x32 images of 10 classes, 10,000 for test (hub: uoft-cs/cifar10).
 
     Source: Krizhevsky 2009.
@@ -138,9 +156,10 @@ def cifar10(*, validation: Held = 5000, limit: PositiveInt | None = None) -> Dat
         validation: The number or fraction of the training images to hold out for validation; 0 to
             train on all of them.
         limit: How many of the remaining images to train on; None for all.
+        shrink: Replaces each square of so many pixels a side by its mean, for cheaper runs.
     """
     source = Source("uoft-cs/cifar10", image="img")
-    return from_hub("cifar10", source, validation, limit, SIZES["cifar10"])
+    return _shrunk(from_hub("cifar10", source, validation, limit, SIZES["cifar10"]), shrink)
 
 
 Sizes = tuple[int, int, tuple[int, ...]]
@@ -176,7 +195,25 @@ def training_size(data: Mapping[str, Any]) -> int | None:
 
 def image_format(data: Mapping[str, Any]) -> tuple[tuple[int, ...], int] | None:
     """Return the shape of a known data set's images and its number of classes, or else None."""
-    return (SIZES[data["name"]][2], 10) if DATA.built_in_name(data) in SIZES else None
+    if DATA.built_in_name(data) not in SIZES:
+        return None
+    channels, *sides = SIZES[data["name"]][2]
+    return (channels, *(side // data.get("shrink", 1) for side in sides)), 10
+
+
+def _shrunk(dataset: Dataset, factor: int) -> Dataset:
+    """Replace each square of `factor` x `factor` pixels by its rounded mean."""
+
+    def shrink(split: Split) -> Split:
+        n, channels, height, width = split.images.shape
+        shape = n, channels, height // factor, factor, width // factor, factor
+        means = split.images.reshape(shape).mean((3, 5), dtype=np.float32)
+        return Split(means.round().astype(np.uint8), split.labels)
+
+    if factor == 1:
+        return dataset
+    parts: dict[str, Any] = {part: shrink(getattr(dataset, part)) for part in PARTS}
+    return dataclasses.replace(dataset, **parts)
 
 
 def _count_held_out(validation: Held, n_images: int) -> int:
