@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from teleport_bench.benchmark.entries import Entry
 from teleport_bench.benchmark.tasks import Task
+from teleport_bench.report.ranks import shared_ranks
 from teleport_bench.report.statistics import Comparison, compare
 
 
@@ -25,28 +26,11 @@ class Standings:
 
     @classmethod
     def of(cls, task: Task, entries: Iterable[Entry]) -> Standings:
-        """Rank entries.
-
-        In the order of their mean scores, methods share the rank of the first of their group, until
-        one is worse than that one by the paired 95 % interval. It begins a new group, at its own
-        position. All methods with a run that has not finished share the last rank.
-        """
-
-        def badness(entry: Entry) -> float:
-            mean = entry.summary().mean
-            return math.inf if mean is None else -task.metric.sign * mean
-
-        ordered = sorted(entries, key=lambda entry: (badness(entry), entry.label))
-        ranks: dict[str, int] = {}
-        leader = None
-        for position, entry in enumerate(ordered, 1):
-            if badness(entry) == math.inf:
-                ranks[entry.label] = len(ordered)
-                continue
-            if leader is None or advantage(task, leader, entry).exceeds():
-                leader = entry
-            ranks[entry.label] = ranks.get(leader.label, position)
-        return cls(task, ordered, ranks)
+        """Rank entries by the rule of `shared_ranks`."""
+        by_label = {entry.label: entry for entry in entries}
+        results = {label: entry.results(task) for label, entry in by_label.items()}
+        ranks = shared_ranks(results, task.metric)
+        return cls(task, [by_label[label] for label in ranks], ranks)
 
     def entry(self, label: str) -> Entry | None:
         """Return the entry with a label; None if that method has not run this task."""

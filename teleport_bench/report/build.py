@@ -24,6 +24,7 @@ from teleport_bench.report.folders import PAGE
 from teleport_bench.report.items import (
     claim_tables,
     figures,
+    maps,
     profile,
     rates,
     search,
@@ -86,6 +87,7 @@ def build(
     # The table of claims has a section of its own on the page.
     verdict_table = main_tables[-1] if verdicts else None
     other_tables = main_tables[:-1] if verdicts else main_tables
+    names = results.cell_names()
     page = template("page.html.j2").render(
         suite=suite,
         result=result_sentence(main_tables),
@@ -101,7 +103,7 @@ def build(
         provenance=Provenance(results),
         problems=problems(results),
         source=to_json(suite.source),
-        cells=to_json({results.name(m, s): s.model_dump(mode="json") for _, m, s in suite.cells()}),
+        cells=to_json({names[cell]: s.model_dump(mode="json") for cell, _, s in suite.cells()}),
     )
     return main_tables, files | {PAGE: page.encode()}
 
@@ -114,7 +116,7 @@ def _warning_columns(suite: Suite) -> dict[str, str]:
 
 def parts_of(results: Results, verdicts: Sequence[Verdict]) -> list[Part]:
     """Return the tables, figures and files of a report in page order, with the claims last."""
-    kinds = (tables, figures, timeline, profile, rates, search)
+    kinds = (maps, tables, figures, timeline, profile, rates, search)
     parts = [part for kind in kinds for part in kind.content(results)]
     return [*parts, *claim_tables.content(results, verdicts)]
 

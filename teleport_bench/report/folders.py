@@ -77,7 +77,7 @@ def load_records(suite: Suite, store: Store) -> Records:
 
 NOT_OF_RUNS = (
     *("title", "about", "duration", "small", "scale_note"),
-    *("table", "figure", "claim", "profile", "timeline", "style", "network", "theory"),
+    *("table", "figure", "claim", "profile", "timeline", "map", "style", "network", "theory"),
 )
 """Keys of a suite file that do not change its runs."""
 

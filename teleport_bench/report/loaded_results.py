@@ -23,7 +23,7 @@ from teleport_bench.report import folders
 from teleport_bench.report.build import build, parts_of
 from teleport_bench.report.drawing import Drawing
 from teleport_bench.report.folders import open_report
-from teleport_bench.report.items import claims, figures, timeline
+from teleport_bench.report.items import claims, figures, maps, timeline
 from teleport_bench.report.results import (
     ReportedRun,
     Results,
@@ -32,7 +32,7 @@ from teleport_bench.report.results import (
     with_final_values,
 )
 from teleport_bench.report.table import Table
-from teleport_bench.suite.items import TimelineSpec
+from teleport_bench.suite.items import MapSpec, TimelineSpec
 from teleport_bench.suite.styles import checked_style
 from teleport_bench.suite.suite import Suite
 from teleport_bench.suite.toml import SourceMap
@@ -159,7 +159,7 @@ class LoadedResults:
 
     @property
     def figures(self) -> list[str]:
-        """The names of the figures and timelines that the suite defines."""
+        """The names of the figures, timelines and maps that the suite defines."""
         return [figure.name for figure in self.suite.spec.drawn]
 
     def figure(self, name: str, **style: Any) -> Drawing:
@@ -200,6 +200,8 @@ class LoadedResults:
         results = dataclasses.replace(results, suite=suite)
         if isinstance(item, TimelineSpec):
             return timeline.draw(results, item)
+        if isinstance(item, MapSpec):
+            return maps.draw(results, item)
         return figures.draw(results, item)
 
     def _with_figures(self, items: Sequence[Any]) -> Results:

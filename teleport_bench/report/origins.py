@@ -87,7 +87,7 @@ class Provenance:
         versions = {(to_json(data.get("name")), to_json(data.get("sha256"))) for data in read}
         if len(versions) > len({name for name, _ in versions}):
             yield "These runs read different versions of a data set of the same name."
-        cells = {cell: results.name(label, spec) for cell, label, spec in results.suite.cells()}
+        cells = results.cell_names()
         for cell, choice in results.choices.items():
             if choice.lr is None:
                 yield f"No step size of the grid worked for {cells[cell]}: it has no results."
@@ -104,7 +104,7 @@ class Provenance:
             for why, affected in grouped(runs, reason).items():
                 if why == "finished":
                     continue
-                cells = grouped(affected, lambda run: self._results.name(run.label, run.spec))
+                cells = grouped(affected, self._results.name_of)
                 lines = [f"{name}, {self._identify(cell)}" for name, cell in cells.items()]
                 yield {"title": f"{counted(len(affected), kind)} {why}", "lines": lines}
 

@@ -36,6 +36,7 @@ from teleport_bench.suite.settings import Scalar, order, value_of, varying
 
 SUBJECTS = {
     "paper": "The paper's experiments",
+    "when": "When to use TELEPORTATION",
     "beyond": "Beyond the paper",
     "": "Methods and conditions",
     "scale": "Large networks",

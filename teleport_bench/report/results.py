@@ -35,6 +35,7 @@ from teleport_bench.report.table import equation
 from teleport_bench.spec.run import RunSpec, canonical
 from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.items import Item
+from teleport_bench.suite.networks import as_settings
 from teleport_bench.suite.settings import Scalar, settings_of, value_of, varying
 from teleport_bench.suite.suite import Suite
 from teleport_bench.suite.tuning import Candidate, Positions, is_part
@@ -103,6 +104,11 @@ class ReportedRun:
     def tuned(self) -> Sequence[str]:
         """The dotted keys of the settings that tuning chooses for this run."""
         return self.planned.tuned if self.planned else ()
+
+    @property
+    def network(self) -> Mapping[str, Any]:
+        """The settings of the network that the suite's grid gives this run."""
+        return self.planned.network if self.planned else {}
 
     @property
     def candidate(self) -> Candidate:
@@ -267,9 +273,10 @@ class Results:
             runs = [_with_time(run) for run in runs]
         return replace(self, runs=runs)
 
-    def network(self, own: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the suite's network settings, overridden by those of a table or figure."""
-        return {**self.suite.spec.network, **own}
+    def network(self, own: Mapping[str, Any], run: ReportedRun | None = None) -> dict[str, Any]:
+        """Return the network of a run, by default the first, with an item's overrides `own`."""
+        run = run or next(iter(self.runs), None)
+        return {**self.suite.spec.network, **(run.network if run else {}), **own}
 
     def axis_label(self, name: str, own: Mapping[str, Any]) -> str:
         """Return the label of an axis; an item's network settings `own` decide the unit of time."""
@@ -291,16 +298,25 @@ class Results:
         """
         if run.status != "finished":
             return run
-        network = self.network(own)
+        network = self.network(own, run)
         key = (run.messages, canonical(network))
         if key not in self._simulated:
             self._simulated[key] = _simulate(run, Network.model_validate(network))
         simulated = {name: v for name, v in self._simulated[key].items() if is_simulated(name)}
         return replace(run, curves={**run.curves, **simulated})
 
-    def name(self, label: str, spec: RunSpec) -> str:
+    def name_of(self, run: AnyRun) -> str:
+        """Name the configuration of a run."""
+        return self.name(run.label, run.spec, run.network)
+
+    def cell_names(self) -> dict[str, str]:
+        """Name each configuration, by its key."""
+        runs = {run.cell: run for run in self.suite.planned()}
+        return {cell: self.name_of(run) for cell, run in runs.items()}
+
+    def name(self, label: str, spec: RunSpec, network: Mapping[str, Any] = {}) -> str:
         """Name a configuration by what distinguishes it: `D-SGD, n = 8, ζ² = 1`."""
-        settings = settings_of(spec)
+        settings = settings_of(spec) | as_settings(network)
         keys = [key for key in self.distinct_settings if settings.get(key) is not None]
         return ", ".join([label, f"n = {spec.nodes}", *(equation(k, settings[k]) for k in keys)])
 
@@ -346,7 +362,7 @@ def mixed_origins(results: Results) -> list[str]:
     for first, *others in grouped(recorded, lambda run: run.cell).values():
         for i, what in enumerate(ORIGINS):
             if any(run.origin[i] != first.origin[i] for run in others):
-                mixed_cells.setdefault(what, []).append(results.name(first.label, first.spec))
+                mixed_cells.setdefault(what, []).append(results.name_of(first))
     return [
         f"Careful: seeds of different {what} in one cell: {first_few(names)}."
         for what, names in mixed_cells.items()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
@@ -28,9 +29,9 @@ from teleport_bench.core.strict_model import Loc
 from teleport_bench.costs.dry_run import logged_names
 from teleport_bench.costs.timetable import check_same_machines
 from teleport_bench.spec.components import build_problem
-from teleport_bench.spec.run import RunSpec, build_algorithm, family_of, flatten
+from teleport_bench.spec.run import RunSpec, build_algorithm, canonical, family_of, flatten
 from teleport_bench.suite.expand import Plan, PlannedRun
-from teleport_bench.suite.items import ClaimSpec, FigureSpec, Item, TableSpec, TimelineSpec
+from teleport_bench.suite.items import ClaimSpec, FigureSpec, Item, MapSpec, TableSpec, TimelineSpec
 from teleport_bench.suite.keys import ITEMS, SuiteSpec, depends_on_network, has_nested, merge
 from teleport_bench.suite.method_notes import notes_on_methods
 from teleport_bench.suite.mistakes import Mistakes
@@ -45,6 +46,7 @@ FILES = {
     "claim": (),
     "profile": ("table", "figure"),
     "timeline": ("figure",),
+    "map": ("table", "figure"),
 }
 """For each kind of entry in a suite, such as `table` or `claim`, the kinds of report files that are
 named after it.
@@ -144,8 +146,9 @@ def check_report(
         named.update(item.where)
         named.update(setting for _, setting in item.named("setting"))
     # if no table, figure or claim refers to the seed, it is enough to check one seed of each run
-    if "seed" not in named:
-        runs = list({(run.label, run.spec.lr, family_of(run.spec)): run for run in runs}.values())
+    if "seed" not in named and not suite.map:
+        keys = ((r.label, r.spec.lr, family_of(r.spec), canonical(r.network)) for r in runs)
+        runs = list(dict(zip(keys, runs, strict=True)).values())
     collected = mistakes or Mistakes(where)
     checker = _Checker(suite, runs, collected)
     if tune:
@@ -215,6 +218,9 @@ class _Checker:
         if groups is not None:
             with self.collecting():
                 self._check_average(f"{kind} '{item.name}'", groups, selected, place)
+        if isinstance(item, MapSpec) and self.mistakes.has_all_labels:
+            with self.collecting():
+                self._check_map(item, place)
         if isinstance(item, ClaimSpec) and self.mistakes.has_all_labels:
             with self.collecting():
                 self._check_sides(item, groups or [], selected, place)
@@ -343,8 +349,10 @@ class _Checker:
         def places(loc: Loc) -> list[Loc]:
             return [(*place, "networks", *loc), (*place, "network", *loc), ("network", *loc)]
 
-        for settings in item.on_networks:
-            network = self.where.validated(Network, {**self.suite.network, **settings}, places)
+        varied = {canonical(run.network): run.network for run in self.runs} or {"": {}}
+        for of_grid, settings in itertools.product(varied.values(), item.on_networks):
+            merged = {**self.suite.network, **of_grid, **settings}
+            network = self.where.validated(Network, merged, places)
             for nodes in {run.spec.nodes for run in self.runs}:
                 try:
                     topology(network.preferred, nodes)
@@ -356,16 +364,30 @@ class _Checker:
 
     def _check_machines(self, item: Item, selected: Sequence[PlannedRun], place: Loc) -> None:
         """Refuse to show an asynchronous run on other machines than those that it has run on."""
-        spec = next((run.spec for run in selected if run.spec.network), None)
-        if spec is None:
-            return
+        runs = {canonical(run.network): run for run in selected if run.spec.network}
         places: list[Loc] = [(*place, "networks"), (*place, "network")]
-        for settings in filter(None, item.on_networks):
-            network = self.where.validated(Network, self.suite.network | settings, lambda _: places)
+        for run, settings in itertools.product(runs.values(), filter(None, item.on_networks)):
+            merged = {**self.suite.network, **run.network, **settings}
+            network = self.where.validated(Network, merged, lambda _: places)
             try:
-                check_same_machines(spec, network)
+                check_same_machines(run.spec, network)
             except UserError as error:
                 raise UserError(self.where.best(places, str(error))) from None
+
+    def _check_map(self, item: MapSpec, place: Loc) -> None:
+        """Refuse a map that names a method which it lacks, or whose methods have other seeds."""
+        seeds: dict[str, set[int]] = {}
+        for run in self.runs:
+            if item.shows(run.label, run.settings):
+                seeds.setdefault(run.label, set()).add(run.spec.seed)
+        for key, label in (("focus", item.focus), ("against", item.against)):
+            if label is not None and label not in seeds:
+                listed = ", ".join(map(repr, seeds))
+                message = f"no method of the map has the label {label!r}: use one of {listed}"
+                raise UserError(self.where.at((*place, key), message))
+        if len({frozenset(of_method) for of_method in seeds.values()}) > 1:
+            message = "a map compares methods seed by seed: give all of them the same seeds"
+            raise UserError(self.where.at(place, message))
 
     def _check_panel_titles(
         self, figure: FigureSpec, selected: Sequence[PlannedRun], place: Loc
@@ -531,6 +553,8 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
             )
     items = [item for kind in ITEMS for item in getattr(suite, kind)]
     is_used = any(item.simulated for item in items) or depends_on_network(source)
+    if suite.method and not is_used and any(run.network for run in plan.reported):
+        yield "the network in [grid] has no effect: set a budget of time, or show time in a table"
     if suite.method and suite.network and not is_used:
         yield (
             "[network] has no effect, since no table, figure, claim or profile shows time or "

@@ -13,7 +13,7 @@ import functools
 import itertools
 import math
 import operator
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, get_args
@@ -51,6 +51,7 @@ from teleport_bench.suite.keys import (
 )
 from teleport_bench.suite.labels import Namesake, distinguishing_keys, extended_label
 from teleport_bench.suite.mistakes import Mistakes, ReportedError
+from teleport_bench.suite.networks import as_settings
 from teleport_bench.suite.settings import RECORDED, Scalar, fill_label, settings_of
 from teleport_bench.suite.toml import SourceMap
 from teleport_bench.suite.tuning import Candidate, Positions, TuningGrid, is_part, is_setting
@@ -148,11 +149,13 @@ class PlannedRun(FillsNewFields):
     """All converted lengths as the suite gives them, also those that are equal for all seeds."""
     has_outdated_length: bool = field(default=False, compare=False)
     """Whether an earlier release converted its epochs into other rounds than today's would."""
+    network: Mapping[str, Any] = field(default_factory=dict, compare=False)
+    """The settings of the network that the suite's grid gives it, besides those of `[network]`."""
 
     @functools.cached_property
     def settings(self) -> Mapping[str, Scalar]:
         """All settings by dotted key, with budgets in place of the rounds that they pay for."""
-        return {**settings_of(self.spec), **self.budgets}
+        return {**settings_of(self.spec), **self.budgets, **as_settings(self.network)}
 
     @property
     def tuned(self) -> tuple[str, ...]:
@@ -264,12 +267,13 @@ def _extend_equal_labels(methods: Sequence[_MethodRuns]) -> None:
 def _find_repetitions(methods: Sequence[_MethodRuns], where: SourceMap) -> Iterator[str]:
     """Yield a message for each method that repeats a run, or the label of another method."""
     owner_of_label: dict[str, _MethodRuns] = {}
-    distinct_runs: set[tuple[str, Search | None, str, Scalar | None]] = set()
+    distinct_runs: set[tuple[str, Search | None, str, str]] = set()
     for method in methods:
         tuned_values = canonical([method.tuning_grid.lr, method.tuning_grid.others])
         for run in method.runs:
             # A budget may pay for the very rounds of another grid point. Both then share one run.
-            identity = (run.spec.id, run.search, tuned_values, run.budgets.get("rounds"))
+            point = canonical([run.budgets.get("rounds"), run.network])
+            identity = (run.spec.id, run.search, tuned_values, point)
             if identity in distinct_runs:
                 yield (
                     f"{where.name}: two methods or grid points are the same run ({run.label}, "
@@ -316,14 +320,7 @@ class _MethodRuns:
         self.removed: set[Loc] = set()
         self._epoch_lengths = plan.epoch_lengths
         self._lengths = Plan(epoch_lengths=plan.epoch_lengths, lengths=plan.lengths)
-        self._cached_network: Callable[[], Any] = functools.cache(self._network)
-        self._converter = Converter(
-            RunSpec.model_validate,
-            self._epoch_length,
-            earlier_rule=plan.lengths is None,
-            network=self._cached_network,
-            stored={} if plan.lengths is None else plan.lengths,
-        )
+        self._networks: dict[str, Network | None] = {}  # by the settings that the grid varies
         self._points: list[dict[str, Any]] = []  # the grid point of each run
         self._first: dict[str, PlannedRun] = {}  # the first run of each cell
         self.method = self._validated(suite.method[index])
@@ -424,6 +421,8 @@ class _MethodRuns:
         common = spec.model_dump(mode="json", exclude=within_cell)
         for name, budget in budgets.items():
             set_nested(common, name.split("."), budget)
+        if network := self._varied_network(cell):
+            common["network"] = network
         key = f"{label} | {canonical(common)}"
         is_outdated = any(lengths.is_outdated for _, lengths in planned.values())
         return PlannedRun(
@@ -434,6 +433,7 @@ class _MethodRuns:
             budgets=budgets,
             given_lengths=converted.written,
             has_outdated_length=is_outdated,
+            network=network,
         )
 
     def _label(self, spec: RunSpec, tuned_keys: set[str], budgets: Mapping[str, Any]) -> str:
@@ -623,7 +623,7 @@ class _MethodRuns:
                 else:
                     set_nested(merged, key.split("."), value)
             key = "network"
-            self._add_machines(merged)
+            self._add_machines(merged, cell)
             key = "rounds"
             converted = self._in_rounds(merged | trial, cell)
         except UserError as error:
@@ -654,7 +654,15 @@ class _MethodRuns:
                 "a search for k compares equal rounds: set lengths in rounds, without a unit, or "
                 "list the values of k, as in tune = { active = [2, 4, 8] }"
             )
-        return self._converter.in_rounds(settings, self.suite.equal, self._topology_of_suite(cell))
+        stored = self._lengths.lengths
+        converter = Converter(
+            RunSpec.model_validate,
+            self._epoch_length,
+            earlier_rule=stored is None,
+            network=functools.partial(self._network, cell),
+            stored={} if stored is None else stored,
+        )
+        return converter.in_rounds(settings, self.suite.equal, self._topology_of_suite(cell))
 
     def _topology_of_suite(self, cell: dict[str, Any]) -> Any:
         """Return the graph at a grid point, as the suite sets it for methods without their own."""
@@ -669,24 +677,55 @@ class _MethodRuns:
                     set_nested(settings, key.split("."), value)
         return settings["topology"]
 
-    def _network(self) -> Network | None:
-        """Return the suite's network, for a budget of time or an asynchronous run."""
-        if not self.suite.network and self.suite.equal != "time":
-            return None
-        removed: set[Loc] = set()
-        network = self.mistakes.validated(
-            Network, self.suite.network, lambda loc: [("network", *loc)], removed=removed
-        )
-        if removed:  # what is left of it would plan other runs
-            raise ReportedError
-        return network
+    def _varied_network(self, cell: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the settings of the network at a point of the suite's grid."""
+        settings: dict[str, Any] = {}
+        for key, value in _in_order_of_application({**cell}):
+            if key not in self.suite.grid or key in self.method.grid:
+                continue
+            if key == TABLES and isinstance(value, dict):
+                settings = merge(settings, value)
+            elif is_part(key, "network"):
+                set_nested(settings, key.split("."), value)
+        network = settings.get("network", {})
+        if not isinstance(network, dict):
+            raise UserError('list the values of a key of the network, as in "network.name" = [..]')
+        return dict(sorted(network.items()))
 
-    def _add_machines(self, settings: dict[str, Any]) -> None:
-        """Give the settings of an asynchronous run the suite's network."""
-        if "network" in settings:
-            raise UserError("all runs of a suite have the same machines: set them in [network]")
-        if self.suite.network and is_asynchronous(settings):
-            settings["network"] = machines_of(self._cached_network())
+    def _network(self, cell: Mapping[str, Any]) -> Network | None:
+        """Return the network at a grid point, for a budget of time or an asynchronous run."""
+        varied = self._varied_network(cell)
+        settings = self.suite.network | varied
+        if not settings and self.suite.equal != "time":
+            return None
+
+        def places(loc: Loc) -> list[Loc]:
+            if loc and loc[0] in varied:
+                return [("grid", f"network.{loc[0]}"), ("grid", TABLES), ("grid",)]
+            return [("network", *loc)]
+
+        if (key := canonical(varied)) not in self._networks:
+            removed: set[Loc] = set()
+            network = self.mistakes.validated(Network, settings, places, removed=removed)
+            if removed:  # what is left of it would plan other runs
+                raise ReportedError
+            self._networks[key] = network
+        return self._networks[key]
+
+    def _add_machines(self, settings: dict[str, Any], cell: Mapping[str, Any]) -> None:
+        """Remove the grid's network from the settings; give an asynchronous run its machines."""
+        varied = self._varied_network(cell)
+        if "network" in self.base or settings.pop("network", varied) != varied:
+            raise UserError(
+                "all methods of a suite have the same machines: set them in [network], or vary "
+                "them in [grid]"
+            )
+        if both := sorted(varied.keys() & self.suite.network.keys()):
+            raise UserError(f"[grid] varies network.{both[0]}: remove it there or in [network]")
+        if varied or (self.suite.network and is_asynchronous(settings)):
+            network = self._network(cell)
+            if network and is_asynchronous(settings):
+                settings["network"] = machines_of(network)
 
     def _epoch_length(self, problem: Choice, n_nodes: int) -> float:
         """Return how many batches make one epoch. Data are read once per problem."""

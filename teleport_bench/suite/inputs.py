@@ -32,6 +32,10 @@ def written_out(content: Any, folder: Path) -> Any:
         content["edges"] = [list(pair) for pair in links_of(folder / Path(path).expanduser())]
     if isinstance(network := content.get("network"), dict):
         content["network"] = _with_tables(network, folder)
+    for key, values in content.items():
+        table, _, name = key.partition(".")
+        if table == "network" and name and isinstance(values, list):  # a list of a grid
+            content[key] = [_with_tables({name: value}, folder)[name] for value in values]
     return content
 
 

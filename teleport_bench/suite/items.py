@@ -560,6 +560,43 @@ class ProfileSpec(_Captioned):
         return list(dict.fromkeys(varying(labels, settings) if self.by is None else self.by))
 
 
+class MapSpec(_Captioned):
+    """A map of the winners: a figure and a table that rank the methods under each condition.
+
+    Methods that the seeds cannot tell apart share a rank, as in the benchmark.
+    """
+
+    metric: MetricName
+    """The score. For a run that ends with an average, one that ends in `_rows` is that of the mean
+    model, which all nodes then hold."""
+    columns: list[str] = Field(min_length=1)
+    """The settings, by dotted key, whose values make the columns, in the order of the grid."""
+    rows: list[str] = []
+    """The same for the rows."""
+    focus: str | None = None
+    """The label of a method. Each cell shows its rank and its advantage over the best other one."""
+    against: str | None = None
+    """The label of a baseline with which `focus` is compared too. That decides a cell's colour."""
+    rename: dict[str, AxisLabel] = {}
+    """Headings of rows and columns by the value of a setting, as in `{ "1 Mbit/s" = "slow" }`."""
+    refers = {"label": ("methods",), "metric": ("metric",), "setting": ("rows", "columns")}
+
+    @model_validator(mode="after")
+    def _check_keys(self) -> MapSpec:
+        keys = [*self.rows, *self.columns]
+        if len(set(keys)) < len(keys):
+            raise error_at(("rows", f"expected each setting once in rows and columns, got {keys}"))
+        if "seed" in keys:
+            raise UserError("seeds are paired within a cell, and cannot make cells: remove seed")
+        if self.against and self.focus in (None, self.against):
+            raise error_at(("against", "against needs another method to compare with: set focus"))
+        return self
+
+    def groups(self, labels: Sequence[str], settings: Runs) -> list[str]:
+        """Return the settings that define the cells."""
+        return [*self.rows, *self.columns]
+
+
 MAX_TIMELINE_NODES = 32
 
 

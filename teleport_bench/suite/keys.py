@@ -19,6 +19,7 @@ from teleport_bench.spec.theory import TheorySpec
 from teleport_bench.suite.items import (
     ClaimSpec,
     FigureSpec,
+    MapSpec,
     MetricName,
     ProfileSpec,
     TableSpec,
@@ -48,7 +49,7 @@ Candidates = Literal["paper", "powers_of_two"]
 
 The second is only needed to read results that earlier releases stored."""
 
-ITEMS = ("table", "figure", "claim", "profile", "timeline")
+ITEMS = ("table", "figure", "claim", "profile", "timeline", "map")
 """The keys of a suite that describe its report."""
 OF_RUNS = ("run", "grid", "method", "set", "tune", "equal", "alone")
 """The keys of a suite that decide which runs it has. With a budget of time or an
@@ -185,7 +186,7 @@ class SuiteSpec(StrictModel):
     """The settings that all runs share: the keys of `[run]`."""
     grid: dict[str, Values] = {}
     """Lists of values by setting. Every combination is run. To vary several settings together, list
-    them as tables under the key "*"."""
+    them as tables under the key "*". Keys of `[network]` can be varied too, as "network.upload"."""
     method: Items[dict[str, Any]] = []
     """The methods to compare. Their settings and grids override `[run]` and `[grid]`."""
     set: dict[str, Any] = {}
@@ -224,6 +225,8 @@ class SuiteSpec(StrictModel):
     """The performance profiles of the report."""
     timeline: Items[TimelineSpec] = []
     """The figures of when nodes compute, send and wait."""
+    map: Items[MapSpec] = []
+    """The maps of the best methods under each condition."""
     style: StyleSpec = StyleSpec()
     """The appearance of the figures and tables."""
     theory: MeasuredTheory | None = None
@@ -237,15 +240,15 @@ class SuiteSpec(StrictModel):
         return self
 
     @property
-    def drawn(self) -> list[FigureSpec | TimelineSpec]:
-        """The figures and the timelines."""
-        return [*self.figure, *self.timeline]
+    def drawn(self) -> list[FigureSpec | TimelineSpec | MapSpec]:
+        """The figures, timelines and maps."""
+        return [*self.figure, *self.timeline, *self.map]
 
-    def with_drawn(self, items: Sequence[FigureSpec | TimelineSpec]) -> SuiteSpec:
-        """Return a copy with only these figures and timelines."""
-        figures = [item for item in items if isinstance(item, FigureSpec)]
-        timelines = [item for item in items if isinstance(item, TimelineSpec)]
-        return self.model_copy(update={"figure": figures, "timeline": timelines})
+    def with_drawn(self, items: Sequence[FigureSpec | TimelineSpec | MapSpec]) -> SuiteSpec:
+        """Return a copy with only these figures, timelines and maps."""
+        kinds = {"figure": FigureSpec, "timeline": TimelineSpec, "map": MapSpec}
+        kept = {key: [i for i in items if isinstance(i, kind)] for key, kind in kinds.items()}
+        return self.model_copy(update=kept)
 
 
 def depends_on_network(source: Mapping[str, Any]) -> bool:

@@ -551,7 +551,7 @@ class Suite(FillsNewFields):
             return None
         searching = [raw for raw in self.spec.method if raw.get("active") == "search"]
         source = self.source | {"method": [raw | {"active": "best"} for raw in searching]}
-        source |= {"table": [], "figure": [], "claim": [], "timeline": []}
+        source |= {"table": [], "figure": [], "claim": [], "timeline": [], "map": []}
         return Suite.from_source(self.name, source, candidates=self.candidates)
 
 
@@ -605,6 +605,7 @@ def _stand_in(source: dict[str, Any], path: Loc) -> Any:
             "figure": {"y": metric},
             "profile": {"metric": metric},
             "timeline": {},
+            "map": {"metric": metric, "columns": ["nodes"]},
             "claim": claim,
         }
         return keys[path[0]] | {"name": f"invalid-item-{path[1]}"}

@@ -540,7 +540,7 @@ def _compared_metrics(results: Results) -> list[str]:
 def _runs_by_cell(results: Results) -> dict[str, list[ReportedRun]]:
     """Return the runs of each configuration, by the configuration's name."""
     cells = grouped(results.runs, lambda run: run.cell).values()
-    return {results.name(runs[0].label, runs[0].spec): runs for runs in cells}
+    return {results.name_of(runs[0]): runs for runs in cells}
 
 
 def _format_mean(results: list[Result], metric: str) -> str:

@@ -42,14 +42,14 @@ def content(results: Results) -> list[Part]:
 
 def draw(results: Results, spec: TimelineSpec) -> Drawing:
     """Draw a timeline, with a panel for the first finished run of each method and configuration."""
-    network = Network.model_validate(results.network(spec.network))
     finished = [run for run in results.view(spec).runs if run.status == "finished"]
     runs = [cell[0] for cell in grouped(finished, lambda run: run.cell).values()]
     caption = spec.caption or "When nodes compute, send and wait"
     if len(runs) > MAX_PANELS:
         caption += f" (the first {MAX_PANELS} of {len(runs)}; select others by methods or where)"
         runs = runs[:MAX_PANELS]
-    ends = (_trace(run, network, math.inf, USUAL_ROUNDS)[1] for run in runs)
+    networks = {run: Network.model_validate(results.network(spec.network, run)) for run in runs}
+    ends = (_trace(run, networks[run], math.inf, USUAL_ROUNDS)[1] for run in runs)
     until = float(COMPUTE.read_value(spec.until or max(ends, default=0.0) or 1.0))
     has_one_each = len({run.label for run in runs}) == len(runs)
     n_rows = spec.nodes if isinstance(spec.nodes, int) else len(spec.nodes)
@@ -59,9 +59,9 @@ def draw(results: Results, spec: TimelineSpec) -> Drawing:
     options: dict[str, Any] = {"columns": 1, "sharex": True, "sharey": False}
     with panels(spec.name, max(1, len(runs)), look, size, **options) as (figure, grid, _):
         for ax, run in zip(grid, runs, strict=False):
-            title = run.label if has_one_each else results.name(run.label, run.spec)
-            spans, end = _trace(run, network, until, MAX_ROUNDS)
-            nodes = _shown_nodes(spec, run, network)
+            title = run.label if has_one_each else results.name_of(run)
+            spans, end = _trace(run, networks[run], until, MAX_ROUNDS)
+            nodes = _shown_nodes(spec, run, networks[run])
             rows = [list(activities_of(node, spans, end)) for node in nodes]
             _draw_panel(ax, nodes, rows)
             ax.set_title(title, loc="left", parse_math=False)
