@@ -128,7 +128,8 @@ class LoadedResults:
     def tables(self) -> dict[str, Table]:
         """All tables of the report by name."""
         plain = self._with_figures([])
-        parts = parts_of(plain, claims.judge_all(plain))
+        of_maps = [maps.table(plain, item) for item in self.suite.spec.map]
+        parts = [*of_maps, *parts_of(plain, claims.judge_all(plain))]
         tables = {part.name: part for part in parts if isinstance(part, Table)}
         for table in tables.values():
             table.notes.extend(filter(None, [plain.suite.warning, plain.suite.test_set_warning]))

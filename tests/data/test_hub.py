@@ -277,6 +277,15 @@ def test_built_in_sets_check_their_size(
     data = DATA.build(DATA.resolve({"name": name, "validation": 10}))
     assert (data.name, data.n_classes, data.input_shape) == (name, 10, shape)
 
+    assert "shrink" not in DATA.resolve({"name": name, "shrink": 1})  # ids stay the same
+    choice = DATA.resolve({"name": name, "validation": 10, "shrink": 4})
+    small = DATA.build(choice)
+    assert hub.image_format(choice) == (small.input_shape, 10)
+    assert small.input_shape == (shape[0], shape[1] // 4, shape[2] // 4)
+    square = data.test.images[3, 0, 4:8, 8:12]
+    assert small.test.images[3, 0, 1, 2] == round(square.mean())
+    assert np.array_equal(small.train.labels, data.train.labels)
+
 
 @pytest.mark.parametrize(
     "options",

@@ -10,6 +10,7 @@ import matplotlib as mpl
 import pytest
 from pages import ONE_FIGURE, assert_image, csv_rows, draw, many, missed, of, rows_of
 
+import teleport_bench as tb
 from teleport_bench.core.registry import TOPOLOGIES
 from teleport_bench.report import drawing
 from teleport_bench.report.build import build
@@ -271,6 +272,15 @@ def test_a_metric_over_less_than_a_decade_is_on_a_linear_axis(zetas):
     results = zetas(lambda source: source.update(grid=grid), lambda _: 2.0)
     for ylim, scale in (([1, 20], "log"), ([1, 3], "linear")):
         assert axes_of(*results, {"ylim": ylim}).get_yscale() == scale
+
+
+def test_the_consensus_distance_has_a_log_axis_if_its_start_at_zero_is_not_shown():
+    run = {"nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": 8, "eval_every": 1}
+    source = {"title": "Apart", "run": run, "method": [{"algorithm": "dsgd"}]}
+    done = tb.run_suite(tb.Suite.from_source("apart", source), compile="off", progress=False)
+    for xscale, yscale in (("log", "log"), ("linear", "linear")):
+        keys = {"y": "consensus", "x": "rounds", "xscale": xscale}
+        assert axes_of(done.suite, done.records, keys).get_yscale() == yscale
 
 
 def test_names_can_be_an_axis(hand, drawn):

@@ -116,8 +116,10 @@ def draw_panel(
     ]
     low, high = spec.ylim or (0, math.inf)
     spans_decade = low >= 0 and high >= 10 * low  # log ticks of less than that are hard to read
-    lowest = [height(point) if point["min"] is None else point["min"] for point in panel_points]
-    if METRICS[spec.y].log and panel_points and spans_decade and min(lowest) > 0:
+    # A logarithmic x axis does not show the start, where the consensus distance is 0.
+    shown = [point for point in panel_points if look.xscale != "log" or point[spec.x]]
+    lowest = [height(point) if point["min"] is None else point["min"] for point in shown]
+    if METRICS[spec.y].log and shown and spans_decade and min(lowest) > 0:
         ax.set_yscale("log")
 
     if not spec.curve:
