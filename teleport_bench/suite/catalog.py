@@ -15,6 +15,10 @@ EARLIER_NAMES = {
     "field2": "retired/methods_all",
     "methods_basic": "retired/methods_basic",
     "methods_all": "retired/methods_all",
+    "beyond/nodes": "retired/nodes",
+    "beyond/nodes_mnist": "retired/nodes_mnist",
+    "beyond/slow_links": "retired/slow_links",
+    "beyond/slow_links_equal_time": "retired/slow_links_equal_time",
     "paper/best_k": "retired/best_k",
     "paper/cifar10": "full_size/fig3_cifar10",
     "paper/fashion_mnist": "paper/fig3_fashion_mnist",
@@ -24,11 +28,11 @@ EARLIER_NAMES = {
     "evidence/fig2_logistic": "retired/targets_logistic",
     "evidence/fig2_mlp": "retired/targets_mlp",
     "evidence/fig2_spectrum": "retired/targets_spectrum",
-    "evidence/fig4_time": "beyond/slow_links_equal_time",
+    "evidence/fig4_time": "retired/slow_links_equal_time",
     "evidence/language": "beyond/language",
     "evidence/momentum": "beyond/momentum",
-    "evidence/nodes": "beyond/nodes",
-    "evidence/nodes_mnist": "beyond/nodes_mnist",
+    "evidence/nodes": "retired/nodes",
+    "evidence/nodes_mnist": "retired/nodes_mnist",
 }
 """The present name of each renamed suite. Results are stored under the name that was typed."""
 

@@ -12,7 +12,8 @@ RELEASED = """demo byzantine compression conditions directed field field2 scale/
 scale/synthetic paper/best_k paper/cifar10 paper/fashion_mnist paper/fig2 paper/fig4 paper/table1
 evidence/best_k_mlp evidence/cifar10 evidence/equal_cost evidence/fig2_logistic evidence/fig2_mlp
 evidence/fig2_spectrum evidence/fig4_time evidence/language evidence/momentum evidence/nodes
-evidence/nodes_mnist"""
+evidence/nodes_mnist beyond/nodes beyond/nodes_mnist beyond/slow_links
+beyond/slow_links_equal_time"""
 
 FIRST = """title = "First"
 run = { nodes = 4, rounds = 5, problem = { name = "quadratic", dim = 2 } }
