@@ -80,23 +80,24 @@ class Layers:
         """View vectors as the tensors of the model. Writing to a view changes x.
 
         Args:
-            x: Parameters, gradients or the like, (models, parameters).
+            x: Parameters, gradients or the like, (models, parameters) or (parameters,).
 
         Returns:
-            A view (models, *shape) for each layer. It need not be contiguous.
+            A view (models, *shape), or (*shape), for each layer. It need not be contiguous.
 
         Example:
             >>> tb.Layers.of({"weight": (2, 3)}).split(torch.ones(5, 6))[0].shape
             torch.Size([5, 2, 3])
         """
-        if x.ndim != 2 or x.shape[1] != self.n_params:
+        if x.ndim not in (1, 2) or x.shape[-1] != self.n_params:
             raise UserError(
                 f"layers.split needs whole vectors, (models, {self.n_params}), got shape "
                 f"{tuple(x.shape)}"
             )
-        parts = zip(torch.split(x, list(self.sizes), 1), self.shapes, self.transposed, strict=True)
+        models = tuple(x.shape[:-1])
+        parts = zip(torch.split(x, list(self.sizes), -1), self.shapes, self.transposed, strict=True)
         return [
-            part.view(len(x), *shape[::-1]).mT if transposed else part.view(len(x), *shape)
+            part.view(models + shape[::-1]).mT if transposed else part.view(models + shape)
             for part, shape, transposed in parts
         ]
 

@@ -23,8 +23,6 @@ def compile_error(reason: str) -> UserError:
 
 def check_compile(model: Examined) -> None:
     """Raise UserError if a fact about the module keeps `torch.compile` from computing it."""
-    if model.network.chain:
-        raise compile_error("the layers of the model are built in")
     if model.recurrent:
         raise compile_error("torch does not compile recurrent layers")
     if model.draws:

@@ -12,11 +12,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from teleport_bench.core.hub_models import switch_off_hub_kernels
 from teleport_bench.models.copying import copy_of
+from teleport_bench.models.dispatch import DispatchMode
 from teleport_bench.models.plain import Tree, arguments
 from teleport_bench.models.seeding import seeded
 
@@ -114,22 +114,17 @@ def _measure(module: nn.Module, inputs: Tree) -> Footprint:
     )
 
 
-class _Counter(TorchDispatchMode):  # type: ignore[no-untyped-call]
+class _Counter(DispatchMode):  # type: ignore[no-untyped-call]
     """Counts the bytes that torch's calls allocate, except for `weights`, and their operations."""
 
     def __init__(self, weights: Sequence[Tensor]) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self.saved = 0
         self.peak = 0
         self.operations = 0
         self._weights = _storages(weights)
         self._alive = weakref.WeakSet[torch.UntypedStorage]()
         self._saved = weakref.WeakSet[torch.UntypedStorage]()
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        """Keep torch from loading its compiler for this class, which takes two seconds."""
-        return False
 
     def save(self, tensor: Tensor) -> None:
         """Count the bytes of a tensor that autograd saves for the backward pass, and drop it."""

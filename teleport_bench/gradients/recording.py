@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from teleport_bench.models.dispatch import DispatchMode
 from teleport_bench.models.python_state import UntraceableError
 from teleport_bench.models.seeding import RowGenerators, is_random
 
@@ -90,7 +90,7 @@ class Step:
         return [*filter(None, self.results), *self.written]
 
 
-class Recorder(TorchDispatchMode):  # type: ignore[no-untyped-call]
+class Recorder(DispatchMode):  # type: ignore[no-untyped-call]
     """Notes each operation of torch in a `with` block.
 
     An operation that could not be repeated with other inputs raises `UntraceableError`.
@@ -104,18 +104,13 @@ class Recorder(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """
 
     def __init__(self, inputs: Sequence[Tensor]) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self.steps: list[Step] = []
         self._variables = weakref.WeakKeyDictionary[torch.UntypedStorage, Variable]()
         self._generators: RowGenerators | None = None
         self.inputs = [self._new_variable(tensor) for tensor in inputs]
         if len(self._variables) < len(inputs):
             raise UntraceableError("two tensors of a batch share their memory")
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        """Keep torch from loading its compiler for this class, which takes two seconds."""
-        return False
 
     @contextmanager
     def drawing(self, generators: RowGenerators) -> Iterator[None]:

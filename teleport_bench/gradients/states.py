@@ -10,7 +10,6 @@ from torch import Tensor, nn
 
 from teleport_bench.gradients.module import ModuleRows
 from teleport_bench.models.copying import copy_of
-from teleport_bench.models.plain import views_of
 
 
 def state_dicts(
@@ -28,14 +27,13 @@ def state_dicts(
     Returns:
         The result of the module's own `state_dict` for each model.
     """
-    network.prepared.plain.set_mode(
-        training=True
-    )  # `eval` may have merged an adapter into frozen weights
+    # `eval` may have merged an adapter into frozen weights
+    network.prepared.plain.set_mode(training=True)
     module = copy_of(network.module).cpu()
     states = []
     for i, row in enumerate(x.cpu()):
         # `data` is replaced and not written to, since earlier states refer to it
-        for name, view in zip(network.shapes, views_of(row, network.layers), strict=True):
+        for name, view in zip(network.shapes, network.layers.split(row), strict=True):
             module.get_parameter(name).data = view.clone(memory_format=torch.contiguous_format)
         for name, values in statistics.items():
             module.get_buffer(name).data = values[i].to("cpu", copy=True)

@@ -31,7 +31,7 @@ from teleport_bench.gradients.examine import Examined
 from teleport_bench.gradients.loop import Loop, Statistics
 from teleport_bench.gradients.reference import SEEDS, Reference, Results, Trial
 from teleport_bench.gradients.tracing import Call, TracedGradients
-from teleport_bench.models.plain import Head, Tree, arguments, copied, views_of, without_caches
+from teleport_bench.models.plain import Head, Tree, arguments, copied, without_caches
 from teleport_bench.models.seeding import drawing
 from teleport_bench.native.masks import fastest_generators
 
@@ -285,7 +285,7 @@ class Vmap(Loop):
         places = self._places
 
         def value(row: Tensor, buffers: dict[str, Tensor], inputs: Tree, targets: Tree) -> Tensor:
-            parameters = views_of(row, layers)
+            parameters = layers.split(row)
             values = {name: parameters[place] for name, place in places.items()} | buffers
             args, named = arguments(copied(inputs))
             outputs = functional_call(module, values, args, named, tie_weights=False)

@@ -28,15 +28,6 @@ def trainable_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
     return {name: p for name, p in module.named_parameters() if p.requires_grad}
 
 
-def views_of(row: Tensor, layers: Layers) -> list[Tensor]:
-    """Cut one vector, (parameters,), into views with the shapes of the parameters."""
-    parts = zip(torch.split(row, list(layers.sizes)), layers.shapes, layers.transposed, strict=True)
-    return [
-        part.view(shape[::-1]).T if transposed else part.view(shape)
-        for part, shape, transposed in parts
-    ]
-
-
 def arguments(inputs: Tree) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Turn a batch into arguments of `forward`: a dict by keyword, a tuple or list by position."""
     if isinstance(inputs, dict):
@@ -123,7 +114,7 @@ class PlainModule:
         # cache values computed from them.
         self.set_mode(training=True)
         with torch.no_grad():
-            torch._foreach_copy_(self.parameters, views_of(row, self._layers))
+            torch._foreach_copy_(self.parameters, self._layers.split(row))
             for name, value in buffers.items():
                 self.module.get_buffer(name).copy_(value)
         self.set_mode(training=training)
@@ -135,7 +126,7 @@ class PlainModule:
             row: Receives the trained parameters, (parameters,).
         """
         with torch.no_grad():
-            torch._foreach_copy_(views_of(row, self._layers), self.parameters)
+            torch._foreach_copy_(self._layers.split(row), self.parameters)
 
     def __call__(self, inputs: Tree) -> Any:
         """Return the module's outputs for a batch, which stays unchanged."""
@@ -170,9 +161,7 @@ class PlainModule:
                 # reentrant checkpointing refuses `inputs`, so they are only named if necessary
                 leaves = self.parameters if spare_leaves else None
                 torch.autograd.backward(value, inputs=leaves)
-            for part, parameter in zip(
-                views_of(gradient, self._layers), self.parameters, strict=True
-            ):
+            for part, parameter in zip(self._layers.split(gradient), self.parameters, strict=True):
                 if parameter.grad is None:
                     part.zero_()
                 else:

@@ -13,7 +13,8 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
+
+from teleport_bench.models.dispatch import DispatchMode
 
 GLOBAL_GENERATORS = threading.RLock()
 """Lets one thread at a time seed the global generators for a step. Two that read torch's state at
@@ -179,17 +180,12 @@ MakeGenerators = Callable[[Sequence[int], torch.device], RowGenerators]
 """`RowGenerators`, or a function with its arguments whose result draws the same numbers."""
 
 
-class RowByRow(TorchDispatchMode):  # type: ignore[no-untyped-call]
+class RowByRow(DispatchMode):  # type: ignore[no-untyped-call]
     """Lets `RowGenerators` with these seeds draw all random numbers of a `with` block."""
 
     def __init__(self, seeds: Sequence[int], device: torch.device) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self._generators = RowGenerators(seeds, device)
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        """Keep torch from loading its compiler for this class, which takes two seconds."""
-        return False
 
     def __torch_dispatch__(
         self,

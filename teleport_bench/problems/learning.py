@@ -34,9 +34,7 @@ from teleport_bench.core.registry import (
 )
 from teleport_bench.core.strict_model import ADDED
 from teleport_bench.data import Dataset, load
-from teleport_bench.data.conventions import (
-    signs_as_classes,
-)
+from teleport_bench.data.conventions import signs_as_classes
 from teleport_bench.data.hub import image_format, training_size
 from teleport_bench.data.next_tokens import has_unshifted_labels
 from teleport_bench.data.partition import (
@@ -348,7 +346,7 @@ class Learning(Problem):
         _ = self.network  # raises if the model does not fit the samples
         if self.compile:
             model = self.built.model
-            if isinstance(model, Chain):
+            if isinstance(model, Chain) or model.network.chain:
                 raise compile_error("the layers of the model are built in")
             if model.can_plan_quickly(CPU) and not torch.cuda.is_available():
                 model.plan(CPU, cpp=False)  # raises if torch cannot compile the module

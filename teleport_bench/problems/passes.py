@@ -21,9 +21,7 @@ from teleport_bench.native.graph import Program
 from teleport_bench.native.network import NativeNetwork
 from teleport_bench.problems.backend import Backend
 from teleport_bench.problems.chunks import models_per_chunk, samples_per_chunk
-from teleport_bench.problems.counts import (
-    Count,
-)
+from teleport_bench.problems.counts import Count
 from teleport_bench.problems.learning import Learning
 
 

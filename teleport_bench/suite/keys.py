@@ -260,9 +260,8 @@ def depends_on_network(source: Mapping[str, Any]) -> bool:
         if isinstance(value, str) and {"algorithm", "algorithm.name"}.intersection(path)
     }
     algorithms = (ALGORITHMS[name].component for name in names if name in ALGORITHMS)
-    return any(getattr(each, "asynchronous", None) for each in algorithms) or has_budget_of_time(
-        source
-    )
+    is_asynchronous = any(getattr(each, "asynchronous", None) for each in algorithms)
+    return is_asynchronous or has_budget_of_time(source)
 
 
 def has_budget_of_time(source: Mapping[str, Any]) -> bool:
