@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import math
 from collections.abc import Callable, Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -16,6 +17,8 @@ from torch import Tensor
 from torch._C._functorch import is_batchedtensor
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
+
+from teleport_bench.native import masks
 
 Function = Callable[..., Any]
 Forms = Mapping[Function, Function]
@@ -47,7 +50,7 @@ def forms_for(called: frozenset[Function]) -> Forms:
     if F.scaled_dot_product_attention in called:
         forms[F.scaled_dot_product_attention] = _attention
     if F.multi_head_attention_forward in called:
-        forms[F.multi_head_attention_forward] = _multi_head_attention
+        forms[F.multi_head_attention_forward] = functools.partial(_multi_head_attention, _attention)
     # these norms would copy their input back to the usual layout
     if F.conv2d in called and not called & {F.batch_norm, F.instance_norm}:
         forms |= {F.conv2d: _conv2d, F.group_norm: _group_norm, F.max_pool2d: _max_pool2d}
@@ -140,8 +143,10 @@ def _attention(query: Tensor, key: Tensor, value: Tensor, *args: Any, **options:
 _MULTI_HEAD_SIGNATURE = inspect.signature(F.multi_head_attention_forward)
 
 
-def _multi_head_attention(*args: Any, **options: Any) -> tuple[Tensor, Tensor | None]:
-    """Compute the self-attention of torch's transformer layers with `_attention`.
+def _multi_head_attention(
+    attention: Function, *args: Any, **options: Any
+) -> tuple[Tensor, Tensor | None]:
+    """Compute the self-attention of torch's transformer layers with a replacement of attention.
 
     torch's function calls its own attention, which no replacement reaches. Under `vmap` it also
     copies the weights of the first projection for each position of a sequence.
@@ -156,7 +161,7 @@ def _multi_head_attention(*args: Any, **options: Any) -> tuple[Tensor, Tensor | 
     projected = F.linear(tokens, call.in_proj_weight, call.in_proj_bias)
     heads = projected.view(batch, length, 3, call.num_heads, -1).permute(2, 0, 3, 1, 4)
     mask = _merged_mask(call)
-    attended = _attention(
+    attended = attention(
         *heads.contiguous().unbind(),  # queries, keys and values, each (batch, heads, length, ..)
         attn_mask=mask,
         dropout_p=call.dropout_p if call.training else 0.0,
@@ -171,14 +176,14 @@ def _multi_head_attention(*args: Any, **options: Any) -> tuple[Tensor, Tensor | 
 def _is_usual_self_attention(call: SimpleNamespace) -> bool:
     """Whether this is self-attention, with only the options that transformer layers use."""
     extra_keys = (call.bias_k, call.bias_v, call.static_k, call.static_v)
-    masks = (call.attn_mask, call.key_padding_mask)
+    given = (call.attn_mask, call.key_padding_mask)
     return (
         call.query is call.key is call.value
         and call.query.ndim == 3
         and not (call.need_weights or call.add_zero_attn or call.use_separate_proj_weight)
         and all(extra is None for extra in extra_keys)
         # `nn.MultiheadAttention` has converted boolean masks to numbers that are added
-        and all(mask is None or (mask.ndim == 2 and mask.is_floating_point()) for mask in masks)
+        and all(mask is None or (mask.ndim == 2 and mask.is_floating_point()) for mask in given)
     )
 
 
@@ -188,6 +193,54 @@ def _merged_mask(call: SimpleNamespace) -> Tensor | None:
         return None if call.is_causal else call.attn_mask
     padding: Tensor = call.key_padding_mask[:, None, None]
     return padding if call.attn_mask is None else padding + call.attn_mask
+
+
+# ---- dropout of one model -------------------------------------------------------------------
+
+
+def _attention_with_dropout(
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    attn_mask: Tensor | None = None,
+    dropout_p: float = 0.0,
+    is_causal: bool = False,
+    **options: Any,
+) -> Tensor:
+    """Compute attention as torch does if it has dropout, for which the CPU has no fused kernel.
+
+    The bits are the same. But C++ draws the masks, and fully masked queries are only looked for if
+    there can be some.
+    """
+    scale = options.get("scale")
+    scale = 1 / math.sqrt(query.shape[-1]) if scale is None else scale
+    is_widened = query.element_size() < 4 or torch.is_autocast_enabled("cpu")
+    is_unusual = options.get("enable_gqa") or scale < 0 or (is_causal and attn_mask is not None)
+    if not dropout_p or is_widened or is_unusual or query.is_nested:
+        arguments = query, key, value, attn_mask, dropout_p, is_causal
+        return F.scaled_dot_product_attention(*arguments, **options)
+    scores = (query * math.sqrt(scale)) @ (key.mT * math.sqrt(scale))
+    if attn_mask is not None:
+        is_boolean = attn_mask.dtype == torch.bool
+        added = torch.where(attn_mask, 0.0, -torch.inf) if is_boolean else attn_mask
+        weights = torch._safe_softmax(scores + added, -1)
+    elif is_causal:
+        weights = (scores + scores.new_full(scores.shape[-2:], -torch.inf).triu(1)).softmax(-1)
+    else:
+        weights = scores.softmax(-1)
+    return masks.dropout(weights, dropout_p) @ value
+
+
+FAST_DROPOUT: Forms = {
+    F.dropout: masks.dropout,
+    F.scaled_dot_product_attention: _attention_with_dropout,
+    F.multi_head_attention_forward: functools.partial(
+        _multi_head_attention, _attention_with_dropout
+    ),
+}
+"""The replacements with which one model trains with masks from C++. torch's own take a quarter of
+the time of a small transformer.
+"""
 
 
 # ---- images ---------------------------------------------------------------------------------

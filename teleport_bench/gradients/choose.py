@@ -12,7 +12,7 @@ from torch.nn import functional as F
 
 from teleport_bench.core.errors import TeleportRuntimeWarning, UserError
 from teleport_bench.gradients.as_layers import AsLayers
-from teleport_bench.gradients.batching import CHANNELS_LAST
+from teleport_bench.gradients.batching import CHANNELS_LAST, FAST_DROPOUT
 from teleport_bench.gradients.compiled import Compiled, check_compile, compile_error
 from teleport_bench.gradients.direct import Direct
 from teleport_bench.gradients.examine import Examined, explained
@@ -112,8 +112,11 @@ def _loops(model: Examined) -> Iterator[Loop]:
     """Yield the loops that may be faster than the plain one, the fastest first."""
     if model.device.type != "cpu":
         return
+    dropout = FAST_DROPOUT if model.draws and model.called & FAST_DROPOUT.keys() else {}
     if F.conv2d in model.called:
-        yield Direct(model, CHANNELS_LAST)
+        yield Direct(model, CHANNELS_LAST, dropout)
+    if dropout:
+        yield Direct(model, {}, dropout)
     yield Direct(model, {})
 
 

@@ -96,13 +96,15 @@ class Direct(Loop):
     Args:
         model: The module, examined on the CPU.
         forms: Replacements for functions of torch, such as `CHANNELS_LAST`.
+        in_training: Further ones that keep the layout, and that evaluations do not use.
     """
 
     name = "a direct loop"
 
-    def __init__(self, model: Examined, forms: Forms) -> None:
+    def __init__(self, model: Examined, forms: Forms, in_training: Forms | None = None) -> None:
         super().__init__(model)
         self.forms = forms
+        self.in_training = in_training or {}
         self._large = [
             index
             for index, parameter in enumerate(model.plain.parameters)
@@ -139,12 +141,13 @@ class Direct(Loop):
         for seed, (row_inputs, row_targets), values, views in rows:
             places = list(map(_Place, views))
             with self._computing_on(values), self._seeding(seed):
-                value = loss(self._call(row_inputs, self._writing_to(places)), copied(row_targets))
+                outputs = self._call(row_inputs, {**self.in_training, **self._writing_to(places)})
+                value = loss(outputs, copied(row_targets))
                 parts = torch.autograd.grad(value, plain.parameters, allow_unused=True)
             for place, part in zip(places, parts, strict=True):
                 place.finish(part)
             losses.append(value.detach())
-            del parts, part  # the next model reuses their memory while it is in the cache
+            del outputs, parts, part  # the next model reuses their memory while it is in the cache
         return torch.stack(losses), gradients
 
     def _writing_to(self, places: Sequence[_Place]) -> Forms:
@@ -178,7 +181,7 @@ class Direct(Loop):
                 parameter.data = memory
 
     def _call(self, inputs: Tree, more_forms: Forms | None = None) -> Any:
-        forms = {**self.forms, **(more_forms or {})}
+        forms = {**(more_forms or {}), **self.forms}
         with Replacing(forms) if forms else nullcontext():
             outputs = super()._call(inputs)
         # a loss may call `view`, which needs the usual layout

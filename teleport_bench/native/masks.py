@@ -13,9 +13,16 @@ from collections.abc import Sequence
 
 import torch
 from torch import Tensor
+from torch.nn import functional as F
 
 from teleport_bench.models.seeding import RowGenerators
 from teleport_bench.native.calls import CPU, POINTER, WORD, library
+
+STATE_BYTES = 5056
+"""The size of the state of torch's generator, whose layout csrc/dropout.hpp mirrors."""
+
+FEW_ENTRIES = 2**12
+"""For a smaller mask, the call of C++ takes as long as it saves."""
 
 
 def threshold_of(probability: float) -> int:
@@ -36,6 +43,45 @@ def fastest_generators(seeds: Sequence[int], device: torch.device) -> RowGenerat
     if device.type == "cpu" and _has_masks_of_torch():
         return NativeGenerators(seeds)
     return RowGenerators(seeds, device)
+
+
+def dropout(x: Tensor, p: float = 0.5, training: bool = True, inplace: bool = False) -> Tensor:
+    """Compute `F.dropout` for one model, with the same bits and the same use of the generator."""
+    is_dense = type(x) is Tensor and x.layout is torch.strided and not x.is_nested
+    is_usual = is_dense and x.is_cpu and not torch._C._are_functorch_transforms_active()
+    if is_usual and training and 0 < p < 1 and x.numel() >= FEW_ENTRIES and x.is_floating_point():
+        mask = _next_mask(x, 1 - p, torch.default_generator) if _continues_torch() else None
+        if mask is not None:
+            factors = mask.to(x.dtype).div_(1 - p)
+            return x.mul_(factors) if inplace else x * factors
+    return F.dropout(x, p, training, inplace)
+
+
+def _next_mask(like: Tensor, probability: float, generator: torch.Generator) -> Tensor | None:
+    """Draw a mask of uint8 from torch's generator; None if C++ cannot continue from its state."""
+    loaded = library()
+    assert loaded is not None
+    state = generator.get_state()
+    mask = torch.empty_like(like, dtype=torch.uint8)  # torch also draws in the order of its memory
+    arguments = WORD(threshold_of(probability)), WORD(mask.numel()), POINTER(mask.data_ptr())
+    if not loaded.teleport_next_mask(POINTER(state.data_ptr()), *arguments):
+        return None
+    generator.set_state(state)
+    return mask
+
+
+@functools.cache
+def _continues_torch() -> bool:
+    """Tell whether the library exists, and draws from a generator of torch as torch does."""
+    ours, torchs = (torch.Generator(CPU).manual_seed(7) for _ in range(2))
+    if library() is None or ours.get_state().nbytes != STATE_BYTES:
+        return False
+    for size in (500, 124, 1):  # the second ends with the generator's words
+        expected = torch.empty(size, device=CPU).bernoulli_(0.7, generator=torchs)
+        mask = _next_mask(expected, 0.7, ours)
+        if mask is None or not torch.equal(mask, expected.byte()):
+            return False
+    return torch.equal(ours.get_state(), torchs.get_state())
 
 
 class NativeGenerators(RowGenerators):

@@ -4,14 +4,16 @@ import pytest
 import torch
 from torch import nn
 from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
 from ways import planned
 
 import teleport_bench as tb
 from teleport_bench.engine.fleet import Fleet
-from teleport_bench.gradients import direct, vmapped
+from teleport_bench.gradients import batching, direct, vmapped
 from teleport_bench.gradients.choose import reference_of
 from teleport_bench.gradients.direct import Direct
 from teleport_bench.gradients.loop import Loop
+from teleport_bench.native import masks
 from teleport_bench.native.tape import SpareMemory
 
 ROWS, BATCH = 3, 4
@@ -128,6 +130,57 @@ def test_a_module_that_needs_the_usual_layout_keeps_it():
     )
     assert isinstance(way, Direct)
     assert not way.forms
+
+
+LATER = torch.ones(5, 5).triu(1).bool()
+"""The mask that hides later positions."""
+
+ENCODER_CALLS = {
+    "plain": lambda f, x: f[0](x),
+    "causal": lambda f, x: f[0](x, LATER, is_causal=True),
+    "padding": lambda f, x: f[0](x, None, (x[..., 0] > 0) & (torch.arange(5) > 0)),
+    "with noise": lambda f, x: f[0](f[0](x) + f.training * torch.rand(3).sum()),
+}
+
+
+@pytest.mark.parametrize("name", ENCODER_CALLS)
+def test_transformers_draw_their_masks_in_cpp(name, monkeypatch):
+    def make():
+        return Calling(ENCODER_CALLS[name], nn.TransformerEncoderLayer(6, 2, 8, batch_first=True))
+
+    monkeypatch.setattr(masks, "FEW_ENTRIES", 0)
+    assert way_of(make, 5, 6).in_training == batching.FAST_DROPOUT
+
+
+def test_a_transformer_that_recomputes_its_layers_keeps_the_direct_loop(monkeypatch):
+    def make():
+        layer = nn.TransformerEncoderLayer(6, 2, 8, batch_first=True)
+        return Calling(lambda f, x: checkpoint(f[0], x, use_reentrant=False), layer)
+
+    monkeypatch.setattr(direct, "LARGE_WEIGHT", 2**17)
+    assert isinstance(way_of(make, 5, 6), Direct)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"is_causal": True},
+        {"scale": 0.7},
+        {"attn_mask": LATER},  # the last query sees nothing
+        {"attn_mask": torch.arange(5.0).expand(5, 5)},
+    ],
+)
+def test_attention_with_dropout_keeps_the_bits_of_torch(options, monkeypatch):
+    monkeypatch.setattr(masks, "FEW_ENTRIES", 0)
+    results = []
+    for attention in (batching._attention_with_dropout, F.scaled_dot_product_attention):
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(0)
+            x = torch.randn(3, 2, 4, 5, 6, requires_grad=True)
+            y = attention(*x, dropout_p=0.2, **options)
+            results.append([y, *torch.autograd.grad(y.sin().sum(), x)])
+    torch.testing.assert_close(*results, rtol=0, atol=0)
 
 
 def test_a_module_that_keeps_a_view_of_its_parameter_takes_the_plain_loop():

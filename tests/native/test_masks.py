@@ -47,6 +47,24 @@ def test_each_model_draws_what_it_would_after_manual_seed(seeds, draws):
         torch.testing.assert_close([each[row] for each in together], alone, rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("inplace", [False, True])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
+@pytest.mark.parametrize("words_before", [0, 1, 2, 624])  # C++ only takes them in pairs
+def test_dropout_of_one_model_has_the_bits_of_torch(words_before, dtype, inplace):
+    assert masks._continues_torch()
+    results = []
+    for dropout in (masks.dropout, nn.functional.dropout):
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(3)
+            torch.rand(words_before)
+            x = torch.linspace(-1, 1, 20 * 312, dtype=dtype).view(20, 4, 78).requires_grad_()
+            first = dropout(x.clone(), 0.3, inplace=inplace)
+            y = dropout(first.clone().permute(2, 0, 1), 0.1, inplace=inplace)[1:]
+            y = dropout(y[:, :, :3], 0.6)
+            results.append([y, *torch.autograd.grad(y.sum(), x), torch.randn(5)])
+    torch.testing.assert_close(*results, rtol=0, atol=0)
+
+
 def test_an_invalid_probability_gets_the_error_of_torch():
     with pytest.raises(RuntimeError, match=r"expects p to be in \[0, 1\]"):
         masks.fastest_generators([0], CPU).draw(MASK, torch.empty(1, 3), 1.5)
@@ -55,6 +73,7 @@ def test_an_invalid_probability_gets_the_error_of_torch():
 def test_torch_draws_if_its_masks_are_others(monkeypatch):
     monkeypatch.setattr(masks, "threshold_of", lambda probability: int(probability * 2**52))
     assert not masks._has_masks_of_torch.__wrapped__()
+    assert not masks._continues_torch.__wrapped__()
 
 
 def test_a_run_has_the_same_curves_with_masks_from_either(monkeypatch):

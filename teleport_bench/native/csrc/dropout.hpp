@@ -36,15 +36,38 @@ class MersenneTwister {
         for (int64_t i = N - M; i < N - 1; ++i)
             state[i] = state[i + M - N] ^ twisted(state[i], state[i + 1]);
         state[N - 1] = state[M - 1] ^ twisted(state[N - 1], state[0]);
+        temper();
+        used = 0;
+    }
+
+    void temper() {
         for (int64_t i = 0; i < N / 2; ++i)
             numbers[i] = uint64_t(tempered(state[2 * i]) & 0x1FFFFF) << 32 | tempered(state[2 * i + 1]);
-        used = 0;
     }
 
   public:
     explicit MersenneTwister(uint32_t seed) {
         state[0] = seed;
         for (uint32_t i = 1; i < N; ++i) state[i] = seed = 1812433253u * (seed ^ (seed >> 30)) + i;
+    }
+
+    // The beginning of `torch.Generator.get_state()`. Of its words, `left` - 1 are not yet used.
+    struct OfTorch {
+        uint64_t seed;
+        int32_t left, seeded;
+        uint64_t next, state[N];
+    };
+
+    // Continue torch's generator, which must have an even number of unused words.
+    explicit MersenneTwister(const OfTorch& other) : used((N + 1 - other.left) / 2) {
+        std::copy_n(other.state, N, state);
+        temper();
+    }
+
+    void store(OfTorch& other) const {
+        std::copy_n(state, N, other.state);
+        other.next = 2 * used;
+        other.left = int32_t(N + 1 - 2 * used);
     }
 
     // Write n decisions, which are 1 with the probability threshold / 2^53, and else 0.
@@ -74,6 +97,15 @@ void teleport_twisters(MersenneTwister* generators, const uint32_t* seeds, int64
 void teleport_masks(MersenneTwister* generators, int64_t rows, int64_t threshold, int64_t n,
                     uint8_t* masks) {
     for (int64_t row = 0; row < rows; ++row) generators[row].decide(threshold, n, masks + row * n);
+}
+
+// Draw a mask from the state of torch's generator, and advance it. Returns 0 if that is not possible.
+int teleport_next_mask(MersenneTwister::OfTorch* state, int64_t threshold, int64_t n, uint8_t* mask) {
+    if (state->left < 1 || state->left > 624 || state->left % 2 == 0) return 0;
+    MersenneTwister generator(*state);
+    generator.decide(threshold, n, mask);
+    generator.store(*state);
+    return 1;
 }
 }
 
