@@ -359,6 +359,20 @@ MUTATIONS = [
         "native/test_stages.py",
     ),
     Mutation(
+        "a piece of a row goes on before its neighbours have reached the gossip",
+        f"{CSRC}/tiles.hpp",
+        "after = std::max(after, before(m.indices[e]).after);",
+        ";",
+        "native/test_large_rounds.py",
+    ),
+    Mutation(
+        "a result overwrites a tensor that the same call still reads",
+        "teleport_bench/native/reuse.py",
+        "must_stay = read[operation.n_overwritable :]",
+        "must_stay = read[:0]",
+        "native/test_large_rounds.py",
+    ),
+    Mutation(
         "a sum begins before its neighbours have stepped",
         STAGES,
         "std::memory_order_acquire) < at) return false;",

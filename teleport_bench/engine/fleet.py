@@ -430,16 +430,14 @@ def _choose_engine(
         return native.available() and has_native_gradient(problem) and problem.compile(rows)
 
     may_use_cpp = compiled and not on_cuda and has_cpp_precision(context.run.spec)
-    # Gradients are clipped by torch, and only calls of the C++ library can be replayed.
-    replays_cpp = replay and not context.run.spec.clip
     if context.run.algorithm.asynchronous:
         first_rows = FirstRows(context.stack.n_rows)
         in_cpp = may_use_cpp and compiles(first_rows)
-        return EventEngine(context, first_rows if in_cpp else None, calls, replay=replays_cpp)
+        return EventEngine(context, first_rows if in_cpp else None, calls, replay=replay)
     if compiled and on_cuda and replay and can_capture(context):
         return GraphEngine(context)
     if may_use_cpp and compiles(rows := native.Rows(context.stack.member_row)):
-        return NativeEngine(context, rows, replay=replays_cpp)
+        return NativeEngine(context, rows, replay=replay)
     return TorchEngine(context)
 
 

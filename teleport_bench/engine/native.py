@@ -6,6 +6,8 @@ recorded in a list, the *tape*, which the library then replays for later blocks.
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable
 from typing import Any, ClassVar
 
 import torch
@@ -17,9 +19,13 @@ from teleport_bench.algorithms import Rate, State
 from teleport_bench.compressors import Compressor
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.seeds import BLOCK
+from teleport_bench.engine.clipping import EPSILON
 from teleport_bench.engine.context import Context
+from teleport_bench.engine.draws import node_weights
 from teleport_bench.engine.round import TorchEngine, TorchRound, unwatched
-from teleport_bench.native.tape import is_built_in
+from teleport_bench.native.operations import clip
+from teleport_bench.native.reuse import Operation, in_fewer_buffers
+from teleport_bench.native.tape import addresses, is_built_in
 from teleport_bench.optimizers.adamw import AdamW
 from teleport_bench.problems.base import FleetProblem, follows_gradient
 from teleport_kernels import checks
@@ -36,6 +42,21 @@ Place = tuple[Any, ...]
 """What determines the C++ calls of a round: the index of its mixing matrix, and the addresses of
 the state's tensors. Rounds that agree in both can reuse each other's recorded calls.
 """
+
+
+def _gossip(
+    mixing: tk.Mixing,
+    threads: int,
+    x: Tensor,
+    out: Tensor,
+    step: Step | None = None,
+    *,
+    differences: bool = False,
+) -> native.Call:
+    """Prepare a call of the mixing kernel, on operands that `TorchRound` and `Draws` check."""
+    operands = x, mixing, out, step
+    arguments = cpu.arguments(*operands, pool=threads, differences=differences)
+    return native.Call(cpu.function(), arguments, "mix", operands)
 
 
 class NativeRound(TorchRound):
@@ -56,50 +77,65 @@ class NativeRound(TorchRound):
         self._index = i
         self._buffers = engine.buffers
         self._calls = calls
+        self.operations: list[Operation] = []
+        """The operations of the recorded calls."""
 
     def _gradient(self, x: Tensor, step: int) -> Tensor:
         if self._engine.has_torch_gradients:
             return super()._gradient(x, step)
-        context = self._context
         draws = self._context.draws
         with unwatched():
-            # A call gets aliases, so that it does not keep the algorithm's tensors alive: a
-            # buffer is reused as soon as the algorithm has dropped its tensor.
-            alias = self._buffers.alias
-            gradient = self._buffers.take()
             data = draws.data[self._index * draws.local_steps + step]
             node = draws.node[self._index]
-            self._call(context.problem.call(alias(x), alias(gradient), node, data))
-            return gradient
+            problem = self._context.problem
+            return self._compute(lambda x, out: problem.call(x, out, node, data), x)
+
+    def _clip(self, gradient: Tensor) -> Tensor:
+        context = self._context
+        with unwatched():
+            weights = node_weights(context.problem, context.stack)
+            # In float64 the order in which squares are added would show in the result.
+            dtypes = {gradient.dtype, torch.float32 if weights is None else weights.dtype}
+            if dtypes == {torch.float32} and not self._engine.has_torch_gradients:
+                prepare = functools.partial(
+                    clip,
+                    limit=context.run.spec.clip,
+                    epsilon=EPSILON,
+                    weights=weights,
+                    node=context.draws.node[self._index],
+                    rows=self._engine.rows,
+                )
+                self._make(prepare, (gradient,))
+                return gradient
+        return super()._clip(gradient)
 
     def _mix(self, x: Tensor, mixing: tk.Mixing, **step: Any) -> Tensor:
         if not self._is_whole(x):
             return super()._mix(x, mixing, **step)
         with unwatched():
-            alias = self._buffers.alias
-            update = None
-            if step:
-                grad = step.pop("grad")
-                momentum = step.get("momentum")
-                if momentum is not None:
-                    checks.check_apart("momentum", momentum, x=x, grad=grad)
-                    step["momentum"] = alias(momentum)
-                update = Step(alias(grad), self._context.draws.lr[self._index], **step)
-            out = self._buffers.take()
-            operands = alias(x), mixing, alias(out), update  # checked by `TorchRound` and `Draws`
-            arguments = cpu.arguments(*operands, pool=self._engine.threads)
-            self._call(native.Call(cpu.function(), arguments, "mix", operands))
-            return out
+            gossip = functools.partial(_gossip, mixing, self._engine.threads)
+            if not step:
+                return self._compute(gossip, x, n_overwritable=1)
+            inputs = [x, step.pop("grad")]
+            if (momentum := step.pop("momentum", None)) is not None:
+                checks.check_apart("momentum", momentum, x=x, grad=inputs[1])
+                inputs.append(momentum)
+            lr = self._context.draws.lr[self._index]
+
+            def prepare(*tensors: Tensor) -> native.Call:
+                x, grad, *momenta, out = tensors
+                return gossip(x, out, Step(grad, lr, momenta[0] if momenta else None, **step))
+
+            # A step with a gossip keeps its inputs, so that it can be fused with the next gradient.
+            is_local = mixing.blocks.numel() > mixing.n_rows
+            return self._compute(prepare, *inputs, n_overwritable=2 if is_local else 0)
 
     def _differences(self, x: Tensor, mixing: tk.Mixing) -> Tensor:
         if not self._is_whole(x):
             return super()._differences(x, mixing)
         with unwatched():
-            out = self._buffers.take()
-            operands = self._buffers.alias(x), mixing, self._buffers.alias(out)
-            arguments = cpu.arguments(*operands, pool=self._engine.threads, differences=True)
-            self._call(native.Call(cpu.function(), arguments, "mix", operands))
-            return out
+            prepare = functools.partial(_gossip, mixing, self._engine.threads, differences=True)
+            return self._compute(prepare, x, n_overwritable=1)
 
     def _combine(
         self, terms: list[tuple[float | Rate, Tensor]], factors: Tensor | None = None
@@ -107,34 +143,56 @@ class NativeRound(TorchRound):
         if not self._is_whole(terms[0][1]):
             return super()._combine(terms, factors)
         with unwatched():
-            alias = self._buffers.alias
-            out = self._buffers.take()
-            rates = [(c if isinstance(c, Rate) else Rate(c, 0), x) for c, x in terms]
-            products = [(c.factor, c.power, alias(x)) for c, x in rates]
+            rates = [c if isinstance(c, Rate) else Rate(c, 0) for c, _ in terms]
             lr = (self._context.draws.lr if factors is None else factors)[self._index]
-            self._call(native.combine(products, lr, alias(out), self._engine.threads))
-            return out
+            threads = self._engine.threads
+
+            def prepare(*tensors: Tensor) -> native.Call:
+                *inputs, out = tensors
+                products = [(c.factor, c.power, x) for c, x in zip(rates, inputs, strict=True)]
+                return native.combine(products, lr, out, threads)
+
+            return self._compute(prepare, *(x for _, x in terms), n_overwritable=len(terms))
 
     def _compress(self, compressor: Compressor, x: Tensor, key: Tensor) -> Tensor:
         is_native = type(compressor) in native.COMPRESSORS and self._context.dtype == torch.float32
         if not is_native or not self._is_whole(x):
             return super()._compress(compressor, x, key)
+        rows = self._engine.rows
         with unwatched():
-            alias = self._buffers.alias
-            out = self._buffers.take()
-            self._call(native.compress(compressor, alias(x), key, self._engine.rows, alias(out)))
-            return out
+            return self._compute(lambda x, out: native.compress(compressor, x, key, rows, out), x)
 
     def _direction(self, grad: Tensor, buffers: Tensor) -> Tensor:
         optimizer = self._context.run.optimizer
         if type(optimizer) is not AdamW or self._context.dtype != torch.float32:
             return super()._direction(grad, buffers)
         with unwatched():
-            out = self._buffers.take()
-            alias = self._buffers.alias
-            threads = self._engine.threads
-            self._call(native.adamw(optimizer, alias(grad), buffers, alias(out), threads))
-            return out
+            prepare = functools.partial(native.adamw, optimizer, threads=self._engine.threads)
+            return self._compute(prepare, grad, buffers)
+
+    def _compute(
+        self, prepare: Callable[..., native.Call], *inputs: Tensor, n_overwritable: int = 0
+    ) -> Tensor:
+        """Make an `Operation` whose output is a free buffer, and return that."""
+        out = self._buffers.take()
+        self._make(prepare, inputs, out, n_overwritable)
+        return out
+
+    def _make(
+        self,
+        prepare: Callable[..., native.Call],
+        inputs: tuple[Tensor, ...],
+        out: Tensor | None = None,
+        n_overwritable: int = 0,
+    ) -> None:
+        """Make an `Operation`, and record it if the round is being recorded."""
+        # A call gets aliases, so that it does not keep the algorithm's tensors alive: a buffer is
+        # reused as soon as the algorithm has dropped its tensor.
+        inputs = tuple(map(self._buffers.alias, inputs))
+        out = None if out is None else self._buffers.alias(out)
+        self._call(prepare(*inputs) if out is None else prepare(*inputs, out))
+        if self._calls is not None:
+            self.operations.append(Operation(prepare, inputs, out, n_overwritable))
 
     def _is_whole(self, x: Tensor) -> bool:
         """Whether x is as wide as the buffers. Torch computes others, which ends the replay."""
@@ -257,8 +315,11 @@ class NativeEngine(TorchEngine):
             state = self.step(state, round_)
         if watch.seen or round_.read_round_number or not all(map(self.buffers.has, state.values())):
             self.tapes = None  # a replay would leave out a part of the round
-        else:
-            self._recorded[place] = tape.record(calls, state)
+            return state
+        if fewer := in_fewer_buffers(round_.operations, tape.after, addresses(state), self.buffers):
+            calls, after = fewer
+            state = self.buffers.move(state, after)
+        self._recorded[place] = tape.record(calls, state)
         return state
 
     def _choose_tape(self, state: State, start: int) -> State:

@@ -1,4 +1,4 @@
-"""Prepares C++ calls for AdamW, linear combinations, quadratic gradients and compression."""
+"""Prepares C++ calls for AdamW, sums, clipping, quadratic gradients and compression."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from teleport_bench.compressors.sparse import RandomK, TopK, n_kept
 from teleport_bench.core.errors import UserError
 from teleport_bench.native.calls import (
     ADAMW,
+    CLIP,
     COMPRESS,
     QUADRATIC,
     SUM,
@@ -77,8 +78,8 @@ def combine(
         terms: Triples (factor, power, x), where power is -1, 0 or 1 and x has shape (models,
             parameters). For lr = 0, lr**-1 counts as 0.
         lr: The step size of each model, shape (models,).
-        out: Receives the sum, shape (models, parameters). It must not share memory with a term.
-            All tensors have its dtype, which is float32 or float64.
+        out: Receives the sum, shape (models, parameters). It may be one of the terms, but must not
+            overlap them otherwise. All tensors have its dtype, which is float32 or float64.
         threads: The number of threads to use for large tensors.
 
     Returns:
@@ -114,6 +115,45 @@ def combine(
         dtype == torch.float64,
     )
     return Call(loaded.teleport_combine, arguments, "mix", (structs, terms, lr, out))
+
+
+def clip(
+    grad: Tensor, limit: float, epsilon: float, weights: Tensor | None, node: Tensor, rows: Rows
+) -> Call:
+    """Prepare a call that limits the norm of each gradient, in place.
+
+    Args:
+        grad: The gradients, shape (models, parameters).
+        limit: The largest Euclidean norm.
+        epsilon: What is added to a norm before `limit` is divided by it.
+        weights: Each node's factor in its gradient, which does not count towards the norm, shape
+            (nodes, 1); None if there are none.
+        node: Whose weight to use, int64 of shape (members,).
+        rows: Assigns each model to one of the entries of `node`.
+
+    Returns:
+        The call, not yet executed.
+    """
+    n, width = len(rows.member), grad.shape[1]
+    grad = checked_tensor("grad", grad, (n, width), rows=True)
+    node = checked_tensor("node", node, (max(rows.members, len(node)),), torch.int64)
+    if weights is not None:
+        weights = checked_tensor("weights", weights, (len(weights), 1))
+    loaded = library()
+    assert loaded is not None
+    arguments = CLIP(
+        n,
+        width,
+        grad.data_ptr(),
+        grad.stride(0),
+        node.data_ptr(),
+        rows.member.data_ptr(),
+        None if weights is None else weights.data_ptr(),
+        limit,
+        epsilon,
+        rows.threads if grad.numel() >= POOLED else 1,
+    )
+    return Call(loaded.teleport_clip, arguments, "gradient", (grad, weights, node, rows))
 
 
 LANES = 16

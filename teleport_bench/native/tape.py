@@ -8,7 +8,8 @@ This is only correct if a step does nothing but these calls. `SideEffectWatch` d
 operations, and what Python code keeps between rounds; such steps are not replayed.
 
 Where it saves time, threads do not wait for each other after each call: a model continues as soon
-as its neighbours are ready (csrc/stages.hpp). The results are identical.
+as its neighbours are ready (csrc/stages.hpp). Otherwise, calls on large tensors are made together
+while a row, or a piece of it, is in the cache (csrc/tiles.hpp). The results are identical.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from __future__ import annotations
 import ctypes
 import time
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -92,6 +93,21 @@ class Buffers:
         """Return a tensor with the same memory that does not keep the buffer from being reused."""
         return self._all[tensor.data_ptr()] if self.has(tensor) else tensor
 
+    def aliases(self, wanted: Container[int]) -> dict[int, Tensor]:
+        """Return the `alias` of the buffers at some addresses, in the order of their allocation."""
+        return {address: tensor for address, tensor in self._all.items() if address in wanted}
+
+    def lend_all(self, state: Mapping[str, int]) -> dict[str, Tensor]:
+        """Return the buffers at the addresses of a state; two names may share one."""
+        lent = {address: self.lend(address) for address in set(state.values())}
+        return {name: lent[address] for name, address in state.items()}
+
+    def move(self, state: Mapping[str, Tensor], to: Mapping[str, int]) -> dict[str, Tensor]:
+        """Copy a state into the buffers at these addresses, and return it there."""
+        for name, tensor in _misplaced(state, to).items():
+            self._all[to[name]].copy_(tensor)
+        return self.lend_all(to)
+
 
 class SpareMemory:
     """Reuses the memory of large results, since fresh memory costs a page fault for every 4 kB."""
@@ -107,12 +123,10 @@ class SpareMemory:
         if not x.is_cpu or x.numel() < self.LARGE:
             return None
         rows, width = x.shape
-        if self._buffers is None or (self._buffers.shape, self._buffers.dtype) != (
-            x.shape,
-            x.dtype,
-        ):
-            self._buffers = Buffers(rows, width, x.dtype)
-        return self._buffers.take()
+        buffers = self._buffers
+        if buffers is None or buffers.shape != x.shape or buffers.dtype != x.dtype:
+            buffers = self._buffers = Buffers(rows, width, x.dtype)
+        return buffers.take()
 
 
 def is_built_in(algorithm: Any, *others: object) -> bool:
@@ -252,13 +266,7 @@ class Tape:
             self._handle = self._create_native_tape(loaded)
         before = self._states[first]
         after = self._states[last]
-        misplaced = {
-            name: tensor for name, tensor in state.items() if tensor.data_ptr() != before[name]
-        }
-        destinations = {before[name] for name in misplaced}
-        if any(tensor.data_ptr() in destinations for tensor in misplaced.values()):
-            # one copy would overwrite the source of another
-            misplaced = {name: tensor.clone() for name, tensor in misplaced.items()}
+        misplaced = _misplaced(state, before)
         # Copied in C++, since torch would release the GIL to the threads that draw random choices.
         n_rows, width = self._buffers.shape
         row_bytes = width * self._buffers.dtype.itemsize
@@ -273,8 +281,8 @@ class Tape:
         stop = self._ends[last]
         tracing = trace.current()
         # Given `spans`, the library executes the calls one by one and notes when each ends. A trace
-        # needs that, and for a single round it is faster.
-        one_by_one = tracing is not None or last - first == 1
+        # needs that, and for a single round it is faster than stages.
+        one_by_one = tracing is not None or (last - first == 1 and self.staged)
         spans = (ctypes.c_double * (stop - start))() if one_by_one else None
         began = time.perf_counter()
         loaded.teleport_replay(
@@ -284,12 +292,7 @@ class Tape:
             tracing.add_calls([call.phase for call in self._calls[start:stop]], began, list(spans))
         for name, spent in zip(PHASES, seconds, strict=True):
             phases[name] += spent
-        return self._lend(after)
-
-    def _lend(self, state: dict[str, int]) -> dict[str, Tensor]:
-        """Return the tensors at these addresses; two names may share one."""
-        lent = {address: self._buffers.lend(address) for address in set(state.values())}
-        return {name: lent[address] for name, address in state.items()}
+        return self._buffers.lend_all(after)
 
     def _create_native_tape(self, loaded: ctypes.CDLL) -> ctypes.c_void_p:
         """Pass the list of calls to the C++ library, which frees its copy when this object dies."""
@@ -317,6 +320,13 @@ class Tape:
 def addresses(state: Mapping[str, Tensor]) -> dict[str, int]:
     """Return the address of each tensor."""
     return {name: tensor.data_ptr() for name, tensor in state.items()}
+
+
+def _misplaced(state: Mapping[str, Tensor], to: Mapping[str, int]) -> dict[str, Tensor]:
+    """Return the tensors that are not at these addresses; clones of those that are in the way."""
+    misplaced = {name: x for name, x in state.items() if x.data_ptr() != to[name]}
+    destinations = {to[name] for name in misplaced}
+    return {name: x.clone() if x.data_ptr() in destinations else x for name, x in misplaced.items()}
 
 
 keep_earlier_names(__name__)

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from teleport_bench import COMPRESSORS, Compressor, native
+from teleport_bench.compressors.base import random_bits
 from teleport_bench.native.calls import Rows
 
 CASES: list[Any] = [
@@ -48,6 +49,28 @@ def test_cpp_and_torch_have_the_same_bits(choice: Any) -> None:
         x, out = rows(n), torch.empty(5, n)
         native.compress(built(choice), x, KEY, Rows(torch.arange(5)), out)()
         assert torch.equal(out, built(choice).compress(x, KEY[:, None]))
+
+
+@pytest.mark.skipif(not native.available(), reason="no C++ compiler on this machine")
+@pytest.mark.parametrize("name", ["top_k", "random_k"])
+@pytest.mark.parametrize("share", [1e-4, 0.01, 0.1, 0.5, 0.9999])
+def test_long_rows_keep_the_same_entries_although_cpp_searches_by_a_sample(
+    name: str, share: float
+) -> None:
+    n = 8 * 1024 + 3
+    x = rows(n)
+    j = torch.arange(1024)
+    sampled = j * n // 1024 + (random_bits(torch.zeros(1, 1).long(), 1024)[0] * (n // 1024) >> 32)
+    misleading = x[:1].repeat(2, 1)
+    misleading[:, sampled] *= torch.tensor([[1e6], [1e-6]])
+    ties = (3 * x[3:]).round()
+    x[4, ::97] = torch.inf
+    x = torch.cat([x, misleading, ties, x[:1].sort().values])
+    key, out = KEY.repeat(2), torch.empty_like(x)
+    compressor = built({"name": name, "share": share})
+    native.compress(compressor, x, key, Rows(torch.arange(len(x))), out)()
+    expected = compressor.compress(x, key[:, None])
+    assert torch.equal(out.view(torch.int32), expected.view(torch.int32))
 
 
 @pytest.mark.parametrize("choice", CASES, ids=str)

@@ -8,7 +8,10 @@ import torch
 from torch import nn
 
 import teleport_bench as tb
+from teleport_bench import native
+from teleport_bench.engine.clipping import EPSILON, clip_rows
 from teleport_bench.engine.fleet import Fleet
+from teleport_bench.native import operations
 
 CLIP, LR, ROUNDS = 0.9, 0.3, 12
 POINTS = torch.tensor([[0.1, 0.0, 0.2], [3.0, -2.0, 1.0], [-1.0, 4.0, 0.5]])
@@ -97,6 +100,18 @@ def test_all_blocks_are_clipped_alone_and_in_a_fleet(compiled):
     alone.advance()
     assert torch.equal(together.final[:4], alone.final)
     assert 0.01 < (alone.final - start).norm(dim=1).max() <= 150 * 1e-3
+
+
+@pytest.mark.skipif(not native.available(), reason="no C++ compiler on this machine")
+@pytest.mark.parametrize("width", [1, 31, 1003])
+@pytest.mark.parametrize("weights", [None, torch.tensor([[0.3], [0.0], [2.5]])])
+def test_cpp_clips_with_the_bits_of_torch(width, weights):
+    scales = torch.tensor([0, 1e-30, 0.01, 0.1, 1, 7, 1e30, torch.inf, torch.nan])
+    gradient = scales[:, None] * torch.randn(9, width, generator=torch.Generator().manual_seed(0))
+    node, member = torch.tensor([2, 0, 1, 2]), torch.arange(9) % 4
+    expected = clip_rows(gradient, CLIP, None if weights is None else weights[node[member]])
+    operations.clip(gradient, CLIP, EPSILON, weights, node, native.Rows(member))()
+    torch.testing.assert_close(gradient, expected, rtol=0, atol=0, equal_nan=True)
 
 
 def test_runs_without_a_limit_keep_their_id():

@@ -34,6 +34,8 @@ def test_a_read_past_the_end():
             "native/test_convex_gradients.py",
             "native/test_double_rounds.py",
             "native/test_masks.py",
+            "native/test_large_rounds.py",
+            "compressors/test_compressors.py",
         ),
     ],
 )

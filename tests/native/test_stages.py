@@ -118,6 +118,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "a draw a round": {"algorithm": "epidemic"},
     "losses": {"algorithm": "dsgd", "loss": 0.3},
     "rows alone": {"algorithm": "relaysgd"},
+    "clipped": {"algorithm": "gradient_tracking", "clip": 0.5},
     "matchings": {"algorithm": "gradient_tracking", "topology": "equi_dyn"},
 }
 DIGITS = {"name": "classification", "model": "logistic", "data": "digits", "batch_size": 5}
@@ -159,6 +160,8 @@ MLP = DIGITS | {"model": {"name": "mlp", "hidden": [21, 5]}, "batch_size": 37}
     [
         *(SETTINGS[name] for name in ("momentum", "a matrix a round", "few of many", "losses")),
         {"algorithm": "dsgd", "weight_decay": 0.01},
+        {"algorithm": "dsgd", "clip": 0.5},
+        {"algorithm": "teleportation", "active": 5, "momentum": 0.9, "clip": 0.5},
         {"algorithm": "dsgd", "schedule": "cosine", "away": {"share": 0.3, "spell": 4}},
     ],
 )

@@ -1,4 +1,4 @@
-// The other operations of a round: gradients of quadratics, sums of tensors, AdamW, compression.
+// The other operations of a round: gradients of quadratics, sums, clipping, AdamW, compression.
 
 #pragma once
 
@@ -7,6 +7,8 @@
 #include "rows.hpp"
 #include "scratch.hpp"
 #include "vector.hpp"
+
+#include <array>
 
 namespace teleport {
 
@@ -19,29 +21,33 @@ constexpr int64_t COLUMNS = 1024;  // of a sum at a time: in the first-level cac
 #endif
 
 // out <- c_1 x_1 + .. + c_N x_N for N terms, each product rounded before it is added, as torch does it.
+// out may be one of the terms. Meanwhile n values at `next`, unless that is null, are fetched.
 template <int N, class T>
-ROUNDED static void add_first(const T* const* x, const T* c, T* __restrict out, int64_t n) {
-    const T *const a = x[0], *const b = x[N > 1], *const d = x[N > 2 ? 2 : 0];
-    for (int64_t i = 0; i < n; ++i) {
-        T sum = c[0] * a[i];
-        if (N > 1) {
-            const T product = c[1] * b[i];
-            sum = sum + product;
+ROUNDED static void add_terms(const T* const* terms, const T* factors, T* out, int64_t n, const T* next) {
+    typedef T Lanes __attribute__((vector_size(VECTOR_BYTES), may_alias, aligned(sizeof(T))));
+    constexpr int64_t LANES = VECTOR_BYTES / sizeof(T), LINE = 64 / sizeof(T);
+    const T* x[N];
+    T c[N];
+    for (int j = 0; j < N; ++j) x[j] = terms[j], c[j] = factors[j];
+    int64_t i = 0;
+    for (; i + LINE <= n; i += LINE) {
+        if (next) __builtin_prefetch(next + i, 0, 2);
+        for (int64_t lane = 0; lane < LINE; lane += LANES) {
+            Lanes sum = c[0] * *(const Lanes*)(x[0] + i + lane);
+            for (int j = 1; j < N; ++j) {
+                const Lanes product = c[j] * *(const Lanes*)(x[j] + i + lane);
+                sum = sum + product;
+            }
+            *(Lanes*)(out + i + lane) = sum;
         }
-        if (N > 2) {
-            const T product = c[2] * d[i];
+    }
+    for (; i < n; ++i) {
+        T sum = c[0] * x[0][i];
+        for (int j = 1; j < N; ++j) {
+            const T product = c[j] * x[j][i];
             sum = sum + product;
         }
         out[i] = sum;
-    }
-}
-
-// out <- out + c x.
-template <class T>
-ROUNDED static void add_term(T c, const T* __restrict x, T* __restrict out, int64_t n) {
-    for (int64_t i = 0; i < n; ++i) {
-        const T product = c * x[i];
-        out[i] = out[i] + product;
     }
 }
 
@@ -155,24 +161,29 @@ struct Sum {
     int64_t float64;  // 1: the terms, lr and out are float64, 0: float32
 };
 
-template <class T> ONCE static void combine_columns(const Sum* a, int64_t row, int64_t from) {
-    const int64_t n = std::min(COLUMNS, a->width - from);
-    T* const out = (T*)a->out + row * a->out_stride + from;
-    const auto x = [&](int64_t j) {
-        return (const T*)a->terms[j].x + row * a->terms[j].x_stride + from;
-    };
-    const auto c = [&](int64_t j) { return a->terms[j].coefficient(((const T*)a->lr)[row]); };
-    const int64_t first = std::min<int64_t>(a->n_terms, 3);
-    const T* near[3];
-    T factors[3];
-    for (int64_t j = 0; j < first; ++j) near[j] = x(j), factors[j] = c(j);
-    const auto add = first == 1 ? add_first<1, T> : first == 2 ? add_first<2, T> : add_first<3, T>;
-    add(near, factors, out, n);
-    for (int64_t j = 3; j < a->n_terms; ++j) add_term(c(j), x(j), out, n);
+// Sum n <= COLUMNS columns of a row, four terms at a time.
+template <class T>
+ONCE static void combine_columns(const Sum* a, int64_t row, int64_t from, int64_t n,
+                                 const T* next = nullptr) {
+    static constexpr std::array add{add_terms<1, T>, add_terms<2, T>, add_terms<3, T>, add_terms<4, T>};
+    alignas(64) T partial[COLUMNS];  // since a later term may lie where the result does
+    const T* x[4] = {partial};
+    T c[4] = {1};
+    for (int64_t j = 0; j < a->n_terms;) {
+        int count = j > 0;
+        for (; count < 4 && j < a->n_terms; ++count, ++j) {
+            x[count] = (const T*)a->terms[j].x + row * a->terms[j].x_stride + from;
+            c[count] = a->terms[j].coefficient(((const T*)a->lr)[row]);
+        }
+        T* const out = j < a->n_terms ? partial : (T*)a->out + row * a->out_stride + from;
+        add[count - 1](x, c, out, n, next);
+        x[0] = partial, c[0] = 1;
+    }
 }
 
 static void combine_part(const Sum* a, int64_t row, int64_t from) {
-    (a->float64 ? combine_columns<double> : combine_columns<float>)(a, row, from);
+    const int64_t n = std::min(COLUMNS, a->width - from);
+    a->float64 ? combine_columns<double>(a, row, from, n) : combine_columns<float>(a, row, from, n);
 }
 
 static void combine_row(const Sum* a, int64_t row) {
@@ -183,6 +194,43 @@ extern "C" void teleport_combine(const Sum* a) {
     const int64_t parts = (a->width + COLUMNS - 1) / COLUMNS;
     in_pieces(mixer->run, a->threads, a->rows * parts, [&](int64_t, int64_t first, int64_t last) {
         for (int64_t i = first; i < last; ++i) combine_part(a, i / parts, i % parts * COLUMNS);
+    });
+}
+
+// The limit on the norm of each row's gradient, in place, as `clip_rows` of engine/clipping.py.
+struct Clip {
+    int64_t rows, width;
+    float* grad;
+    int64_t grad_stride;
+    const int64_t *node, *member;
+    const float* weights;  // of the nodes, which their gradients contain; null: all 1
+    double limit, epsilon;
+    int64_t threads;
+};
+
+ONCE void clip_gradient(const Clip* a, int64_t row, float* g) {
+    constexpr int64_t SUMS = 32;  // as one would wait for each addition; the same on all processors
+    const int64_t n = a->width, whole = n - n % SUMS;
+    double sums[SUMS] = {};  // of squares, which are exact: it does not matter if they are fused
+    for (int64_t i = 0; i < whole; i += SUMS)
+        for (int64_t j = 0; j < SUMS; ++j) sums[j] += double(g[i + j]) * g[i + j];
+    double total = 0;
+    for (int64_t i = whole; i < n; ++i) total += double(g[i]) * g[i];
+    for (const double sum : sums) total += sum;
+    const float weight = a->weights ? a->weights[a->node[a->member[row]]] : 1.0f;
+    const double norm = weight > 0 ? std::sqrt(total) / weight : std::sqrt(total);
+    const float factor = float(1 / (norm + a->epsilon) * a->limit);  // so torch divides a number
+    if (factor >= 1) return;
+    for (int64_t i = 0; i < n; ++i) g[i] *= factor;
+}
+
+static void clip_row(const Clip* a, int64_t row) {
+    clip_gradient(a, row, a->grad + row * a->grad_stride);
+}
+
+extern "C" void teleport_clip(const Clip* a) {
+    in_pieces(mixer->run, a->threads, a->rows, [&](int64_t, int64_t first, int64_t last) {
+        for (int64_t row = first; row < last; ++row) clip_row(a, row);
     });
 }
 
@@ -249,7 +297,7 @@ static void round_bucket(const Compress* a, const float* __restrict x, float* __
     for (; from < end; from += COLUMNS) {
         const int64_t count = std::min(COLUMNS, end - from);
         for (int64_t i = 0; i < count; ++i)
-            random[i] = int32_t(hashed(key, from + i) ^ 0x80000000u);
+            random[i] = int32_t(hashed(key, uint32_t(from + i)) ^ 0x80000000u);
         for (int64_t i = 0; i < count; ++i) {
             const float v = x[from + i];
             const double steps = std::fabs(v) / divisor + (random[i] * 0x1p-32 + 0.5);
@@ -267,9 +315,10 @@ static void compress_row(const Compress* a, int64_t row) {
     if (a->kind < 2 && a->kept == n) {
         std::memcpy(out, x, n * sizeof(float));
     } else if (a->kind == 0) {
-        keep_largest(x, out, n, a->kept, [&](int64_t i) { return magnitude(x[i]); });
+        keep_largest(x, out, n, a->kept, [](Vector v, int64_t) { return (Scores)v & 0x7FFFFFFFu; });
     } else if (a->kind == 1) {
-        keep_largest(x, out, n, a->kept, [&](int64_t i) { return hashed(key, i); });
+        const auto random = [=](Vector, int64_t i) { return hashed(key, (Scores)lanes() + uint32_t(i)); };
+        keep_largest(x, out, n, a->kept, random);
     } else if (a->kind == 2) {
         double sums[8] = {};  // as one sum would wait for each addition
         for (int64_t i = 0; i < n; ++i) sums[i & 7] += std::fabs(x[i]);

@@ -1,10 +1,11 @@
-// Tapes: the recorded calls of many rounds, made one after the other or as stages of rows.
+// Tapes: the recorded calls of many rounds, made one after the other, in tiles, or as stages of rows.
 
 #include "convex.hpp"
 #include "learning.hpp"
 #include "normals.hpp"
 #include "operations.hpp"
 #include "stages.hpp"
+#include "tiles.hpp"
 
 #include <array>
 #include <map>
@@ -83,7 +84,7 @@ const int64_t* teleport_sizes() {
         sizeof(Rows),     sizeof(Layer),    sizeof(Dropout),   sizeof(Network), sizeof(Images),
         sizeof(Gradient), sizeof(Score),    sizeof(Quadratic), sizeof(Term),    sizeof(Sum),
         sizeof(AdamW),    sizeof(Compress), sizeof(Copy),      sizeof(Call),    sizeof(Batches),
-        sizeof(Sliced),   sizeof(Convex)};
+        sizeof(Sliced),   sizeof(Convex),   sizeof(Clip)};
     return sizes;
 }
 }
@@ -94,6 +95,7 @@ const int64_t* teleport_sizes() {
 struct Fused {
     const Mix *sum, *step;
     const Gradient* gradient;
+    const Clip* clip;  // of the gradient, or null
     int64_t mix_phase, gradient_phase;
     int from;       // the buffer that the sum reads
     int64_t until;  // the last of these later calls
@@ -106,12 +108,13 @@ struct Fused {
         in_y.x = x, in_y.x_stride = 0;
         in_y.grad = y, in_y.grad_stride = mixer->space(step) / step->k / sizeof(float);
         Learner learner(*gradient, turn.thread);
-        const bool plain = !step->momentum && step->decay == 0 && learner.can_step();
+        const bool plain = !clip && !step->momentum && step->decay == 0 && learner.can_step();
         for (const int64_t* row = turn.rows; row < turn.rows + turn.n; ++row) {
             mixer->sum(&to_x, turn.shared[from], row, 1);
             turn.count(mix_phase);
             const float* const lr = plain ? (const float*)step->lr + *row : nullptr;
             learner.gradient(*row, x, y + *row * in_y.grad_stride, lr);
+            if (clip) clip_gradient(clip, *row, y + *row * in_y.grad_stride);
             turn.count(gradient_phase);
             if (!plain) mixer->step(&in_y, y, row, 1);
         }
@@ -121,10 +124,12 @@ struct Fused {
 // The calls of a block of rounds, and the same as stages, unless they are better made call by call.
 struct Tape {
     std::vector<Call> calls;
-    std::unique_ptr<Groups> groups;  // or null: call by call
+    int64_t rows;
+    std::unique_ptr<Groups> groups;   // or null: call by call
+    std::unique_ptr<Groups> batches;  // the rows that share a batch; null if the tensors are small
     std::vector<Stage> stages;
     std::vector<int64_t> begins;     // of each call's stages, and their end
-    std::map<int64_t, Fused> fused;  // by the first of the three stages that each replaces
+    std::map<int64_t, Fused> fused;  // by the first of the stages that each replaces
     std::map<std::array<const int64_t*, 4>, Needs> needs;  // by two matrices
     int64_t shared = 0;  // bytes of one of the two buffers
     bool moves = false;  // whether matrices are others in every block
@@ -136,6 +141,52 @@ struct Tape {
         return found ? (const Arguments*)calls[i].arguments : nullptr;
     }
 
+    // Return call i as a stage if each row only needs itself, and else an empty function.
+    std::function<void(Turn&)> by_row(int64_t i) const {
+        const auto each = [](auto* arguments, auto* make) {
+            return [=](Turn& t) {
+                for (int64_t r = 0; r < t.n; ++r) make(arguments, t.rows[r]);
+            };
+        };
+        if (auto* a = of(teleport_gradient, i); a && a->rows.n == rows)
+            return [=](Turn& t) { gradient_rows(a, t.rows, t.n, t.thread); };
+        if (auto* a = of(teleport_quadratic, i); a && a->rows.n == rows)
+            return [=](Turn& t) { quadratic_rows(a, t.rows, t.n); };
+        if (auto* a = of(teleport_convex, i); a && a->rows.n == rows)
+            return [=](Turn& t) { convex_rows(a, t.rows, t.n); };
+        if (auto* a = of(teleport_combine, i); a && a->rows == rows) return each(a, combine_row);
+        if (auto* a = of(teleport_clip, i); a && a->rows == rows) return each(a, clip_row);
+        if (auto* a = of(teleport_adamw, i); a && a->rows == rows) return each(a, adamw_row);
+        if (auto* a = of(teleport_compress, i); a && a->rows == rows) return each(a, compress_row);
+        if (auto* a = of(mixer->mix, i); a && a->k == rows && suits_rows(a) && alone(a))
+            return [=](Turn& t) { mixer->alone(a, t.rows, t.n); };
+        return {};
+    }
+
+    // Return a gradient and as many of the next calls, before `last`, as a row can pass while it is in
+    // the cache. Sums at their end are left to the tiles of the gossip that follows.
+    std::vector<Stage> with_gradient(int64_t first, int64_t last) const {
+        std::vector<Stage> found;
+        if (!batches || !of(teleport_gradient, first)) return found;
+        size_t n = 0;
+        for (int64_t i = first; i < last; ++i) {
+            auto make = by_row(i);
+            if (!make) break;
+            found.push_back({std::move(make), calls[i].phase});
+            if (!of(teleport_combine, i) && !of(mixer->mix, i)) n = found.size();
+        }
+        found.resize(n);
+        return found;
+    }
+
+    // Return as many of the calls first .. last - 1 as can be made together in tiles.
+    Tiled tiled(int64_t first, int64_t last) const {
+        Tiled found;
+        for (int64_t i = first; i < last; ++i)
+            if (!found.add(of(teleport_combine, i)) && !found.add(of(mixer->mix, i))) break;
+        return found;
+    }
+
     // Return the stages of the calls first .. last - 1.
     std::vector<Stage> stages_of(int64_t first, int64_t last) const {
         std::vector<Stage> found;
@@ -144,14 +195,11 @@ struct Tape {
             const auto three = fused.find(s);
             if (three == fused.end() || three->second.until >= last) continue;
             found.back().make = [three](Turn& turn) { three->second.make(turn); };
-            s += 2;
+            s += three->second.clip ? 3 : 2;
         }
         return found;
     }
 };
-
-// Return whether every row is a block: it needs no other, as in a step without gossip.
-static bool alone(const Mix* m) { return m->n_blocks == m->k; }
 
 constexpr int64_t NEVER = INT64_MAX;
 
@@ -161,6 +209,8 @@ static int64_t overwritten(const Tape& tape, int64_t i, const void* tensor) {
         if (const Gradient* g = tape.of(teleport_gradient, i)) {
             if (g->rows.x == tensor) return NEVER;
             if (g->rows.grad == tensor) return i;
+        } else if (const Clip* clip = tape.of(teleport_clip, i)) {
+            if (clip->grad == tensor) return NEVER;
         } else {
             const Mix* m = tape.of(mixer->mix, i);
             if (!m || m->x == tensor || m->grad == tensor || m->momentum == tensor) return NEVER;
@@ -168,16 +218,18 @@ static int64_t overwritten(const Tape& tape, int64_t i, const void* tensor) {
         }
 }
 
-// Return the mix of call i fused with the next two calls, if they allow it.
+// Return the mix of call i fused with the next gradient and step, if they allow it.
 static std::optional<Fused> fuse(const Tape& tape, int64_t i, int from) {
-    const Mix *const sum = tape.of(mixer->mix, i), *const step = tape.of(mixer->mix, i + 2);
+    const Clip* const clip = tape.of(teleport_clip, i + 2);
+    const int64_t end = i + (clip ? 4 : 3);
+    const Mix *const sum = tape.of(mixer->mix, i), *const step = tape.of(mixer->mix, end - 1);
     const Gradient* const g = tape.of(teleport_gradient, i + 1);
-    if (!g || !step || alone(step)) return {};
+    if (!g || !step || alone(step) || (clip && clip->grad != g->rows.grad)) return {};
     if (g->rows.x != sum->out || step->x != sum->out || step->grad != g->rows.grad) return {};
     const int64_t until =
-        std::max(overwritten(tape, i + 3, step->x), overwritten(tape, i + 3, step->grad));
+        std::max(overwritten(tape, end, step->x), overwritten(tape, end, step->grad));
     if (until == NEVER) return {};
-    return Fused{sum, step, g, tape.calls[i].phase, tape.calls[i + 1].phase, from, until};
+    return Fused{sum, step, g, clip, tape.calls[i].phase, tape.calls[i + 1].phase, from, until};
 }
 
 // Return whether sums over whole rows, which read y from memory, are no slower than sums over tiles,
@@ -187,9 +239,8 @@ static std::optional<Fused> fuse(const Tape& tape, int64_t i, int from) {
 static bool suits_stages(const Mix* m, int64_t threads, bool fused) {
     constexpr int64_t NEAR = 2 * 1024 * 1024, FEW_ROWS = 16, FEW_NEIGHBOURS = 8;
     constexpr int64_t FUSED_BYTES = 16 * 1024 * 1024, FUSED_NEIGHBOURS = 12;
-    if (m->dtype || m->source || m->target || m->past) return false;
+    if (!suits_rows(m) || m->past) return false;
     if (alone(m)) return threads > 1 || fused;
-    if (3 * m->n_runs < m->k) return false;
     const int64_t entries = m->indptr[m->k], read = entries * (mixer->space(m) / m->k);
     if (fused && entries <= FUSED_NEIGHBOURS * m->k && mixer->space(m) <= FUSED_BYTES) return true;
     if (threads == 1) return false;
@@ -201,39 +252,23 @@ static bool suits_stages(const Mix* m, int64_t threads, bool fused) {
 }
 
 // Add the stages of all calls. Returns false if a call is unknown, has other rows or suits no stages.
-static bool add_stages(Tape* tape, int64_t rows, int64_t threads) {
+static bool add_stages(Tape* tape, int64_t threads) {
     const Mix* before = nullptr;
     int which = 0;
     for (size_t i = 0; i < tape->calls.size(); ++i) {
         const auto add = [&](auto make, const Needs* needs = nullptr) {
             tape->stages.push_back({make, tape->calls[i].phase, needs});
         };
-        const auto add_by_row = [&](auto* arguments, auto* make) {
-            add([=](Turn& t) {
-                for (int64_t r = 0; r < t.n; ++r) make(arguments, t.rows[r]);
-            });
-        };
         tape->begins.push_back(int64_t(tape->stages.size()));
-        if (auto* a = tape->of(teleport_gradient, i); a && a->rows.n == rows) {
-            add([=](Turn& t) { gradient_rows(a, t.rows, t.n, t.thread); });
-        } else if (auto* a = tape->of(teleport_quadratic, i); a && a->rows.n == rows) {
-            add([=](Turn& t) { quadratic_rows(a, t.rows, t.n); });
-        } else if (auto* a = tape->of(teleport_convex, i); a && a->rows.n == rows) {
-            add([=](Turn& t) { convex_rows(a, t.rows, t.n); });
-        } else if (auto* a = tape->of(teleport_combine, i); a && a->rows == rows) {
-            add_by_row(a, combine_row);
-        } else if (auto* a = tape->of(teleport_adamw, i); a && a->rows == rows) {
-            add_by_row(a, adamw_row);
-        } else if (auto* a = tape->of(teleport_compress, i); a && a->rows == rows) {
-            add_by_row(a, compress_row);
-        } else if (auto* mix = tape->of(mixer->mix, i); mix && mix->k == rows) {
+        const Mix* const mix = tape->of(mixer->mix, i);
+        if (mix && mix->k == tape->rows) {
             const auto three = alone(mix) ? std::nullopt : fuse(*tape, i, which);
             if (three) tape->fused.emplace(tape->stages.size() + 1, *three);
             if (!suits_stages(mix, threads, !tape->fused.empty())) return false;
-            if (alone(mix)) {
-                add([=](Turn& t) { mixer->alone(mix, t.rows, t.n); });
-                continue;
-            }
+        }
+        if (const auto make = tape->by_row(i)) {
+            add(make);
+        } else if (mix && mix->k == tape->rows) {
             if (!before) before = mix;
             const auto [known, fresh] = tape->needs.try_emplace(
                 {mix->indptr, mix->indices, before->indptr, before->indices});
@@ -251,6 +286,19 @@ static bool add_stages(Tape* tape, int64_t rows, int64_t threads) {
     return true;
 }
 
+// Return groups of the rows that share a batch, which a thread loads once; null for small tensors.
+static Groups* by_batch(const Tape& tape, int64_t threads) {
+    for (size_t i = 0; i < tape.calls.size(); ++i)
+        if (const Gradient* g = tape.of(teleport_gradient, i); g && g->rows.n == tape.rows) {
+            const Rows& r = g->rows;
+            if (!is_large(r.n, r.x_stride, threads)) return nullptr;
+            int64_t sharing = 1;
+            while (sharing < r.n && r.member[r.order[sharing]] == r.member[r.order[0]]) ++sharing;
+            return new Groups(r.order, r.n, threads, r.n / threads / sharing);
+        }
+    return nullptr;
+}
+
 extern "C" {
 
 // order: (rows) as in Rows.
@@ -258,8 +306,10 @@ Tape* teleport_tape(const Call* calls, int64_t n, const int64_t* order, int64_t 
                     int64_t threads) {
     Tape* const tape = new Tape;
     tape->calls.assign(calls, calls + n);
+    tape->rows = rows;
     tape->groups.reset(new Groups(order, rows, threads));
-    if (!add_stages(tape, rows, threads)) tape->groups.reset();
+    tape->batches.reset(by_batch(*tape, threads));
+    if (!add_stages(tape, threads)) tape->groups.reset();
     return tape;
 }
 
@@ -299,9 +349,17 @@ void teleport_replay(Tape* tape, const Copy* copies, int64_t n_copies, int64_t f
     }
     const auto start = Clock::now();
     auto began = start;
-    for (int64_t i = first; i < last; ++i) {
+    for (int64_t i = first, n; i < last; i += n) {
+        const int64_t most = ends ? i : last;  // the end of the calls that may be made together
+        if (const auto stages = tape->with_gradient(i, most); (n = stages.size()) > 1) {
+            tape->batches->make(mixer->run, stages.data(), n, nullptr, 0, seconds);
+            began = Clock::now();
+            continue;
+        }
         const Call& call = tape->calls[i];
-        call.run(call.arguments);
+        const Tiled tiled = tape->tiled(i, most);
+        n = std::max<int64_t>(1, tiled.size());
+        n > 1 ? tiled.make() : call.run(call.arguments);
         const auto now = Clock::now();
         seconds[call.phase] += between(began, now);
         if (ends) ends[i - first] = between(start, now);

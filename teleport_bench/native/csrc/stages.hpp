@@ -125,9 +125,10 @@ class Groups {
     }
 
   public:
-    // order: the rows, those of a thread after each other as in `in_pieces`.
-    Groups(const int64_t* order, int64_t rows, int64_t threads) : order(order), threads(threads) {
-        const int64_t each = std::min(EACH, std::max<int64_t>(1, rows / threads));
+    // order: the rows, those of a thread after each other as in `in_pieces`. most: groups of a thread.
+    Groups(const int64_t* order, int64_t rows, int64_t threads, int64_t most = EACH)
+        : order(order), threads(threads) {
+        const int64_t each = std::max<int64_t>(1, std::min(most, rows / threads));
         n = threads * each;
         all.reset(new Group[n]);
         for (int64_t t = 0; t < threads; ++t) {
