@@ -310,6 +310,20 @@ MUTATIONS = [
         "native/test_traced_graphs.py",
     ),
     Mutation(
+        "BatchNorm counts the lanes that only fill a register",
+        f"{CSRC}/normalisation.hpp",
+        "p.samples(s) ? sum_of_slice(x(s)) : Vector{}",
+        "sum_of_slice(x(s))",
+        "native/test_traced_graphs.py",
+    ),
+    Mutation(
+        "the gradient of a convolution's weights only has its last tiles",
+        f"{CSRC}/products.hpp",
+        "numbers.first > 0}",
+        "false}",
+        "native/test_convolutions.py",
+    ),
+    Mutation(
         "a term of 1 / eta is one of eta",
         OPERATIONS,
         "lr == 0 ? 0 : T(factor) / lr",

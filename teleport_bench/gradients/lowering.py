@@ -1,13 +1,15 @@
 """Translates ("lowers") a torch module and its loss for the C++ library.
 
-Both are traced in training and in evaluation mode.
+Both are traced in training and in evaluation mode. A module with batch normalisation is only
+trained in C++: torch evaluates it, with the running statistics that it computes for that.
 """
 
 from __future__ import annotations
 
 import ctypes
 import operator
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 import torch
 from torch import Tensor, nn
@@ -25,12 +27,11 @@ from teleport_bench.models.plain import Head, PlainModule, copied
 from teleport_bench.models.python_state import PythonState, UntraceableError
 from teleport_bench.models.seeding import seeding_all
 from teleport_bench.native.builder import UnsupportedError, require
+from teleport_bench.native.calls import CPU
 from teleport_bench.native.chain import is_supported, program_of
 from teleport_bench.native.cost import is_wasteful
 from teleport_bench.native.graph import Program
 from teleport_bench.native.module_graph import Trace, trace
-
-CPU = torch.device("cpu")
 
 DEPENDS_ON_SIZE = "its operations depend on the batch size"
 
@@ -104,7 +105,7 @@ class Lowering(Way):
             self._constants = [(tensor, tensor.clone()) for tensor in constants]
         require(
             not is_wasteful(program.training, task.batch_size),
-            "torch is faster for this model, with its batches, strides and feature maps",
+            "torch is faster for this model, with its batches and feature maps",
         )
         _check_targets(program, self._sets)
         return program
@@ -119,6 +120,8 @@ class Lowering(Way):
             choices = torch.cat([choices, seeds], dim=1)
         gradients = torch.empty_like(trial.x)
         network.gradient(native.Rows(torch.arange(n_rows)), trial.x, gradients, choices, samples)()
+        if self.program.evaluation is None:
+            return Results(gradients)
         evaluated, _ = network.score(trial.x, samples, size)
         return Results(gradients, evaluated=evaluated.float())
 
@@ -141,6 +144,8 @@ class Lowering(Way):
         if self.model.task.batch_size == 1:
             single, several = (self._call(twin, size, training=True)[0] for size in (1, 3))
             require(single == several, DEPENDS_ON_SIZE)
+        if self.program.evaluation is None:
+            return
         x = nn.utils.parameters_to_vector(twin.parameters).detach()[None]
         traced_calls, _ = self._call(twin, 3, training=False)
         set_sizes = [sets.size(name) for name in sets.pairs]
@@ -181,15 +186,11 @@ def _flat(outputs: object) -> Tensor:
 
 def _check_module(model: Examined) -> None:
     """Refuse modules that C++ cannot run, for reasons that tracing would not reveal."""
-    module = model.network.module
     require(model.network.dtype == torch.float32, "C++ only computes models in float32")
     require(native.available(), "the C++ library is not compiled")
     if model.hooks:
         raise UnsupportedError(model.hooks[0])
-    for name, layer in module.named_modules():
-        place = f"layer {name}" if name else "the module"
-        require(not isinstance(layer, _BatchNorm), f"C++ has no batch_norm, which {place} uses")
-    for name, parameter in module.named_parameters():
+    for name, parameter in model.network.module.named_parameters():
         require(parameter.requires_grad, f"parameter {name} is frozen")
     require(not model.draws_on_host, "it draws random numbers from NumPy or Python")
 
@@ -207,8 +208,8 @@ def _trace_program(
     """Trace both modes with two batch sizes each; return the program and its constant tensors."""
     # with one sample, a trace could not tell which dimension counts the samples
     sizes = (max(batch_size, 2), 4 if batch_size == 3 else 3)
-    traces = []
-    for training in (True, False):
+
+    def trace_mode(*, training: bool) -> Trace:
         twin.set_mode(training=training)
         first = _trace_batch(twin.module, loss, sets, sizes[0])
         state = PythonState({"the module": twin.module, "the loss": loss})
@@ -216,16 +217,37 @@ def _trace_program(
         if changed := state.first_change():
             raise UntraceableError(f"{changed} changes in each call")
         require(first == second, DEPENDS_ON_SIZE)
-        traces.append(first)
-    in_training, in_evaluation = traces
+        return first
+
+    with _without_tracking(twin.module):
+        in_training = trace_mode(training=True)
+    if in_training.loss.has_batch_norm:
+        return Program(in_training.loss, None, None), _constants_of(in_training)
+    in_evaluation = trace_mode(training=False)
     require(not in_evaluation.loss.dropouts, "it uses dropout in evaluation mode")
+    require(not in_evaluation.loss.has_batch_norm, "it only uses batch_norm in evaluation mode")
     loss_and_size = operator.attrgetter("loss.loss", "loss.n_outputs")
     is_same_task = loss_and_size(in_training) == loss_and_size(in_evaluation)
     require(is_same_task, "its outputs have another shape in evaluation mode")
-    constants = {id(tensor): tensor for each in traces for tensor in each.constants}
-    return Program(in_training.loss, in_evaluation.loss, in_evaluation.outputs), [
-        *constants.values()
-    ]
+    program = Program(in_training.loss, in_evaluation.loss, in_evaluation.outputs)
+    return program, _constants_of(in_training, in_evaluation)
+
+
+def _constants_of(*traces: Trace) -> list[Tensor]:
+    return list({id(tensor): tensor for each in traces for tensor in each.constants}.values())
+
+
+@contextmanager
+def _without_tracking(module: nn.Module) -> Iterator[None]:
+    """Keep batch normalisations from updating their running statistics, as a run does."""
+    norms = [m for m in module.modules() if isinstance(m, _BatchNorm) and m.track_running_stats]
+    try:
+        for norm in norms:
+            norm.track_running_stats = False
+        yield
+    finally:
+        for norm in norms:
+            norm.track_running_stats = True
 
 
 def _trace_batch(module: nn.Module, loss: Head, sets: Sets, size: int) -> Trace:

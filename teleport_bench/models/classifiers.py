@@ -124,7 +124,7 @@ def resnet20(
     Args:
         input_shape: The (channels, height, width) of an image.
         n_classes: The number of outputs.
-        norm: The normalisation. Only "group" can be computed in C++.
+        norm: The normalisation. C++ does not have "evonorm".
 
     Returns:
         The untrained model.

@@ -39,8 +39,6 @@ def is_supported(chain: Chain) -> bool:
 def _has_kernel(layer: Layer) -> bool:
     if type(layer) is Residual:
         return all(map(_has_kernel, layer.body))
-    if isinstance(layer, Conv2d) and layer.padding >= layer.kernel:
-        return False
     return type(layer) in _PLAIN_LAYERS
 
 

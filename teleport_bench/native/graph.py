@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 Shape = tuple[int, int, int]
 """The (channels, height, width) of one sample. An operation on the last dimension of a tensor, such
@@ -20,6 +20,14 @@ NONE = -1
 
 LOSSES_OF_CLASSES = ("cross_entropy", "nll", "weighted_cross_entropy", "weighted_nll")
 """The losses whose target is a class. The others take one float for each output."""
+
+
+class Window(NamedTuple):
+    """How a kernel or a pooling window moves over an image, in one direction."""
+
+    size: int
+    stride: int
+    padding: int
 
 
 @dataclass(frozen=True)
@@ -37,7 +45,7 @@ class Operation:
     size: int = 0
     """The side of a kernel or of a pooling window, or the groups of a group normalisation."""
     stride: int = 0
-    """The distance between neighbouring pooling windows."""
+    """The distance between neighbouring places of a kernel or a pooling window."""
     padding: int = 0
     """The number of pixels of padding on each side of an image."""
     weight: int = NONE
@@ -58,6 +66,23 @@ class Operation:
     """Whether the ReLU before it is fused into this operation."""
     relu_after: bool = False
     """Whether the ReLU after it is fused into this operation."""
+    across: Window | None = None
+    """The size, stride and padding from left to right, if they differ from those above."""
+
+    @property
+    def windows(self) -> tuple[Window, Window]:
+        """How its kernel or pooling window moves down the image, and across it."""
+        down = Window(self.size, self.stride, self.padding)
+        return down, self.across or down
+
+    @property
+    def n_weights(self) -> int:
+        """The size of the weight of a convolution or a linear layer; 0 for other operations."""
+        channels, _, width = self.input_shape
+        if self.kind == "convolution":
+            down, across = self.windows
+            return self.output_shape[0] * channels * down.size * across.size
+        return width * self.output_shape[2] if self.kind.endswith("linear") else 0
 
     @property
     def parameters(self) -> tuple[int, ...]:
@@ -67,10 +92,8 @@ class Operation:
     @property
     def products(self) -> int:
         """The number of products of inputs and weights."""
-        channels, _, width = self.input_shape
-        if self.kind == "convolution":
-            return math.prod(self.output_shape) * channels * self.size**2
-        return math.prod(self.output_shape) * width if self.kind.endswith("linear") else 0
+        channels, height, width = self.output_shape
+        return self.n_weights * (height * width if self.kind == "convolution" else channels)
 
 
 class OperationList:
@@ -106,12 +129,9 @@ class OperationList:
         size: int,
         padding: int,
         stride: int,
-        **parameters: int,
+        **options: Any,
     ) -> int:
-        """Append a convolution with stride 1, and a subsampling if it has another stride.
-
-        That is four times the work in 2 of ResNet-20's 19 convolutions, but needs only one C++
-        kernel.
+        """Append a convolution.
 
         Args:
             value: The number of its input.
@@ -120,16 +140,13 @@ class OperationList:
             size: The side of the kernel.
             padding: The number of zeros on each side of the input.
             stride: The distance between neighbouring places of the kernel.
-            **parameters: The offsets of "weight" and "bias".
+            **options: The offsets of "weight" and "bias", and "across", as in `Operation`.
 
         Returns:
             The number of the result.
         """
-        growth = 2 * padding - size + 1
-        unstrided = (output_shape[0], shape[1] + growth, shape[2] + growth)
-        options = {"size": size, "padding": padding} | parameters
-        value = self.add("convolution", [value], shape, unstrided, **options)
-        return self.add_subsample(value, unstrided, output_shape, stride)
+        options |= Window(size, stride, padding)._asdict()
+        return self.add("convolution", [value], shape, output_shape, **options)
 
     def add_subsample(self, value: int, shape: Shape, output_shape: Shape, stride: int) -> int:
         """Append an operation that keeps every `stride`-th pixel, unless it would change nothing.
@@ -187,6 +204,11 @@ class Graph:
         """The number of outputs for one sample."""
         return math.prod(self.operations[self.output - 1].output_shape)
 
+    @property
+    def has_batch_norm(self) -> bool:
+        """Whether the result for a sample depends on the other samples of its batch."""
+        return any(operation.kind == "batch_norm" for operation in self.operations)
+
 
 @dataclass(frozen=True)
 class Prediction:
@@ -204,8 +226,10 @@ class Program:
 
     training: Graph
     """The model and its loss in training mode."""
-    evaluation: Graph
-    """The model and its loss in evaluation mode."""
+    evaluation: Graph | None
+    """The model and its loss in evaluation mode. None with batch normalisation, whose running
+    statistics are computed and applied by torch.
+    """
     outputs: Any
     """What the model returns in evaluation mode, with a `Prediction` in place of each tensor."""
 
@@ -218,6 +242,8 @@ class Program:
     def scored_metrics(self) -> tuple[str, ...]:
         """The metrics that C++ computes itself; torch computes the others from the outputs."""
         outputs = self.outputs
+        if self.evaluation is None:
+            return ()
         is_classifier = (
             self.takes_classes and isinstance(outputs, Prediction) and len(outputs.shape) == 1
         )

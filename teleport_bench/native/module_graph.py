@@ -107,8 +107,8 @@ def _rules_by_function() -> dict[Any, Rule]:
                 function = getattr(namespace, spelling, None)
                 if callable(function):
                     rules[function] = rule
-    # This has the name of a loss in `torch.nn.functional`, but other arguments.
-    del rules[torch.binary_cross_entropy_with_logits]
+    # These have the names of functions in `torch.nn.functional`, but other arguments.
+    del rules[torch.binary_cross_entropy_with_logits], rules[torch.batch_norm]
     return rules
 
 

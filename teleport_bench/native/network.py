@@ -72,7 +72,9 @@ def _layers_of(steps: Sequence[Step]) -> ctypes.Array[ctypes.Structure]:
         fields |= {name: buffer.offset for name, buffer in (step.reads | step.writes).items()}
         fields |= {name: getattr(operation, name) for name in _OPTIONS}
         fields["constants"] = _floats(operation.constants).ctypes.data
-        function = _address_of(f"{step.direction}_{operation.kind}")
+        _, across = operation.windows
+        fields |= {f"{name}_across": value for name, value in across._asdict().items()}
+        function = _address_of(step.function)
         shapes = (*operation.input_shape, *operation.output_shape)
         layers.append(LAYER(function, *shapes, again=step.again, **fields))
     return (LAYER * len(layers))(*layers)
@@ -114,10 +116,8 @@ def _network_of(graph: Graph, *, backward: bool) -> ctypes.Structure:
 class NativeNetwork:
     """A network that the C++ library evaluates for many parameter vectors at once.
 
-    The library vectorises over the samples of a batch. With batches that fill a vector register (16
-    samples with AVX-512) it is at least as fast as torch: on one core, VGG-11 runs at about 85
-    GFLOP/s (torch: 68 to 88), ResNet-20 at 76 (60), and LeNet at 72 (13). Smaller batches take just
-    as long, so with 8 samples torch is 1.5 times as fast on the first two networks.
+    The library vectorises over the samples of a batch, so a batch that only fills a part of a
+    vector register (8 samples with AVX2, 16 with AVX-512) takes as long as one that fills it.
 
     Args:
         network: A built-in model for which `supports` is true, or the graphs of a traced module.
@@ -149,9 +149,9 @@ class NativeNetwork:
         self._scale = self._for_each_feature("scale", scale)
         self._shift = self._for_each_feature("shift", shift)
         self._training = _network_of(program.training, backward=True)
-        self._evaluation_gradient = _network_of(program.evaluation, backward=True)
-        self._evaluation = _network_of(program.evaluation, backward=False)
-        networks = [self._training, self._evaluation_gradient, self._evaluation]
+        networks = [self._training]
+        if program.evaluation:
+            networks += [_network_of(program.evaluation, backward=each) for each in (True, False)]
         networks += [
             _network_of(output.graph, backward=False)
             for output in tree_leaves(program.outputs)
@@ -161,6 +161,12 @@ class NativeNetwork:
         scratch_bytes = max(_function("space")(ctypes.byref(each), *sizes) for each in networks)
         self._threads = torch.get_num_threads()
         self._memory = torch.empty(self._threads, scratch_bytes, dtype=torch.uint8)
+
+    @property
+    def _evaluation(self) -> Graph:
+        if self.program.evaluation is None:
+            raise UserError("C++ does not evaluate a model with batch normalisation: use torch")
+        return self.program.evaluation
 
     def _for_each_feature(self, name: str, values: Tensor) -> Tensor:
         shape = self._image_shape
@@ -276,7 +282,7 @@ class NativeNetwork:
                 f"got {rows.threads} threads, but memory for {self._threads}: set the "
                 "number of threads before the fleet is made"
             )
-        network = self._training if training else self._evaluation_gradient
+        network = self._training if training else _network_of(self._evaluation, backward=True)
         members = max(rows.members, len(ids))
         shape: tuple[int, ...]
         if network.n_dropouts:
@@ -323,8 +329,9 @@ class NativeNetwork:
         """
         loss = torch.empty(len(x), dtype=torch.float64)
         correct = torch.empty_like(loss)
-        self._evaluate("score", self._evaluation, x, images, samples, loss=loss, right=correct)
-        graph = self.program.evaluation
+        graph = self._evaluation
+        network = _network_of(graph, backward=False)
+        self._evaluate("score", network, x, images, samples, loss=loss, right=correct)
         divisor = float(samples)
         if graph.divides_by_weights:
             labels = images.tensors[1][:samples].numpy()

@@ -1,7 +1,8 @@
 """Turns a graph into the steps that C++ executes: forward, backward, and their places in memory.
 
 Sizes and offsets count vector registers. A register holds one feature of as many samples as it has
-lanes; such a group of samples is called a *slice*.
+lanes; such a group of samples is called a *slice*. A plan is that for one slice, and C++ multiplies
+its offsets by the number of slices in a pass.
 """
 
 from __future__ import annotations
@@ -15,11 +16,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from teleport_bench.core.earlier_names import keep_earlier_names
+from teleport_bench.native import convolutions
 from teleport_bench.native.graph import NONE, Graph, Operation
 from teleport_bench.native.operations import LANES
 
 INPUT = -2
 """The offset that stands for the network's input, as in csrc/layer.hpp."""
+
+WHOLE_BATCH = 2**31
+"""More slices than any batch has."""
 
 
 def _outputs(operation: Operation) -> int:
@@ -43,14 +48,6 @@ def _transposed_blocks(operation: Operation) -> int:
     return 2 * (max(operation.input_shape[2], operation.output_shape[2]) + LANES)
 
 
-def _padded_image(operation: Operation) -> int:
-    """Return the scratch memory in which a convolution pads its input or its output's gradient."""
-    channels, height, width = operation.input_shape
-    filters, out_height, _ = operation.output_shape
-    padded_input = channels * height * (width + 2 * operation.padding)
-    return max(padded_input, filters * out_height * (width + operation.size - 1))
-
-
 @dataclass(frozen=True)
 class Needs:
     """The memory that the C++ code of one kind of operation needs; by default an activation's."""
@@ -67,25 +64,26 @@ class Needs:
     """The size of its scratch memory, in vector registers."""
     in_place: bool = True
     """Whether a step may write its result over its input."""
-    one_slice: bool = False
-    """Whether it can only process one vector register's worth of samples at a time. It then cannot
-    apply an SGD step either.
-    """
 
 
 _LINEAR = Needs(("x",), _nothing, _transposed_blocks, in_place=False)
-_MAXIMUM = Needs(("x", "y"), _nothing, in_place=False, one_slice=True)
-_SHRINKING = Needs((), _nothing, in_place=False, one_slice=True)
+_MAXIMUM = Needs(("x", "y"), _nothing, in_place=False)
+_SHRINKING = Needs((), _nothing, in_place=False)
 
 NEEDS = {
     "linear": _LINEAR,
     "transposed_linear": _LINEAR,
-    "convolution": Needs(("x",), _nothing, _padded_image, in_place=False, one_slice=True),
+    "convolution": Needs(("x",), _nothing, in_place=False),
     "tiled_max_pool": _MAXIMUM,
     "max_pool": _MAXIMUM,
     "average_pool": _SHRINKING,
     "subsample": _SHRINKING,
-    "group_norm": Needs(("x",), lambda operation: 2 * operation.size, one_slice=True),
+    "group_norm": Needs(
+        ("x",),
+        saved=lambda operation: 2 * operation.size,
+        spare=lambda operation: 2 * _channels(operation),
+    ),
+    "batch_norm": Needs(("x",), _channels),
     "layer_norm": Needs(
         ("x",),
         saved=lambda operation: 2 * _channels(operation),
@@ -132,6 +130,13 @@ class Step:
     instead of overwriting it.
     """
 
+    @property
+    def function(self) -> str:
+        """The name of the C++ function, without "teleport_"."""
+        if self.operation.kind == "convolution":
+            return f"{self.direction}_{convolutions.algorithm_of(self.operation)}"
+        return f"{self.direction}_{self.operation.kind}"
+
 
 @dataclass(frozen=True)
 class Plan:
@@ -146,11 +151,9 @@ class Plan:
     d_output: int
     """The offset at which the loss must write the output's gradient."""
     registers: int
-    """The size of the memory."""
+    """The size of the memory for one slice."""
     slices: int
-    """How many vector registers' worth of samples are processed at once. With two, linear layers
-    load their weights half as often.
-    """
+    """How many slices pass through a layer before the next layer, at most."""
     can_step: bool
     """Whether the backward pass can write the parameters after an SGD update, in place of the
     gradient.
@@ -169,13 +172,11 @@ def plan_of(graph: Graph, *, backward: bool) -> Plan:
         The plan, in which all buffers have their offsets.
     """
     operations = _fuse_relus(_live_operations(graph), graph.output)
-    is_spatial = any(_needs_of(operation).one_slice for operation in operations.values())
-    slices = 1 if is_spatial else 2
-    values = {number: Buffer(slices * _outputs(each)) for number, each in operations.items()}
+    values = {number: Buffer(_outputs(each)) for number, each in operations.items()}
     values[0] = Buffer(0, INPUT)
     differentiated = _depending_on_parameters(operations) if backward else set()
     forward = {
-        number: _forward_step(operation, values, number, slices if number in differentiated else 0)
+        number: _forward_step(operation, values, number, saves=number in differentiated)
         for number, operation in operations.items()
     }
     output = values[graph.output]
@@ -188,16 +189,25 @@ def plan_of(graph: Graph, *, backward: bool) -> Plan:
         backward_steps = _backward_steps(forward, differentiated, {graph.output: d_output})
         backward_steps += _unused_parameters(graph, operations)
     registers = _place_buffers([*forward.values(), loss, *backward_steps])
-    can_step = not is_spatial and not any(step.again for step in backward_steps)
+    can_step = not any(s.again or s.operation.kind == "convolution" for s in backward_steps)
     return Plan(
         list(forward.values()),
         backward_steps,
         output.offset,
         d_output.offset,
         registers,
-        slices,
+        slices_of(graph),
         can_step,
     )
+
+
+def slices_of(graph: Graph) -> int:
+    """Return how many slices of a batch pass through a layer of a graph before the next layer."""
+    if graph.has_batch_norm:
+        return WHOLE_BATCH
+    if any(operation.kind == "convolution" for operation in graph.operations):
+        return convolutions.SLICES
+    return 2  # linear layers then load their weights half as often
 
 
 def _live_operations(graph: Graph) -> dict[int, Operation]:
@@ -246,14 +256,14 @@ def _depending_on_parameters(operations: dict[int, Operation]) -> set[int]:
 
 
 def _forward_step(
-    operation: Operation, values: dict[int, Buffer], number: int, saved_slices: int
+    operation: Operation, values: dict[int, Buffer], number: int, *, saves: bool
 ) -> Step:
-    """Plan the forward call of one operation; `saved_slices` is 0 if it needs no backward call."""
+    """Plan the forward call of one operation; `saves` says whether a backward call follows."""
     needs = _needs_of(operation)
     inputs = (values[source] for source in operation.inputs)
     step = Step("forward", operation, dict(zip(("x", "other"), inputs, strict=False)))
     step.writes["y"] = values[number]
-    if saved := saved_slices * needs.saved(operation):
+    if saves and (saved := needs.saved(operation)):
         step.writes["saved"] = Buffer(saved)
     step.writes["spare"] = Buffer(needs.spare(operation))
     return step

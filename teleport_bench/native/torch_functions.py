@@ -32,6 +32,7 @@ from teleport_bench.native.builder import (
     as_vectors,
     require,
 )
+from teleport_bench.native.graph import Window
 
 Rule = Callable[..., Meaning]
 
@@ -39,11 +40,15 @@ Sides = int | Sequence[int]
 """A size for both directions of an image, or one for each."""
 
 
-def _side(sides: Sides, name: str) -> int:
-    """Return the size that both directions have."""
-    distinct = {sides} if isinstance(sides, int) else set(sides)
-    require(len(distinct) == 1, f"whose {name} differs between height and width")
-    return distinct.pop()
+def _pair(sides: Sides) -> tuple[int, int]:
+    """Return the size down an image, and that across it."""
+    return (sides, sides) if isinstance(sides, int) else (sides[0], sides[-1])
+
+
+def _window(size: Sides, stride: Sides | None, padding: Sides) -> dict[str, Any]:
+    """Return the options of an operation that moves a kernel or a pooling window over an image."""
+    down, across = map(Window, _pair(size), _pair(stride or size), _pair(padding))
+    return down._asdict() | {"across": None if across == down else across}
 
 
 def _elementwise(graph: GraphBuilder, kind: str, input: Tensor, **options: Any) -> int:
@@ -211,18 +216,15 @@ def _conv2d(
     groups: int = 1,
 ) -> Meaning:
     require(groups == 1, "with groups")
-    require(_side(dilation, "dilation") == 1, "with dilation")
-    size = _side(weight.shape[2:], "kernel")
+    require(_pair(dilation) == (1, 1), "with dilation")
+    kernel = weight.shape[2:]
+    if padding == "same":
+        require(all(size % 2 for size in kernel), 'with padding="same" and an even kernel')
     if isinstance(padding, str):
-        require(padding == "valid" or size % 2, 'with padding="same" and an even kernel')
-        padding = 0 if padding == "valid" else size // 2
-    padding = _side(padding, "padding")
-    require(padding < size, "whose padding is as large as its kernel")
+        padding = [size // 2 for size in kernel] if padding == "same" else 0
+    options = _window(kernel, stride, padding) | graph.parameters_of(weight, bias)
     shape = as_image(input)
-    options = {"size": size, "padding": padding} | graph.parameters_of(weight, bias)
-    value = graph.value_of(input)
-    step = _side(stride, "stride")
-    return graph.add_convolution(value, shape, as_image(result), stride=step, **options)
+    return graph.add_convolution(graph.value_of(input), shape, as_image(result), **options)
 
 
 def _layer_norm(
@@ -255,16 +257,25 @@ def _group_norm(
     return graph.add("group_norm", [value], shape, shape, size=num_groups, shift=eps, **parameters)
 
 
+def _batch_norm(
+    graph: GraphBuilder,
+    result: Tensor,
+    input: Tensor,
+    running_mean: Tensor | None,
+    running_var: Tensor | None,
+    weight: Tensor | None = None,
+    bias: Tensor | None = None,
+    training: bool = False,
+    momentum: float = 0.1,
+    eps: float = 1e-5,
+) -> Meaning:
+    require(training and running_mean is None and running_var is None, "with running statistics")
+    shape = (input.shape[1], 1, input.shape[2:].numel())
+    parameters = graph.parameters_of(weight, bias)
+    return graph.add("batch_norm", [graph.value_of(input)], shape, shape, shift=eps, **parameters)
+
+
 # Pooling and softmax
-
-
-def _window(kernel_size: Sides, stride: Sides | None, padding: Sides) -> dict[str, int]:
-    """Return the options of a pooling operation."""
-    return {
-        "size": _side(kernel_size, "window"),
-        "stride": _side(stride or kernel_size, "stride"),
-        "padding": _side(padding, "padding"),
-    }
 
 
 def _max_pool2d(
@@ -278,10 +289,10 @@ def _max_pool2d(
     ceil_mode: bool = False,
     return_indices: bool = False,
 ) -> Meaning:
-    require(_side(dilation, "dilation") == 1, "with dilation")
+    require(_pair(dilation) == (1, 1), "with dilation")
     window = _window(kernel_size, stride, padding)
     is_tiled = window["stride"] == window["size"] and not window["padding"] and not ceil_mode
-    kind = "tiled_max_pool" if is_tiled else "max_pool"
+    kind = "tiled_max_pool" if is_tiled and not window["across"] else "max_pool"
     return graph.add(kind, [graph.value_of(input)], as_image(input), as_image(result), **window)
 
 
@@ -298,7 +309,7 @@ def _avg_pool2d(
 ) -> Meaning:
     window = _window(kernel_size, stride, padding)
     require(not ceil_mode, "with ceil_mode")
-    require(count_include_pad or not window["padding"], "with count_include_pad=False")
+    require(count_include_pad or not any(_pair(padding)), "with count_include_pad=False")
     require(divisor_override is None, "with divisor_override")
     value = graph.value_of(input)
     return graph.add("average_pool", [value], as_image(input), as_image(result), **window)
@@ -425,6 +436,7 @@ RULES: dict[str, Rule] = {
     "conv2d": _conv2d,
     "layer_norm": _layer_norm,
     "group_norm": _group_norm,
+    "batch_norm": _batch_norm,
     "max_pool2d": _max_pool2d,
     "avg_pool2d": _avg_pool2d,
     "adaptive_avg_pool2d": _adaptive_avg_pool2d,

@@ -42,7 +42,7 @@ def from_module(
     call this again.
 
     On the CPU, a module runs in C++ if it and its loss only use common operations: linear layers,
-    convolutions, pooling, LayerNorm, GroupNorm, dropout, residual sums and the usual activations.
+    convolutions, pooling, normalisations, dropout, residual sums and the usual activations.
     A record's `made.gradients` says how the module was computed, and what prevented a faster way.
 
     Args:

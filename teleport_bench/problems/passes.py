@@ -69,6 +69,10 @@ class Passes:
             self.images = {}
         return bool(self.images)
 
+    def evaluates_in_cpp(self) -> bool:
+        """Tell whether C++ also computes the model in evaluation mode."""
+        return bool(self.still_uses_cpp() and self._program and self._program.evaluation)
+
     @functools.cached_property
     def _program(self) -> Program | None:
         return self.backend.native_program()
@@ -169,7 +173,7 @@ class Passes:
 
     def chunk_gradient(self, x: Tensor, statistics: Statistics, ids: Tensor) -> Tensor:
         """Return the gradient of each model on one chunk of the training samples."""
-        if self.still_uses_cpp():
+        if self.evaluates_in_cpp():
             return self.native(len(ids)).gradients(x, ids[None], self.images["train"])
         batch = self.sets.take("train", ids)
         parts = self.split_rows(x, statistics, self.models_per_chunk())
@@ -193,7 +197,7 @@ class Passes:
 
     def outputs(self, x: Tensor, statistics: Statistics, name: str, ids: Tensor) -> list[Any]:
         """Return the outputs of each row for these samples."""
-        if self.images:
+        if self.images and self._program and self._program.evaluation:
             network = self.native(self.problem.batch_size)
             stacked = network.outputs(x, self._native_samples(name, ids))
             return [tree_map_only(Tensor, operator.itemgetter(i), stacked) for i in range(len(x))]

@@ -111,7 +111,7 @@ class Scorer(Passes):
         Returns:
             (measures, models) of float64.
         """
-        program = self._program if self.still_uses_cpp() else None
+        program = self._program if self.evaluates_in_cpp() else None
         is_built_in = self.problem.has_built_in_accuracy
         if program and is_built_in and set(measures) <= set(program.scored_metrics):
             loss, accuracy = self.native_scores(x, name, ids)

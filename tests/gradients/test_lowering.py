@@ -117,7 +117,16 @@ def configured():
     return module
 
 
+def with_batch_norm():
+    images = nn.Conv2d(1, 4, (1, 5), (2, 1), (0, 1), bias=False), nn.BatchNorm2d(4), nn.Tanh()
+    vectors = nn.Linear(120, 6), nn.BatchNorm1d(6, momentum=None), nn.Dropout(0.2), nn.Linear(6, 3)
+    return nn.Sequential(*images, nn.MaxPool2d((1, 2)), nn.Flatten(), *vectors)
+
+
 LOWERED = {
+    "BatchNorm, and windows that are not square": lambda: problem_of(
+        with_batch_norm, IMAGES, batch_size=11, metrics=["accuracy", "loss", largest_feature]
+    ),
     "a tuple and a buffer": lambda: problem_of(
         lambda: WithFeatures(lambda features, scores: (features, scores, None)),
         loss=lambda outputs, targets: F.cross_entropy(outputs[1], targets),
@@ -175,6 +184,13 @@ def test_a_module_has_the_same_curves_and_models_in_cpp_and_in_torch(name):
     torch.testing.assert_close(in_cpp.state_dict(2), in_torch.state_dict(2))
 
 
+def test_a_module_with_batch_norm_stays_in_cpp_although_torch_evaluates_it():
+    fleet = Fleet([spec_of(problem_of(with_batch_norm, IMAGES), eval_every=1)], compiled=True)
+    fleet.advance()
+    assert fleet.engine == "compiled"
+    assert not fleet.problem.drop_outdated_call()
+
+
 class Spare(Perceptron):
     """Has a layer norm, dropout and an unused layer, all of which a fused SGD step must handle."""
 
@@ -185,7 +201,14 @@ class Spare(Perceptron):
         self.drop = nn.Dropout(0.2)
 
 
-@pytest.mark.parametrize("make", [Spare, lambda: Perceptron(lambda module, x: module.hidden(x))])
+@pytest.mark.parametrize(
+    "make",
+    [
+        Spare,
+        lambda: Perceptron(lambda module, x: module.hidden(x)),
+        lambda: nn.Sequential(nn.Linear(6, 9), nn.BatchNorm1d(9), nn.ReLU(), nn.Linear(9, 3)),
+    ],
+)
 def test_a_run_has_the_same_bits_alone_in_a_fleet_replayed_and_on_any_threads(make):
     spec = spec_of(problem_of(make, batch_size=40), rounds=70, eval_every=70)
 
@@ -231,6 +254,11 @@ def with_fallback(_, x):
         return x
 
 
+class AlwaysEvaluating(nn.BatchNorm1d):
+    def train(self, mode=True):
+        return super().train(False)
+
+
 def hooked():
     module = Perceptron()
     module.hidden.register_forward_hook(lambda *_: None)
@@ -254,8 +282,8 @@ REFUSED = {
     "C++ has no conv2d with dilation, which layer 0 (Conv2d) uses": lambda: problem_of(
         lambda: nn.Sequential(nn.Conv2d(1, 3, 2, dilation=11), nn.Flatten()), IMAGES
     ),
-    "no batch_norm, which layer 1 uses": lambda: problem_of(
-        lambda: nn.Sequential(nn.Linear(6, 3), nn.BatchNorm1d(3))
+    "no batch_norm with running statistics, which layer 1": lambda: problem_of(
+        lambda: nn.Sequential(nn.Linear(6, 3), AlwaysEvaluating(3))
     ),
     "no mul of two tensors, which forward uses": around(lambda _, x: x * x),
     "no wiggle": around(with_fallback),
@@ -286,9 +314,10 @@ REFUSED = {
     ),
     "torch is faster": lambda: problem_of(
         lambda: nn.Sequential(
-            *(nn.Conv2d(1, 128, 1), nn.Conv2d(128, 128, 3, 12, 1), nn.Tanh(), nn.Flatten())
+            *(nn.Conv2d(1, 64, 1), nn.Conv2d(64, 64, 7, 1, 3), nn.MaxPool2d(12), nn.Flatten())
         ),
         IMAGES,
+        batch_size=1,
     ),
     "its inputs are torch.int64": lambda: problem_of(lambda: nn.Embedding(3, 3), CLASSES),
 }

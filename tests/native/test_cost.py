@@ -22,11 +22,11 @@ def convolutions(channels, side, stride=1):
 
 CASES = {
     "small, with one sample": (convolutions(8, 8), 1, False),
-    "large, with a full register": (convolutions(64, 16), 16, False),
-    "large, with half a register": (convolutions(64, 16), 8, True),
-    "strided": (convolutions(64, 32, stride=2), 16, True),
-    "large feature maps": (convolutions(64, 32), 16, True),
-    "large feature maps, large batches": (convolutions(64, 32), 128, True),
+    "large, with a full register": (convolutions(64, 32), 16, False),
+    "Winograd makes up for half a register": (convolutions(64, 32), 8, False),
+    "but not for an eighth": (convolutions(64, 32), 2, True),
+    "strided, with a full register": (convolutions(256, 32, stride=2), 16, False),
+    "strided, with half a register": (convolutions(256, 32, stride=2), 8, True),
     "many channels of few pixels": (convolutions(512, 4), 16, False),
     "few channels of many pixels": (convolutions(16, 128), 16, False),
 }
@@ -39,7 +39,7 @@ def test_the_choice_with_avx512(name, monkeypatch):
     assert is_wasteful(graph, batch_size) == is_left_to_torch
 
 
-def test_narrower_registers_need_fewer_samples_and_less_cache(monkeypatch):
+def test_narrower_registers_need_fewer_samples(monkeypatch):
     monkeypatch.setattr(build, "level", lambda: "x86-64-v3")
-    assert not is_wasteful(convolutions(64, 32), 8)
-    assert is_wasteful(convolutions(128, 32), 8)
+    assert not is_wasteful(convolutions(256, 32, stride=2), 8)
+    assert is_wasteful(convolutions(256, 32, stride=2), 2)

@@ -21,7 +21,6 @@ from teleport_bench.models.layers import (
     Flatten,
     GlobalAvgPool2d,
     GroupNorm,
-    Layer,
     Linear,
     MaxPool2d,
     ReLU,
@@ -316,9 +315,7 @@ def test_unsupported_networks_run_in_torch() -> None:
     assert not native.NativeNetwork.supports(Chain([Flatten(), Squash(), Linear(4, 2)]))
     assert not native.NativeNetwork.supports(Chain([Flatten()]))
     last = Flatten(), Linear(4, 2)
-    bodies: list[list[Layer]] = [[Conv2d(1, 1, 1), Squash()], [Conv2d(1, 1, 1, 1)]]
-    for body in bodies:
-        assert not native.NativeNetwork.supports(Chain([Residual(body), *last]))
+    assert not native.NativeNetwork.supports(Chain([Residual([Conv2d(1, 1, 1), Squash()]), *last]))
     assert native.NativeNetwork.supports(Chain([Residual([Conv2d(1, 1, 1), ReLU()]), *last]))
 
 

@@ -32,6 +32,8 @@ class InCpp:
             modes.append(trace(module.train(training), loss, inputs[pair], targets[pair]))
         trained, evaluated = modes
         program = Program(trained.loss, evaluated.loss, evaluated.outputs)
+        if trained.loss.has_batch_norm:
+            program = Program(trained.loss, None, None)
         self.network = native.NativeNetwork(program, inputs.shape[1:], len(inputs), ONE, ZERO)
         self.samples = self.network.images(inputs, targets)
         self.x = nn.utils.parameters_to_vector(module.parameters()).detach()[None]
@@ -69,9 +71,11 @@ def assert_as_accurate_as_torch(module, loss, inputs, targets):
     cpp = InCpp(module, loss, inputs, targets)
     exact = by_autograd(module, loss, inputs, targets, torch.float64)
     rounded = by_autograd(module, loss, inputs, targets, torch.float32)
-    actual = cpp.gradient(), cpp.outputs(), cpp.loss()
+    actual = [cpp.gradient()]
+    if cpp.network.program.evaluation:
+        actual += [cpp.outputs(), cpp.loss()]
     names = "gradient", "outputs", "loss"
-    for name, ours, of_torch, expected in zip(names, actual, rounded, exact, strict=True):
+    for name, ours, of_torch, expected in zip(names, actual, rounded, exact, strict=False):
         assert ours.shape == expected.shape, name
         allowed = 10 * (of_torch - expected).abs().max() + 1e-5 * expected.abs().max() + 1e-9
         assert (ours - expected).abs().max() <= allowed, name
@@ -175,6 +179,10 @@ def layer_for_images(rng, shape):
     size = rng.randint(1, min(height, width, 4))
     stride = rng.choice((1, 1, 2, size))
     padding = rng.randint(0, size // 2)
+    if rng.random() < 0.3:
+        across = rng.randint(1, min(width, 4))
+        size, stride = (size, across), (stride, rng.choice((1, 2)))
+        padding = padding, rng.randint(0, across // 2)
     filters = rng.choice((channels, 1, 3, 9))
     convolution = nn.Conv2d(channels, filters, size, stride, padding, bias=rng.random() < 0.7)
     layers = [
@@ -187,6 +195,8 @@ def layer_for_images(rng, shape):
     ]
     if height * width > 4:
         layers.append(nn.GroupNorm(rng.choice((1, channels)), channels, eps=1e-3))
+        is_affine = rng.random() < 0.8
+        layers.append(nn.BatchNorm2d(channels, 1e-3, affine=is_affine, track_running_stats=False))
     return rng.choice(layers)
 
 
@@ -212,6 +222,18 @@ def test_random_graphs_have_the_gradients_of_autograd(seeds):
         except Exception as error:
             error.add_note(f"seed {seed}: {name}, {batch} x {shape}, {module}, {module.steps}")
             raise
+
+
+@pytest.mark.parametrize("batch", [2, 8, 19, 100])
+@pytest.mark.parametrize("shape", [(5,), (5, 3)])
+def test_batch_norm_has_the_statistics_of_the_whole_batch_and_of_no_other_lane(batch, shape):
+    torch.manual_seed(batch)
+    norm = nn.BatchNorm1d(5, eps=0.01, track_running_stats=False)
+    nn.init.normal_(norm.weight)
+    layers = nn.Linear(shape[-1], shape[-1]), norm, nn.Tanh(), norm, nn.Flatten()
+    inputs = 30 + torch.randn(batch, *shape)  # the mean of the squares would lose the variance
+    targets = torch.randn(batch, math.prod(shape))
+    assert_as_accurate_as_torch(nn.Sequential(*layers), F.mse_loss, inputs, targets)
 
 
 # Single functions, over their whole range

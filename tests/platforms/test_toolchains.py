@@ -72,7 +72,14 @@ class EveryLayer(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.images = nn.Sequential(
-            *(nn.Conv2d(1, 4, 3, padding=1), nn.GroupNorm(2, 4), nn.ReLU(), nn.MaxPool2d(2)),
+            *(nn.Conv2d(1, 14, 3, padding=1), nn.BatchNorm2d(14, track_running_stats=False)),
+            *(
+                nn.Tanh(),
+                nn.Conv2d(14, 35, 3, padding=1),
+                nn.Tanh(),
+                nn.Conv2d(35, 4, 5, padding=2),
+            ),
+            *(nn.GroupNorm(2, 4), nn.ReLU(), nn.MaxPool2d(2)),
             *(nn.Conv2d(4, 6, 1, stride=2), nn.SiLU(), nn.MaxPool2d(2, 1, 1), nn.AvgPool2d(2, 1)),
             *(nn.Flatten(), nn.Dropout(0.2), nn.Linear(24, 21), nn.GELU()),
         )
@@ -92,6 +99,7 @@ def planned_network() -> str:
     plan = plan_of(graph, backward=True)
     network = _network_of(graph, backward=True)
     forward, backward, dropouts = network.arrays
+    assert {"forward_winograd_4_3", "forward_winograd_4_5"} <= {s.function for s in plan.forward}
 
     def numbers(struct: ctypes.Structure) -> str:
         names = (name for name, kind in struct._fields_ if kind is not ctypes.c_void_p)
@@ -102,7 +110,7 @@ def planned_network() -> str:
         ("ahead", plan.forward, forward),
         ("back", plan.backward, backward),
     ):
-        functions = [f"teleport_{step.direction}_{step.operation.kind}" for step in steps]
+        functions = [f"teleport_{step.function}" for step in steps]
         lines += [f'extern "C" void {each}(const Layer&, const Pass&);' for each in functions]
         entries = (
             f"{{{f}, {numbers(layer)}, nullptr}}"
@@ -166,7 +174,7 @@ def assert_gradients_of_torch(output: Output) -> None:
         expected = torch.cat(
             [g.flatten() for g in torch.autograd.grad(loss, [*module.parameters()])]
         )
-        torch.testing.assert_close(gradient, expected, rtol=1e-5, atol=1e-6)
+        torch.testing.assert_close(gradient, expected, rtol=1e-4, atol=1e-5)
 
     model = numbers["convex_model"].requires_grad_()
     margins = numbers["convex_inputs"].view(-1, len(model)) @ model

@@ -1,9 +1,8 @@
 // A network as two lists of layers, forward and backward, which native/plan.py fills.
 //
 // The samples of a batch are the lanes of a vector register. A *slice* is as many samples as there
-// are lanes, and an activation is stored as [slice][feature][lane]. Then no layer shuffles,
-// convolutions need no copies of their input, and the parameters and activations of one model stay
-// in a core's cache from the first layer to the gradient.
+// are lanes, and an activation is stored as [slice][feature][lane]. Then activations need no
+// shuffling between layers. A *pass* takes some slices of one model through each layer before the next.
 
 #pragma once
 
@@ -16,7 +15,7 @@ namespace teleport {
 // In place of an offset: there is no such parameter or buffer; the buffer is the network's input.
 constexpr int64_t NONE = -1, INPUT = -2;
 
-// One model's pass over one or two slices.
+// One model's pass over some slices. Offsets are those for one slice, and grow with their number.
 struct Pass {
     const float* row;     // the parameters
     const Vector* input;  // the samples, which no layer changes
@@ -30,10 +29,13 @@ struct Pass {
 
     Vector* at(int64_t offset) const {
         if (offset == NONE) return nullptr;
-        return offset == INPUT ? const_cast<Vector*>(input) : memory + offset;
+        return offset == INPUT ? const_cast<Vector*>(input) : memory + offset * slices;
     }
     const float* parameter(int64_t offset) const { return offset == NONE ? nullptr : row + offset; }
     float* gradient(int64_t offset) const { return offset == NONE ? nullptr : grad + offset; }
+
+    // Return -1 in the lanes of a slice that hold samples of the batch, and 0 in those that only fill it.
+    Words samples(int64_t slice) const { return lanes() < int32_t(batch - first - slice * V); }
 };
 
 // One step of a pass. `Operation` in native/graph.py describes the fields that both have.
@@ -41,7 +43,8 @@ struct Layer {
     void (*run)(const Layer&, const Pass&);
     int64_t channels, height, width;         // of a sample's input
     int64_t filters, out_height, out_width;  // of its output
-    int64_t size, stride, padding;
+    int64_t size, stride, padding;           // down the image
+    int64_t size_across, stride_across, padding_across;
     int64_t weight, bias, mask;
     int64_t relu_before, relu_after;
     int64_t again;        // another layer has already written a gradient of the same parameters
@@ -53,7 +56,12 @@ struct Layer {
 
     int64_t inputs() const { return channels * height * width; }
     int64_t outputs() const { return filters * out_height * out_width; }
-    int64_t padded() const { return width + 2 * padding; }
+
+    // Write the gradient of one parameter, given by sample, or add it to that of earlier passes and layers.
+    void store(const Pass& p, int64_t offset, Vector gradients) const {
+        const float total = p.more || again ? p.grad[offset] + sum(gradients) : sum(gradients);
+        p.grad[offset] = p.lr ? p.row[offset] - rounded(splat(*p.lr * total))[0] : total;
+    }
 };
 
 // Define the steps of a kind of layer `l` in a pass `p`. Python finds them by their names.
@@ -78,8 +86,8 @@ struct Network {
     int64_t divides_by_weights;    // of the batch's classes, the first constants; not by its size
     int64_t n_outputs, n_targets;  // of a sample
     int64_t output, d_output;      // offsets in the memory: the outputs, and their gradient
-    int64_t registers;             // the size of the memory
-    int64_t slices;                // at most so many are taken at once: 1 or 2
+    int64_t registers;             // the size of the memory for one slice
+    int64_t slices;                // at most so many are taken at once
     int64_t can_step;              // whether all backward steps obey `Pass::lr`
 
     void run_forward(const Pass& p) const {

@@ -27,7 +27,8 @@ constexpr int64_t SLICES = 4;  // slices that a row is evaluated on while its pa
 // Return the bytes of a thread's memory for gradients on such batches, or for scores.
 extern "C" int64_t teleport_space(const Network* net, int64_t features, int64_t batch) {
     const int64_t samples = std::max(slices(batch), SLICES) * (features + net->n_targets);
-    const int64_t registers = net->registers + samples + features + net->n_outputs;
+    const int64_t at_once = std::min(net->slices, net->n_backward ? slices(batch) : SLICES);
+    const int64_t registers = at_once * net->registers + samples + features + net->n_outputs;
     const int64_t bytes = registers * int64_t(sizeof(Vector)) + mask_bytes(*net, batch);
     constexpr int64_t PAGE = 4096;  // within which a core would prefetch another thread's memory
     return (bytes / PAGE + 2) * PAGE;
@@ -94,7 +95,7 @@ class Learner {
           input((Vector*)(a.memory + thread * a.space)),
           targets(input + n * features),
           memory(targets + n * net.n_targets),
-          cropped((uint8_t*)(memory + net.registers)),
+          cropped((uint8_t*)(memory + std::min(net.slices, n) * net.registers)),
           masks(cropped + V * features) {}
 
     bool can_step() const { return net.can_step; }
@@ -110,9 +111,9 @@ class Learner {
                             grad, s > 0,                s + many == n ? lr : nullptr};
             net.run_forward(pass);
             for (int64_t i = s, at = 0; i < s + many; ++i, at += outputs) {
-                const Vector weight = lanes() < int32_t(a.batch - i * V) ? splat(share) : Vector{};
-                net.loss_gradient(memory + net.output + at, outputs, targets + i * net.n_targets,
-                                  weight, memory + net.d_output + at, net.loss_constants);
+                const Vector weight = pass.samples(i - s) ? splat(share) : Vector{};
+                net.loss_gradient(pass.at(net.output) + at, outputs, targets + i * net.n_targets,
+                                  weight, pass.at(net.d_output) + at, net.loss_constants);
             }
             net.run_backward(pass);
         }
@@ -176,11 +177,12 @@ template <class Visit> inline void predict(const Score& a, Visit visit) {
             for (int64_t row = 0; row < a.rows; ++row)
                 for (int64_t s = 0, many; s < in_group; s += many) {
                     many = std::min(net.slices, in_group - s);
-                    net.run_forward(Pass{a.x + row * a.x_stride, input + s * features, memory, many});
+                    const Pass pass{a.x + row * a.x_stride, input + s * features, memory, many};
+                    net.run_forward(pass);
                     for (int64_t i = s; i < s + many; ++i)
                         visit(Scored{row, first + i, samples_of(first + i),
-                                     memory + net.output + (i - s) * net.n_outputs,
-                                     targets + i * net.n_targets, memory + net.registers});
+                                     pass.at(net.output) + (i - s) * net.n_outputs,
+                                     targets + i * net.n_targets, pass.at(net.registers)});
                 }
         }
     });

@@ -1,7 +1,7 @@
-// Layers that normalise each sample: group and layer normalisation, softmax and its logarithm.
+// Layers that normalise: group, batch and layer normalisation, softmax and its logarithm.
 //
-// All but group normalisation work on the last dimension: a slice has `channels` blocks of `width`
-// features, and each block is normalised on its own.
+// The last three work on the last dimension: a slice has `channels` blocks of `width` features, and
+// each block is normalised on its own.
 
 #pragma once
 
@@ -10,57 +10,118 @@
 
 namespace teleport {
 
-// Group normalisation, of one slice. It saves the mean and 1 / standard deviation of each of its
-// `size` groups; `shift` is the epsilon.
+// Normalises one channel of one slice. Methods with stores work on a copy, which those cannot change.
+struct Channel {
+    int64_t places;
+    Vector mean, rate;  // rate: 1 / standard deviation
+    Vector factor;
+    float shift;
+
+    Channel(const Layer& l, const Pass& p, int64_t c, Vector mean, Vector rate)
+        : places(l.height * l.width),
+          mean(mean),
+          rate(rate),
+          factor(l.weight == NONE ? rate : rate * p.row[l.weight + c]),
+          shift(l.bias == NONE ? 0.0f : p.row[l.bias + c]) {}
+
+    void forward(const Vector* x, Vector* y) const {
+        const Channel c = *this;
+        for (int64_t i = 0; i < c.places; ++i) y[i] = (x[i] - c.mean) * c.factor + c.shift;
+    }
+
+    // Return the gradients of the channel's shift and scale.
+    std::pair<Vector, Vector> parameter_gradients(const Vector* x, const Vector* dy) const {
+        return {sum_of(places, [&](int64_t i) { return dy[i]; }),
+                sum_of(places, [&](int64_t i) { return dy[i] * (x[i] - mean); }) * rate};
+    }
+
+    // total, along: the means of these gradients times the scales, over all numbers that share the
+    // statistics.
+    void backward(const Vector* x, const Vector* dy, Vector total, Vector along, Vector* dx) const {
+        const Channel c = *this;
+        const Vector slope = -rate * rate * along, offset = -rate * total;
+        for (int64_t i = 0; i < c.places; ++i) dx[i] = dy[i] * c.factor + ((x[i] - c.mean) * slope + offset);
+    }
+};
+
+inline Vector sum_of_squares(const Vector* x, int64_t n, Vector mean) {
+    return sum_of(n, [=](int64_t i) { return (x[i] - mean) * (x[i] - mean); });
+}
+
+// Group normalisation saves the mean and 1 / standard deviation of each of its `size` groups in each
+// slice; `shift` is the epsilon.
 FORWARD(group_norm) {
-    const float *const scale = p.parameter(l.weight), *const shift = p.parameter(l.bias);
-    const Vector* const x = p.at(l.x);
-    Vector *const y = p.at(l.y), *const stats = p.at(l.saved);
     const int64_t each = l.channels / l.size, places = l.height * l.width, n = each * places;
-    for (int64_t g = 0; g < l.size; ++g) {
-        const Vector* v = x + g * n;
-        Vector total = {}, square = {};
-        for (int64_t i = 0; i < n; ++i) total += v[i];
-        const Vector mean = total / float(n);
-        for (int64_t i = 0; i < n; ++i) square += (v[i] - mean) * (v[i] - mean);
-        const Vector rate = 1.0f / root(square / float(n) + l.shift);
+    Vector* const stats = p.at(l.saved);
+    for (int64_t g = 0; g < p.slices * l.size; ++g) {
+        const Vector* const x = p.at(l.x) + g * n;
+        const Vector mean = sum_of(n, [=](int64_t i) { return x[i]; }) / float(n);
+        const Vector rate = 1.0f / root(sum_of_squares(x, n, mean) / float(n) + l.shift);
         if (stats) stats[2 * g] = mean, stats[2 * g + 1] = rate;
-        for (int64_t c = g * each; c < (g + 1) * each; ++c) {
-            const Vector a = scale[c] * rate, b = shift[c] - mean * a;
-            for (int64_t i = c * places; i < (c + 1) * places; ++i) y[i] = x[i] * a + b;
-        }
+        for (int64_t i = 0, first = g % l.size * each; i < each; ++i)
+            Channel(l, p, first + i, mean, rate).forward(x + i * places, p.at(l.y) + g * n + i * places);
     }
 }
 
 BACKWARD(group_norm) {
-    const float* const scale = p.parameter(l.weight);
-    float *const dscale = p.gradient(l.weight), *const dshift = p.gradient(l.bias);
+    const int64_t each = l.channels / l.size, places = l.height * l.width, n = each * places;
     const Vector *const x = p.at(l.x), *const stats = p.at(l.saved), *const dy = p.at(l.dy);
-    Vector* const dx = p.at(l.dx);
-    const bool more = p.more || l.again;
-    const int64_t each = l.channels / l.size, places = l.height * l.width;
-    const float n = float(each * places);
-    const auto store = [&](float* to, Vector s) { *to = more ? *to + sum(s) : sum(s); };
-    for (int64_t g = 0; g < l.size; ++g) {
+    Vector *const dscale = p.at(l.spare), *const dshift = dscale + l.channels;  // by sample
+    std::fill_n(dscale, 2 * l.channels, Vector{});
+    for (int64_t g = 0; g < p.slices * l.size; ++g) {
         const Vector mean = stats[2 * g], rate = stats[2 * g + 1];
+        const int64_t first = g % l.size * each;
         Vector total = {}, along = {};
-        for (int64_t c = g * each; c < (g + 1) * each; ++c) {
-            Vector t = {}, a = {};
-            for (int64_t i = c * places; i < (c + 1) * places; ++i) {
-                t += dy[i];
-                a += dy[i] * (x[i] - mean);
-            }
-            a *= rate;
-            store(dscale + c, a);
-            store(dshift + c, t);
-            total += scale[c] * t;
-            along += scale[c] * a;
+        for (int64_t c = first, at = g * n; c < first + each; ++c, at += places) {
+            const auto [of_shift, of_scale] = Channel(l, p, c, mean, rate).parameter_gradients(x + at, dy + at);
+            dshift[c] += of_shift, dscale[c] += of_scale;
+            total += p.row[l.weight + c] * of_shift, along += p.row[l.weight + c] * of_scale;
         }
-        if (!dx) continue;
-        const Vector slope = -rate * rate * along / n, shift = -rate * total / n;
-        for (int64_t c = g * each; c < (g + 1) * each; ++c)
-            for (int64_t i = c * places; i < (c + 1) * places; ++i)
-                dx[i] = scale[c] * rate * dy[i] + (x[i] - mean) * slope + shift;
+        total /= float(n), along /= float(n);
+        for (int64_t c = first, at = g * n; l.dx != NONE && c < first + each; ++c, at += places)
+            Channel(l, p, c, mean, rate).backward(x + at, dy + at, total, along, p.at(l.dx) + at);
+    }
+    for (int64_t c = 0; c < l.channels; ++c) l.store(p, l.weight + c, dscale[c]), l.store(p, l.bias + c, dshift[c]);
+}
+
+// Batch normalisation by the statistics of the batch, which must be one pass. It saves the mean and
+// 1 / standard deviation of each channel as two lanes; `shift` is the epsilon.
+FORWARD(batch_norm) {
+    const int64_t places = l.height * l.width;
+    for (int64_t c = 0; c < l.channels; ++c) {
+        const auto x = [&](int64_t s) { return p.at(l.x) + s * l.inputs() + c * places; };
+        const auto mean_of = [&](auto sum_of_slice) {
+            Vector total = {};
+            for (int64_t s = 0; s < p.slices; ++s) total += p.samples(s) ? sum_of_slice(x(s)) : Vector{};
+            return splat(sum(total) / float(p.batch * places));
+        };
+        const Vector mean = mean_of([&](const Vector* v) { return sum_of(places, [=](int64_t i) { return v[i]; }); });
+        const Vector variance = mean_of([&](const Vector* v) { return sum_of_squares(v, places, mean); });
+        const Vector rate = 1.0f / root(variance + l.shift);
+        if (Vector* const stats = p.at(l.saved)) stats[c] = lanes() == 0 ? mean : rate;
+        const Channel channel(l, p, c, mean, rate);
+        for (int64_t s = 0; s < p.slices; ++s) channel.forward(x(s), p.at(l.y) + s * l.inputs() + c * places);
+    }
+}
+
+BACKWARD(batch_norm) {
+    const int64_t places = l.height * l.width;
+    const Vector *const x = p.at(l.x), *const stats = p.at(l.saved), *const dy = p.at(l.dy);
+    for (int64_t c = 0; c < l.channels; ++c) {
+        const Channel channel(l, p, c, splat(stats[c][0]), splat(stats[c][1]));
+        Vector dshift = {}, dscale = {};
+        for (int64_t s = 0, at = c * places; s < p.slices; ++s, at += l.inputs()) {
+            const auto [of_shift, of_scale] = channel.parameter_gradients(x + at, dy + at);
+            dshift += of_shift, dscale += of_scale;
+        }
+        if (l.weight != NONE) l.store(p, l.weight + c, dscale);
+        if (l.bias != NONE) l.store(p, l.bias + c, dshift);
+        const float share = (l.weight == NONE ? 1.0f : p.row[l.weight + c]) / float(p.batch * places);
+        const Vector total = splat(share * sum(dshift)), along = splat(share * sum(dscale));
+        // Lanes without a sample have a gradient of zero, and must keep it.
+        for (int64_t s = 0, at = c * places; l.dx != NONE && s < p.slices; ++s, at += l.inputs())
+            channel.backward(x + at, dy + at, p.samples(s) ? total : Vector{}, p.samples(s) ? along : Vector{},
+                             p.at(l.dx) + at);
     }
 }
 

@@ -20,6 +20,9 @@ namespace teleport {
 // The same with all that it calls inline, so that arrays which lambdas share stay in registers.
 #define WHOLE [[gnu::noinline, gnu::flatten]] inline
 
+// For small functions whose arguments must stay in registers, or must be known to the compiler.
+#define ALWAYS_INLINE [[gnu::always_inline]] inline
+
 // A loop over an array of registers: GCC unrolls at most 16 turns by itself, and would keep the
 // array in memory.
 #define UNROLLED _Pragma("GCC unroll 24")
@@ -98,7 +101,7 @@ inline void put(float* to, Vector v, int64_t n) {
 }
 
 // Return the lanes J of a and b, whose lanes are numbered one after the other.
-template <int... J> [[gnu::always_inline]] inline Vector shuffled(Vector a, Vector b) {
+template <int... J> ALWAYS_INLINE Vector shuffled(Vector a, Vector b) {
 #if defined(__clang__) || __GNUC__ >= 12
     return __builtin_shufflevector(a, b, J...);
 #else
@@ -136,6 +139,16 @@ inline float sum(Vector v) {
     return folded<V / 2>(v, std::make_integer_sequence<int, V>())[0];
 }
 
+// The sum of term(0) .. term(n - 1), in four parts, so that no addition waits for the one before.
+template <class Term> inline Vector sum_of(int64_t n, const Term& term) {
+    Vector parts[4] = {};
+    int64_t i = 0;
+    for (; i + 4 <= n; i += 4)
+        for (int j = 0; j < 4; ++j) parts[j] += term(i + j);
+    for (; i < n; ++i) parts[0] += term(i);
+    return (parts[0] + parts[1]) + (parts[2] + parts[3]);
+}
+
 // The ReLU, which keeps a NaN, and the part of a gradient that passes it if its result was y.
 inline Vector positive(Vector x) {
 #if defined(__AVX__) && VECTOR_BYTES == 32  // GCC would compare and blend
@@ -164,7 +177,7 @@ inline Vector root(Vector v) {
 }
 
 // Calls body(row, column) for a grid of registers, without a loop.
-template <int R, int N, class Body> [[gnu::always_inline]] inline void in_grid(const Body& body) {
+template <int R, int N, class Body> ALWAYS_INLINE void in_grid(const Body& body) {
     UNROLLED for (int r = 0; r < R; ++r)
         UNROLLED for (int n = 0; n < N; ++n) body(r, n);
 }

@@ -1,0 +1,59 @@
+"""Chooses the algorithm of a convolution by its shape, from an estimate of each one's time.
+
+Algorithms round differently, so the choice never depends on a clock, the batch or the processor.
+Times are those for one sample, in units of the time that the direct algorithm takes for a product.
+"""
+
+from __future__ import annotations
+
+import math
+
+from teleport_bench.native.graph import Operation
+
+DIRECT = "direct_convolution"
+UNFOLDED = "unfolded_convolution"
+
+WINOGRAD = {"winograd_2_3": (2, 3), "winograd_4_3": (4, 3), "winograd_4_5": (4, 5)}
+"""The side of a tile and of the kernel, by the algorithm's name in csrc/convolution.hpp."""
+
+# The time for each product of the matrices of csrc/products.hpp, for transforming each of their
+# inputs and outputs, and for transforming each weight. They were fitted to 23 layers on AVX2.
+PER_PRODUCT = 0.9
+PER_ACTIVATION = 7.0
+PER_WEIGHT = 1.6
+
+LANES = 8
+"""The gradient of the weights takes as long for fewer channels as for a register of them."""
+
+SLICES = 4
+"""How many registers of samples share one transform of the weights, if the batch has as many."""
+
+
+def algorithm_of(convolution: Operation) -> str:
+    """Return the name of the fastest algorithm that can compute a convolution."""
+    times = times_of(convolution, SLICES)
+    return min(times, key=times.__getitem__)
+
+
+def times_of(convolution: Operation, slices: int) -> dict[str, float]:
+    """Estimate the time of each algorithm that can compute a convolution, in passes of `slices`."""
+    channels = convolution.input_shape[0]
+    filters, height, width = convolution.output_shape
+
+    def by_products(matrices: int, side: int, depth: int) -> float:
+        tiles = math.ceil(height / side) * math.ceil(width / side)
+        weights = filters * LANES * math.ceil(depth / LANES)
+        of_tile = PER_PRODUCT * weights + PER_ACTIVATION * (depth + filters)
+        return matrices * (tiles * of_tile + PER_WEIGHT * weights / slices)
+
+    down, across = convolution.windows
+    times = {UNFOLDED: by_products(1, 1, channels * down.size * across.size)}
+    if down.size != across.size or down.stride > 1 or across.stride > 1:
+        return times
+    # With a kernel of one place, the direct algorithm uses each input that it loads only once.
+    if down == across and down.padding < down.size > 1:
+        times[DIRECT] = convolution.products
+    for name, (side, size) in WINOGRAD.items():
+        if size == down.size:
+            times[name] = by_products((side + size - 1) ** 2, side, channels)
+    return times
