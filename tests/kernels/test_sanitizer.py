@@ -29,7 +29,11 @@ def test_a_read_past_the_end():
     [
         *("kernels/test_cpu.py", "kernels/test_ops.py", "kernels/test_gate.py"),
         *("native/test_native.py", "native/test_stages.py", "engine/test_round_gate.py"),
-        *("native/test_traced_graphs.py", "gradients/test_lowering.py"),
+        *(
+            "native/test_traced_graphs.py",
+            "native/test_convolutions.py",
+            "gradients/test_lowering.py",
+        ),
         *(
             "native/test_convex_gradients.py",
             "native/test_double_rounds.py",
