@@ -20,10 +20,11 @@ from teleport_bench.gradients.branches import takes_same_branch
 from teleport_bench.gradients.choose import Plan, choose, reference_of
 from teleport_bench.gradients.examine import Examined, Task, examine
 from teleport_bench.gradients.footprint import LARGE, Footprint, footprint_of
-from teleport_bench.gradients.lowering import CPU, Lowering
+from teleport_bench.gradients.lowering import Lowering
 from teleport_bench.gradients.module import ModuleRows
 from teleport_bench.gradients.reference import Reference
 from teleport_bench.models.plain import Tree
+from teleport_bench.native.calls import CPU
 
 TRIAL_BATCH_SIZE = 8
 """The largest batch size with which a module is tested, unless larger ones take another branch."""

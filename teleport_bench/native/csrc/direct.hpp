@@ -86,7 +86,8 @@ inline void direct_forward(const Layer& l, const Pass& p) {
     const Convolution convolution{l.channels, l.height, l.width + 2 * l.padding, l.filters, l.out_height,
                                   l.out_width, K, l.padding, l.channels * K * K, K * K, 1};
     for (int64_t s = 0; s < p.slices; ++s) {
-        const Vector* const x = padded(p.at(l.x) + s * l.inputs(), l.channels * l.height, l.width, l.padding);
+        const Vector* const x =
+            padded(p.at(l.x) + s * l.inputs(), l.channels * l.height, l.width, l.padding);
         convolution.run(x, p.parameter(l.weight), p.parameter(l.bias), p.at(l.y) + s * l.outputs());
     }
 }

@@ -57,7 +57,7 @@ struct Layer {
     int64_t inputs() const { return channels * height * width; }
     int64_t outputs() const { return filters * out_height * out_width; }
 
-    // Write the gradient of one parameter, given by sample, or add it to that of earlier passes and layers.
+    // Write the gradient of one parameter, which is given by sample, as `Pass` asks for it.
     void store(const Pass& p, int64_t offset, Vector gradients) const {
         const float total = p.more || again ? p.grad[offset] + sum(gradients) : sum(gradients);
         p.grad[offset] = p.lr ? p.row[offset] - rounded(splat(*p.lr * total))[0] : total;

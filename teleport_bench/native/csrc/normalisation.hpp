@@ -40,7 +40,8 @@ struct Channel {
     void backward(const Vector* x, const Vector* dy, Vector total, Vector along, Vector* dx) const {
         const Channel c = *this;
         const Vector slope = -rate * rate * along, offset = -rate * total;
-        for (int64_t i = 0; i < c.places; ++i) dx[i] = dy[i] * c.factor + ((x[i] - c.mean) * slope + offset);
+        for (int64_t i = 0; i < c.places; ++i)
+            dx[i] = dy[i] * c.factor + ((x[i] - c.mean) * slope + offset);
     }
 };
 
@@ -73,7 +74,8 @@ BACKWARD(group_norm) {
         const int64_t first = g % l.size * each;
         Vector total = {}, along = {};
         for (int64_t c = first, at = g * n; c < first + each; ++c, at += places) {
-            const auto [of_shift, of_scale] = Channel(l, p, c, mean, rate).parameter_gradients(x + at, dy + at);
+            const auto [of_shift, of_scale] =
+                Channel(l, p, c, mean, rate).parameter_gradients(x + at, dy + at);
             dshift[c] += of_shift, dscale[c] += of_scale;
             total += p.row[l.weight + c] * of_shift, along += p.row[l.weight + c] * of_scale;
         }
@@ -81,7 +83,8 @@ BACKWARD(group_norm) {
         for (int64_t c = first, at = g * n; l.dx != NONE && c < first + each; ++c, at += places)
             Channel(l, p, c, mean, rate).backward(x + at, dy + at, total, along, p.at(l.dx) + at);
     }
-    for (int64_t c = 0; c < l.channels; ++c) l.store(p, l.weight + c, dscale[c]), l.store(p, l.bias + c, dshift[c]);
+    for (int64_t c = 0; c < l.channels; ++c)
+        l.store(p, l.weight + c, dscale[c]), l.store(p, l.bias + c, dshift[c]);
 }
 
 // Batch normalisation by the statistics of the batch, which must be one pass. It saves the mean and
@@ -95,12 +98,14 @@ FORWARD(batch_norm) {
             for (int64_t s = 0; s < p.slices; ++s) total += p.samples(s) ? sum_of_slice(x(s)) : Vector{};
             return splat(sum(total) / float(p.batch * places));
         };
-        const Vector mean = mean_of([&](const Vector* v) { return sum_of(places, [=](int64_t i) { return v[i]; }); });
+        const Vector mean =
+            mean_of([&](const Vector* v) { return sum_of(places, [=](int64_t i) { return v[i]; }); });
         const Vector variance = mean_of([&](const Vector* v) { return sum_of_squares(v, places, mean); });
         const Vector rate = 1.0f / root(variance + l.shift);
         if (Vector* const stats = p.at(l.saved)) stats[c] = lanes() == 0 ? mean : rate;
         const Channel channel(l, p, c, mean, rate);
-        for (int64_t s = 0; s < p.slices; ++s) channel.forward(x(s), p.at(l.y) + s * l.inputs() + c * places);
+        for (int64_t s = 0; s < p.slices; ++s)
+            channel.forward(x(s), p.at(l.y) + s * l.inputs() + c * places);
     }
 }
 
@@ -120,8 +125,8 @@ BACKWARD(batch_norm) {
         const Vector total = splat(share * sum(dshift)), along = splat(share * sum(dscale));
         // Lanes without a sample have a gradient of zero, and must keep it.
         for (int64_t s = 0, at = c * places; l.dx != NONE && s < p.slices; ++s, at += l.inputs())
-            channel.backward(x + at, dy + at, p.samples(s) ? total : Vector{}, p.samples(s) ? along : Vector{},
-                             p.at(l.dx) + at);
+            channel.backward(x + at, dy + at, p.samples(s) ? total : Vector{},
+                             p.samples(s) ? along : Vector{}, p.at(l.dx) + at);
     }
 }
 

@@ -20,7 +20,9 @@ struct Matrix {
     int64_t rows;  // of a panel in memory; a product may use fewer
 
     // Return the n-th register of a row.
-    Vector* at(int64_t row, uint64_t n) const { return data + (n / PANEL * rows + row) * PANEL + n % PANEL; }
+    Vector* at(int64_t row, uint64_t n) const {
+        return data + (n / PANEL * rows + row) * PANEL + n % PANEL;
+    }
     Matrix from(int64_t row) const { return {at(row, 0), rows}; }
 };
 
@@ -72,7 +74,8 @@ template <bool Transposed> struct Product {
     // Tiles of two heights cover the usual numbers of rows, such as 16 = 6 + 6 + 4.
     template <int N> void column(int64_t row, int64_t end, int64_t n) const {
         constexpr int TALL = WIDE_TILE / PANEL, LOW = TILE / N;
-        for (; N == PANEL && end - row >= TALL && end - row != 2 * LOW; row += TALL) tile<TALL, PANEL>(row, n);
+        for (; N == PANEL && end - row >= TALL && end - row != 2 * LOW; row += TALL)
+            tile<TALL, PANEL>(row, n);
         in_tiles<LOW>(end, [&](int64_t r, auto tall) { tile<tall.value, N>(r, n); }, row);
     }
 
@@ -94,7 +97,8 @@ WHOLE void transpose(Matrix from, int64_t rows, int64_t registers, Matrix to) {
             if (row + V <= rows)
                 UNROLLED for (int i = 0; i < V; ++i) block[i] = source[i * PANEL];
             else
-                UNROLLED for (int i = 0; i < V; ++i) block[i] = row + i < rows ? source[i * PANEL] : Vector{};
+                UNROLLED for (int i = 0; i < V; ++i)
+                    block[i] = row + i < rows ? source[i * PANEL] : Vector{};
             transpose(block);
             Vector* const target = to.at(n * V, row / V);
             UNROLLED for (int i = 0; i < V; ++i) target[i * PANEL] = block[i];

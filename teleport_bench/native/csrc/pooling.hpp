@@ -95,7 +95,8 @@ struct Window {
 // Calls visit(output, its window). Without a size, the windows adapt to the size of the output.
 template <class Visit> inline void windows(const Layer& l, int64_t slices, Visit visit) {
     using Span = std::pair<int64_t, int64_t>;
-    const auto spans = [](int64_t inputs, int64_t outputs, int64_t size, int64_t stride, int64_t padding) {
+    const auto spans = [](int64_t inputs, int64_t outputs, int64_t size, int64_t stride,
+                          int64_t padding) {
         return [=](int64_t i) -> Span {
             if (!size) return {i * inputs / outputs, ((i + 1) * inputs + outputs - 1) / outputs};
             const int64_t first = i * stride - padding;
@@ -109,7 +110,8 @@ template <class Visit> inline void windows(const Layer& l, int64_t slices, Visit
             const auto [top, bottom] = down(r);
             for (int64_t q = 0; q < l.out_width; ++q, ++o) {
                 const auto [left, right] = across(q);
-                const float divisor = float(l.size ? l.size * l.size_across : (bottom - top) * (right - left));
+                const float divisor =
+                    float(l.size ? l.size * l.size_across : (bottom - top) * (right - left));
                 visit(o, Window{c * l.height * l.width, l.width, top, bottom, left, right, divisor});
             }
         }

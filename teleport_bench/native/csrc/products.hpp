@@ -15,7 +15,7 @@
 namespace teleport {
 
 // Consecutive filters, or rows of X.
-struct Range {
+struct Interval {
     int64_t first, count;
 
     int64_t end() const { return first + count; }
@@ -30,29 +30,31 @@ struct Chunk {
     int64_t count;
 };
 
-// Each transform has a transposed one for gradients. Row 0 of the matrices belongs to the first of a
-// range. `input_back` adds to dx, since tiles share inputs.
+// Each transform has a transposed one for gradients. Row 0 of the matrices belongs to the first of an
+// interval. `input_back` adds to dx, since tiles share inputs.
 struct Scheme {
     const Layer& l;
     int64_t matrices;  // how many products there are
     int64_t side;      // of a tile
     int64_t depth;     // rows of X
 
-    virtual void input(const Vector* x, const Chunk&, Range rows, Matrices X) const = 0;
-    virtual void input_back(Vector* dx, const Chunk&, Range rows, Matrices dX) const = 0;
-    virtual void output(Vector* y, const float* bias, const Chunk&, Range filters, Matrices Y) const = 0;
+    virtual void input(const Vector* x, const Chunk&, Interval rows, Matrices X) const = 0;
+    virtual void input_back(Vector* dx, const Chunk&, Interval rows, Matrices dX) const = 0;
+    virtual void output(Vector* y, const float* bias, const Chunk&, Interval filters,
+                        Matrices Y) const = 0;
     virtual void output_back(const Vector* dy, const Chunk&, Matrices dY) const = 0;
-    virtual void weights(const float* w, Range filters, Range rows, Matrices W) const = 0;
-    virtual void weights_back(float* dw, bool more, Range filters, Range rows, Matrices dW) const = 0;
+    virtual void weights(const float* w, Interval filters, Interval rows, Matrices W) const = 0;
+    virtual void weights_back(float* dw, bool more, Interval filters, Interval rows,
+                              Matrices dW) const = 0;
 
   protected:
     Scheme(const Layer& l, int64_t matrices, int64_t side, int64_t depth)
         : l(l), matrices(matrices), side(side), depth(depth) {}
 };
 
-// Calls body(range) over 0 .. n - 1 in ranges of `most`.
-template <class Body> inline void in_ranges(int64_t n, int64_t most, const Body& body) {
-    for (int64_t first = 0; first < n; first += most) body(Range{first, std::min(most, n - first)});
+// Calls body(interval) over 0 .. n - 1 in intervals of `most`.
+template <class Body> inline void in_intervals(int64_t n, int64_t most, const Body& body) {
+    for (int64_t first = 0; first < n; first += most) body(Interval{first, std::min(most, n - first)});
 }
 
 // Computes one layer in one pass, in blocks that stay in the cache.
@@ -84,11 +86,12 @@ class Products {
         return std::min(tiles, size);
     }
 
-    Chunk chunk_of(Range numbers) const {
+    Chunk chunk_of(Interval numbers) const {
         Chunk chunk;
         chunk.count = numbers.count;
         for (int64_t i = 0, t = numbers.first; i < numbers.count; ++i, ++t)
-            chunk.tiles[i] = {t / in_slice, t % in_slice / across * scheme.side, t % across * scheme.side};
+            chunk.tiles[i] = {t / in_slice, t % in_slice / across * scheme.side,
+                              t % across * scheme.side};
         return chunk;
     }
 
@@ -100,7 +103,7 @@ class Products {
 
     // Return the memory for a block of W or dW. With one chunk no block is needed again, so all blocks
     // share their memory, and large weights are never stored in their transformed form.
-    template <class Use> Matrices block(Range filters, Range rows) const {
+    template <class Use> Matrices block(Interval filters, Interval rows) const {
         const int64_t in_line = divided_up(scheme.depth, ROWS), registers = divided_up(block_rows, V);
         if (chunk_size == tiles) return memory<Use>(block_filters, registers);
         Matrices all = memory<Use>(block_filters, registers, divided_up(l.filters, FILTERS) * in_line);
@@ -108,7 +111,7 @@ class Products {
         return {all[number * scheme.matrices], all.pitch};
     }
 
-    Matrices weights(Range numbers, Range filters, Range rows) const {
+    Matrices weights(Interval numbers, Interval filters, Interval rows) const {
         const Matrices W = block<Weights>(filters, rows);
         if (numbers.first == 0) scheme.weights(p.parameter(l.weight), filters, rows, W);
         return W;
@@ -129,14 +132,15 @@ class Products {
     ONCE void forward() const {
         const Matrices X = memory<Inputs>(scheme.depth, chunk_size);
         const Matrices Y = memory<Outputs>(block_filters, chunk_size);
-        in_ranges(tiles, chunk_size, [&](Range numbers) {
+        in_intervals(tiles, chunk_size, [&](Interval numbers) {
             const Chunk chunk = chunk_of(numbers);
             scheme.input(p.at(l.x), chunk, {0, scheme.depth}, X);
-            in_ranges(l.filters, FILTERS, [&](Range filters) {
-                in_ranges(scheme.depth, ROWS, [&](Range rows) {
+            in_intervals(l.filters, FILTERS, [&](Interval filters) {
+                in_intervals(scheme.depth, ROWS, [&](Interval rows) {
                     const Matrices W = weights(numbers, filters, rows), some = X.from(rows.first);
                     for (int64_t i = 0; i < scheme.matrices; ++i)
-                        Product<false>{Y[i], W[i], some[i], filters.count, rows.count, chunk.count, rows.first > 0}
+                        Product<false>{Y[i], W[i], some[i], filters.count, rows.count, chunk.count,
+                                       rows.first > 0}
                             .run();
                 });
                 scheme.output(p.at(l.y), p.parameter(l.bias), chunk, filters, Y);
@@ -151,12 +155,12 @@ class Products {
         const Matrices X = memory<Inputs>(block_rows, chunk_size), dX = X;
         Matrices turned = memory<Turned>(chunk_size * V, divided_up(block_rows, V));
         if (l.filters <= FILTERS) turned.pitch = 0;  // each is only used once
-        in_ranges(tiles, chunk_size, [&](Range numbers) {
+        in_intervals(tiles, chunk_size, [&](Interval numbers) {
             const Chunk chunk = chunk_of(numbers);
             scheme.output_back(p.at(l.dy), chunk, dY);
-            in_ranges(scheme.depth, ROWS, [&](Range rows) {
+            in_intervals(scheme.depth, ROWS, [&](Interval rows) {
                 scheme.input(p.at(l.x), chunk, rows, X);
-                in_ranges(l.filters, FILTERS, [&](Range filters) {
+                in_intervals(l.filters, FILTERS, [&](Interval filters) {
                     const Matrices W = dx ? weights(numbers, filters, rows) : Matrices{};
                     // with one chunk, each dW takes the place of its W
                     const Matrices dW = chunk_size == tiles ? block<Weights>(filters, rows)

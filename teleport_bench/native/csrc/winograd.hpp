@@ -43,7 +43,8 @@ template <int N> constexpr Transform<N, N> polynomials() {
     for (int i = 0; i < N; ++i) {
         double row[N] = {1};
         for (int j = 0; j < N - 1; ++j)
-            for (int c = N - 1; j != i && c >= 0; --c) row[c] = (c ? row[c - 1] : 0) - point(N, j) * row[c];
+            for (int c = N - 1; j != i && c >= 0; --c)
+                row[c] = (c ? row[c - 1] : 0) - point(N, j) * row[c];
         for (int c = 0; c < N; ++c) matrix.at[i][c] = float(row[c]);
     }
     return matrix;
@@ -57,7 +58,8 @@ template <int N, class Factor, class Value> ALWAYS_INLINE Vector combination(Fac
     UNROLLED for (int i = 0; i < N; ++i)
         if (factor(i) == 1) total = terms++ ? total + value(i) : value(i);
     UNROLLED for (int i = 0; i < N; ++i)
-        if (factor(i) != 0 && factor(i) != 1) total = terms++ ? total + factor(i) * value(i) : factor(i) * value(i);
+        if (factor(i) != 0 && factor(i) != 1)
+            total = terms++ ? total + factor(i) * value(i) : factor(i) * value(i);
     return total;
 }
 
@@ -67,7 +69,8 @@ template <const auto& T, class In, class Out> ALWAYS_INLINE void to_points(In in
     Vector v[C];
     UNROLLED for (int c = 0; c < C; ++c) v[c] = in(c);
     const auto part = [&](int i, int parity) {
-        return combination<C>([&](int c) { return c % 2 == parity ? T.at[i][c] : 0; }, [&](int c) { return v[c]; });
+        return combination<C>([&](int c) { return c % 2 == parity ? T.at[i][c] : 0; },
+                              [&](int c) { return v[c]; });
     };
     out(0, part(0, 0));
     UNROLLED for (int i = 1; i < N - 1; i += 2) {
@@ -101,7 +104,8 @@ template <const auto& T, class Has, class In>
 ALWAYS_INLINE void to_matrices(Vector* to, int64_t pitch, Has has_column, In in) {
     constexpr int N = T.POINTS, C = T.COLUMNS;
     Vector half[N][C];
-    const Vector zero = rounded(Vector{});  // if GCC knew it, it would not fuse the second half's products
+    // If GCC knew this value, it would not fuse the products of the second half.
+    const Vector zero = rounded(Vector{});
     UNROLLED for (int c = 0; c < C; ++c)
         if (has_column(c))
             to_points<T>([&](int r) { return in(r, c); }, [&](int i, Vector v) { half[i][c] = v; });
@@ -137,11 +141,13 @@ template <int S> struct Patch {
     // outside: S registers, which stand for each row above and below the image.
     Patch(const Vector* image, int64_t height, int64_t width, int64_t top, int64_t left, Vector* outside)
         : left(left), width(width) {
+        Vector* const corner = const_cast<Vector*>(image) + top * width + left;
         UNROLLED for (int r = 0; r < S; ++r)
-            rows[r] = uint64_t(top + r) < uint64_t(height) ? const_cast<Vector*>(image) + (top + r) * width + left
-                                                           : outside;
+            rows[r] = uint64_t(top + r) < uint64_t(height) ? corner + r * width : outside;
     }
-    bool operator()(int c) const { return uint64_t(left + c) < uint64_t(width); }  // is this column inside?
+
+    // Return whether a column is inside of the image.
+    bool operator()(int c) const { return uint64_t(left + c) < uint64_t(width); }
 };
 
 template <int M, int K> class Winograd : public Scheme {
@@ -152,9 +158,11 @@ template <int M, int K> class Winograd : public Scheme {
 
     // Calls visit(patch, register of the first matrix, channel) for S x S patches of some channels.
     template <int S, class Visit>
-    void each_patch(const Vector* images, const Chunk& chunk, Range channels, Matrix first, Visit visit) const {
+    void each_patch(const Vector* images, const Chunk& chunk, Interval channels, Matrix first,
+                    Visit visit) const {
         constexpr bool IS_INPUT = S == N;
-        const int64_t height = IS_INPUT ? l.height : l.out_height, width = IS_INPUT ? l.width : l.out_width;
+        const int64_t height = IS_INPUT ? l.height : l.out_height;
+        const int64_t width = IS_INPUT ? l.width : l.out_width;
         const int64_t in_slice = IS_INPUT ? l.channels : l.filters;
         const int64_t above = IS_INPUT ? l.padding : 0, before = IS_INPUT ? l.padding_across : 0;
         Vector outside[S] = {};
@@ -167,13 +175,15 @@ template <int M, int K> class Winograd : public Scheme {
             }
     }
 
-    // Calls visit(offset in w, register of the first matrix, count) for the kernels of count <= V channels.
-    template <class Visit> void each_kernel(const float* w, Range filters, Range rows, Matrix first, Visit visit) const {
+    // Calls visit(offset in w, register of the first matrix, count) for count <= V channels.
+    template <class Visit>
+    void each_kernel(const float* w, Interval filters, Interval rows, Matrix first, Visit visit) const {
         for (int64_t f = 0; f < filters.count; ++f)
             for (int64_t i = 0; i < rows.count; i += V) {
                 const int64_t offset = ((filters.first + f) * depth + rows.first + i) * TAPS;
                 // The processor does not foresee the jumps between filters: ask for a later one's lines.
-                UNROLLED for (int j = 0; j < V * TAPS; j += 16) __builtin_prefetch(w + offset + 2 * depth * TAPS + j);
+                UNROLLED for (int j = 0; j < V * TAPS; j += 16)
+                    __builtin_prefetch(w + offset + 2 * depth * TAPS + j);
                 i + V <= rows.count ? visit(offset, first.at(f, i / V), Size<V>())
                                     : visit(offset, first.at(f, i / V), rows.count - i);
             }
@@ -184,21 +194,25 @@ template <int M, int K> class Winograd : public Scheme {
   public:
     explicit Winograd(const Layer& l) : Scheme(l, N * N, M, l.channels) {}
 
-    [[gnu::flatten]] void input(const Vector* x, const Chunk& chunk, Range rows, Matrices X) const override {
+    [[gnu::flatten]] void input(const Vector* x, const Chunk& chunk, Interval rows,
+                                Matrices X) const override {
         each_patch<N>(x, chunk, rows, X[0], [&](const Patch<N>& patch, Vector* to, int64_t) {
             to_matrices<B>(to, X.pitch, patch, [&](int r, int c) { return patch.rows[r][c]; });
         });
     }
-    [[gnu::flatten]] void input_back(Vector* dx, const Chunk& chunk, Range rows, Matrices dX) const override {
+    [[gnu::flatten]] void input_back(Vector* dx, const Chunk& chunk, Interval rows,
+                                     Matrices dX) const override {
         each_patch<N>(dx, chunk, rows, dX[0], [&](const Patch<N>& patch, const Vector* from, int64_t) {
-            from_matrices<B>(from, dX.pitch, patch, [&](int r, int c, Vector v) { patch.rows[r][c] += v; });
+            from_matrices<B>(from, dX.pitch, patch,
+                             [&](int r, int c, Vector v) { patch.rows[r][c] += v; });
         });
     }
-    [[gnu::flatten]] void output(Vector* y, const float* bias, const Chunk& chunk, Range filters,
+    [[gnu::flatten]] void output(Vector* y, const float* bias, const Chunk& chunk, Interval filters,
                                  Matrices Y) const override {
         each_patch<M>(y, chunk, filters, Y[0], [&](const Patch<M>& patch, const Vector* from, int64_t f) {
             const Vector shift = splat(bias ? bias[f] : 0.0f);
-            from_matrices<A>(from, Y.pitch, patch, [&](int r, int c, Vector v) { patch.rows[r][c] = v + shift; });
+            from_matrices<A>(from, Y.pitch, patch,
+                             [&](int r, int c, Vector v) { patch.rows[r][c] = v + shift; });
         });
     }
     [[gnu::flatten]] void output_back(const Vector* dy, const Chunk& chunk, Matrices dY) const override {
@@ -208,18 +222,22 @@ template <int M, int K> class Winograd : public Scheme {
     }
 
     // Kernels are transposed, so that the lanes of a register are channels.
-    [[gnu::flatten]] void weights(const float* w, Range filters, Range rows, Matrices W) const override {
+    [[gnu::flatten]] void weights(const float* w, Interval filters, Interval rows,
+                                  Matrices W) const override {
         each_kernel(w, filters, rows, W[0], [&](int64_t offset, Vector* to, auto count) {
             Vector taps[BLOCKS][V];
             UNROLLED for (int b = 0; b < BLOCKS; ++b) {
+                const int n = std::min(V, TAPS - b * V);
                 UNROLLED for (int i = 0; i < V; ++i)
-                    taps[b][i] = i < count ? get(w + offset + i * TAPS + b * V, std::min(V, TAPS - b * V)) : Vector{};
+                    taps[b][i] = i < count ? get(w + offset + i * TAPS + b * V, n) : Vector{};
                 transpose(taps[b]);
             }
-            to_matrices<G>(to, W.pitch, always, [&](int r, int c) { return taps[(r * K + c) / V][(r * K + c) % V]; });
+            to_matrices<G>(to, W.pitch, always,
+                           [&](int r, int c) { return taps[(r * K + c) / V][(r * K + c) % V]; });
         });
     }
-    [[gnu::flatten]] void weights_back(float* dw, bool more, Range filters, Range rows, Matrices dW) const override {
+    [[gnu::flatten]] void weights_back(float* dw, bool more, Interval filters, Interval rows,
+                                       Matrices dW) const override {
         each_kernel(dw, filters, rows, dW[0], [&](int64_t offset, const Vector* from, auto count) {
             Vector taps[BLOCKS][V] = {};
             from_matrices<G>(from, dW.pitch, always,
