@@ -29,6 +29,9 @@ PER_MODEL = 3e7
 PER_ACTIVATION = 20
 PER_WEIGHT = {"convolution": 40, "linear": 15, "transposed_linear": 15}
 
+PER_PRODUCT = 0.85
+"""The time of a product in torch's convolutions, which come nearer to the processor's peak."""
+
 
 def is_wasteful(graph: Graph, batch_size: int) -> bool:
     """Tell whether torch is expected to compute a gradient faster than C++.
@@ -51,7 +54,7 @@ def is_wasteful(graph: Graph, batch_size: int) -> bool:
         if operation.kind == "convolution":
             times = times_of(operation, min(slices, slices_of(graph)))
             computed += times[algorithm_of(operation)]
-            needed += operation.products
+            needed += PER_PRODUCT * operation.products
         elif operation.input_shape[0] > 1:  # on vectors, the time goes into reading the weights
             computed += operation.products
             needed += operation.products
