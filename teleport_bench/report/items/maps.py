@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import textwrap
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import seaborn as sns
@@ -27,7 +28,7 @@ Values = tuple[Scalar | None, ...]
 WIDTH, LINE, LABELS, HEADINGS = 2.35, 0.17, 1.25, 0.5
 """In inches: the width of a cell, the height of a line in it, and the room for their names."""
 
-LETTERS = 32  # in a line of a cell
+LETTERS = 37  # in a line of a cell
 
 FIRST, AHEAD, LEVEL, BEHIND, UNKNOWN = "#9ec5f0", "#dcebfa", "#eeeeee", "#fbdcc4", "#f8f8f8"
 """The colours of a cell, by how the method in focus stands in it."""
@@ -89,9 +90,15 @@ def contests(results: Results, spec: MapSpec) -> dict[tuple[Values, Values], Con
         return row, tuple(value_of(run.planned_settings, key) for key in spec.columns)
 
     cells = grouped(results.view(spec, [spec.metric]).runs, place)
-    rows, columns = ([*dict.fromkeys(cell[side] for cell in cells)] for side in (0, 1))
-    places = [(row, column) for row in rows for column in columns if (row, column) in cells]
-    return {cell: Contest.of(cells[cell], spec.metric) for cell in places}
+    places = itertools.product(*_rows_and_columns(cells))
+    return {cell: Contest.of(cells[cell], spec.metric) for cell in places if cell in cells}
+
+
+def _rows_and_columns(cells: Collection[tuple[Values, Values]]) -> Iterator[list[Values]]:
+    """Yield the rows and the columns that have a cell; the first setting changes most slowly."""
+    for side in zip(*cells, strict=True):
+        values_by_setting = (dict.fromkeys(values) for values in zip(*side, strict=True))
+        yield [values for values in itertools.product(*values_by_setting) if values in side]
 
 
 def table(results: Results, spec: MapSpec) -> Table:
@@ -126,7 +133,7 @@ def table(results: Results, spec: MapSpec) -> Table:
 def draw(results: Results, spec: MapSpec) -> Drawing:
     """Draw each cell with its winners, coloured by how the method in focus stands."""
     cells = contests(results, spec)
-    rows, columns = ([*dict.fromkeys(cell[side] for cell in cells)] for side in (0, 1))
+    rows, columns = _rows_and_columns(cells)
     n_upper = max(len(_winner_lines(contest)) for contest in cells.values())
     n_lines = n_upper + max(len([*_focus_lines(contest, spec)]) for contest in cells.values()) + 1.2
     look = results.suite.style(spec)
@@ -222,7 +229,7 @@ def _colour(contest: Contest, spec: MapSpec) -> str:
 
 def _legend(spec: MapSpec) -> list[Patch]:
     """Explain the colours."""
-    labels = {FIRST: f"{spec.focus} is first"} if spec.focus else {}
+    labels = {FIRST: f"{spec.focus} has rank 1"} if spec.focus else {}
     if spec.against:
         words = {AHEAD: "ahead of", LEVEL: "tied with", BEHIND: "behind"}
         labels |= {colour: f"{word} {spec.against}" for colour, word in words.items()}
