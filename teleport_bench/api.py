@@ -162,9 +162,13 @@ def rank(
     contests = plan_contests(names, chosen, Path(out))
     for note in notes_on(contests, chosen):
         warnings.warn(f"teleport_bench: {note}", TeleportRuntimeWarning, stacklevel=2)
+    results = []
     for contest in contests:
-        if not contest.is_up_to_date():
+        entry = contest.entry()
+        if not (entry and entry.is_up_to_date):
             run_suite(contest.suite, contest.out, device=device, progress=progress, update=True)
-            if contest.entry() is None:
-                break  # it was interrupted, which is reported below
-    return rank_contests(contests, Path(out))
+            entry = contest.entry()
+        results.append((contest, entry))
+        if entry is None:
+            break  # it was interrupted, which is reported below
+    return rank_contests(results, Path(out))

@@ -49,11 +49,6 @@ class Contest:
         (entry,) = entries_of(self.task, Results.of(stored, records))
         return entry if entry.is_complete else None
 
-    def is_up_to_date(self) -> bool:
-        """Tell whether no run is missing, has failed, or was made by code that has changed."""
-        entry = self.entry()
-        return entry is not None and not entry.outdated and "failed" not in entry.states
-
 
 def users_methods() -> list[str]:
     """Return the names of the algorithms that plugins or scripts have registered."""
@@ -106,11 +101,13 @@ def notes_on(contests: Sequence[Contest], tasks: Sequence[Task]) -> Iterator[str
             )
 
 
-def rank_contests(contests: Sequence[Contest], out: Path, look: StyleSpec = PLAIN) -> Ranking:
+def rank_contests(
+    results: Sequence[tuple[Contest, Entry | None]], out: Path, look: StyleSpec = PLAIN
+) -> Ranking:
     """Rank the results of contests among the baselines, and write the page, figure and tables.
 
     Args:
-        contests: Contests whose runs have been executed.
+        results: Each contest with its `Contest.entry`.
         out: The folder of the ranking.
         look: The style of the figure and tables.
 
@@ -120,11 +117,11 @@ def rank_contests(contests: Sequence[Contest], out: Path, look: StyleSpec = PLAI
     Raises:
         UserError: If runs are missing, or the folder cannot be written.
     """
-    entries = {each.task: baselines(each.task) for each in contests}
+    entries = {contest.task: baselines(contest.task) for contest, _ in results}
     taken = {entry.label for of_task in entries.values() for entry in of_task}
     labels: dict[str, str] = {}
-    for contest in contests:
-        if (entry := contest.entry()) is None:
+    for contest, entry in results:
+        if entry is None:
             raise UserError(
                 f"runs of '{contest.method}' on {contest.task.name} are missing: repeat the "
                 "command to resume"

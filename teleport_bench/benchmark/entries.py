@@ -55,6 +55,11 @@ class Entry:
         """Whether all of its runs have been executed."""
         return "missing" not in self.states
 
+    @property
+    def is_up_to_date(self) -> bool:
+        """Whether no run is missing, has failed, or was made by code that has changed."""
+        return self.is_complete and not self.outdated and "failed" not in self.states
+
     def results(self, task: Task) -> list[Result]:
         """Return the score of each seed; the worst possible one for a run without any."""
         worst = Result(-task.metric.sign * math.inf, censored=True)

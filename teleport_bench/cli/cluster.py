@@ -83,8 +83,7 @@ def shard(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path)
         )
         return WAITING
     if not options.tuning_only:
-        quoted_folder = shell.quote(str(folder))
-        command = f"teleport-bench merge {quoted_folder}"
+        command = _command_on(folder, "merge", options)
         print(f"when all shards have finished, run: {command}", file=sys.stderr)
     return OK
 
@@ -109,10 +108,15 @@ def submit(options: argparse.Namespace, suite: Suite, folder: Path) -> int:
         store.keep(to_json(suite))
     ids = jobs.submit()
     print(f"submitted as jobs {', '.join(ids)}; scripts and logs: {jobs.folder}")
-    quoted_folder = shell.quote(str(folder))
-    print(f"follow them:  teleport-bench status {quoted_folder}")
+    print(f"follow them:  {_command_on(folder, 'status', options)}")
     print(f"stop them:    scancel {' '.join(ids)}")
     return OK
+
+
+def _command_on(folder: Path, command: str, options: argparse.Namespace) -> str:
+    """Suggest a command that reads a results folder, with the plugins that it needs for that."""
+    plugins = [word for path in options.plugins for word in ("--plugin", str(path))]
+    return shell.join(["teleport-bench", command, str(folder), *plugins])
 
 
 def slurm_jobs(options: argparse.Namespace, suite: Suite, folder: Path) -> JobChain:

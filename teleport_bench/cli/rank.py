@@ -42,11 +42,13 @@ def rank(options: argparse.Namespace) -> int:
         warn(note)
     is_elsewhere = options.shard or ExecutorChoice.parse(options.executor).name == "slurm"
     code = OK
-    is_waiting = False
+    results = []
     for number, contest in enumerate(contests, 1):
-        if not (options.rerun or options.dry_run) and contest.is_up_to_date():
+        entry = None if options.rerun else contest.entry()
+        if entry and entry.is_up_to_date and not options.dry_run:
+            results.append((contest, entry))
             continue
-        if is_elsewhere and (entry := contest.entry()) and entry.outdated:
+        if is_elsewhere and entry and entry.outdated:
             raise UserError(
                 f"the runs of '{contest.method}' on {contest.task.name} are outdated, but shards "
                 f"cannot replace runs: delete {contest.out}, or choose another --out"
@@ -60,14 +62,14 @@ def rank(options: argparse.Namespace) -> int:
                 of_suite, setup, contest.task.suite, contest.suite, shown=()
             )
         code = max(code, status)
-        is_waiting |= bool(is_elsewhere) and contest.entry() is None
+        results.append((contest, None if options.dry_run else contest.entry()))
     if options.dry_run:
         return code
-    if is_waiting:
+    if is_elsewhere and any(entry is None for _, entry in results):
         warn("when all runs have finished, run this command again to get the ranks")
         return WAITING
     look = StyleSpec.model_validate(users_style() | given_style(options.styles))
-    ranking = rank_contests(contests, options.out, look)
+    ranking = rank_contests(results, options.out, look)
     tables = ranking.tables
     settings = [table for name, table in tables.items() if name.startswith("settings-")]
     report.show([*tables.values()] if options.verbose else [*settings, tables["places"]])

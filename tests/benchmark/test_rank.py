@@ -11,6 +11,7 @@ import teleport_bench as tb
 from teleport_bench.benchmark.contests import notes_on, plan_contests
 from teleport_bench.benchmark.tasks import choose_tasks
 from teleport_bench.core import plugins
+from teleport_bench.execution.executors.slurm import JobChain
 
 COPY = """
 import teleport_bench as tb
@@ -96,6 +97,14 @@ def test_slurm_s_jobs_run_the_task_with_only_that_method(bench):
     assert """run leaderboard/quadratic-v1 --set 'method=[{algorithm="copy"}]'""" in out
     assert "--out ranking/methods/copy" in out.replace("\\", "/")
     assert not Path("ranking").exists()
+
+
+def test_the_command_that_follows_slurm_s_jobs_knows_the_plugin(bench, monkeypatch):
+    Path("mine.py").write_text(COPY)
+    monkeypatch.setattr(JobChain, "submit", lambda _: ["1"])
+    outcome = bench("rank", "--plugin", "mine.py", "quadratic", "--executor", "slurm")
+    assert outcome.code == 3
+    assert re.search(r"teleport-bench status \S+quadratic-v1\S? --plugin mine.py\n", outcome.out)
 
 
 @pytest.mark.parametrize(

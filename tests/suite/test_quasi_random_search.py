@@ -275,3 +275,25 @@ def test_shards_reach_the_same_runs_as_one_process(write, run, bench, tmp_path):
 def test_a_setting_that_changes_the_problem_gives_a_warning():
     suite = suite_of("dsgd", **{"problem.sigma2": [0.0, 1.0]})
     assert ["problem.sigma2" in text for text in suite.tuning_warnings] == [True]
+
+
+@pytest.mark.parametrize(
+    ("table", "shown"),
+    [
+        ({}, []),
+        ({"rename": {"algorithm.outer_lr": "outer"}}, ["algorithm.outer_lr"]),
+        ({"columns": ["method", "lr", "topology", "objective_gap"]}, ["topology"]),
+    ],
+)
+def test_the_options_of_many_methods_do_not_push_results_off_a_table(table, shown, tmp_path):
+    source = copy.deepcopy(SOURCE)
+    source["method"] = [{"algorithm": "dsgd"}, {"algorithm": "diloco"}]
+    source["tune"]["trials"] = 1
+    source["table"] = [{"name": "gaps", "values": ["objective_gap"]} | table]
+    built = tb.run_suite(tb.Suite.from_source("search", source), tmp_path, progress=False).table(
+        "gaps"
+    )
+    assert built.keys[built.keys.index("lr") + 1 : built.keys.index("objective_gap")] == shown
+    if "columns" not in table:
+        assert "tuned-settings" in built.markdown()
+        assert built.to_frame()["algorithm.outer_momentum"].eq("none").tolist() == [True, False]

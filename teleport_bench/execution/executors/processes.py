@@ -20,7 +20,7 @@ import torch
 
 from teleport_bench import native
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import UserError, counted
 from teleport_bench.engine.fleet import Tick
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.work_units import MAX_KILLS, Done, Unit, perform
@@ -60,7 +60,7 @@ class ProcessesExecutor:
         self._workers += [_Worker(folder, gpu) for gpu in gpus[len(self._workers) :]]
         workers = self._workers[: len(gpus)]
         threads = max(1, native.cores() // len(gpus))
-        self._meter.note(f"{len(gpus)} processes, {threads} threads each")
+        self._meter.note(f"{counted(len(gpus), 'process')}, {counted(threads, 'thread')} each")
         queue = deque(sorted(units, key=lambda unit: -unit.cost))
         while queue or any(worker.unit for worker in workers):
             for worker in workers:

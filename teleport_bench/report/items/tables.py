@@ -72,6 +72,8 @@ def build_table(results: Results, spec: TableSpec) -> Table:
         notes = [f"The choice of tuning: {setting(spec.chosen).label}."]
     if any(isinstance(cell, Stat) and cell.summary.censored for row in table.rows for cell in row):
         notes.append(CENSORED)
+    if table.csv_only:
+        notes.append(f"The other tuned settings are in the CSV file, and in {TUNED_SETTINGS}.")
     notes += mixed_origins(view)
     if scaled := [m for m in spec.values if of_metric(spec.scale, m, 1.0) != 1]:
         names = ", ".join(METRICS[m].label for m in scaled)
@@ -251,7 +253,11 @@ def _build_details(results: Results, spec: TableSpec) -> Table:
         rows.append(row)
     heads = {"megabytes_per_node": "MB sent per node"}
     heads |= {name: METRICS[name].label for name in spec.values}
-    return Table.of(spec.name, spec.caption or spec.name, rows, heads)
+    # A column for each option of every method would push the results off the page.
+    is_crowded = len(tuned_keys) > MAX_COLUMNS and not spec.columns
+    hidden = [key for key in tuned_keys if is_crowded and key not in spec.rename]
+    csv_only = {key: [str(row.pop(key)) for row in rows] for key in hidden}
+    return Table.of(spec.name, spec.caption or spec.name, rows, heads, csv_only=csv_only)
 
 
 def setting_columns(
