@@ -45,10 +45,11 @@ def advantage(task: Task, a: Entry, b: Entry) -> Comparison:
 def mean_ranks(standings: Sequence[Standings]) -> dict[str, float]:
     """Return each method's mean rank over the tasks that it has run, by label, the best first.
 
-    A task that only ranks a selection, less than half as many methods as another, does not count.
+    A task with less than three quarters of the methods of another does not count, since its ranks
+    are smaller.
     """
     most = max(len(each.entries) for each in standings)
-    counted = [each for each in standings if 2 * len(each.entries) >= most]
+    counted = [each for each in standings if 4 * len(each.entries) >= 3 * most]
     labels = {label for each in standings for label in each.ranks}
     means = {}
     for label in labels:

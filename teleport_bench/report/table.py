@@ -277,7 +277,13 @@ class Table(FillsNewFields):
     def html(self) -> str:
         """Return the table as an HTML element, without caption and notes."""
         heads = self.short if self._several_groups else self.columns
-        rows = self._mark_up(html.escape, "<b>{}</b>")
+
+        def escaped(cell: str) -> str:
+            """Let a sentence wrap, so that it does not push later columns off the page."""
+            text = html.escape(cell)
+            return f'<span class="sentence">{text}</span>' if len(cell) > SENTENCE else text
+
+        rows = self._mark_up(escaped, "<b>{}</b>")
         table = _tabulate("unsafehtml", [html.escape(head) for head in heads], rows, self._align)
         if not self._several_groups:
             return table

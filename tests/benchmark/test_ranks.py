@@ -45,7 +45,7 @@ def test_a_task_with_a_selection_of_methods_does_not_count_for_the_mean_rank():
     def standings(labels):
         return Standings.of(GAP, [entry(name, [i + 1.0, i + 1.0]) for i, name in enumerate(labels)])
 
-    means = mean_ranks([standings("abcde"), standings("badc"), standings("ea")])
+    means = mean_ranks([standings("abcde"), standings("badc"), standings("eab")])
     assert means == {"a": 1.5, "b": 1.5, "c": 3.5, "d": 3.5, "e": 5}
 
 

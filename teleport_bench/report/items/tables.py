@@ -73,7 +73,7 @@ def build_table(results: Results, spec: TableSpec) -> Table:
     if any(isinstance(cell, Stat) and cell.summary.censored for row in table.rows for cell in row):
         notes.append(CENSORED)
     if table.csv_only:
-        notes.append(f"The other tuned settings are in the CSV file, and in {TUNED_SETTINGS}.")
+        notes.append(f"The CSV file and the table {TUNED_SETTINGS} have the other tuned settings.")
     notes += mixed_origins(view)
     if scaled := [m for m in spec.values if of_metric(spec.scale, m, 1.0) != 1]:
         names = ", ".join(METRICS[m].label for m in scaled)
