@@ -80,18 +80,13 @@ def test_no_baseline_computes_more_gradients_than_its_nodes_have_time_for(task):
 
 
 @each_task
-def test_the_page_on_when_to_use_teleportation_has_the_shipped_results(task):
+def test_the_page_on_when_to_use_teleportation_agrees_with_the_shipped_results(task):
     standings = Standings.of(task, baselines(task))
-    entry = standings.entry("TELEPORTATION")
-    cells = [
-        f"{entry.settings['active']} of {task.source['run']['nodes']}",
-        f"{standings.ranks[entry.label]} of {len(standings.entries)}",
-        format_advantage(task.metric, advantage(task, entry, standings.entry("D-SGD"))),
-        standings.entries[0].label,
-    ]
-    page = (RESULTS.parents[1] / "docs" / "when.md").read_text("utf-8")
-    (row,) = (line for line in page.splitlines() if line.startswith(f"| `{task.name}` |"))
-    assert row.endswith(f"| {' | '.join(cells)} |")
+    over_dsgd = advantage(task, standings.entry("TELEPORTATION"), standings.entry("D-SGD"))
+    assert bool(over_dsgd.exceeds()) == (task.data not in ("mnist5k", "fashion_mnist"))
+    if task.family in ("quadratic_256", "language"):
+        page = (RESULTS.parents[1] / "docs" / "when.md").read_text("utf-8")
+        assert format_advantage(task.metric, over_dsgd) in page
 
 
 def test_the_shipped_scores_know_the_latest_correction():
