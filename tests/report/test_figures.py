@@ -274,10 +274,11 @@ def test_a_metric_over_less_than_a_decade_is_on_a_linear_axis(zetas):
         assert axes_of(*results, {"ylim": ylim}).get_yscale() == scale
 
 
-def test_the_consensus_distance_has_a_log_axis_if_its_start_at_zero_is_not_shown():
+def test_the_consensus_distance_has_a_log_axis_if_its_start_at_zero_is_not_shown(tmp_path):
     run = {"nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": 8, "eval_every": 1}
     source = {"title": "Apart", "run": run, "method": [{"algorithm": "dsgd"}]}
-    done = tb.run_suite(tb.Suite.from_source("apart", source), compile="off", progress=False)
+    suite = tb.Suite.from_source("apart", source)
+    done = tb.run_suite(suite, tmp_path, compile="off", progress=False)
     for xscale, yscale in (("log", "log"), ("linear", "linear")):
         keys = {"y": "consensus", "x": "rounds", "xscale": xscale}
         assert axes_of(done.suite, done.records, keys).get_yscale() == yscale
