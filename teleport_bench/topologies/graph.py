@@ -6,6 +6,7 @@ import csv
 import io
 import re
 import unicodedata
+import warnings
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -305,7 +306,9 @@ def _parse_matrix_market(content: bytes) -> ParsedGraph:
     from scipy.io import mmread
 
     try:
-        matrix = mmread(io.BytesIO(content))
+        # SciPy changes the class of the result, and older versions have no option to choose it.
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            matrix = mmread(io.BytesIO(content))
     except ValueError as error:
         raise UserError(f"{error}: save the matrix again") from None
     if not hasattr(matrix, "row") or matrix.shape[0] != matrix.shape[1]:

@@ -35,7 +35,7 @@ COMMANDS: dict[str, tuple[list[str], Words]] = {
         ["run", "{here}/notes.toml"],
         ["notes.toml is not TOML: ", "at line 2,"],
     ),
-    "a name that no file can have": (["run", "a\0b.toml"], ["cannot read suite", "null byte"]),
+    "a name that no file can have": (["run", "a\0b.toml"], ["cannot read suite", "embedded null"]),
     "a report into a file": (["report", "{suite}", "--out", "{suite}"], ["has no results"]),
     "a report at another scale": (["report", "{suite}", "--scale", "small"], ["has no results"]),
     "a theory of too many nodes": (["theory", "--nodes", "100000000"], ["nodes.0", "1048576"]),

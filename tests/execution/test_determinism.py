@@ -73,7 +73,10 @@ def test_results_depend_little_or_not_on_processes_threads_and_engines(
     one = measured(models)  # on one thread
     two = json.loads((tmp_path / "curves").read_text())
     # torch's convolutions depend on the threads, and so do MKL's matrix products on AMD processors
-    assert {key for key in one if one[key] != two[key]} <= {"off logistic", "off mlp", "off lenet"}
+    differing = {key for key in one if one[key] != two[key]}
+    assert differing <= {"off logistic", "off mlp", "off lenet", "off quadratic", "on quadratic"}
+    # these products only evaluate a quadratic, in float64; its models are float32
+    assert all(apart(one[key], two[key]) < 1e-14 for key in one if "quadratic" in key)
     assert all(apart(one[key], two[key]) < 1e-5 for key in one)
     if len(MODES) == 2:
         for name in models:

@@ -131,12 +131,12 @@ def check_a_mix(
 ) -> None:
     """Mix with drawn threads, tiles and strides: only the columns of the result may change."""
     rng = torch.Generator().manual_seed(0)
-    k, first = mixing.n_rows, data.draw(st.integers(0, 5), "first column")
+    k, first = mixing.n_rows, data.draw(st.integers(0, 5), label="first column")
     cut = slice(first, first + width)  # of wider rows
     wide, x, grad, out = (torch.randn(k, width + 5, generator=rng).to(dtype) for _ in range(4))
     x, grad, out = x[:, cut], grad[:, cut], out[:, cut]
     source = target = None
-    if data.draw(st.booleans(), "teleport"):
+    if data.draw(st.booleans(), label="teleport"):
         source, target = (torch.randperm(k, generator=rng) for _ in range(2))
     step = twin = None
     if how := STEPS[kind]:
@@ -145,18 +145,18 @@ def check_a_mix(
         step, twin = (Step(grad, lr, momentum, **how) for momentum in momenta)
     expected = torch.empty_like(out)
     reference.mix(x, mixing, expected, twin, source, target)
-    if data.draw(st.booleans(), "in place"):
+    if data.draw(st.booleans(), label="in place"):
         out = x
     whole = out._base.clone()
     whole[:, cut] = expected
-    n = data.draw(st.sampled_from([1, 2, 3, 5]), "threads")
+    n = data.draw(st.sampled_from([1, 2, 3, 5]), label="threads")
     with pytest.MonkeyPatch.context() as patch, threads(n):
         patch.setattr(cpu, "PARALLEL", 0)
         patch.setattr(cpu, "POOLED", 0)
         patch.setattr(cpu, "RUN", data.draw(st.sampled_from([64, 128, 512])))
         patch.setattr(cpu, "TILE_BYTES", data.draw(st.sampled_from([1, 8 * 1024, 128 * 1024])))
         patch.setattr(cpu, "PAST_CACHE", data.draw(st.sampled_from(past_cache)))
-        if data.draw(st.booleans(), "pool"):
+        if data.draw(st.booleans(), label="pool"):
             call = cpu.prepare(x, mixing, out, step, source, target, pool=n)
             unknown = cpu.function()(ctypes.byref(call))
             assume(not unknown or dtype != torch.float16)  # Clang 14 has no _Float16

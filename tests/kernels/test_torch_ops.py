@@ -35,6 +35,7 @@ SOURCE = torch.tensor([3, 3, 0, 1, 7, 3])
 @pytest.mark.parametrize(
     ("source", "grad"), [pytest.param(None, False, marks=pytest.mark.extended), (SOURCE, True)]
 )
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # which opcheck itself reads
 def test_the_linear_op_passes_torch_s_checks(source: Tensor | None, grad: bool) -> None:
     x = normal(6 if source is None else 8, 5).requires_grad_(grad)
     torch.library.opcheck(torch_ops.teleport_mix, (x, graph().tensors(), source, True, None))
@@ -92,7 +93,7 @@ def test_gradients_through_vmap_equal_those_of_a_loop() -> None:
     torch.testing.assert_close(found, torch.stack([torch.func.grad(loss)(row) for row in x]))
 
 
-@pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated:DeprecationWarning")
+@pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")
 @pytest.mark.parametrize("source", [None, SOURCE])
 def test_forward_mode_mixes_the_tangent(source: Tensor | None) -> None:
     n = 6 if source is None else 8
@@ -129,7 +130,7 @@ def transformed(transform: str, op: Callable[[Tensor], Any]) -> Any:
         return op(forward_ad.make_dual(x, x.clone()))
 
 
-@pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated:DeprecationWarning")
+@pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")
 @pytest.mark.parametrize("transform", ["vmap", "jvp", "grad", "vmap of grad", "dual"])
 @pytest.mark.parametrize("argument", ["x", "grad", "lr", "momentum", "into", "consensus"])
 def test_unsupported_transforms_are_refused_with_a_remedy(transform: str, argument: str) -> None:

@@ -73,8 +73,9 @@ def solve_by_sklearn(name: str, inputs: Any, targets: Any, l2: float, weights: A
         model = linear_model.Ridge(alpha=l2, fit_intercept=False, solver="svd")
     else:
         model = linear_model.LogisticRegression(
-            C=1 / l2, fit_intercept=False, solver="newton-cholesky", tol=1e-14
+            fit_intercept=False, solver="newton-cholesky", tol=1e-14
         )
+        weights = weights / l2  # versions differ in their name for the strength of the penalty
     return model.fit(inputs, targets, sample_weight=weights).coef_.ravel()
 
 

@@ -60,7 +60,7 @@ WAYS = {
     "traced vmap": (nn.ELU, {"settings": {"rounds": 18}}),
     "vmap, not traced": (nn.ELU, {}),
     "one node at a time": (lambda: by_value, {}),
-    "vmap, not traced: the run": (lambda: nn.BatchNorm1d(6), {}),
+    "vmap, not traced: the run": (lambda: nn.Sequential(nn.BatchNorm1d(6), nn.ELU()), {}),
 }
 """For the description of a way to compute gradients: a layer, and options, that lead to it."""
 

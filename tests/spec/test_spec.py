@@ -1,6 +1,7 @@
 """The settings of a run: complete, checked, and identified by a hash of all of them."""
 
 import pydoc
+import re
 
 import numpy as np
 import pytest
@@ -321,7 +322,8 @@ def test_a_copy_of_a_spec_has_the_id_of_its_own_settings():
 
 
 def test_help_shows_the_names_and_defaults_of_settings():
-    first = pydoc.plain(pydoc.render_doc(RunSpec)).partition("\n |  \n")[0]
+    first, *_ = re.split(r"\n \| *\n", pydoc.plain(pydoc.render_doc(RunSpec)))
+    first = re.sub(r"\n \| +", " ", first)  # Python 3.13 has a line for each argument
     assert "algorithm, nodes, active=None" in first
     assert "topology='ring'" in first
     assert len(first) < 700
