@@ -13,6 +13,7 @@ from teleport_bench.benchmark.contests import (
     rank_contests,
     users_methods,
 )
+from teleport_bench.benchmark.entries import Entry
 from teleport_bench.benchmark.tasks import choose_tasks
 from teleport_bench.cli import OK, WAITING, execute, report, warn
 from teleport_bench.core import plugins
@@ -42,7 +43,7 @@ def rank(options: argparse.Namespace) -> int:
         warn(note)
     is_elsewhere = options.shard or ExecutorChoice.parse(options.executor).name == "slurm"
     code = OK
-    results = []
+    results: list[tuple[Contest, Entry | None]] = []
     for number, contest in enumerate(contests, 1):
         entry = None if options.rerun else contest.entry()
         if entry and entry.is_up_to_date and not options.dry_run:

@@ -121,7 +121,8 @@ class StrongestFrequencies(Compressor):
         message = torch.zeros_like(x)
         by_layer = map(self._chunks, (frequencies, *message.chunk(2, 1)))
         for chunks, values, marks in zip(*by_layer, strict=True):
-            indices = _strongest(chunks.abs().flatten(0, 1), self.k).unflatten(0, chunks.shape[:2])
+            indices = _strongest(chunks.abs().flatten(0, 1), self.k)
+            indices = indices.view(*chunks.shape[:2], -1)
             values.scatter_(2, indices, chunks.gather(2, indices))
             marks.scatter_(2, indices, 1)
         return message
