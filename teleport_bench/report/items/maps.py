@@ -71,7 +71,7 @@ class Contest:
 
     def advantage(self, a: str | None, b: str | None) -> Comparison | None:
         """Compare a with b, seed by seed; None unless they are two ranked methods."""
-        if a == b or a not in self.ranks or b not in self.ranks:
+        if a is None or b is None or a == b or not {a, b} <= self.ranks.keys():
             return None
         return compare(self.results[a], self.results[b], self.metric.better, self.metric.log)
 
@@ -197,7 +197,7 @@ def _winner_lines(contest: Contest) -> list[str]:
 
 def _focus_lines(contest: Contest, spec: MapSpec) -> Iterator[str]:
     """Yield the rank of the method in focus, and its advantages over two other methods."""
-    if spec.focus not in contest.ranks:
+    if spec.focus is None or spec.focus not in contest.ranks:
         return
     yield f"{spec.focus}: rank {contest.ranks[spec.focus]} of {len(contest.ranks)}"
     best_other = next((label for label in contest.ranks if label != spec.focus), None)
