@@ -163,8 +163,9 @@ def test_the_page_on_performance_has_the_numbers_of_the_tables_that_it_links() -
     shown = [row for row in rows(page) if row[0] not in ("model", "module", "op")]
     assert len(shown) >= 21
     rounded = [[_two_digits(cell) for cell in row] for row in expected]
-    of_the_field = measured("rounds/field_models.md")  # the page adds a column
-    assert [row for row in shown if row not in rounded and row[:-1] not in of_the_field] == []
+    for name in ("field_models", "methods", "convolutions"):
+        rounded += measured(f"rounds/{name}.md")
+    assert [row for row in shown if row not in rounded] == []
 
 
 def _cells(line: str) -> list[str]:

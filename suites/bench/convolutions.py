@@ -130,12 +130,14 @@ class Case:
 
 
 def seconds_of(function: Callable[[], object]) -> float:
-    """Time the second of two calls, which finds the caches as a run does."""
+    """Time calls for at least 50 ms, after one that fills the caches as a run does."""
     clock = time.thread_time if torch.get_num_threads() == 1 else time.perf_counter
     function()
-    began = clock()
-    function()
-    return clock() - began
+    began, calls = clock(), 0
+    while clock() - began < 0.05:
+        function()
+        calls += 1
+    return (clock() - began) / calls
 
 
 @contextmanager
