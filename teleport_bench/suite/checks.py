@@ -521,6 +521,12 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
                 f'equal = "{suite.equal}" does not stretch the checks of stop: set their interval, '
                 "as in every = 10"
             )
+    batch_sizes = {spec.problem.get("batch_size") for spec in representatives.values()} - {None}
+    if suite.equal == "epochs" and len(batch_sizes) > 1:
+        yield (
+            'equal = "epochs" gives runs with different batch sizes equally many batches, and not '
+            'samples: remove equal, and set a budget such as rounds = "60 epochs"'
+        )
     if tune := suite.tune:
         if metrics := sorted({*tuned_by_test_metric(suite, plan).values()}):
             yield (

@@ -123,6 +123,19 @@ def test_fractional_rounds_within_a_run_are_rounded():
     assert "does not stretch the checks" in note
 
 
+def test_equal_epochs_warn_of_different_batch_sizes():
+    problem = {"name": "classification", "model": "logistic", "data": "digits", "batch_size": 8}
+    small = {"algorithm": "dsgd", "label": "small batches", "problem": {"batch_size": 2}}
+    run = {"nodes": 4, "problem": problem, "lr": 0.1, "rounds": 100}
+    source = {"title": "Batches", "run": run, "method": [{"algorithm": "dsgd"}, small]}
+    (note,) = Suite.from_source("batches", source | {"equal": "epochs"}).notes()
+    assert "equally many batches" in note
+    advised = Suite.from_source("batches", source | {"run": run | {"rounds": "60 epochs"}})
+    assert not list(advised.notes())
+    large_rounds, small_rounds = (run.spec.rounds for run in advised.planned())
+    assert small_rounds == pytest.approx(4 * large_rounds, abs=2)
+
+
 @pytest.mark.usefixtures("restored")
 def test_your_own_component_declares_which_options_count_rounds():
     def warm(rounds: int, *, until: Annotated[int, ROUNDS] = 5, scale: int = 5):  # noqa: ARG001
