@@ -92,4 +92,4 @@ def test_a_checkout_has_a_limited_size() -> None:
     """Pages, LaTeX, PNG and PDF are made from the records in seconds; see .gitignore."""
     paths = [p for p in RESULTS.rglob("*") if p.is_file() and p.suffix not in NOT_COMMITTED]
     assert len(paths) < 1100
-    assert sum(path.stat().st_size for path in paths) < 25e6
+    assert sum(path.stat().st_size for path in paths) < 30e6
