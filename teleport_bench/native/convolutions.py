@@ -17,7 +17,7 @@ WINOGRAD = {"winograd_2_3": (2, 3), "winograd_4_3": (4, 3), "winograd_4_5": (4, 
 """The side of a tile and of the kernel, by the algorithm's name in csrc/convolution.hpp."""
 
 # The time for each product of the matrices of csrc/products.hpp, for transforming each of their
-# inputs and outputs, and for transforming each weight. They were fitted to 23 layers on AVX2.
+# inputs and outputs, and for transforming each weight. They are rough fits to layers on AVX2.
 PER_PRODUCT = 0.9
 PER_ACTIVATION = 7.0
 PER_WEIGHT = 1.6

@@ -309,7 +309,7 @@ class NativeNetwork:
             self._memory.data_ptr(),
             self._memory.shape[1],
         )
-        keep = (self, rows, x, grad, ids, images, node, weights)
+        keep = (self, network, rows, x, grad, ids, images, node, weights)
         return Call(_function("gradient"), arguments, "gradient", keep)
 
     def score(self, x: Tensor, images: ctypes.Structure, samples: int) -> tuple[Tensor, Tensor]:
