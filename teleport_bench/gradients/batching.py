@@ -123,6 +123,11 @@ register, and takes several times as long as one over an earlier dimension.
 """
 
 
+def _causal(scores: Tensor) -> Tensor:
+    """Hide the later keys from each query, in scores of shape (.., queries, keys)."""
+    return scores + torch.full(scores.shape[-2:], -torch.inf, dtype=scores.dtype).triu(1)
+
+
 def _attention(query: Tensor, key: Tensor, value: Tensor, *args: Any, **options: Any) -> Tensor:
     """Compute attention, skipping torch's slow special case for fully masked queries."""
     masked = options.get("attn_mask") is not None
@@ -132,7 +137,7 @@ def _attention(query: Tensor, key: Tensor, value: Tensor, *args: Any, **options:
     scale = options.get("scale")
     scores = (query * (query.shape[-1] ** -0.5 if scale is None else scale)) @ key.mT
     if options.get("is_causal"):
-        scores = scores + torch.full(scores.shape[-2:], -torch.inf, dtype=scores.dtype).triu(1)
+        scores = _causal(scores)
     if scores.shape[-1] < FEW_KEYS:
         weights = scores.movedim(-1, 0).softmax(0).movedim(0, -1).contiguous()
     else:
@@ -225,7 +230,7 @@ def _attention_with_dropout(
         added = torch.where(attn_mask, 0.0, -torch.inf) if is_boolean else attn_mask
         weights = torch._safe_softmax(scores + added, -1)
     elif is_causal:
-        weights = (scores + scores.new_full(scores.shape[-2:], -torch.inf).triu(1)).softmax(-1)
+        weights = _causal(scores).softmax(-1)
     else:
         weights = scores.softmax(-1)
     return masks.dropout(weights, dropout_p) @ value

@@ -51,7 +51,7 @@ def times_of(convolution: Operation, slices: int) -> dict[str, float]:
     if down.size != across.size or down.stride > 1 or across.stride > 1:
         return times
     # With a kernel of one place, the direct algorithm uses each input that it loads only once.
-    if down == across and down.padding < down.size > 1:
+    if down == across and down.size > 1 and down.padding < down.size:
         times[DIRECT] = convolution.products
     for name, (side, size) in WINOGRAD.items():
         if size == down.size:

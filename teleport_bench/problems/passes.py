@@ -71,7 +71,12 @@ class Passes:
 
     def evaluates_in_cpp(self) -> bool:
         """Tell whether C++ also computes the model in evaluation mode."""
-        return bool(self.still_uses_cpp() and self._program and self._program.evaluation)
+        return self.still_uses_cpp() and self._has_native_evaluation
+
+    @property
+    def _has_native_evaluation(self) -> bool:
+        """The last answer of `evaluates_in_cpp`, without looking for changed variables again."""
+        return bool(self.images and self._program and self._program.evaluation)
 
     @functools.cached_property
     def _program(self) -> Program | None:
@@ -197,7 +202,7 @@ class Passes:
 
     def outputs(self, x: Tensor, statistics: Statistics, name: str, ids: Tensor) -> list[Any]:
         """Return the outputs of each row for these samples."""
-        if self.images and self._program and self._program.evaluation:
+        if self._has_native_evaluation:
             network = self.native(self.problem.batch_size)
             stacked = network.outputs(x, self._native_samples(name, ids))
             return [tree_map_only(Tensor, operator.itemgetter(i), stacked) for i in range(len(x))]

@@ -274,7 +274,7 @@ def test_a_module_may_use_the_flags_of_cudnn(newer_setting: bool) -> None:
                 return super().forward(x)
 
     cudnn: Any = torch.backends.cudnn
-    cudnn.allow_tf32 = True  # the default, which runs in several threads may not have restored
+    cudnn.allow_tf32 = True  # the default, whatever earlier tests have left
     try:
         if newer_setting:  # after which torch refuses to read the older flag
             cudnn.conv.fp32_precision = "ieee"
