@@ -24,6 +24,7 @@ PINNED = {
     "quadratic_256-v1": ("c632dcd0ce93", "2f4b1d2c7fca"),
     "logistic-v1": ("8812cdc1de74", "2ec6f701fc01"),
     "mnist_fast_links-v1": ("742777e51f37", "fb4932025b60"),
+    "cifar10-v1": ("a47951ef03f4", "d9a564102c03"),
     "fashion_homogeneous-v1": ("4372f1fbdf77", "b5e1d6a58db6"),
     "fashion_slow_links-v1": ("d6634b4f832e", "e6c94deb110a"),
     "fashion_slow_machines-v1": ("b7dd5b3c1c34", "eb4f8e571cf6"),
