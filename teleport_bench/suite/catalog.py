@@ -19,6 +19,7 @@ EARLIER_NAMES = {
     "beyond/nodes_mnist": "retired/nodes_mnist",
     "beyond/slow_links": "retired/slow_links",
     "beyond/slow_links_equal_time": "retired/slow_links_equal_time",
+    "full_size/fig3_cifar10_narrow": "paper/fig3_cifar10",
     "paper/best_k": "retired/best_k",
     "paper/cifar10": "full_size/fig3_cifar10",
     "paper/fashion_mnist": "paper/fig3_fashion_mnist",
