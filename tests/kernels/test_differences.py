@@ -22,12 +22,15 @@ def matrices() -> dict[str, Mixing]:
     sparse[4] = 0
     directed = Mixing.from_dense(sparse)
     complete = Mixing.from_dense(np.full((6, 6), 1 / 6))
+    pairs = Mixing.from_dense(0.75 * eye[:6, :6] + 0.25 * eye[:6, :6].flip(0))
+    others = Mixing.from_dense((eye.roll(1, 0) + eye.roll(-1, 0)) / 2)
     return {
         "ring": ring,
+        "pairs": pairs,
         "directed": directed,
         "complete": complete,
         "identity": Mixing.identity(3),
-        "fleet": teleport_kernels.block_diag([complete, directed, ring]),
+        "fleet": teleport_kernels.block_diag([complete, directed, ring, pairs, others]),
     }
 
 
@@ -70,6 +73,15 @@ def test_differences_have_the_bits_of_the_definition(dtype: torch.dtype, width: 
         assert out is None or found is out
         assert torch.equal(found, expected)
     assert (padded[:, [0, -1]] == 1).all()
+
+
+@pytest.mark.parametrize("value", [-0.0, float("inf"), float("nan")])
+def test_special_values_spread_as_in_the_definition(value: float) -> None:
+    mixing = MATRICES["fleet"]
+    x = torch.zeros(mixing.n_rows, mixing.n_rows).fill_diagonal_(value)
+    expected = teleport_kernels.gossip_mix(x, mixing, differences=True, backend="reference")
+    found = tk.gossip_mix(x, mixing, differences=True)
+    assert torch.equal(bits(found.nan_to_num(1, 2, 3)), bits(expected.nan_to_num(1, 2, 3)))
 
 
 def test_differences_have_derivatives_and_batches() -> None:

@@ -26,11 +26,39 @@ TK_INLINE void difference_strip(const Pass<T, A>& p, T* to, const A* y, int64_t 
     store(to + from + (M - 1) * V, total[M - 1], n - (M - 1) * V);
 }
 
+// Write n columns of row i, which has its own entry and N others. Their addresses and weights stay in
+// registers. Its own term is zero, or NaN where y is not finite, and so may be added first.
+template <int N, class T, class A>
+void difference_of_few(const Pass<T, A>& p, T* to, const A* y, int64_t pitch, int64_t i, int64_t n) {
+    constexpr int64_t V = Wide<A>::size;
+    const A* row[N];
+    A w[N];
+    for (int64_t j = 0, e = p.indptr[i]; j < N; ++j, ++e) {
+        e += p.indices[e] == i;
+        row[j] = y + p.indices[e] * pitch, w[j] = p.weights[e];
+    }
+    const auto total_at = [&](int64_t c) __attribute__((always_inline)) {
+        const auto own = load<A>(y + i * pitch + c, V);
+        auto total = own - own;
+        for (int j = 0; j < N; ++j) total = total + w[j] * (load<A>(row[j] + c, V) - own);
+        return total;
+    };
+    int64_t c = 0;
+#pragma GCC unroll 2
+    for (; c + V <= n; c += V) store(to + c, total_at(c), V);
+    if (c < n) store(to + c, total_at(c), n - c);
+}
+
 // Write n columns of row i.
 template <class T, class A>
 void difference_row(const Pass<T, A>& p, T* to, const A* y, int64_t pitch, int64_t i, int64_t n) {
     constexpr int64_t V = Wide<A>::size;
     constexpr int M = 4;  // sums at a time, as a single one waits for each addition
+    const int64_t *const first = p.indices + p.indptr[i], *const last = p.indices + p.indptr[i + 1];
+    if (last - first <= 3 && std::count(first, last, i) == 1) {
+        if (last - first == 2) return difference_of_few<1>(p, to, y, pitch, i, n);  // a pair
+        if (last - first == 3) return difference_of_few<2>(p, to, y, pitch, i, n);  // a ring
+    }
     int64_t from = 0;
     for (; from + M * V <= n; from += M * V) difference_strip<M>(p, to, y, pitch, i, from, M * V);
     for (; from + V <= n; from += V) difference_strip<1>(p, to, y, pitch, i, from, V);

@@ -40,7 +40,7 @@ struct Mixer {
     int (*mix)(const Mix*);
     // A float32 mix without source and target in two passes over rows: `step` writes the y of some
     // rows, and `sum` the results of rows whose neighbours have their y. y is aligned memory of
-    // `space` bytes, as many for each row.
+    // `space` bytes, as many for each row. Without a gradient, a row's y is a copy of its x.
     int64_t (*space)(const Mix*);
     void (*step)(const Mix*, void* y, const int64_t* rows, int64_t n);
     void (*sum)(const Mix*, const void* y, const int64_t* rows, int64_t n);

@@ -20,26 +20,43 @@ constexpr int64_t COLUMNS = 1024;  // of a sum at a time: in the first-level cac
 #define ROUNDED [[gnu::optimize("fp-contract=off")]]
 #endif
 
-// out <- c_1 x_1 + .. + c_N x_N for N terms, each product rounded before it is added, as torch does it.
-// out may be one of the terms. Meanwhile n values at `next`, unless that is null, are fetched.
+// to <- c_1 x_1 + .. + c_N x_N for the 64 bytes from column i on. Each product is rounded before it is
+// added, as torch does it.
 template <int N, class T>
-ROUNDED static void add_terms(const T* const* terms, const T* factors, T* out, int64_t n, const T* next) {
+ROUNDED [[gnu::always_inline]] static inline void add_line(const T* const* x, const T* c, int64_t i, T* to) {
     typedef T Lanes __attribute__((vector_size(VECTOR_BYTES), may_alias, aligned(sizeof(T))));
     constexpr int64_t LANES = VECTOR_BYTES / sizeof(T), LINE = 64 / sizeof(T);
+    for (int64_t lane = 0; lane < LINE; lane += LANES) {
+        Lanes sum = c[0] * *(const Lanes*)(x[0] + i + lane);
+        for (int j = 1; j < N; ++j) {
+            const Lanes product = c[j] * *(const Lanes*)(x[j] + i + lane);
+            sum = sum + product;
+        }
+        *(Lanes*)(to + lane) = sum;
+    }
+}
+
+// The same for n columns. out may be one of the terms. Meanwhile n values at `next`, unless that is
+// null, are fetched.
+template <int N, class T>
+ROUNDED static void add_terms(const T* const* terms, const T* factors, T* out, int64_t n, const T* next) {
+    constexpr int64_t LINE = 64 / sizeof(T), LONG = 16 * LINE;
     const T* x[N];
     T c[N];
     for (int j = 0; j < N; ++j) x[j] = terms[j], c[j] = factors[j];
-    int64_t i = 0;
+    // A long sum writes whole lines of memory. Its ends overlap them, and so are summed first.
+    const int64_t first = n < LONG ? 0 : -uintptr_t(out) % 64 / sizeof(T);
+    T head[LINE], tail[LINE];
+    if (first) add_line<N>(x, c, 0, head), add_line<N>(x, c, n - LINE, tail);
+    int64_t i = first;
     for (; i + LINE <= n; i += LINE) {
         if (next) __builtin_prefetch(next + i, 0, 2);
-        for (int64_t lane = 0; lane < LINE; lane += LANES) {
-            Lanes sum = c[0] * *(const Lanes*)(x[0] + i + lane);
-            for (int j = 1; j < N; ++j) {
-                const Lanes product = c[j] * *(const Lanes*)(x[j] + i + lane);
-                sum = sum + product;
-            }
-            *(Lanes*)(out + i + lane) = sum;
-        }
+        add_line<N>(x, c, i, out + i);
+    }
+    if (first) {
+        std::memcpy(out, head, sizeof head);
+        std::memcpy(out + n - LINE, tail, sizeof tail);
+        return;
     }
     for (; i < n; ++i) {
         T sum = c[0] * x[0][i];
@@ -161,22 +178,22 @@ struct Sum {
     int64_t float64;  // 1: the terms, lr and out are float64, 0: float32
 };
 
-// Sum n <= COLUMNS columns of a row, four terms at a time.
+// Sum n <= COLUMNS columns of a row, four terms at a time. to: another place for the result, or null.
 template <class T>
 ONCE static void combine_columns(const Sum* a, int64_t row, int64_t from, int64_t n,
-                                 const T* next = nullptr) {
+                                 const T* next = nullptr, T* to = nullptr) {
     static constexpr std::array add{add_terms<1, T>, add_terms<2, T>, add_terms<3, T>, add_terms<4, T>};
     alignas(64) T partial[COLUMNS];  // since a later term may lie where the result does
     const T* x[4] = {partial};
     T c[4] = {1};
+    if (!to) to = (T*)a->out + row * a->out_stride + from;
     for (int64_t j = 0; j < a->n_terms;) {
         int count = j > 0;
         for (; count < 4 && j < a->n_terms; ++count, ++j) {
             x[count] = (const T*)a->terms[j].x + row * a->terms[j].x_stride + from;
             c[count] = a->terms[j].coefficient(((const T*)a->lr)[row]);
         }
-        T* const out = j < a->n_terms ? partial : (T*)a->out + row * a->out_stride + from;
-        add[count - 1](x, c, out, n, next);
+        add[count - 1](x, c, j < a->n_terms ? partial : to, n, next);
         x[0] = partial, c[0] = 1;
     }
 }

@@ -35,6 +35,7 @@ class Tiled {
     struct Operation {
         const Sum* sum;
         const Mix* mix;
+        bool is_message = false;  // a sum that the next gossip overwrites, and so only needs as its y
         bool gossips() const { return mix && !alone(mix); }
     };
     struct Tensor {
@@ -141,12 +142,15 @@ class Tiled {
                 next_row = is_last ? part.begin : v.row + 1, next_from = is_last ? from + n : from;
                 fetched = 0;
             }
-            for (int64_t i = v.first; i < v.last; ++i)
+            float* message = nullptr;
+            for (int64_t i = v.first; i < v.last; ++i) {
+                if (operations[i].is_message) message = (float*)(y(v.gossips) + v.row * pitch);
                 if (operations[i].sum)
-                    combine_columns<float>(operations[i].sum, v.row, from, n, next());
+                    combine_columns<float>(operations[i].sum, v.row, from, n, next(), message);
                 else
                     mixer->alone(mixes + i, &v.row, 1);
-            if (v.gossips < gossips) mixer->step(mixes + v.last, y(v.gossips), &v.row, 1);
+            }
+            if (v.gossips < gossips && !message) mixer->step(mixes + v.last, y(v.gossips), &v.row, 1);
         }
     }
 
@@ -163,6 +167,9 @@ class Tiled {
     }
     bool add(const Mix* mix) {
         if (!mix || !suits_rows(mix) || !accepts(mix->k, mix->width, mix->threads)) return false;
+        const Sum* const before = operations.empty() ? nullptr : operations.back().sum;
+        if (before && before->out == mix->x && mix->x == mix->out)
+            operations.back().is_message = !alone(mix) && !mix->grad;
         operations.push_back({nullptr, mix});
         gossips += !alone(mix);
         note(mix->x, mix->x_stride);
