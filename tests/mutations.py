@@ -1,8 +1,7 @@
 """Typical bugs of this code: each is planted, and the quick tests must find it.
 
 `python tests/mutations.py` first runs the tests without a bug, and then plants all bugs one after
-the other (ten minutes). With words it only plants the bugs that have one of them in their file or
-name.
+the other. With words it only plants the bugs that have one of them in their file or name.
 """
 
 from __future__ import annotations
@@ -496,6 +495,13 @@ def fails(folder: Path, test: str) -> bool:
     return done.returncode != 0
 
 
+def is_found(mutation: Mutation | None, test: str) -> bool:
+    """Return whether a test fails with a bug, or without one."""
+    with tempfile.TemporaryDirectory() as folder:
+        planted(mutation, Path(folder))
+        return fails(Path(folder), test)
+
+
 def main(words: list[str]) -> int:
     chosen = [m for m in MUTATIONS if not words or any(w in m.file + m.name for w in words)]
     if reason := process.missing_requirement():
@@ -503,15 +509,11 @@ def main(words: list[str]) -> int:
         chosen = [m for m in chosen if m.file != TRITON]
     wrong = 0
     for test in sorted({m.test for m in chosen}):
-        with tempfile.TemporaryDirectory() as folder:
-            planted(None, Path(folder))
-            found = fails(Path(folder), test)
+        found = is_found(None, test)
         wrong += found
         print("FAILS" if found else "passes", "without a bug:", test, flush=True)
     for mutation in chosen:
-        with tempfile.TemporaryDirectory() as folder:
-            planted(mutation, Path(folder))
-            found = fails(Path(folder), mutation.test)
+        found = is_found(mutation, mutation.test)
         wrong += not found
         print("caught" if found else "MISSED", mutation.file, mutation.name, flush=True)
     print(f"{len(chosen)} bugs: {'all are caught' if not wrong else f'{wrong} mistakes'}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import mutations
 import pytest
+from emulated_cuda import process
 
 
 def test_every_bug_can_be_planted() -> None:
@@ -12,5 +13,10 @@ def test_every_bug_can_be_planted() -> None:
 
 
 @pytest.mark.slow
-def test_every_planted_bug_is_found() -> None:
-    assert mutations.main([]) == 0
+@pytest.mark.parametrize("test", sorted({bug.test for bug in mutations.MUTATIONS}))
+def test_a_test_passes_without_a_bug_and_fails_with_each_of_its_bugs(test: str) -> None:
+    if test.startswith(mutations.EMULATED) and (reason := process.missing_requirement()):
+        pytest.skip(reason)
+    assert not mutations.is_found(None, test)
+    bugs = [bug for bug in mutations.MUTATIONS if bug.test == test]
+    assert [bug.name for bug in bugs if not mutations.is_found(bug, test)] == []
