@@ -32,7 +32,8 @@ PAGE = Path(__file__).with_suffix(".md")
 # The run on which settings are tried and messages are counted.
 NODES = 16
 ACTIVE = 4
-N_PARAMS = 10_000
+MLP = {"name": "classification", "model": {"name": "mlp", "hidden": [128]}, "data": "digits"}
+N_PARAMS = 9610
 ROUNDS = 192
 
 Settings = Mapping[str, Any]
@@ -75,7 +76,7 @@ These are the algorithms that a suite can name, as in `algorithm = "dsgd"`.
 [add your own](extend.md). `python docs/methods.py` generates this page from the code.
 
 *Vectors* is the mean number of parameter vectors that all nodes together send in a round, after
-compression. It is counted over {ROUNDS} rounds, for {N_PARAMS:,} parameters and {NODES} nodes, with
+compression. It is counted over {ROUNDS} rounds, for an MLP with {N_PARAMS:,} parameters on {NODES} nodes, with
 default options and without momentum. The graph is a ring unless the method has its own, and methods
 that take `active` have {ACTIVE} active nodes.
 
@@ -147,9 +148,8 @@ def try_settings(method: Entry[Any], candidates: Mapping[str, Settings]) -> Supp
 def count_vectors(method: Entry[Any]) -> float:
     """Return the mean number of uncompressed vectors that the bytes of a round amount to."""
     # the first rounds are left out, since no token moves in round 0
-    costs = simulate(
-        example_run(method), Network(), [STEADY_ROUND, STEADY_ROUND + ROUNDS], N_PARAMS
-    )
+    run = example_run(method, {"problem": MLP})
+    costs = simulate(run, Network(), [STEADY_ROUND, STEADY_ROUND + ROUNDS])
     before, after = costs.total_bytes.tolist()
     return (after - before) / (ROUNDS * N_PARAMS * BYTES_PER_PARAMETER)
 
@@ -168,6 +168,8 @@ def describe_messages(method: Entry[Any]) -> str:
         )
         return f"{vectors} {whom} in each of n [asynchronous](asynchronous.md) updates."
     if algorithm.communication == "all_reduce":
+        if any(gossip.width for gossip in gossips):
+            return f"{counted(len(gossips), 'all-reduce')}, each of a part of 1 vector."
         return f"An all-reduce of {vectors}."
     if algorithm.communication == "groups":
         return f"An all-reduce of {vectors} in each group."

@@ -45,6 +45,7 @@ def test_the_page_is_up_to_date(name: str) -> None:
         ("relaysgd", 2 * (16 - 1)),  # both ways over each edge of a tree
         ("fedavg", 2 * 4),  # down to the active nodes, and back
         ("choco_sgd", 2 * 16 * 0.1 * 2),  # a tenth of the entries, each with its index
+        ("demo", 7.4),  # 16 * 15 messages: 32 values and indices of 6 chunks, and a bias of 10
     ],
 )
 def test_methods_send_what_their_papers_say(name: str, vectors: float) -> None:
