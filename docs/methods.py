@@ -76,9 +76,9 @@ These are the algorithms that a suite can name, as in `algorithm = "dsgd"`.
 [add your own](extend.md). `python docs/methods.py` generates this page from the code.
 
 *Vectors* is the mean number of parameter vectors that all nodes together send in a round, after
-compression. It is counted over {ROUNDS} rounds, for an MLP with {N_PARAMS:,} parameters on {NODES} nodes, with
-default options and without momentum. The graph is a ring unless the method has its own, and methods
-that take `active` have {ACTIVE} active nodes.
+compression. It is counted over {ROUNDS} rounds, for an MLP with {N_PARAMS:,} parameters on {NODES}
+nodes, with default options and without momentum. The graph is a ring unless the method has its own,
+and methods that take `active` have {ACTIVE} active nodes.
 
 A tick means that a run accepts the setting, not that the method's theory covers it.
 [Conditions](conditions.md) explains the settings. Every synchronous method accepts the Byzantine

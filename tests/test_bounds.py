@@ -225,3 +225,14 @@ def test_one_number_cannot_request_unlimited_work(settings: dict[str, Any], word
     given = {"algorithm": "dsgd", "nodes": 8, "lr": 0.1, "rounds": 4, "problem": "quadratic"}
     with pytest.raises(ValidationError, match=words):
         RunSpec(**given | settings)
+
+
+@pytest.mark.parametrize(
+    "name", sorted({*registry.TOPOLOGIES.names()} - {"graph", "hyper_hypercube"})
+)
+def test_a_graph_that_does_not_fit_into_memory_is_not_begun(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("teleport_bench.topologies.rounds.free_memory", lambda: 2**30)
+    with pytest.raises(UserError, match="use fewer nodes"):
+        topology(name, 22_000_000)

@@ -21,6 +21,7 @@ from teleport_bench.core.registry import TOPOLOGIES, Choice, component_cache
 from teleport_bench.core.strict_model import python_values
 from teleport_bench.topologies.means import Mean
 from teleport_bench.topologies.rounds import (
+    FROM_PAIRS,
     AnyTopology,
     RandomTopology,
     Topology,
@@ -79,6 +80,7 @@ def topology(name: str | Mapping[str, Any], n_nodes: int, **options: Any) -> Any
 def _build(choice: Choice, n_nodes: int) -> AnyTopology:
     """Build and validate a topology, once for each choice and size."""
     if needs_labels(choice):  # there are no data, as when settings are validated
+        check_size(n_nodes, n_nodes, FROM_PAIRS)
         choice = Choice(choice | {"label_counts": [[1] for _ in range(n_nodes)]})
     built = TOPOLOGIES.build(choice, n_nodes)
     return checked_topology(built, f"topology '{choice['name']}'", n_nodes)

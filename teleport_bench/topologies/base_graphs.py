@@ -12,6 +12,7 @@ example, 22 nodes form a block with two parts of 9 nodes, a block of 3 nodes, an
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Sequence
 from typing import TypeAlias
 
@@ -51,6 +52,7 @@ def hyper_hypercube(n_nodes: int, *, degree: PositiveInt = 1) -> Topology:
             f"above {degree + 1}, got {n_nodes}, a multiple of {prime}: use the topology 'base', "
             "which works for any number"
         )
+    _check_memory(n_nodes, degree)
     return _build_topology(_hypercube_rounds(np.arange(n_nodes)[None], factors))
 
 
@@ -67,6 +69,7 @@ def simple_base(n_nodes: int, *, degree: PositiveInt = 1) -> Topology:
         n_nodes: The number of nodes.
         degree: The largest number of neighbours of a node in a round.
     """
+    _check_memory(n_nodes, degree)
     return _build_topology(_simple_base_rounds(np.arange(n_nodes)[None], degree))
 
 
@@ -85,10 +88,16 @@ def base(n_nodes: int, *, degree: PositiveInt = 1) -> Topology:
         degree: The largest number of neighbours of a node in a round.
     """
     factors, rest = _factorize(n_nodes, degree)
+    _check_memory(n_nodes, degree)
     groups = np.arange(n_nodes).reshape(-1, rest)
     in_groups = _simple_base_rounds(groups, degree) + _hypercube_rounds(groups.T, factors)
     as_one_group = _simple_base_rounds(groups.reshape(1, -1), degree)
     return _build_topology(min(in_groups, as_one_group, key=len))
+
+
+def _check_memory(n: int, degree: int) -> None:
+    """Refuse a graph whose rounds cannot fit: each has two entries of 48 bytes for most nodes."""
+    check_size(n, n, 2 * 48 * int(math.log(n, degree + 1)))
 
 
 def _build_topology(rounds: Sequence[Sequence[Entries]]) -> Topology:

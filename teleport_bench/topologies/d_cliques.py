@@ -13,6 +13,7 @@ from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import TOPOLOGIES
 from teleport_bench.core.seeds import generator
 from teleport_bench.topologies.rounds import (
+    FROM_PAIRS,
     Floats,
     Ints,
     Topology,
@@ -63,7 +64,7 @@ def d_cliques(
     """
     n_cliques = -(-n_nodes // clique_size)
     n_between = n_cliques**2 if between == "complete" else 2 * n_cliques
-    check_size(n_nodes, n_nodes * min(clique_size, n_nodes) + n_between)
+    check_size(n_nodes, n_nodes * min(clique_size, n_nodes) + n_between, FROM_PAIRS)
     random = generator(seed or 0, "d_cliques", nodes=n_nodes)
     cliques = np.array_split(random.permutation(n_nodes), n_cliques)
     counts = _checked_counts(label_counts, n_nodes)

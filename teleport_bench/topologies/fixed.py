@@ -10,6 +10,7 @@ from teleport_bench.core.registry import TOPOLOGIES
 from teleport_bench.core.strict_model import ADDED
 from teleport_bench.topologies.means import complete_mixing
 from teleport_bench.topologies.rounds import (
+    FROM_PAIRS,
     Topology,
     check_size,
     circulant,
@@ -41,6 +42,7 @@ def ring(n_nodes: int, *, self_weight: Annotated[Weight | None, ADDED] = None) -
 @TOPOLOGIES.register("chain")
 def chain(n_nodes: int) -> Topology:
     """A line: node i is linked to i + 1; weights 1/3 (Metropolis-Hastings)."""
+    check_size(n_nodes, 3 * n_nodes, FROM_PAIRS)
     return static(metropolis_hastings(n_nodes, ((i, i + 1) for i in range(n_nodes - 1))))
 
 
@@ -54,6 +56,7 @@ def complete(n_nodes: int) -> Topology:
 @TOPOLOGIES.register("star")
 def star(n_nodes: int) -> Topology:
     """Node 0 is linked to all others; Metropolis-Hastings weights 1/n on the links."""
+    check_size(n_nodes, 3 * n_nodes, FROM_PAIRS)
     return static(metropolis_hastings(n_nodes, ((0, i) for i in range(1, n_nodes))))
 
 
@@ -71,6 +74,7 @@ def tree(
         stem: Whether node 0 has node 1 as its only child, below which the levels are filled. This
             is the binary tree of Vogels et al. 2021 and 2022.
     """
+    check_size(n_nodes, 3 * n_nodes, FROM_PAIRS)
     shift = branching - 2 if stem else -1
     links = (((i + shift) // branching, i) for i in range(1, n_nodes))
     return static(metropolis_hastings(n_nodes, links))
@@ -88,6 +92,7 @@ def double_binary_trees(n_nodes: int) -> Topology:
     """
     if n_nodes == 1:
         return static(Mixing.identity(1))
+    check_size(n_nodes, 3 * n_nodes, FROM_PAIRS)
     last = n_nodes - 1
     links = [(i // 2, i) for i in range(1, n_nodes)]
     mirrored = [(last - parent, last - child) for parent, child in links]
@@ -102,7 +107,7 @@ def hypercube(n_nodes: int) -> Topology:
     Metropolis-Hastings weights.
     """
     bits = _hop_lengths(n_nodes)
-    check_size(n_nodes, n_nodes * (1 + len(bits)))
+    check_size(n_nodes, n_nodes * (1 + len(bits)), FROM_PAIRS)
     links = ((i - bit, i) for i in range(n_nodes) for bit in bits if i & bit)
     return static(metropolis_hastings(n_nodes, links))
 
@@ -113,6 +118,7 @@ def grid(n_nodes: int) -> Topology:
 
     Metropolis-Hastings weights. For a prime n it is the chain.
     """
+    check_size(n_nodes, 5 * n_nodes, FROM_PAIRS)
     _, width = sides(n_nodes)
     across = ((i, i + 1) for i in range(n_nodes) if (i + 1) % width)
     down = ((i, i + width) for i in range(n_nodes - width))
@@ -126,6 +132,7 @@ def torus(n_nodes: int) -> Topology:
     If a side has only one or two nodes, a node has fewer than four distinct neighbours, and gets
     Metropolis-Hastings weights. For a prime n the torus is the ring.
     """
+    check_size(n_nodes, 5 * n_nodes, FROM_PAIRS)
     height, width = sides(n_nodes)
     edges = [
         (row * width + column, neighbour)

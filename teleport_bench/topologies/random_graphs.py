@@ -14,7 +14,15 @@ from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import TOPOLOGIES
 from teleport_bench.core.sampling import sample_distinct
 from teleport_bench.core.seeds import generator
-from teleport_bench.topologies.rounds import Topology, check_size, metropolis_hastings, static
+from teleport_bench.topologies.rounds import (
+    FROM_ARRAYS,
+    FROM_NETWORKX,
+    FROM_PAIRS,
+    Topology,
+    check_size,
+    metropolis_hastings,
+    static,
+)
 from teleport_kernels import Mixing
 
 if TYPE_CHECKING:
@@ -58,7 +66,7 @@ def random_regular(
         degree: The number of neighbours of each node. n times degree must be even.
         seed: The seed of the graph. By default that of the run.
     """
-    check_size(n_nodes, n_nodes * (1.0 + min(degree, n_nodes - 1)))
+    check_size(n_nodes, n_nodes * (1.0 + min(degree, n_nodes - 1)), FROM_NETWORKX)
     if n_nodes <= degree + 1:
         return static(metropolis_hastings(n_nodes, combinations(range(n_nodes), 2)))
     if degree == 1:
@@ -107,7 +115,7 @@ def erdos_renyi(
     n = n_nodes
     if p is None:
         p = min(1.0, (degree or 2 * math.log(n)) / max(n - 1, 1))
-    check_size(n, n * (1 + p * (n - 1)))
+    check_size(n, n * (1 + p * (n - 1)), FROM_NETWORKX)
     expected_isolated = n * (1 - p) ** (n - 1) if n > 1 else 0.0
     safe_p = max(p, 1e-15)  # networkx divides by log(1 - p), which rounds to 0 for a smaller p
     graph = None
@@ -141,7 +149,7 @@ def k_regular_cycles(
     """
     n = n_nodes
     degree = 2 * cycles
-    check_size(n, n * (1.0 + min(degree, n - 1)))
+    check_size(n, n * (1.0 + min(degree, n - 1)), FROM_PAIRS)
     if n <= degree + 1:
         return static(metropolis_hastings(n, combinations(range(n), 2)))
     random = np.random.default_rng(seed or 0)
@@ -173,7 +181,7 @@ def random_digraph(
     """
     n = n_nodes
     degree = min(out_degree, n_nodes - 1)
-    check_size(n, n * (1 + degree))
+    check_size(n, n * (1 + degree), FROM_ARRAYS)
     random = generator(seed or 0, "random_digraph", nodes=n, out_degree=degree)
     nodes = np.arange(n)
     hops = np.zeros((n, 1 + degree), dtype=np.int64)  # itself, the next node, and others

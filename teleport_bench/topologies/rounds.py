@@ -21,6 +21,7 @@ from torch import Tensor
 from teleport_bench.core import html
 from teleport_bench.core.earlier_names import OfTopology, keep_earlier_names
 from teleport_bench.core.errors import UserError
+from teleport_bench.core.machine import free_memory
 from teleport_bench.core.seeds import BLOCK
 from teleport_kernels import Mixing
 from teleport_kernels.mixing import metropolis_hastings as metropolis_hastings
@@ -492,15 +493,25 @@ MAX_DRAWN = 128  # limit on the nodes of a graph that notebooks draw
 MAX_PERIOD = 2**16  # limit on the rounds of a period that is drawn, each with its own matrix
 MAX_ENTRIES = 2**27  # limit on the entries of a mixing matrix, of 24 bytes each: more are a mistake
 
+# the measured bytes for each entry while a graph is built: from arrays, pairs of nodes, or networkx
+FROM_ARRAYS, FROM_PAIRS, FROM_NETWORKX = 160, 270, 400
+
 Period = Annotated[int, Field(gt=0, le=MAX_PERIOD)]
 
 
-def check_size(n: int, entries: float) -> None:
-    """Raise UserError if a graph would have too many entries, before memory is allocated."""
+def check_size(n: int, entries: float, bytes_each: int = 0) -> None:
+    """Raise UserError if a graph has too many entries, or too many bytes to build, in advance."""
+    remedy = "use fewer nodes, fewer active ones, or a sparser graph"
     if entries > MAX_ENTRIES:
         raise UserError(
             f"a graph on {n:,} nodes has {entries:.2g} entries in its mixing matrix, expected at "
-            f"most {MAX_ENTRIES:,}: use fewer nodes, fewer active ones, or a sparser graph"
+            f"most {MAX_ENTRIES:,}: {remedy}"
+        )
+    needed = entries * bytes_each
+    if needed > 2**26 and needed > (free := free_memory()):  # asking takes longer than small graphs
+        raise UserError(
+            f"building a graph on {n:,} nodes needs about {needed / 2**30:.2g} GiB, but "
+            f"{free / 2**30:.2g} GiB are free: {remedy}"
         )
 
 
@@ -511,7 +522,7 @@ def static(mixing: Mixing) -> Topology:
 
 def circulant(n: int, offsets: Sequence[int]) -> Mixing:
     """Make the matrix whose row i averages node i and the nodes i + offset mod n, each once."""
-    check_size(n, n * (1 + min(len(offsets), n - 1)))
+    check_size(n, n * (1 + min(len(offsets), n - 1)), FROM_ARRAYS)
     distinct = sorted({0, *(offset % n for offset in offsets)})
     row = np.arange(n).repeat(len(distinct))
     col = (np.arange(n)[:, None] + distinct).ravel() % n

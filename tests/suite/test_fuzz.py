@@ -167,6 +167,12 @@ def written(source: dict[str, Any], path: Path) -> None:
     path.write_bytes("".join(lines).encode("utf-8", "surrogatepass"))
 
 
+@pytest.fixture(autouse=True)
+def _little_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Refuse graphs of millions of nodes, which take minutes to build on a large machine."""
+    monkeypatch.setattr("teleport_bench.topologies.rounds.free_memory", lambda: 2**27)
+
+
 @pytest.fixture(scope="session")
 def sources(texts: dict[str, str]) -> Sources:
     whole = texts["figures"] + MORE
