@@ -80,7 +80,11 @@ def test_results_depend_little_or_not_on_processes_threads_and_engines(
     assert all(apart(one[key], two[key]) < 1e-5 for key in one)
     if len(MODES) == 2:
         for name in models:
-            assert apart(one[f"off {name}"], one[f"on {name}"]) < 1e-5, name
+            runs = zip(one[f"off {name}"], one[f"on {name}"], strict=True)
+            closer, further = sorted(apart([off], [on]) for off, on in runs)
+            assert closer < 1e-5, name
+            # among LeNet's millions of activations, rounding may switch a ReLU or a maximum
+            assert further < (2e-3 if name == "lenet" else 1e-5), name
 
 
 @pytest.fixture

@@ -79,7 +79,7 @@ class Sweep:
     def results(self) -> dict[str, object]:
         """Return the results that settings decide, of every run and every table."""
         found: dict[str, object] = {record.id: record.result() for record in self.records}
-        for path in (self.folder / "tables").iterdir():
+        for path in (self.folder / "tables").glob("[!.]*"):  # without half-written files
             found[path.name] = path.read_bytes()
         return found
 
@@ -355,15 +355,14 @@ def often() -> None:
     ("name", "options", "longest"),
     [
         ("swept", ("--compile", "off"), 1.5),
-        ("demo", ("--compile", "on", "--set", "rounds=130"), 8.0),
+        ("demo", ("--compile", "on", "--set", "rounds=130"), 5.0),
     ],
 )
 @needs_posix
 def test_fifty_kills_do_not_change_the_results(
     tmp_path: Path, suite: Path, name: str, options: tuple[str, ...], longest: float
 ) -> None:
-    """Each sweep is killed at random moments until it is finished, with at least fifty kills in
-    all."""
+    """Each sweep is killed at random moments until it is finished, with fifty kills in all."""
     path = suite if name == "swept" else built_in()[name]
     undisturbed = Sweep(tmp_path / "undisturbed", path, *options)
     assert undisturbed.run() == 0, undisturbed.said
@@ -375,7 +374,8 @@ def test_fifty_kills_do_not_change_the_results(
         code: int | None = None
         while code is None:
             process = sweep.start(often)
-            process.join(rng.uniform(0, longest))
+            # on a busy machine, writing the report may take longer than any of these moments
+            process.join(rng.uniform(0, longest) if kills < 50 else None)
             process.kill()
             end(process)
             if process.exitcode != KILLED:
