@@ -52,6 +52,9 @@ NOT_TUNED = {
 FIRST_DIMENSIONS = ("lr", "algorithm.local_steps", "active", "algorithm.sampled", "momentum")
 """The settings that get the first coordinates of Sobol's sequence, which are spread most evenly."""
 
+COUNTS_OF_NODES = ("active", "algorithm.sampled", "algorithm.group_size", "algorithm.clique_size")
+"""The settings that cannot exceed the number of nodes."""
+
 
 @dataclass(frozen=True)
 class TuningGrid(FillsNewFields):
@@ -146,8 +149,10 @@ class TuningGrid(FillsNewFields):
             counts = type(chosen[key]) is int
             if edge == "low":
                 is_limit = min(ends) == 0 or (counts and min(ends) == 1)
+            elif counts:
+                is_limit = key in COUNTS_OF_NODES and max(ends) == n_nodes
             else:
-                is_limit = key != "lr" and max(ends) == (n_nodes if counts else 1)
+                is_limit = key != "lr" and max(ends) == 1
             if not is_limit:
                 edges[key] = edge
         return edges

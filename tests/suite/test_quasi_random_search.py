@@ -220,6 +220,8 @@ def test_edges_are_only_named_where_the_space_could_be_wider():
         "steps": "high",
         "active": "low",
     }
+    as_many_steps_as_nodes = {"lr": 0.1, "momentum": 0.0, "steps": 16, "active": 4}
+    assert grid.edges(as_many_steps_as_nodes, 16) == {"steps": "high"}
     assert edge_of(["ring", "star"], "ring") is None
 
 
