@@ -4,6 +4,7 @@
 
 The model is an MLP 784-32-10, with 25,450 parameters, on a ring of 32 nodes. Times are CPU seconds.
 Rounds of a method alternate with rounds of D-SGD, and the table has the median of their ratios.
+Its last line bounds gradient tracking, which must read and write four tensors more than D-SGD.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ from teleport_bench.engine.fleet import Fleet
 
 NODES = 32
 ROUNDS = 128
-PAIRS = 5
+PAIRS = 15
+PARAMETERS = 25_450
 
 METHODS: dict[str, dict[str, Any]] = {
     "D-SGD with `clip`": {"clip": 1.0},
@@ -47,6 +49,21 @@ def seconds_per_round(fleet: Fleet) -> float:
     fleet.advance(lambda _: ticks.append(time.process_time()))
     assert fleet.made == ROUNDS, "the run has diverged"
     return (ticks[-2] - ticks[0]) / ROUNDS
+
+
+def seconds_per_pass(tensors: torch.Tensor) -> float:
+    """Time reading and writing tensors once, in place."""
+    start = time.process_time()
+    for _ in range(ROUNDS):
+        tensors.neg_()
+    return (time.process_time() - start) / ROUNDS
+
+
+def print_row(name: str, pairs: list[tuple[float, float]]) -> None:
+    """Print the medians of pairs of times: a method's round, and D-SGD's."""
+    seconds = statistics.median(own for own, _ in pairs)
+    ratio = statistics.median(own / other for own, other in pairs)
+    print(f"| {name} | {1000 * seconds:.1f} | {ratio:.2f} |", flush=True)
 
 
 def main() -> None:
@@ -77,9 +94,10 @@ def main() -> None:
         if not arguments.names or any(part in name for part in arguments.names):
             fleet = warm_fleet(settings)
             pairs = [(seconds_per_round(fleet), seconds_per_round(dsgd)) for _ in range(PAIRS)]
-            seconds = statistics.median(own for own, _ in pairs)
-            ratio = statistics.median(own / other for own, other in pairs)
-            print(f"| {name} | {1000 * seconds:.1f} | {ratio:.2f} |", flush=True)
+            print_row(name, pairs)
+    more = torch.ones(4, NODES, PARAMETERS)
+    pairs = [(seconds_per_pass(more), seconds_per_round(dsgd)) for _ in range(PAIRS)]
+    print_row("D-SGD, plus one pass over four tensors", [(a + b, b) for a, b in pairs])
 
 
 if __name__ == "__main__":
