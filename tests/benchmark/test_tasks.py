@@ -84,7 +84,7 @@ def test_no_baseline_computes_more_gradients_than_its_nodes_have_time_for(task):
 def test_the_page_on_when_to_use_teleportation_agrees_with_the_shipped_results(task):
     standings = Standings.of(task, baselines(task))
     over_dsgd = advantage(task, standings.entry("TELEPORTATION"), standings.entry("D-SGD"))
-    assert bool(over_dsgd.exceeds()) == (task.data not in ("mnist5k", "fashion_mnist"))
+    assert bool(over_dsgd.exceeds()) == (task.data not in ("mnist5k", "fashion_mnist", "cifar10"))
     if task.family in ("quadratic_256", "language"):
         page = (RESULTS.parents[1] / "docs" / "when.md").read_text("utf-8")
         assert format_advantage(task.metric, over_dsgd) in page
