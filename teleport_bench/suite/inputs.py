@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from teleport_bench.conditions.latencies import read_latencies
 from teleport_bench.conditions.node_values import NODE_SETTINGS
+from teleport_bench.core.errors import UserError
+from teleport_bench.suite.toml import Loc, SourceMap, dotted
 from teleport_bench.topologies.graph import links_of
 
+Reader = Callable[[Path], Any]
 
-def written_out(content: Any, folder: Path) -> Any:
+
+def written_out(content: Any, folder: Path, where: SourceMap | None = None) -> Any:
     """Replace the file names in a suite by the files' contents, since files may change later.
 
     Args:
         content: The parsed suite, or any part of it.
         folder: The folder of the suite's file, where paths begin.
+        where: The lines of the suite, for messages.
 
     Returns:
         A copy that has the links of each graph, and the latencies and machines of each network.
@@ -23,28 +29,42 @@ def written_out(content: Any, folder: Path) -> Any:
     Raises:
         UserError: A file cannot be read.
     """
-    if isinstance(content, list):
-        return [written_out(part, folder) for part in content]
-    if not isinstance(content, dict):
-        return content
-    content = {key: written_out(value, folder) for key, value in content.items()}
-    if content.get("name") == "graph" and isinstance(path := content.get("edges"), str):
-        content["edges"] = [list(pair) for pair in links_of(folder / Path(path).expanduser())]
-    if isinstance(network := content.get("network"), dict):
-        content["network"] = _with_tables(network, folder)
-    for key, values in content.items():
-        table, _, name = key.partition(".")
-        if table == "network" and name and isinstance(values, list):  # a list of a grid
-            content[key] = [_with_tables({name: value}, folder)[name] for value in values]
-    return content
+
+    def inlined(value: Any, place: Loc, reader: Reader | None = None) -> Any:
+        if reader:
+            try:
+                return reader(folder / Path(value).expanduser())
+            except UserError as error:
+                if where is None:
+                    raise
+                raise UserError(where.at(place, f"{dotted(place)}: {error}")) from None
+        if isinstance(value, list):
+            items = enumerate(value)
+            return [inlined(v, (*place, i), _reader_in_grid(place, v)) for i, v in items]
+        if isinstance(value, dict):
+            return {
+                k: inlined(v, (*place, k), _reader_of(place, value, k)) for k, v in value.items()
+            }
+        return value
+
+    return inlined(content, ())
 
 
-def _with_tables(network: dict[str, Any], folder: Path) -> dict[str, Any]:
-    """Return the settings of a network with the content of each file that they name."""
-    tables: dict[str, Any] = {}
-    if isinstance(path := network.get("latencies"), str):
-        tables["latencies"] = read_latencies(folder / Path(path).expanduser())
-    for setting in NODE_SETTINGS:
-        if setting.is_file(path := network.get(setting.name)):
-            tables[setting.name] = setting.read_file(folder / Path(str(path)).expanduser())
-    return network | tables
+def _reader_of(place: Loc, table: dict[str, Any], key: str) -> Reader | None:
+    """Return the reader of the file that a key of the table at a place names, if it names one."""
+    if table.get("name") == "graph" and key == "edges" and isinstance(table[key], str):
+        return lambda path: [list(pair) for pair in links_of(path)]
+    return _reader_in_network(key, table[key]) if place[-1:] == ("network",) else None
+
+
+def _reader_in_grid(place: Loc, value: Any) -> Reader | None:
+    """Return the same for a value in the list at a place, such as `"network.latencies"`."""
+    table, _, key = str(place[-1] if place else "").partition(".")
+    return _reader_in_network(key, value) if table == "network" else None
+
+
+def _reader_in_network(key: str, value: Any) -> Reader | None:
+    """Return the same for a setting of a network."""
+    if key == "latencies" and isinstance(value, str):
+        return read_latencies
+    return next((s.read_file for s in NODE_SETTINGS if s.name == key and s.is_file(value)), None)

@@ -652,7 +652,7 @@ def read_source(
         raise UserError(f"unknown scale '{scale}'{suggest_name(str(scale), get_args(Scale))}")
     path = find(name)
     source, where = read(path)
-    source = written_out(source, path.parent)
+    source = written_out(source, path.parent, where)
     other = source.get("runs_from")
     if isinstance(other, str):
         source = _with_runs_of(other, source, path.parent, where)
@@ -673,7 +673,8 @@ def _with_runs_of(
     """Copy the keys that define the runs from another suite, whose path is relative to `folder`."""
     try:
         path = find(name if is_built_in(name) else str(folder / name))
-        other = written_out(read(path)[0], path.parent)
+        other, its_lines = read(path)
+        other = written_out(other, path.parent, its_lines)
     except UserError as error:
         raise UserError(where.at(("runs_from",), f"runs_from: {error}")) from None
     if "runs_from" in other:

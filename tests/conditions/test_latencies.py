@@ -185,3 +185,24 @@ figure = [{ name = "curve", y = "distance", x = "time" }]
     )
     assert tb.load_results(folder).table("time").rows[0][3].summary.mean == pytest.approx(1.0)
     assert "simulated time, in seconds" in (folder / "index.html").read_text()
+
+
+@pytest.mark.parametrize(
+    ("line", "key"),
+    [
+        ('network = { latencies = "gone.csv", latencies_unit = "ms" }', "network.latencies"),
+        ('network = { compute = "" }', "network.compute"),
+        ('grid = { "network.compute" = [1, "gone.csv"] }', "network.compute"),
+        ('grid = { topology = ["ring", { name = "graph", edges = "gone.txt" }] }', "edges"),
+    ],
+)
+def test_a_file_that_cannot_be_read_is_reported_with_the_line_that_names_it(tmp_path, line, key):
+    (tmp_path / "s.toml").write_text(
+        f"""title = "Measured"
+run = {{ nodes = 3, rounds = 10, lr = 0.1, problem = "quadratic" }}
+{line}
+method = [{{ algorithm = "dsgd" }}]
+"""
+    )
+    with pytest.raises(tb.UserError, match=f"s.toml, line 3: .*{key}.*: cannot read"):
+        tb.Suite.load(str(tmp_path / "s.toml"))
