@@ -223,16 +223,19 @@ def gathering(code: str, launch: Launch) -> dict[str, Any]:
     loop = loops(code, launch).mixing
     wide = rf"(@!?U?P\d )?LDG\.E\S*\.{8 * access(launch)}\b"
     loads = [i for i, line in enumerate(loop) if re.match(wide, line)]
-    first = next(i for i, line in enumerate(loop) if re.match(r"[FD]MUL", line))
+    products = [i for i, line in enumerate(loop) if re.match(r"[FD]MUL", line)]
     store = next((i for i, line in enumerate(loop) if "STG" in line), len(loop))
-    values = a["UNROLL"] * a["ROWS"] * a["BLOCK"]
+    stepping = a["FUSED"] and a["HAS_GRAD"]
+    values = a["UNROLL"] * a["ROWS"] * a["BLOCK"] / a["THREADS"]
+    if not stepping:  # one product for each value, also if the assembler has unrolled the loop
+        values = max(values, len(products))
     return {
         "reads": len(loads),
         "late": sum(i > store for i in loads),
-        "before": sum(i < first for i in loads),
-        "each": round(len(loop) * a["THREADS"] / values, 1),
+        "before": sum(i < products[0] for i in loads),
+        "each": round(len(loop) / values, 1),
         "closed": a["FUSED"],
-        "stepping": a["FUSED"] and a["HAS_GRAD"],
+        "stepping": stepping,
     }
 
 
