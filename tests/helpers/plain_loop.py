@@ -36,7 +36,7 @@ def compare_with_loop(
     rounds: int = 20,
     lr: float = 0.1,
     as_object: bool = False,
-    same_rounding: bool = False,
+    precision: str = "ieee",
 ) -> Compared:
     """Train a module on a ring, once by a run and once by a loop with its batches and seeds.
 
@@ -49,8 +49,7 @@ def compare_with_loop(
         rounds: The number of rounds.
         lr: The step size.
         as_object: Whether the run gets a module instead of a function that makes one.
-        same_rounding: Whether the loop rounds lr * gradient before it subtracts it, as a run does
-            and `torch.optim.SGD` does not.
+        precision: The run's precision. With "float64", the loop converts modules and inputs.
 
     Returns:
         The comparison after the last round.
@@ -66,8 +65,10 @@ def compare_with_loop(
     problem = tb.from_module(
         module, data, held_out, validation=held_out, loss=loss, batch_size=BATCH
     )
-    settings: Any = {"nodes": nodes, "rounds": rounds, "eval_every": rounds // 2, "lr": lr}
-    spec = tb.RunSpec(algorithm="dsgd", topology="ring", problem=problem, **settings)
+    settings: Any = {"nodes": nodes, "rounds": rounds, "eval_every": -(-rounds // 2), "lr": lr}
+    spec = tb.RunSpec(
+        algorithm="dsgd", topology="ring", problem=problem, precision=precision, **settings
+    )
     choices: list[Tensor] = []
 
     def note(_round: int, _state: object, gradients: list[Gradient]) -> None:
@@ -79,12 +80,13 @@ def compare_with_loop(
     assert len(choices) == rounds
 
     models = [same_module() for _ in range(nodes)]
+    if precision == "float64":
+        models = [model.double() for model in models]
+        data = tree_map(lambda t: t.double() if t.is_floating_point() else t, data)
     trained = [[p for p in model.parameters() if p.requires_grad] for model in models]
-    optimizers = [
-        torch.optim.SGD(parameters, 1.0 if same_rounding else lr) for parameters in trained
-    ]
+    optimizers = [torch.optim.SGD(parameters, lr) for parameters in trained]
     start = nn.utils.parameters_to_vector(trained[0]).detach()
-    weights = tb.topology("ring", nodes).matrix(0).float()
+    weights = tb.topology("ring", nodes).matrix(0).to(start.dtype)
     for of_round in choices:
         for model, optimizer, drawn in zip(models, optimizers, of_round, strict=True):
             inputs, targets = tree_map(lambda t, ids=drawn[:BATCH]: t[ids], data)
@@ -92,9 +94,6 @@ def compare_with_loop(
             with torch.random.fork_rng(devices=[]):
                 torch.manual_seed(int(drawn[-2]) << 31 | int(drawn[-1]))
                 loop_loss(model, inputs, targets).backward()
-            for parameter in model.parameters():
-                if same_rounding and parameter.grad is not None:
-                    parameter.grad.mul_(lr)
             optimizer.step()
         with torch.no_grad():
             for copies in zip(*trained, strict=True):

@@ -55,6 +55,7 @@ class WatchedFleet(Fleet):
 
             round_.gradient = gradient  # type: ignore[method-assign]
             after = step(state, round_)
+            del round_.gradient  # a cycle, which would keep this round's tensors
             on_round(round_._t + 1, after, gradients)
             return after
 

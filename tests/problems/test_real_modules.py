@@ -130,7 +130,7 @@ def transformers() -> Any:
 
 def model_loss(model: nn.Module, inputs: dict[str, Tensor], targets: Tensor) -> Tensor:
     outputs = model(**inputs, labels=targets)
-    if outputs.loss.dtype == torch.float32:
+    if outputs.loss.dtype in (torch.float32, torch.float64):
         return outputs.loss  # type: ignore[no-any-return]
     return nn.functional.cross_entropy(outputs.logits.float(), targets)
 
@@ -178,11 +178,9 @@ def test_models_of_the_hub_train_as_in_a_plain_loop(name: str, transformers: Any
     except OSError as error:
         pytest.skip(f"the hub does not serve {family.source}: {error}")
     options: Any = {"loss": family.loss, "nodes": 2, "lr": 1e-3, "as_object": True}
-    # 53 norms over batches of two samples amplify a difference in the last bit
-    same_rounding = name == "resnet, batch norm"
-    compared = compare_with_loop(
-        load, family.data, model_loss, same_rounding=same_rounding, **options
-    )
+    if name == "resnet, batch norm":  # 53 norms over batches of two samples amplify rounding errors
+        options |= {"precision": "float64", "rounds": 2}
+    compared = compare_with_loop(load, family.data, model_loss, **options)
     report(f"{family.source}: {name}", compared)
     assert compared.difference < 1e-2 * compared.movement
 
