@@ -9,7 +9,8 @@ from typing import Any
 from teleport_bench.conditions.latencies import read_latencies
 from teleport_bench.conditions.node_values import NODE_SETTINGS
 from teleport_bench.core.errors import UserError
-from teleport_bench.suite.toml import Loc, SourceMap, dotted
+from teleport_bench.core.strict_model import Loc
+from teleport_bench.suite.toml import SourceMap, dotted
 from teleport_bench.topologies.graph import links_of
 
 Reader = Callable[[Path], Any]
