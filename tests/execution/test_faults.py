@@ -31,7 +31,7 @@ from systems import KILLED, needs_posix
 
 from teleport_bench import UserError
 from teleport_bench.cli import main
-from teleport_bench.execution import fleets
+from teleport_bench.execution import fleets, work_units
 from teleport_bench.record import Record, Records, Store, checkpoint, store
 from teleport_bench.record.store import RECORDS_FILE
 from teleport_bench.suite.suite import Suite, built_in
@@ -346,8 +346,9 @@ def test_a_fleet_resumes_from_its_checkpoint(sweep: Sweep) -> None:
 
 
 def often() -> None:
-    """Save a checkpoint after every block."""
+    """Save a checkpoint after every block, and never give up a fleet for being killed."""
     checkpoint.EVERY = 0
+    work_units.MAX_KILLS = sys.maxsize  # random kills may hit it several times in a row
 
 
 @pytest.mark.slow
