@@ -248,7 +248,7 @@ COMMANDS = {
     "extended": Command(
         "tests of other backends, installations, terminals and pages: a few minutes",
         "test",
-        lambda more: run_tests("-m", "extended and not slow", *more),
+        lambda more: run_tests("-m", "extended and not slow", *more, seconds=1200),
     ),
     "slow": Command(
         "tests that take minutes each",
