@@ -230,7 +230,7 @@ def _users_methods(specs: Mapping[str, RunSpec]) -> list[str]:
     ]
 
 
-def styles_of(results: Results) -> dict[str, Style]:
+def styles_of(results: Results, look: StyleSpec | None = None) -> dict[str, Style]:
     """Give each method a style, so that no two of the suite share both colour and dashes.
 
     Methods of one built-in algorithm share its colour. Users' methods have colours that no built-in
@@ -238,6 +238,7 @@ def styles_of(results: Results) -> dict[str, Style]:
 
     Args:
         results: The results of a suite, or the part of them that a figure shows.
+        look: The style keys of that figure; by default the suite's.
 
     Returns:
         The style of each method that has reported runs, by label, in the order of the legend.
@@ -266,13 +267,13 @@ def styles_of(results: Results) -> dict[str, Style]:
         marker_uses[style.colour, marker] += 1
 
     reported = {run.label for run in results.reported}
-    look = results.suite.style()
+    look = look or results.suite.style()
     labels = [label for label in look.sorted(runs) if label in reported]
-    return {label: _apply_overrides(styles[label], label, look) for label in labels}
+    return {label: apply_overrides(styles[label], label, look) for label in labels}
 
 
-def _apply_overrides(style: Style, label: str, look: StyleSpec) -> Style:
-    """Return a style with the changes that the suite's `[style]` has for the label."""
+def apply_overrides(style: Style, label: str, look: StyleSpec) -> Style:
+    """Return a style with the changes that the style keys have for the label."""
     changes: dict[str, Any] = {
         "colour": of_label(look.colours, label),
         "marker": of_label(look.markers, label),

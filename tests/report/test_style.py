@@ -9,6 +9,7 @@ import pytest
 from pages import ONE_FIGURE, colours, draw
 
 from teleport_bench.core.registry import ALGORITHMS, TOPOLOGIES
+from teleport_bench.report.items import figures
 from teleport_bench.report.results import Results
 from teleport_bench.report.style import DASHES, PALETTE, USERS_COLOURS, style_of, styles_of
 
@@ -136,6 +137,24 @@ def test_methods_that_would_look_alike_differ_in_their_markers(hand):
     assert len(set(map(str, looks.values()))) == 4
     few = data.view(suite.spec.figure[0])
     assert styles_of(few) == {"beta 0.9": looks["beta 0.9"]}  # whatever else is shown
+
+
+@pytest.mark.parametrize("x", ["nodes", "active"])  # against k, one line joins the methods
+def test_the_style_of_a_figure_overrides_the_suite_s_in_that_figure_alone(hand, x):
+    def edit(source):
+        source["method"] = [method | {"label": label} for label, method in METHODS.items()]
+        source["style"] = {"colours": {"TELEPORTATION*": "#123456"}}
+        own = {"colours": {"TELEPORTATION*": "#654321"}, "order": ["TELEPORTATION*"]}
+        figure = ONE_FIGURE | {"x": x} | ({"columns": "nodes"} if x == "active" else {})
+        source["figure"] = [figure | {"style": own}, figure | {"name": "plain"}]
+
+    suite, records = hand(edit=edit)
+    results = Results.of(suite, records)
+    own, plain = (figures.draw(results, spec).forms["svg"] for spec in suite.spec.figure)
+    assert colours(own) - colours(plain) == {"#654321"}
+    assert colours(plain) - colours(own) == {"#123456"}
+    first = [next(iter(figures.lines_of(results, spec))) for spec in suite.spec.figure]
+    assert [label[:5] for label in first] == ["TELEP", "D-SGD"]
 
 
 def test_a_tuned_k_has_its_own_style():

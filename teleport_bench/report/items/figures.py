@@ -20,7 +20,7 @@ from teleport_bench.report.csv_files import to_csv
 from teleport_bench.report.drawing import Drawing, Part, fixed_ticks, panels, render
 from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.statistics import Result, summarise, t_interval
-from teleport_bench.report.style import BLUE, Style, styles_of
+from teleport_bench.report.style import BLUE, Style, apply_overrides, styles_of
 from teleport_bench.report.table import equation
 from teleport_bench.suite.items import FigureSpec
 from teleport_bench.suite.settings import order, show
@@ -330,14 +330,16 @@ def lines_of(results: Results, spec: FigureSpec) -> dict[str, tuple[Style, list[
         By the name of each line: its style, and the labels of its methods.
     """
     lines: dict[str, tuple[Style, list[str]]] = {}
-    for label, style in styles_of(results).items():
+    look = results.suite.style(spec)
+    for label, style in styles_of(results, look).items():
         # Against k, "TELEPORTATION, k=2" and "TELEPORTATION, k=4" are points of one line.
         name = re.sub(r",? *k ?= ?\d+$", "", label) if spec.x == "active" else label
         if name in lines and style.is_users:
             lines[name][1].append(label)
         elif name in lines:
             first_style, labels = lines[name]
-            lines[name] = (first_style._replace(colour=BLUE, marker="o"), [*labels, label])
+            joined = first_style._replace(colour=BLUE, marker="o")
+            lines[name] = (apply_overrides(joined, labels[0], look), [*labels, label])
         else:
             lines[name] = (style, [label])
     return lines

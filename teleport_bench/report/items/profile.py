@@ -114,7 +114,8 @@ def drawing(results: Results, performance: Profile) -> Drawing:
     look = results.suite.style(spec)
     values = ratios.to_numpy(float)
     x_max = float(values[np.isfinite(values)].max(initial=2.0)) * 1.1
-    styles = {label: s for label, s in styles_of(results.view(spec)).items() if label in ratios}
+    styles = styles_of(results.view(spec), look)
+    styles = {label: style for label, style in styles.items() if label in ratios}
     name = METRICS[spec.metric].label
     with panels(spec.name, 1, look, (4.4, 3.2)) as (figure, (ax,), _):
         for label, style in styles.items():
