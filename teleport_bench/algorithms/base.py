@@ -689,6 +689,12 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
     `topology`, `optimizer`, `mixing`, `clip` and `ending`.
     """
 
+    counts_of_nodes: ClassVar[tuple[str, ...]] = ()
+    """The options that count nodes, such as the size of a group.
+
+    If a search chooses all nodes for one, reports do not say that its space could be wider.
+    """
+
     lr_scale: ClassVar[float] = 1.0
     """The factor on the step sizes of such a search, if the method needs others than SGD does."""
 

@@ -40,6 +40,7 @@ class DCliques(Algorithm):
     supports_outages = False  # a round has two gossips
     supports_message_faults = False  # losses would only apply to the models, not to the gradients
     search_space = {"clique_size": [4, 6, 10, 16], "between": ["complete", "ring"]}
+    counts_of_nodes = ("clique_size",)
 
     def __init__(
         self, *, clique_size: PositiveInt = 10, between: Between = "complete", swaps: Swaps = 1000

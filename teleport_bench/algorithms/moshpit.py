@@ -46,6 +46,7 @@ class Moshpit(Algorithm):
     graph = "complete"  # any two nodes may be in a group
     communication = "groups"  # counted as an all-reduce in each group, not as messages in pairs
     search_space = {"group_size": Range(2, 16, log=True, integer=True)}
+    counts_of_nodes = ("group_size",)
 
     def __init__(
         self, *, group_size: Annotated[int, Field(ge=2)] | None = None, local_steps: LocalSteps = 1

@@ -85,6 +85,9 @@ def entries_of(task: Task, results: Results) -> list[Entry]:
         method = spec.algorithm["name"]
         choice = results.choices.get(cell)
         settings = choice.chosen if choice else {}
+        edges = (
+            choice.grid.edges(settings, spec.nodes, spec.algorithm) if choice and settings else {}
+        )
         finals = [run.final for run in runs if run.final]
         costs = ("rounds", "gradients", "bytes_per_node") if finals else ()
         scores = [_final(run, after_ending(task.score, run.spec.ending)) for run in runs]
@@ -96,7 +99,7 @@ def entries_of(task: Task, results: Results) -> list[Entry]:
             local=[_final(run, task.score) for run in runs],
             spent={key: statistics.fmean(final[key] for final in finals) for key in costs},
             settings=dict(sorted(settings.items())),
-            edges=choice.grid.edges(settings, spec.nodes) if choice and settings else {},
+            edges=edges,
             outdated=sorted(faults_by_method.get(method, ())),
         )
         entries.append(entry)

@@ -12,6 +12,7 @@ import numpy as np
 
 from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.pickles import FillsNewFields
+from teleport_bench.core.registry import Choice
 from teleport_bench.core.spaces import (
     DIGITS,
     Range,
@@ -23,6 +24,7 @@ from teleport_bench.core.spaces import (
     share_of,
     value_at,
 )
+from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import RunSpec, canonical, flatten
 
 Positions = tuple[int, ...]
@@ -52,8 +54,8 @@ NOT_TUNED = {
 FIRST_DIMENSIONS = ("lr", "algorithm.local_steps", "active", "algorithm.sampled", "momentum")
 """The settings that get the first coordinates of Sobol's sequence, which are spread most evenly."""
 
-COUNTS_OF_NODES = ("active", "algorithm.sampled", "algorithm.group_size", "algorithm.clique_size")
-"""The settings that cannot exceed the number of nodes."""
+KEYS_OF_K = ("active", "algorithm.sampled")
+"""The settings by which methods choose how many nodes take part in a round."""
 
 
 @dataclass(frozen=True)
@@ -134,11 +136,16 @@ class TuningGrid(FillsNewFields):
             return iter(self.trials)
         return itertools.product(*(range(len(values)) for values in self.others.values()))
 
-    def edges(self, chosen: Mapping[str, Any], n_nodes: int) -> dict[str, str]:
+    def edges(
+        self, chosen: Mapping[str, Any], n_nodes: int, algorithm: Choice | None = None
+    ) -> dict[str, str]:
         """Return "low" or "high" for each chosen value at an end of its space that could be wider.
 
         A search cannot go below 0, one step or one node, or above a share of 1 or all nodes.
+        Nodes are counted by k, and by the options that the algorithm lists in `counts_of_nodes`.
         """
+        options = build_algorithm(algorithm).counts_of_nodes if algorithm else ()
+        counts_of_nodes = {*KEYS_OF_K, *(f"algorithm.{option}" for option in options)}
         edges = {}
         drawn = self._as_drawn(chosen)
         for key, values in self.space.items():
@@ -150,7 +157,7 @@ class TuningGrid(FillsNewFields):
             if edge == "low":
                 is_limit = min(ends) == 0 or (counts and min(ends) == 1)
             elif counts:
-                is_limit = key in COUNTS_OF_NODES and max(ends) == n_nodes
+                is_limit = key in counts_of_nodes and max(ends) == n_nodes
             else:
                 is_limit = key != "lr" and max(ends) == 1
             if not is_limit:

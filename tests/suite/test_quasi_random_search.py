@@ -225,6 +225,15 @@ def test_edges_are_only_named_where_the_space_could_be_wider():
     assert edge_of(["ring", "star"], "ring") is None
 
 
+def test_all_nodes_are_no_edge_for_an_option_that_its_algorithm_declares_to_count_nodes():
+    grid = TuningGrid.drawn({"algorithm.group_size": [2, 4, 8]}, 4)
+    largest, edge = {"algorithm.group_size": 8}, {"algorithm.group_size": "high"}
+    moshpit, other = tb.ALGORITHMS.resolve("moshpit"), tb.ALGORITHMS.resolve("dsgd")
+    assert grid.edges(largest, 8, moshpit) == {}
+    assert grid.edges(largest, 16, moshpit) == edge
+    assert grid.edges(largest, 8, other) == edge
+
+
 def test_the_best_trial_of_all_stages_is_reported_and_stored_for_good(write, run, bench, tmp_path):
     path = write(FILE)
     assert run(path).code == 0

@@ -29,7 +29,7 @@ def chosen_trials(
             continue
         row |= {"chosen": "none", "finished": f"{choice.n_scored} of {choice.n_tried}"}
         if choice.lr is not None:
-            edges = run.tuning_grid.edges(choice.chosen, run.spec.nodes)
+            edges = run.tuning_grid.edges(choice.chosen, run.spec.nodes, run.spec.algorithm)
             n_at_edge += bool(edges)
             row["chosen"] = format_settings(choice.chosen)
             row["score"] = METRICS[tune.metric].format.format(choice.scores[choice.lr])
