@@ -23,7 +23,7 @@ from teleport_bench.engine.fleet import Fleet
 NODES = 32
 ROUNDS = 128
 PAIRS = 15
-PARAMETERS = 25_450
+BOUND = "D-SGD, plus one pass over four tensors"
 
 METHODS: dict[str, dict[str, Any]] = {
     "D-SGD with `clip`": {"clip": 1.0},
@@ -88,16 +88,20 @@ def main() -> None:
         fleet.advance()
         return fleet
 
+    def is_asked(name: str) -> bool:
+        return not arguments.names or any(part in name for part in arguments.names)
+
     dsgd = warm_fleet({})
     print("| method | ms per round | times D-SGD |\n| --- | --- | --- |")
     for name, settings in METHODS.items():
-        if not arguments.names or any(part in name for part in arguments.names):
+        if is_asked(name):
             fleet = warm_fleet(settings)
             pairs = [(seconds_per_round(fleet), seconds_per_round(dsgd)) for _ in range(PAIRS)]
             print_row(name, pairs)
-    more = torch.ones(4, NODES, PARAMETERS)
-    pairs = [(seconds_per_pass(more), seconds_per_round(dsgd)) for _ in range(PAIRS)]
-    print_row("D-SGD, plus one pass over four tensors", [(a + b, b) for a, b in pairs])
+    if is_asked(BOUND):
+        more = torch.ones(4, NODES, dsgd.problem.n_params)
+        pairs = [(seconds_per_pass(more), seconds_per_round(dsgd)) for _ in range(PAIRS)]
+        print_row(BOUND, [(a + b, b) for a, b in pairs])
 
 
 if __name__ == "__main__":
