@@ -126,8 +126,8 @@ def check(row: dict[str, Any]) -> None:
         most = 21 if stepping else 5.9
         if row["dtype"] == "fp64":  # half as many values an access
             most *= 1.6
-        if row["graph"] == "1 complete 1":  # a single node bears the whole cost of the loop
-            most += 1
+        if row["graph"] == "1 complete 1" and row["dtype"] in ("bf16", "fp16"):
+            most += 1  # a single node bears the whole cost of the loop
         assert row["each"] <= most, f"too much is computed: {row}"
     if row["op"] != "consensus" or row["target"] != "gfx942":  # AMD divides by multiply-adds
         assert row["fused"] == 0, f"a multiply-add rounds once: {row}"
