@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -24,6 +24,56 @@ class Compared(NamedTuple):
     """The largest change of a parameter in the loop, which shows that it trained."""
     at_once: bool
     """Whether the run computed its nodes by `vmap`."""
+
+
+def as_double(tensor: Tensor) -> Tensor:
+    return tensor.double() if tensor.is_floating_point() else tensor
+
+
+def trained_values(model: nn.Module) -> Tensor:
+    return torch.cat([p.detach().flatten() for p in model.parameters() if p.requires_grad])
+
+
+def watched_run(spec: tb.RunSpec) -> tuple[WatchedFleet, list[Tensor]]:
+    """Make a run, and note each round's sample ids, followed by the seeds of its modules."""
+    choices: list[Tensor] = []
+
+    def note(_round: int, _state: object, gradients: list[Gradient]) -> None:
+        choices.extend(gradient.data.clone() for gradient in gradients)
+
+    fleet = WatchedFleet([spec], note)
+    fleet.advance()
+    return fleet, choices
+
+
+def train_on_ring(
+    models: Sequence[nn.Module],
+    data: tuple[Any, Tensor],
+    loss: Callable[[nn.Module, Any, Tensor], Tensor],
+    choices: list[Tensor],
+    *,
+    lr: float,
+    batch: int,
+    weights: Any = None,
+) -> None:
+    """Train modules in place by D-SGD with a run's choices; `weights` multiply their losses."""
+    weights = [1] * len(models) if weights is None else weights
+    trained = [[p for p in model.parameters() if p.requires_grad] for model in models]
+    optimizers = [torch.optim.SGD(parameters, lr) for parameters in trained]
+    ring = tb.topology("ring", len(models)).matrix(0)
+    for of_round in choices:
+        for model, optimizer, drawn, w in zip(models, optimizers, of_round, weights, strict=True):
+            inputs, targets = tree_map(lambda t, ids=drawn[:batch]: t[ids], data)
+            optimizer.zero_grad()
+            with torch.random.fork_rng(devices=[]):
+                torch.manual_seed(int(drawn[-2]) << 31 | int(drawn[-1]))
+                (w * loss(model, inputs, targets)).backward()
+            optimizer.step()
+        with torch.no_grad():
+            for copies in zip(*trained, strict=True):
+                mixed = torch.tensordot(ring.to(copies[0].dtype), torch.stack(copies), 1)
+                for parameter, value in zip(copies, mixed, strict=True):
+                    parameter.copy_(value)
 
 
 def compare_with_loop(
@@ -65,42 +115,21 @@ def compare_with_loop(
     problem = tb.from_module(
         module, data, held_out, validation=held_out, loss=loss, batch_size=BATCH
     )
-    settings: Any = {"nodes": nodes, "rounds": rounds, "eval_every": -(-rounds // 2), "lr": lr}
+    settings: Any = {"nodes": nodes, "rounds": rounds, "eval_every": max(1, rounds // 2), "lr": lr}
     spec = tb.RunSpec(
         algorithm="dsgd", topology="ring", problem=problem, precision=precision, **settings
     )
-    choices: list[Tensor] = []
-
-    def note(_round: int, _state: object, gradients: list[Gradient]) -> None:
-        choices.extend(gradient.data.clone() for gradient in gradients)
-
-    fleet = WatchedFleet([spec], note)
-    fleet.advance()
+    fleet, choices = watched_run(spec)
     assert fleet.final is not None
     assert len(choices) == rounds
 
     models = [same_module() for _ in range(nodes)]
     if precision == "float64":
         models = [model.double() for model in models]
-        data = tree_map(lambda t: t.double() if t.is_floating_point() else t, data)
-    trained = [[p for p in model.parameters() if p.requires_grad] for model in models]
-    optimizers = [torch.optim.SGD(parameters, lr) for parameters in trained]
-    start = nn.utils.parameters_to_vector(trained[0]).detach()
-    weights = tb.topology("ring", nodes).matrix(0).to(start.dtype)
-    for of_round in choices:
-        for model, optimizer, drawn in zip(models, optimizers, of_round, strict=True):
-            inputs, targets = tree_map(lambda t, ids=drawn[:BATCH]: t[ids], data)
-            optimizer.zero_grad()
-            with torch.random.fork_rng(devices=[]):
-                torch.manual_seed(int(drawn[-2]) << 31 | int(drawn[-1]))
-                loop_loss(model, inputs, targets).backward()
-            optimizer.step()
-        with torch.no_grad():
-            for copies in zip(*trained, strict=True):
-                mixed = torch.tensordot(weights, torch.stack(copies), 1)
-                for parameter, value in zip(copies, mixed, strict=True):
-                    parameter.copy_(value)
-    expected = torch.stack([nn.utils.parameters_to_vector(each).detach() for each in trained])
+        data = tree_map(as_double, data)
+    start = trained_values(models[0])
+    train_on_ring(models, data, loop_loss, choices, lr=lr, batch=BATCH)
+    expected = torch.stack([trained_values(model) for model in models])
     return Compared(
         difference=float((fleet.final - expected).abs().max()),
         movement=float((expected - start).abs().max()),

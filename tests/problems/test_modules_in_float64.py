@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 import torch
 from killed import KilledError, advance
+from plain_loop import as_double, train_on_ring, watched_run
 from torch import Tensor, nn
 from torch.nn import functional as F
-from watched import Gradient, WatchedFleet
 
 import teleport_bench as tb
 from teleport_bench.core.errors import UserError
@@ -58,42 +58,21 @@ def built(make: Callable[[], nn.Module]) -> nn.Module:
         return make()
 
 
-def as_double(tensor: Tensor) -> Tensor:
-    return tensor.double() if tensor.is_floating_point() else tensor
-
-
 def choices_of(spec: tb.RunSpec) -> list[Tensor]:
-    """Return the sample ids of each round, followed by the seeds of a module that draws numbers."""
-    choices: list[Tensor] = []
-
-    def note(_round: int, _state: object, gradients: list[Gradient]) -> None:
-        choices.extend(gradient.data.clone() for gradient in gradients)
-
-    WatchedFleet([spec], note).advance()
-    return choices
+    return watched_run(spec)[1]
 
 
 def plain_loop(
-    module: nn.Module, data: Any, loss: Loss, choices: list[Tensor], weights: Any = (1,) * NODES
+    module: nn.Module, data: Any, loss: Loss, choices: list[Tensor], weights: Any = None
 ) -> list[nn.Module]:
     """Train copies of `module.double()` by D-SGD on a ring."""
+
+    def loss_of(model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
+        return loss(model(inputs), targets)
+
     models = [copy.deepcopy(module).double() for _ in range(NODES)]
-    trained = [[p for p in model.parameters() if p.requires_grad] for model in models]
-    optimizers = [torch.optim.SGD(parameters, LR) for parameters in trained]
-    for of_round in choices:
-        for model, optimizer, drawn, w in zip(models, optimizers, of_round, weights, strict=True):
-            inputs, targets = (as_double(tensor[drawn[:BATCH]]) for tensor in data)
-            optimizer.zero_grad()
-            with torch.random.fork_rng(devices=[]):
-                torch.manual_seed(int(drawn[-2]) << 31 | int(drawn[-1]))
-                (w * loss(model(inputs), targets)).backward()
-            optimizer.step()
-        with torch.no_grad():
-            for copies in zip(*trained, strict=True):
-                x = torch.stack(copies)
-                mixed = (x.roll(1, 0) + x + x.roll(-1, 0)) / 3
-                for parameter, value in zip(copies, mixed, strict=True):
-                    parameter.copy_(value)
+    doubled = (as_double(data[0]), as_double(data[1]))
+    train_on_ring(models, doubled, loss_of, choices, lr=LR, batch=BATCH, weights=weights)
     return models
 
 
