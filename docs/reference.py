@@ -199,7 +199,7 @@ class Words:
         if origin is Annotated:
             return self._limited(self.of(arguments[0]), arguments[1:])
         if origin is Literal:
-            return " or ".join(f'`"{value}"`' for value in arguments)
+            return " or ".join(f"`{json.dumps(value)}`" for value in arguments)
         if origin in (Union, types.UnionType):
             return " or ".join(self.of(each) for each in arguments if each is not type(None))
         if origin in (list, tuple):
@@ -228,7 +228,7 @@ class Words:
                 for name, sign in LIMITS.items():
                     value = getattr(part, name, None)
                     if isinstance(value, int | float) and abs(value) < 2**31 - 1:
-                        limits.append(f"{sign} {value:g}")
+                        limits.append(f"{sign} {value:,.10g}")
         return f"{words} {', '.join(limits)}" if limits else words
 
 
@@ -294,7 +294,8 @@ def suite_page() -> str:
         "## Axes\n",
         "Possible values of `x`, besides any setting of the runs by its dotted key.\n",
     ]
-    axes = ((f"`{name}`", label) for name, label in AXIS_LABELS.items())
+    time = "simulated time: in seconds if `[network]` has them, otherwise in fast messages"
+    axes = ((f"`{name}`", label) for name, label in (AXIS_LABELS | {"time": time}).items())
     return "\n".join([*page, table(("axis", "what it is"), axes)])
 
 

@@ -48,6 +48,16 @@ def test_components_and_commands_are_listed() -> None:
     assert "`--shard I/N`" in (REFERENCE / "commands.md").read_text()
 
 
+def test_every_option_of_a_command_has_a_meaning() -> None:
+    assert not re.findall(r"^\| (.*) \|  \|$", (REFERENCE / "commands.md").read_text(), re.M)
+
+
+def test_numbers_are_written_as_numbers_and_in_full() -> None:
+    components = (REFERENCE / "components.md").read_text()
+    assert "*`1` or `2` or `4`*; default `1`" in components  # `shrink` refuses "2"
+    assert "≤ 1,048,576*" in (REFERENCE / "suite.md").read_text()
+
+
 def test_each_public_name_is_on_one_page() -> None:
     """If not, add it to `PYTHON_PAGES` in docs/reference.py."""
     pages = "".join(page.read_text() for page in REFERENCE.glob("*.md"))

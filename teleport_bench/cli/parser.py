@@ -207,7 +207,7 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     "second": {
         "metavar": "SECOND",
         "type": Path,
-        "help": "a folder of results, such as results/demo",
+        "help": "other results of the same suite, such as out/demo",
     },
     "--nodes": {
         "metavar": "N,..",
@@ -296,7 +296,7 @@ SUITE_OPTIONS = [*_named("--scale"), _out("SUITE"), *_named("--plugin")]
 
 BENCHMARK_OPTIONS = [
     *_named("--json"),
-    ("--scale", {"default": "full", "choices": ("full", "small")}),
+    ("--scale", ARGUMENTS["--scale"] | {"help": "small: tiny sizes, only to try the command"}),
 ]
 """The options of the commands that measure speed."""
 
