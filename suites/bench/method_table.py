@@ -99,7 +99,8 @@ def main() -> None:
             pairs = [(seconds_per_round(fleet), seconds_per_round(dsgd)) for _ in range(PAIRS)]
             print_row(name, pairs)
     if is_asked(BOUND):
-        more = torch.ones(4, NODES, dsgd.problem.n_params)
+        assert dsgd.final is not None
+        more = torch.ones(4, *dsgd.final.shape)
         pairs = [(seconds_per_pass(more), seconds_per_round(dsgd)) for _ in range(PAIRS)]
         print_row(BOUND, [(a + b, b) for a, b in pairs])
 
