@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,12 +14,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from teleport_bench.conditions.table_files import is_word, read_rows
-from teleport_bench.core.errors import UserError, brief
+from teleport_bench.core.errors import TeleportUserWarning, UserError, brief
 from teleport_bench.core.quantities import BYTES_PER_SECOND, QUANTITY, SECONDS, quantity
 from teleport_bench.core.seeds import generator
 
 UNLIMITED = "unlimited"
 """The bandwidth of a port that takes no time."""
+
+SUMMARY = re.compile(r"((grand )?totals?|sum|mean|average|avg|median):?", re.IGNORECASE)
+"""The label of a row that may summarise the others. It may also name a node, and values do not
+decide, since one slow machine can take as long as all others together.
+"""
 
 NodeValues = float | str | list[Any]
 """A checked setting: one value for all nodes, a list with one for each, or a list of classes, which
@@ -112,6 +118,13 @@ class NodeSetting:
                 raise UserError(f"{path}, line {row.line}: {error}") from None
         if not values:
             raise UserError(f"{path} has only headings: add a row for each node")
+        if label := next(filter(SUMMARY.fullmatch, rows[-1].cells), None):
+            warnings.warn(
+                f"teleport_bench: {path} ends in a row '{label}', in line {rows[-1].line}. It "
+                "counts as a node: remove it if it summarises the others",
+                TeleportUserWarning,
+                stacklevel=1,
+            )
         return values
 
     def _unit_of(self, heading: str, path: Path) -> float:

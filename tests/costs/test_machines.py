@@ -84,6 +84,19 @@ def test_an_unclear_file_is_refused(text, message, tmp_path):
         tb.Network(compute=1, upload=tmp_path / "machines.csv")
 
 
+@pytest.mark.parametrize("label", ["Total", "sum:", "Grand total", "average"])
+def test_a_last_row_that_may_be_a_summary_is_a_node_with_a_warning(label, tmp_path):
+    (tmp_path / "machines.csv").write_text(f"node,upload\na,1\nb,3\n{label},4\n")
+    with pytest.warns(tb.TeleportWarning, match=f"ends in a row '{label}', in line 4"):
+        assert tb.Network(compute=1, upload=tmp_path / "machines.csv").upload == [1, 3, 4]
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_machine_may_be_as_slow_as_all_others_together(tmp_path):
+    (tmp_path / "machines.csv").write_text("node,compute\nfast,1\naverage,3\nsummit,4\n")
+    assert tb.Network(compute=tmp_path / "machines.csv").compute == [1, 3, 4]
+
+
 @pytest.mark.parametrize("heading", ["upload (Mbit/s)\n", "Our nodes\nUpload in Mbps\n"])
 def test_a_single_column_keeps_the_unit_of_its_heading(heading, tmp_path):
     (tmp_path / "upload.txt").write_text(f"{heading}8\n16\n")
