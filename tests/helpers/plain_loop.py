@@ -46,6 +46,13 @@ def watched_run(spec: tb.RunSpec) -> tuple[WatchedFleet, list[Tensor]]:
     return fleet, choices
 
 
+def ring_weights(nodes: int) -> Tensor:
+    """Return W with equal weights for a node and its neighbours, without the package's graphs."""
+    own = torch.eye(nodes, dtype=torch.bool)
+    linked = (own | own.roll(1, 0) | own.roll(-1, 0)).double()
+    return linked / linked.sum(1, keepdim=True)
+
+
 def train_on_ring(
     models: Sequence[nn.Module],
     data: tuple[Any, Tensor],
@@ -60,7 +67,7 @@ def train_on_ring(
     weights = [1] * len(models) if weights is None else weights
     trained = [[p for p in model.parameters() if p.requires_grad] for model in models]
     optimizers = [torch.optim.SGD(parameters, lr) for parameters in trained]
-    ring = tb.topology("ring", len(models)).matrix(0)
+    ring = ring_weights(len(models))
     for of_round in choices:
         for model, optimizer, drawn, w in zip(models, optimizers, of_round, weights, strict=True):
             inputs, targets = tree_map(lambda t, ids=drawn[:batch]: t[ids], data)
