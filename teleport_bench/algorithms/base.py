@@ -580,6 +580,14 @@ class Round(Protocol):
         """
 
 
+def train_locally(x: Tensor, momentum: Tensor | None, r: Round, n_steps: int) -> Tensor:
+    """Return the models after local steps, with the nodes' weights applied to their movement."""
+    y = x
+    for h in range(n_steps):
+        y = r.sgd_step(y, r.unweighted(r.gradient(y, h)), momentum)
+    return r.weighted(x, y)
+
+
 class Algorithm(AdoptsEarlierAttributes, ABC):
     """The base class of decentralized optimization methods.
 
@@ -1000,10 +1008,7 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
         """
         momentum_travels = self.activation != "all" and self.momentum_buffer == "travels"
         if r.uneven and (momentum is None or not momentum_travels):
-            y = x
-            for h in range(self.local_steps):
-                y = r.sgd_step(y, r.unweighted(r.gradient(y, h)), momentum)
-            return r.mix(r.weighted(x, y))
+            return r.mix(train_locally(x, momentum, r, self.local_steps))
         last = self.local_steps - 1
         for h in range(last):
             x = r.sgd_step(x, r.gradient(x, h), momentum)

@@ -4,7 +4,7 @@ import torch
 from pydantic import PositiveFloat
 from torch import Tensor
 
-from teleport_bench.algorithms.base import LocalSteps, Round, State
+from teleport_bench.algorithms.base import LocalSteps, Round, State, train_locally
 from teleport_bench.algorithms.global_mean import MeanBy, take_mean_by
 from teleport_bench.algorithms.outer_step import (
     ERROR,
@@ -14,7 +14,6 @@ from teleport_bench.algorithms.outer_step import (
     OuterMomentum,
     WithErrorFeedback,
     outer_step,
-    train_locally,
 )
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.core.spaces import Added, Range, Widened
@@ -97,7 +96,7 @@ class DiLoCo(WithErrorFeedback):
     def step(self, state: State, r: Round) -> State:
         x = state["x"]
         if ERROR in state:
-            y = train_locally(state, r, self.local_steps)
+            y = train_locally(x, state.get("momentum"), r, self.local_steps)
             message, error = self.tb_compress(r, x, y, state[ERROR])
             mean = r.combine((1, x), (-1, r.mix(message)))
             state = state | {ERROR: error}

@@ -1,12 +1,11 @@
 """NoLoCo: training with rare communication and no all-reduce."""
 
-from typing import Annotated
-
 import torch
-from pydantic import Field, PositiveFloat
+from pydantic import PositiveFloat
 from torch import Tensor
 
 from teleport_bench.algorithms.base import Algorithm, LocalSteps, Round, State
+from teleport_bench.algorithms.outer_step import OuterMomentum
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.core.spaces import Added, Range, Widened
 
@@ -50,7 +49,7 @@ class NoLoCo(Algorithm):
         *,
         local_steps: LocalSteps = 4,
         outer_lr: PositiveFloat = 0.7,
-        outer_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.5,
+        outer_momentum: OuterMomentum = 0.5,
     ) -> None:
         self.local_steps = local_steps
         self.outer_lr = outer_lr

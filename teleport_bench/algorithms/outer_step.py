@@ -39,14 +39,6 @@ def outer_step(
     return r.combine((1 - lr, z), (lr, mean), (-lr * mu, u)), u
 
 
-def train_locally(state: State, r: Round, n_steps: int) -> Tensor:
-    """Return the models after local steps, with the nodes' weights applied to their movement."""
-    y = state["x"]
-    for h in range(n_steps):
-        y = r.sgd_step(y, r.unweighted(r.gradient(y, h)), state.get("momentum"))
-    return r.weighted(state["x"], y)
-
-
 class WithErrorFeedback(Algorithm):
     """A method that can compress its outer gradients d. The state then has the `ERROR` e.
 

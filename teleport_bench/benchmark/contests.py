@@ -94,10 +94,8 @@ def notes_on(contests: Sequence[Contest], tasks: Sequence[Task]) -> Iterator[str
         for task in tasks:
             if task not in [contest.task for contest in own]:
                 yield f"'{method}' skips {task.name}, since it does not declare optimizers = True"
-        if (
-            as_declared(build_algorithm(own[0].suite.planned()[0].spec.algorithm)).search_space
-            is None
-        ):
+        algorithm = build_algorithm(own[0].suite.planned()[0].spec.algorithm)
+        if as_declared(algorithm).search_space is None:
             yield (
                 f"'{method}' declares no search_space, so only its step size is searched, and k if "
                 "it has one. Set search_space = {} in its class to search momentum, local steps "

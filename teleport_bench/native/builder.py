@@ -161,10 +161,8 @@ class GraphBuilder(OperationList):
             offsets[name] = NONE if tensor is None else self._offsets[id(tensor)]
         pair = tuple(offsets.values())
         for other in self.operations:
-            if other.kind.endswith(
-                "embedding"
-            ):  # its one gradient is added to those of later layers
-                continue
+            if other.kind.endswith("embedding"):
+                continue  # its one gradient is added to those of later layers
             is_unrelated = set(other.parameters).isdisjoint(pair)
             is_same = (other.weight, other.bias) == pair
             require(is_unrelated or is_same, "that shares only a part of its parameters")

@@ -136,8 +136,9 @@ def _warn_of_overrides(
     given = merge(run, method)
     values = flatten(given)
     name = values.get("algorithm", values.get("algorithm.name"))
+    own_space = by_dotted_key(method.get("tune", {}))
     for key in space:
-        if key in by_dotted_key(method.get("tune", {})) or not _sets(given, key):
+        if key in own_space or not _sets(given, key):
             continue
         if space[key] != [given.get(key, values.get(key))]:
             message = (
@@ -299,9 +300,9 @@ def _declared_space(choice: Choice, algorithm: Algorithm, *, wide: bool) -> dict
     scale = as_declared(algorithm).lr_scale
     if type(scale) not in (int, float) or not 0 < scale < float("inf"):
         raise UserError(f"{subject} has lr_scale = {brief(scale)}: set a positive number")
-    declared = (
-        {} if as_declared(algorithm).search_space is None else as_declared(algorithm).search_space
-    )
+    declared = as_declared(algorithm).search_space
+    if declared is None:
+        return {}
     if not isinstance(declared, Mapping):
         raise UserError(
             f"{subject} has search_space = {brief(declared)}: set a dict, as in "
