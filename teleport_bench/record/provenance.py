@@ -95,10 +95,19 @@ def loaded() -> str:
         for kind in registry.KINDS
         for component in kind.entries().values()
     } - {__name__.partition(".")[0]}
+    modules = tuple(item for item in sys.modules.copy().items() if isinstance(item[1], ModuleType))
+    return _digest_of_modules(modules, frozenset(plugin_packages))
+
+
+@functools.lru_cache(maxsize=1)  # every fleet asks, and there are thousands of modules
+def _digest_of_modules(
+    modules: tuple[tuple[str, ModuleType], ...], plugin_packages: frozenset[str]
+) -> str:
+    """Hash the files of those named modules that are the user's, or belong to these packages."""
     files = set()
-    for name, module in list(sys.modules.items()):
+    for name, module in modules:
         file = str(getattr(module, "__file__", None))
-        is_code = isinstance(module, ModuleType) and file.endswith((".py", ".so", ".pyd"))
+        is_code = file.endswith((".py", ".so", ".pyd"))
         if is_code and (name.partition(".")[0] in plugin_packages or is_own(module)):
             files.add(Path(file))
     return _digest(files)
