@@ -45,7 +45,7 @@ class AcceleratedGossip(Algorithm):
     needs_symmetric = True  # the polynomial is only small on real eigenvalues
     supports_outages = False  # a round has several gossips
     supports_message_faults = False  # the extrapolation would amplify them
-    search_space = {"gossips": Range(1, 16, log=True, integer=True)}
+    search_space = {"gossips": Range(1, 16, log=True, integer=True, off=1)}
 
     def __init__(self, *, gossips: Annotated[int, Field(gt=0, le=1000)] = 4) -> None:
         self.gossips = gossips

@@ -65,8 +65,8 @@ class DiLoCo(WithErrorFeedback):
     communication = "all_reduce"  # counted as a ring all-reduce, not as n (n - 1) messages
     search_space = Widened(
         {
-            "outer_lr": Range(0.3, 2, log=True),
-            "outer_momentum": Range(0, 0.95),
+            "outer_lr": Range(0.3, 2, log=True, off=1),
+            "outer_momentum": Range(0, 0.95, off=0),
             "momentum": Added(earlier=[0.0]),
             "ending": ["none"],
             "compressor": Added(OUTER_COMPRESSORS),

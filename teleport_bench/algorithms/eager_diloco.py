@@ -58,8 +58,8 @@ class EagerDiLoCo(WithErrorFeedback):
     communication = "all_reduce"  # counted as a ring all-reduce, not as n (n - 1) messages
     search_space = Widened(
         {
-            "outer_lr": Range(0.1, 1, log=True),
-            "outer_momentum": Range(0, 0.95),
+            "outer_lr": Range(0.1, 1, log=True, off=1),
+            "outer_momentum": Range(0, 0.95, off=0),
             "compressor": Added(OUTER_COMPRESSORS),
         }
     )

@@ -36,7 +36,7 @@ class GossipPGA(DSGD):
 
     label = "Gossip-PGA"
     communication = "periodic"  # every H-th round is counted as a ring all-reduce
-    search_space = {"every": Range(2, 128, log=True, integer=True)}
+    search_space = {"every": Range(2, 128, log=True, integer=True, off=128)}
 
     def __init__(self, *, every: PositiveInt = 6) -> None:
         self.every = every

@@ -38,8 +38,8 @@ class NoLoCo(Algorithm):
     graph = "random_pairs"  # a node averages with one random peer
     search_space = Widened(
         {
-            "outer_lr": Range(0.3, 2, log=True),
-            "outer_momentum": Range(0, 0.95),
+            "outer_lr": Range(0.3, 2, log=True, off=1),
+            "outer_momentum": Range(0, 0.95, off=0),
             "momentum": Added(earlier=[0.0]),
         }
     )

@@ -63,7 +63,7 @@ class ProxSkip(Algorithm):
     needs_static_graph = True  # all rounds that communicate use the same W
     search_space = Widened(
         {
-            "probability": Range(0.02, 1, log=True),
+            "probability": Range(0.02, 1, log=True, off=1),
             "consensus_lr": Added([0.25, 0.5, 0.75, 1.0]),
         }
     )

@@ -64,7 +64,7 @@ class Scaffold(Algorithm):
     supports_outages = False  # the state has the control variates
     exact = True  # at the minimum, c_i is the local gradient of node i, and c is 0
     needs_common_start = True  # the server sends changes of a model that all nodes have
-    search_space = {"server_lr": Range(0.3, 12, log=True)}
+    search_space = {"server_lr": Range(0.3, 12, log=True, off=1)}
 
     def __init__(
         self,

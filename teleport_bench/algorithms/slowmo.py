@@ -40,7 +40,7 @@ class SlowMo(Algorithm):
     supports_outages = False  # the outer step follows the average, and has a state u
     graph = "complete"  # a mix on this graph is the mean over all nodes
     communication = "all_reduce"  # counted as a ring all-reduce, not as n (n - 1) messages
-    search_space = {"slow_momentum": Range(0, 0.95), "ending": ["none"]}
+    search_space = {"slow_momentum": Range(0, 0.95, off=0), "ending": ["none"]}
 
     def __init__(
         self,

@@ -65,8 +65,8 @@ class StreamingDiLoCo(WithErrorFeedback):
     communication = "all_reduce"  # counted as a ring all-reduce, not as n (n - 1) messages
     search_space = Widened(
         {
-            "outer_lr": Range(0.3, 2, log=True),
-            "outer_momentum": Range(0, 0.95),
+            "outer_lr": Range(0.3, 2, log=True, off=1),
+            "outer_momentum": Range(0, 0.95, off=0),
             "momentum": Added(earlier=[0.0]),
             "fragments": Added([1, 2, 4, 8]),
             "delay": Added([0, 0.125, 0.25, 0.5, 0.75]),  # shares, which suit any number of steps

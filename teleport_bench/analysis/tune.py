@@ -10,13 +10,15 @@ import functools
 import itertools
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
+from teleport_bench.analysis.climb import Race, climb, count_races
+from teleport_bench.analysis.climb_runs import Track, source_of_start
 from teleport_bench.conditions.network import Network, is_in_seconds
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.metrics import METRICS, ROUNDS_TO_TARGET, after_ending
@@ -30,7 +32,7 @@ from teleport_bench.steps.calls import CallsByRound
 from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.keys import Tune
 from teleport_bench.suite.suite import Suite
-from teleport_bench.suite.tuning import EARLIER_RULES, Positions, TuningGrid
+from teleport_bench.suite.tuning import EARLIER_RULES, Positions, Setting, TuningGrid
 from teleport_bench.suite.tuning import Candidate as Candidate  # also found here
 
 MISSED_TARGET_PENALTY = 2
@@ -163,10 +165,11 @@ def tuning_stages(suite: Suite, records: Mapping[str, Record]) -> list[list[Plan
 
     Returns:
         A list for each stage. The first is `suite.tuning`. A later one only has the runs of the
-        configurations whose earlier runs all have records.
+        configurations whose earlier runs all have records. The number of lists does not depend on
+        the records. A stage of a climb takes two of them.
     """
     tune = suite.spec.tune
-    if tune is None or tune.stages == 1:
+    if tune is None or (tune.stages == 1 and not tune.climbs):
         return [suite.tuning]
     return _search(suite, tune, records).stages
 
@@ -185,6 +188,12 @@ class _Search(NamedTuple):
     """The result of each configuration that has finished all stages."""
 
 
+_Stages = Generator[list[PlannedRun], None, Tuned | None]
+"""Yields the runs of a configuration's next stage, and is resumed once they all have records. It
+returns the choice, or None if it must wait for that of another configuration.
+"""
+
+
 def _search(suite: Suite, tune: Tune, records: Mapping[str, Record]) -> _Search:
     """Follow each configuration through the stages for which it has records."""
     derived = getattr(records, "derived", {})  # cached, since a choice reads thousands of records
@@ -194,26 +203,104 @@ def _search(suite: Suite, tune: Tune, records: Mapping[str, Record]) -> _Search:
     runs_by_cell: dict[str, list[PlannedRun]] = defaultdict(list)
     for run in suite.tuning:
         runs_by_cell[run.cell].append(run)
-    search = _Search([suite.tuning, *([] for _ in range(1, tune.stages))], {})
-    for cell, runs in runs_by_cell.items():
+    first_runs = [runs[0] for runs in runs_by_cell.values()]
+    sources = {run.cell: source_of_start(run, first_runs, tune) for run in first_runs}
+    waits = {cell: isinstance(source, PlannedRun) for cell, source in sources.items()}
+    n_stages = tune.stages
+    if tune.climbs:
+        n_stages = count_races(tune) * 2 - 1 if any(waits.values()) else count_races(tune)
+    stages: list[list[PlannedRun]] = [[] for _ in range(n_stages)]
+    choices: dict[str, Tuned] = {}
+    for cell in sorted(runs_by_cell, key=waits.__getitem__):
+        runs = runs_by_cell[cell]
         judge = _Judge(suite, tune, runs[0])
-        refused: dict[Positions, str] = {}
-        for stage in range(1, tune.stages + 1):
-            if not all(run.spec.id in records for run in runs):
-                break
-            choice = _tune_cell(runs, [records[run.spec.id] for run in runs], judge)
-            if stage == tune.stages:
-                search.choices[cell] = replace(choice, refused=(*refused.values(),))
-            elif origin := runs[0].origin:
-                best = choice.best and choice.best[2:]
-                drawn = choice.grid.draw(tune.points_of_stage(stage), best, NARROWING**stage)
-                tried = {run.positions for run in runs}
-                further = origin.plan_trials(runs[0], tuple(p for p in drawn if p not in tried))
-                refused |= {p: origin.refusals[p] for p in drawn if p in origin.refusals}
-                search.stages[stage] += further
-                runs += further
+        if tune.climbs:
+            steps = _climb(runs, records, judge, tune, sources[cell], choices)
+        else:
+            steps = _shrink_box(runs, records, judge, tune)
+        try:
+            for stage in itertools.count():
+                needed = next(steps)
+                stages[stage] += needed
+                if not all(run.spec.id in records for run in needed):
+                    break
+        except StopIteration as end:
+            if end.value:
+                choices[cell] = end.value
+    stages[0] = suite.tuning
+    search = _Search(stages, {cell: choices[cell] for cell in runs_by_cell if cell in choices})
     derived["search"] = suite.plan, search
     return search
+
+
+def _shrink_box(
+    runs: list[PlannedRun], records: Mapping[str, Record], judge: _Judge, tune: Tune
+) -> _Stages:
+    """Try the first runs, and then in each stage a narrower box around the best trial."""
+    refused: dict[Positions, str] = {}
+    yield runs
+    choice = _tune_cell(runs, records, judge)
+    origin = runs[0].origin
+    for stage in range(1, tune.stages if origin else 1):
+        assert origin
+        best = choice.best and choice.best[2:]
+        drawn = choice.grid.draw(tune.points_of_stage(stage), best, NARROWING**stage)
+        tried = {run.positions for run in runs}
+        untried = tuple(positions for positions in drawn if positions not in tried)
+        further = origin.plan_trials(runs[0], untried, tuple(tune.seeds))
+        refused |= {p: origin.refusals[p] for p in drawn if p in origin.refusals}
+        yield further
+        runs = runs + further
+        choice = _tune_cell(runs, records, judge)
+    return replace(choice, refused=(*refused.values(),))
+
+
+def _climb(
+    first_runs: list[PlannedRun],
+    records: Mapping[str, Record],
+    judge: _Judge,
+    tune: Tune,
+    source: PlannedRun | Setting | None,
+    choices: Mapping[str, Tuned],
+) -> _Stages:
+    """Run the races of a configuration's climbs, and choose among their finalists on all seeds."""
+    track = Track(first_runs)
+    yield first_runs
+    if isinstance(source, PlannedRun):
+        for _ in range(count_races(tune) - 1):
+            yield []  # fixed, so that every process forms the same fleets in each stage
+        if source.cell not in choices:
+            return None
+        source = choices[source.cell].chosen
+
+    def order(race: Race) -> list[Setting]:
+        """Sort the settings of a race, the best first. Ties go to the smaller step size."""
+        runs = [track.runs_of(setting, race.seeds) for setting in race.settings]
+        losses = judge.losses(runs, records, len(race.seeds))
+        step_sizes = (setting.get("lr", 0) for setting in race.settings)
+        ranked = sorted(zip(losses, step_sizes, itertools.count(), strict=False))
+        return [race.settings[index] for *_, index in ranked]
+
+    races = climb(first_runs[0].tuning_grid, tune, track.usual, source or None)
+    heat = next(races)
+    try:
+        while True:
+            heat = races.send([*map(order, heat)])
+            yield track.plan(heat)
+    except StopIteration as end:
+        finalists: list[Setting] = end.value
+    by_finalist = [track.runs_of(setting, tune.seeds) for setting in finalists]
+    # Of equally good finalists only the first stays, since positions depend on the history.
+    distinct: dict[tuple[float, ...], list[PlannedRun]] = {}
+    for loss, runs in zip(
+        judge.losses(by_finalist, records, len(tune.seeds)), by_finalist, strict=True
+    ):
+        if len(runs) == len(tune.seeds):
+            distinct.setdefault(loss, runs)
+    choice = _tune_cell([*itertools.chain(*distinct.values())] or first_runs, records, judge)
+    by_trial = track.by_trial()
+    n_scored = sum(None not in judge.score(runs, records) for runs in by_trial)
+    return replace(choice, n_tried=len(by_trial), n_scored=n_scored, refused=track.refused())
 
 
 class _Judge:
@@ -237,14 +324,28 @@ class _Judge:
             return "fast messages"
         return UNIT_NAMES[self._unit] if self._unit else None
 
-    def score(self, runs: Sequence[PlannedRun], records: Sequence[Record]) -> list[Trial | None]:
+    def losses(
+        self, trials: Sequence[Sequence[PlannedRun]], by_id: Mapping[str, Record], n_seeds: int
+    ) -> list[tuple[float, ...]]:
+        """Return a key that sorts better trials first, given the runs of each with equal seeds."""
+        scores = iter(self.score([*itertools.chain(*trials)], by_id))
+        sign = METRICS[self.metric].sign
+        losses: list[tuple[float, ...]] = []
+        for runs in trials:
+            finished = [*filter(None, itertools.islice(scores, len(runs)))]
+            mean, closeness = _mean_score(finished) if finished else (0.0, 0.0)
+            losses.append((n_seeds - len(finished), -sign * mean, -closeness))
+        return losses
+
+    def score(self, runs: Sequence[PlannedRun], by_id: Mapping[str, Record]) -> list[Trial | None]:
         """Return the value of each run; None unless it finished and the metric has a value."""
+        records = [by_id[run.spec.id] for run in runs]
         if self.metric != ROUNDS_TO_TARGET:
             return [_read_final(record, self.metric) for record in records]
         for run, record in zip(runs, records, strict=True):
             if record.status == "finished" and record.id not in self._costs:
                 self._costs[record.id] = self._cost(run.spec, record)
-        penalty: float = MISSED_TARGET_PENALTY * max(run.spec.rounds for run in runs)
+        penalty: float = MISSED_TARGET_PENALTY * max((run.spec.rounds for run in runs), default=0)
         if self._unit:
             # One miss outweighs the costs of all seeds, so fewer misses always win.
             penalty = (self._n_seeds + 1) * max(self._costs.values(), default=0.0)
@@ -279,14 +380,14 @@ class _Judge:
         return spent
 
 
-def _tune_cell(runs: Sequence[PlannedRun], records: Sequence[Record], judge: _Judge) -> Tuned:
+def _tune_cell(runs: Sequence[PlannedRun], records: Mapping[str, Record], judge: _Judge) -> Tuned:
     """Choose the best step size and k among the tuning runs of one configuration."""
     records_of: dict[Candidate, list[Record]] = defaultdict(list)
     trials: dict[Candidate, list[Trial | None]] = {
         candidate: [] for candidate in sorted({run.candidate for run in runs})
     }
-    for run, record, trial in zip(runs, records, judge.score(runs, records), strict=True):
-        records_of[run.candidate].append(record)
+    for run, trial in zip(runs, judge.score(runs, records), strict=True):
+        records_of[run.candidate].append(records[run.spec.id])
         trials[run.candidate].append(trial)
     # only a candidate that finished with every seed has a score
     scored = {

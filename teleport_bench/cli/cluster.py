@@ -15,7 +15,7 @@ from tqdm import tqdm
 
 from teleport_bench.analysis.outdated import note_changed_data, outdated_runs, without_outdated
 from teleport_bench.analysis.successors import describe_successors
-from teleport_bench.analysis.tune import choose, tuned_runs, tuning_runs
+from teleport_bench.analysis.tune import choose, tuned_runs, tuning_runs, tuning_stages
 from teleport_bench.cli import OK, WAITING, report, run_command, warn
 from teleport_bench.core import shell
 from teleport_bench.core.durations import format_duration
@@ -156,7 +156,7 @@ def slurm_jobs(options: argparse.Namespace, suite: Suite, folder: Path) -> JobCh
     # of repeated options, the last one is used
     shard_arguments = (*words, "--scale", origin.scale, "--executor", "processes")
     jobs = []
-    for stage in range(suite.spec.tune.stages if suite.spec.tune else 0):
+    for stage in range(len(tuning_stages(suite, {})) if suite.spec.tune else 0):
         job_name = f"tuning-{stage + 1}" if stage else "tuning"
         jobs.append(Job(job_name, ("tune", *shard_arguments), shards))
     if command == "run":
@@ -299,8 +299,9 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
     _print_networks(suite)
 
     if untuned and (tune := suite.spec.tune) and tune.stages > 1:
+        n_trials = (tune.trials or 0) * tune.studies
         print(
-            f"Each method has up to {tune.trials} trials in {tune.stages} stages. Those of later "
+            f"Each method has up to {n_trials} trials in {tune.stages} stages. Those of later "
             "stages depend on results, and are not counted here or below."
         )
     if not any(missing.values()):

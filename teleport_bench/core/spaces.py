@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from typing import Any
 
 import numpy as np
@@ -36,7 +36,8 @@ class Range:
     In a suite file it is a table, as in `lr = { low = 0.01, high = 1.0, log = true }`.
 
     Raises:
-        UserError: If the ends are not ascending numbers, or a logarithmic range is not positive.
+        UserError: If the ends are not ascending numbers, a logarithmic range is not positive, or
+            `off` is not in the range.
 
     Example:
         >>> class Damped(tb.ALGORITHMS["choco_sgd"].component):
@@ -53,10 +54,13 @@ class Range:
     """Whether the logarithm of the values is uniform, as suits a step size."""
     integer: bool = False
     """Whether the values are rounded to integers."""
+    off: float | None = field(default=None, compare=False, repr=False)
+    """The value that switches an option off, so that the method is D-SGD or all-reduce SGD again,
+    or comes closest to it. The search `"climb"` starts there."""
 
     def __post_init__(self) -> None:
         ends = (self.low, self.high)
-        are_numbers = all(type(end) in (int, float) and math.isfinite(end) for end in ends)
+        are_numbers = all(is_number(end) and math.isfinite(end) for end in ends)
         if not (are_numbers and self.low < self.high):
             raise UserError(f"a range needs two numbers with low < high, got {brief(list(ends))}")
         if {type(self.log), type(self.integer)} != {bool}:
@@ -65,6 +69,8 @@ class Range:
             raise UserError(f"a logarithmic range needs low > 0, got {self.low}")
         if self.integer and any(end % 1 for end in ends):
             raise UserError(f"a range of integers needs integers as its ends, got {list(ends)}")
+        if self.off is not None and not (is_number(self.off) and contains(self, self.off)):
+            raise UserError(f"off must be a number in the range {list(ends)}, got {self.off!r}")
 
     def at(self, share: float) -> float:
         """Return the value that lies a share of the way from `low` to `high`.
@@ -165,7 +171,7 @@ def wide_space(declared: Space) -> Space:
     return space
 
 
-RANGE_KEYS = tuple(field.name for field in fields(Range))
+RANGE_KEYS = tuple(each.name for each in fields(Range))
 
 
 def is_range_table(value: Any) -> bool:
@@ -179,17 +185,36 @@ def read_range(table: Mapping[str, Any]) -> Range:
     """Create a range from its table in a suite. Raises UserError if that is invalid."""
     if table.keys() - set(RANGE_KEYS) or not {"low", "high"} <= table.keys():
         raise UserError(
-            f"a range has the keys low and high, and may have log and integer, got {brief(table)}"
+            "a range has the keys low and high, and may have log, integer and off, got "
+            f"{brief(table)}"
         )
     return Range(**table)
 
 
-def as_written(values: Values) -> Any:
-    """Return a range or a list as a suite file has it."""
+def as_written(values: Values, *, with_off: bool = False) -> Any:
+    """Return a range or a list as a suite file has it; `off` only for the search that reads it."""
     if not isinstance(values, Range):
         return list(values)
     flags = {name: True for name in ("log", "integer") if getattr(values, name)}
-    return {"low": values.low, "high": values.high} | flags
+    off = {"off": values.off} if with_off and values.off is not None else {}
+    return {"low": values.low, "high": values.high} | flags | off
+
+
+def is_number(value: Any) -> bool:
+    """Tell whether a value is an integer or a float, and not a boolean."""
+    return type(value) in (int, float)
+
+
+def nearest(values: Values, value: Any) -> Any:
+    """Return the value of a range or list that is closest to a number, or else the first one."""
+    if isinstance(values, Range):
+        inside = min(max(value, values.low), values.high) if is_number(value) else values.low
+        return round(inside) if values.integer else float(inside)
+    if value in values:
+        return values[values.index(value)]
+    if is_number(value) and all(map(is_number, values)):
+        return min(values, key=lambda each: abs(each - value))
+    return values[0]
 
 
 def value_at(values: Values, share: float) -> Any:
@@ -216,7 +241,7 @@ def edge_of(values: Values, value: Any) -> str | None:
     """Return "low" or "high" if a number lies at that end of its range or list of numbers."""
     if isinstance(values, Range):
         is_low, is_high = value <= values.at(EDGE), value >= values.at(1 - EDGE)
-    elif len(values) > 1 and all(type(each) in (int, float) for each in values):
+    elif len(values) > 1 and all(map(is_number, values)):
         is_low, is_high = value == min(values), value == max(values)
     else:
         return None
@@ -224,16 +249,16 @@ def edge_of(values: Values, value: Any) -> str | None:
 
 
 @functools.lru_cache(maxsize=64)
-def quasi_random(n_points: int, n_dimensions: int) -> NDArray[np.float64]:
+def quasi_random(n_points: int, n_dimensions: int, seed: int = 0) -> NDArray[np.float64]:
     """Return the first points of Sobol's sequence in [0, 1), (points, dimensions).
 
     More points or dimensions extend fewer ones. Stored suites depend on these numbers, so they are
-    randomised by a shift of their digits from our own seed, and not by SciPy's generator.
+    randomised by a shift of their digits from this seed, and not by SciPy's generator.
     """
     from scipy.stats import qmc  # takes half a second
 
     sobol = qmc.Sobol(n_dimensions, scramble=False, bits=BITS)
     digits = (sobol.random_base2((n_points - 1).bit_length()) * 2**BITS).astype(np.int64)
-    shift = [generator(0, "trials", dimension=i).integers(2**BITS) for i in range(n_dimensions)]
+    shift = [generator(seed, "trials", dimension=i).integers(2**BITS) for i in range(n_dimensions)]
     points: NDArray[np.float64] = (digits[:n_points] ^ np.array(shift)) / 2**BITS
     return points

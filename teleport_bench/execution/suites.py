@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -94,21 +94,15 @@ def run_suite(
         records = without_outdated(records, suite)
 
     sweep = _Sweep(suite, store, executor, meter, setup, Records() if rerun else records)
-    trials = list(suite.tuning)
-    if exhaustive and suite.exhaustive:
-        trials += suite.exhaustive.tuning
-    tuning = sweep.pending_of(trials)
-    # The reported runs are only known after tuning. Until then the bar counts placeholders.
-    planned = [run.spec for run in suite.planned()] if tuning and not tuning_only else []
-    n_stages = suite.spec.tune.stages if suite.spec.tune else 1
-    # So do later stages of tuning, which are about as long as the first.
-    meter.start([*sweep.left(tuning) * n_stages, *planned])
-    sweep.execute("tuning", tuning)
-    for stage in range(1, n_stages):
-        further = tuning_stages(suite, sweep.records)[stage]
-        trials += further
-        tuning = sweep.pending_of(further)
-        meter.start([*sweep.left(tuning) * (n_stages - stage), *planned])
+    trials: list[PlannedRun] = []
+    extra = suite.exhaustive.tuning if exhaustive and suite.exhaustive else []
+    planned = [] if tuning_only else [run.spec for run in suite.planned()]
+    for runs, n_later in sweep.stages(extra):
+        trials += runs
+        tuning = sweep.pending_of(runs)
+        # The bar counts placeholders for the runs that are not known yet: the reported ones, and
+        # later stages, which are about as long as this one.
+        meter.start([*sweep.left(tuning) * (1 + n_later), *planned] if tuning else [])
         sweep.execute("tuning", tuning)
     reported = tuned_runs(suite, sweep.records)
     store.keep(to_json(suite))  # with the lengths of the runs that a search has added
@@ -166,14 +160,12 @@ def run_shard(
     store.keep_changed_data(records)
     sweep = _Sweep(suite, store, executor, meter, setup, records)
 
-    n_stages = suite.spec.tune.stages if suite.spec.tune else 1
-    for stage in range(n_stages):
-        trials = tuning_stages(suite, sweep.records)[stage]
+    for trials, n_later in sweep.stages():
         tuning = group_into_units(trials, setup, alone=suite.spec.alone)
         shard_of_unit = assign(tuning, shard.count)
         pending = sweep.pending([unit for unit in tuning if shard_of_unit[unit.id] == shard.index])
         sweep.run("tuning", [unit for unit in pending if tuning_only or sweep.lacks(unit)])
-        if tuning_only and stage == n_stages - 1:
+        if tuning_only and not n_later:
             return {}
         sweep.records = store.read()  # other shards may have ended meanwhile
         if waiting := Counter(shard_of_unit[unit.id] for unit in tuning if sweep.lacks(unit)):
@@ -266,6 +258,17 @@ class _Sweep:
     """The options of the fleets."""
     records: Records
     """The records so far, which grow as fleets finish."""
+
+    def stages(self, extra: Sequence[PlannedRun] = ()) -> Iterator[tuple[list[PlannedRun], int]]:
+        """Yield the runs of each stage of tuning, and the number of later stages.
+
+        The caller executes them before it asks for the next stage, which their records decide.
+        The first stage also has the `extra` runs.
+        """
+        n_stages = len(tuning_stages(self.suite, self.records))
+        yield [*self.suite.tuning, *extra], n_stages - 1
+        for stage in range(1, n_stages):
+            yield tuning_stages(self.suite, self.records)[stage], n_stages - 1 - stage
 
     def pending_of(self, runs: Sequence[PlannedRun]) -> list[Unit]:
         """Group runs into fleets, and return the fleets that have unfinished runs.

@@ -541,7 +541,8 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
                 "validation_accuracy"
             )
         # One tuning run per seed and configuration means that there is only one candidate.
-        if len(plan.tuning) == len(tune.seeds) * len({run.cell for run in plan.tuning}):
+        n_seeds = 1 if tune.climbs else len(tune.seeds)  # of the first stage
+        if len(plan.tuning) == n_seeds * len({run.cell for run in plan.tuning}):
             if tune.lr and not tune.others and not any("tune" in raw for raw in suite.method):
                 yield (
                     f"[tune] has only the step size {tune.lr[0]:g}, so there is nothing to choose: "

@@ -47,8 +47,10 @@ from teleport_bench.spec.settings import MAX_SEED
 from teleport_bench.suite.keys import (
     Candidates,
     Method,
+    MethodTune,
     Search,
     SuiteSpec,
+    Tune,
     TunedValues,
     changes_of,
     has_nested,
@@ -93,6 +95,10 @@ be checked.
 """
 
 
+class _UnpaidTrialError(UserError):
+    """A trial of a climb needs more than the budget for a single round."""
+
+
 @dataclass(frozen=True)
 class Origin(FillsNewFields):
     """A method of a valid suite at a point of its grid, for runs that are planned later."""
@@ -106,10 +112,17 @@ class Origin(FillsNewFields):
     lengths: Plan
     """A plan without runs, which shares its lengths with the suite's."""
 
-    _stages: dict[tuple[Positions, ...], list[PlannedRun]] = field(default_factory=dict)
-    """The tuning runs that have been planned, by their trials."""
+    _planned: dict[tuple[tuple[Positions, ...], tuple[int, ...]], list[PlannedRun]] = field(
+        default_factory=dict
+    )
+    """The tuning runs that have been planned, by their trials and seeds."""
     refusals: dict[Positions, str] = field(default_factory=dict)
     """For each trial of a later stage that is not a valid run, the reason."""
+
+    @functools.cached_property
+    def tune(self) -> MethodTune:
+        """The method's own `tune`."""
+        return MethodTune.model_validate(self.suite.method[self.index].get("tune", {}))
 
     def plan(self, tuned: Mapping[str, Any]) -> RunSpec:
         """Return the run with tuned values, given by dotted key."""
@@ -117,21 +130,23 @@ class Origin(FillsNewFields):
             spec, _ = method.spec_at({**self.point, **tuned})
         return spec
 
-    def plan_trials(self, run: PlannedRun, trials: tuple[Positions, ...]) -> list[PlannedRun]:
+    def plan_trials(
+        self, run: PlannedRun, trials: tuple[Positions, ...], seeds: tuple[int, ...]
+    ) -> list[PlannedRun]:
         """Return the runs of the valid ones of further trials, given a run of the same cell."""
-        if trials not in self._stages:
+        if (trials, seeds) not in self._planned:
             try:
                 with self._method() as method:
-                    runs = [*method.trials(run, {**self.point}, "paper", trials)]
+                    runs = [*method.trials(run, {**self.point}, "paper", trials, seeds)]
             except UserError as error:
                 if len(trials) > 1:
-                    runs = [each for trial in trials for each in self.plan_trials(run, (trial,))]
+                    runs = [each for t in trials for each in self.plan_trials(run, (t,), seeds)]
                 else:
                     reason = str(error).removeprefix(f"{self.suite.title}: ")
                     self.refusals[trials[0]] = reason.partition("\n")[0]
                     runs = []
-            self._stages[trials] = runs
-        return self._stages[trials]
+            self._planned[trials, seeds] = runs
+        return self._planned[trials, seeds]
 
     @contextlib.contextmanager
     def _method(self) -> Iterator[_MethodRuns]:
@@ -517,7 +532,19 @@ class _MethodRuns:
         for run, point in zip(self.runs, self._points, strict=True):
             if run.tuned and run.cell not in tuned_cells and self.suite.tune:
                 tuned_cells.add(run.cell)
-                yield from self.trials(run, point, candidates, [*run.tuning_grid.combinations()])
+                yield from self._first_trials(run, point, candidates, self.suite.tune)
+
+    def _first_trials(
+        self, run: PlannedRun, cell: dict[str, Any], candidates: Candidates, tune: Tune
+    ) -> Iterator[PlannedRun]:
+        """Yield the runs of the first stage. A climb skips trials that its budget cannot pay."""
+        combinations = [*run.tuning_grid.combinations()]
+        if not tune.climbs:
+            yield from self.trials(run, cell, candidates, combinations, tune.seeds)
+            return
+        for positions in combinations:
+            with contextlib.suppress(_UnpaidTrialError):
+                yield from self.trials(run, cell, candidates, [positions], tune.seeds[:1])
 
     def trials(
         self,
@@ -525,6 +552,7 @@ class _MethodRuns:
         cell: dict[str, Any],
         candidates: Candidates,
         combinations: Sequence[Positions],
+        seeds: Sequence[int],
     ) -> Iterator[PlannedRun]:
         """Yield the tuning runs for one reported run.
 
@@ -533,12 +561,11 @@ class _MethodRuns:
             cell: Its grid point.
             candidates: Which values of k tuning tries.
             combinations: The combinations of the other settings in the run's `tuning_grid`.
+            seeds: The tuning seeds.
 
         Yields:
-            A run for each combination of the tuned settings, with each tuning seed.
+            A run for each combination of the tuned settings, with each of these seeds.
         """
-        tune = self.suite.tune
-        assert tune
         if self.method.search and not self._has_graph_on_all_nodes(run.spec):
             candidates = "powers_of_two"
         for k_settings in candidate_settings(run.spec.nodes, self.method.search, candidates):
@@ -549,10 +576,10 @@ class _MethodRuns:
                 # A budget pays for other rounds with each seed; otherwise one run stands for all.
                 templates = {
                     seed: self._trial(point, lr=step_sizes[0], seed=seed, **k_settings)
-                    for seed in (tune.seeds if run.budgets else tune.seeds[:1])
+                    for seed in (seeds if run.budgets else seeds[:1])
                 }
-                for lr, seed in itertools.product(step_sizes, tune.seeds):
-                    template = templates.get(seed, templates[tune.seeds[0]])
+                for lr, seed in itertools.product(step_sizes, seeds):
+                    template = templates.get(seed, templates[seeds[0]])
                     spec = template.varied(lr=lr, seed=seed)
                     yield dataclasses.replace(run, spec=spec, positions=positions)
 
@@ -594,7 +621,9 @@ class _MethodRuns:
                     "a search for k compares equal rounds: remove equal, or list the values of k, "
                     "as in tune = { active = [2, 4, 8] }"
                 )
-            if not self.suite.tune or self.suite.equal != "rounds":
+            if self.suite.tune and self.suite.tune.climbs:
+                message = "a climb chooses k itself: list its values in [tune], as active = [2, 4]"
+            if not self.suite.tune or self.suite.equal != "rounds" or self.suite.tune.climbs:
                 raise UserError(self.where.at((*self.place, "active"), message))
         settings = options | {"run": run_settings}
         method = self.mistakes.validated(
@@ -618,8 +647,11 @@ class _MethodRuns:
         if self._lengths.tuning_rules == EARLIER_RULES:
             ranges = {key: ThreeDigitRange(**written[key]) for key in ranges}
         lists = {key: list(values) for key, values in written.items() if key not in ranges}
-        if self.suite.tune and self.suite.tune.trials:
-            return TuningGrid.drawn({**lists, **ranges}, len(self.suite.tune.points_of_stage(0)))
+        if (tune := self.suite.tune) and tune.trials:
+            space, n_first = {**lists, **ranges}, len(tune.points_of_stage(0))
+            if tune.climbs:
+                return TuningGrid.for_climbs(space, n_first, tune.study_seeds)
+            return TuningGrid.drawn(space, n_first)
         for key in ranges:
             message = f"a range of {key} needs a number of trials: add trials = 32 to [tune]"
             places: list[Loc] = [(*self.place, "tune", key), ("tune", key), ("tune",)]
@@ -671,6 +703,8 @@ class _MethodRuns:
             key = "rounds"
             converted = self._in_rounds(settings, cell)
         except UserError as error:
+            if isinstance(error, LengthError) and self.tuning_grid.climbs and "seed" in trial:
+                raise _UnpaidTrialError(str(error)) from None
             self.mistakes.add_faulty_run(merged, (), None)
             if isinstance(error, ReportedError):
                 raise
@@ -965,7 +999,9 @@ def _check_size(suite: SuiteSpec, where: SourceMap) -> None:
             counts = [
                 len(values) for values in lists.values() if isinstance(values, list) and values
             ]
-            runs += cells * (tune.trials or math.prod(counts)) * len(tune.seeds)
+            # a climb repeats few of its trials with other seeds
+            repeats = 2 * tune.studies if tune.climbs else len(tune.seeds)
+            runs += cells * (tune.trials or math.prod(counts)) * repeats
         if runs > MAX_RUNS:
             too_many = f"more than {MAX_RUNS} runs: make the grid smaller"
             places: list[Loc] = [("method", index, "grid"), ("grid",), ("tune",)]

@@ -11,7 +11,8 @@ from pydantic import AfterValidator, Field, NonNegativeInt, PositiveFloat, model
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief, suggest_name
 from teleport_bench.core.registry import ALGORITHMS
-from teleport_bench.core.spaces import is_range_table
+from teleport_bench.core.seeds import seed_for
+from teleport_bench.core.spaces import is_number, is_range_table
 from teleport_bench.core.strict_model import Loc, StrictModel, error_at, walk_nested
 from teleport_bench.spec.lengths import Equal, read_length
 from teleport_bench.spec.run import RunSpec, canonical
@@ -49,6 +50,9 @@ Candidates = Literal["paper", "powers_of_two"]
 
 The second is only needed to read results that earlier releases stored."""
 
+Simplest = Literal["dsgd", "allreduce"]
+"""The algorithms from whose tuned settings the climbs of other methods start."""
+
 ITEMS = ("table", "figure", "claim", "profile", "timeline", "map")
 """The keys of a suite that describe its report."""
 OF_RUNS = ("run", "grid", "method", "set", "tune", "equal", "alone")
@@ -60,6 +64,8 @@ MAX_SHOWN = 8  # limit on the values of a list that a note shows in full
 MAX_TRIALS = 4096  # upper limit on the trials of a quasi-random search
 
 MAX_STAGES = 16
+
+MAX_STUDIES = 16
 
 MAX_ITEMS = 500  # upper limit on the methods of a suite, and on its items of each kind
 
@@ -110,6 +116,17 @@ class TunedValues(StrictModel):
         return suggest_name(key, keys)
 
 
+class MethodTune(TunedValues):
+    """What tuning tries for one method, and where a climb starts."""
+
+    simpler: Simplest | None = None
+    """The method from whose tuned settings a climb starts. By default it is "allreduce" for a
+    method with an all-reduce or a server, and "dsgd" for others."""
+    usual: Annotated[dict[str, Any], AfterValidator(by_dotted_key)] = {}
+    """The usual values of searched options, by dotted key, from which a second climber starts. By
+    default they are the defaults of the algorithm."""
+
+
 class Method(StrictModel):
     """One of the compared methods: settings that override `[run]`, and optionally a grid."""
 
@@ -120,7 +137,7 @@ class Method(StrictModel):
     """How tuning chooses k; it follows from `active = "search"` or `active = "best"`."""
     grid: dict[str, Values] = {}
     """Lists of values by setting, like the suite's `[grid]`. The method runs every combination."""
-    tune: TunedValues = TunedValues()
+    tune: MethodTune = MethodTune()
     """The values that tuning tries for this method, as in `tune = { lr = [0.5, 1.0] }`. Each list
     replaces that of the same setting in `[tune]`, or is added to them."""
     run: dict[str, Any] = {}
@@ -140,12 +157,22 @@ class Tune(TunedValues):
     metric: MetricName
     """The metric whose final value decides."""
     trials: Annotated[int, Field(gt=0, le=MAX_TRIALS)] | None = None
-    """The number of quasi-random combinations that each method tries, in place of all. A method
-    searches the settings of `[tune]` that it has, and the `search_space` of its algorithm."""
+    """The number of combinations that each method tries, in place of all. A method searches the
+    settings of `[tune]` that it has, and the `search_space` of its algorithm."""
+    strategy: Literal["box", "climb"] = "box"
+    """How the `trials` are chosen. "climb" is recommended, since it depends less on luck: it starts
+    from good guesses, and changes one or two settings at a time, with a new seed in each stage.
+    "box" draws quasi-random trials from a shrinking box, and runs each with all seeds."""
     stages: Annotated[int, Field(gt=0, le=MAX_STAGES)] = 1
-    """The number of stages among which the `trials` are divided. The first covers the whole space.
-    Each later one covers a box around the best trial so far, which is a third narrower than the
-    last. This finds better settings if a method has many."""
+    """The number of stages among which the `trials` are divided. The first covers the whole space,
+    and later ones search around the best trial so far. A climb needs one seed more than it has
+    stages, and by default has as many stages as its seeds allow."""
+    studies: Annotated[int, Field(gt=0, le=MAX_STUDIES)] = 1
+    """The number of independent climbs, each with all `trials`. The best of their results on all
+    seeds is chosen. Three help methods with many settings."""
+    start: dict[Simplest, dict[str, Any]] = {}
+    """Tuned settings of "dsgd" or "allreduce" from which climbs start, if the suite does not tune
+    these itself, as in `start.dsgd = { lr = 0.1, momentum = 0.9 }`."""
     declared: bool = True
     """Whether a search with `trials` adapts the settings to each algorithm and adds its
     `search_space`. If false, all methods search exactly what the suite lists."""
@@ -154,12 +181,56 @@ class Tune(TunedValues):
     true, every choice that wins in at least 5 % of the resamples of the tuning seeds is also run on
     the reported seeds, and the interval of a claim covers all of them."""
 
+    @model_validator(mode="before")
+    @classmethod
+    def _give_climb_its_stages(cls, data: Any) -> Any:
+        """Give a climb as many stages as its seeds and trials allow, unless the suite sets them."""
+        if not (isinstance(data, dict) and data.get("strategy") == "climb"):
+            return data
+        seeds, trials = data.get("seeds"), data.get("trials")
+        if not (isinstance(seeds, list) and type(trials) is int):
+            return data
+        return {"stages": max(1, min(len(seeds) - 1, trials // 2, MAX_STAGES))} | data
+
     @model_validator(mode="after")
     def _has_trials_for_stages(self) -> Tune:
         if self.stages > (self.trials or 1):
             message = f"{self.stages} stages need at least as many trials: set more trials"
             raise error_at(("stages", message))
         return self
+
+    @model_validator(mode="after")
+    def _suits_strategy(self) -> Tune:
+        if not self.climbs:
+            if key := ("studies" if self.studies > 1 else "start" if self.start else None):
+                raise error_at((key, f'{key} belongs to a climb: add strategy = "climb"'))
+            return self
+        if self.trials is None:
+            raise error_at(("strategy", "a climb needs a number of trials: add trials = 56"))
+        if len(self.seeds) < (needed := max(self.stages, 2) + 1):
+            message = (
+                f"a climb has two seeds in its first stage and a new one in each later stage, so "
+                f"it needs at least {needed}, got {len(self.seeds)}: list more seeds"
+            )
+            raise error_at(("seeds", message))
+        for name, settings in self.start.items():
+            if unknown := [key for key in settings if not is_tuned_setting(key)]:
+                remedy = suggest_name(unknown[0], RunSpec.model_fields)
+                raise error_at(("start", f"{name} has no setting {brief(unknown[0])}{remedy}"))
+            if "lr" in settings and not (is_number(settings["lr"]) and settings["lr"] > 0):
+                message = f"lr of {name} must be a positive number, got {brief(settings['lr'])}"
+                raise error_at(("start", message))
+        return self
+
+    @property
+    def climbs(self) -> bool:
+        """Whether the strategy is "climb"."""
+        return self.strategy == "climb"
+
+    @property
+    def study_seeds(self) -> list[int]:
+        """The seed of each climb's own random choices. Other tuning seeds give other climbs."""
+        return [seed_for(self.seeds[0], "study", study=study) for study in range(self.studies)]
 
     def points_of_stage(self, stage: int) -> range:
         """Return the numbers of the trials in a stage; both count from 0."""

@@ -18,12 +18,14 @@ from teleport_bench.core.registry import ALGORITHMS, BuiltIn, Choice
 from teleport_bench.core.spaces import (
     Range,
     as_written,
+    is_number,
     is_range_table,
     value_at,
     wide_space,
 )
 from teleport_bench.core.strict_model import python_values
 from teleport_bench.spec.components import build_algorithm
+from teleport_bench.spec.lengths import read_length
 from teleport_bench.spec.on_links import NETWORK, is_walk
 from teleport_bench.spec.run import RunSpec, check_graph, flatten
 from teleport_bench.suite.keys import has_links, has_nested, merge
@@ -67,7 +69,8 @@ def with_search_spaces(
         source: A parsed suite, not yet validated.
         where: Its source map, which collects warnings on overridden and dropped settings.
         wide: Whether methods also search `accumulate`, the entries of their spaces that are marked
-            as `Added`, and a momentum that goes through the buffer of `node_momentum`.
+            as `Added`, and a momentum that goes through the buffer of `node_momentum`. A climb
+            always does, but only accumulates if its budget charges gradients.
         is_built_in: Whether it is one of our suites. These are written for all algorithms and their
             spaces, so only an option that no algorithm has gets a warning.
 
@@ -90,12 +93,15 @@ def with_search_spaces(
     # A setting that is both tuned and set stays in [tune], where it is refused.
     kept = {key: settings[key] for key in settings if _sets(run, key) or _sets(grid, key)}
     shared = {key: settings[key] for key in settings if key not in kept}
-    if wide and not _sets(run, "accumulate"):
+    climbs = tune.get("strategy") == "climb"
+    if (wide or (climbs and _charges_gradients(source))) and not _sets(run, "accumulate"):
         shared.setdefault("accumulate", as_written(ACCUMULATE))
     options = {key: tune[key] for key in tune if not is_tuned_setting(key)}
     on_links = has_links(source)
     searching = [
-        _with_space(method, shared, run, grid, overrides, wide=wide, on_links=on_links)
+        _with_space(
+            method, shared, run, grid, overrides, wide=wide, climbs=climbs, on_links=on_links
+        )
         for method in methods
     ]
     if where and all(isinstance(method.get("tune"), dict) for method in searching):
@@ -105,6 +111,14 @@ def with_search_spaces(
             for written, method in zip(methods, searching, strict=True):
                 _warn_of_overrides(written, method["tune"], run, where)
     return source | {"tune": options | kept | {"declared": False}, "method": searching}
+
+
+def _charges_gradients(source: Mapping[str, Any]) -> bool:
+    """Tell whether a parsed suite gives fewer rounds to a run with more gradients in each."""
+    length = read_length((source.get("run", {}) | source.get("set", {})).get("rounds"))
+    if length:
+        return length.unit != "bytes"
+    return source.get("equal") in ("time", "epochs")
 
 
 def _warn_of_dropped_options(
@@ -156,6 +170,7 @@ def _with_space(
     overrides: Mapping[str, Any],
     *,
     wide: bool,
+    climbs: bool,
     on_links: bool,
 ) -> dict[str, Any]:
     """Return a `[[method]]` whose `tune` has all that it searches."""
@@ -173,7 +188,8 @@ def _with_space(
         algorithm = build_algorithm(choice)
     except ValueError:  # its runs are refused, with the reason
         return method | {"tune": dict(shared) | by_dotted_key(own_tune)}
-    declared = _declared_space(choice, algorithm, wide=wide)
+    wide = wide or climbs
+    declared = _declared_space(choice, algorithm, wide=wide, with_off=climbs)
     if on_links:
         declared = _for_links(declared, choice)
     space = {key: shared[key] for key in shared if _has_setting(choice, algorithm, key, given)}
@@ -200,7 +216,19 @@ def _with_space(
         for key, off in WITHOUT_MOMENTUM.items():
             if space.get(key, [off]) != [off]:
                 del space[key]
-    return method | {"tune": space | own_space}
+    starts = _starts_of_climb(choice, algorithm, space | own_space) if climbs else {}
+    return method | {"tune": starts | space | own_space}
+
+
+def _starts_of_climb(
+    choice: Choice, algorithm: Algorithm, space: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return `simpler` and `usual` of a method's `tune`, as its algorithm implies them."""
+    is_central = algorithm.communication in ("all_reduce", "server")
+    options = ALGORITHMS.entry_of(choice).options.model_fields
+    defaults = {f"algorithm.{name}": option.default for name, option in options.items()}
+    usual = {k: v for k, v in defaults.items() if k in space and type(v) in (int, float, str, bool)}
+    return {"simpler": "allreduce" if is_central else "dsgd", "usual": usual}
 
 
 def _for_links(declared: dict[str, Any], choice: Choice) -> dict[str, Any]:
@@ -285,7 +313,7 @@ def _scaled(step_sizes: Any, factor: float) -> Any:
     """Multiply a list or a range of step sizes; leave an invalid one to be refused."""
 
     def times(value: Any) -> Any:
-        return float(f"{value * factor:.12g}") if type(value) in (int, float) else value
+        return float(f"{value * factor:.12g}") if is_number(value) else value
 
     if factor == 1:
         return step_sizes
@@ -294,7 +322,9 @@ def _scaled(step_sizes: Any, factor: float) -> Any:
     return [*map(times, step_sizes)] if isinstance(step_sizes, list) else step_sizes
 
 
-def _declared_space(choice: Choice, algorithm: Algorithm, *, wide: bool) -> dict[str, Any]:
+def _declared_space(
+    choice: Choice, algorithm: Algorithm, *, wide: bool, with_off: bool
+) -> dict[str, Any]:
     """Check an algorithm's `search_space`, and return it with the keys and values of a suite."""
     subject = f"algorithm '{choice['name']}'"
     scale = as_declared(algorithm).lr_scale
@@ -327,7 +357,8 @@ def _declared_space(choice: Choice, algorithm: Algorithm, *, wide: bool) -> dict
                 f"the search_space of {subject} has {brief(values)} for {key}: set a list of the "
                 "values to try, or tb.Range(low, high)"
             )
-        space[f"algorithm.{key}" if first in options else key] = python_values(as_written(values))
+        written = python_values(as_written(values, with_off=with_off))
+        space[f"algorithm.{key}" if first in options else key] = written
     return space
 
 

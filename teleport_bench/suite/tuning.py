@@ -20,6 +20,7 @@ from teleport_bench.core.spaces import (
     Space,
     contains,
     edge_of,
+    is_number,
     is_range_table,
     quasi_random,
     read_range,
@@ -62,6 +63,15 @@ KEYS_OF_K = ("active", "algorithm.sampled")
 WITHOUT_MOMENTUM = {"momentum": 0.0, "nesterov": False}
 """The settings that only SGD has, with the values that turn them off."""
 
+LOCAL_STEPS = "algorithm.local_steps"
+
+OUTER_STEP_SIZES = ("algorithm.outer_lr", "algorithm.server_lr", "algorithm.slow_lr")
+OUTER_MOMENTA = ("algorithm.outer_momentum", "algorithm.slow_momentum")
+"""The options by which an outer step multiplies the step size, and divides it by 1 - momentum."""
+
+Setting = dict[str, Any]
+"""A value for each tuned setting, by dotted key."""
+
 EARLIER_RULES, RULES = 1, 2
 """The versions of the rules of tuning. A stored suite keeps its version, and with it its runs.
 
@@ -83,12 +93,56 @@ class TuningGrid(FillsNewFields):
     """The combinations of the first stage of a quasi-random search; empty if all are tried."""
     space: Space = field(default_factory=dict)
     """The ranges and lists from which that search draws."""
+    climbs: bool = False
+    """Whether that search is the strategy "climb"."""
 
     @classmethod
     def drawn(cls, space: Space, n_trials: int) -> TuningGrid:
         """Begin a quasi-random search, with so many trials in the whole space."""
         grid = cls(others={key: [] for key in sorted(space)}, space=space)
         return replace(grid, trials=grid.draw(range(n_trials))) if space else grid
+
+    @classmethod
+    def for_climbs(cls, space: Space, n_trials: int, study_seeds: Sequence[int]) -> TuningGrid:
+        """Begin climbs, each of which has so many first trials in the whole space."""
+        grid = cls(others={key: [] for key in sorted(space)}, space=space, climbs=True)
+        first = (trial for seed in study_seeds for trial in grid.first_of_climb(n_trials, seed))
+        return replace(grid, trials=(*dict.fromkeys(map(grid.add, first)),)) if space else grid
+
+    def first_of_climb(self, n_trials: int, seed: int) -> list[Setting]:
+        """Return the quasi-random trials with which a climb begins.
+
+        Every second one does not accumulate, since most of that range leaves too few rounds.
+        """
+        trials = []
+        for i, point in enumerate(quasi_random(n_trials, max(1, len(self.varied)), seed).tolist()):
+            shares = dict(zip(self.varied, point, strict=False))
+            trials.append(self.trial_at(shares if i % 2 else shares | {"accumulate": 0.0}))
+        return trials
+
+    @property
+    def varied(self) -> list[str]:
+        """The keys of the space that have several values, the most important ones first."""
+        space = self.space
+        keys = sorted(space, key=lambda key: (*(key != first for first in FIRST_DIMENSIONS), key))
+        return [key for key in keys if isinstance(v := space[key], Range) or len(v) > 1]
+
+    def trial_at(self, shares: Mapping[str, float]) -> Setting:
+        """Return the trial at a point of the unit cube; a missing coordinate is 0."""
+        trial = {key: value_at(self.space[key], shares.get(key, 0.0)) for key in self.others}
+        return self.from_drawn(trial)
+
+    def shares_of(self, trial: Mapping[str, Any]) -> dict[str, float]:
+        """Return the point of the unit cube at which a trial lies: the inverse of `trial_at`."""
+        drawn = self.as_drawn(trial)
+        return {k: share_of(self.space[k], drawn[k]) if k in drawn else 0.5 for k in self.varied}
+
+    def add(self, trial: Mapping[str, Any]) -> Positions:
+        """Append the new values of a trial to `others`, and return the positions of all."""
+        for key, value in trial.items():
+            if value not in self.others[key]:
+                self.others[key].append(value)
+        return self.positions_of(trial)
 
     def draw(
         self, points: range, best: Positions | None = None, width: float = 1.0
@@ -103,40 +157,48 @@ class TuningGrid(FillsNewFields):
         Returns:
             The positions of each trial's values in `others`.
         """
-        space = self.space
-        keys = sorted(space, key=lambda key: (*(key != first for first in FIRST_DIMENSIONS), key))
-        varied = [key for key in keys if isinstance(v := space[key], Range) or len(v) > 1]
+        varied = self.varied
         corner = np.zeros(len(varied))
         if best is None:
             width = 1.0
         else:
-            drawn = self._as_drawn(self.values_at(best))
-            centre = np.array(
-                [share_of(space[key], drawn[key]) if key in drawn else 0.5 for key in varied]
-            )
+            centre = np.array([*self.shares_of(self.values_at(best)).values()])
             # rounded, since the last bit of a logarithm may differ between systems
             corner = np.clip(centre - width / 2, 0, 1 - width).round(9)
         in_cube = quasi_random(points.stop, max(1, len(varied)))[points.start :, : len(varied)]
-        trials = []
-        for point in (corner + width * in_cube).tolist():
-            shares = dict(zip(varied, point, strict=True))
-            trial = {key: value_at(space[key], shares.get(key, 0.0)) for key in self.others}
-            trial |= _turned_off(trial)
-            if (factor := _factor_on_lr(space, trial)) != 1:
-                assert isinstance(space["lr"], Range)
-                trial["lr"] = float(f"{trial['lr'] * factor:.{space['lr'].digits}g}")
-            for key, value in trial.items():
-                if value not in self.others[key]:
-                    self.others[key].append(value)
-            trials.append(self.positions_of(trial))
-        return tuple(dict.fromkeys(trials))
+        trials = (
+            self.trial_at(dict(zip(varied, point, strict=True)))
+            for point in (corner + width * in_cube).tolist()
+        )
+        return tuple(dict.fromkeys(map(self.add, trials)))
 
-    def _as_drawn(self, trial: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a trial's values as they lie in the space, before momentum scaled its `lr`."""
-        factor = _factor_on_lr(self.space, trial)
+    def _factor_on_lr(self, trial: Mapping[str, Any]) -> float:
+        """Return a trial's `lr` over its effective step size, which a range of `lr` is for."""
+        if not isinstance(self.space.get("lr"), Range):
+            return 1
+        momentum = trial.get("momentum")
+        factor = 1 - momentum if type(momentum) is float and 0 <= momentum < 1 else 1
+        for key, value in trial.items() if self.climbs else ():
+            if key in OUTER_MOMENTA and is_number(value) and 0 <= value < 1:
+                factor *= 1 - value
+            elif key in OUTER_STEP_SIZES and is_number(value) and value > 0:
+                factor /= value
+        return factor
+
+    def from_drawn(self, drawn: Mapping[str, Any]) -> Setting:
+        """Turn values of the space into a trial, whose `lr` allows for its other values."""
+        trial = {**drawn, **_turned_off(drawn)}
+        factor = self._factor_on_lr(trial)
+        if isinstance(step_sizes := self.space.get("lr"), Range) and (factor != 1 or self.climbs):
+            trial["lr"] = float(f"{trial['lr'] * factor:.{step_sizes.digits}g}")
+        return trial
+
+    def as_drawn(self, trial: Mapping[str, Any]) -> Setting:
+        """Return a trial's values as they lie in the space: the inverse of `from_drawn`."""
+        factor = self._factor_on_lr(trial)
         drawn = {**trial} if factor == 1 else {**trial, "lr": trial["lr"] / factor}
         for key in WITHOUT_MOMENTUM.keys() & self.space.keys():
-            if not contains(self.space[key], drawn[key]):  # it was turned off
+            if key in drawn and not contains(self.space[key], drawn[key]):  # it was turned off
                 del drawn[key]
         return drawn
 
@@ -173,7 +235,7 @@ class TuningGrid(FillsNewFields):
         options = as_declared(build_algorithm(algorithm)).counts_of_nodes if algorithm else ()
         counts_of_nodes = {*KEYS_OF_K, *(f"algorithm.{option}" for option in options)}
         edges = {}
-        drawn = self._as_drawn(chosen)
+        drawn = self.as_drawn(chosen)
         for key, values in self.space.items():
             edge = edge_of(values, drawn[key]) if key in drawn else None
             if edge is None:
@@ -214,13 +276,6 @@ def _turned_off(trial: Mapping[str, Any]) -> dict[str, Any]:
     return {"nesterov": False} if trial.get("nesterov") and trial.get("momentum") == 0 else {}
 
 
-def _factor_on_lr(space: Space, trial: Mapping[str, Any]) -> float:
-    """Return 1 - momentum if both are searched, since a range of `lr` is then for lr / (1 - it)."""
-    momentum = trial.get("momentum")
-    has_range = isinstance(space.get("lr"), Range) and type(momentum) is float and 0 <= momentum < 1
-    return 1 - trial["momentum"] if has_range else 1
-
-
 def is_part(key: str, whole: str) -> bool:
     """Tell whether a dotted key is `whole` or lies under it, as "topology.degree" in "topology"."""
     return f"{key}.".startswith(f"{whole}.")
@@ -238,8 +293,10 @@ def is_tuned_setting(key: str) -> bool:
 
 
 def by_dotted_key(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Flatten the tables in a `tune` into dotted keys, except for those that are ranges."""
-    return flatten(table, prefix, is_leaf=is_range_table)
+    """Flatten the tables in a `tune` into dotted keys, except for ranges and starting points."""
+    starts = {key: table[key] for key in ("start", "usual") if key in table}
+    spaces = {key: table[key] for key in table if key not in starts}
+    return flatten(spaces, prefix, is_leaf=is_range_table) | starts
 
 
 def mistakes_in_lists(lists: Mapping[str, Any]) -> Iterator[tuple[str, str]]:

@@ -1,4 +1,4 @@
-"""The table of a quasi-random search: what each method chose, and where that is at an edge."""
+"""The table of a search with trials: what each method chose, and where that is at an edge."""
 
 from __future__ import annotations
 
@@ -47,6 +47,9 @@ def chosen_trials(
     ]
     last = len(rows[0]) - 1
     caption = f"The best of {counted(tune.trials or 0, 'quasi-random trial')}"
+    if tune.climbs:
+        trials = counted(tune.trials or 0, "trial")
+        caption = f"The best of {counted(tune.studies, 'climb')} with {trials}"
     heads = {"edges": "at an edge"}
     return Table.of(TUNED_SETTINGS, caption, rows, heads, notes=notes, texts=(0, last - 3, last))
 

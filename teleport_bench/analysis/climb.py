@@ -1,0 +1,125 @@
+"""The search "climb": which settings race each other, and on which seeds.
+
+1. Quasi-random trials run on one seed. The best three race on two seeds, against the choice of the
+   simpler method with this method's options switched off.
+2. One climber starts from the winner, and a second one from the usual options.
+3. In each stage a climber tries neighbours on a new seed. The best neighbour replaces it only if it
+   is better on average over all seeds so far. In the last third only the better climber goes on.
+4. The climbers of all studies and the simpler method's choice race on all seeds.
+
+The search only reads the order of a race, so it works with any metric. Stored suites rebuild their
+trials from their records, so any change of these rules needs a new version of the rules of tuning.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Generator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from teleport_bench.analysis.neighbours import Neighbours, family_of, start_from
+from teleport_bench.core.seeds import generator
+from teleport_bench.suite.keys import Tune
+from teleport_bench.suite.tuning import Setting, TuningGrid
+
+N_BEST_FIRST = 3
+"""So many of the quasi-random trials get a second seed."""
+
+FIRST_WIDTH, LAST_WIDTH = 0.14, 0.06
+"""The standard deviation of a move in the first and the last stage, as a share of a range."""
+
+
+class Race(NamedTuple):
+    """A comparison of settings by their mean over the same seeds."""
+
+    settings: Sequence[Setting]
+    seeds: Sequence[int]
+
+
+Races = Generator[list[Race], list[list[Setting]], list[Setting]]
+"""Yields races that can run together, receives the settings of each with the best first, and
+returns the settings that are left.
+"""
+
+
+def count_races(tune: Tune) -> int:
+    """Return how often `climb` yields: twice in each stage, and once for the final."""
+    return 2 * tune.stages + 1
+
+
+def climb(grid: TuningGrid, tune: Tune, usual: Mapping[str, Any], simpler: Setting | None) -> Races:
+    """Advance all studies of one configuration in step, and end with their final.
+
+    Args:
+        grid: The space of the method.
+        tune: The trials, stages, studies and seeds.
+        usual: The usual values of the method's options, by dotted key.
+        simpler: The choice of the simpler method; None if there is none.
+
+    Yields:
+        The races that can run together.
+
+    Returns:
+        The finalists, the best first.
+    """
+    plain = [start_from(grid, simpler, usual, switched_off=True)] if simpler else []
+    studies = [_study(grid, tune, index, usual, simpler, plain) for index in range(tune.studies)]
+    heats = [next(study) for study in studies]
+    finalists: list[Setting] = []
+    while heats:
+        orders = iter((yield [*itertools.chain(*heats)]))
+        finished, heats = heats, []
+        for study, heat in zip(studies, finished, strict=True):
+            try:
+                heats.append(study.send([*itertools.islice(orders, len(heat))]))
+            except StopIteration as end:
+                finalists += end.value
+    (order,) = yield [Race([*finalists, *plain], tune.seeds)]
+    return order
+
+
+def _study(
+    grid: TuningGrid,
+    tune: Tune,
+    index: int,
+    usual: Mapping[str, Any],
+    simpler: Setting | None,
+    plain: list[Setting],
+) -> Races:
+    """Make one climb, and return its last climber."""
+    study_seed = tune.study_seeds[index]
+    rng = generator(study_seed, "climb")
+    # All studies begin with the first seed, and meet the others in an order of their own.
+    seeds = [tune.seeds[0], *(tune.seeds[1 + i] for i in rng.permutation(len(tune.seeds) - 1))]
+    (first,) = yield [
+        Race(grid.first_of_climb(len(tune.points_of_stage(0)), study_seed), seeds[:1])
+    ]
+    (best,) = yield [Race([*first[:N_BEST_FIRST], *plain], seeds[:2])]
+
+    as_usual = [start_from(grid, simpler or best[0], usual, switched_off=False)] if usual else []
+    unlike = [each for each in best + first if family_of(grid, each) != family_of(grid, best[0])]
+    seconds = [each for each in as_usual + unlike + best if each != best[0]]
+    climbers = [best[0], *seconds[:1]]
+    neighbours = Neighbours(grid, rng, tried=[*first, *plain, *climbers])
+
+    n_later = tune.stages - 1
+    last_apart = (2 * n_later + 1) // 3
+    for stage in range(1, tune.stages):
+        width = FIRST_WIDTH * (LAST_WIDTH / FIRST_WIDTH) ** ((stage - 1) / max(1, n_later - 1))
+        so_far = seeds[: stage + 2]
+        n_trials = len(tune.points_of_stage(stage))
+        counts = [len(range(i, n_trials, len(climbers))) for i in range(len(climbers))]
+        orders = yield [
+            Race(neighbours.draw(climber, count, width), so_far[-1:])
+            for climber, count in zip(climbers, counts, strict=True)
+        ]
+        n_challengers = 2 // len(climbers)
+        groups = [
+            [climber, *order[:n_challengers]]
+            for climber, order in zip(climbers, orders, strict=True)
+        ]
+        if stage == last_apart:
+            groups = [[*itertools.chain(*groups)]]
+        orders = yield [Race(group, so_far) for group in groups]
+        climbers = [order[0] for order in orders]
+    return climbers

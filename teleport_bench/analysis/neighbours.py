@@ -1,0 +1,135 @@
+"""The settings that a climb tries: where it starts, and the neighbours of a setting."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import numpy as np
+
+from teleport_bench.core.spaces import Range, Values, is_number, nearest, share_of, value_at
+from teleport_bench.suite.tuning import KEYS_OF_K, LOCAL_STEPS, OUTER_MOMENTA, Setting, TuningGrid
+
+TWO_MOVES = 0.3
+"""The share of neighbours that differ in a second setting."""
+
+ATTEMPTS = 30
+"""So often a neighbour is drawn, each time further away, until one is new."""
+
+ATTEMPTS_WITH_KEY = 6
+"""After so many, any setting may be changed in place of the one whose turn it is."""
+
+LAST_SHARE = 1 - 1e-9  # coordinates lie in [0, 1)
+
+
+def start_from(
+    grid: TuningGrid, simpler: Mapping[str, Any], usual: Mapping[str, Any], *, switched_off: bool
+) -> Setting:
+    """Carry a setting of another method into a space, at the same effective step size.
+
+    Args:
+        grid: The space.
+        simpler: The tuned settings of the other method.
+        usual: The usual values of this method's options.
+        switched_off: Whether options take their `off`, and one local step, or their usual values.
+
+    Returns:
+        The closest setting of the space, with all nodes active.
+    """
+    wanted = {"accumulate": 1, "momentum": 0.0, **simpler, **usual}
+    if "lr" in simpler:
+        wanted["lr"] = grid.as_drawn(simpler)["lr"]
+    for key, values in grid.space.items():
+        if key in KEYS_OF_K:
+            wanted[key] = values.high if isinstance(values, Range) else _largest(values)
+        elif switched_off and isinstance(values, Range) and values.off is not None:
+            wanted[key] = values.off
+        elif switched_off and key == LOCAL_STEPS:
+            wanted[key] = 1
+    if not switched_off and any(usual.get(key) for key in OUTER_MOMENTA):
+        wanted["momentum"] = 0.0  # the outer momentum takes its place
+    drawn = {key: nearest(grid.space[key], wanted.get(key)) for key in grid.others}
+    if isinstance(step_sizes := grid.space.get("lr"), Range):
+        drawn["lr"] = nearest(step_sizes, drawn["lr"] / math.sqrt(drawn.get(LOCAL_STEPS, 1)))
+    return grid.from_drawn(drawn)
+
+
+def _largest(values: Iterable[Any]) -> Any:
+    return max(filter(is_number, values), default=None)
+
+
+def family_of(grid: TuningGrid, setting: Setting) -> list[Any]:
+    """Return a setting's values from lists and ranges of integers, without the step size."""
+    discrete = (key for key in grid.varied if not _is_continuous(grid.space[key]))
+    return [setting[key] for key in discrete if key != "lr"]
+
+
+def _is_continuous(values: Values) -> bool:
+    return isinstance(values, Range) and not values.integer
+
+
+class Neighbours:
+    """Draws settings near a given one that have not been tried, changing each key in turn."""
+
+    def __init__(self, grid: TuningGrid, rng: np.random.Generator, tried: list[Setting]) -> None:
+        self._grid = grid
+        self._rng = rng
+        self._tried = tried
+        self._keys = grid.varied
+        # With an odd number of turns, two climbers do not always get the same keys.
+        self._turns = itertools.cycle(self._keys + self._keys[: 1 - len(self._keys) % 2])
+
+    def draw(self, setting: Setting, count: int, width: float) -> list[Setting]:
+        """Return up to `count` new neighbours; `width` is a share of a range."""
+        neighbours = []
+        for key in itertools.islice(self._turns, count):
+            for attempt in range(ATTEMPTS):
+                changed = key if attempt < ATTEMPTS_WITH_KEY else self._pick(self._keys)
+                neighbour = self._change(setting, changed, width * (1 + attempt / 10))
+                if self._rng.random() < TWO_MOVES:
+                    neighbour = self._change(neighbour, self._pick(self._keys), width)
+                if neighbour not in self._tried:
+                    self._tried.append(neighbour)
+                    neighbours.append(neighbour)
+                    break
+        return neighbours
+
+    def _change(self, setting: Setting, key: str, width: float) -> Setting:
+        """Change one value, and half of the time the step size too."""
+        shares = self._grid.shares_of(setting)
+        shares[key] = self._move(key, shares[key], width)
+        if key != "lr" and "lr" in shares and self._rng.random() < 0.5:
+            # a step size from a list then mostly falls, since most changes leave less stability
+            shares["lr"] = self._move("lr", shares["lr"], width, steps=(-2, -1, 0, 0, 1))
+        return self._grid.trial_at({key: _inside(share) for key, share in shares.items()})
+
+    def _move(
+        self, key: str, share: float, width: float, steps: tuple[int, ...] = (-2, -1, -1, 1, 1, 2)
+    ) -> float:
+        """Return a coordinate near `share`. In a list of numbers it moves by one of `steps`."""
+        values = self._grid.space[key]
+        current = value_at(values, _inside(share))
+        if isinstance(values, Range):
+            spread = width if key == "lr" else 2 * width
+            for _ in range(ATTEMPTS):
+                moved = _inside(share + self._rng.normal(0, spread))
+                if values.at(moved) != current:
+                    break
+            return moved
+        if not all(map(is_number, values)):  # graphs and compressors have no order
+            return share_of(values, self._pick([value for value in values if value != current]))
+        ordered = sorted(values)
+        index, step = ordered.index(current), self._pick(steps)
+        if 0 not in steps and not 0 <= index + step < len(ordered):
+            step = -step
+        return share_of(values, ordered[min(max(index + step, 0), len(ordered) - 1)])
+
+    def _pick(self, options: list[Any] | tuple[Any, ...]) -> Any:
+        return options[self._rng.integers(len(options))]
+
+
+def _inside(share: float) -> float:
+    """Clip a coordinate. It is rounded, since the last bit of a logarithm differs by system."""
+    return min(max(round(share, 9), 0.0), LAST_SHARE)
