@@ -727,7 +727,8 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
     The suite adds those of its shared settings that the method has: step size, momentum, local
     steps, k and graph. So `{}` suits a method without other options. With None, only the step size
     and k are searched. The dict may also list values of the run's `momentum`, `nesterov`,
-    `topology`, `optimizer`, `mixing`, `clip`, `accumulate` and `ending`.
+    `topology`, `optimizer`, `mixing`, `clip`, `accumulate` and `ending`. A climb starts from the
+    defaults of the options, and from the `off` of their ranges.
     """
 
     counts_of_nodes: ClassVar[tuple[str, ...]] = ()

@@ -7,6 +7,7 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import get_args
 
 from teleport_bench.algorithms.declarations import as_declared
 from teleport_bench.benchmark.entries import Entry, baselines, entries_of
@@ -21,6 +22,8 @@ from teleport_bench.report import folders
 from teleport_bench.report.drawing import PLAIN
 from teleport_bench.report.results import Results, grouped
 from teleport_bench.spec.components import build_algorithm
+from teleport_bench.spec.run import flatten
+from teleport_bench.suite.keys import Simplest
 from teleport_bench.suite.settings import check_name
 from teleport_bench.suite.styles import StyleSpec
 from teleport_bench.suite.suite import Suite
@@ -79,13 +82,23 @@ def plan_contests(methods: Iterable[str], tasks: Sequence[Task], out: Path) -> l
         for task in possible or tasks:
             try:
                 only = f"method=[{{algorithm={json.dumps(method, ensure_ascii=False)}}}]"
-                suite = Suite.load(task.suite, [only])
+                suite = Suite.load(task.suite, [only, *_starts_of_climbs(task)])
                 suite.planned()[0].spec.check()  # the data set may be missing
             except UserError as error:
                 raise UserError(f"'{method}' cannot run the task {task.name}: {error}") from None
             check_rules(task, suite)
             contests.append(Contest(task, method, suite, folder))
     return contests
+
+
+def _starts_of_climbs(task: Task) -> Iterator[str]:
+    """Yield the overrides by which a method starts from the same settings as the baselines did."""
+    if task.source["tune"].get("strategy") != "climb":
+        return
+    for entry in baselines(task):
+        if entry.method in get_args(Simplest):
+            for key, value in flatten(entry.settings).items():
+                yield f"tune.start.{entry.method}.{key}={json.dumps(value)}"
 
 
 def notes_on(contests: Sequence[Contest], tasks: Sequence[Task]) -> Iterator[str]:

@@ -116,6 +116,10 @@ def _models_of(settings: Mapping[str, Any]) -> dict[str | None, type[BaseModel]]
     return models
 
 
+class SmallBudgetError(UserError):
+    """A budget does not pay for a single round."""
+
+
 class LengthError(UserError):
     """A length cannot be converted into rounds.
 
@@ -380,7 +384,8 @@ def _set_budget(settings: dict[str, Any], planned: Planned, unit: Unit, what: st
     """Check that a budget pays for a round, and add it to the settings if it cannot be planned."""
     if planned.amount and planned.rounds < 1 and unit != "batches":
         method = ALGORITHMS.resolve(settings["algorithm"])["name"]
-        raise UserError(f"{what} does not pay for one round of {method}: set a larger budget")
+        message = f"{what} does not pay for one round of {method}: set a larger budget"
+        raise SmallBudgetError(message)
     if not planned.is_certain:
         settings["budget"] = {"amount": planned.amount, "unit": unit, "network": planned.network}
 

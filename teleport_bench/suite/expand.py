@@ -37,6 +37,7 @@ from teleport_bench.spec.lengths import (
     Converter,
     Equal,
     LengthError,
+    SmallBudgetError,
     gradients_per_epoch,
     has_units,
     read_length,
@@ -93,10 +94,6 @@ STAND_INS: dict[Loc, Any] = {
 """Valid placeholders for required settings that are invalid, so that the other settings can still
 be checked.
 """
-
-
-class _UnpaidTrialError(UserError):
-    """A trial of a climb needs more than the budget for a single round."""
 
 
 @dataclass(frozen=True)
@@ -543,7 +540,7 @@ class _MethodRuns:
             yield from self.trials(run, cell, candidates, combinations, tune.seeds)
             return
         for positions in combinations:
-            with contextlib.suppress(_UnpaidTrialError):
+            with contextlib.suppress(SmallBudgetError):
                 yield from self.trials(run, cell, candidates, [positions], tune.seeds[:1])
 
     def trials(
@@ -703,8 +700,8 @@ class _MethodRuns:
             key = "rounds"
             converted = self._in_rounds(settings, cell)
         except UserError as error:
-            if isinstance(error, LengthError) and self.tuning_grid.climbs and "seed" in trial:
-                raise _UnpaidTrialError(str(error)) from None
+            if isinstance(error, SmallBudgetError) and self.tuning_grid.climbs and "seed" in trial:
+                raise  # the trial is skipped
             self.mistakes.add_faulty_run(merged, (), None)
             if isinstance(error, ReportedError):
                 raise

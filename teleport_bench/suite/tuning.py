@@ -106,7 +106,9 @@ class TuningGrid(FillsNewFields):
     def for_climbs(cls, space: Space, n_trials: int, study_seeds: Sequence[int]) -> TuningGrid:
         """Begin climbs, each of which has so many first trials in the whole space."""
         grid = cls(others={key: [] for key in sorted(space)}, space=space, climbs=True)
-        first = (trial for seed in study_seeds for trial in grid.first_of_climb(n_trials, seed))
+        first = [trial for seed in study_seeds for trial in grid.first_of_climb(n_trials, seed)]
+        # The first one stands for the reported runs until tuning ends, so the budget must pay it.
+        first.sort(key=_gradients_in_round)
         return replace(grid, trials=(*dict.fromkeys(map(grid.add, first)),)) if space else grid
 
     def first_of_climb(self, n_trials: int, seed: int) -> list[Setting]:
@@ -274,6 +276,11 @@ def _turned_off(trial: Mapping[str, Any]) -> dict[str, Any]:
     if not is_sgd(trial.get("optimizer", trial.get("optimizer.name", "sgd"))):
         return {key: off for key, off in WITHOUT_MOMENTUM.items() if trial.get(key)}
     return {"nesterov": False} if trial.get("nesterov") and trial.get("momentum") == 0 else {}
+
+
+def _gradients_in_round(trial: Mapping[str, Any]) -> float:
+    """Return the product of a trial's local steps and accumulated batches."""
+    return math.prod(filter(is_number, map(trial.get, ("accumulate", LOCAL_STEPS))))
 
 
 def is_part(key: str, whole: str) -> bool:

@@ -1,0 +1,362 @@
+"""The search "climb": where it starts, what it finds, and that it always makes the same choice."""
+
+import copy
+import json
+import math
+import pickle
+import statistics
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import teleport_bench as tb
+from teleport_bench.analysis.climb import climb, count_races
+from teleport_bench.analysis.neighbours import Neighbours, start_from
+from teleport_bench.analysis.tune import choose, tuned_runs, tuning_runs, tuning_stages
+from teleport_bench.benchmark import contests
+from teleport_bench.benchmark.tasks import Task, choose_tasks
+from teleport_bench.core.spaces import contains
+from teleport_bench.report.folders import open_report
+from teleport_bench.suite.keys import Tune
+from teleport_bench.suite.tuning import TuningGrid
+
+pytestmark = pytest.mark.usefixtures("undrawn", "restored")
+
+SOURCE = {
+    "title": "Climb",
+    "network": {"name": "datacenter-v2", "compute": "10 ms"},
+    "run": {"nodes": 4, "rounds": "1 s", "problem": {"name": "quadratic", "dim": 3}},
+    "tune": {
+        "strategy": "climb",
+        "trials": 9,
+        "seeds": [100, 101, 102, 103],
+        "metric": "objective_gap",
+        "lr": {"low": 0.01, "high": 1.0, "log": True},
+        "momentum": [0.0, 0.9],
+        "algorithm.local_steps": {"low": 1, "high": 8, "log": True, "integer": True},
+        "active": [2, 4],
+        "topology": ["one_peer_exponential", "ring"],
+    },
+}
+
+FILE = """title = "Climb"
+method = [{ algorithm = "local_sgd" }, { algorithm = "dsgd" }]
+run = { nodes = 4, rounds = 20, problem = { name = "quadratic", dim = 3 } }
+[tune]
+strategy = "climb"
+trials = 6
+seeds = [100, 101, 102]
+metric = "objective_gap"
+lr = { low = 0.01, high = 1.0, log = true }
+momentum = [0.0, 0.9]
+"algorithm.local_steps" = [1, 2, 4]
+"""
+
+SIMPLER = {"lr": 0.02, "momentum": 0.9, "topology": "ring", "accumulate": 2}
+
+
+def suite_of(*methods, run=(), grid=(), **tune):
+    source = copy.deepcopy(SOURCE) | {"grid": dict(grid)}
+    source["run"] |= run
+    source["tune"] |= tune
+    source["method"] = [m if isinstance(m, dict) else {"algorithm": m} for m in methods]
+    return tb.Suite.from_source("climb", source)
+
+
+def tune_by(suite, gap, make_record):
+    """Follow a suite through its stages with made-up results; None diverges."""
+    records = {}
+    for stage in range(len(tuning_stages(suite, {}))):
+        for run in tuning_stages(suite, records)[stage]:
+            value = gap(run.spec)
+            status = "diverged" if value is None else "finished"
+            records[run.spec.id] = make_record(run.spec, status, objective_gap=value or 0.0)
+    return records
+
+
+def chosen_by_method(suite, records):
+    choices = choose(suite, records)
+    return {run.spec.algorithm["name"]: choices[run.cell].chosen for run in suite.planned()}
+
+
+def search(space, loss, simpler=None, usual=(), **keys):
+    """Climb on a function of a setting and a seed; return the choice and the pairs it has run."""
+    tune = Tune.model_validate({"strategy": "climb", "metric": "objective_gap"} | keys)
+    grid = TuningGrid.for_climbs(space, len(tune.points_of_stage(0)), tune.study_seeds)
+    runs = {}
+
+    def mean(setting, seeds):
+        pairs = [(json.dumps(setting), seed) for seed in seeds]
+        runs.update({pair: loss(setting, pair[1]) for pair in pairs if pair not in runs})
+        return statistics.fmean(runs[pair] for pair in pairs)
+
+    races = climb(grid, tune, dict(usual), simpler)
+    heat = next(races)
+    for _ in range(count_races(tune) - 1):
+        heat = races.send([sorted(r.settings, key=lambda s, r=r: mean(s, r.seeds)) for r in heat])
+    (final,) = heat
+    return min(final.settings, key=lambda setting: mean(setting, final.seeds)), runs
+
+
+def noisy_bowl(target, noise):
+    def loss(setting, seed):
+        point = np.array([*setting.values()])
+        rng = np.random.default_rng([seed, *(point * 1e6).astype(int)])
+        return np.square(point - target).sum() + noise * rng.normal()
+
+    return loss
+
+
+def test_a_climb_beats_as_many_random_trials_on_a_noisy_bowl():
+    space = {key: tb.Range(0, 1) for key in "abcde"}
+    rng = np.random.default_rng(0)
+    climbed, random = [], []
+    for target in rng.random((8, 5)):
+        loss, exact = noisy_bowl(target, 0.01), noisy_bowl(target, 0)
+        best, runs = search(space, loss, trials=112, seeds=[*range(100, 109)])
+        assert len({setting for setting, _ in runs}) == 112
+        assert len(runs) < 210
+        climbed.append(exact(best, 0))
+        points = [dict(zip(space, p, strict=True)) for p in rng.random((len(runs), 5))]
+        random.append(exact(min(points, key=lambda point: loss(point, 0)), 0))
+    assert np.mean(climbed) < 0.5 * np.mean(random)
+
+
+def test_a_setting_that_is_only_good_on_one_seed_is_not_chosen():
+    def loss(setting, seed):
+        return (0 if seed == 100 else 9) if setting["a"] > 0.7 else 1 + abs(setting["a"] - 0.3)
+
+    best, _ = search({"a": tb.Range(0, 1)}, loss, trials=32, seeds=[*range(100, 105)])
+    assert best["a"] == pytest.approx(0.3, abs=0.05)
+
+
+def test_studies_are_independent_and_the_best_wins():
+    space = {key: tb.Range(0, 1) for key in "abcde"}
+    gains = []
+    for target in np.random.default_rng(1).random((5, 5)):
+        loss = noisy_bowl(target, 0)
+        one, runs = search(space, loss, trials=12, seeds=[1, 2, 3, 4])
+        three, more = search(space, loss, trials=12, seeds=[1, 2, 3, 4], studies=3)
+        assert runs.keys() < more.keys()
+        assert len({setting for setting, _ in more}) == 36
+        gains.append(loss(one, 0) - loss(three, 0))
+    assert min(gains) >= 0
+    assert max(gains) > 0
+
+
+def test_the_trials_never_change_since_stored_suites_depend_on_them():
+    space = {"lr": tb.Range(0.01, 1, log=True), "momentum": [0.0, 0.5, 0.9], "topology": ["a", "b"]}
+    space["algorithm.local_steps"] = tb.Range(1, 16, log=True, integer=True)
+
+    def loss(setting, _):
+        return abs(math.log(setting["lr"] * setting["algorithm.local_steps"] / 0.3))
+
+    usual = {"algorithm.local_steps": 4}
+    best, runs = search(space, loss, SIMPLER, usual, trials=24, seeds=[*range(100, 105)])
+    assert best == {"algorithm.local_steps": 1, "lr": 0.358, "momentum": 0.0, "topology": "a"}
+    assert len(runs) == 57
+
+
+@pytest.mark.parametrize(
+    ("method", "off", "usual"),
+    [
+        ("local_sgd", {"local_steps": 1, "lr": 0.02}, {"local_steps": 4, "lr": 0.01}),
+        ("teleportation", {"active": 4, "topology": "ring", "accumulate": 2}, {"active": 4}),
+        ("gossip_pga", {"every": 128, "lr": 0.02}, {"every": 6, "lr": 0.02}),
+        (
+            "diloco",
+            {"outer_lr": 1, "outer_momentum": 0, "momentum": 0.9, "lr": 0.02, "compressor": "none"},
+            # the effective step size 0.2, for four steps, Nesterov's momentum and the outer step
+            {"outer_lr": 0.7, "outer_momentum": 0.9, "momentum": 0, "lr": 0.0143},
+        ),
+    ],
+)
+def test_a_climb_starts_with_options_off_and_as_usual(method, off, usual):
+    run = suite_of(method).planned()[0]
+    for expected, switched_off in ((off, True), (usual, False)):
+        start = start_from(
+            run.tuning_grid, SIMPLER, run.origin.tune.usual, switched_off=switched_off
+        )
+        start = {key.removeprefix("algorithm."): value for key, value in start.items()}
+        assert {key: start[key] for key in expected} == expected
+
+
+def test_a_plugin_only_needs_its_defaults_and_the_off_of_its_range():
+    class Damped(tb.ALGORITHMS["dsgd"].component):
+        search_space = {"gamma": tb.Range(0.1, 1, off=1), "kind": ["a", "b"]}
+
+        def __init__(self, *, gamma: float = 0.4, kind: str = "b") -> None:
+            self.gamma, self.kind = gamma, kind
+
+    tb.ALGORITHMS.register("damped")(Damped)
+    (method,) = suite_of("damped").source["method"]
+    assert method["tune"]["usual"] == {"algorithm.gamma": 0.4, "algorithm.kind": "b"}
+    assert method["tune"]["algorithm.gamma"] == {"low": 0.1, "high": 1, "off": 1}
+    (in_box,) = suite_of("damped", strategy="box").source["method"]
+    assert in_box["tune"]["algorithm.gamma"] == {"low": 0.1, "high": 1}
+
+
+@pytest.mark.parametrize("name", tb.ALGORITHMS.names())
+def test_starts_and_neighbours_of_every_method_lie_in_its_space(name):
+    run = suite_of(name, trials=2, run={"rounds": 10, "nodes": 16}, active=[2, 16]).planned()[0]
+    grid = run.tuning_grid
+    for switched_off in (True, False):
+        start = start_from(grid, SIMPLER, run.origin.tune.usual, switched_off=switched_off)
+        near = Neighbours(grid, np.random.default_rng(0), [start]).draw(start, 8, 0.14)
+        assert len({json.dumps(each) for each in [start, *near]}) == 9
+        for setting in [start, *near]:
+            drawn = grid.as_drawn(setting)
+            assert 0.99 * grid.space["lr"].low < drawn.pop("lr") < 1.01 * grid.space["lr"].high
+            assert all(contains(grid.space[key], value) for key, value in drawn.items())
+        assert run.with_choice(grid.values_at(grid.add(start))).spec.lr == start["lr"]
+
+
+def test_a_method_is_never_worse_in_tuning_than_the_one_that_it_contains(make_record):
+    suite = suite_of("local_sgd", "dsgd", "slowmo", "allreduce", run={"rounds": 10})
+
+    def gap(spec):  # any option that is switched on does harm
+        options = spec.algorithm.get("local_steps", 1) + spec.algorithm.get("slow_momentum", 0)
+        return options + abs(math.log(spec.lr / 0.05)) / 10
+
+    records = tune_by(suite, gap, make_record)
+    scores = {run.spec.algorithm["name"]: gap(run.spec) for run in tuned_runs(suite, records)}
+    assert scores["local_sgd"] <= scores["dsgd"]
+    assert scores["slowmo"] <= scores["allreduce"]
+
+
+def test_a_method_starts_from_the_simpler_one_at_its_own_grid_point(make_record):
+    source = {"grid": {"problem.sigma2": [1.0, 2.0]}, "run": {"rounds": 10}}
+    suite = suite_of("local_sgd", "dsgd", **source)
+    records = tune_by(
+        suite, lambda s: abs(math.log(s.lr * s.problem["sigma2"] ** 5 / 0.5)), make_record
+    )
+    of_dsgd = [run.spec for run in tuned_runs(suite, records) if run.label == "D-SGD"]
+    local = [run.spec for run in tuning_runs(suite, records) if run.label != "D-SGD"]
+    assert of_dsgd[0].lr != of_dsgd[1].lr
+    for spec in of_dsgd:
+        same = [s for s in local if (s.lr, s.problem) == (spec.lr, spec.problem)]
+        assert {s.seed for s in same if s.algorithm["local_steps"] == 1} == {100, 101, 102, 103}
+
+
+def test_rank_repeats_the_search_of_a_baseline_from_the_shipped_settings(make_record, monkeypatch):
+    def gap(spec):
+        return abs(math.log(spec.lr * spec.algorithm.get("local_steps", 1) / 0.3)) + spec.momentum
+
+    (quadratic,) = choose_tasks(["quadratic-v1"])
+    source = copy.deepcopy(quadratic.source)
+    source["tune"] |= {"strategy": "climb", "trials": 6, "stages": 2, "seeds": [100, 101, 102]}
+    source["method"] = [{"algorithm": "dsgd"}, {"algorithm": "local_sgd"}]
+    together = tb.Suite.from_source("task", source)
+    chosen = chosen_by_method(together, tune_by(together, gap, make_record))
+
+    entry = contests.baselines(quadratic)[0]
+    shipped = type(entry)(**vars(entry) | {"method": "dsgd", "settings": chosen["dsgd"]})
+    monkeypatch.setattr(contests, "baselines", lambda _: [shipped])
+    changed = [
+        f"tune.{k}={json.dumps(source['tune'][k])}"
+        for k in ("strategy", "trials", "stages", "seeds")
+    ]
+    load = tb.Suite.load
+    monkeypatch.setattr(tb.Suite, "load", lambda name, sets: load(name, [*changed, *sets]))
+    (contest,) = contests.plan_contests(["local_sgd"], [Task(quadratic.name, source)], Path("out"))
+    alone = contest.suite
+    assert alone.spec.tune.start == {"dsgd": chosen["dsgd"]}
+    again = chosen_by_method(alone, tune_by(alone, gap, make_record))
+    assert again == {"local_sgd": chosen["local_sgd"]}
+
+
+def test_diverged_runs_lose_and_nothing_is_chosen_if_all_diverge(make_record):
+    suite = suite_of("dsgd", "local_sgd", run={"rounds": 10})
+    records = tune_by(suite, lambda s: None if s.lr > 0.05 else 1 - s.lr, make_record)
+    assert all(0 < each["lr"] <= 0.05 for each in chosen_by_method(suite, records).values())
+    records = tune_by(suite, lambda _: None, make_record)
+    assert chosen_by_method(suite, records) == {"dsgd": {}, "local_sgd": {}}
+
+
+def test_accumulation_is_searched_if_the_budget_charges_it_and_skipped_beyond_that(make_record):
+    for rounds, is_searched in ((10, False), ("1 MB", False), ("1 s", True), ("9 epochs", True)):
+        space = suite_of("dsgd", trials=2, run={"rounds": rounds}).planned()[0].tuning_grid.space
+        assert ("accumulate" in space) == is_searched
+    suite = suite_of("local_sgd", trials=24, run={"rounds": "0.1 s"})
+    assert 4 <= len(suite.tuning) < 8
+    records = tune_by(suite, lambda spec: 1 / spec.accumulate, make_record)
+    (choice,) = choose(suite, records).values()
+    assert choice.refused
+    assert choice.chosen["accumulate"] * choice.chosen["algorithm.local_steps"] < 10
+
+
+def test_a_small_space_is_tried_once(make_record):
+    source = {key: SOURCE[key] for key in ("title", "run", "network")}
+    tune = {"strategy": "climb", "trials": 12, "seeds": [1, 2, 3, 4], "metric": "objective_gap"}
+    source |= {"method": [{"algorithm": "dsgd", "accumulate": 1}]}
+    suite = tb.Suite.from_source("small", source | {"tune": tune | {"lr": [0.4, 0.1, 0.2]}})
+    records = tune_by(suite, lambda spec: abs(spec.lr - 0.2), make_record)
+    assert len(tuning_runs(suite, records)) == len(records) <= 12
+    assert chosen_by_method(suite, records) == {"dsgd": {"lr": 0.2}}
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("trials = 6\n", "", "a climb needs a number of trials"),
+        ("[100, 101, 102]", "[100]", "needs at least 3, got 1: list more seeds"),
+        ("trials = 6", "trials = 6\nstages = 3", "needs at least 4, got 3"),
+        ('"climb"', '"clim"', "climb"),
+        ('strategy = "climb"', "studies = 3", 'add strategy = "climb"'),
+        ("trials = 6", "trials = 6\nstart.dsgd = { lr = -1 }", "must be a positive number"),
+        ("trials = 6", "trials = 6\nstart.dsgd = { momentun = 0.9 }", "momentum"),
+        ("trials = 6", "trials = 6\nstart.sgd = { lr = 1 }", "dsgd"),
+        ("log = true", "log = true, off = 3", "off must be a number in the range"),
+        ('"local_sgd" }', '"teleportation", active = "best" }', "a climb chooses k itself"),
+        ('"local_sgd" }', '"local_sgd", tune = { simpler = "x" } }', "allreduce"),
+        ("[0.0, 0.9]", "[0.0, -0.9]", "momentum"),
+    ],
+)
+def test_a_wrong_climb_is_refused(write, old, new, message):
+    with pytest.raises(tb.UserError, match=message):
+        tb.Suite.load(str(write(FILE.replace(old, new))))
+
+
+def test_a_climb_is_reported_stored_and_resumed_from_any_stage(write, run, bench, tmp_path):
+    path = write(FILE)
+    assert run(path).code == 0
+    folder = tmp_path / "out" / "tiny"
+    assert "The best of 1 climb with 6 trials" in (folder / "tables/tuned-settings.md").read_text()
+    assert "0 of them new" in run(path).err
+    assert bench("report", path, "--out", tmp_path / "out", "--check").code == 0
+
+    results = tb.load_results(folder)
+    for method, trials in results.tuning.groupby("method"):
+        finalists = trials.groupby("lr").objective_gap.agg(["mean", "size"]).query("size >= 3")
+        assert results.runs[results.runs.method == method].lr.tolist() == [
+            finalists["mean"].idxmin()
+        ]
+
+    suite, records = open_report(folder)
+    ids = [each.spec.id for each in tuning_runs(suite, records)]
+    assert len(set(ids)) == len(ids)
+    for count in (0, 5, 11, len(ids) - 1):
+        resumed = pickle.loads(pickle.dumps(open_report(folder)[0]))
+        partial = {run_id: records[run_id] for run_id in ids[:count]}
+        assert len(choose(resumed, partial)) < 2
+        while missing := {r.spec.id for r in tuning_runs(resumed, partial)} - partial.keys():
+            partial |= {run_id: records[run_id] for run_id in missing}
+        assert chosen_by_method(resumed, partial) == chosen_by_method(suite, records)
+
+
+@pytest.mark.extended
+def test_shards_and_processes_make_the_same_choice(write, run, bench, tmp_path):
+    path = write(FILE)
+    run(path, out=tmp_path / "whole")
+    assert run(path, "--executor", "processes:2", out=tmp_path / "pool").code == 0
+    scripts = run(path, "--executor", "slurm:2", "--dry-run", out=tmp_path / "new").out
+    assert "tuning-9.sh" in scripts
+    assert "tuning-10.sh" not in scripts
+    codes = [run(path, "--shard", f"{i}/2").code for _ in range(10) for i in (1, 2)]
+    assert (codes[0], *codes[-2:]) == (3, 0, 0)
+    assert bench("merge", tmp_path / "out" / "tiny").code == 0
+    whole, *others = (open_report(tmp_path / out / "tiny") for out in ("whole", "pool", "out"))
+    for suite, records in others:
+        assert set(records) == set(whole[1])
+        assert chosen_by_method(suite, records) == chosen_by_method(*whole)
