@@ -280,6 +280,7 @@ def _avx2_library() -> ctypes.CDLL | None:
     return ctypes.CDLL(str(path)) if path.is_file() else None
 
 
+@functools.cache  # a process loads them once
 def identity() -> list[str]:
     """Return the names and content hashes of the libraries for rounds and for mixing."""
     return [ROUNDS.identity(), cpu.MIX.identity()]
