@@ -101,9 +101,19 @@ class Neighbours:
         shares = self._grid.shares_of(setting)
         shares[key] = self._move(key, shares[key], width)
         if key != "lr" and "lr" in shares and self._rng.random() < 0.5:
+            if key == "accumulate":
+                shares["lr"] = self._scale_with_batch(setting, shares)
             # a step size from a list then mostly falls, since most changes leave less stability
             shares["lr"] = self._move("lr", shares["lr"], width, steps=(-2, -1, 0, 0, 1))
         return self._grid.trial_at({key: _inside(share) for key, share in shares.items()})
+
+    def _scale_with_batch(self, setting: Setting, shares: Mapping[str, float]) -> float:
+        """Return the coordinate of a step size that has grown as `accumulate` has in `shares`."""
+        space = self._grid.space
+        if not isinstance(space["lr"], Range):
+            return shares["lr"]
+        growth = value_at(space["accumulate"], shares["accumulate"]) / setting["accumulate"]
+        return share_of(space["lr"], growth * self._grid.as_drawn(setting)["lr"])
 
     def _move(
         self, key: str, share: float, width: float, steps: tuple[int, ...] = (-2, -1, -1, 1, 1, 2)
