@@ -4,14 +4,22 @@ from __future__ import annotations
 
 import sys
 import warnings
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
+from typing import Any
 
 from teleport_bench.analysis.changed_weights import changed_weights
 from teleport_bench.analysis.tune import tuned_runs
-from teleport_bench.benchmark.contests import notes_on, plan_contests, rank_contests, users_methods
+from teleport_bench.benchmark.contests import (
+    Outcome,
+    are_up_to_date,
+    notes_on,
+    plan_contests,
+    rank_contests,
+    users_methods,
+)
+from teleport_bench.benchmark.own_tasks import OwnTask, Written, read_tasks
 from teleport_bench.benchmark.ranking import Ranking
-from teleport_bench.benchmark.tasks import choose_tasks
 from teleport_bench.core.errors import TeleportRuntimeWarning, UserError, counted
 from teleport_bench.execution.callbacks import Callback
 from teleport_bench.execution.device import pick_device
@@ -122,8 +130,8 @@ def run_suite(
 
 
 def rank(
-    methods: str | Iterable[str] | None = None,
-    tasks: str | Iterable[str] = (),
+    methods: str | Mapping[str, Any] | Iterable[str | Mapping[str, Any]] | None = None,
+    tasks: Written | Iterable[Written] = (),
     out: str | Path = "ranking",
     *,
     device: str = "auto",
@@ -134,8 +142,12 @@ def rank(
     Runs that have a record are not repeated, unless their algorithm has been edited since.
 
     Args:
-        methods: The names of registered algorithms. By default all that are not built in.
-        tasks: The names of tasks, or "all". By default those that need no download.
+        methods: The names of registered algorithms. By default all that are not built in. One may
+            fix options and settings, which are then not searched, as in "diloco:outer_lr=1" or
+            `{"name": "diloco", "outer_lr": 1}`.
+        tasks: The names of tasks, or "all". By default those that need no download. Your own task
+            is the path of a suite file, or a dict of its keys, which may also have a `name`. The
+            methods that it lists are tuned as its baselines.
         out: The folder for the page, the figure, the tables and the records.
         device: "cpu", "cuda", "cuda:N", or "auto" for CUDA if it is available.
         progress: Whether to show progress bars.
@@ -152,23 +164,27 @@ def rank(
         >>> ranking.tables["places"].to_frame()["method"].tolist()
         ['All-reduce SGD (repeated)']
     """
-    names = [methods] if isinstance(methods, str) else [*(methods or users_methods())]
-    if not names or not all(isinstance(name, str) for name in names):
+    if isinstance(tasks, Suite):
+        raise UserError("a task is not a Suite: pass the path of its file, or the dict of its keys")
+    chosen = read_tasks([tasks] if isinstance(tasks, str | Path | Mapping) else tasks)
+    names = [methods] if isinstance(methods, str | Mapping) else [*(methods or users_methods())]
+    lacks_methods = not names and not all(isinstance(task, OwnTask) for task in chosen)
+    if lacks_methods or not all(isinstance(name, str | Mapping) for name in names):
         raise UserError(
             "rank needs the name of a method: register yours with @tb.ALGORITHMS.register or "
             'tb.load_plugin, or name a built-in one, as in tb.rank("dsgd")'
         )
-    chosen = choose_tasks([tasks] if isinstance(tasks, str) else tasks)
     contests = plan_contests(names, chosen, Path(out))
     for note in notes_on(contests, chosen):
         warnings.warn(f"teleport_bench: {note}", TeleportRuntimeWarning, stacklevel=2)
-    results = []
-    for contest in contests:
-        entry = contest.entry()
-        if not (entry and entry.is_up_to_date):
+    results: list[Outcome] = []
+    for planned in contests:
+        contest = planned.after_baselines() or planned
+        entries = contest.entries()
+        if not are_up_to_date(entries):
             run_suite(contest.suite, contest.out, device=device, progress=progress, update=True)
-            entry = contest.entry()
-        results.append((contest, entry))
-        if entry is None:
+            entries = contest.entries()
+        results.append((contest, entries))
+        if entries is None:
             break  # it was interrupted, which is reported below
     return rank_contests(results, Path(out))

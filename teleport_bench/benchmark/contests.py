@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import dataclasses
-import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import get_args
+from typing import Any, get_args
 
 from teleport_bench.algorithms.declarations import as_declared
+from teleport_bench.benchmark.contestants import Contestant, assignments
 from teleport_bench.benchmark.entries import Entry, baselines, entries_of
+from teleport_bench.benchmark.own_tasks import OwnTask
 from teleport_bench.benchmark.ranking import Ranking
 from teleport_bench.benchmark.ranks import Standings
 from teleport_bench.benchmark.rules import check_rules
@@ -22,36 +23,59 @@ from teleport_bench.report import folders
 from teleport_bench.report.drawing import PLAIN
 from teleport_bench.report.results import Results, grouped
 from teleport_bench.spec.components import build_algorithm
-from teleport_bench.spec.run import flatten
+from teleport_bench.spec.run import canonical
 from teleport_bench.suite.keys import Simplest
-from teleport_bench.suite.settings import check_name
 from teleport_bench.suite.styles import StyleSpec
 from teleport_bench.suite.suite import Suite
 
 
 @dataclass(frozen=True)
 class Contest:
-    """One method on one task."""
+    """One method on one task, or all baselines of a user's task."""
 
     task: Task
     """The task."""
-    method: str
-    """The name of the algorithm."""
+    contestant: Contestant | None
+    """The method; None for the baselines."""
     suite: Suite
     """The suite of the task, with this method in place of the baselines."""
     out: Path
     """The folder into which that suite is run, as with `--out`."""
+    of_baselines: Contest | None = None
+    """The contest of the baselines, if the task is the user's."""
 
-    def entry(self) -> Entry | None:
-        """Read the method's results; None unless all of its runs have records."""
+    @property
+    def method(self) -> str:
+        """What messages call the method."""
+        return self.contestant.name if self.contestant else "the baselines"
+
+    def entries(self) -> list[Entry] | None:
+        """Read the results; None unless all runs have records."""
         folder, _ = folders.place_of(self.suite, self.out / self.suite.name)
         if not (folder / SUITE_FILE).is_file():
             return None
         stored, records = folders.open_report(folder)
-        if stored.source != self.suite.source:
+        if canonical(stored.source) != canonical(self.suite.source):
             return None
-        (entry,) = entries_of(self.task, Results.of(stored, records))
-        return entry if entry.is_complete else None
+        entries = entries_of(self.task, Results.of(stored, records))
+        return entries if all(entry.is_complete for entry in entries) else None
+
+    def after_baselines(self) -> Contest | None:
+        """Return it with the starts of its climb; None if the baselines have yet to choose them."""
+        if not (self.contestant and self.of_baselines and _climbs(self.task)):
+            return self
+        if (entries := self.of_baselines.entries()) is None:
+            return None
+        return dataclasses.replace(self, suite=_suite_of(self.contestant, self.task, entries))
+
+
+Outcome = tuple[Contest, list[Entry] | None]
+"""A contest with its `Contest.entries`."""
+
+
+def are_up_to_date(entries: list[Entry] | None) -> bool:
+    """Tell whether a contest has nothing left to run."""
+    return entries is not None and all(entry.is_up_to_date for entry in entries)
 
 
 def users_methods() -> list[str]:
@@ -59,51 +83,72 @@ def users_methods() -> list[str]:
     return [name for name in ALGORITHMS.names() if ALGORITHMS.is_users(name)]
 
 
-def plan_contests(methods: Iterable[str], tasks: Sequence[Task], out: Path) -> list[Contest]:
+def plan_contests(
+    methods: Iterable[str | Mapping[str, Any]], tasks: Sequence[Task], out: Path
+) -> list[Contest]:
     """Plan every method on every task, and check the rules, before anything is executed.
 
     Args:
-        methods: The names of the algorithms.
+        methods: The algorithms, as `Contestant.read` takes them.
         tasks: The tasks.
-        out: The folder of the ranking. Each method has its records below `methods/NAME`.
+        out: The folder of the ranking. Each method has its records below `methods/NAME`, and the
+            baselines of own tasks below `baselines`.
 
     Returns:
-        The contests, method by method. A method that only works with SGD skips the tasks that
-        have another optimiser.
+        The baselines of own tasks, and then the contests method by method. A method that only
+        works with SGD skips the tasks that have another optimiser.
 
     Raises:
         UserError: If a method is unknown, cannot run a task, or breaks a rule.
     """
-    contests = []
-    for method in dict.fromkeys(methods):
-        folder = out / "methods" / check_name(ALGORITHMS[method].name)
-        has_optimizers = getattr(ALGORITHMS[method].component, "optimizers", True)
+    contestants = {each.name: each for each in map(Contestant.read, methods)}
+    of_baselines = {
+        task: _checked(Contest(task, None, task.load(), out / "baselines"))
+        for task in tasks
+        if isinstance(task, OwnTask)
+    }
+    contests = [*of_baselines.values()]
+    for name, contestant in contestants.items():
+        has_optimizers = getattr(ALGORITHMS[contestant.algorithm].component, "optimizers", True)
         possible = [task for task in tasks if has_optimizers or not task.needs_optimizer]
         for task in possible or tasks:
             try:
-                only = f"method=[{{algorithm={json.dumps(method, ensure_ascii=False)}}}]"
-                suite = Suite.load(task.suite, [only, *_starts_of_climbs(task)])
+                suite = _suite_of(contestant, task, [] if task in of_baselines else baselines(task))
                 suite.planned()[0].spec.check()  # the data set may be missing
             except UserError as error:
-                raise UserError(f"'{method}' cannot run the task {task.name}: {error}") from None
-            check_rules(task, suite)
-            contests.append(Contest(task, method, suite, folder))
+                raise UserError(
+                    f"'{contestant.algorithm}' cannot run the task {task.name}: {error}"
+                ) from None
+            folder = out / "methods" / name
+            contests.append(
+                _checked(Contest(task, contestant, suite, folder, of_baselines.get(task)))
+            )
     return contests
 
 
-def _starts_of_climbs(task: Task) -> Iterator[str]:
-    """Yield the overrides by which a method starts from the same settings as the baselines did."""
-    if task.source["tune"].get("strategy") != "climb":
-        return
-    for entry in baselines(task):
+def _checked(contest: Contest) -> Contest:
+    check_rules(contest.task, contest.suite)
+    return contest
+
+
+def _climbs(task: Task) -> bool:
+    return bool(task.source["tune"].get("strategy") == "climb")
+
+
+def _suite_of(contestant: Contestant, task: Task, known: Sequence[Entry]) -> Suite:
+    """Load a task for one method, whose climb starts from the same settings as the baselines'."""
+    starts: dict[str, dict[str, Any]] = {}
+    for entry in known if _climbs(task) else ():
         if entry.method in get_args(Simplest):
-            for key, value in flatten(entry.settings).items():
-                yield f"tune.start.{entry.method}.{key}={json.dumps(value)}"
+            starts.setdefault(entry.method, entry.settings)
+    return task.load(
+        [contestant.override, *assignments({"tune": {"start": starts}} if starts else {})]
+    )
 
 
 def notes_on(contests: Sequence[Contest], tasks: Sequence[Task]) -> Iterator[str]:
     """Yield a note for each method that skips a task, or is tuned less than the baselines were."""
-    for method, own in grouped(contests, lambda contest: contest.method).items():
+    for method, own in grouped([c for c in contests if c.contestant], lambda c: c.method).items():
         for task in tasks:
             if task not in [contest.task for contest in own]:
                 yield f"'{method}' skips {task.name}, since it does not declare optimizers = True"
@@ -116,13 +161,11 @@ def notes_on(contests: Sequence[Contest], tasks: Sequence[Task]) -> Iterator[str
             )
 
 
-def rank_contests(
-    results: Sequence[tuple[Contest, Entry | None]], out: Path, look: StyleSpec = PLAIN
-) -> Ranking:
+def rank_contests(results: Sequence[Outcome], out: Path, look: StyleSpec = PLAIN) -> Ranking:
     """Rank the results of contests among the baselines, and write the page, figure and tables.
 
     Args:
-        results: Each contest with its `Contest.entry`.
+        results: Each contest with its `Contest.entries`.
         out: The folder of the ranking.
         look: The style of the figure and tables.
 
@@ -132,22 +175,29 @@ def rank_contests(
     Raises:
         UserError: If runs are missing, or the folder cannot be written.
     """
-    entries = {contest.task: baselines(contest.task) for contest, _ in results}
-    taken = {entry.label for of_task in entries.values() for entry in of_task}
-    labels: dict[str, str] = {}
-    for contest, entry in results:
-        if entry is None:
+    entries: dict[Task, list[Entry]] = {}
+    new: list[tuple[Task, Entry]] = []
+    for contest, of_contest in results:
+        if of_contest is None:
             raise UserError(
                 f"runs of '{contest.method}' on {contest.task.name} are missing: repeat the "
                 "command to resume"
             )
-        if entry.method not in labels:
+        if contest.contestant is None:
+            entries[contest.task] = [*of_contest]
+            continue
+        if contest.task not in entries:
+            entries[contest.task] = baselines(contest.task)
+        new += [(contest.task, entry) for entry in of_contest]
+    taken = {entry.label for of_task in entries.values() for entry in of_task}
+    labels: dict[str, str] = {}
+    for task, entry in new:
+        if entry.key not in labels:
             kind = "yours" if ALGORITHMS.is_users(entry.method) else "repeated"
-            names = (entry.label, f"{entry.label} ({kind})", f"{entry.label} ({entry.method})")
-            labels[entry.method] = next(name for name in names if name not in taken)
-            taken.add(labels[entry.method])
-        new = dataclasses.replace(entry, label=labels[entry.method], is_baseline=False)
-        entries[contest.task].append(new)
+            names = (entry.label, f"{entry.label} ({kind})", f"{entry.label} ({entry.key})")
+            labels[entry.key] = next(name for name in names if name not in taken)
+            taken.add(labels[entry.key])
+        entries[task].append(dataclasses.replace(entry, label=labels[entry.key], is_baseline=False))
     ranking = Ranking([Standings.of(task, of_task) for task, of_task in entries.items()], look)
     folders.write(out, ranking.files(), folders.earlier_files(out))
     return ranking

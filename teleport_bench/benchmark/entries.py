@@ -8,20 +8,26 @@ import json
 import math
 import statistics
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib import resources
 from pathlib import Path
 from typing import Any
 
+from teleport_bench.benchmark.contestants import fixed_by, suffix_of
 from teleport_bench.benchmark.tasks import GROUP, Task
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.metrics import after_ending
 from teleport_bench.record.corrections import LATEST
+from teleport_bench.report.items.figures import points
+from teleport_bench.report.items.trials import format_settings
 from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.statistics import Result, Summary, summarise
 from teleport_bench.spec.components import build_algorithm
+from teleport_bench.suite.items import FigureSpec
 
 BASELINES = "baselines.json"
+
+CURVE_AXES = ("time", "bytes_per_node")
 
 
 @dataclass(frozen=True)
@@ -48,7 +54,19 @@ class Entry:
     outdated: list[str]
     """What is wrong with its runs, if a later correction or an edit affects them."""
     is_baseline: bool = True
-    """Whether the entry comes with the package."""
+    """Whether the entry belongs to the task."""
+    fixed: dict[str, Any] = field(default_factory=dict)
+    """The settings that the method fixes and does not search, by dotted key."""
+    is_reference: bool = False
+    """Whether it gets no place, since its server is an extra machine."""
+    curve: list[dict[str, float]] = field(default_factory=list)
+    """For each evaluation: the `CURVE_AXES`, and the "mean", "min" and "max" over the seeds of the
+    local models' score. Empty on the tasks of version 1, and if a run has not finished."""
+
+    @property
+    def key(self) -> str:
+        """The name of the algorithm, extended by the fixed settings if there are any."""
+        return self.method + suffix_of(self.fixed)
 
     @property
     def is_complete(self) -> bool:
@@ -74,6 +92,7 @@ class Entry:
 def entries_of(task: Task, results: Results) -> list[Entry]:
     """Read the entry of each method from the results of a task's suite."""
     faults = results.outdated.faults if results.outdated else {}
+    curves = {} if task.shares_ranks else _curves(task, results)
     faults_by_method: dict[str, set[str]] = {}
     for run_id, of_run in faults.items():
         method = results.records[run_id].spec["algorithm"]["name"]
@@ -91,9 +110,16 @@ def entries_of(task: Task, results: Results) -> list[Entry]:
         finals = [run.final for run in runs if run.final]
         costs = ("rounds", "gradients", "bytes_per_node") if finals else ()
         scores = [_final(run, after_ending(task.score, run.spec.ending)) for run in runs]
+        algorithm = build_algorithm(spec.algorithm)
+        origin = runs[0].planned and runs[0].planned.origin
+        written = results.suite.spec.method[origin.index] if origin else {}
+        fixed = fixed_by(written)
+        label = getattr(algorithm, "label", method)
+        if fixed:
+            label += f", {format_settings(fixed)}"
         entry = Entry(
             method=method,
-            label=getattr(build_algorithm(spec.algorithm), "label", method),
+            label=runs[0].label if "label" in written else label,
             states=[_state(run, score) for run, score in zip(runs, scores, strict=True)],
             scores=scores,
             local=[_final(run, task.score) for run in runs],
@@ -101,9 +127,25 @@ def entries_of(task: Task, results: Results) -> list[Entry]:
             settings=dict(sorted(settings.items())),
             edges=edges,
             outdated=sorted(faults_by_method.get(method, ())),
+            fixed=fixed,
+            is_reference=algorithm.communication == "server" and not task.shares_ranks,
+            curve=curves.get(runs[0].label, []),
         )
         entries.append(entry)
     return entries
+
+
+def _curves(task: Task, results: Results) -> dict[str, list[dict[str, float]]]:
+    """Return the curve of each method whose runs have all finished, by its label in the suite."""
+    spec = FigureSpec(name="curves", x="time", y=task.score)
+    curves: dict[str, list[dict[str, float]]] = {}
+    for point in points(results.view(spec, [*CURVE_AXES, task.score]).runs, spec):
+        values = {axis: point["axes"][axis] for axis in CURVE_AXES}
+        values |= {key: point[key] for key in ("mean", "min", "max")}
+        if all(value is not None and math.isfinite(value) for value in values.values()):
+            rounded = {key: float(f"{value:.5g}") for key, value in values.items()}
+            curves.setdefault(point["method"], []).append(rounded)
+    return curves
 
 
 def _final(run: ReportedRun, metric: str) -> float | None:
@@ -122,6 +164,9 @@ def to_json(entries: Mapping[Task, Sequence[Entry]]) -> bytes:
     def line(task: Task, entry: Entry) -> str:
         fields = dataclasses.asdict(entry)
         del fields["is_baseline"]
+        for key in ("fixed", "is_reference", "curve"):
+            if not fields[key]:
+                del fields[key]
         return json.dumps({"task": task.name} | fields, ensure_ascii=False, allow_nan=False)
 
     lines = ",\n".join(line(task, entry) for task in entries for entry in entries[task])

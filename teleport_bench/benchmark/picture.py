@@ -51,10 +51,12 @@ def rank_picture(standings: Sequence[Standings], look: StyleSpec = PLAIN) -> Dra
         ax.tick_params(length=0)
         ax.grid(visible=False)
         sns.despine(ax=ax, left=True, bottom=True)
+        ties = "Methods that cannot be told apart share a rank."
+        if any(each.places for each in standings):
+            ties = "The tables say which ranks the seeds allow. A method with a server has none."
         caption = (
             "The rank and the mean score of each method on each task, at equal time; darker is "
-            "better. Methods that cannot be told apart share a rank. In brackets: the mean rank, "
-            "over the tasks that rank most methods."
+            f"better. {ties} In brackets: the mean rank, over the tasks that rank most methods."
         )
         return Drawing(NAME, caption, render(figure, None, look))
 
@@ -65,9 +67,9 @@ def _draw_cell(ax: Axes, x: int, y: int, standings: Standings, label: str) -> No
     if (entry := standings.entry(label)) is None:
         write(x + 0.93, s="not run", color="#888888")
         return
-    rank = standings.ranks[label]
-    share = (rank - 1) / max(1, len(standings.entries) - 1)
-    colour = colormaps["Blues"](0.92 * (1 - share) ** 1.5)
+    rank = standings.ranks.get(label)
+    share = (rank - 1) / max(1, len(standings.ranks) - 1) if rank else 1
+    colour = colormaps["Blues"](0.92 * (1 - share) ** 1.5) if rank else "#e5e5e5"
     ax.add_patch(Rectangle((x, y), 1, 1, fc=colour, ec="white"))
     summary = entry.summary()
     if summary.mean is None:
@@ -75,7 +77,7 @@ def _draw_cell(ax: Axes, x: int, y: int, standings: Standings, label: str) -> No
     else:
         score = f"{summary.mean:.1e}" if standings.task.is_gap else f"{summary.mean:.3f}"
     ink = "white" if share < DARK else "#222222"
-    write(x + 0.26, s=str(rank), color=ink, weight="bold")
+    write(x + 0.26, s=str(rank or "ref."), color=ink, weight="bold")
     write(x + 0.93, s=score, color=ink)
 
 

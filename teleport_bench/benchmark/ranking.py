@@ -9,11 +9,14 @@ from dataclasses import dataclass
 import pandas as pd
 
 from teleport_bench.benchmark import tables
+from teleport_bench.benchmark.curves import curve_picture
+from teleport_bench.benchmark.own_tasks import OwnTask
 from teleport_bench.benchmark.picture import rank_picture
 from teleport_bench.benchmark.ranks import Standings, mean_ranks
 from teleport_bench.report.build import template
 from teleport_bench.report.drawing import PLAIN, Drawing
 from teleport_bench.report.folders import PAGE
+from teleport_bench.report.ranks import Place
 from teleport_bench.report.table import Table
 from teleport_bench.suite.styles import StyleSpec
 
@@ -54,12 +57,20 @@ class Ranking:
         """The picture of all methods against all tasks."""
         return rank_picture(self.standings, self.look)
 
+    @functools.cached_property
+    def curves(self) -> dict[str, Drawing]:
+        """The score against time and bytes, by the name of each task whose entries have curves."""
+        drawn = {each.task.name: curve_picture(each, self.look) for each in self.standings}
+        return {name: drawing for name, drawing in drawn.items() if drawing}
+
     def to_frame(self) -> pd.DataFrame:
         """Tabulate all entries.
 
         Returns:
             A row for each task and method, with its `rank`, its mean `score`, the `scores` of its
-            seeds, its tuned `settings`, what it has spent, and whether it `is_baseline`.
+            seeds, its tuned `settings`, what it has spent, and whether it `is_baseline`. On your
+            own tasks, `best_rank` and `worst_rank` are the places that the intervals allow, and a
+            method with a server has no rank.
 
         Example:
             >>> frame = tb.rank("allreduce", "quadratic", progress=False).to_frame()
@@ -68,9 +79,10 @@ class Ranking:
         """
         return pd.DataFrame(
             {"task": each.task.name, "method": entry.method, "label": entry.label}
-            | {"rank": each.ranks[entry.label], "score": entry.summary().mean}
+            | {"rank": each.ranks.get(entry.label), "score": entry.summary().mean}
             | {"scores": entry.scores, "settings": entry.settings, **entry.spent}
             | {"is_baseline": entry.is_baseline}
+            | _range_of(each.places.get(entry.label))
             for each in self.standings
             for entry in each.entries
         )
@@ -86,14 +98,17 @@ class Ranking:
             True
         """
         files = self.figure.files()
+        for drawing in self.curves.values():
+            files |= drawing.files()
         for table in self.tables.values():
             files |= table.files(points=self.look.points)
-        labels = self._new or ["the built-in methods"]
+        has_own = any(isinstance(each.task, OwnTask) for each in self.standings)
+        labels = self._new or ["the baselines" if has_own else "the built-in methods"]
         page = template("ranking.html.j2").render(
             title=f"The benchmark: {', '.join(labels)}",
-            figure=self.figure,
+            figures=[self.figure, *self.curves.values()],
             tables=self.tables.values(),
-            about={each.task.name: each.task.source["about"] for each in self.standings},
+            about={each.task.name: each.task.source.get("about", "") for each in self.standings},
         )
         return files | {PAGE: page.encode()}
 
@@ -108,3 +123,7 @@ class Ranking:
     def labels(self) -> list[str]:
         """The labels of all methods, by their mean rank."""
         return [*mean_ranks(self.standings)]
+
+
+def _range_of(place: Place | None) -> dict[str, int]:
+    return {"best_rank": place.best, "worst_rank": place.worst} if place else {}

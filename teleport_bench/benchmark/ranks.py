@@ -1,15 +1,15 @@
-"""Ranks the entries of a task. Methods that the seeds cannot tell apart share a rank."""
+"""Ranks the entries of a task."""
 
 from __future__ import annotations
 
 import math
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from teleport_bench.benchmark.entries import Entry
 from teleport_bench.benchmark.tasks import Task
-from teleport_bench.report.ranks import shared_ranks
+from teleport_bench.report.ranks import Place, mean_losses, places, shared_ranks
 from teleport_bench.report.statistics import Comparison, compare
 
 
@@ -22,15 +22,27 @@ class Standings:
     entries: Sequence[Entry]
     """The entries, by their mean score."""
     ranks: Mapping[str, int]
-    """The rank of each, by its label."""
+    """The rank of each that is no reference, by its label."""
+    places: Mapping[str, Place] = field(default_factory=dict)
+    """The same with the range that the intervals allow; empty if the task shares ranks."""
 
     @classmethod
     def of(cls, task: Task, entries: Iterable[Entry]) -> Standings:
-        """Rank entries by the rule of `shared_ranks`."""
+        """Rank entries by the rule of `places`, or of `shared_ranks` if the task says so."""
         by_label = {entry.label: entry for entry in entries}
         results = {label: entry.results(task) for label, entry in by_label.items()}
-        ranks = shared_ranks(results, task.metric)
-        return cls(task, [by_label[label] for label in ranks], ranks)
+        ordered = [by_label[label] for label in mean_losses(results, task.metric)]
+        if task.shares_ranks:
+            return cls(task, ordered, shared_ranks(results, task.metric))
+        competing = {key: results[key] for key in results if not by_label[key].is_reference}
+        placed = places(competing, task.metric)
+        return cls(task, ordered, {key: place.position for key, place in placed.items()}, placed)
+
+    def describe(self, label: str) -> int | str:
+        """Return a method's rank as tables show it: with its range, or as a reference."""
+        if label not in self.ranks:
+            return "reference"
+        return str(self.places[label]) if self.places else self.ranks[label]
 
     def entry(self, label: str) -> Entry | None:
         """Return the entry with a label; None if that method has not run this task."""
@@ -50,7 +62,7 @@ def mean_ranks(standings: Sequence[Standings]) -> dict[str, float]:
     """
     most = max(len(each.entries) for each in standings)
     counted = [each for each in standings if 4 * len(each.entries) >= 3 * most]
-    labels = {label for each in standings for label in each.ranks}
+    labels = {entry.label for each in standings for entry in each.entries}
     means = {}
     for label in labels:
         ranks = [each.ranks[label] for each in counted if label in each.ranks]

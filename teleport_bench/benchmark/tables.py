@@ -23,6 +23,14 @@ ADVANTAGE = (
 )
 
 
+PLACES = (
+    "In brackets: the places that the paired 95 % intervals allow. These hold for the chosen "
+    "settings, and leave out the luck of tuning."
+)
+
+REFERENCES = "A reference has a server, which is an extra machine, and so gets no place."
+
+
 def task_table(tasks: Sequence[Task]) -> Table:
     """Describe each task in a row."""
     rows = [{"task": task.name} | task.facts() for task in tasks]
@@ -36,12 +44,14 @@ def score_table(standings: Sequence[Standings]) -> Table:
     for label, mean_rank in mean_ranks(standings).items():
         row: list[Cell] = [label, f"{mean_rank:.1f}" if math.isfinite(mean_rank) else ""]
         for each in standings:
-            if each.ranks.get(label) == 1:
+            place = each.places.get(label)
+            if (place.best if place else each.ranks.get(label)) == 1:
                 bold.add((len(rows), len(row)))
             entry = each.entry(label)
             row.append(_stat(each.task, entry) if entry else "")
         rows.append(row)
     names = [each.task.name for each in standings]
+    first = "could be first" if any(each.places for each in standings) else "share the first rank"
     return Table(
         "scores",
         "Scores at equal time, after equal tuning",
@@ -49,8 +59,8 @@ def score_table(standings: Sequence[Standings]) -> Table:
         ["method", "mean_rank", *names],
         rows,
         [
-            "Mean ± standard deviation over the seeds. Bold: the methods that share the first "
-            "rank. An empty cell was not run.",
+            f"Mean ± standard deviation over the seeds. Bold: the methods that {first}. An empty "
+            "cell was not run.",
             *warnings_of(standings),
         ],
         bold=frozenset(bold),
@@ -61,10 +71,10 @@ def standings_table(standings: Standings) -> Table:
     """Tabulate the ranks on one task, with each method's costs and its distance from others."""
     task = standings.task
     new = [entry for entry in standings.entries if not entry.is_baseline]
-    references = new or standings.entries[:1]
+    references = new or [e for e in standings.entries if e.label in standings.ranks][:1]
     rows = []
     for entry in standings.entries:
-        row: dict[str, Cell] = {"method": entry.label, "rank": standings.ranks[entry.label]}
+        row: dict[str, Cell] = {"method": entry.label, "rank": standings.describe(entry.label)}
         row["score"] = _stat(task, entry)
         for i, other in enumerate(references):
             row[f"advantage_{i}"] = "" if other is entry else _advantage(task, other, entry)
@@ -77,6 +87,7 @@ def standings_table(standings: Standings) -> Table:
     notes = [
         f"{ADVANTAGE} Before the ending: the mean score of the local models, of which a method "
         "with k active nodes has k. Gradients are those of all nodes.",
+        *_notes_on_places([standings]),
         *warnings_of([standings]),
     ]
     return Table.of(task.name, task.title, rows, heads, notes=notes, bold=frozenset(bold))
@@ -88,20 +99,21 @@ def place_table(standings: Sequence[Standings]) -> Table:
     for each in standings:
         task = each.task
         known = [entry for entry in each.entries if entry.is_baseline]
-        best = known[0] if known else None
-        reference = next((entry for entry in known if entry.method == REFERENCE), None)
+        best = next((entry for entry in known if entry.label in each.ranks), None)
+        reference = next((entry for entry in known if entry.key == REFERENCE), None)
         for entry in each.entries:
             if entry.is_baseline:
                 continue
             row: dict[str, Cell] = {"task": task.name, "method": entry.label}
-            row["rank"] = f"{each.ranks[entry.label]} of {len(each.entries)}"
+            among = f" of {len(each.ranks)}" if entry.label in each.ranks else ""
+            row["rank"] = f"{each.describe(entry.label)}{among}"
             row["score"] = _stat(task, entry)
             row["over_dsgd"] = _advantage(task, entry, reference) if reference else ""
             row["over_best"] = _advantage(task, entry, best) if best else ""
             row["best"] = best.label if best else ""
             rows.append(row)
     heads = {"over_dsgd": "advantage over D-SGD", "over_best": "over the best baseline"}
-    notes = [ADVANTAGE, *warnings_of(standings)]
+    notes = [ADVANTAGE, *_notes_on_places(standings), *warnings_of(standings)]
     caption = "Your place among the baselines"
     return Table.of(
         "places", caption, rows, heads | {"best": "which is"}, notes=notes, texts=(0, 1, 6)
@@ -114,12 +126,20 @@ def settings_table(label: str, standings: Sequence[Standings]) -> Table:
     method = ""
     for each in standings:
         if entry := each.entry(label):
-            method = entry.method
-            row: dict[str, Cell] = {"task": each.task.name, "rank": each.ranks[label]}
+            method = entry.key
+            row: dict[str, Cell] = {"task": each.task.name, "rank": each.describe(label)}
             row["settings"] = format_settings(entry.settings) or "no trial has finished"
             rows.append(row | {"edges": format_edges(entry.edges)})
     heads = {"settings": "tuned settings", "edges": "at an edge"}
     return Table.of(f"settings-{method}", f"The settings of {label}", rows, heads, texts=(0, 2, 3))
+
+
+def _notes_on_places(standings: Sequence[Standings]) -> Iterator[str]:
+    """Explain ranges of places and references, if there are any."""
+    if any(each.places for each in standings):
+        yield PLACES
+    if any(entry.is_reference for each in standings for entry in each.entries):
+        yield REFERENCES
 
 
 def warnings_of(standings: Sequence[Standings]) -> Iterator[str]:

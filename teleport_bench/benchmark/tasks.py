@@ -5,13 +5,14 @@ from __future__ import annotations
 import functools
 import re
 import tomllib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from teleport_bench.core.errors import UserError, brief, suggest_name
 from teleport_bench.core.metrics import METRICS, Metric, after_ending
 from teleport_bench.suite.catalog import built_in
+from teleport_bench.suite.suite import Suite
 
 GROUP = "leaderboard"
 """The folder of the tasks among the suites, and of their results."""
@@ -46,6 +47,15 @@ class Task:
     def version(self) -> int:
         """The number of the version."""
         return int(self.name.rpartition("-v")[2])
+
+    @property
+    def shares_ranks(self) -> bool:
+        """Whether it ranks as version 1 does: ties share a rank, and servers compete."""
+        return self.version == 1
+
+    def load(self, overrides: Sequence[str] = ()) -> Suite:
+        """Return its suite, with overrides as for `--set`."""
+        return Suite.load(self.suite, overrides)
 
     @property
     def title(self) -> str:
@@ -104,7 +114,7 @@ class Task:
         run = self.source["run"]
         return {
             "nodes": str(run["nodes"]),
-            "network": self.source["network"]["name"],
+            "network": self.source["network"].get("name", "its own"),
             "budget": run["rounds"],
             "trials": str(self.source["tune"]["trials"]),
             "score": self.score_name,

@@ -179,14 +179,16 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     "tasks": {
         "metavar": "TASK",
         "nargs": "*",
-        "help": "names from `list tasks`, or all; by default those that need no download",
+        "help": "names from `list tasks`, all, or your own TASK.toml; by default those that need "
+        "no download",
     },
     "--method": {
         "action": "append",
         "default": [],
         "dest": "methods",
         "metavar": "NAME",
-        "help": "take this algorithm, in place of all those of the plugins; repeatable",
+        "help": "take this algorithm, in place of all those of the plugins; repeatable. rank also "
+        "takes options that are then not searched, as in diloco:outer_lr=1,momentum=0",
     },
     "folders": {
         "metavar": "FOLDER",

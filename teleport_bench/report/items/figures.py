@@ -127,8 +127,8 @@ def draw_panel(
     elif max(map(len, by_method.values()), default=0) < MIN_CURVE:
         _draw_final_values(ax, spec, lines)
     else:
-        _draw_curves(ax, spec, lines)
-        _scale_cost_axis(ax, spec, look, [curve[-1][spec.x] for curve in by_method.values()])
+        draw_curves(ax, spec, lines)
+        scale_cost_axis(ax, spec, look, [curve[-1][spec.x] for curve in by_method.values()])
         ax.set_xlabel(results.axis_label(spec.x, spec.network))
         if spec.x == "time" and is_in_seconds(results.network(spec.network)):
             ax.xaxis.set_major_formatter("{x:g}")
@@ -287,7 +287,7 @@ def _spread(point: Point) -> tuple[Any, Any]:
     return point.get("low", point["min"]), point.get("high", point["max"])
 
 
-def _draw_curves(ax: Axes, spec: FigureSpec, lines: Sequence[Line]) -> None:
+def draw_curves(ax: Axes, spec: FigureSpec, lines: Sequence[Line]) -> None:
     """Draw a line for each method, with a band for the spread over its seeds."""
     for style, curve in lines:
         if curve:
@@ -387,7 +387,7 @@ def targets(runs: Sequence[ReportedRun], spec: FigureSpec) -> list[float]:
     return sorted({stop.value for stop in stops if stop and stop.metric == spec.y})
 
 
-def _scale_cost_axis(ax: Axes, spec: FigureSpec, look: StyleSpec, ends: Sequence[float]) -> None:
+def scale_cost_axis(ax: Axes, spec: FigureSpec, look: StyleSpec, ends: Sequence[float]) -> None:
     """Choose the scale and limits of the x axis for curves that end at the x values `ends`."""
     cost = spec.x not in ("rounds", "epochs")
     # If the methods' total costs differ a lot, a linear axis would squeeze the cheap ones.

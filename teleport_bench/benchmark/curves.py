@@ -1,0 +1,75 @@
+"""Draws the score of new methods and of the best baselines against time and bytes."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Sequence
+
+import pandas as pd
+from matplotlib.lines import Line2D
+
+from teleport_bench.benchmark.entries import CURVE_AXES, Entry
+from teleport_bench.benchmark.ranks import Standings
+from teleport_bench.benchmark.tables import REFERENCE
+from teleport_bench.core.metrics import METRICS
+from teleport_bench.report.csv_files import frame_to_csv
+from teleport_bench.report.drawing import PLAIN, Drawing, panels, render
+from teleport_bench.report.items.figures import draw_curves, scale_cost_axis
+from teleport_bench.report.style import Style, alternatives, apply_overrides, style_of
+from teleport_bench.suite.items import FigureSpec
+from teleport_bench.suite.styles import StyleSpec
+
+N_BEST = 3
+"""So many of the best baselines are drawn, besides D-SGD."""
+
+AXIS_NAMES = {"time": "simulated time (s)", "bytes_per_node": "bytes sent per node"}
+
+
+def curve_picture(standings: Standings, look: StyleSpec = PLAIN) -> Drawing | None:
+    """Draw the curves of a task; None if its entries have none."""
+    task = standings.task
+    entries = _shown(standings)
+    if not entries:
+        return None
+    name = f"curves-{task.name}"
+    styles = [*_styles(entries, look)]
+    is_log = METRICS[task.score].log and min(p["min"] for e in entries for p in e.curve) > 0
+    with panels(name, len(CURVE_AXES), look) as (figure, axes, _):
+        for ax, x in zip(axes, CURVE_AXES, strict=True):
+            spec = FigureSpec(name=name, x=x, y=task.score)
+            draw_curves(ax, spec, [(s, e.curve) for s, e in zip(styles, entries, strict=True)])
+            scale_cost_axis(ax, spec, look, [entry.curve[-1][x] for entry in entries])
+            ax.set(xlabel=AXIS_NAMES[x], yscale="log" if is_log else "linear")
+        axes[0].xaxis.set_major_formatter("{x:g}")
+        axes[0].set_ylabel(METRICS[task.score].label)
+        handles = [
+            Line2D([], [], label=e.label, **s.line) for s, e in zip(styles, entries, strict=True)
+        ]
+        forms = render(figure, None, look, handles)
+    points = [{"method": entry.label} | point for entry in entries for point in entry.curve]
+    caption = (
+        f"{task.name}: the score of the local models during training, before the final average. "
+        "Lines are means over the seeds, and bands their range."
+    )
+    return Drawing(name, caption, forms | {"csv": frame_to_csv(pd.DataFrame(points))}, None, points)
+
+
+def _shown(standings: Standings) -> list[Entry]:
+    """Return the new methods, the best baselines that have a place, and D-SGD, the best first."""
+    drawable = [entry for entry in standings.entries if entry.curve]
+    placed = [e for e in drawable if e.is_baseline and e.label in standings.ranks]
+    return [e for e in drawable if not e.is_baseline or e in placed[:N_BEST] or e.key == REFERENCE]
+
+
+def _styles(entries: Sequence[Entry], look: StyleSpec) -> Iterator[Style]:
+    """Yield the usual style of each method, in another colour if an earlier one has that."""
+    taken: set[str] = set()
+    for entry in entries:
+        options = [
+            *itertools.islice(
+                alternatives(style_of(entry.method, "best", "ring"), colours=True), 16
+            )
+        ]
+        style = next((each for each in options if each.colour not in taken), options[-1])
+        taken.add(style.colour)
+        yield apply_overrides(style._replace(is_users=not entry.is_baseline), entry.label, look)
