@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
 
 from teleport_bench import native
-from teleport_bench.algorithms import State
+from teleport_bench.algorithms import Algorithm, State
 from teleport_bench.algorithms.declarations import as_declared
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, type_in_words
 from teleport_bench.core.layers import Layers, give_layers
 from teleport_bench.engine.draws import Draws
 from teleport_bench.engine.exchange import Exchange
+from teleport_bench.engine.per_run import PerRun, joined, per_run
 from teleport_bench.engine.phases import Phases
 from teleport_bench.engine.stack import Stack
 from teleport_bench.native.tape import SpareMemory
@@ -49,6 +51,9 @@ class Context:
     (models, width) if their spread is recorded."""
     spare: SpareMemory = field(default_factory=SpareMemory)
     """Memory for the results of mixing in torch."""
+    runs: Sequence[Run] = ()
+    """All runs, if they may differ in their momentum or in the options of their algorithm."""
+    _columns: dict[tuple[tuple[float, ...], torch.dtype], Tensor] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         give_layers(self.run.optimizer, self.layers)
@@ -69,6 +74,26 @@ class Context:
     def dtype(self) -> torch.dtype:
         """The type of the parameters: float32, or float64 if the runs set that precision."""
         return self.run.spec.dtype
+
+    @functools.cached_property
+    def beta(self) -> float | PerRun:
+        """The momentum of the runs."""
+        return per_run(run.spec.momentum for run in self.runs or [self.run])
+
+    @functools.cached_property
+    def algorithm(self) -> Algorithm:
+        """The algorithm whose step advances all runs, each with its own options."""
+        if all(run.spec.algorithm == self.run.spec.algorithm for run in self.runs):
+            return self.run.algorithm
+        return joined([run.algorithm for run in self.runs])
+
+    def column_of(self, numbers: PerRun, dtype: torch.dtype) -> Tensor:
+        """Return the number of each model's run, (models, 1), at an address that stays valid."""
+        key = numbers.values, dtype
+        if key not in self._columns:
+            by_run = torch.tensor(numbers.values, dtype=dtype, device=self.stack.device)
+            self._columns[key] = by_run[self.stack.run, None]
+        return self._columns[key]
 
     def spare_like(self, x: Tensor) -> Tensor | None:
         """Return memory of an earlier round for a result like x; None to allocate it."""
@@ -144,7 +169,7 @@ class Context:
 
     def start(self, x: Tensor) -> State:
         """Let the algorithm create its state before round 0, from the initial parameters."""
-        algorithm = self.run.algorithm
+        algorithm = self.algorithm
         start = (
             as_declared(algorithm).start_apart if self.run.problem.starts_apart else algorithm.start
         )

@@ -128,7 +128,7 @@ class GraphEngine(TorchEngine):
                 self._graphs[key] = Captured(graph, self._state, self._spare)
                 return
         # A graph would miss a step that reads the round's number or changes Python variables.
-        algorithm = self.context.run.algorithm
+        algorithm = self.context.algorithm
         variables = python_state(algorithm) if warming else None
         reads_round_number = self._round(t, eager=True).read_round_number
         self.steady &= not reads_round_number and not (variables and variables.change())

@@ -30,9 +30,10 @@ from teleport_bench.engine.events import EventEngine, FirstRows
 from teleport_bench.engine.exchange import Exchange
 from teleport_bench.engine.native import NativeEngine, has_native_gradient
 from teleport_bench.engine.pacing import Pacer
+from teleport_bench.engine.per_run import SharedFleetError
 from teleport_bench.engine.phases import Phases
 from teleport_bench.engine.recorder import Evaluation, Recorder, RunOutcome
-from teleport_bench.engine.round import SharedFleetError, TorchEngine
+from teleport_bench.engine.round import TorchEngine
 from teleport_bench.engine.seeded_steps import SeededSteps
 from teleport_bench.engine.stack import Stack
 from teleport_bench.native.step_variables import StepVariables
@@ -119,6 +120,7 @@ class Fleet(OfFleet):
             shape=(self.stack.n_rows, run.problem.n_params),
             exchange=Exchange.of(self.runs, self.stack),
             has_equal_sizes=len({(each.nodes, each.active) for each in self.stack.members}) == 1,
+            runs=self.runs,
         )
         counts_all = bool(facts.reason_to_count or self.spec.budget) and not is_asynchronous
         # The engine of an asynchronous run watches its steps itself.

@@ -6,13 +6,15 @@ import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.references import objects_of
 from teleport_bench.core.seeds import BLOCK
+from teleport_bench.native.tape import is_built_in
+from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import Run, RunSpec, canonical, family_of
 from teleport_bench.steps.users_code import warn
 
@@ -43,6 +45,19 @@ PER_RUN_SETTINGS = {
     "losses",
 }
 """The settings in which runs may differ and still be trained together in one fleet."""
+
+PER_RUN_OPTIONS = {
+    "consensus_lr",
+    "gradient_weight",
+    "outer_lr",
+    "outer_momentum",
+    "server_lr",
+    "slow_lr",
+    "slow_momentum",
+}
+"""The options of built-in algorithms in which the runs of a fleet may differ, since these only use
+them in their graphs or in the coefficients of `Round.combine` (see per_run.py).
+"""
 
 
 def fleet_bytes(device: torch.device) -> int:
@@ -82,9 +97,10 @@ def group(specs: Sequence[RunSpec], most: int | None = None) -> list[list[RunSpe
     """Group runs into fleets, which can be trained together in one tensor.
 
     The runs of a fleet differ only in the settings listed in `PER_RUN_SETTINGS`, such as the seed
-    and the step size, and their graphs repeat together within `MAX_PERIOD` rounds. Each run joins
-    the first fleet that has room. A run whose step would let the runs of a fleet influence each
-    other gets a fleet of its own, with a warning that says why.
+    and the step size, in a momentum above 0, and in `PER_RUN_OPTIONS`. Their graphs repeat together
+    within `MAX_PERIOD` rounds. Each run joins the first fleet that has room. A run whose step would
+    let the runs of a fleet influence each other gets a fleet of its own, with a warning that says
+    why.
 
     Args:
         specs: The runs.
@@ -104,8 +120,8 @@ def group(specs: Sequence[RunSpec], most: int | None = None) -> list[list[RunSpe
     for spec in specs:
         family = family_of(spec)
         if family not in key_of_family:
-            settings = canonical(spec.model_dump(mode="json", exclude={"seed", "lr"}))
-            key_of_family[family] = settings, objects_of(spec.problem)
+            settings = _without_coefficients(spec)
+            key_of_family[family] = canonical(settings), objects_of(spec.problem)
         key = key_of_family[family]
         if key not in demands:
             run = spec.resolve()
@@ -117,7 +133,7 @@ def group(specs: Sequence[RunSpec], most: int | None = None) -> list[list[RunSpe
             own = PER_RUN_SETTINGS - {"topology"} if spec.network else PER_RUN_SETTINGS
             if run.step_facts.reads_size:
                 own = own - {"nodes", "active"}
-            shared = canonical(spec.model_dump(mode="json", exclude=own))
+            shared = canonical({name: settings[name] for name in settings.keys() - own})
             candidates = fleets_by_settings.setdefault((shared, objects_of(spec.problem)), [])
             demands[key] = _Demand(candidates, size, period or 1, run)
         keys.append(key)
@@ -129,6 +145,24 @@ def group(specs: Sequence[RunSpec], most: int | None = None) -> list[list[RunSpe
     for spec, key in zip(specs, keys, strict=True):
         _add_to_fleet(spec, demands[key], most)
     return [fleet.specs for fleets in fleets_by_settings.values() for fleet in fleets]
+
+
+def _without_coefficients(spec: RunSpec) -> dict[str, Any]:
+    """Return the settings but seed and step size, with "any" for numbers that may differ by run.
+
+    A 0 stays, since it may change the state and the calls of a step.
+    """
+    settings = spec.model_dump(mode="json", exclude={"seed", "lr"})
+    if spec.network:  # an asynchronous step gets the rows of some models only
+        return settings
+    built_in = is_built_in(build_algorithm(spec.algorithm))
+    if spec.momentum and (built_in or not spec.resolve().step_facts.reads_momentum):
+        settings["momentum"] = "any"
+    if built_in:
+        options = settings["algorithm"]
+        for name in PER_RUN_OPTIONS & options.keys():
+            options[name] = options[name] and "any"
+    return settings
 
 
 def _runs_alone(run: Run) -> bool:

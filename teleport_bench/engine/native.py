@@ -21,6 +21,7 @@ from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.engine.clipping import EPSILON
 from teleport_bench.engine.context import Context
+from teleport_bench.engine.per_run import PerRun
 from teleport_bench.engine.round import TorchEngine, TorchRound
 from teleport_bench.native.operations import clip, copy_at_nodes
 from teleport_bench.native.reuse import Operation, in_fewer_buffers
@@ -52,13 +53,19 @@ def _gossip(
     step: Step | None = None,
     *,
     differences: bool = False,
+    betas: Tensor | None = None,
 ) -> native.Call:
-    """Prepare a call of the mixing kernel, on operands that `TorchRound` and `Draws` check."""
+    """Prepare a call of the mixing kernel, on operands that `TorchRound` and `Draws` check.
+
+    `betas`, (models, 1) of float64, replaces the step's momentum coefficient.
+    """
     operands = x, mixing, out, step
     arguments = cpu.arguments(*operands, pool=threads, differences=differences)
     if x.dtype == torch.float32:  # see native/csrc/subnormal.hpp
         arguments.least_momentum = torch.finfo(torch.float32).smallest_normal
-    return native.Call(cpu.function(), arguments, "mix", operands)
+    if betas is not None:
+        arguments.betas = betas.data_ptr()
+    return native.Call(cpu.function(), arguments, "mix", (*operands, betas))
 
 
 class NativeRound(TorchRound):
@@ -151,6 +158,9 @@ class NativeRound(TorchRound):
             if (momentum := step.pop("momentum", None)) is not None:
                 checks.check_apart("momentum", momentum, x=x, grad=inputs[1])
                 inputs.append(momentum)
+            if isinstance(step.get("beta"), PerRun):
+                betas = self._context.column_of(step.pop("beta"), torch.float64)
+                gossip = functools.partial(gossip, betas=betas)
             lr = self._context.draws.lr[self._index]
 
             def prepare(*tensors: Tensor) -> native.Call:
@@ -175,15 +185,23 @@ class NativeRound(TorchRound):
             return super()._combine(terms, factors)
         with unwatched():
             rates = [c if isinstance(c, Rate) else Rate(c, 0) for c, _ in terms]
+            scales = [self._factor(rate.factor) for rate in rates]
+            powers = [rate.power for rate in rates]
             lr = (self._context.draws.lr if factors is None else factors)[self._index]
             threads = self._engine.threads
 
             def prepare(*tensors: Tensor) -> native.Call:
                 *inputs, out = tensors
-                products = [(c.factor, c.power, x) for c, x in zip(rates, inputs, strict=True)]
+                products = list(zip(scales, powers, inputs, strict=True))
                 return native.combine(products, lr, out, threads)
 
             return self._compute(prepare, *(x for _, x in terms), n_overwritable=len(terms))
+
+    def _factor(self, factor: float | PerRun) -> float | Tensor:
+        """Return a coefficient's factor as the library takes it."""
+        if isinstance(factor, PerRun):
+            return self._context.column_of(factor, torch.float64)
+        return factor
 
     def _compress(self, compressor: Compressor, x: Tensor, key: Tensor) -> Tensor:
         is_native = type(compressor) in native.COMPRESSORS and self._context.dtype == torch.float32
@@ -327,7 +345,7 @@ class NativeEngine(TorchEngine):
                 t = end
             else:  # no more rounds are recorded, so compute the next one and record its C++ calls
                 watch = watch or native.SideEffectWatch(
-                    self.context.run.algorithm, built_in=self._built_in
+                    self.context.algorithm, built_in=self._built_in
                 )
                 state = self._record(state, tape, t, place, watch)
                 t += 1

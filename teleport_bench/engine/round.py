@@ -8,7 +8,7 @@ import functools
 import operator
 from collections.abc import Sequence
 from numbers import Integral, Real
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 import numpy as np
 import torch
@@ -31,8 +31,10 @@ from teleport_bench.engine.clipping import clip_rows
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.draws import Distribution, entry_of_round, random_rows
 from teleport_bench.engine.neighbours import Mask, neighbours_of, only_from
+from teleport_bench.engine.per_run import PerRun, SharedFleetError
 from teleport_bench.engine.recovery import step_with_outages
 from teleport_bench.engine.seeded_steps import SeededSteps
+from teleport_bench.native.tape import is_built_in
 from teleport_bench.problems.base import follows_gradient, node_weights
 from teleport_bench.spec.planning import UNKNOWN_TOTAL
 from teleport_bench.spec.run import Run
@@ -40,10 +42,8 @@ from teleport_bench.steps.counting import CountedCalls
 from teleport_bench.steps.rehearsal import Doubt
 from teleport_bench.steps.torch_watch import unwatched
 from teleport_bench.topologies.means import Factored
-
-
-class SharedFleetError(UserError):
-    """In a late round, a step has turned out to need a fleet for each run."""
+from teleport_kernels import checks
+from teleport_kernels.backends.reference import Step, local_step
 
 
 class TorchRound:
@@ -120,7 +120,13 @@ class TorchRound:
 
     @property
     def beta(self) -> float:
-        return self._context.run.spec.momentum
+        context = self._context
+        if isinstance(context.beta, PerRun) and not is_built_in(context.run.algorithm):
+            name = context.run.spec.algorithm["name"]
+            raise SharedFleetError(
+                f"algorithm '{name}' only reads r.beta in a late round: read it in round 0 too"
+            )
+        return cast(float, context.beta)
 
     @property
     def nesterov(self) -> bool:
@@ -435,7 +441,7 @@ class TorchRound:
             grad = self._optimizer_direction(name, grad, momentum)
         elif momentum is not None:
             momentum = context.rows(f"the momentum of r.{name}", momentum)
-            step |= {"momentum": momentum, "beta": spec.momentum, "nesterov": spec.nesterov}
+            step |= {"momentum": momentum, "beta": context.beta, "nesterov": spec.nesterov}
         return self._exchange(x, mixing, grad=grad, **step)
 
     def _optimizer_direction(self, name: str, grad: Tensor, buffers: Tensor | None) -> Tensor:
@@ -555,6 +561,12 @@ class TorchRound:
             if not step:
                 return tk.gossip_mix(x, mixing, out=out)
             lr = entry_of_round(self._context.draws.lr, self._i)
+            if isinstance(step.get("beta"), PerRun):  # the public kernels take one momentum
+                checks.check_apart("momentum", step["momentum"], x=x, grad=step["grad"])
+                step["beta"] = self._context.column_of(step["beta"], x.dtype)
+                y, momentum = local_step(x, Step(lr=lr, **step))
+                step["momentum"].copy_(momentum)
+                return tk.gossip_mix(y, mixing, out=out)
             return tk.sgd_mix(x, mixing=mixing, lr=lr, out=out, **step)
 
     def _differences(self, x: Tensor, mixing: tk.Mixing) -> Tensor:
@@ -601,13 +613,17 @@ class TorchRound:
             return draws.mixing(self._t, self._i) if gossip else draws.identity
 
     def _by_row(self, coefficient: float | Rate, factors: Tensor) -> float | Tensor:
-        """Evaluate a coefficient: a number, or (models, 1) if it depends on the step size."""
+        """Evaluate a coefficient: a number, or (models, 1) if it differs between models."""
         if not isinstance(coefficient, Rate):
             return coefficient
+        factor: float | PerRun | Tensor = coefficient.factor
+        if isinstance(factor, PerRun):
+            factor = self._context.column_of(factor, self._context.dtype)
         if coefficient.power == 0:
-            return coefficient.factor
+            return factor
         lr = entry_of_round(factors, self._i).unsqueeze(1)
-        factor = torch.full_like(lr, coefficient.factor)
+        if not isinstance(factor, Tensor):
+            factor = torch.full_like(lr, factor)
         if coefficient.power > 0:
             return factor * lr
         return torch.where(lr == 0, 0.0, factor / lr)
@@ -647,6 +663,9 @@ def _validate_coefficient(c: Any, dtype: torch.dtype) -> float | Rate:
     """Check a coefficient of `Round.combine`, and round it to the dtype as every engine does."""
     factor = c.factor if isinstance(c, Rate) else c
     power = c.power if isinstance(c, Rate) else 0
+    if isinstance(factor, PerRun):
+        values = tuple(cast(float, _validate_coefficient(value, dtype)) for value in factor.values)
+        return Rate(cast(float, PerRun(values)), power)
     is_scalar_tensor = isinstance(factor, Tensor) and not factor.ndim and not factor.is_complex()
     is_number = isinstance(factor, Real) or is_scalar_tensor
     if not is_number or power not in (-1, 0, 1):
@@ -721,7 +740,7 @@ class TorchEngine:
     def _step_of_all(self, state: State, round_: TorchRound) -> State:
         """Take the step on all rows."""
         context = self.context
-        algorithm = context.run.algorithm
+        algorithm = context.algorithm
         with self.seeded.round(round_._t) if self.seeded else contextlib.nullcontext():
             if self.counted is None:
                 after = algorithm.step(state, round_)

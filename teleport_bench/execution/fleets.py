@@ -21,8 +21,8 @@ from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import used_versions
 from teleport_bench.engine.fleet import Fleet, Tick
 from teleport_bench.engine.groups import warn_of_lone_runs
+from teleport_bench.engine.per_run import SharedFleetError
 from teleport_bench.engine.recorder import RunOutcome
-from teleport_bench.engine.round import SharedFleetError
 from teleport_bench.execution import memory
 from teleport_bench.problems.base import checked_description
 from teleport_bench.record.checkpoint import Checkpoint

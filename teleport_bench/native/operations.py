@@ -86,13 +86,14 @@ def adamw(
 
 
 def combine(
-    terms: Sequence[tuple[float, int, Tensor]], lr: Tensor, out: Tensor, threads: int
+    terms: Sequence[tuple[float | Tensor, int, Tensor]], lr: Tensor, out: Tensor, threads: int
 ) -> Call:
     """Prepare a call that computes `out = sum(factor * lr**power * x)`, adding the terms in order.
 
     Args:
         terms: Triples (factor, power, x), where power is -1, 0 or 1 and x has shape (models,
-            parameters). For lr = 0, lr**-1 counts as 0.
+            parameters). For lr = 0, lr**-1 counts as 0. A factor is a number, or float64 of shape
+            (models, 1).
         lr: The step size of each model, shape (models,).
         out: Receives the sum, shape (models, parameters). It may be one of the terms, but must not
             overlap them otherwise. All tensors have its dtype, which is float32 or float64.
@@ -114,9 +115,7 @@ def combine(
         (factor, power, checked_tensor("a term", x, (rows, width), dtype, rows=True))
         for factor, power, x in terms
     ]
-    structs = (TERM * len(terms))(
-        *(TERM(x.data_ptr(), x.stride(0), factor, power) for factor, power, x in terms)
-    )
+    structs = (TERM * len(terms))(*(_term(*term) for term in terms))
     loaded = library()
     assert loaded is not None
     arguments = SUM(
@@ -131,6 +130,14 @@ def combine(
         dtype == torch.float64,
     )
     return Call(loaded.teleport_combine, arguments, "mix", (structs, terms, lr, out))
+
+
+def _term(factor: float | Tensor, power: int, x: Tensor) -> ctypes.Structure:
+    """Create the `Term` struct of csrc/operations.hpp."""
+    if not isinstance(factor, Tensor):
+        return TERM(x.data_ptr(), x.stride(0), factor, power)
+    factors = checked_tensor("a factor", factor, (len(x), 1), torch.float64)
+    return TERM(x.data_ptr(), x.stride(0), 0, power, factors.data_ptr())
 
 
 def clip(

@@ -66,6 +66,11 @@ class StepFacts:
         """Whether the first rounds ask for the run's number of nodes or of models."""
         return not self.first.used.isdisjoint({"n_nodes", "n_active"})
 
+    @property
+    def reads_momentum(self) -> bool:
+        """Whether the first rounds ask for the value of the run's momentum."""
+        return "beta" in self.first.used
+
     def states(self, rounds: int) -> set[tuple[StateTensor, ...]]:
         """Return the distinct results of `state` in so many rounds."""
         self.calls.extend_to(rounds)

@@ -62,7 +62,7 @@ template <class T, class A> Pass<T, A> pass(const Mix* a) {
             (const A*)a->weights, (const T*)a->x, a->x_stride, a->source, (const T*)a->grad,
             a->grad_stride, (T*)a->momentum, a->momentum_stride, (const A*)a->lr, A(a->beta),
             A(a->decay), a->nesterov != 0, (T*)a->out, a->out_stride, a->target,
-            A(a->least_momentum)};
+            A(a->least_momentum), a->betas};
 }
 
 constexpr int64_t NEAR = 8 * 1024 * 1024;  // most bytes of rows that are summed without tiles

@@ -34,6 +34,7 @@ struct Mix {
     int64_t pool;  // 1: on threads of the pool, 0: on those of OpenMP
     int64_t differences;  // 1: as in differences.hpp, without step, source and target
     double least_momentum;  // a smaller magnitude becomes zero; the public operations have 0 here
+    const double* betas;    // (k): each row's own beta; null: all have `beta`
 };
 
 struct Mixer {

@@ -93,6 +93,7 @@ template <class T, class A> struct Pass {
     int64_t out_stride;
     const int64_t* target;
     A least_momentum;
+    const double* betas;
 
     // Return the row of x that row b begins from.
     TK_INLINE const T* input(int64_t b) const { return x + (source ? source[b] : b) * x_stride; }
@@ -106,7 +107,8 @@ template <class T, class A> struct Pass {
         using Vector = typename Wide<A>::Vector;
         constexpr int64_t V = Wide<A>::size;
         const bool look_ahead = nesterov, shrinks = decay != 0, flushes = least_momentum != 0;
-        const A keep = beta, shrink = decay, eta = lr[b], least = least_momentum;
+        const A keep = betas ? A(betas[b]) : beta;
+        const A shrink = decay, eta = lr[b], least = least_momentum;
         const auto stepped = [&](int64_t c, int64_t count, Vector& after)
                                  __attribute__((always_inline)) -> Vector {
             const Vector v = load<A>(xr + c, count);

@@ -165,8 +165,11 @@ struct Term {
     int64_t x_stride;
     double factor;
     int32_t power;
-    template <class T> T coefficient(T lr) const {
-        return !power ? T(factor) : power > 0 ? T(factor) * lr : lr == 0 ? 0 : T(factor) / lr;
+    const double* factors;  // (rows): each row's own factor; null: all have `factor`
+    double factor_of(int64_t row) const { return factors ? factors[row] : factor; }
+    template <class T> T coefficient(int64_t row, T lr) const {
+        const T c = T(factor_of(row));
+        return !power ? c : power > 0 ? c * lr : lr == 0 ? 0 : c / lr;
     }
 };
 
@@ -187,14 +190,14 @@ ONCE static void combine_columns(const Sum* a, int64_t row, int64_t from, int64_
     alignas(64) T partial[COLUMNS];  // since a later term may lie where the result does
     const T* x[4] = {partial};
     T c[4] = {1};
-    const auto decays = [](const Term& term) { return !term.power && std::fabs(term.factor) < 1; };
+    const auto decays = [row](const Term& term) { return !term.power && std::fabs(term.factor_of(row)) < 1; };
     const FlushToZero flush(!a->float64 && std::any_of(a->terms, a->terms + a->n_terms, decays));
     if (!to) to = (T*)a->out + row * a->out_stride + from;
     for (int64_t j = 0; j < a->n_terms;) {
         int count = j > 0;
         for (; count < 4 && j < a->n_terms; ++count, ++j) {
             x[count] = (const T*)a->terms[j].x + row * a->terms[j].x_stride + from;
-            c[count] = a->terms[j].coefficient(((const T*)a->lr)[row]);
+            c[count] = a->terms[j].coefficient(row, ((const T*)a->lr)[row]);
         }
         add[count - 1](x, c, j < a->n_terms ? partial : to, n, next);
         x[0] = partial, c[0] = 1;
