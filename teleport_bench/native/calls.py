@@ -10,7 +10,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from teleport_bench.core.earlier_names import keep_earlier_names
@@ -28,6 +30,7 @@ from teleport_kernels.tensors import (
 
 WORD = ctypes.c_int64
 POINTER = ctypes.c_void_p
+Words = NDArray[np.int64]
 
 
 MIRRORS = ROUNDS.structures(
@@ -160,7 +163,7 @@ class Call:
     """The C function, which takes a pointer to `arguments`."""
     arguments: ctypes.Structure
     """The struct of arguments. Pointers to random choices must be `c_void_p` fields of the struct
-    itself, so that `moved` can advance them."""
+    itself, so that `RoundOfCalls` can advance them."""
     phase: str
     """The entry of `PHASES` to which the call's time is added."""
     keep: tuple[Any, ...]
@@ -177,12 +180,40 @@ class Call:
             pointers += [(offset, step) for begin, end, step in table if begin <= address < end]
         return pointers
 
-    def moved(self, steps: AdvancingPointers, rows: int) -> Call:
-        """Return a copy of the call that uses the random choices of `rows` rounds later."""
-        arguments = type(self.arguments).from_buffer_copy(self.arguments)
-        for offset, step in steps:
-            WORD.from_buffer(arguments, offset).value += rows * step
-        return Call(self.function, arguments, self.phase, (self,))
+
+class RoundOfCalls:
+    """The calls of a round as arrays of 64-bit words, from which those of other rounds follow.
+
+    Args:
+        calls: The calls, in their order.
+        table: The memory of the random choices, into which pointers advance with the round.
+    """
+
+    def __init__(self, calls: Sequence[Call], table: PerRoundTensors) -> None:
+        self.calls = calls
+        word = ctypes.sizeof(WORD)
+        self._words = np.frombuffer(b"".join(bytes(call.arguments) for call in calls), np.int64)
+        self._steps = np.zeros_like(self._words)
+        entries = []
+        start = 0
+        for call in calls:
+            for offset, step in call.steps(table):
+                self._steps[(start + offset) // word] = step
+            function = ctypes.cast(call.function, POINTER).value or 0
+            entries.append((function, start, PHASES.index(call.phase)))
+            start += ctypes.sizeof(call.arguments)
+        self._entries = np.array(entries, np.int64).reshape(-1, 3)
+
+    def moved(self, rounds: int) -> tuple[Words, Words]:
+        """Return the calls that use the random choices of so many rounds later.
+
+        The results are their `Call` structs of C++, (calls, 3), and the memory of their arguments,
+        which must stay alive.
+        """
+        arguments = self._words + rounds * self._steps
+        entries = self._entries.copy()
+        entries[:, 1] += arguments.ctypes.data
+        return entries, arguments
 
 
 class Rows:

@@ -21,6 +21,7 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
@@ -30,14 +31,14 @@ from teleport_bench.core import trace
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.registry import of_this_package
 from teleport_bench.native.calls import (
-    CALL,
     COPY,
     PHASES,
     WORD,
-    AdvancingPointers,
     Call,
     PerRoundTensors,
+    RoundOfCalls,
     Rows,
+    Words,
     library,
 )
 from teleport_bench.native.step_variables import python_state
@@ -177,8 +178,8 @@ class SideEffectWatch(TorchFunctionMode):
 class Recorded:
     """The C++ calls of one executed round, which can be repeated for later rounds."""
 
-    calls: list[tuple[Call, AdvancingPointers]]
-    """Each call, with those of its pointers that advance from round to round."""
+    calls: RoundOfCalls
+    """The calls, which keep the tensors of their arguments alive."""
     i: int
     """The index of the round within its block of 64 rounds."""
     after: dict[str, int]
@@ -219,6 +220,9 @@ class Tape:
         self._ends = [0]
         """The number of calls after 0, 1, 2, ... rounds."""
         self._calls: list[Call] = []
+        """The recorded call that each call repeats."""
+        self._entries: list[Words] = []
+        self._arguments: list[Words] = []
         self._handle: ctypes.c_void_p | None = None
         """The C++ library's copy of the list of calls, which the first replay creates."""
 
@@ -230,15 +234,16 @@ class Tape:
 
     def record(self, calls: Sequence[Call], state: Mapping[str, Tensor]) -> Recorded:
         """Append a round that was just executed, given its calls and the state after it."""
-        steps = [(call, call.steps(self._choices)) for call in calls]
-        recorded = Recorded(steps, self.rounds, addresses(state))
+        recorded = Recorded(RoundOfCalls(calls, self._choices), self.rounds, addresses(state))
         self.repeat(recorded)
         return recorded
 
     def repeat(self, recorded: Recorded) -> None:
         """Append the calls of an earlier round, adjusted to use the next round's random choices."""
-        ahead = self.rounds - recorded.i
-        self._calls += [call.moved(steps, ahead) for call, steps in recorded.calls]
+        entries, arguments = recorded.calls.moved(self.rounds - recorded.i)
+        self._entries.append(entries)
+        self._arguments.append(arguments)
+        self._calls += recorded.calls.calls
         self.rounds += 1
         self.after = recorded.after
         self._states.append(self.after)
@@ -296,15 +301,8 @@ class Tape:
 
     def _create_native_tape(self, loaded: ctypes.CDLL) -> ctypes.c_void_p:
         """Pass the list of calls to the C++ library, which frees its copy when this object dies."""
-        entries = [
-            CALL(
-                ctypes.cast(call.function, ctypes.c_void_p).value,
-                ctypes.addressof(call.arguments),
-                PHASES.index(call.phase),
-            )
-            for call in self._calls
-        ]
-        array = (CALL * len(entries))(*entries)
+        entries = np.concatenate(self._entries)
+        array = ctypes.c_void_p(entries.ctypes.data)
         rows = self._rows
         order = ctypes.c_void_p(rows.order.data_ptr())
         address = loaded.teleport_tape(

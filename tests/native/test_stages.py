@@ -23,7 +23,7 @@ from teleport_bench.engine.draws import drawn_ahead
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.engine.native import NativeEngine
 from teleport_bench.engine.round import TorchEngine
-from teleport_bench.native.calls import POINTER, WORD, Call
+from teleport_bench.native.calls import POINTER, WORD, Call, RoundOfCalls
 from teleport_kernels import build
 
 pytestmark = pytest.mark.skipif(not native.available(), reason="no C++ compiler on this machine")
@@ -264,7 +264,9 @@ def test_a_moved_call_only_moves_pointers_into_the_table() -> None:
     table = [(choices.data_ptr(), choices.data_ptr() + choices.nbytes, 24)]
     call = Call(None, arguments, "mix", ())
     for rows in (3, -2):
-        moved = call.moved(call.steps(table), rows).arguments
+        entries, words = RoundOfCalls([call, call], table).moved(rows)
+        assert entries[0, 1] == words.ctypes.data
+        moved = outer.from_address(int(entries[1, 1]))
         assert moved.rows.first == choices[2 + rows].data_ptr()
         assert moved.third == choices[2 + rows, 1].data_ptr()
         assert (moved.rows.count, moved.size, moved.second) == (7, size, other[2].data_ptr())
