@@ -214,12 +214,19 @@ class FleetProblem(ABC):
 
         By default this calls the method of that name with `mean` and the runs' weight decay.
         """
-        if name == "objective_gap_rows":  # each local model is evaluated as a run of its own
-            rows = torch.arange(len(x), device=x.device)
-            gaps = self.evaluate(x, x, rows, world[run])["objective_gap"].double().cpu()
+        if name == "objective_gap_rows":
+            # A model that equals the one before is not evaluated again, as at the start of a run.
+            worlds = world[run]
+            is_new = torch.ones_like(worlds, dtype=torch.bool)
+            is_new[1:] = (x[1:] != x[:-1]).any(1) | (worlds[1:] != worlds[:-1])
+            gaps = self._gaps(x[is_new], worlds[is_new])[is_new.cumsum(0) - 1].double().cpu()
             return torch.bincount(run.cpu(), gaps) / torch.bincount(run.cpu())
         value: Tensor = getattr(self, name)(mean, decay)
         return value
+
+    def _gaps(self, x: Tensor, world: Tensor) -> Tensor:
+        """Return the `objective_gap` of each model, evaluated as a run of its own, (models,)."""
+        return self.evaluate(x, x, torch.arange(len(x), device=x.device), world)["objective_gap"]
 
     def gradient_norm2(self, mean: Tensor, decay: float) -> Tensor:
         """Return ||grad f(x) + decay x||^2 on all data at each mean model, (runs,), on request."""

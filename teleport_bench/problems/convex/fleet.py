@@ -210,6 +210,9 @@ class FleetLinear(FleetProblem):
             "gradient_norm2": self._of_each_run(_squared_gradient_norm, mean, world),
         }
 
+    def _gaps(self, x: Tensor, world: Tensor) -> Tensor:
+        return self._of_each_run(Objective.gap, x, world)
+
     def objective_from(
         self, metrics: Mapping[str, Tensor], mean: Tensor, world: Tensor, decay: float
     ) -> Tensor:

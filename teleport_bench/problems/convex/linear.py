@@ -34,6 +34,9 @@ BatchSize = PositiveInt | Literal["full"]
 MAX_OBJECTIVES = 64
 """The number of solved objectives that a problem keeps."""
 
+MAX_KEPT_IDS = 2**21
+"""The number of sample ids in the partitions that a problem keeps, besides the latest one."""
+
 
 class LinearProblem(Problem):
     """The base of problems with f_i(x) = mean of loss(a^T x, b) on node i's samples + l2/2 ||x||^2.
@@ -68,6 +71,7 @@ class LinearProblem(Problem):
         self.batches = batches
         self.intercept = intercept
         self._objectives: dict[tuple[bytes, float], Objective] = {}
+        self._partitions: dict[tuple[int, int], Shards] = {}
 
     @functools.cached_property
     def features(self) -> ArrayData:
@@ -126,7 +130,13 @@ class LinearProblem(Problem):
         Returns:
             The sample ids of each node, (n_nodes, largest shard), padded with -1.
         """
-        return partition_samples(self.partition, self._labels, n_nodes, seed, self.features.columns)
+        if (seed, n_nodes) not in self._partitions:
+            if sum(shards.size for shards in self._partitions.values()) > MAX_KEPT_IDS:
+                self._partitions.clear()
+            self._partitions[seed, n_nodes] = partition_samples(
+                self.partition, self._labels, n_nodes, seed, self.features.columns
+            )
+        return self._partitions[seed, n_nodes].copy()
 
     @functools.cached_property
     def _labels(self) -> NDArray[Any]:
