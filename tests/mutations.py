@@ -325,8 +325,8 @@ MUTATIONS = [
     Mutation(
         "a term of 1 / eta is one of eta",
         OPERATIONS,
-        "lr == 0 ? 0 : T(factor) / lr",
-        "lr == 0 ? 0 : T(factor) * lr",
+        "lr == 0 ? 0 : c / lr",
+        "lr == 0 ? 0 : c * lr",
         "algorithms/test_algorithms.py",
     ),
     Mutation(

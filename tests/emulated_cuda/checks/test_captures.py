@@ -194,3 +194,13 @@ def test_a_run_that_fails_names_cuda_and_suggests_the_cpu() -> None:
     assert "it ran on CUDA" in error
     assert "--device cpu" in error
     assert tb.run(spec, "cpu").status == "finished"
+
+
+def test_captured_runs_with_their_own_momenta_and_options_keep_their_bits() -> None:
+    specs = [
+        small_run({"name": "slowmo", "local_steps": 1, "slow_momentum": slow}, momentum=momentum)
+        for slow, momentum in ((0.2, 0.6), (0.5, 0.3))
+    ]
+    for spec, record in zip(specs, assert_like_the_cpu(*specs), strict=True):
+        assert record.made.fleet["runs"] == 2
+        assert record.curves == tb.run(spec, "cuda").curves
