@@ -89,7 +89,9 @@ def run_suite(
     """
     check_keep(keep)
     if not isinstance(suite, Suite):
-        suite = Suite.load(str(suite), (), scale, check=check_tables)
+        name = str(suite)
+        finished = None if rerun or update else folders.load_finished(name, (), scale, Path(out))
+        suite = finished or Suite.load(name, (), scale, check=check_tables)
     else:
         check_tables(suite)
     suite = folders.with_stored_ids(suite.renewed(), Path(out) / suite.name)

@@ -103,7 +103,7 @@ def _execute_all(options: argparse.Namespace, build: Build | None = None) -> int
     refused = []
     for name, scale in suites:
         try:
-            suite = Suite.load(name, options.overrides, scale, check=check_tables)
+            suite = _load(options, name, scale)
             # for a folder of suites, one table is printed after the last
             shown = None if name == options.suite else ()
             code = max(code, execute_suite(options, setup, name, suite, build, shown))
@@ -125,6 +125,17 @@ def _execute_all(options: argparse.Namespace, build: Build | None = None) -> int
     if refused:  # their errors may have scrolled away
         warn(f"skipped for the errors above: {', '.join(refused)}")
     return code
+
+
+def _load(options: argparse.Namespace, name: str, scale: Scale) -> Suite:
+    """Load a suite. If it has nothing left to run, its budgets are not planned again."""
+    finished = None
+    has_results = os.path.isdir(options.out / suite_name(name, scale))  # noqa: PTH112
+    if has_results and not (options.rerun or options.update):
+        from teleport_bench.report.folders import load_finished
+
+        finished = load_finished(name, options.overrides, scale, options.out)
+    return finished or Suite.load(name, options.overrides, scale, check=check_tables)
 
 
 def _without_large(suites: list[tuple[str, Scale]]) -> list[tuple[str, Scale]]:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
+import math
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +16,10 @@ from teleport_bench.analysis.tune import tuned_runs, tuning_runs
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief, first_few
 from teleport_bench.core.files import remove, write_atomically
+from teleport_bench.core.registry import used_versions
 from teleport_bench.record import Records, Store
 from teleport_bench.record.store import SUITE_FILE, refuse_link, writing
+from teleport_bench.report.table_checks import check_tables
 from teleport_bench.spec.run import RunSpec, flatten
 from teleport_bench.suite.keys import Scale, depends_on_network
 from teleport_bench.suite.settings import settings_of, show
@@ -25,6 +29,7 @@ from teleport_bench.suite.suite import (
     find,
     from_json,
     read_source,
+    suite_name,
     to_json,
     with_earlier_ids,
     with_tuning_rules,
@@ -191,6 +196,51 @@ def place_of(suite: Suite, results: Path) -> tuple[Path, str | None]:
     if folder == results:
         return results, None
     return folder, f"{results} keeps its report, which has other runs; the new one is in {folder}"
+
+
+def load_finished(name: str, overrides: Sequence[str], scale: Scale, out: Path) -> Suite | None:
+    """Load a suite with its stored rounds instead of planning its budgets, if it is finished.
+
+    Stored rounds never decide a new run, since the clock may have been corrected since. The records
+    tell which results such a correction has outdated.
+
+    Args:
+        name: The name of a built-in suite, or the path of a suite file.
+        overrides: Strings of the form KEY=VALUE, as for `--set`.
+        scale: "full" or "small".
+        out: The output folder, as given by `--out`.
+
+    Returns:
+        The suite. None if it has no budgets, if it differs from the stored one, or if a run is
+        missing or has failed.
+    """
+    # a mistake is reported by whoever then loads the suite, or reads the folder
+    with contextlib.suppress(UserError, OSError):
+        for path in sorted((out / suite_name(name, scale)).rglob(SUITE_FILE)):
+            if lengths := _stored_lengths(path, read_source(name, overrides, scale)[0]):
+                suite = Suite.load(name, overrides, scale, lengths=lengths, check=check_tables)
+                suite = with_stored_candidates(suite, path.parent)
+                return suite if _is_finished(suite, Store(path.parent).read()) else None
+    return None
+
+
+def _stored_lengths(path: Path, source: Mapping[str, Any]) -> dict[str, list[Any]]:
+    """Return the rounds of the budgets in a stored suite, if it has this source and its plugins."""
+    with contextlib.suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        stored = json.loads(path.read_text("utf-8"))
+        if stored["suite"] == source and stored.get("plugins", {}) == used_versions(source):
+            lengths: dict[str, list[Any]] = stored["lengths"]
+            if all(
+                0 <= rounds < math.inf and amount >= 0 for rounds, amount, _ in lengths.values()
+            ):
+                return lengths
+    return {}
+
+
+def _is_finished(suite: Suite, records: Records) -> bool:
+    """Tell whether every run of a suite has a result."""
+    runs = (run for runs_of in (tuning_runs, tuned_runs) for run in runs_of(suite, records))
+    return all(records.has_result(run.spec.id) for run in runs)
 
 
 def with_stored_ids(suite: Suite, results: Path) -> Suite:

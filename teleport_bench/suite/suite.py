@@ -210,6 +210,7 @@ class Suite(FillsNewFields):
         overrides: Sequence[str] = (),
         scale: Scale = "full",
         *,
+        lengths: Mapping[str, list[Any]] = NO_LENGTHS,
         check: Callable[[Suite, Mistakes], None] | None = None,
     ) -> Suite:
         """Load a built-in suite by name, or a suite file by path.
@@ -218,6 +219,7 @@ class Suite(FillsNewFields):
             name: A name such as "demo" or "paper/fig2", or the path of a TOML file.
             overrides: Strings of the form KEY=VALUE, as for `--set`.
             scale: "small" applies the suite's `[small]` table.
+            lengths: The rounds for each budget that need not be planned, as in `from_source`.
             check: A further check, as in `from_source`.
 
         Returns:
@@ -239,7 +241,9 @@ class Suite(FillsNewFields):
         """
         source, where = read_source(name, overrides, scale)
         try:
-            suite = cls.from_source(suite_name(name, scale), source, where, check=check)
+            suite = cls.from_source(
+                suite_name(name, scale), source, where, lengths=lengths, check=check
+            )
         except SuiteError as error:
             if scale == "full" and isinstance(source.get("small"), dict):
                 _add_mistakes_of_small_scale(error, name, source["small"])
