@@ -64,6 +64,12 @@ class Updates(NamedTuple):
     staleness: float
     """The sum of the staleness of this round's updates."""
 
+    @property
+    def n_bytes(self) -> int:
+        """The memory of its arrays: five numbers for each update, and two for each message."""
+        n_messages = len(self.messages.read) if self.messages else 0
+        return 8 * (5 * len(self.nodes) + 2 * n_messages)
+
 
 class Events(ABC):
     """The nodes of an asynchronous run, which make their updates round after round.
@@ -114,6 +120,7 @@ class Events(ABC):
         entries = np.flatnonzero(rows != cols)
         entries = entries[np.lexsort((rows[entries], cols[entries]))]
         self._senders, self._receivers = cols[entries], rows[entries]
+        self.n_links = len(entries)
         self._weights = mixing.weights.double().numpy()[entries]
         self._first_link: list[int] = np.searchsorted(self._senders, np.arange(n + 1)).tolist()
         self._latencies = self._time_links(self._senders, self._receivers)

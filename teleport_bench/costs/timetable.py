@@ -1,8 +1,9 @@
-"""The updates of an asynchronous run, simulated when they are needed and forgotten afterwards."""
+"""The updates of an asynchronous run, simulated when they are needed and shared between runs."""
 
 from __future__ import annotations
 
 import functools
+import itertools
 import json
 import threading
 import weakref
@@ -15,6 +16,7 @@ from teleport_bench.algorithms.base import IN_PAIRS
 from teleport_bench.algorithms.declarations import as_declared
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.errors import UserError
+from teleport_bench.core.registry import component_cache
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.costs.background import Background
 from teleport_bench.costs.events import Broadcasts, Events, Pairs, Pushes, Updates
@@ -36,7 +38,17 @@ WITHOUT_EFFECT = {"name", "mode", "form", "overlap", "all_reduce", "server_bandw
 """The settings of a network that do not decide the updates; a name has set the others."""
 
 KEPT_ROUNDS = 2 * BLOCK
-"""The latest rounds that a timetable keeps: the engine reads one block ahead of the account."""
+"""The latest rounds that every timetable keeps: the engine reads one block ahead of the account."""
+
+SMALL_BYTES = 2**23
+"""A timetable keeps all of its rounds for as long as it takes at most so much memory."""
+
+RECENT_BYTES = 2**26
+"""The memory for small timetables that wait for their next run, such as a trial of tuning."""
+
+LINK_BYTES = 1000
+ROUND_BYTES = 1500
+"""Roughly what the simulation takes for each link, and a round's objects besides their numbers."""
 
 
 def machines_of(network: Network) -> dict[str, Any]:
@@ -84,27 +96,41 @@ def find_unsupported(calls: RoundCalls, kind: str) -> str | None:
 
 
 class Timetable:
-    """The updates of a run's rounds. Earlier rounds than the latest are simulated again.
+    """The updates of a run's rounds. A large one forgets earlier rounds, and simulates them again.
 
     Args:
         simulation: Starts the events anew, and takes the argument `spans` of `Events`.
         size: The bytes of a message.
+
+    Attributes:
+        n_bytes: An estimate of the memory that it takes with all rounds so far.
     """
 
     def __init__(self, simulation: Callable[..., Events], size: int) -> None:
         self._simulation = simulation
         self.size = size
-        self._events = simulation()
+        self._restart()
+
+    def _restart(self) -> None:
+        self._events = self._simulation()
         self._kept: dict[int, Updates] = {}
+        self._next: int | None = 0
+        """The next round to simulate; None if one was interrupted, which spoils the events."""
+        self.n_bytes = LINK_BYTES * self._events.n_links
 
     def round(self, t: int) -> Updates:
         """Return the updates of round t."""
-        if t not in self._kept and t < self._events.rounds:
-            self._events = self._simulation()
-            self._kept.clear()
+        if t in self._kept:
+            return self._kept[t]
+        if self._next is None or t < self._next:
+            self._restart()
         while (number := self._events.rounds) <= t:
-            self._kept[number] = self._events.next_round()
-            self._kept.pop(number - KEPT_ROUNDS, None)
+            self._next = None
+            updates = self._kept[number] = self._events.next_round()
+            self._next = number + 1
+            self.n_bytes += ROUND_BYTES + updates.n_bytes
+            if self.n_bytes > SMALL_BYTES:
+                self._kept.pop(number - KEPT_ROUNDS, None)
         return self._kept[t]
 
     def traced(self, spans: SpanLog) -> Timetable:
@@ -121,7 +147,26 @@ class Timetable:
 
 
 _IN_USE: weakref.WeakValueDictionary[tuple[Any, ...], Timetable] = weakref.WeakValueDictionary()
-"""The engine and the accounts of a fleet read the same timetables, so events are simulated once."""
+"""The planner, the engine and the accounts share timetables, so events are simulated once."""
+
+
+@component_cache(maxsize=1)
+def _recent() -> list[Timetable]:
+    """Return the timetables that are kept alive without a run, the latest first."""
+    return []
+
+
+_RECENT_LOCK = threading.Lock()
+
+
+def _keep_alive(timetable: Timetable) -> None:
+    """Keep a timetable for later runs, and release the large ones and those longest unused."""
+    with _RECENT_LOCK:
+        recent = _recent()
+        others = [each for each in recent if each is not timetable]
+        small = [each for each in (timetable, *others) if each.n_bytes <= SMALL_BYTES]
+        totals = itertools.accumulate(each.n_bytes for each in small)
+        recent[:] = [each for each, n in zip(small, totals, strict=True) if n <= RECENT_BYTES]
 
 
 def timetable_of(run: Any, calls: RoundCalls, vector: int) -> Timetable:
@@ -135,11 +180,15 @@ def timetable_of(run: Any, calls: RoundCalls, vector: int) -> Timetable:
     n_gossips = len(calls.gossips)
     graphs = run.graphs_before_faults
     settings = json.dumps(run.spec.network, sort_keys=True)
-    key = threading.get_ident(), kind, run.member, graphs, settings, passes, size, n_gossips, vector
+    links = network.graph(run.member.nodes, run.member.seed)
+    key = (
+        *(threading.get_ident(), kind, run.member, graphs, links, settings),
+        *(passes, size, n_gossips, vector),
+    )
     timetable = _IN_USE.get(key)
     if timetable is None:
-        links = network.graph(run.member.nodes, run.member.seed)
         machines = Machines(network, run.member, vector, routes_of(links) if links else None)
         arguments = machines, graphs.mixing(0), run.member.seed, *passes, size, n_gossips
         timetable = _IN_USE[key] = Timetable(functools.partial(EVENTS[kind], *arguments), size)
+    _keep_alive(timetable)
     return timetable

@@ -217,6 +217,7 @@ def test_memory_does_not_grow_and_events_are_simulated_once(method, monkeypatch)
     fleet = Fleet(
         [spec(method, nodes=4, rounds=1280, eval_every=1280, network=network)], compiled=True
     )
+    monkeypatch.setattr("teleport_bench.costs.timetable.SMALL_BYTES", 0)
     used, slots, played = {}, {}, [0]
     next_round = Events.next_round
 
