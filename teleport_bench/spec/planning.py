@@ -5,13 +5,15 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from typing import Any, NamedTuple
 
+from teleport_bench.algorithms import Algorithm
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.registry import BuiltIn
+from teleport_bench.core.registry import BuiltIn, component_cache
 from teleport_bench.core.strict_model import SettingsError
+from teleport_bench.costs.account import Account
 from teleport_bench.costs.budgets import SAMPLED, Spending, Unit
 from teleport_bench.spec.settings import MAX_COUNT
 from teleport_bench.steps.calls import CallsByRound
@@ -33,6 +35,12 @@ UNKNOWN_TOTAL = (
 
 LIKE_DSGD = ("nodes", "problem", "precision", "seed", "away")
 """The settings that the D-SGD of a suite's `equal` has in common with the run."""
+
+DECLARED = ("activation", "communication", "momentum_buffer", "sends_ahead", "asynchronous")
+"""The attributes of an algorithm that the account and the clock read."""
+
+HOOKS = ("graphs", "relays", "physical_graph", "holders", "finishes", "finishing", "count_clients")
+"""The methods of an algorithm that they call, besides `carried`."""
 
 
 class Planned(NamedTuple):
@@ -206,7 +214,16 @@ class Planner:
         def spending(calls: CallsByRound) -> Spending:
             return Spending(run.account(calls, n_params), unit, network)
 
-        rounds, is_certain = _rounds_for(facts, unit, lambda c: spending(c).rounds_for(amount))
+        def rounds_of(calls: CallsByRound) -> float:
+            account = run.account(calls, n_params)
+            if run.has_users_code:  # any of its options and methods may change the account
+                return Spending(account, unit, network).rounds_for(amount)
+            answer = _earlier_answer(_what_decides_costs(account, network), unit, amount)
+            if not answer:
+                answer.append(Spending(account, unit, network).rounds_for(amount))
+            return answer[0]
+
+        rounds, is_certain = _rounds_for(facts, unit, rounds_of)
         total = min(max(int(rounds), 1), MAX_COUNT)
         if "n_rounds" in (facts.calls.seen(total) if is_certain else facts.first).used:
             planned = spec.varied(rounds=total).resolve().examine(n_params)
@@ -214,6 +231,37 @@ class Planner:
             if not is_certain or not math.isclose(*spent):
                 raise UserError(f"the step of '{spec.algorithm['name']}' {UNKNOWN_TOTAL}")
         return [rounds, amount, is_certain]
+
+
+@component_cache(maxsize=4096)
+def _earlier_answer(*_question: Hashable) -> list[float]:
+    """Return the list that keeps the rounds for a budget, which is empty at first."""
+    return []
+
+
+def _what_decides_costs(account: Account, network: Network | None) -> Hashable:
+    """Return a key that is equal for runs of a built-in step whose rounds cost the same.
+
+    Tuning tries many values of options that only scale vectors. So an option only counts by its
+    effect on the calls, unless it may also decide the graphs or which nodes work.
+    """
+    run = account.run
+    method = run.algorithm
+    settings = run.spec.model_dump_json(exclude={"algorithm", "momentum"})
+    settings += network.model_dump_json() if network else ""
+    has_hooks = any(getattr(type(method), hook) is not getattr(Algorithm, hook) for hook in HOOKS)
+    calls = account.calls
+    return (
+        hashlib.sha256(settings.encode()).digest(),  # a network may list n^2 latencies
+        type(method),
+        run.spec.algorithm if has_hooks or not account.is_foreseen else None,
+        (*calls.kinds, *calls.indices(0, len(calls))) if account.is_foreseen else None,
+        run.spec.momentum > 0,
+        run.carried,
+        run.fetched_on_return,
+        account.vector,
+        *(getattr(method, name) for name in DECLARED),
+    )
 
 
 def _rounds_for(

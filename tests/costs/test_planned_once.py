@@ -1,0 +1,87 @@
+"""Equal budgets are planned once, and equal events are simulated once."""
+
+import pytest
+
+import teleport_bench as tb
+from teleport_bench.cli import main
+from teleport_bench.core.registry import clear_component_caches
+from teleport_bench.costs.budgets import Spending
+from teleport_bench.costs.events import Events
+
+NETWORK = {"compute": 0.1, "upload": "2 kB/s", "latency": 0.01}
+RUN = {"nodes": 4, "problem": {"name": "quadratic", "dim": 25}, "lr": 0.05, "rounds": 1}
+SUITE = """
+title = "Timed"
+network = { compute = 0.1, latency = 0.01 }
+run = { nodes = 4, problem = "quadratic", lr = 0.05, rounds = "1 s" }
+method = [{ algorithm = "dsgd" }]
+"""
+
+
+def count_calls(monkeypatch, cls, name):
+    clear_component_caches()
+    calls = []
+    method = getattr(cls, name)
+
+    def counted(*args):
+        calls.append(args)
+        return method(*args)
+
+    monkeypatch.setattr(cls, name, counted)
+    return calls
+
+
+def timed(algorithm, **settings):
+    spec = tb.RunSpec(algorithm=algorithm, **RUN | settings)
+    return tb.with_budget(spec, tb.Network(**NETWORK), "5 s")
+
+
+def test_only_settings_that_change_costs_are_planned_again(monkeypatch):
+    calls = count_calls(monkeypatch, Spending, "rounds_for")
+    rounds = [timed("teleportation", active=2, momentum=beta).rounds for beta in (0.5, 0.9, 0.0)]
+    assert rounds[0] == rounds[1] < rounds[2]
+    assert len(calls) == 2
+    options = [{"decay": 0.9, "keep": 2}, {"decay": 0.99, "keep": 2}, {"keep": 20}]
+    rounds = [timed({"name": "demo"} | each).rounds for each in options]
+    assert rounds[0] == rounds[1] > rounds[2]
+    assert len(calls) == 4
+
+
+def test_trials_share_their_events_even_after_an_interrupt(monkeypatch):
+    spec = tb.RunSpec(algorithm="swift", **RUN | {"rounds": 20, "network": NETWORK})
+    calls = count_calls(monkeypatch, Events, "next_round")
+    curves = tb.run(spec).curves
+    n_calls = len(calls)
+    tb.run(spec.varied(momentum=0.5))
+    assert len(calls) == n_calls
+
+    def interrupted(events):
+        events._play([1.0] * 4)
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Events, "next_round", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            spec.resolve().account().timetable.round(n_calls)
+    spec.resolve().account().timetable.round(n_calls)
+    assert len(calls) == 2 * n_calls + 1
+    assert tb.run(spec).curves == curves
+
+
+def test_a_finished_suite_is_only_planned_for_an_update_or_a_change(monkeypatch, tmp_path):
+    path = tmp_path / "timed.toml"
+    path.write_text(SUITE)
+    calls = count_calls(monkeypatch, Spending, "rounds_for")
+
+    def is_planned(*flags):
+        clear_component_caches()
+        calls.clear()
+        assert main(["run", str(path), "--out", str(tmp_path), *flags]) == 0
+        return bool(calls)
+
+    assert is_planned()
+    assert not is_planned()
+    assert is_planned("--update")
+    (tmp_path / "timed" / "records.jsonl.xz").unlink()
+    assert is_planned()
+    assert is_planned("--set", "network.latency=0.1")
