@@ -2,6 +2,7 @@
 
 from typing import Annotated
 
+import numpy as np
 import torch
 from pydantic import Field, PositiveInt
 from torch import Tensor
@@ -102,7 +103,9 @@ def _direction(received: Tensor, layers: Layers, side: int) -> Tensor:
     copies: Tensor | slice = slice(None)
     if received.is_cpu:  # a CUDA graph needs fixed shapes
         # All nodes of a run have received the same, which only has to be transformed once.
-        received, copies = torch.unique_consecutive(received, dim=0, return_inverse=True)
+        values = received.numpy()  # `torch.unique_consecutive` is several times slower
+        is_new = torch.from_numpy(np.append(True, (values[1:] != values[:-1]).any(1)))
+        received, copies = received[is_new], is_new.cumsum(0) - 1
     mean, share_of_senders = received.chunk(2, 1)
     q = torch.where(share_of_senders > 0, mean / share_of_senders, 0)
     direction = from_frequencies(q, layers, side)

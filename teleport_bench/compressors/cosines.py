@@ -23,12 +23,16 @@ def _tilings(layers: Layers, side: int) -> Iterator[tuple[int, int, int, int]]:
 
     Height and width are the largest divisors of the matrix's that do not exceed `side`.
     """
-    for shape in layers.shapes:
-        rows, columns = math.prod(shape[:1]), math.prod(shape[1:])
-        height, width = (
-            next(d for d in range(side, 0, -1) if length % d == 0) for length in (rows, columns)
-        )
-        yield rows // height, height, columns // width, width
+    return (_tiling(shape, side) for shape in layers.shapes)
+
+
+@functools.cache
+def _tiling(shape: tuple[int, ...], side: int) -> tuple[int, int, int, int]:
+    rows, columns = math.prod(shape[:1]), math.prod(shape[1:])
+    height, width = (
+        next(d for d in range(side, 0, -1) if length % d == 0) for length in (rows, columns)
+    )
+    return rows // height, height, columns // width, width
 
 
 @functools.cache
