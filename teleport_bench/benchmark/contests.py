@@ -102,7 +102,7 @@ def plan_contests(
         UserError: If a method is unknown, cannot run a task, or breaks a rule.
     """
     contestants = {each.name: each for each in map(Contestant.read, methods)}
-    of_baselines = {
+    of_baselines: dict[Task, Contest] = {
         task: _checked(Contest(task, None, task.load(), out / "baselines"))
         for task in tasks
         if isinstance(task, OwnTask)

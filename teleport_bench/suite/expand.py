@@ -24,7 +24,7 @@ from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.metrics import TO_TARGET, after_ending, of_test_set
 from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.core.registry import ALGORITHMS, Choice
-from teleport_bench.core.spaces import ThreeDigitRange, is_range_table, read_range
+from teleport_bench.core.spaces import Space, ThreeDigitRange, is_range_table, read_range
 from teleport_bench.core.strict_model import Loc
 from teleport_bench.costs.budgets import Unit
 from teleport_bench.costs.routes import routes_of
@@ -645,7 +645,8 @@ class _MethodRuns:
             ranges = {key: ThreeDigitRange(**written[key]) for key in ranges}
         lists = {key: list(values) for key, values in written.items() if key not in ranges}
         if (tune := self.suite.tune) and tune.trials:
-            space, n_first = {**lists, **ranges}, len(tune.points_of_stage(0))
+            space: Space = {**lists, **ranges}
+            n_first = len(tune.points_of_stage(0))
             if tune.climbs:
                 return TuningGrid.for_climbs(space, n_first, tune.study_seeds)
             return TuningGrid.drawn(space, n_first)

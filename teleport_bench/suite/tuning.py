@@ -280,7 +280,8 @@ def _turned_off(trial: Mapping[str, Any]) -> dict[str, Any]:
 
 def _gradients_in_round(trial: Mapping[str, Any]) -> float:
     """Return the product of a trial's local steps and accumulated batches."""
-    return math.prod(filter(is_number, map(trial.get, ("accumulate", LOCAL_STEPS))))
+    counts = [trial.get(key, 1) for key in ("accumulate", LOCAL_STEPS)]
+    return float(math.prod(count for count in counts if is_number(count)))
 
 
 def is_part(key: str, whole: str) -> bool:
