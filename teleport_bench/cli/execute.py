@@ -130,8 +130,7 @@ def _execute_all(options: argparse.Namespace, build: Build | None = None) -> int
 def _load(options: argparse.Namespace, name: str, scale: Scale) -> Suite:
     """Load a suite. If it has nothing left to run, its budgets are not planned again."""
     finished = None
-    has_results = os.path.isdir(options.out / suite_name(name, scale))  # noqa: PTH112
-    if has_results and not (options.rerun or options.update):
+    if os.path.isdir(options.out) and not (options.rerun or options.update):  # noqa: PTH112
         from teleport_bench.report.folders import load_finished
 
         finished = load_finished(name, options.overrides, scale, options.out)
