@@ -44,8 +44,8 @@ import teleport_bench as tb
 from teleport_bench.analysis.simulate import simulate
 from teleport_bench.costs.machines import Machines
 from teleport_bench.distributed.connections import Wire
-from teleport_bench.distributed.executor import set_up_run
 from teleport_bench.distributed.rendezvous import Rendezvous
+from teleport_bench.distributed.runs import set_up_run
 from teleport_bench.distributed.threads import Mailboxes
 
 sys.path.append(str(Path(__file__).parents[2] / "tests" / "helpers"))

@@ -20,8 +20,8 @@ from typing import Any
 import torch
 
 import teleport_bench as tb
-from teleport_bench.distributed.executor import set_up_run
 from teleport_bench.distributed.rendezvous import Rendezvous
+from teleport_bench.distributed.runs import set_up_run
 
 NODES = 6
 FEW, MANY = 2, 4

@@ -17,8 +17,8 @@ from teleport_bench.benchmark.contests import plan_contests
 from teleport_bench.benchmark.tasks import choose_tasks
 from teleport_bench.core.errors import TeleportWarning, UserError
 from teleport_bench.core.registry import ALGORITHMS, BuiltIn
-from teleport_bench.distributed.executor import execute
 from teleport_bench.distributed.process_rounds import Form
+from teleport_bench.distributed.runs import execute
 from teleport_bench.distributed.threads import Mailboxes
 from teleport_bench.engine.fleet import Fleet, Tick
 from teleport_bench.engine.groups import group

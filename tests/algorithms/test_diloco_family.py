@@ -11,7 +11,7 @@ from watched import WatchedFleet
 
 import teleport_bench as tb
 from teleport_bench.conditions.recovery import recovery_of
-from teleport_bench.distributed.executor import set_up_run
+from teleport_bench.distributed.runs import set_up_run
 from teleport_bench.distributed.threads import Mailboxes
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.record import checkpoint

@@ -13,7 +13,7 @@ from teleport_bench import Algorithm
 from teleport_bench.analysis.simulate import simulate
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.registry import ALGORITHMS, COMPRESSORS
-from teleport_bench.distributed.executor import execute
+from teleport_bench.distributed.runs import execute
 
 P, ENTRIES, ROUNDS = 6, 10, 9
 """Parameters, entries of W that are sent on a ring of 5 nodes, and rounds."""

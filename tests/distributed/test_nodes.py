@@ -17,7 +17,7 @@ from teleport_bench.conditions.network import Network
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.core.seeds import BLOCK
-from teleport_bench.distributed.executor import execute, set_up_run
+from teleport_bench.distributed.runs import execute, set_up_run
 from teleport_bench.engine.fleet import Fleet
 
 Together = Callable[..., list[Any]]

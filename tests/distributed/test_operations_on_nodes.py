@@ -8,7 +8,7 @@ from torch import nn
 import teleport_bench as tb
 from teleport_bench import native
 from teleport_bench.core.errors import UserError
-from teleport_bench.distributed.executor import execute
+from teleport_bench.distributed.runs import execute
 from teleport_bench.engine.fleet import Fleet
 
 pytestmark = pytest.mark.usefixtures("restored")

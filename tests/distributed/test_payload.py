@@ -21,7 +21,7 @@ from teleport_bench.core.registry import ALGORITHMS, COMPRESSORS
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.core.strict_model import SettingsError
 from teleport_bench.costs.messages import AllReduce, Phase
-from teleport_bench.distributed.executor import set_up_run
+from teleport_bench.distributed.runs import set_up_run
 from teleport_bench.distributed.threads import Mailboxes
 
 pytestmark = pytest.mark.usefixtures("together")  # it imports what threads must not import at once

@@ -12,7 +12,7 @@ from killed import KilledError
 
 import teleport_bench as tb
 from teleport_bench.distributed import node_checkpoints
-from teleport_bench.distributed.executor import execute
+from teleport_bench.distributed.runs import execute
 from teleport_bench.record import checkpoint
 
 TOKENS = {"algorithm": "teleportation", "active": 1}

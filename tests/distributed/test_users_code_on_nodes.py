@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import teleport_bench as tb
-from teleport_bench.distributed.executor import execute
+from teleport_bench.distributed.runs import execute
 
 SHARED: dict[str, Any] = {"nodes": 4, "problem": "quadratic", "lr": 0.01, "rounds": 6}
 

@@ -17,7 +17,7 @@ from torch.nn import functional as F
 
 import teleport_bench as tb
 from teleport_bench.core.errors import UserError
-from teleport_bench.distributed.executor import execute
+from teleport_bench.distributed.runs import execute
 from teleport_bench.distributed.threads import Mailboxes
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.execution.memory import needed_bytes
