@@ -13,6 +13,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.distributed.collectives import barrier
 from teleport_bench.distributed.connections import Wire, expect, send
@@ -232,3 +233,6 @@ class _Evaluator:
             spent=spent,
             network=network,
         )
+
+
+keep_earlier_names(__name__)
