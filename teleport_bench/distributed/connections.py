@@ -125,6 +125,16 @@ class TorchWire:
         self.group = group
         self._owns_group = True
 
+    def abort(self) -> None:
+        """Break the connections, so that the waits of all threads raise PeerError."""
+        # torch cannot cancel a wait, but gloo closes all connections when one times out
+        for peer in set(range(self.size)) - {self.rank}:
+            with contextlib.suppress(RuntimeError, ValueError):
+                unsent: Any = dist.irecv(
+                    torch.empty(1), group=self.group, group_src=peer, tag=2**31 - 1
+                )
+                unsent.wait(datetime.timedelta(milliseconds=1))
+
     def end_round(self) -> None:
         """Release the messages of earlier rounds, so that memory does not grow with the rounds."""
         if self._sent[-1]:
