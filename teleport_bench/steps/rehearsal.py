@@ -102,6 +102,8 @@ class Seen(NamedTuple):
     """The most results of `r` and tensors of the state that an engine holds at once, counting
     those of the models' shape.
     """
+    passed_on: tuple[tuple[str, str], ...] = ()
+    """The `WatchedRound.passed_on` of the last of these rounds."""
 
 
 class Rehearsal(CallsByRound):
@@ -257,6 +259,7 @@ class _Attempt:
         doubt = doubt_of(watched, drew_in_python=bool(r.generators & {"python", "numpy"}))
         self._seen = seen._replace(
             state=layout,
+            passed_on=watched.passed_on,
             doubt=next((each for each in Doubt if each in (doubt, seen.doubt)), None),
             used=seen.used | watched.used,
             applied=seen.applied | watched.applied,

@@ -57,6 +57,7 @@ class WatchedRound:
         applied: The settings of the run that it has applied by them.
         logged: The names that it has passed to `log`.
         picks_messages: Whether it has used `senders` or `neighbours`, whose costs only a run tells.
+        passed_on: Pairs of a tensor of the new state and the unchanged one of the old that it is.
         torch: What it has done with functions of torch, once `step` has been called.
     """
 
@@ -65,6 +66,7 @@ class WatchedRound:
         self.applied: set[str] = set()
         self.logged: set[str] = set()
         self.picks_messages = False
+        self.passed_on: tuple[tuple[str, str], ...] = ()
         self._inner = inner
         self._sizes = step.sizes
         self._accumulate = step.accumulate
@@ -89,6 +91,7 @@ class WatchedRound:
         limit = MAX_OPERATIONS if isinstance(self._inner, DryRound) else None
         self.torch = TorchWatch(self._dependence, limit)
         self.torch.before_reading = functools.partial(_copy_values, self._compressed)
+        given = dict(state)
         with self.torch:
             after = algorithm.step(state, cast(Round, self))
         # the engine explains what is wrong with any other result
@@ -96,6 +99,12 @@ class WatchedRound:
             with unwatched():
                 self._flow = self._dependence.flow(after)
                 self._kept_compressed = tuple(k for k, x in after.items() if self._as_compressed(x))
+                self.passed_on = tuple(
+                    (name, source)
+                    for name, x in after.items()
+                    for source, earlier in given.items()
+                    if x is earlier and not self._dependence.content(x).n_changes
+                )
         return after
 
     def _measure(self, state: State) -> None:
