@@ -13,6 +13,7 @@ from torch import Tensor
 
 import teleport_kernels as tk
 from teleport_bench.distributed.connections import TorchWire, Wire, expect, send
+from teleport_bench.topologies import means
 
 UP = 0
 """Tag of the messages to process 0."""
@@ -116,11 +117,18 @@ def _receive_object(wire: Wire, source: int, tag: int) -> Any:
     return torch.load(io.BytesIO(message.numpy().tobytes()), weights_only=True)
 
 
-def mean_over(wire: Wire, x: Tensor, processes: Sequence[int]) -> Tensor:
-    """Return the mean of x over some processes, with the same bits in all, which all must call."""
+def mean_over(
+    wire: Wire, x: Tensor, processes: Sequence[int], mixing: tk.Mixing | None = None
+) -> Tensor:
+    """Return the mean of x over some processes, with the same bits in all, which all must call.
+
+    With `mixing`, it is the mean after a gossip among these processes, in their order.
+    """
     if wire.rank == 0:
         rows = [x if process == 0 else receive(wire, process, UP, x) for process in processes]
-        x = tk.consensus(torch.stack(rows).flatten(1))[0].view_as(x)
+        stacked = torch.stack(rows).flatten(1)
+        mixed = stacked if mixing is None else means.gossip(stacked, mixing)
+        x = tk.consensus(mixed)[0].view_as(x)
     elif wire.rank in processes:
         send(wire, 0, UP, x)
     return broadcast(wire, x)

@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, get_args
 
 import numpy as np
 import torch
@@ -22,7 +22,8 @@ from teleport_bench.distributed.collectives import all_gather, delivering, mean_
 from teleport_bench.distributed.connections import TorchWire, Wire
 from teleport_bench.distributed.earlier import upgrade_state
 from teleport_bench.distributed.node_checkpoints import NodeCheckpoints
-from teleport_bench.distributed.process_rounds import Nodes
+from teleport_bench.distributed.pending import complete
+from teleport_bench.distributed.process_rounds import Form, Nodes
 from teleport_bench.distributed.rendezvous import PATIENCE, connect_node
 from teleport_bench.distributed.replica import (
     Layout,
@@ -75,6 +76,9 @@ class Node:
             such as `lr`.
         scheduler: The optimiser's scheduler, or several, to save in checkpoints. Your loop still
             calls their `step`, after `node.step`.
+        form: How models move, if they do. With "fused", the next active nodes make a round's
+            gossip, which saves a latency. Between rounds a module then has its parameters before
+            that gossip, except after the last of `rounds`.
         checkpoints: A folder in which each process saves its state. A restarted script resumes
             from the last round that all have saved (`torchrun --max-restarts`).
         every: The number of rounds between two checkpoints, at which all processes wait for each
@@ -83,7 +87,7 @@ class Node:
         wire: The connections to the other processes. By default, new ones among the processes of
             the default group, or else among those that torchrun describes.
         **settings: Keys of `tb.RunSpec`, except `nodes` and `problem`. `rounds` is only needed by
-            a schedule that depends on the length of the run.
+            a schedule that depends on the length of the run, and by an `ending`.
 
     Raises:
         UserError: If a setting is invalid, the modules of the processes do not match, or a process
@@ -114,6 +118,7 @@ class Node:
         optimizer: torch.optim.Optimizer | str | dict[str, Any] | None = None,
         *,
         scheduler: Stateful | Sequence[Stateful] = (),
+        form: Form = "simple",
         checkpoints: str | Path | None = None,
         every: int = 100,
         patience: float = PATIENCE,
@@ -122,6 +127,12 @@ class Node:
     ) -> None:
         if not isinstance(every, int) or every < 1:
             raise UserError(f"every must be a positive number of rounds, got {every!r}")
+        if form not in get_args(Form):
+            raise UserError(f'form must be "simple" or "fused", got {form!r}')
+        # processes and checkpoints must agree in it, and earlier checkpoints have no form
+        of_form = {} if form == "simple" else {"form": form}
+        self._form = form
+        self._averaged_after: int | None = None
         if isinstance(optimizer, str | dict):
             settings["optimizer"] = optimizer
             optimizer = None
@@ -130,7 +141,7 @@ class Node:
         self._replica = Replica(module, optimizer)
         self._schedulers = _as_list(scheduler)
         self._has_own_wire = wire is None
-        self.wire = wire or _join(settings, patience)
+        self.wire = wire or _join(settings | of_form, patience)
         self.round = 0
         """Number of rounds made so far, including those before a restart."""
         self.loss: float | None = None
@@ -149,7 +160,7 @@ class Node:
         if checkpoints:
             dumped = self._run.spec.model_dump(mode="json")
             self._checkpoints = NodeCheckpoints(
-                Path(checkpoints), self.wire, id_of(dumped), own_components(dumped)
+                Path(checkpoints), self.wire, id_of(dumped | of_form), own_components(dumped)
             )
             # only a round that all processes save can be resumed
             self._every = math.lcm(*all_gather(self.wire, torch.tensor(every)).tolist())
@@ -208,8 +219,12 @@ class Node:
         self._save_if_due()
         self._loss = loss
         self.round, self._tokens, self._state = next(self._rounds)
-        if len(self._tokens):
+        if self._nodes.mean is not None:
+            self._take_mean(self._nodes.mean[0])
+        elif len(self._tokens):
+            self._state["x"] = complete(self._state["x"])
             self._replica.load(self._state["x"][0])
+        self._nodes.hand_over()
         self._is_checkpoint_due = self.round % self._every == 0
         if not self._schedulers:  # a scheduler has yet to take its step of this round
             self._save_if_due()
@@ -232,10 +247,21 @@ class Node:
         """
         self._read_module()
         self._save_if_due()
-        processes = self._nodes.process[self._nodes.holders(max(self.round - 1, 0))]
+        nodes = self._nodes
+        nodes.finish(self._state)
+        processes = nodes.process[nodes.holders(max(self.round - 1, 0))]
+        lacks_gossip = nodes.fused and 0 < self.round < self._run.spec.rounds
+        mixing = None
+        if lacks_gossip and self._averaged_after != self.round:
+            mixing = self._run.graphs_after_faults.mixing(self.round - 1)
         # a script may exit right after this call, which would lose the messages still on their way
         with delivering(self.wire):
-            mean = mean_over(self.wire, self.flat(), processes.tolist())
+            mean = mean_over(self.wire, self.flat(), processes.tolist(), mixing)
+        self._averaged_after = nodes.mixed_after = self.round
+        self._take_mean(mean)
+
+    def _take_mean(self, mean: Tensor) -> None:
+        """Make the mean of all models, (parameters,), that of this node."""
         self._replica.load(mean)
         if len(self._tokens):
             # the neighbours' earlier messages are replaced by the mean, which all nodes know
@@ -252,6 +278,7 @@ class Node:
             True
             >>> node.close()
         """
+        self._nodes.finish(self._state)
         self._save_if_due(is_last=True)
         self._rounds.close()
         if isinstance(self.wire, TorchWire):
@@ -315,9 +342,11 @@ class Node:
         self._nodes = Nodes(
             Fleet([run]).context,
             self.wire,
+            form=self._form,
             own_step=self._step_optimizer if self.optimizer else None,
             skipped=self._replica.skipped,
         )
+        self._nodes.mixed_after = self._averaged_after
         self._rounds = self._nodes.rounds(self.round, state)
         _, self._tokens, self._state = next(self._rounds)
 
@@ -352,6 +381,7 @@ class Node:
 
         Newly added parameters start from their values in process 0.
         """
+        self._nodes.finish(self._state)
         earlier = self._replica.layout
         added = [name for name, shape in layout.items() if earlier.get(name) != shape]
         copy_from_first(self.module, self.wire, added)
@@ -392,6 +422,7 @@ class Node:
         self._is_checkpoint_due = False
         if self.round == self._every and not self._schedulers:
             self._warn_of_unsaved_scheduler()
+        self._nodes.finish(self._state)
         content = {
             "state": self._state,
             "layout": self._replica.layout,
@@ -485,6 +516,11 @@ def _resolve(size: int, replica: Replica, settings: dict[str, Any]) -> Run:
     for key in ("nodes", "problem"):
         if key in settings:
             raise UserError(f"{key} follows from the processes and from your loop: remove it")
+    if settings.get("ending", "none") != "none" and "rounds" not in settings:
+        raise UserError(
+            "an ending follows the last round, which a node does not know: pass rounds too, or "
+            "remove ending and call `Node.average`"
+        )
     has_optimizer = replica.optimizer is not None
     if not has_optimizer and "lr" not in settings:
         raise UserError(

@@ -13,7 +13,7 @@ from teleport_bench.distributed.connections import Wire, expect, send
 
 def fetch_on_return(
     wire: Wire, process: Ints, recovery: Recovery, tensors: State, tag: Callable[[int], int]
-) -> tuple[State, int]:
+) -> State:
     """Exchange the messages of a round's returning nodes.
 
     Args:
@@ -24,7 +24,7 @@ def fetch_on_return(
         tag: Gives the tag of the message for a node.
 
     Returns:
-        The new tensors, and the bytes that this process has sent.
+        The new tensors.
     """
     tensors = {name: x.clone() for name, x in tensors.items()}
     local_nodes = np.flatnonzero(process == wire.rank).tolist()
@@ -35,13 +35,12 @@ def fetch_on_return(
         for node, source in pairs
         if node in rows and source not in rows
     }
-    sent = 0
     for node, source in pairs:
         if source in rows and node not in rows:
-            sent += send(wire, int(process[node]), tag(node), *rows[source])
+            send(wire, int(process[node]), tag(node), *rows[source])
     for node, source in pairs:
         if node in rows:
             fetched = rows[source] if source in rows else receives[node]()
             for row, values in zip(rows[node], fetched, strict=True):
                 row.copy_(values)
-    return tensors, sent
+    return tensors

@@ -106,6 +106,7 @@ def execute(
         if t == begin:
             fleet.watch_variables()
         if t in evaluation_rounds:
+            nodes.finish(state)
             seconds = time.perf_counter() - resumed
             report = nodes.reports.take()
             costs = torch.tensor([seconds, nodes.sent, len(report)], dtype=torch.float64)

@@ -33,6 +33,11 @@ class Encoding(NamedTuple):
     """Takes a message and the index of its model, and returns the vector."""
 
 
+def whole(row: Tensor) -> Encoding:
+    """Return the encoding that sends vectors like a row, (1, width), as they are."""
+    return Encoding(row[0], lambda x, _: x, lambda message, _: message)
+
+
 class ServerMean:
     """One mean that the server computes: a gossip whose messages all pass through it.
 
@@ -75,6 +80,8 @@ class ServerMean:
         """The models whose vectors the result depends on."""
         self._has_one_result = not differences and means.has_equal_rows(mixing)
         self._passes_on = len(self._read) * encoding.like.nbytes < row.nbytes
+        self.served: Tensor | None = None
+        """The result for the first model, in process 0 once it has answered."""
         self._uploads: dict[int, Receive] = {}
         self._answer: Receive | None = None
         if wire.rank == HOST:
@@ -86,14 +93,14 @@ class ServerMean:
             like = self._empty_messages(len(self._read)) if self._passes_on else results
             self._answer = expect(wire, HOST, tag, like)
 
-    def __call__(self, x: Tensor) -> tuple[Tensor, int]:
-        """Exchange the messages. Process 0 must call it even if it has no model.
+    def begin(self, x: Tensor) -> Callable[[], Tensor]:
+        """Send the vectors. Process 0 must call it even if it has no model.
 
         Args:
             x: The vectors of the models of which this process is the source, (models, parameters).
 
         Returns:
-            The rows of W x of which this process is the target, and the bytes that it sent.
+            What finishes the exchange, and returns the rows of W x of which it is the target.
         """
         rank = self._wire.rank
         vectors = dict(zip(np.flatnonzero(self._source == rank).tolist(), x, strict=True))
@@ -101,29 +108,33 @@ class ServerMean:
         for i, model in enumerate(self._uploaded_by(rank).tolist()):
             messages[i] = self._encoding.pack(vectors[model], model)
         if rank == HOST:
-            return self._serve(messages)
-        sent = send(self._wire, HOST, self._tag, messages)
-        if self._answer is None:
-            return self._row[:0], sent
-        (answer,) = self._answer()
-        is_target = self._target == rank
-        if self._passes_on:
-            return self._mix(answer)[is_target], sent
-        return answer.expand(int(is_target.sum()), -1).contiguous(), sent
+            return lambda: self._serve(messages)
+        send(self._wire, HOST, self._tag, messages)
+        return self._receive
 
-    def _serve(self, own_messages: Tensor) -> tuple[Tensor, int]:
-        """Collect the messages and answer them; return the result of process 0, and the bytes."""
+    def _receive(self) -> Tensor:
+        """Wait for the server's answer, and return the result of this process."""
+        if self._answer is None:
+            return self._row[:0]
+        (answer,) = self._answer()
+        is_target = self._target == self._wire.rank
+        if self._passes_on:
+            return self._mix(answer)[is_target]
+        return answer.expand(int(is_target.sum()), -1).contiguous()
+
+    def _serve(self, own_messages: Tensor) -> Tensor:
+        """Collect the messages and answer them; return the result of process 0."""
         senders = self._source[self._read]
         messages = self._empty_messages(len(senders))
         messages[senders == HOST] = own_messages
         for process, receive in self._uploads.items():
             (messages[senders == process],) = receive()
         mixed = self._mix(messages)
-        sent = 0
+        self.served = mixed[0]
         for process in _others(self._target):
             answer = messages if self._passes_on else mixed[self._results_for(process)]
-            sent += send(self._wire, process, self._tag, answer)
-        return mixed[self._target == HOST], sent
+            send(self._wire, process, self._tag, answer)
+        return mixed[self._target == HOST]
 
     def _mix(self, messages: Tensor) -> Tensor:
         """Compute W x, (k, parameters), from the messages of all models that it reads."""

@@ -126,6 +126,10 @@ class ThreadWire:
 
         return wait
 
+    def abort(self) -> None:
+        """Make all waits fail, in this thread's rank and in the others."""
+        self.post.fail(self.rank)
+
     def renew(self) -> None:
         """Do nothing, since threads have no pending receives to cancel."""
 

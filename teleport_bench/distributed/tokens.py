@@ -14,10 +14,11 @@ from torch import Tensor
 
 import teleport_kernels as tk
 from teleport_bench import native
+from teleport_bench.algorithms import Rate, State
 from teleport_bench.algorithms.base import Neighbours
 from teleport_bench.conditions.faults import message_noise
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.distributed.connections import Receive, Wire, expect, send
+from teleport_bench.distributed.pending import Pending, arrived, by_columns, complete, memory_of
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.draws import Draws
 from teleport_bench.engine.native import NativeEngine, NativeRound
@@ -25,7 +26,6 @@ from teleport_bench.engine.neighbours import Mask
 from teleport_bench.engine.round import TorchEngine, TorchRound
 from teleport_bench.engine.stack import Stack
 from teleport_bench.problems.base import Member
-from teleport_bench.topologies import means
 
 
 class GossipCall(NamedTuple):
@@ -123,8 +123,37 @@ class LocalDraws(Draws):
         return self._all_draws.relay(name)
 
 
+class LocalContext(Context):
+    """A context whose checks leave pending tensors as they are, since their form is known."""
+
+    def rows(self, name: str, value: object) -> Tensor:
+        return _unless_pending(value, super().rows(name, memory_of(value)))
+
+    def columns(self, name: str, value: object) -> Tensor:
+        value = arrived(value)  # the check may copy it
+        return _unless_pending(value, super().columns(name, memory_of(value)))
+
+    def like(self, name: str, value: object, other: Tensor) -> Tensor:
+        value = arrived(value)
+        return _unless_pending(value, super().like(name, memory_of(value), memory_of(other)))
+
+    def checked(self, state: object, source: str) -> State:
+        if not isinstance(state, dict):
+            return super().checked(state, source)
+        checked = super().checked({name: memory_of(x) for name, x in state.items()}, source)
+        return {name: _unless_pending(state[name], x) for name, x in checked.items()}
+
+
+def _unless_pending(value: object, checked: Tensor) -> Tensor:
+    return arrived(value) if isinstance(value, Pending) else checked
+
+
 class LocalRound(TorchRound):
-    """A round in torch whose gossips exchange messages with other processes."""
+    """A round in torch whose gossips exchange messages with other processes.
+
+    Gossips and linear combinations take and return `Pending` tensors. All other operations wait
+    for their arguments.
+    """
 
     gossip: Exchanged
     """Sends and receives the messages of one gossip, and mixes them."""
@@ -139,10 +168,45 @@ class LocalRound(TorchRound):
     def linear(self) -> bool:
         return self.own_step is None and super().linear
 
+    def gradient(self, x: Tensor, step: int = 0) -> Tensor:
+        return super().gradient(complete(x), step)
+
+    def loss(self, x: Tensor, step: int = 0) -> Tensor:
+        return super().loss(complete(x), step)
+
+    def compress(self, x: Tensor) -> Tensor:
+        return super().compress(complete(x))
+
+    def log(self, name: str, value: Tensor | float, *, spread: bool = False) -> None:
+        super().log(name, complete(value), spread=spread)
+
+    def _checked_senders(self, senders: object) -> Mask:
+        return super()._checked_senders(complete(senders))
+
+    def _sent(self, x: Tensor, node: Tensor, number: int) -> Tensor:
+        return super()._sent(complete(x), node, number)
+
+    def _combine(
+        self, terms: list[tuple[float | Rate, Tensor]], factors: Tensor | None = None
+    ) -> Tensor:
+        coefficients, tensors = zip(*terms, strict=True)
+        if not any(isinstance(x, Pending) for x in tensors):
+            return super()._combine(terms, factors)
+        factors = self._context.draws.lr if factors is None else factors
+        return by_columns(self._later_sum(coefficients, factors, memory_of(tensors[0])), tensors)
+
+    def _later_sum(
+        self, coefficients: Sequence[float | Rate], factors: Tensor, like: Tensor
+    ) -> Callable[..., Tensor]:
+        """Return `_combine` for any columns of such tensors, in any thread and any later round."""
+        return lambda *x: TorchRound._combine(self, [*zip(coefficients, x, strict=True)], factors)
+
     def _mix(
         self, x: Tensor, mixing: tk.Mixing, *, skip: Tensor | None = None, **step: Any
     ) -> Tensor:
         identity = self._context.draws.identity
+        if step:
+            x, step["grad"] = complete(x), complete(step["grad"])
         if step and self.own_step:
             x = self.own_step(x, step["grad"])
         elif step:
@@ -170,6 +234,7 @@ class LocalRound(TorchRound):
         mixing: tk.Mixing,
         **options: Any,
     ) -> Tensor:
+        x, grad, momentum = complete(x), complete(grad), complete(momentum)
         if self.skipped and self.own_step is None:
             options["skip"] = self.skipped(self._context.rows(f"the gradient of r.{name}", grad))
         return super()._sgd(name, x, grad, momentum, mixing, **options)
@@ -186,7 +251,7 @@ class LocalRound(TorchRound):
         return self._received(x, x, mixing, differences=True)
 
     def _moved(self, x: Tensor) -> Tensor:
-        return x  # `Nodes` has already applied noise and attacks when the token was sent
+        return x  # `Teleport` has already applied noise and attacks when the token was sent
 
     def _received(
         self, own: Tensor, sent: Tensor, mixing: tk.Mixing, *, differences: bool = False
@@ -223,6 +288,21 @@ class LocalNativeRound(LocalRound, NativeRound):
                 problem.call(x[row], gradient[row], node[row], data[row])()
         return gradient
 
+    def _later_sum(
+        self, coefficients: Sequence[float | Rate], factors: Tensor, like: Tensor
+    ) -> Callable[..., Tensor]:
+        if not self._is_whole(like):
+            return super()._later_sum(coefficients, factors, like)
+        rates = [c if isinstance(c, Rate) else Rate(c, 0) for c in coefficients]
+
+        def add(*tensors: Tensor) -> Tensor:  # unlike torch, C++ flushes subnormal numbers
+            out = torch.empty_like(tensors[0])
+            terms = [(c.factor, c.power, x) for c, x in zip(rates, tensors, strict=True)]
+            native.combine(terms, factors[0], out, 1)()
+            return out
+
+        return add
+
 
 def engine_of(whole: Context, n_rows: int, first_node: int, *, compiled: bool) -> TorchEngine:
     """Create an engine that steps only the models of this process.
@@ -241,121 +321,12 @@ def engine_of(whole: Context, n_rows: int, first_node: int, *, compiled: bool) -
     stack = dataclasses.replace(stack, home=torch.full((n_rows,), -first_node))
     draws = LocalDraws(whole.draws, n_rows, spec.seed)
     shape = (n_rows, whole.shape[1])
-    context = dataclasses.replace(whole, stack=stack, draws=draws, shape=shape, logged={})
+    fields = {field.name: getattr(whole, field.name) for field in dataclasses.fields(whole)}
+    fields |= {"stack": stack, "draws": draws, "shape": shape, "logged": {}}
+    context = LocalContext(**fields)
     if compiled:
         return NativeEngine(context, native.Rows(stack.member_row), replay=False)
     return TorchEngine(context)
-
-
-class AllReduce:
-    """An all-reduce across processes, for mixing matrices whose rows are all equal.
-
-    Each process sums one slice of the parameters over all models, in the same order as a gossip
-    would, and sends the sum to the others. With n processes of one model each, 2 (n-1) parameter
-    vectors are sent in total. That is as much as a ring all-reduce sends, but takes two latencies
-    instead of 2 (n-1). The constructor already starts to receive.
-
-    Args:
-        wire: The connections of this process.
-        tokens: The indices of the models of each process that has any, in ascending order.
-        n_params: The number of parameters, P.
-        tags: Two unused message tags.
-        differences: Whether to mix differences. Each model then has its own sum, which is only sent
-            to its process.
-        dtype: The type of the parameters.
-    """
-
-    def __init__(
-        self,
-        wire: Wire,
-        tokens: dict[int, list[int]],
-        n_params: int,
-        tags: tuple[int, int],
-        *,
-        differences: bool = False,
-        dtype: torch.dtype = torch.float32,
-    ) -> None:
-        self._wire = wire
-        self._tokens = tokens
-        self._tags = tags
-        self._differences = differences
-        n_sums = len(tokens[wire.rank]) if differences else 1
-        n = len(tokens)
-        # Each process sums one slice of the parameters.
-        self._parts = {
-            process: slice(n_params * i // n, n_params * (i + 1) // n)
-            for i, process in enumerate(tokens)
-        }
-        self._others = [process for process in tokens if process != wire.rank]
-        self._rows: dict[int, Receive] = {}
-        self._sums: dict[int, Receive] = {}
-        for other in self._others:
-            rows = torch.empty(len(tokens[other]), self._width(wire.rank), dtype=dtype)
-            self._rows[other] = expect(wire, other, tags[0], rows)
-            self._sums[other] = expect(
-                wire, other, tags[1], torch.empty(n_sums, self._width(other), dtype=dtype)
-            )
-
-    def __call__(self, x: Tensor, mixing: tk.Mixing) -> tuple[Tensor, int]:
-        """Exchange the messages, and sum.
-
-        Args:
-            x: The parameters of this process's models, shape (models, parameters).
-            mixing: The matrix W on all models.
-
-        Returns:
-            This process's rows of W x, and the number of bytes that it sent.
-        """
-        wire = self._wire
-        tags = self._tags
-        # reduce-scatter: collect this process's slice of every token, and sum it
-        sent = sum(send(wire, p, tags[0], x[:, self._parts[p]]) for p in self._others)
-        part = x.new_empty(mixing.n_rows, self._width(self._wire.rank))
-        part[self._tokens[self._wire.rank]] = x[:, self._parts[self._wire.rank]]
-        for process, receive in self._rows.items():
-            (part[self._tokens[process]],) = receive()
-        mixed = means.gossip(part, mixing, differences=self._differences)
-        sums = {p: mixed[rows if self._differences else [0]] for p, rows in self._tokens.items()}
-        # all-gather: assemble the result from the sums of all processes
-        sent += sum(send(wire, p, tags[1], sums[p]) for p in self._others)
-        out = torch.empty_like(x)
-        out[:, self._parts[self._wire.rank]] = sums[wire.rank]
-        for process, receive in self._sums.items():
-            (out[:, self._parts[process]],) = receive()
-        return out, sent
-
-    def _width(self, process: int) -> int:
-        part = self._parts[process]
-        return part.stop - part.start
-
-
-class GroupAllReduces:
-    """The all-reduces of all groups that have a model in this process.
-
-    Args:
-        tokens: The indices of the models of this process, in ascending order.
-        reduces: The indices of each group's models with its all-reduce, in an order that all
-            processes share.
-    """
-
-    def __init__(
-        self, tokens: NDArray[np.int64], reduces: Sequence[tuple[NDArray[np.int64], AllReduce]]
-    ) -> None:
-        self._tokens = tokens
-        self._reduces = reduces
-
-    def __call__(self, x: Tensor, _: tk.Mixing) -> tuple[Tensor, int]:
-        """Return the mean of each model's group, and the bytes that this process has sent."""
-        out = torch.empty_like(x)
-        sent = 0
-        for group, reduce in self._reduces:
-            rows = torch.from_numpy(np.isin(self._tokens, group))
-            out[rows], size = reduce(x[rows], _mean_of(len(group)))
-            sent += size
-        return out, sent
-
-
-_mean_of = functools.lru_cache(maxsize=64)(means.complete_mixing)
 
 
 keep_earlier_names(__name__)

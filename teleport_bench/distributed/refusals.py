@@ -1,0 +1,91 @@
+"""What real nodes refuse: runs and steps whose messages they cannot know in advance."""
+
+from __future__ import annotations
+
+from teleport_bench.algorithms import State
+from teleport_bench.algorithms.declarations import as_declared
+from teleport_bench.core.errors import UserError
+from teleport_bench.distributed.plan import Plan
+from teleport_bench.distributed.tokens import GossipCall
+from teleport_bench.spec.checks import warn_if_undeclared
+from teleport_bench.steps.rehearsal import Doubt, layout_of
+
+
+def check_run(plan: Plan, *, has_own_step: bool) -> None:
+    """Raise UserError unless real nodes can execute a run."""
+    spec, algorithm = plan.spec, plan.run.algorithm
+    if plan.fused and plan.context.exchange:
+        raise UserError(
+            'noise, Byzantine nodes and mixing rules need form = "simple", got "fused": set it'
+        )
+    if plan.fused:
+        warn_if_undeclared(spec.algorithm["name"], algorithm, "supports_outages", 'form = "fused"')
+    if as_declared(algorithm).asynchronous:
+        raise UserError(
+            f"'{spec.algorithm['name']}' is asynchronous, but real nodes exchange their "
+            "messages in common rounds: simulate it, with `teleport-bench run` or tb.run"
+        )
+    if has_own_step and plan.run.fetched_on_return:
+        raise UserError(
+            "a node that returns from an outage fetches the optimiser's state, which a torch "
+            'optimiser keeps to itself: name one, as in optimizer="adamw", or remove away'
+        )
+    if spec.budget:
+        raise UserError(
+            f"the messages of '{spec.algorithm['name']}' depend on its values, but real nodes "
+            "must know them in advance: use `teleport-bench run`"
+        )
+
+
+def check_state(plan: Plan, t: int, state: State) -> None:
+    """Raise UserError unless the next holders expect the state that round t has ended with."""
+    name = plan.spec.algorithm["name"]
+    moving = set(plan.moving(layout_of(state, plan.row.shape[1])))
+    if other := moving ^ set(plan.moving(plan.facts.state(t))):
+        key = min(tensor.name for tensor in other)
+        raise UserError(
+            f"""state["{key}"] of '{name}' after round {t} is """
+            "not as in its rehearsal, but real nodes must know in advance what moves with a "
+            "model: create it in start, and keep its shape"
+        )
+    calls = plan.facts.calls.of(t)
+    if plan.fused and calls.flow and calls.flow.tensors_after(len(calls.gossips) - 1) - {"x"}:
+        raise UserError(
+            f"a step of '{name}' uses the result of its last gossip, which only the next "
+            'holders compute: set supports_outages = False, or form = "simple"'
+        )
+
+
+def unforeseen_calls(plan: Plan, t: int) -> UserError:
+    """Return the error for a step that makes other gossips in round t than its rehearsal."""
+    if error := plan.facts.calls.seen(t + 1).error:
+        return UserError(
+            f"algorithm '{plan.spec.algorithm['name']}' {Doubt.FAILS.value} ({error}), but "
+            "real nodes must know its messages in advance: make it work for any values"
+        )
+    return UserError(
+        f"algorithm '{plan.spec.algorithm['name']}' mixes more or less often than "
+        f"{len(plan.gossips(t))} times in round {t}: the mixes of a round must not depend on "
+        "data, except through senders="
+    )
+
+
+def check_call(plan: Plan, t: int, number: int, call: GossipCall) -> None:
+    """Raise UserError unless a step's gossip is the one whose messages are expected."""
+    gossips = plan.gossips(t)
+    expected = gossips[number - 1]
+    name = plan.spec.algorithm["name"]
+    width = plan.vector(expected).shape[1]
+    if call.own.shape[1] != width or (call.senders is None) != (expected.senders is None):
+        raise UserError(
+            f"gossip {number} of '{name}' in round {t} has another width or use of senders= "
+            "than in its rehearsal, but real nodes must know both in advance: select a fixed "
+            "number of entries, as topk does"
+        )
+    is_plain = expected.width is None and expected.senders is None and not expected.is_mean
+    if plan.fused and number == len(gossips) and not (is_plain and call.result == "mix"):
+        what = f"r.{call.result}" if is_plain else "another gossip than that of all models"
+        raise UserError(
+            f"a step of '{name}' ends with {what}, which the next holders cannot compute: set "
+            'supports_outages = False, or form = "simple"'
+        )
