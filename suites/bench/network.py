@@ -3,6 +3,7 @@
     python suites/bench/network.py                    # delayed messages: four minutes, no root
     sudo python suites/bench/network.py --namespaces  # TCP between network namespaces: four minutes
     sudo python suites/bench/network.py --unequal     # TCP over unequal links: three minutes
+    sudo python suites/bench/network.py --overlap     # TCP, methods that overlap: four minutes
     python suites/bench/network.py --report           # the stored measurements, with today's clock
 
 Every node is a thread or a process, and makes the rounds of `teleport-bench launch`. In place of a
@@ -10,9 +11,10 @@ gradient it pauses for the time of the model. A message is delayed until a link 
 have delivered it. With --namespaces, messages are TCP packets, delayed by a program that connects a
 TUN device of each node, since not every kernel has netem. With --unequal, no program of ours is in
 their way: the nodes hang on a bridge, and the kernel limits each direction of their links with a
-token bucket. Nothing leaves the machine.
+token bucket. --overlap uses the first for its latencies, and the second for its bandwidths. Nothing
+leaves the machine.
 
-Writes OUT/held.json, OUT/namespaces.json or OUT/unequal.json, and tables and figures of all.
+Writes OUT/held.json, namespaces.json, unequal.json or overlap.json, and tables and figures of all.
 """
 
 from __future__ import annotations
@@ -27,16 +29,18 @@ import json
 import multiprocessing
 import os
 import select
+import statistics
 import struct
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -62,6 +66,12 @@ DOWNLOAD = [2e6, 1e6, 2e6, 4e6, 1e6, 0.5e6, 4e6, 1e6]
 BUFFER = 0.1
 """The seconds of traffic that wait at such a link before it drops packets."""
 
+COMPUTE, LATENCY, RATE = 0.05, 0.1, 1e6
+"""In the cases of overlap: the seconds of a gradient and of a link, or its bytes per second."""
+
+REPEATS = 3
+"""These cases report the median of so many runs."""
+
 
 @dataclass(frozen=True)
 class Case:
@@ -71,9 +81,12 @@ class Case:
     run: dict[str, Any]
     network: dict[str, Any] = field(default_factory=dict)
     parameters: int = PARAMETERS
+    label: str = ""
 
     @property
     def name(self) -> str:
+        if self.label:
+            return self.label
         active = self.run.get("active")
         what = f"TELEPORTATION, k = {active}" if active else f"D-SGD, {self.spec.topology['name']}"
         return what + (", momentum travels" if self.run.get("momentum") else "")
@@ -85,7 +98,7 @@ class Case:
         return tb.RunSpec(**({"problem": problem} | shared | self.run))
 
     def on(self, **network: Any) -> tb.Network:
-        default = {} if "upload" in self.network else {"transmission": 0.0}
+        default = {} if self.network.keys() & {"upload", "latency"} else {"transmission": 0.0}
         return tb.Network(**(default | self.network | network))
 
 
@@ -131,6 +144,31 @@ def unequal_cases() -> list[Case]:
     ]
 
 
+def overlap_cases() -> list[Case]:
+    """Return the cases of overlap, in seconds: where latency decides, and where bandwidth does."""
+    ahead = {"algorithm": "teleportation_ahead", "active": 4}
+    streaming = {"name": "streaming_diloco", "local_steps": 8, "fragments": 2, "delay": 3}
+    runs = [
+        ("D-SGD", DSGD, "simple"),
+        ("TELEPORTATION", teleportation(4), "simple"),
+        ("TELEPORTATION", teleportation(4), "fused"),
+        ("Gradient tracking", {"algorithm": "gradient_tracking"}, "simple"),
+        ("TELEPORTATION, ahead", ahead, "simple"),
+        ("TELEPORTATION, ahead", ahead, "fused"),
+        ("All-reduce SGD", {"algorithm": "allreduce"}, "simple"),
+        ("Streaming DiLoCo", {"algorithm": streaming}, "simple"),
+    ]
+    clock = {"compute": COMPUTE, "overlap": True, "all_reduce": "fastest"}
+    links = [
+        ("latency", {"latency": LATENCY}, PARAMETERS),
+        ("bandwidth", {"upload": RATE, "download": RATE}, 25_000),
+    ]
+    return [
+        Case(group, run | {"rounds": 12}, clock | link | {"form": form}, parameters, label)
+        for (group, link, parameters), (label, run, form) in itertools.product(links, runs)
+    ]
+
+
 Barrier = Callable[[], object]
 
 
@@ -147,8 +185,16 @@ def seconds_of(wire: Wire, case: Case, unit: float, barrier: Barrier) -> tuple[f
         time.sleep(unit * machines.gradient_times(t, nodes.holders(t))[token])
         return x - 0.1 * gradient
 
-    options = {"barrier": barrier} if network.mode == "synchronous" else {}
-    _, nodes = set_up_run(spec, wire, form=network.form, own_step=step, **options)
+    def gradient(*arguments: Tensor) -> Tensor:
+        time.sleep(unit * COMPUTE)
+        return quick_gradient(*arguments)
+
+    if network.overlap:  # as under `launch`: no barriers, and the algorithm's own steps
+        fleet, nodes = set_up_run(spec, wire, form=network.form)
+        quick_gradient, fleet.context.problem.gradient = fleet.context.problem.gradient, gradient
+    else:
+        options = {"barrier": barrier} if network.mode == "synchronous" else {}
+        _, nodes = set_up_run(spec, wire, form=network.form, own_step=step, **options)
     making = nodes.rounds()
     next(making)
     barrier()
@@ -167,8 +213,11 @@ class Lines:
 
     def __init__(self, case: Case, unit: float) -> None:
         network = case.on()
-        assert network.preferred["name"] == "ring"
-        self._near, self._far = unit, unit * network.tau
+        if "latency" in case.network:
+            self._near = self._far = unit * case.network["latency"]
+        else:
+            assert network.preferred["name"] == "ring"
+            self._near, self._far = unit, unit * network.tau
         self._byte = unit * (network.transmission or 0.0) / (4 * PARAMETERS)
         self._free = [0.0] * NODES
 
@@ -245,8 +294,9 @@ def device(node: int, cleanup: contextlib.ExitStack) -> int:
     return tun
 
 
-def connect_unequally(cleanup: contextlib.ExitStack) -> None:
-    """Connect the namespaces of all nodes to a bridge, by links of `UPLOAD` and `DOWNLOAD`."""
+def connect_to_bridge(cleanup: contextlib.ExitStack, case: Case) -> None:
+    """Connect the namespaces of all nodes to a bridge, by links with the bandwidths of a case."""
+    upload, download = (np.broadcast_to(case.network[way], NODES) for way in ("upload", "download"))
 
     def limit(name: str, rate: float) -> None:
         bucket = f"rate {8 * rate:.0f}bit burst 4000 limit {BUFFER * rate:.0f}"
@@ -260,10 +310,10 @@ def connect_unequally(cleanup: contextlib.ExitStack) -> None:
         with inside(SWITCH):
             call(f"ip link add name {port} type veth peer name {name} netns {name}")
             call(f"ip link set {port} master switch up")
-            limit(port, DOWNLOAD[node])
+            limit(port, download[node])
         with inside(name):
             configure(node, mtu=1500)
-            limit(name, UPLOAD[node])
+            limit(name, upload[node])
 
 
 def relay(devices: list[int], told: Any, unit: float) -> None:
@@ -307,8 +357,9 @@ def live(
         wire.drain()
 
 
-def in_namespaces(chosen: list[Case], unit: float, *, unequal: bool) -> Iterator[float]:
-    """Measure cases with TCP between namespaces: over unequal links, or else through the relay."""
+def in_namespaces(chosen: list[Case], unit: float) -> Generator[float]:
+    """Measure cases with TCP between namespaces: with the first one's bandwidths, or the relay."""
+    is_bridged = "upload" in chosen[0].network
     context: Any = multiprocessing.get_context("fork")
     with contextlib.ExitStack() as cleanup:
 
@@ -321,8 +372,8 @@ def in_namespaces(chosen: list[Case], unit: float, *, unequal: bool) -> Iterator
         for node in range(NODES):
             add_namespace(f"tb{node}", cleanup)
         told, theirs = context.Pipe()
-        if unequal:
-            connect_unequally(cleanup)
+        if is_bridged:
+            connect_to_bridge(cleanup, chosen[0])
         else:
             start(relay, [device(node, cleanup) for node in range(NODES)], theirs, unit)
         nodes, everybody = context.Barrier(NODES), context.Barrier(NODES + 1)
@@ -330,7 +381,7 @@ def in_namespaces(chosen: list[Case], unit: float, *, unequal: bool) -> Iterator
         for rank in range(NODES):
             start(live, rank, chosen, unit, nodes, everybody, results)
         for case in chosen:
-            if not unequal:
+            if not is_bridged:
                 told.send(case)
                 told.recv()
             everybody.wait(120)
@@ -363,6 +414,8 @@ def describe(case: Case) -> dict[str, Any]:
         "form": network.form if case.run.get("active") else "",
         "predicted": predicted(case),
     }
+    if network.overlap:
+        return row | {"without overlap": predicted(case, overlap=False)}
     if network.has_bandwidths:
         return row | {"events": by_events(case)}
     return row | {"without transmission": predicted(case, transmission=None)}
@@ -375,23 +428,27 @@ def undisturbed() -> None:
 
 
 def cases_of(kind: str) -> list[Case]:
-    """Return the cases that are measured as "held", "namespaces" or "unequal"."""
-    return unequal_cases() if kind == "unequal" else cases()
+    """Return the cases that are measured as "held", "namespaces", "unequal" or "overlap"."""
+    return {"unequal": unequal_cases, "overlap": overlap_cases}.get(kind, cases)()
 
 
 def measure(chosen: list[Case], unit: float, kind: str) -> list[dict[str, Any]]:
     """Measure cases one after the other, and return a row for each."""
     undisturbed()
-    again = [chosen[0], *chosen]  # the first case of a process takes longer
-    if kind == "held":
-        times: Iterator[float] = (held(case, unit) for case in again)
-    else:
-        times = in_namespaces(again, unit, unequal=kind == "unequal")
-    next(times)
+    repeats = REPEATS if kind == "overlap" else 1
     rows = []
-    for case, seconds in zip(chosen, times, strict=True):
-        rows.append(describe(case) | {"measured": seconds / unit})
-        print(" ".join(f"{v:.2f}" if isinstance(v, float) else str(v) for v in rows[-1].values()))
+    for _, group in itertools.groupby(chosen, lambda case: "upload" in case.network):
+        on_same_links = list(group)
+        # the first case of a process takes longer
+        again = [on_same_links[0], *(case for case in on_same_links for _ in range(repeats))]
+        times = (held(c, unit) for c in again) if kind == "held" else in_namespaces(again, unit)
+        with contextlib.closing(times):
+            next(times)
+            for case in on_same_links:
+                seconds = statistics.median(itertools.islice(times, repeats))
+                rows.append(describe(case) | {"measured": seconds / unit})
+                print(*(f"{v:.2f}" if isinstance(v, float) else v for v in rows[-1].values()))
+            next(times, None)  # lets the processes end
     return rows
 
 
@@ -408,22 +465,50 @@ def save(out: Path, kind: str, made: dict[str, Any]) -> None:
 def report(out: Path) -> None:
     """Simulate the stored cases with today's clock, and write README.md and the figure."""
     stored = {}
-    for kind in (*KINDS, "unequal"):
+    for kind in (*KINDS, "unequal", "overlap"):
         if (path := out / f"{kind}.json").exists():
             made = stored[kind] = json.loads(path.read_text())
             pairs = zip(made["rows"], cases_of(kind), strict=True)
             made["rows"] = [describe(case) | {"measured": row["measured"]} for row, case in pairs]
             save(out, kind, made)
-    unequal = stored.pop("unequal", None)
+    unequal, overlap = stored.pop("unequal", None), stored.pop("overlap", None)
     parts = [
         "# Simulated time, measured\n",
         "`suites/bench/network.py` makes this page, and describes the method.\n",
     ]
+    if overlap:
+        parts.append(section_of_overlap(overlap))
     if stored:
         parts.append(section_of_equal_links(stored, out))
     if unequal:
         parts.append(section_of_unequal_links(unequal))
     (out / "README.md").write_text("\n".join(parts))
+
+
+def section_of_overlap(made: dict[str, Any]) -> str:
+    """Return the section of the cases of overlap as Markdown."""
+    import pandas as pd
+
+    names = {"group": "what decides", "predicted": "model", "measured": "TCP"}
+    table = pd.DataFrame(made["rows"]).rename(columns=names)
+    table = table[["what decides", "run", "form", "without overlap", "model", "TCP"]]
+    ratios = table["TCP / model"] = table["TCP"] / table["model"]
+    of_dsgd = ratios.groupby(table["what decides"]).transform("first")
+    relative = table["relative to D-SGD"] = ratios / of_dsgd
+    return f"""## Methods that overlap
+
+The seconds of {made["rounds"]} rounds of {NODES} nodes, as the median of {REPEATS} runs. A gradient takes \
+{COMPUTE * 1000:g} ms.
+Either a link has a latency of {LATENCY * 1000:g} ms, or each node sends and receives {RATE / 1e6:g} MB/s and a
+vector has 100 kB. Graphs are rings, and TELEPORTATION has k = 4. Streaming DiLoCo takes 8 steps in
+a round, and uses each of its 2 fragments 3 steps after it was sent.
+
+"model" is what `tb.simulate` computes with `overlap = true` and `all_reduce = "fastest"`. TCP and
+the processes add time to every method, so the last column divides by the ratio of D-SGD. It is at
+most {relative.max():.2f}.
+
+{table.round(2).to_markdown(index=False)}
+"""
 
 
 def section_of_equal_links(stored: dict[str, Any], out: Path) -> str:
@@ -508,6 +593,7 @@ def main() -> None:
     for kind, text in (
         ("namespaces", "TCP instead of held messages"),
         ("unequal", "only the cases on links of unequal bandwidth, with TCP"),
+        ("overlap", "only the methods that overlap, with TCP"),
         ("report", "measure nothing; write the page from the stored measurements"),
     ):
         kinds.add_argument(f"--{kind}", dest="kind", action="store_const", const=kind, help=text)
@@ -516,11 +602,11 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=Path("results/network"))
     options = parser.parse_args()
     kind = options.kind or "held"
-    if kind in ("namespaces", "unequal") and os.geteuid():
+    if kind not in ("held", "report") and os.geteuid():
         sys.exit(f"--{kind} needs root to make network namespaces: use sudo")
     if kind != "report":
         every = cases_of(kind)
-        unit = 1.0 if kind == "unequal" else options.unit
+        unit = 1.0 if kind in ("unequal", "overlap") else options.unit
         rows = measure([every[i] for i in options.cases or range(len(every))], unit, kind)
         if options.cases:
             return
