@@ -62,6 +62,8 @@ def at_the_wire(spec: tb.RunSpec, form: str = "simple") -> Bytes:
         _, nodes = set_up_run(spec, wire, form=form)
         *_, (_, tokens, state) = nodes.rounds()
         assert torch.equal(state["x"], simulated[-1][torch.from_numpy(tokens)])
+        if spec.ending == "average":
+            assert torch.equal(nodes.mean, simulator.recorder.mean)
         return nodes.sent
 
     assert Mailboxes(spec.nodes, count).together(run) == sent.sum(1).tolist()
@@ -82,8 +84,8 @@ def in_the_account(spec: tb.RunSpec, *, fused: bool = False, hops: bool = False)
     sent = np.zeros((spec.nodes + 1, spec.nodes + 1))
     for t in range(spec.rounds):
         costs = account.round(t, fused=fused)
-        last = costs.deferred if t + 1 == spec.rounds else None
-        for stage in (costs.teleport, *costs.stages, last):
+        last = (costs.deferred, *account.ending) if t + 1 == spec.rounds else ()
+        for stage in (costs.teleport, *costs.stages, *last):
             if isinstance(stage, Phase):
                 for hop in account.routes.hops(stage) if account.routes else [stage]:
                     np.add.at(sent, (hop.senders, hop.receivers), hop.sizes)
@@ -123,6 +125,7 @@ def expected(spec: tb.RunSpec, *, fused: bool = False, answer: int | None = None
 
 VARIANTS: dict[str, dict[str, Any]] = {
     "plain": {},
+    "ending": {"ending": "average"},
     "float64": {"precision": "float64"},
     "momentum": {"momentum": 0.9},
     "adamw": {"optimizer": "adamw"},
@@ -165,7 +168,8 @@ def test_every_algorithm_sends_its_account(
     spec = a_run(algorithm, **settings)
     if spec.away and "fragments" in spec.algorithm:  # each must divide among any present nodes
         spec = spec.varied(problem={"name": "quadratic", "dim": spec.algorithm["fragments"] * P})
-    fused = form == "fused" and spec.resolve().algorithm.supports_outages
+    method = spec.resolve().algorithm
+    fused = form == "fused" and (method.supports_outages or method.sends_ahead)
     np.testing.assert_array_equal(at_the_wire(spec, form), expected(spec, fused=fused))
 
 
@@ -198,6 +202,13 @@ OPTIONS: dict[str, dict[str, Any]] = {
 def test_options_change_the_messages_as_in_the_account(name: str, form: str) -> None:
     spec = a_run(**OPTIONS[name])
     np.testing.assert_array_equal(at_the_wire(spec, form), expected(spec, fused=form == "fused"))
+
+
+def test_a_server_first_collects_the_models_for_an_ending_if_they_differ() -> None:
+    spec = a_run({"name": "eager_diloco", "mean_by": "server"}, ending="average")
+    uploads = np.zeros((N, N))
+    uploads[1:, HOST] = VECTOR
+    np.testing.assert_array_equal(at_the_wire(spec), expected(spec) + uploads)
 
 
 def test_nodes_that_scaffold_has_not_drawn_keep_their_copy_of_the_server_up_to_date() -> None:

@@ -1,0 +1,76 @@
+"""Real nodes run every synchronous entry of the leaderboard, with the results of the simulator."""
+
+from __future__ import annotations
+
+import copy
+
+import pytest
+import torch
+
+import teleport_bench as tb
+from teleport_bench import native
+from teleport_bench.benchmark.entries import baselines
+from teleport_bench.benchmark.tasks import all_tasks
+from teleport_bench.distributed import runs
+from teleport_bench.engine.fleet import Fleet
+
+NODES, ROUNDS, WIDTH, MAX_STEPS = 4, 3, 12, 4
+COUNTS_OF_NODES = ("active", "algorithm.sampled", "algorithm.group_size", "algorithm.clique_size")
+
+
+def entries():
+    for task in all_tasks().values():
+        for entry in baselines(task):
+            if not tb.ALGORITHMS[entry.method].component.asynchronous:
+                yield pytest.param(task, entry, id=f"{task.name}-{entry.key}")
+
+
+def tiny_spec(task, entry):
+    """Return the entry's run with few nodes, rounds and local steps, on a small quadratic."""
+    settings = copy.deepcopy(task.source["run"]) | {"algorithm": {"name": entry.method}}
+    for key, value in (entry.fixed | entry.settings).items():
+        if key in COUNTS_OF_NODES and isinstance(value, int):
+            value = NODES if value >= task.source["run"]["nodes"] else min(value, NODES - 2)
+        *path, name = key.split(".")
+        table = settings
+        for part in path:
+            if isinstance(table[part], str):
+                table[part] = {"name": table[part]}
+            table = table[part]
+        table[name] = min(value, MAX_STEPS) if name == "local_steps" else value
+    settings.pop("metrics", None)
+    settings |= {"nodes": NODES, "rounds": ROUNDS, "eval_every": 2, "schedule": "cosine"}
+    # a step size that suits the task's own problem might diverge on this one
+    settings |= {"problem": {"name": "quadratic", "dim": WIDTH}, "lr": min(settings["lr"], 0.01)}
+    return tb.RunSpec(**settings)
+
+
+@pytest.mark.parametrize(("task", "entry"), [*entries()])
+def test_an_entry_runs_as_it_was_ranked(task, entry, together, monkeypatch):
+    spec = tiny_spec(task, entry)
+    form = task.source["network"]["form"]
+    compiled = native.available()
+    simulator = Fleet([spec], compiled=compiled)
+    (simulated,) = simulator.advance()
+    all_nodes = []
+
+    def set_up(*arguments, original=runs.set_up_run, **options):
+        fleet, nodes = original(*arguments, **options)
+        all_nodes.append(nodes)
+        return fleet, nodes
+
+    monkeypatch.setattr(runs, "set_up_run", set_up)
+    results = together(lambda wire: runs.execute(spec, wire, compiled=compiled, form=form), NODES)
+    ((_, outcome),) = results[0].outcomes
+    assert outcome.diverged_at is None
+    assert outcome.curves == simulated.curves
+    if spec.ending == "average":
+        assert all(torch.equal(nodes.mean, simulator.recorder.mean) for nodes in all_nodes)
+    algorithm = spec.resolve().algorithm
+    # test_payload.py has the bytes of a server, of hops, and of compressed all-reduces
+    is_reduced = algorithm.communication == "all_reduce" and algorithm.compressor
+    if not (
+        algorithm.communication == "server" or algorithm.physical_graph(NODES, 0) or is_reduced
+    ):
+        network = tb.Network(form=results[0].network.form)
+        assert results[0].network.bytes_sent == tb.simulate(spec, network).total_bytes[-1]
