@@ -497,9 +497,11 @@ def section_of_overlap(made: dict[str, Any]) -> str:
     relative = table["relative to D-SGD"] = ratios / of_dsgd
     return f"""## Methods that overlap
 
-The seconds of {made["rounds"]} rounds of {NODES} nodes, as the median of {REPEATS} runs. A gradient takes \
+The seconds of {made["rounds"]} rounds of {NODES} nodes, as the median of {REPEATS}
+runs. A gradient takes \
 {COMPUTE * 1000:g} ms.
-Either a link has a latency of {LATENCY * 1000:g} ms, or each node sends and receives {RATE / 1e6:g} MB/s and a
+Either a link has a latency of {LATENCY * 1000:g} ms, or each node sends and receives
+{RATE / 1e6:g} MB/s and a
 vector has 100 kB. Graphs are rings, and TELEPORTATION has k = 4. Streaming DiLoCo takes 8 steps in
 a round, and uses each of its 2 fragments 3 steps after it was sent.
 

@@ -79,18 +79,18 @@ def register(step, **attributes):
     tb.ALGORITHMS.register("own")(type("Own", (tb.Algorithm,), declared | attributes))
 
 
-def two_gossips(self, state, r):
+def two_gossips(_, state, r):
     x = state["x"]
     first, second = r.mix(x), r.mix(-0.1 * r.gradient(x))
     return {"x": first + second}
 
 
-def gossips_in_a_row(self, state, r):
+def gossips_in_a_row(_, state, r):
     twice = r.mix(r.combine((1, r.mix(state["x"]))))
     return {"x": twice - 0.1 * r.gradient(state["x"])}
 
 
-def stale_mean(self, state, r):
+def stale_mean(_, state, r):
     x = state["x"]
     g = r.gradient(x)
     return {"x": x - 0.1 * state.get("mean", g), "mean": r.mean(g)}
@@ -143,7 +143,7 @@ def test_all_phases_of_an_exchange_pass_during_a_gradient(
     assert together(held, N) == together(lambda wire: train(wire, 3, algorithm=algorithm), N)
 
 
-def own_ahead(self, state, r):
+def own_ahead(_, state, r):
     state = r.fetch(state)
     return {"x": r.mix(state["x"], r.gradient(state.get("z", state["x"]))), "z": state["x"]}
 
@@ -216,7 +216,7 @@ def a_spec(algorithm, **settings):
     return tb.RunSpec(algorithm=algorithm, **shared | settings)
 
 
-def changes_in_place(self, state, r):
+def changes_in_place(_, state, r):
     y = r.sgd_step(state["x"], r.gradient(state["x"]), None)
     mixed = r.mix(y)
     again = r.mix(r.combine((0.5, mixed), (0.5, y)))
@@ -226,9 +226,9 @@ def changes_in_place(self, state, r):
     return {"x": again + 0.01 * view.sum(1, keepdim=True)}
 
 
-def long_chains(self, state, r):
+def long_chains(_, state, r):
     x = r.sgd_mix(state["x"], r.gradient(state["x"]), None)
-    for _ in range(40):
+    for _i in range(40):
         x = r.combine((1, x), (0.1, r.differences(state["x"])), (0.1, r.differences(x)))
     return {"x": x}
 
@@ -269,7 +269,7 @@ def test_every_way_to_read_a_pending_tensor_gets_its_values(use):
 
 
 def test_results_that_nothing_needs_do_not_pile_up(together):
-    def step(self, state, r):
+    def step(_, state, r):
         x = r.sgd_step(state["x"], r.gradient(state["x"]), None)
         return {"x": x, "sum": r.combine((1, state.get("sum", x)), (1, r.mix(x)))}
 
