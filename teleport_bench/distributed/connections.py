@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import numbers
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
@@ -13,12 +15,16 @@ import torch.distributed as dist
 from torch import Tensor
 
 from teleport_bench.core.errors import UserError
+from teleport_bench.distributed.silence import Watch
 
 Wait = Callable[[], None]
 """A function that blocks until a message has arrived, and raises PeerError if it cannot arrive."""
 
 SILENCE = 1800.0
 """Seconds to wait for a message from a live process. A process that exits is noticed at once."""
+
+FOREVER = 1e8
+"""The seconds, three years, that stand for any longer limit, which clocks might not hold."""
 
 KEPT_ROUNDS = 2
 """The number of rounds whose sent messages a process keeps without waiting for their delivery.
@@ -75,7 +81,7 @@ class TorchWire:
     """The connections of one process to all others, over torch.distributed.
 
     If the receiver is already waiting when a message is sent, it arrives after one latency of the
-    link. Otherwise it takes three.
+    link. Otherwise it takes three. Several threads may send, receive and wait at the same time.
 
     Args:
         group: A process group that can send CPU tensors (gloo); None for the default group.
@@ -86,42 +92,67 @@ class TorchWire:
         self.rank = dist.get_rank(group)
         self.size = dist.get_world_size(group)
         self._owns_group = False
-        self._sent: deque[list[tuple[Any, int]]] = deque([[]])
-        """The sends with their receivers, for each round that had any; the last is this round."""
+        self._connecting = SILENCE
+        self._timeout = datetime.timedelta(0)  # to torch, this means the limit of the group
+        self._watch: Watch | None = None
+        self._sent: deque[list[_Send]] = deque([[]])
+        """The sends of each round that had any; the last is this round."""
+        self._changing = threading.Lock()
+        """Guards `_sent`. Nobody waits for a message while holding it."""
+        self._releasing = threading.Lock()
+        """Held while waiting for sends, so that `drain` also covers those of another thread."""
+        self._blocks = threading.local()
+        """Its `sends` are those of the calling thread's `delivering` block, if it is in one."""
 
     @classmethod
-    def connect(cls, seconds: float = SILENCE) -> TorchWire:
+    def connect(cls, seconds: float = SILENCE, silence: float | None = None) -> TorchWire:
         """Make new connections among all processes of the default group, which all must call it.
 
         Args:
-            seconds: How long to wait for the other processes, and later for each message.
+            seconds: How long to wait for the other processes.
+            silence: How long to wait for each message; by default `seconds`. Long before that, one
+                process prints a line that names the silent one.
 
         Returns:
             Connections that share no messages with the default group, or with other wires.
+
+        Raises:
+            UserError: If a limit is not a positive number.
         """
+        silence = checked_seconds("silence", seconds if silence is None else silence)
+        seconds = checked_seconds("seconds", seconds)
         wire = cls(_new_group(seconds))
         wire._owns_group = True
+        wire._connecting = max(seconds, silence)
+        wire._timeout = datetime.timedelta(seconds=max(silence, 0.001))
+        wire._watch = Watch(_new_group(seconds), silence)
         return wire
 
     def send(self, to: int, tag: int, message: Tensor) -> None:
-        with _errors_of_peer(to):
+        with self._errors_of(to):
             work = dist.isend(message, group=self.group, group_dst=to, tag=tag)
-        self._sent[-1].append((work, to))
+        with self._changing:
+            block = getattr(self._blocks, "sends", None)
+            (self._sent[-1] if block is None else block).append((work, to))
 
     def receive(self, source: int, tag: int, out: Tensor) -> Wait:
-        with _errors_of_peer(source):
-            work: Any = dist.irecv(out, group=self.group, group_src=source, tag=tag)
+        with self._errors_of(source):
+            pending = [dist.irecv(out, group=self.group, group_src=source, tag=tag)]
+        turn = threading.Lock()
 
         def wait() -> None:
-            with _errors_of_peer(source):
-                work.wait()
+            with turn:  # to gloo, a second wait would be one for a second message
+                if pending:
+                    self._wait(pending[0], source)
+                    pending.clear()
 
         return wait
 
     def renew(self) -> None:
         self.drain()
-        group = _new_group(SILENCE)  # once it exists, no process uses the earlier one
-        self.disconnect()
+        group = _new_group(self._connecting)  # once it exists, no process uses the earlier one
+        if self._owns_group:
+            _destroy(self.group)
         self.group = group
         self._owns_group = True
 
@@ -136,46 +167,79 @@ class TorchWire:
 
     @contextlib.contextmanager
     def delivering(self) -> Iterator[None]:
-        """Wait at the end of a block until the messages that it has sent have arrived."""
-        earlier, self._sent = self._sent, deque([[]])
+        """Wait at the end of a block until the messages that its thread has sent have arrived."""
+        outer = getattr(self._blocks, "sends", None)
+        sends: deque[_Send] = deque()
+        self._blocks.sends = sends
         try:
             yield
-            self.drain()
+            while sends:
+                self._wait(*sends.popleft())
         finally:
-            earlier[-1].extend(sent for sends in self._sent for sent in sends)
-            self._sent = earlier
+            self._blocks.sends = outer
+            with self._changing:
+                self._sent[-1].extend(sends)
 
     def disconnect(self) -> None:
         """Close the connections, unless they are the user's. No process may need them any more."""
+        if self._watch:
+            self._watch.close()
+            _destroy(self._watch.group)
+            self._watch = None
         if self._owns_group:
             self._owns_group = False
-            with contextlib.suppress(ValueError):  # the script has destroyed all groups itself
-                dist.destroy_process_group(self.group)
+            _destroy(self.group)
 
     def _release(self, kept_rounds: int) -> None:
         """Wait for the sends of all but some last rounds, and begin a new round."""
-        self._sent.append([])
-        while len(self._sent) > kept_rounds + 1:
-            for work, to in self._sent.popleft():
-                with _errors_of_peer(to):
-                    work.wait()
+        with self._releasing:
+            due: list[_Send] = []
+            with self._changing:
+                self._sent.append([])
+                while len(self._sent) > kept_rounds + 1:
+                    due += self._sent.popleft()
+            for work, to in due:
+                self._wait(work, to)
+
+    def _wait(self, work: Any, peer: int) -> None:
+        """Wait for a send or a receive."""
+        watched = self._watch.waiting_for(peer) if self._watch else contextlib.nullcontext()
+        with self._errors_of(peer), watched:
+            work.wait(self._timeout)
+
+    @contextlib.contextmanager
+    def _errors_of(self, peer: int) -> Iterator[None]:
+        """Turn an error of torch.distributed into one that names the process that caused it."""
+        try:
+            yield
+        except RuntimeError as error:
+            if self._watch and self._watch.failure:
+                raise PeerError(self._watch.failure) from None
+            reason = str(error).rpartition("] ")[2].partition(". ")[0]
+            raise PeerError(
+                f"process {peer} has stopped, or did not answer in time ({reason:.200}): see its "
+                "last output, and run the command again"
+            ) from error
+
+
+_Send = tuple[Any, int]
+"""The handle of a message that may be on its way, and its receiver."""
+
+
+def checked_seconds(name: str, seconds: float) -> float:
+    """Return a limit on waiting, at most `FOREVER`. Raises UserError unless it is positive."""
+    if not isinstance(seconds, numbers.Real) or not seconds > 0:
+        raise UserError(f"{name} must be a positive number of seconds, such as 60, got {seconds!r}")
+    return min(float(seconds), FOREVER)
 
 
 def _new_group(seconds: float) -> Any:
     return dist.new_group(backend="gloo", timeout=datetime.timedelta(seconds=seconds))
 
 
-@contextlib.contextmanager
-def _errors_of_peer(peer: int) -> Iterator[None]:
-    """Turn an error of torch.distributed into one that names the process at the other end."""
-    try:
-        yield
-    except RuntimeError as error:
-        reason = str(error).rpartition("] ")[2].partition(". ")[0]
-        raise PeerError(
-            f"process {peer} has stopped, or did not answer in time ({reason:.200}): see its last "
-            "output, and run the command again"
-        ) from error
+def _destroy(group: Any) -> None:
+    with contextlib.suppress(ValueError):  # the script has destroyed all groups itself
+        dist.destroy_process_group(group)
 
 
 def send(wire: Wire, to: int, tag: int, *tensors: Tensor) -> int:

@@ -5,22 +5,21 @@ from __future__ import annotations
 import contextlib
 import datetime
 import ipaddress
-import json
 import os
 import socket
 import struct
+import sys
 import time
-import uuid
 from dataclasses import dataclass, replace
 from typing import Any
 
 import torch.distributed as dist
 
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.errors import UserError, counted
-from teleport_bench.distributed.collectives import first_to_differ
+from teleport_bench.core.errors import UserError
 from teleport_bench.distributed.connections import SILENCE as SILENCE
-from teleport_bench.distributed.connections import PeerError, TorchWire
+from teleport_bench.distributed.connections import PeerError, TorchWire, checked_seconds
+from teleport_bench.distributed.meeting import meet
 
 CONNECTING = 20.0
 """Seconds to wait for the connections to be set up, once all processes have shown up."""
@@ -99,8 +98,9 @@ class Rendezvous:
             self._wait_for_store(patience)
         if os.name == "nt":
             options["use_libuv"] = False  # torch for Windows is built without it
-        seconds = datetime.timedelta(seconds=patience)
-        store = c10d.TCPStore(self.host, port, timeout=seconds, wait_for_workers=False, **options)
+        seconds = datetime.timedelta(seconds=max(patience, CONNECTING))
+        options |= {"timeout": seconds, "wait_for_workers": False}
+        store = c10d.TCPStore(self.host, port, **options)
         return replace(self, port=port), c10d.PrefixStore("nodes", store)
 
     def _listen(self) -> socket.socket:
@@ -131,18 +131,22 @@ class Rendezvous:
                     continue
                 raise PeerError(
                     f"process 0 did not answer at {self.host}:{self.port} within {patience:g} s "
-                    f"({error.strerror or error}): start it; if it runs, start its torchrun with "
-                    "the option --local-addr and an address that this machine can reach"
-                ) from error
+                    f"({error.strerror or error}): start all processes together, or allow more "
+                    "`patience`; if it runs, start its torchrun with the option --local-addr and "
+                    "an address that this machine can reach"
+                ) from None
             return
 
-    def join(self, store: Any, settings: str, patience: float = PATIENCE) -> tuple[TorchWire, Any]:
+    def join(
+        self, store: Any, settings: str, patience: float = PATIENCE, silence: float = SILENCE
+    ) -> tuple[TorchWire, Any]:
         """Wait for all processes, and connect each pair of them.
 
         Args:
             store: The key-value store of torch.distributed that all processes share, from `open`.
             settings: A digest of everything that the processes must agree on.
             patience: Seconds to wait for missing processes.
+            silence: Seconds to wait for each message.
 
         Returns:
             The connections, and a view of the store with a fresh key prefix. The prefix hides keys
@@ -152,7 +156,13 @@ class Rendezvous:
             PeerError: If a process is missing or cannot be reached.
             UserError: If a process has different settings.
         """
-        shared, greetings = self._meet(store, settings, patience)
+        try:
+            greeting = {"settings": settings, "ends": self._connection_addresses()}
+        except OSError:
+            raise PeerError(
+                f"process 0 has ended before process {self.rank} started: see its last output"
+            ) from None
+        shared, greetings = meet(store, self.rank, self.size, greeting, patience)
         for i, other in enumerate(greetings):
             if other["settings"] != settings:
                 raise UserError(
@@ -171,6 +181,7 @@ class Rendezvous:
                 world_size=self.size,
                 timeout=datetime.timedelta(seconds=CONNECTING),
             )
+            wire = TorchWire.connect(max(patience, CONNECTING), silence)
         except RuntimeError as error:
             raise PeerError(
                 f"process {self.rank} and others cannot reach each other (its address is "
@@ -178,44 +189,7 @@ class Rendezvous:
                 "set GLOO_SOCKET_IFNAME on each machine to the interface that the others can "
                 "reach, and allow their connections in firewalls"
             ) from error
-        return TorchWire.connect(), shared
-
-    def _meet(self, store: Any, settings: str, patience: float) -> tuple[Any, list[dict[str, Any]]]:
-        """Wait for all processes; return a store for this start, and each process's greeting.
-
-        torchrun may keep one store across restarts, and each machine counts restarts separately, so
-        stale keys cannot be recognised by a counter. Instead every process announces a fresh random
-        name, and process 0 answers it with the key prefix of the present start.
-        """
-        name = uuid.uuid4().hex
-        deadline = time.monotonic() + patience
-        store.set(f"came/{self.rank}", name)
-        # The other processes wait until process 0 has answered their name with the key prefix.
-        while self.rank and not store.check([f"start/{name}"]):
-            if time.monotonic() > deadline:
-                raise PeerError(f"process 0 did not start within {patience:g} s: start it")
-            time.sleep(0.02)
-        start = store.get(f"start/{name}").decode() if self.rank else name
-        shared = c10d.PrefixStore(start, store)
-        greeting = {"settings": settings, "ends": self._connection_addresses()}
-        shared.set(f"process/{self.rank}", json.dumps(greeting))
-        missing = list(range(self.size))
-        # Everybody waits for all greetings. Meanwhile process 0 answers the names of newcomers.
-        while missing := [i for i in missing if not shared.check([f"process/{i}"])]:
-            if time.monotonic() > deadline:
-                listed = ", ".join(map(str, missing[:5])) + (" .." if len(missing) > 5 else "")
-                raise PeerError(
-                    f"{len(missing)} of {counted(self.size, 'process')} (number {listed}) did not "
-                    f"start within {patience:g} s: start all of them, or change the number of "
-                    "processes"
-                )
-            if self.rank == 0:
-                for i in missing:
-                    if store.check([f"came/{i}"]):
-                        announced = store.get(f"came/{i}").decode()
-                        store.set(f"start/{announced}", start)
-            time.sleep(0.02)
-        return shared, [json.loads(shared.get(f"process/{i}")) for i in range(self.size)]
+        return wire, shared
 
     def _connection_addresses(self) -> tuple[str, str]:
         """Return the addresses of both ends of a connection from here to the store."""
@@ -223,7 +197,7 @@ class Rendezvous:
             return connection.getsockname()[0], connection.getpeername()[0]
 
 
-def connect_node(settings: str, patience: float) -> TorchWire:
+def connect_node(settings: str, patience: float, silence: float = SILENCE) -> TorchWire:
     """Connect a `tb.Node` with those of the other processes, which all must call it.
 
     A script may have several nodes, and a default process group of its own with any backend.
@@ -231,6 +205,7 @@ def connect_node(settings: str, patience: float) -> TorchWire:
     Args:
         settings: Everything that the processes must agree on.
         patience: Seconds to wait for missing processes.
+        silence: Seconds to wait for each message.
 
     Returns:
         Connections for this node alone.
@@ -239,8 +214,31 @@ def connect_node(settings: str, patience: float) -> TorchWire:
         PeerError: If a process is missing or cannot be reached.
         UserError: If torchrun did not start the script, or a process has different settings.
     """
-    if dist.is_initialized():
-        return _connect_in_default_group(settings, patience)
+    patience = checked_seconds("patience", patience)
+    silence = checked_seconds("silence", silence)
+    connect = _connect_in_default_group if dist.is_initialized() else _connect_by_environment
+    try:
+        return connect(settings, patience, silence)
+    except PeerError as error:
+        _print_without_traceback(error)
+        raise
+
+
+def _print_without_traceback(error: PeerError) -> None:
+    """Let Python print one line if this error ends the script, since no line of it is at fault."""
+    earlier = sys.excepthook
+
+    def hook(kind: type[BaseException], raised: BaseException, traceback: Any) -> None:
+        if raised is error:
+            print(f"teleport-bench: {error}", file=sys.stderr)
+        else:
+            earlier(kind, raised, traceback)
+
+    sys.excepthook = hook
+
+
+def _connect_by_environment(settings: str, patience: float, silence: float) -> TorchWire:
+    """Connect the processes that torchrun's variables describe."""
     world = Rendezvous.of_environment()
     if world is None:
         raise UserError(
@@ -250,32 +248,36 @@ def connect_node(settings: str, patience: float) -> TorchWire:
     if world not in _OPENED:
         _OPENED[world] = world.open(patience)
     opened, store = _OPENED[world]
-    return opened.join(store, settings, patience)[0]
+    return opened.join(store, settings, patience, silence)[0]
 
 
 _OPENED: dict[Rendezvous, tuple[Rendezvous, Any]] = {}
 """The stores of this script's nodes. A store keeps its port even after `destroy_process_group`."""
 
 
-def _connect_in_default_group(settings: str, patience: float) -> TorchWire:
+def _connect_in_default_group(settings: str, patience: float, silence: float) -> TorchWire:
     """Connect processes that already know each other."""
+    rank = dist.get_rank()
+    store = c10d.PrefixStore("tb.Node", c10d.group.WORLD.get_group_store())
     try:
-        greeting = TorchWire.connect(patience)
+        _, greetings = meet(store, rank, dist.get_world_size(), settings, patience)
+    except PeerError as error:
+        raise PeerError(
+            f"tb.Node could not connect to all others within {patience:g} s, since {error}; make "
+            "each tb.Node in all processes and in the same order"
+        ) from None
+    for i, other in enumerate(greetings):
+        if other != greetings[0]:
+            raise UserError(
+                f"processes 0 and {i} pass different settings to tb.Node: pass the same in all"
+            )
+    try:
+        return TorchWire.connect(max(patience, CONNECTING), silence)
     except RuntimeError as error:
         raise PeerError(
-            f"process {dist.get_rank()} could not connect to all others within {patience:g} s: "
-            "make each tb.Node in all processes and in the same order, or pass more `patience`; on "
-            "several machines, set GLOO_SOCKET_IFNAME to the interface that the others can reach"
+            f"process {rank} and others cannot reach each other: set GLOO_SOCKET_IFNAME on each "
+            "machine to the interface that the others can reach"
         ) from error
-    other = first_to_differ(greeting, [settings.encode()])
-    greeting.drain()
-    if other:
-        raise UserError(
-            f"processes 0 and {other} pass different settings to tb.Node: pass the same in all"
-        )
-    wire = TorchWire.connect()  # whose messages may take longer than the greeting
-    greeting.disconnect()
-    return wire
 
 
 def _address(rank: int, ends: list[tuple[str, str]]) -> str:

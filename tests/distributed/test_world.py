@@ -11,6 +11,7 @@ import pytest
 
 from teleport_bench.core.errors import UserError
 from teleport_bench.distributed.connections import PeerError
+from teleport_bench.distributed.meeting import meet
 from teleport_bench.distributed.rendezvous import Rendezvous, _address
 
 
@@ -80,10 +81,10 @@ def test_restarted_processes_only_connect_with_each_other() -> None:
     for other, found in others:
         with ThreadPoolExecutor() as pool:
             calls = [(first, store, "0"), (other, found, "1")]
-            starts = [pool.submit(world._meet, s, settings, 20) for world, s, settings in calls]
+            starts = [pool.submit(meet, s, world.rank, 2, name, 20) for world, s, name in calls]
             (ours, said), (theirs, also) = (start.result() for start in starts)
         assert said == also
-        assert [one["settings"] for one in said] == ["0", "1"]
+        assert said == ["0", "1"]
         ours.set("run", str(len(met)))
         assert theirs.get("run") == str(len(met)).encode()
         met.append(ours)
