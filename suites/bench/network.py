@@ -268,7 +268,7 @@ def connect_unequally(cleanup: contextlib.ExitStack) -> None:
 
 def relay(devices: list[int], told: Any, unit: float) -> None:
     """Carry packets from device to device, each when it is due. told: a pipe that sends each
-    case, and None at the end."""
+    case, or a function like `Lines`, and None at the end."""
     lines: Lines | None = None
     waiting: list[tuple[float, int, int, bytes]] = []
     number = itertools.count()
@@ -278,7 +278,7 @@ def relay(devices: list[int], told: Any, unit: float) -> None:
             if ready is told:
                 if (case := told.recv()) is None:
                     return
-                lines = Lines(case, unit)
+                lines = case if callable(case) else Lines(case, unit)
                 told.send(None)
                 continue
             packet, now = os.read(ready, 65536), time.monotonic()
