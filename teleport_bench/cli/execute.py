@@ -1,11 +1,9 @@
-"""The commands `run`, `tune` and `launch`: execute runs of suites, then write their reports."""
+"""The commands `run` and `tune`: execute runs of suites, then write their reports."""
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import hashlib
-import json
 import os
 import re
 import signal
@@ -24,7 +22,6 @@ from teleport_bench.core import trace
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.files import path_from, write_atomically
-from teleport_bench.distributed.rendezvous import Rendezvous
 from teleport_bench.execution.device import pick_device
 from teleport_bench.execution.executors.choice import ExecutorChoice
 from teleport_bench.execution.kept import MODELS_FOLDER, count_unkept
@@ -34,14 +31,13 @@ from teleport_bench.execution.status import phase_counts
 from teleport_bench.execution.suites import run_suite
 from teleport_bench.execution.work_units import Executor, Setup
 from teleport_bench.record import Store
-from teleport_bench.record.provenance import code as present_code
 from teleport_bench.report.table_checks import check_tables
 from teleport_bench.suite.catalog import TOO_LARGE_FOR_GROUPS
 from teleport_bench.suite.checks import TUNED_SETTINGS
 from teleport_bench.suite.keys import Scale
 from teleport_bench.suite.mistakes import SuiteError
 from teleport_bench.suite.styles import given_style
-from teleport_bench.suite.suite import Suite, is_built_in, suite_name, to_json
+from teleport_bench.suite.suite import Suite, is_built_in, suite_name
 
 Build = Callable[[Meter, Setup], Executor]
 """A function that creates an executor, in place of the one that `--executor` names."""
@@ -189,6 +185,8 @@ def execute_suite(
     suite: Suite,
     build: Build | None = None,
     shown: Collection[str] | None = None,
+    *,
+    is_derived: bool = False,
 ) -> int:
     """Execute a suite's runs, and write its report.
 
@@ -199,6 +197,7 @@ def execute_suite(
         suite: The suite.
         build: Creates the executor; by default `--executor` chooses it.
         shown: The names of the tables to print; by default the main result.
+        is_derived: Whether the suite was made from the named one, whose file does not describe it.
 
     Returns:
         The exit code.
@@ -215,7 +214,7 @@ def execute_suite(
         warn(note)
     if not (options.rerun or options.update):
         suite = with_stored_candidates(suite, folder)
-    if not is_built_in(name):
+    if not (is_derived or is_built_in(name)):
         suite.file = path_from(folder, name)
     for note in suite.notes():
         warn(f"{suite.name}: {note}")
@@ -307,69 +306,6 @@ def _profiled(path: Path | None) -> Iterator[None]:
             recording.write(path)
             truncation = f", the first {trace.MAX_EVENTS:,} spans" if recording.dropped else ""
             print(f"trace: {path}{truncation}", file=sys.stderr)
-
-
-def launch(options: argparse.Namespace) -> int:
-    """Execute a suite's runs on real nodes in several processes, then write its report.
-
-    Without torchrun, this process starts the others.
-
-    Args:
-        options: The parsed command line.
-
-    Returns:
-        The exit code.
-
-    Raises:
-        UserError: If the options name several suites, or an unusable number of processes.
-    """
-    from teleport_bench.distributed.executor import NodesExecutor, serve
-
-    chosen = suites_of(options)
-    if len(chosen) > 1:
-        raise UserError(
-            f"launch runs one suite, but {options.suite} is a folder of {len(chosen)}: choose one "
-            "of them"
-        )
-    name, scale = chosen[0]
-    suite = Suite.load(name, options.overrides, scale)
-    world = _find_world(options, suite)
-    # The processes compare this digest, to be sure that they run the same suite and code.
-    common = json.dumps([options.form, to_json(suite), present_code().get("sources")])
-    settings = hashlib.sha256(common.encode()).hexdigest()
-    if world.rank:
-        setup_of(options).apply()
-        serve(world, settings, options.patience)
-        return OK
-
-    def build(meter: Meter, setup: Setup) -> NodesExecutor:
-        return NodesExecutor(meter, world, setup, settings, options.form, options.patience)
-
-    return run(options, build)
-
-
-def _find_world(options: argparse.Namespace, suite: Suite) -> Rendezvous:
-    """Return this process's rank and the number of processes, from torchrun or --processes."""
-    world = Rendezvous.of_environment()
-    requested = options.processes
-    if world is None and not requested:
-        raise UserError(
-            "launch needs a number of processes: add --processes, as in --processes 8, or use "
-            "torchrun"
-        )
-    if world is not None and requested and world.size != requested:
-        raise UserError(
-            f"torchrun has started {counted(world.size, 'process')}, but --processes is "
-            f"{requested}: remove --processes"
-        )
-    world = world or Rendezvous(0, requested)
-    min_nodes = min(run.spec.nodes for run in suite.all_runs())
-    if not 1 <= world.size <= min_nodes:
-        raise UserError(
-            f"{counted(world.size, 'process')} cannot share {counted(min_nodes, 'node')}, since "
-            f"each needs one: use 1 to {min_nodes} processes"
-        )
-    return world
 
 
 MIN_PAUSE = 5.0

@@ -19,6 +19,14 @@ def _number(text: str) -> int | float | str:
     return text
 
 
+def _seconds(text: str) -> float:
+    """Parse a positive number of seconds."""
+    with contextlib.suppress(ValueError):
+        if float(text) > 0:
+            return float(text)
+    raise argparse.ArgumentTypeError(f"expected a positive number of seconds, got {text!r}")
+
+
 def _numbers(text: str) -> list[int | float | str]:
     """Parse numbers that are separated by commas."""
     return [_number(part) for part in text.split(",")]
@@ -143,9 +151,22 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     },
     "--patience": {
         "metavar": "SECONDS",
-        "type": float,
+        "type": _seconds,
         "default": 60.0,
         "help": "seconds to wait for missing processes (default: 60)",
+    },
+    "--silence": {
+        "metavar": "SECONDS",
+        "type": _seconds,
+        "default": 1800.0,
+        "help": "seconds to wait for a message before the run ends (default: 1800); a silent "
+        "process is named much earlier",
+    },
+    "--seconds": {
+        "metavar": "SECONDS",
+        "type": _seconds,
+        "default": 60.0,
+        "help": "about how long to measure (default: 60); more is more exact on slow links",
     },
     "--index": {
         "metavar": "DIR",
@@ -359,12 +380,32 @@ COMMANDS = {
     ),
     "launch": Command(
         help="run a suite on real nodes, which send each other messages",
-        handler="execute.launch",
+        handler="launch.launch",
         options=[
             _suite("as for run"),
-            *_named("--processes", "--form", "--patience"),
+            *_named("--processes", "--form", "--patience", "--silence"),
+            (
+                "--method",
+                ARGUMENTS["--method"]
+                | {
+                    "metavar": "LABEL",
+                    "help": "run only the method with this label, pattern or algorithm, with the "
+                    "settings that `run` has tuned, into DIR/SUITE-real; repeatable",
+                },
+            ),
             *RUN_OPTIONS,
             *SUITE_OPTIONS,
+        ],
+    ),
+    "measure": Command(
+        help="measure real nodes, and write a suite with their network",
+        handler="measure.measure",
+        options=[
+            _suite("as for run; its copy SUITE-measured.toml gets the network"),
+            *_named("--processes"),
+            ("--form", ARGUMENTS["--form"] | {"default": None}),
+            *_named("--seconds", "--patience", "--silence", "--set", "--compile", "--data"),
+            *_named("--scale", "--plugin"),
         ],
     ),
     "tune": Command(
@@ -469,7 +510,10 @@ def build_parser() -> argparse.ArgumentParser:
         deterministic=False,
         slurm_options=False,
     )
-    # So does `rank`.
+    # So do `measure` and `rank`.
+    subparsers.choices["measure"].set_defaults(
+        device="cpu", executor="local", deterministic=False, keep=None, share_frozen=False
+    )
     subparsers.choices["rank"].set_defaults(
         scale="full", watch=False, keep=None, share_frozen=False, tuning_only=False
     )

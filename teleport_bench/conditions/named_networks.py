@@ -60,8 +60,10 @@ They are ordered along the shortest tour."""
 
 SUCCESSOR = {name: f"{name}-v2" for name in NAMED_NETWORKS}
 
-_CLOCK = {"all_reduce": "fastest", "overlap": True, "overhead": OVERHEAD}
-SECOND_VERSIONS = {SUCCESSOR[name]: links | _CLOCK for name, links in NAMED_NETWORKS.items()}
+CLOCK = {"all_reduce": "fastest", "overlap": True, "overhead": OVERHEAD}
+"""The settings of the clock in the newest networks, and in those that `measure` writes."""
+
+SECOND_VERSIONS = {SUCCESSOR[name]: links | CLOCK for name, links in NAMED_NETWORKS.items()}
 SECOND_VERSIONS["regions-v2"] = SECOND_VERSIONS["wide_area-v2"] | {
     "latency": None,
     "regions": [[milliseconds / 2000 for milliseconds in row] for row in ROUND_TRIPS.values()],

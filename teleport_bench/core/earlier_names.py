@@ -35,6 +35,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "analysis.traffic": TRAFFIC,
     "checkpoint": ("record.checkpoint",),
     "cli.console": ("cli",),
+    "cli.execute": ("cli.launch",),
     "cli.report": ("report.table_checks",),
     "cli.run": ("cli.execute",),
     "compressors.base": ("compressors.sign", "compressors.sparse", "compressors.qsgd"),
@@ -69,8 +70,8 @@ MODULES: dict[str, tuple[str, ...]] = {
     "data.own": ("data.in_memory",),
     "data.reading": ("data.tabular.text_files",),
     "data.table": ("data.tabular.columns",),
-    "distributed.execute": ("distributed.executor", "distributed.runs"),
-    "distributed.executor": ("distributed.runs",),
+    "distributed.execute": ("distributed.executor", "distributed.job", "distributed.runs"),
+    "distributed.executor": ("distributed.job", "distributed.runs"),
     "distributed.nodes": ("distributed.process_rounds",),
     "distributed.wire": (
         "distributed.connections",

@@ -1,0 +1,149 @@
+"""The command `launch`: execute a suite, or its best method, on real nodes."""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import json
+from collections.abc import Collection
+
+from teleport_bench.analysis.tune import choose, step_sizes
+from teleport_bench.cli import OK, run_command
+from teleport_bench.cli.execute import Build, checked_setup, execute_suite, run, setup_of, stoppable
+from teleport_bench.cli.parser import suites_of
+from teleport_bench.cli.real_times import RealTime, format_times
+from teleport_bench.conditions.network import Network, is_in_seconds
+from teleport_bench.core.errors import UserError, counted
+from teleport_bench.distributed.executor import NodesExecutor
+from teleport_bench.distributed.job import serve
+from teleport_bench.distributed.rendezvous import Rendezvous
+from teleport_bench.execution.progress import Meter
+from teleport_bench.execution.work_units import Setup
+from teleport_bench.record import Store
+from teleport_bench.record.provenance import code as present_code
+from teleport_bench.suite.expand import PlannedRun
+from teleport_bench.suite.keys import Scale
+from teleport_bench.suite.single_runs import labels_matching, suite_of_runs
+from teleport_bench.suite.suite import Suite, to_json
+
+
+def launch(options: argparse.Namespace) -> int:
+    """Execute a suite's runs on real nodes in several processes, then write its report.
+
+    Without torchrun, this process starts the others.
+
+    Args:
+        options: The parsed command line.
+
+    Returns:
+        The exit code.
+
+    Raises:
+        UserError: If the options name several suites, an unusable number of processes, or a method
+            that the suite lacks or has yet to tune.
+    """
+    name, scale = single_suite(options, "launch")
+    suite = Suite.load(name, options.overrides, scale)
+    world = find_world(options, "launch")
+    labels = labels_matching(suite, options.methods)
+    runs = [each for each in suite.all_runs() if each.label in labels or not labels]
+    min_nodes = min((each.spec.nodes for each in runs), default=world.size)
+    if not 1 <= world.size <= min_nodes:
+        raise UserError(
+            f"{counted(world.size, 'process')} cannot share {counted(min_nodes, 'node')}, since "
+            f"each needs one: use 1 to {min_nodes} processes"
+        )
+    settings = digest_of(suite, options.form)
+    limits = options.patience, options.silence
+    if world.rank:
+        setup_of(options).apply()
+        serve(world, settings, *limits)
+        return OK
+
+    def build(meter: Meter, setup: Setup) -> NodesExecutor:
+        return NodesExecutor(meter, world, setup, settings, options.form, *limits)
+
+    return _launch_methods(options, name, suite, labels, build) if labels else run(options, build)
+
+
+def _launch_methods(
+    options: argparse.Namespace, name: str, suite: Suite, labels: Collection[str], build: Build
+) -> int:
+    """Execute the reported runs of some methods in a folder of their own, and print their times."""
+    options.tuning_only = False
+    setup = checked_setup(options)
+    setup.apply()
+    runs = _tuned_runs(options, name, suite, labels)
+    chosen = suite_of_runs(suite, runs, f"{suite.name}-real")
+    with stoppable():
+        code = execute_suite(options, setup, name, chosen, build, is_derived=True)
+    records = Store(options.out / chosen.name).read()
+    times = []
+    for planned, single in zip(runs, chosen.planned(), strict=True):
+        network = {**suite.spec.network, **planned.network, "links": None}
+        record = records[single.spec.id]
+        if is_in_seconds(network) and record.made.network:
+            times.append(RealTime.of(single.label, record, Network.model_validate(network)))
+    if times:
+        print(f"\n{format_times(times)}")
+    return code
+
+
+def _tuned_runs(
+    options: argparse.Namespace, name: str, suite: Suite, labels: Collection[str]
+) -> list[PlannedRun]:
+    """Return the distinct reported runs of some methods, as the stored trials have tuned them."""
+    from teleport_bench.report.folders import place_of, with_stored_candidates  # loads pandas
+
+    folder, _ = place_of(suite, options.out / suite.name)
+    suite = with_stored_candidates(suite, folder)
+    choices = choose(suite, Store(folder).read())
+    for cell, label, _ in suite.cells():
+        is_tuned = any(trial.cell == cell for trial in suite.tuning)
+        if label not in labels or not is_tuned:
+            continue
+        if cell not in choices:
+            command = run_command(options, name, options.scale, options.overrides)
+            raise UserError(
+                f"{folder} lacks the trials that tune {label}: make them first, with `{command}`"
+            )
+        if not choices[cell].chosen:
+            raise UserError(
+                f"all trials of {label} have diverged or failed: tune it with other values"
+            )
+    reported = suite.reported(step_sizes(choices))
+    return list({each.spec.id: each for each in reported if each.label in labels}.values())
+
+
+def single_suite(options: argparse.Namespace, command: str) -> tuple[str, Scale]:
+    """Return the suite that the command line names, and its scale; refuse a folder of several."""
+    chosen = suites_of(options)
+    if len(chosen) > 1:
+        raise UserError(
+            f"{command} runs one suite, but {options.suite} is a folder of {len(chosen)}: choose "
+            "one of them"
+        )
+    return chosen[0]
+
+
+def digest_of(suite: Suite, purpose: str) -> str:
+    """Return what the processes compare, to be sure that they run the same suite and code."""
+    common = json.dumps([purpose, to_json(suite), present_code().get("sources")])
+    return hashlib.sha256(common.encode()).hexdigest()
+
+
+def find_world(options: argparse.Namespace, command: str) -> Rendezvous:
+    """Return this process's rank and the number of processes, from torchrun or --processes."""
+    world = Rendezvous.of_environment()
+    requested = options.processes
+    if world is None and not requested:
+        raise UserError(
+            f"{command} needs a number of processes: add --processes, as in --processes 8, or use "
+            "torchrun"
+        )
+    if world is not None and requested and world.size != requested:
+        raise UserError(
+            f"torchrun has started {counted(world.size, 'process')}, but --processes is "
+            f"{requested}: remove --processes"
+        )
+    return world or Rendezvous(0, requested)

@@ -1,0 +1,225 @@
+"""The command `measure`: describe the user's nodes as a network, and test it with real rounds."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import time
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+
+from teleport_bench import native
+from teleport_bench.algorithms.declarations import as_declared
+from teleport_bench.cli import OK, measured_files, run_command, warn
+from teleport_bench.cli.execute import setup_of, stoppable
+from teleport_bench.cli.launch import digest_of, find_world, single_suite
+from teleport_bench.cli.real_times import RealTime, format_table, format_times
+from teleport_bench.conditions.network import Network
+from teleport_bench.core.errors import UserError, counted, first_few
+from teleport_bench.core.global_settings import default_settings
+from teleport_bench.core.quantities import format_bandwidth, format_seconds
+from teleport_bench.costs.choice import clock_of
+from teleport_bench.distributed.job import Job, serve
+from teleport_bench.distributed.probes import Measurement
+from teleport_bench.execution.device import pick_engine
+from teleport_bench.execution.fleets import records_of
+from teleport_bench.spec.run import RunSpec
+from teleport_bench.suite.expand import PlannedRun
+from teleport_bench.suite.other_network import without_machines, without_time
+from teleport_bench.suite.suite import Suite, read_source, suite_name
+
+PROBE_SHARE = 0.55
+"""The share of `--seconds` for the probes."""
+
+ROUNDS_SHARE = 0.3
+"""The share for the real rounds. The rest is left for starting the processes and the runs."""
+
+MIN_ROUNDS, MAX_ROUNDS = 2, 100
+"""The real rounds of a method."""
+
+WARM_FROM = 20
+"""A method with so many rounds first makes one that is not timed."""
+
+MAX_BYTES = 10**9
+"""The most that the real rounds and their evaluations send in all, for each node."""
+
+
+def measure(options: argparse.Namespace) -> int:
+    """Measure the nodes, write a suite with their network, and print real against predicted time.
+
+    Without torchrun, this process starts the others.
+
+    Args:
+        options: The parsed command line.
+
+    Returns:
+        The exit code.
+
+    Raises:
+        UserError: If the suite is invalid, or has another number of nodes than there are processes.
+    """
+    name, scale = single_suite(options, "measure")
+    world = find_world(options, "measure")
+    setup = setup_of(options)
+    setup.apply()
+    original, where = read_source(name, options.overrides, scale)
+    source, removed = without_machines(original)
+    if options.form:
+        source["network"]["form"] = options.form
+    suite = Suite.from_source(suite_name(name, scale), without_time(source), where)
+    _check_nodes(suite, world.size)
+    settings = digest_of(suite, "measure")
+    if world.rank:
+        serve(world, settings, options.patience, options.silence)
+        return OK
+
+    files = measured_files.free_paths(name)
+    samples = _choose_samples(suite, world.size)
+    for spec in samples.values():
+        spec.check()  # which reads the data
+    first = next(iter(samples.values()))
+    compiled = pick_engine(options.compile, torch.device("cpu"))
+    job = Job(world, setup, settings, options.patience, options.silence, warn)
+    with stoppable(), contextlib.closing(job), default_settings():
+        measured = job.probe(first, compiled=compiled, seconds=PROBE_SHARE * options.seconds)
+        network = measured_files.write(files, source, measured)
+        print(_describe(measured))
+        print(f"\nWrote {files.suite}, with {files.machines.name} and {files.latencies.name}.")
+        for note in _notes(suite, first, measured, network, removed):
+            warn(note)
+        straight = network.model_copy(update={"links": None})
+        times = list(_time_methods(job, samples, straight, compiled, options.seconds))
+    if times:
+        print(f"\n{format_times(times)}")
+    command = run_command(options, str(files.suite), "full", ())
+    print(f"\nTo compare all methods on this network:\n  {command.removesuffix(' --device cpu')}")
+    return OK
+
+
+def _check_nodes(suite: Suite, n_processes: int) -> None:
+    """Raise UserError unless the suite's largest runs have a process for each node."""
+    if n_processes < 2:
+        raise UserError(f"measure needs at least 2 processes, got {n_processes}: start more")
+    n_nodes = max((run.spec.nodes for run in suite.planned()), default=0)
+    if not n_nodes:
+        raise UserError(f"{suite.name} has no methods to measure: add a [[method]]")
+    if n_nodes != n_processes:
+        raise UserError(
+            f"measure needs a process for each node, but {suite.name} has up to "
+            f"{counted(n_nodes, 'node')} and there are {n_processes} processes: start {n_nodes}, "
+            f"or add --set nodes={n_processes}"
+        )
+
+
+def _choose_samples(suite: Suite, n_nodes: int) -> dict[str, RunSpec]:
+    """Return a run on all nodes for each method. Of tuned values it has those of a middle trial."""
+    samples = {}
+    for run in suite.planned():
+        if run.spec.nodes != n_nodes or run.label in samples:
+            continue
+        trials: list[PlannedRun] = [trial for trial in suite.tuning if trial.cell == run.cell]
+        specs = [trial.spec for trial in trials] or [run.spec]
+        # the smallest step size is the least likely to diverge
+        samples[run.label] = specs[len(specs) // 2].varied(lr=min(spec.lr for spec in specs))
+    return samples
+
+
+def _shortened(spec: RunSpec, rounds: int) -> RunSpec:
+    """Return a run that only makes some rounds, and is only evaluated before and after them."""
+    plain = {"eval_at": (), "metrics": (), "stop": None, "budget": None, "ending": "none"}
+    return spec.varied(rounds=rounds, eval_every=rounds, schedule={"name": "constant"}, **plain)
+
+
+def _time_methods(
+    job: Job, samples: Mapping[str, RunSpec], network: Network, compiled: bool, seconds: float
+) -> Iterator[RealTime]:
+    """Make real rounds of each method, and say why if one is skipped."""
+    options = {"compiled": compiled, "form": network.form}
+    deadline = time.monotonic() + seconds
+    bytes_left = float(MAX_BYTES)
+    for index, (label, spec) in enumerate(samples.items()):
+        algorithm = spec.resolve().algorithm
+        if as_declared(algorithm).asynchronous:
+            warn(f"{label} makes no real rounds, since real nodes cannot be asynchronous")
+            continue
+        round_seconds, round_bytes, evaluation_bytes = _estimate(spec, network)
+        n_left = len(samples) - index
+        in_time = ROUNDS_SHARE * seconds / len(samples) / round_seconds
+        in_bytes = (bytes_left / n_left - 2 * evaluation_bytes) / max(round_bytes, 1.0) - 1
+        rounds = max(MIN_ROUNDS, int(min(in_time, in_bytes, MAX_ROUNDS)))
+        lengths = [1, rounds] if rounds >= WARM_FROM else [rounds]
+        needed = sum(lengths) * round_bytes + len(lengths) * evaluation_bytes
+        if needed > bytes_left:
+            warn(f"{label} makes no real rounds, since measure sends at most 1 GB for each node")
+            continue
+        if time.monotonic() + rounds * round_seconds > deadline:
+            warn(f"{label} makes no real rounds, since they would take too long: raise --seconds")
+            continue
+        bytes_left -= needed
+        for length in lengths:
+            short = _shortened(spec, length)
+            result = job.run(short, options)
+        (record,) = records_of([short], result, torch.device("cpu"), 0.0)
+        shown = f"{label} (k = {spec.n_active})" if _hides_k(label, spec) else label
+        yield RealTime.of(shown, record, network)
+
+
+def _estimate(spec: RunSpec, network: Network) -> tuple[float, float, float]:
+    """Return the seconds of a round, and the bytes per node of a round and of two evaluations."""
+    run = _shortened(spec, WARM_FROM).resolve()
+    model = run.problem.n_params * spec.dtype.itemsize
+    # also for a step that decides by its values, whose rehearsal `simulate` does not trust
+    clock = clock_of(run.account(), network)
+    clock.advance_to(WARM_FROM)
+    return clock.time / WARM_FROM, clock.bytes_by_node.sum() / spec.nodes / WARM_FROM, 2 * model
+
+
+def _hides_k(label: str, spec: RunSpec) -> bool:
+    return spec.resolve().algorithm.partial_participation and str(spec.n_active) not in label
+
+
+def _describe(measured: Measurement) -> str:
+    """Return a table of the nodes, and the overhead."""
+    rows = []
+    for rank, host in enumerate(measured.hosts):
+        latencies = sorted(measured.latencies[rank])[1:]  # without that to itself
+        rates = measured.upload[rank], measured.download[rank]
+        ends = dict.fromkeys(map(format_seconds, (latencies[0], latencies[-1])))
+        compute = format_seconds(measured.compute[rank])
+        rows.append([f"{host}/{rank}", compute, *map(format_bandwidth, rates), " to ".join(ends)])
+    table = format_table(["node", "gradient", "upload", "download", "latency"], rows)
+    return f"{table}\nThe overhead of a message is {format_seconds(measured.overhead)}."
+
+
+def _notes(
+    suite: Suite, timed: RunSpec, measured: Measurement, network: Network, removed: list[str]
+) -> Iterator[str]:
+    """Yield what the user should know about the written suite."""
+    if removed:
+        yield f"the copy lacks what is about other networks: {first_few(removed, 8)}"
+    if len({_cost_of_problem(run.spec) for run in suite.planned()}) > 1:
+        yield (
+            f"the suite has several problems, but the time of a gradient is that of the first "
+            f"({timed.problem['name']}): measure the others with --set"
+        )
+    if 1 < len(set(measured.hosts)) < len(measured.hosts):
+        yield (
+            "processes on one machine share its link, but the simulator gives each node its own: "
+            "it is optimistic where bandwidth decides"
+        )
+    if (n_here := measured.hosts.count(measured.hosts[0])) > native.cores():
+        yield (
+            f"{n_here} processes share {counted(native.cores(), 'core')}, but the simulator gives "
+            "each node its own: real rounds can take longer than predicted"
+        )
+    if network.links:
+        yield "real messages go straight to their receivers, so the times below ignore `links`"
+
+
+def _cost_of_problem(spec: RunSpec) -> str:
+    """Return the settings of a run's problem without those that only divide its data."""
+    settings: dict[str, Any] = {k: v for k, v in spec.problem.items() if k != "partition"}
+    return json.dumps(settings, sort_keys=True, default=str)

@@ -1,0 +1,46 @@
+"""Writes a parsed suite as TOML."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from typing import Any
+
+WIDTH = 100
+"""A longer list gets a line for each entry."""
+
+
+def to_toml(source: Mapping[str, Any]) -> str:
+    """Return a file that parses as this suite, with a section for each table and method."""
+    lines = []
+    sections = []
+    for key, value in source.items():
+        if isinstance(value, Mapping):
+            sections += ["", f"[{_key(key)}]", *map(_statement, value, value.values())]
+        elif isinstance(value, list) and value and all(isinstance(v, Mapping) for v in value):
+            for table in value:
+                sections += ["", f"[[{_key(key)}]]", *map(_statement, table, table.values())]
+        else:
+            lines.append(_statement(key, value))
+    return "\n".join([*lines, *sections, ""])
+
+
+def _statement(key: str, value: Any) -> str:
+    line = f"{_key(key)} = {_value(value)}"
+    if len(line) <= WIDTH or not isinstance(value, list):
+        return line
+    return "\n".join([f"{_key(key)} = [", *(f"  {_value(entry)}," for entry in value), "]"])
+
+
+def _key(key: str) -> str:
+    return key if re.fullmatch(r"[A-Za-z0-9_-]+", key) else _value(key)
+
+
+def _value(value: Any) -> str:
+    if isinstance(value, Mapping):
+        pairs = ", ".join(f"{_key(key)} = {_value(inner)}" for key, inner in value.items())
+        return f"{{ {pairs} }}" if pairs else "{}"
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(map(_value, value))}]"
+    return json.dumps(value, ensure_ascii=False)  # strings, numbers and booleans are the same
