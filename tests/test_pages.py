@@ -16,7 +16,7 @@ from teleport_bench.suite.catalog import built_in
 
 DOCS = Path(__file__).parents[1] / "docs"
 PAGES = ["start", "run", "tables", "figures", "claims", "tune", "costs", "conditions", "convex"]
-PAGES += ["asynchronous"]
+PAGES += ["asynchronous", "measure"]
 """Other pages have their own tests: extend, modules, python, data, cluster, nodes, recipes and
 benchmark.
 """

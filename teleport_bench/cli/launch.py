@@ -95,12 +95,12 @@ def _tuned_runs(
     """Return the distinct reported runs of some methods, as the stored trials have tuned them."""
     from teleport_bench.report.folders import place_of, with_stored_candidates  # loads pandas
 
-    folder, _ = place_of(suite, options.out / suite.name)
-    suite = with_stored_candidates(suite, folder)
+    folder = options.out / suite.name
+    suite = with_stored_candidates(suite, place_of(suite, folder)[0])
     choices = choose(suite, Store(folder).read())
+    tuned_cells = {trial.cell for trial in suite.tuning}
     for cell, label, _ in suite.cells():
-        is_tuned = any(trial.cell == cell for trial in suite.tuning)
-        if label not in labels or not is_tuned:
+        if label not in labels or cell not in tuned_cells:
             continue
         if cell not in choices:
             command = run_command(options, name, options.scale, options.overrides)

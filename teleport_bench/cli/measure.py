@@ -21,13 +21,13 @@ from teleport_bench.conditions.network import Network
 from teleport_bench.core.errors import UserError, counted, first_few
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.quantities import format_bandwidth, format_seconds
+from teleport_bench.core.registry import BuiltIn
 from teleport_bench.costs.choice import clock_of
 from teleport_bench.distributed.job import Job, serve
 from teleport_bench.distributed.probes import Measurement
 from teleport_bench.execution.device import pick_engine
 from teleport_bench.execution.fleets import records_of
 from teleport_bench.spec.run import RunSpec
-from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.other_network import without_machines, without_time
 from teleport_bench.suite.suite import Suite, read_source, suite_name
 
@@ -78,12 +78,12 @@ def measure(options: argparse.Namespace) -> int:
 
     files = measured_files.free_paths(name)
     samples = _choose_samples(suite, world.size)
-    for spec in samples.values():
-        spec.check()  # which reads the data
     first = next(iter(samples.values()))
-    compiled = pick_engine(options.compile, torch.device("cpu"))
     job = Job(world, setup, settings, options.patience, options.silence, warn)
     with stoppable(), contextlib.closing(job), default_settings():
+        for spec in samples.values():
+            spec.check()  # which reads the data
+        compiled = pick_engine(options.compile, torch.device("cpu"))
         measured = job.probe(first, compiled=compiled, seconds=PROBE_SHARE * options.seconds)
         network = measured_files.write(files, source, measured)
         print(_describe(measured))
@@ -91,11 +91,16 @@ def measure(options: argparse.Namespace) -> int:
         for note in _notes(suite, first, measured, network, removed):
             warn(note)
         straight = network.model_copy(update={"links": None})
-        times = list(_time_methods(job, samples, straight, compiled, options.seconds))
-    if times:
-        print(f"\n{format_times(times)}")
+        times = []
+        try:
+            for row in _time_methods(job, samples, straight, compiled, options.seconds):
+                times.append(row)
+        finally:
+            if times:
+                print(f"\n{format_times(times)}")
+    options.device = "auto"  # the simulator need not keep to the CPU
     command = run_command(options, str(files.suite), "full", ())
-    print(f"\nTo compare all methods on this network:\n  {command.removesuffix(' --device cpu')}")
+    print(f"\nTo compare all methods on this network:\n  {command}")
     return OK
 
 
@@ -120,7 +125,7 @@ def _choose_samples(suite: Suite, n_nodes: int) -> dict[str, RunSpec]:
     for run in suite.planned():
         if run.spec.nodes != n_nodes or run.label in samples:
             continue
-        trials: list[PlannedRun] = [trial for trial in suite.tuning if trial.cell == run.cell]
+        trials = [trial for trial in suite.tuning if trial.cell == run.cell]
         specs = [trial.spec for trial in trials] or [run.spec]
         # the smallest step size is the least likely to diverge
         samples[run.label] = specs[len(specs) // 2].varied(lr=min(spec.lr for spec in specs))
@@ -130,7 +135,8 @@ def _choose_samples(suite: Suite, n_nodes: int) -> dict[str, RunSpec]:
 def _shortened(spec: RunSpec, rounds: int) -> RunSpec:
     """Return a run that only makes some rounds, and is only evaluated before and after them."""
     plain = {"eval_at": (), "metrics": (), "stop": None, "budget": None, "ending": "none"}
-    return spec.varied(rounds=rounds, eval_every=rounds, schedule={"name": "constant"}, **plain)
+    constant = BuiltIn("constant")
+    return spec.varied(rounds=rounds, eval_every=rounds, schedule=constant, **plain).validated()
 
 
 def _time_methods(
@@ -153,7 +159,8 @@ def _time_methods(
         lengths = [1, rounds] if rounds >= WARM_FROM else [rounds]
         needed = sum(lengths) * round_bytes + len(lengths) * evaluation_bytes
         if needed > bytes_left:
-            warn(f"{label} makes no real rounds, since measure sends at most 1 GB for each node")
+            limit = f"{MAX_BYTES / 1e9:g} GB for each node"
+            warn(f"{label} makes no real rounds, since measure sends at most {limit}")
             continue
         if time.monotonic() + rounds * round_seconds > deadline:
             warn(f"{label} makes no real rounds, since they would take too long: raise --seconds")
