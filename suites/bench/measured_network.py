@@ -7,7 +7,7 @@ limits what each one sends with a token bucket. The relay of network.py limits w
 delays the packets of each pair of nodes. Queues are long enough to drop no packet. In place of a
 gradient a node pauses, so that all fit on few cores. Nothing leaves the machine.
 
-Further arguments go to `measure`, as in `--set network.mode=barrier_free`.
+Further arguments go to `measure`, as in `--set network.mode=synchronous`.
 """
 
 from __future__ import annotations

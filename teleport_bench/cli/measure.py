@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import sys
 import time
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -31,17 +32,20 @@ from teleport_bench.spec.run import RunSpec
 from teleport_bench.suite.other_network import without_machines, without_time
 from teleport_bench.suite.suite import Suite, read_source, suite_name
 
-PROBE_SHARE = 0.55
-"""The share of `--seconds` for the probes."""
+PROBE_SHARE = 0.45
+"""The share of `--seconds` for the probes. The real rounds get what is left after them."""
 
-ROUNDS_SHARE = 0.3
-"""The share for the real rounds. The rest is left for starting the processes and the runs."""
+OVERTIME = 2.0
+"""A method is left out if its fewest rounds would end after this multiple of `--seconds`."""
 
 MIN_ROUNDS, MAX_ROUNDS = 2, 100
 """The real rounds of a method."""
 
-WARM_FROM = 20
-"""A method with so many rounds first makes one that is not timed."""
+QUICK_ROUND = 0.02
+"""A method whose rounds take fewer seconds first makes one that is not timed."""
+
+SAMPLED_ROUNDS = 20
+"""The simulated rounds from which the number of real ones is chosen."""
 
 MAX_BYTES = 10**9
 """The most that the real rounds and their evaluations send in all, for each node."""
@@ -84,16 +88,18 @@ def measure(options: argparse.Namespace) -> int:
         for spec in samples.values():
             spec.check()  # which reads the data
         compiled = pick_engine(options.compile, torch.device("cpu"))
+        began = time.monotonic()
         measured = job.probe(first, compiled=compiled, seconds=PROBE_SHARE * options.seconds)
         network = measured_files.write(files, source, measured)
         print(_describe(measured))
         print(f"\nWrote {files.suite}, with {files.machines.name} and {files.latencies.name}.")
+        sys.stdout.flush()
         for note in _notes(suite, first, measured, network, removed):
             warn(note)
         straight = network.model_copy(update={"links": None})
         times = []
         try:
-            for row in _time_methods(job, samples, straight, compiled, options.seconds):
+            for row in _time_methods(job, samples, straight, compiled, began, options.seconds):
                 times.append(row)
         finally:
             if times:
@@ -140,11 +146,16 @@ def _shortened(spec: RunSpec, rounds: int) -> RunSpec:
 
 
 def _time_methods(
-    job: Job, samples: Mapping[str, RunSpec], network: Network, compiled: bool, seconds: float
+    job: Job,
+    samples: Mapping[str, RunSpec],
+    network: Network,
+    compiled: bool,
+    began: float,
+    seconds: float,
 ) -> Iterator[RealTime]:
-    """Make real rounds of each method, and say why if one is skipped."""
+    """Make real rounds of each method until `seconds` after `began`; say why one is skipped."""
     options = {"compiled": compiled, "form": network.form}
-    deadline = time.monotonic() + seconds
+    setting_up = 0.0  # the seconds that the last method took besides its rounds
     bytes_left = float(MAX_BYTES)
     for index, (label, spec) in enumerate(samples.items()):
         algorithm = spec.resolve().algorithm
@@ -153,16 +164,17 @@ def _time_methods(
             continue
         round_seconds, round_bytes, evaluation_bytes = _estimate(spec, network)
         n_left = len(samples) - index
-        in_time = ROUNDS_SHARE * seconds / len(samples) / round_seconds
+        elapsed = time.monotonic() - began
+        in_time = ((seconds - elapsed) / n_left - setting_up) / round_seconds
         in_bytes = (bytes_left / n_left - 2 * evaluation_bytes) / max(round_bytes, 1.0) - 1
         rounds = max(MIN_ROUNDS, int(min(in_time, in_bytes, MAX_ROUNDS)))
-        lengths = [1, rounds] if rounds >= WARM_FROM else [rounds]
+        lengths = [1, rounds] if round_seconds < QUICK_ROUND else [rounds]
         needed = sum(lengths) * round_bytes + len(lengths) * evaluation_bytes
         if needed > bytes_left:
             limit = f"{MAX_BYTES / 1e9:g} GB for each node"
             warn(f"{label} makes no real rounds, since measure sends at most {limit}")
             continue
-        if time.monotonic() + rounds * round_seconds > deadline:
+        if elapsed + rounds * round_seconds > OVERTIME * seconds:
             warn(f"{label} makes no real rounds, since they would take too long: raise --seconds")
             continue
         bytes_left -= needed
@@ -171,17 +183,20 @@ def _time_methods(
             result = job.run(short, options)
         (record,) = records_of([short], result, torch.device("cpu"), 0.0)
         shown = f"{label} (k = {spec.n_active})" if _hides_k(label, spec) else label
-        yield RealTime.of(shown, record, network)
+        row = RealTime.of(shown, record, network)
+        setting_up = time.monotonic() - began - elapsed - row.real
+        yield row
 
 
 def _estimate(spec: RunSpec, network: Network) -> tuple[float, float, float]:
     """Return the seconds of a round, and the bytes per node of a round and of two evaluations."""
-    run = _shortened(spec, WARM_FROM).resolve()
-    model = run.problem.n_params * spec.dtype.itemsize
+    run = _shortened(spec, SAMPLED_ROUNDS).resolve()
     # also for a step that decides by its values, whose rehearsal `simulate` does not trust
     clock = clock_of(run.account(), network)
-    clock.advance_to(WARM_FROM)
-    return clock.time / WARM_FROM, clock.bytes_by_node.sum() / spec.nodes / WARM_FROM, 2 * model
+    clock.advance_to(SAMPLED_ROUNDS)
+    sent = clock.bytes_by_node.sum() / spec.nodes
+    model = run.problem.n_params * spec.dtype.itemsize
+    return clock.time / SAMPLED_ROUNDS, sent / SAMPLED_ROUNDS, 2 * model
 
 
 def _hides_k(label: str, spec: RunSpec) -> bool:

@@ -64,6 +64,7 @@ def write(files: MeasuredFiles, source: Mapping[str, Any], measured: Measurement
         "latencies": files.latencies.name,
         "latencies_unit": "ms",
         **CLOCK,
+        "mode": "barrier_free",  # a real node only waits for its own messages
         "overhead": format_seconds(measured.overhead),
         **source["network"],
     }

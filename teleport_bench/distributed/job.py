@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 from teleport_bench import native
 from teleport_bench.core.errors import UserError
-from teleport_bench.distributed.collectives import scatter_objects
+from teleport_bench.distributed.collectives import broadcast
 from teleport_bench.distributed.connections import SILENCE, PeerError, TorchWire, checked_seconds
 from teleport_bench.distributed.probes import Measurement, probe
 from teleport_bench.distributed.rendezvous import PATIENCE, Rendezvous
@@ -151,7 +151,7 @@ def serve(
     patience = checked_seconds("patience", patience)
     world, store = world.open(patience)
     wire, _ = world.join(store, settings, patience, silence)
-    while command := json.loads(scatter_objects(wire, ())):
+    while command := _await_command(wire):
         task, spec, options = command
         _perform_checked(wire, task, RunSpec.model_validate(spec), options)
     wire.disconnect()
@@ -160,7 +160,16 @@ def serve(
 
 def _announce(wire: TorchWire, command: list[Any] | None) -> None:
     """Send the next task, its run and its options to the other processes; None ends them."""
-    scatter_objects(wire, [json.dumps(command)] * wire.size)
+    text = torch.frombuffer(bytearray(json.dumps(command).encode()), dtype=torch.uint8)
+    with wire.delivering():  # to all at once, which takes as long as the slowest link
+        broadcast(wire, torch.tensor(len(text)))
+        broadcast(wire, text)
+
+
+def _await_command(wire: TorchWire) -> Any:
+    """Return what process 0 announces next."""
+    length = int(broadcast(wire, torch.tensor(0)))
+    return json.loads(broadcast(wire, torch.empty(length, dtype=torch.uint8)).numpy().tobytes())
 
 
 def _perform_checked(wire: TorchWire, task: str, spec: RunSpec, options: dict[str, Any]) -> Any:

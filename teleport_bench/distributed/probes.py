@@ -18,12 +18,7 @@ import torch
 from torch import Tensor
 
 from teleport_bench.core.registry import BuiltIn
-from teleport_bench.distributed.collectives import (
-    barrier,
-    delivering,
-    gather_objects,
-    scatter_objects,
-)
+from teleport_bench.distributed.collectives import all_gather, barrier, delivering
 from teleport_bench.distributed.connections import Wait, Wire, expect, send
 from teleport_bench.distributed.runs import set_up_run
 from teleport_bench.spec.run import RunSpec
@@ -55,11 +50,14 @@ FIRST_BYTES = 2**13
 GROWTH = 8.0
 """The largest factor by which a link's bytes grow from one transfer to the next."""
 
-MIN_TRANSFERS = 4
+MIN_TRANSFERS = 3
 """The transfers that are made through a port even if its time is over."""
 
 PORT_BYTES = 96 * 10**6
 """The most bytes of all transfers through a port, in one direction; a third in any one of them."""
+
+HOST_BYTES = 255
+"""The longest name of a machine."""
 
 TICK = 1e-6
 """The shortest time that is reported, in seconds."""
@@ -83,7 +81,7 @@ class Measurement:
     """The CPU time of a small message at each end; the median over the processes."""
 
 
-def probe(spec: RunSpec, wire: Wire, *, compiled: bool, seconds: float) -> Measurement | None:
+def probe(spec: RunSpec, wire: Wire, *, compiled: bool, seconds: float) -> Measurement:
     """Measure the processes and their links. All processes must call it.
 
     Args:
@@ -93,10 +91,11 @@ def probe(spec: RunSpec, wire: Wire, *, compiled: bool, seconds: float) -> Measu
         seconds: About how long to take. Slow links and gradients can need more.
 
     Returns:
-        The result in process 0, and None in the others.
+        The same result in all processes.
     """
-    host = socket.gethostname()
-    hosts = scatter_objects(wire, [gather_objects(wire, host)] * wire.size)
+    host = socket.gethostname().encode()[:HOST_BYTES].ljust(HOST_BYTES)
+    names = all_gather(wire, torch.tensor(list(host), dtype=torch.uint8))
+    hosts = [bytes(name).decode(errors="ignore").strip() for name in names.tolist()]
     compute = _time_gradient(spec, wire, compiled, GRADIENT_SHARE * seconds)
     barrier(wire)
     round_trips = _time_round_trips(wire, LATENCY_SHARE * seconds)
@@ -104,15 +103,11 @@ def probe(spec: RunSpec, wire: Wire, *, compiled: bool, seconds: float) -> Measu
     overhead = _time_overhead(wire)
     barrier(wire)
     rates = _time_ports(wire, hosts, round_trips, BANDWIDTH_SHARE * seconds)
-    by_process = gather_objects(wire, (compute, *rates, round_trips, overhead))
-    if wire.rank:
-        return None
-    computes, uploads, downloads, all_trips, overheads = map(list, zip(*by_process, strict=True))
+    trips = [round_trips.get(other, 0.0) for other in range(wire.size)]
+    own = torch.tensor([compute, *rates, overhead, *trips], dtype=torch.float64)
+    computes, uploads, downloads, overheads, *all_trips = all_gather(wire, own).T.tolist()
     overhead = max(TICK, statistics.median(overheads))
-    latencies = [
-        [max(TICK, trips[j] / 2 - overhead) if j in trips else 0.0 for j in range(wire.size)]
-        for trips in all_trips
-    ]
+    latencies = [[trip and max(TICK, trip / 2 - overhead) for trip in row] for row in all_trips]
     return Measurement(hosts, computes, uploads, downloads, latencies, overhead)
 
 
@@ -159,9 +154,8 @@ def _time_gradient(spec: RunSpec, wire: Wire, compiled: bool, seconds: float) ->
             return (time.perf_counter() - began) / (n_rounds * local_steps)
 
     single = time_steps(1)
-    slowest = max(gather_objects(wire, single), default=0.0)
-    is_quick = scatter_objects(wire, [2 * LOCAL_STEPS * slowest < seconds] * wire.size)
-    return time_steps(LOCAL_STEPS) if is_quick else single
+    slowest = float(all_gather(wire, torch.tensor(single)).max())
+    return time_steps(LOCAL_STEPS) if 4 * LOCAL_STEPS * slowest < seconds else single
 
 
 # Latencies and overhead
@@ -265,7 +259,7 @@ def _time_port(
 ) -> float:
     """Return the bytes per second of one direction of this process's port.
 
-    Each link gets as many bytes as it has carried in a quarter of the time, so that a slow peer
+    Each link gets as many bytes as it has carried in a fifth of the time, so that a slow peer
     does not hold up the transfer. Delays only lower a rate, so the best large transfer counts.
     """
     sizes = dict.fromkeys(round_trips, FIRST_BYTES)
@@ -278,7 +272,7 @@ def _time_port(
         bytes_left -= sum(sizes.values())
         if len(transfers) >= MIN_TRANSFERS and time.perf_counter() - began > 0.8 * seconds:
             break
-        wanted = {p: size * min(GROWTH, seconds / 4 / durations[p]) for p, size in sizes.items()}
+        wanted = {p: size * min(GROWTH, seconds / 5 / durations[p]) for p, size in sizes.items()}
         scale = min(1.0, PORT_BYTES / 3 / sum(wanted.values()))
         sizes = {p: max(FIRST_BYTES, int(scale * size)) for p, size in wanted.items()}
     largest = max(size for size, _ in transfers)

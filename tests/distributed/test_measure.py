@@ -33,7 +33,7 @@ ON_OTHER_NETWORKS = """\
 title = "Other networks"
 run = { nodes = 3, lr = 0.1, problem = "quadratic" }
 grid = { rounds = ["1 s", "1.0001 s", 7], "network.latency" = [0.01, 0.1] }
-network = { name = "home-v2", compute = 0.5, mode = "barrier_free" }
+network = { name = "home-v2", compute = 0.5, mode = "synchronous" }
 method = [{ algorithm = "dsgd", label = "1 s" }, { algorithm = "ad_psgd_async" }]
 map = [{ name = "winners", metric = "distance_rows", columns = ["network.latency"] }]
 table = [
@@ -74,7 +74,7 @@ def test_the_probes_find_delays_and_send_a_bounded_amount(together, monkeypatch)
 
     spec = tb.RunSpec(algorithm="dsgd", nodes=3, problem="quadratic", lr=0.1, rounds=1)
     found, *others = together(lambda w: probe(spec, w, compiled=False, seconds=1), 3, delay=delay)
-    assert others == [None, None]
+    assert others == [found, found]
     # a busy machine only makes things slower
     assert found.latencies[0][2] == found.latencies[2][0] >= 0.01 - found.overhead
     assert min(*found.compute, *found.upload, *found.download, found.overhead) > 0
@@ -112,7 +112,7 @@ def test_run_reads_the_written_files_and_none_is_replaced(write):
     assert (network.overhead, network.server_bandwidth) == pytest.approx((1e-4, 1e6))
     newest = tb.Network(name="home-v2", compute=1)
     assert (network.overlap, network.all_reduce) == (newest.overlap, newest.all_reduce)
-    assert (network.name, network.mode) == (None, "barrier_free")
+    assert (network.name, network.mode) == (None, "synchronous")
 
     files.suite.unlink()  # its tables still take the name
     for name in (path, files.suite):
@@ -174,6 +174,7 @@ def test_measure_then_compare_then_launch_the_winner(bench, write, tmp_path, mon
         assert re.search(rf"^{label} +20 .*s .*s +\d+\.\d\d$", done.out, re.MULTILINE), done.out
     assert done.out.endswith(f"teleport-bench run {suite.with_stem('tiny-measured')}\n")
 
+    assert 'mode = "barrier_free"' in Path("tiny-measured.toml").read_text()
     assert bench("run", "tiny-measured.toml").code == 0
     simulated = Store(Path("results/tiny-measured")).read()
     done = bench("launch", "tiny-measured.toml", "--method", "teleportation", "--processes", 2)
@@ -193,7 +194,7 @@ def test_measure_then_compare_then_launch_the_winner(bench, write, tmp_path, mon
 def test_methods_beyond_the_bytes_are_left_out(bench, write, monkeypatch):
     monkeypatch.setattr(measure, "MAX_BYTES", 10)
     suite = write(SUITE)
-    done = bench("measure", suite, "--processes", 3, "--seconds", 1)
+    done = bench("measure", suite, "--processes", 3, "--seconds", 2)
     assert done.code == 0, done.err
     assert done.err.count("makes no real rounds, since measure sends at most") == 2
     assert suite.with_stem("tiny-measured").is_file()
