@@ -56,4 +56,4 @@ def format_times(times: Iterable[RealTime]) -> str:
 def format_table(headings: list[str], rows: list[list[str]]) -> str:
     """Lay out names, followed by columns of numbers, for a terminal."""
     alignment = ["left", *["right"] * (len(headings) - 1)] if rows else None
-    return tabulate(rows, headings, disable_numparse=True, colalign=alignment)
+    return str(tabulate(rows, headings, disable_numparse=True, colalign=alignment))

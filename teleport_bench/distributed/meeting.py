@@ -40,7 +40,7 @@ def meet(store: Any, rank: int, size: int, greeting: Any, patience: float) -> tu
     deadline = time.monotonic() + patience
     try:
         start = _learn_prefix(store, rank, patience)
-        shared = dist.PrefixStore(start, store)
+        shared = dist.PrefixStore(start, store)  # type: ignore[attr-defined]
         shared.set(f"process/{rank}", json.dumps(greeting))
         missing = list(range(size))
         while (missing := _lacking(shared, "process", missing)) and time.monotonic() < deadline:

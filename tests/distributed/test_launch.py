@@ -170,3 +170,32 @@ def test_a_run_resumes_after_a_process_was_killed(bench, write, tmp_path, monkey
         assert done.code == code, done.err
     assert rounds == [1, 2, 3, 4, 5]
     assert len(same_as_simulated(tmp_path / "tiny")) == 1
+
+
+@pytest.mark.extended
+@needs_posix
+def test_a_stopped_process_ends_the_run_after_the_silence_and_it_resumes(
+    bench, write, tmp_path, monkeypatch
+):
+    save = checkpoint.Checkpoint.save
+    rounds = []
+    stopped = []
+
+    def save_and_stop(self, state):
+        save(self, state)
+        rounds.append(state["round"])
+        if len(rounds) == 2:
+            stopped.append(multiprocessing.active_children()[0].pid)
+            os.kill(stopped[0], signal.SIGSTOP)
+
+    monkeypatch.setattr(checkpoint, "EVERY", 0)
+    monkeypatch.setattr(checkpoint.Checkpoint, "save", save_and_stop)
+    suite = write(SUITE + method("dsgd") + "eval_every = 1\n")
+    done = bench("launch", suite, "--processes", 3, "--out", tmp_path, "--silence", 12)
+    assert done.code == 2
+    silent = rf"process \d \(pid {stopped[0]} on .+\) has been silent for 12 s: it does not answer"
+    assert re.search(silent, done.err.splitlines()[-1]), done.err
+    assert not multiprocessing.active_children()
+    assert bench("launch", suite, "--processes", 3, "--out", tmp_path).code == 0
+    assert rounds == [1, 2, 3, 4, 5]
+    assert len(same_as_simulated(tmp_path / "tiny")) == 1
