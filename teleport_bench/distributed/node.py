@@ -19,7 +19,7 @@ from teleport_bench.core.errors import TeleportUserWarning, UserError, counted
 from teleport_bench.core.layers import Layers, with_roles
 from teleport_bench.core.registry import BuiltIn
 from teleport_bench.distributed.collectives import all_gather, delivering, mean_over
-from teleport_bench.distributed.connections import TorchWire, Wire
+from teleport_bench.distributed.connections import SILENCE, TorchWire, Wire
 from teleport_bench.distributed.earlier import upgrade_state
 from teleport_bench.distributed.node_checkpoints import NodeCheckpoints
 from teleport_bench.distributed.pending import complete
@@ -84,6 +84,8 @@ class Node:
         every: The number of rounds between two checkpoints, at which all processes wait for each
             other.
         patience: Seconds to wait for missing processes.
+        silence: Seconds to wait for a message before `PeerError` is raised. Long before that, one
+            process prints a line that names the silent one.
         wire: The connections to the other processes. By default, new ones among the processes of
             the default group, or else among those that torchrun describes.
         **settings: Keys of `tb.RunSpec`, except `nodes` and `problem`. `rounds` is only needed by
@@ -122,6 +124,7 @@ class Node:
         checkpoints: str | Path | None = None,
         every: int = 100,
         patience: float = PATIENCE,
+        silence: float = SILENCE,
         wire: Wire | None = None,
         **settings: Any,
     ) -> None:
@@ -141,7 +144,7 @@ class Node:
         self._replica = Replica(module, optimizer)
         self._schedulers = _as_list(scheduler)
         self._has_own_wire = wire is None
-        self.wire = wire or _join(settings | of_form, patience)
+        self.wire = wire or _join(settings | of_form, patience, silence)
         self.round = 0
         """Number of rounds made so far, including those before a restart."""
         self.loss: float | None = None
@@ -503,9 +506,9 @@ def _as_list(scheduler: Stateful | Sequence[Stateful] | None) -> list[Stateful]:
     return schedulers
 
 
-def _join(settings: dict[str, Any], patience: float) -> Wire:
+def _join(settings: dict[str, Any], patience: float, silence: float) -> Wire:
     """Connect to the other processes, and free the connections of closed nodes."""
-    wire = connect_node(repr(sorted(settings.items())), patience)
+    wire = connect_node(repr(sorted(settings.items())), patience, silence)
     while _CLOSED:  # all processes have come this far, so none still waits on these
         _CLOSED.pop().disconnect()
     return wire
