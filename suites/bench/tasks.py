@@ -32,7 +32,6 @@ from teleport_bench.report.folders import open_report
 from teleport_bench.report.items.claim_tables import format_advantage
 from teleport_bench.report.results import Results
 from teleport_bench.spec.lengths import read_length
-from teleport_bench.suite.keys import set_nested
 
 FACTOR = 4
 
@@ -87,10 +86,7 @@ def ceiling(task: Task, out: Path) -> list[list[Any]]:
     length = read_length(source["run"]["rounds"])
     assert length is not None
     source["run"] |= dict.fromkeys(("rounds", "eval_every"), f"{FACTOR * length.amount} s")
-    method: dict[str, Any] = {"algorithm": best.method}
-    for key, value in best.settings.items():
-        set_nested(method, key.split("."), value)
-    (longer,) = run(task, source | {"method": [method]}, out)
+    (longer,) = run(task, source | {"method": [best.as_method()]}, out)
     gain = format_advantage(task.metric, advantage(task, longer, best))
     return [[task.name, best.label, describe(task, best), gain]]
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from teleport_bench.benchmark.contestants import fixed_by, suffix_of
-from teleport_bench.benchmark.tasks import GROUP, Task
+from teleport_bench.benchmark.tasks import GROUP, Task, all_tasks
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.metrics import after_ending
 from teleport_bench.record.corrections import LATEST
@@ -24,6 +24,8 @@ from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.statistics import Result, Summary, summarise
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.suite.items import FigureSpec
+from teleport_bench.suite.keys import Scale, set_nested
+from teleport_bench.suite.suite import Suite, read_source
 
 BASELINES = "baselines.json"
 
@@ -77,6 +79,13 @@ class Entry:
     def is_up_to_date(self) -> bool:
         """Whether no run is missing, has failed, or was made by code that has changed."""
         return self.is_complete and not self.outdated and "failed" not in self.states
+
+    def as_method(self) -> dict[str, Any]:
+        """Return a `[[method]]` with its fixed and its tuned settings."""
+        method: dict[str, Any] = {"algorithm": {"name": self.method}}
+        for key, value in (self.fixed | self.settings).items():
+            set_nested(method, key.split("."), value)
+        return method
 
     def results(self, task: Task) -> list[Result]:
         """Return the score of each seed; the worst possible one for a run without any."""
@@ -192,3 +201,25 @@ def baselines(task: Task) -> list[Entry]:
     """Return the shipped entries of a task."""
     rows = (dict(row) for row in _shipped()["entries"])
     return [Entry(**row) for row in rows if row.pop("task") == task.name]
+
+
+def load_as_ranked(name: str, overrides: Sequence[str], scale: Scale) -> Suite | None:
+    """Load a task whose methods have their shipped settings, and so need no tuning.
+
+    Args:
+        name: The name of a built-in suite, or the path of a suite file.
+        overrides: Strings of the form KEY=VALUE, as for `--set`.
+        scale: "full" or "small".
+
+    Returns:
+        The suite. None unless it is a task of the benchmark of which at most the seeds are changed.
+    """
+    task = next((task for task in all_tasks().values() if task.suite == name), None)
+    if task is None:
+        return None
+    source, _ = read_source(name, overrides, scale)
+    if source | {"grid": None} != read_source(name)[0] | {"grid": None}:
+        return None
+    methods = [entry.as_method() | {"label": entry.label} for entry in baselines(task)]
+    del source["tune"]
+    return Suite.from_source(name, source | {"method": methods})

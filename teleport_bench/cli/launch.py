@@ -8,7 +8,7 @@ import json
 from collections.abc import Collection
 
 from teleport_bench.analysis.tune import choose, step_sizes
-from teleport_bench.cli import OK, run_command
+from teleport_bench.cli import OK, run_command, warn
 from teleport_bench.cli.execute import Build, checked_setup, execute_suite, run, setup_of, stoppable
 from teleport_bench.cli.parser import suites_of
 from teleport_bench.cli.real_times import RealTime, format_times
@@ -16,6 +16,7 @@ from teleport_bench.conditions.network import Network, is_in_seconds
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.distributed.executor import NodesExecutor
 from teleport_bench.distributed.job import serve
+from teleport_bench.distributed.plan import Form
 from teleport_bench.distributed.rendezvous import Rendezvous
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.work_units import Setup
@@ -25,6 +26,8 @@ from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.keys import Scale
 from teleport_bench.suite.single_runs import labels_matching, suite_of_runs
 from teleport_bench.suite.suite import Suite, to_json
+
+STRAIGHT = "real messages go straight to their receivers, so all times ignore the network's `links`"
 
 
 def launch(options: argparse.Namespace) -> int:
@@ -43,7 +46,12 @@ def launch(options: argparse.Namespace) -> int:
             that the suite lacks or has yet to tune.
     """
     name, scale = single_suite(options, "launch")
-    suite = Suite.load(name, options.overrides, scale)
+    suite = None
+    if options.methods:
+        from teleport_bench.benchmark.entries import load_as_ranked  # loads pandas
+
+        suite = load_as_ranked(name, options.overrides, scale)
+    suite = suite or Suite.load(name, options.overrides, scale)
     world = find_world(options, "launch")
     labels = labels_matching(suite, options.methods)
     runs = [each for each in suite.all_runs() if each.label in labels or not labels]
@@ -53,15 +61,24 @@ def launch(options: argparse.Namespace) -> int:
             f"{counted(world.size, 'process')} cannot share {counted(min_nodes, 'node')}, since "
             f"each needs one: use 1 to {min_nodes} processes"
         )
-    settings = digest_of(suite, options.form)
+    networks = [{**suite.spec.network, **each.network} for each in runs]
+    is_fused = {network.get("form") for network in networks} == {"fused"}
+    # A whole suite keeps the simple form, in which earlier releases have saved its checkpoints.
+    form: Form = options.form or ("fused" if is_fused and labels else "simple")
+    settings = digest_of(suite, form)
     limits = options.patience, options.silence
     if world.rank:
         setup_of(options).apply()
         serve(world, settings, *limits)
         return OK
 
+    if any(network.get("links") for network in networks):
+        warn(STRAIGHT)
+    if is_fused and form == "simple" and not options.form:
+        warn("the suite's network has the fused form: add --form fused to send as it does")
+
     def build(meter: Meter, setup: Setup) -> NodesExecutor:
-        return NodesExecutor(meter, world, setup, settings, options.form, *limits)
+        return NodesExecutor(meter, world, setup, settings, form, *limits)
 
     return _launch_methods(options, name, suite, labels, build) if labels else run(options, build)
 

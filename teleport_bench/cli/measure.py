@@ -16,7 +16,7 @@ from teleport_bench import native
 from teleport_bench.algorithms.declarations import as_declared
 from teleport_bench.cli import OK, measured_files, run_command, warn
 from teleport_bench.cli.execute import setup_of, stoppable
-from teleport_bench.cli.launch import digest_of, find_world, single_suite
+from teleport_bench.cli.launch import STRAIGHT, digest_of, find_world, single_suite
 from teleport_bench.cli.real_times import RealTime, format_table, format_times
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.errors import UserError, counted, first_few
@@ -238,7 +238,7 @@ def _notes(
             "each node its own: real rounds can take longer than predicted"
         )
     if network.links:
-        yield "real messages go straight to their receivers, so the times below ignore `links`"
+        yield STRAIGHT
 
 
 def _cost_of_problem(spec: RunSpec) -> str:

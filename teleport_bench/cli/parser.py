@@ -145,9 +145,9 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
         "not with torchrun",
     },
     "--form": {
-        "default": "simple",
         "choices": ("simple", "fused"),
-        "help": "how tokens move: after the gossip, or together with it in one phase of messages",
+        "help": "how tokens move: after the gossip, or together with it in one phase of messages "
+        "(default: as in the suite's network, but simple for launch without --method)",
     },
     "--patience": {
         "metavar": "SECONDS",
@@ -402,10 +402,8 @@ COMMANDS = {
         handler="measure.measure",
         options=[
             _suite("as for run; its copy SUITE-measured.toml gets the network"),
-            *_named("--processes"),
-            ("--form", ARGUMENTS["--form"] | {"default": None}),
-            *_named("--seconds", "--patience", "--silence", "--set", "--compile", "--data"),
-            *_named("--scale", "--plugin"),
+            *_named("--processes", "--form", "--seconds", "--patience", "--silence", "--set"),
+            *_named("--compile", "--data", "--scale", "--plugin"),
         ],
     ),
     "tune": Command(

@@ -179,7 +179,8 @@ class _Transfer:
             elif self._sends:
                 flight.exchange(functools.partial(self._send, own), sends=True)
         receives = self._receives
-        self._received = flight.exchange(lambda: {token: get()[0] for token, get in receives})
+        collect = flight.exchange if receives else Later  # an empty exchange needs no thread
+        self._received = collect(lambda: {token: get()[0] for token, get in receives})
 
     def rows(self) -> dict[int, Tensor]:
         """Wait for the rows that this process needs, and return them by their model."""

@@ -70,7 +70,7 @@ def test_the_command_in_the_docs_makes_the_records_of_the_simulator(
     )
     suite += '\n[[figure]]\nname = "accuracy"\ny = "test_accuracy"\nx = "seconds"\n'
     Path("my-suite.toml").write_text(suite)
-    (command,) = re.findall(r"^teleport-bench (launch .*)", PAGE.read_text(), re.MULTILINE)
+    (command,) = re.findall(r"^teleport-bench (launch my.*)", PAGE.read_text(), re.MULTILINE)
     done = bench(*command.split(), "--set", "rounds=8")
     assert done.code == 0, done.err
     assert "4 processes hold the nodes" in done.err
@@ -199,3 +199,13 @@ def test_a_stopped_process_ends_the_run_after_the_silence_and_it_resumes(
     assert bench("launch", suite, "--processes", 3, "--out", tmp_path).code == 0
     assert rounds == [1, 2, 3, 4, 5]
     assert len(same_as_simulated(tmp_path / "tiny")) == 1
+
+
+def test_launch_says_how_it_differs_from_the_suites_network(bench, write, tmp_path):
+    network = '[network]\ncompute = 0.01\nlatency = 0.01\nlinks = "ring"\nform = "fused"\n'
+    suite = write(SUITE + network + method("teleportation"))
+    options = "launch", suite, "--processes", 1, "--out", tmp_path
+    whole = bench(*options).err
+    assert "real messages go straight to their receivers" in whole
+    assert "add --form fused" in whole
+    assert "add --form fused" not in bench(*options, "--form", "simple").err

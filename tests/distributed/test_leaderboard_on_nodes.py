@@ -9,10 +9,11 @@ import torch
 
 import teleport_bench as tb
 from teleport_bench import native
-from teleport_bench.benchmark.entries import baselines
+from teleport_bench.benchmark.entries import baselines, load_as_ranked
 from teleport_bench.benchmark.tasks import all_tasks
 from teleport_bench.distributed import runs
 from teleport_bench.engine.fleet import Fleet
+from teleport_bench.record import Store
 
 NODES, ROUNDS, WIDTH, MAX_STEPS = 4, 3, 12, 4
 COUNTS_OF_NODES = ("active", "algorithm.sampled", "algorithm.group_size", "algorithm.clique_size")
@@ -74,3 +75,20 @@ def test_an_entry_runs_as_it_was_ranked(task, entry, together, monkeypatch):
     ):
         network = tb.Network(form=results[0].network.form)
         assert results[0].network.bytes_sent == tb.simulate(spec, network).total_bytes[-1]
+
+
+@pytest.mark.extended
+def test_launch_reproduces_a_shipped_score_without_tuning(bench, tmp_path):
+    task = all_tasks()["quadratic-v1"]
+    (entry,) = (each for each in baselines(task) if each.method == "teleportation")
+    options = "--method", entry.label, "--set", "grid.seed=[1]", "--processes", 2
+    done = bench("launch", task.suite, *options, "--out", tmp_path)
+    assert done.code == 0, done.err
+    (record,) = Store(tmp_path / f"{task.suite}-real").every()
+    assert record.made.network.form == "fused"
+    assert record.final(task.averaged_score) == pytest.approx(entry.scores[1], rel=1e-3)
+
+
+def test_a_changed_task_has_no_shipped_settings():
+    assert load_as_ranked("leaderboard/quadratic-v1", ["nodes=8"], "full") is None
+    assert load_as_ranked("demo", [], "full") is None

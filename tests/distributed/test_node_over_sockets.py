@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import gc
 import os
 import signal
 import socket
 import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -62,6 +64,12 @@ def train_to(target: float, **settings: Any) -> None:
     assert node.flat().item() == pytest.approx(target, abs=1e-3)
 
 
+def release_freed_memory() -> None:
+    """Empty the caches that glibc keeps for each thread, which take many rounds to fill."""
+    with contextlib.suppress(AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)
+
+
 def train_for_long() -> None:
     moving = {"algorithm": "teleportation", "active": 1}  # a node is idle in most rounds
     for settings in ({"algorithm": "dsgd"}, {"algorithm": "allreduce"}, moving):
@@ -71,6 +79,7 @@ def train_for_long() -> None:
         for rounds in (20, 220):
             while node.round < rounds:
                 node.step(module.weight.sum)
+            release_freed_memory()
             sizes.append(psutil.Process().memory_info().rss)
         node.close()
         assert sizes[1] - sizes[0] < 25 * MIB, settings  # a process sends 50 MiB or more
@@ -78,6 +87,21 @@ def train_for_long() -> None:
 
 def test_memory_does_not_grow_with_the_rounds() -> None:
     launch(2, train_for_long)
+
+
+def fall_silent(released: Path) -> None:
+    node, loss = node_towards(0.0, silence=1)
+    node.step(loss)
+    if node.rank == 0:
+        with pytest.raises(PeerError, match=r"process 1 .* has been silent for 1 s"):
+            node.step(loss)
+        released.touch()
+    while not released.exists():
+        time.sleep(0.05)
+
+
+def test_a_node_gives_up_after_its_silence(tmp_path: Path) -> None:
+    launch(2, fall_silent, tmp_path / "released")
 
 
 def train_one_after_the_other() -> None:
