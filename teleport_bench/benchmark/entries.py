@@ -17,6 +17,7 @@ from teleport_bench.benchmark.contestants import fixed_by, suffix_of
 from teleport_bench.benchmark.tasks import GROUP, Task, all_tasks
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.metrics import after_ending
+from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.record.corrections import LATEST
 from teleport_bench.report.items.figures import points
 from teleport_bench.report.items.trials import format_settings
@@ -33,7 +34,7 @@ CURVE_AXES = ("time", "bytes_per_node")
 
 
 @dataclass(frozen=True)
-class Entry:
+class Entry(FillsNewFields):
     """The results of one method on one task."""
 
     method: str

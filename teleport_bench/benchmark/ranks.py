@@ -9,12 +9,13 @@ from dataclasses import dataclass, field
 
 from teleport_bench.benchmark.entries import Entry
 from teleport_bench.benchmark.tasks import Task
+from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.report.ranks import Place, mean_losses, places, shared_ranks
 from teleport_bench.report.statistics import Comparison, compare
 
 
 @dataclass(frozen=True)
-class Standings:
+class Standings(FillsNewFields):
     """The entries of a task from the best to the worst, with their ranks."""
 
     task: Task
