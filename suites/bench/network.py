@@ -3,7 +3,7 @@
     python suites/bench/network.py                    # delayed messages: four minutes, no root
     sudo python suites/bench/network.py --namespaces  # TCP between network namespaces: four minutes
     sudo python suites/bench/network.py --unequal     # TCP over unequal links: three minutes
-    sudo python suites/bench/network.py --overlap     # TCP, methods that overlap: four minutes
+    sudo python suites/bench/network.py --overlap     # TCP, methods that overlap: six minutes
     python suites/bench/network.py --report           # the stored measurements, with today's clock
 
 Every node is a thread or a process, and makes the rounds of `teleport-bench launch`. In place of a
@@ -497,13 +497,11 @@ def section_of_overlap(made: dict[str, Any]) -> str:
     relative = table["relative to D-SGD"] = ratios / of_dsgd
     return f"""## Methods that overlap
 
-The seconds of {made["rounds"]} rounds of {NODES} nodes, as the median of {REPEATS}
-runs. A gradient takes \
-{COMPUTE * 1000:g} ms.
-Either a link has a latency of {LATENCY * 1000:g} ms, or each node sends and receives
-{RATE / 1e6:g} MB/s and a
-vector has 100 kB. Graphs are rings, and TELEPORTATION has k = 4. Streaming DiLoCo takes 8 steps in
-a round, and uses each of its 2 fragments 3 steps after it was sent.
+The seconds of {made["rounds"]} rounds of {NODES} nodes, as the median of {REPEATS} runs.
+A gradient takes {COMPUTE * 1000:g} ms. Either a link has a latency of {LATENCY * 1000:g} ms,
+or each node sends and receives {RATE / 1e6:g} MB/s and a vector has 100 kB.
+Graphs are rings, and TELEPORTATION has k = 4. Streaming DiLoCo takes 8 steps in a round,
+and uses each of its 2 fragments 3 steps after it was sent.
 
 "model" is what `tb.simulate` computes with `overlap = true` and `all_reduce = "fastest"`. TCP and
 the processes add time to every method, so the last column divides by the ratio of D-SGD. It is at

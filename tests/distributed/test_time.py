@@ -41,7 +41,7 @@ def test_delayed_messages_take_at_least_the_simulated_time(network: ModuleType) 
         assert network.held(case, UNIT) / UNIT >= network.predicted(case), case.name
 
 
-@pytest.mark.parametrize("kind", ["held", "namespaces", "unequal"])
+@pytest.mark.parametrize("kind", ["held", "namespaces", "unequal", "overlap"])
 def test_stored_measurements_are_compared_with_today_s_clock(
     kind: str, network: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
