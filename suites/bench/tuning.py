@@ -32,7 +32,6 @@ from teleport_bench.benchmark.ranks import advantage
 from teleport_bench.benchmark.tasks import Task, choose_tasks
 from teleport_bench.report.folders import open_report
 from teleport_bench.report.results import Results
-from teleport_bench.suite.keys import set_nested
 
 TASKS = ("quadratic-v1", "logistic-v1", "mnist_fast_links-v1")
 
@@ -65,6 +64,8 @@ def search(task: Task, options: argparse.Namespace, replication: int) -> None:
     source = copy.deepcopy(task.fixed)
     methods = options.methods or METHODS + (ONLY_CONVEX if task.is_gap else ())
     source["method"] = [{"algorithm": name} for name in methods]
+    if options.accumulate:
+        source["run"]["accumulate"] = options.accumulate
     tune = source["tune"]
     n_seeds = len(tune["seeds"])
     kind = options.strategy
@@ -84,9 +85,7 @@ def search(task: Task, options: argparse.Namespace, replication: int) -> None:
 
 def on_fresh_seeds(task: Task, entry: Entry, out: Path) -> Entry:
     """Return the entry with its settings run on `FRESH_SEEDS`."""
-    method: dict[str, Any] = {"algorithm": entry.method}
-    for key, value in entry.settings.items():
-        set_nested(method, key.split("."), value)
+    method = entry.as_method()
     network = tb.Network(**task.source["network"])
     settings = task.source["run"] | method | {"rounds": 1, "eval_every": 1}
     path = out / "fresh.json"
@@ -178,6 +177,7 @@ def main() -> None:
     parser.add_argument("tasks", nargs="*", default=TASKS)
     parser.add_argument("--strategy", choices=("climb", "box"), default="climb")
     parser.add_argument("--studies", type=int, default=1)
+    parser.add_argument("--accumulate", type=int, help="fix it for all methods; use another --out")
     parser.add_argument("--replications", type=int, default=4)
     parser.add_argument("--methods", type=lambda names: tuple(names.split(",")))
     parser.add_argument("--out", type=Path, default=Path("out/tuning"))
