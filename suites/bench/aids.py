@@ -23,7 +23,7 @@ import teleport_bench as tb
 from teleport_bench.benchmark.entries import Entry, entries_of
 from teleport_bench.benchmark.own_tasks import OwnTask
 from teleport_bench.benchmark.ranks import Standings, advantage
-from teleport_bench.benchmark.tasks import Task, all_tasks
+from teleport_bench.benchmark.tasks import all_tasks
 from teleport_bench.report.items.claim_tables import format_advantage
 from teleport_bench.report.items.trials import format_settings
 
@@ -44,7 +44,7 @@ TUNING_SEEDS = list(range(100, 101 + CONVEX_CLIMB["stages"]))
 SCORED_SEEDS = list(range(200, 205))
 
 
-def draft(name: str, *, has_overhead: bool) -> Task:
+def draft(name: str, *, has_overhead: bool) -> OwnTask:
     """Return a draft as a task of its own."""
     earlier, links = DRAFTS[name]
     source = copy.deepcopy(all_tasks()[earlier].fixed)
@@ -65,9 +65,9 @@ def draft(name: str, *, has_overhead: bool) -> Task:
     return OwnTask.read(source | {"name": name + "-free" * (not has_overhead), "title": name})
 
 
-def aids(task: Task) -> dict[str, dict[str, Any]]:
+def aids(task: OwnTask) -> dict[str, dict[str, Any]]:
     """Return the keys that each aid adds to a `[[method]]`."""
-    step_sizes = task.source["tune"]["lr"]
+    step_sizes = task.written["tune"]["lr"]
     for_adam = {"low": 1e-4, "high": step_sizes["high"] / 10, "log": True}
     return {
         "nesterov": {"nesterov": True},
@@ -77,14 +77,14 @@ def aids(task: Task) -> dict[str, dict[str, Any]]:
     }
 
 
-def tuned(task: Task, name: str, changes: Mapping[str, Any], out: Path) -> list[Entry]:
+def tuned(task: OwnTask, name: str, changes: Mapping[str, Any], out: Path) -> list[Entry]:
     """Tune and score the methods of a variant of a task."""
     source = dict(task.written) | dict(changes)
     return entries_of(task, run(task, name, source, out / task.name))
 
 
 def attempts(
-    task: Task, standings: Standings, others: Sequence[str], out: Path
+    task: OwnTask, standings: Standings, others: Sequence[str], out: Path
 ) -> Iterator[list[str]]:
     """Yield a row for each aid on D-SGD and on the best baseline, and for some other methods."""
     by_key = {entry.key: entry for entry in standings.entries}

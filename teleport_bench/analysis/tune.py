@@ -382,12 +382,10 @@ class _Judge:
 
 def _tune_cell(runs: Sequence[PlannedRun], records: Mapping[str, Record], judge: _Judge) -> Tuned:
     """Choose the best step size and k among the tuning runs of one configuration."""
-    records_of: dict[Candidate, list[Record]] = defaultdict(list)
     trials: dict[Candidate, list[Trial | None]] = {
         candidate: [] for candidate in sorted({run.candidate for run in runs})
     }
     for run, trial in zip(runs, judge.score(runs, records), strict=True):
-        records_of[run.candidate].append(records[run.spec.id])
         trials[run.candidate].append(trial)
     # only a candidate that finished with every seed has a score
     scored = {
@@ -415,7 +413,7 @@ def _tune_cell(runs: Sequence[PlannedRun], records: Mapping[str, Record], judge:
         with_lr = [candidate for candidate in trials if candidate[1] == lr]
         scores[lr] = best_score(with_lr)
         if scores[lr] is None:
-            statuses = {record.status for candidate in with_lr for record in records_of[candidate]}
+            statuses = {records[run.spec.id].status for run in runs if run.spec.lr == lr}
             failures[lr] = "failed" if "failed" in statuses else "diverged"
 
     grid = runs[0].tuning_grid
@@ -435,7 +433,7 @@ def _tune_cell(runs: Sequence[PlannedRun], records: Mapping[str, Record], judge:
         active=best[0] if best and k_is_tuned else None,
         by_active=dict(by_active) if k_is_tuned else None,
         resampled=_resampled(trials, sign),
-        n_seeds=len(next(iter(records_of.values()))),
+        n_seeds=len(trials[runs[0].candidate]),
         grid=grid,
         best=best,
         by_setting=by_setting,

@@ -259,7 +259,7 @@ def execute_suite(
                 )
         if tuning_only:
             shown = ("step-sizes", TUNED_SETTINGS, "tuning-cost", "search")
-        return report.write_and_summarise(folder, name, options, shown)
+        return report.write_and_summarise(folder, name, options, shown, loaded=suite)
 
 
 def _describe_progress(suite: Suite, store: Store, tuning_only: bool) -> str:

@@ -227,6 +227,7 @@ def write_and_summarise(
     shown: Collection[str] | None = None,
     scale: Scale | None = None,
     to: Path | None = None,
+    loaded: Suite | None = None,
 ) -> int:
     """Write a suite's report, and print its main result and the path of its page.
 
@@ -239,6 +240,7 @@ def write_and_summarise(
             figures are defined by the suite file as it is now. With None, the definitions that were
             stored with the results are used.
         to: The folder for the report; by default the one with the results.
+        loaded: The suite, if the caller has just run it.
 
     Returns:
         The exit code: `SOME_FAILED` if a run has failed.
@@ -248,7 +250,7 @@ def write_and_summarise(
     to = to or folder
     with Meter() as meter:
         meter.stage("drawing")
-        suite, records, files = _open_results(folder, name, scale, _styles(options))
+        suite, records, files = _open_results(folder, name, scale, _styles(options), loaded)
         tables, content = build(suite, records)
     warn_of_faults(records)
     if outdated := outdated_runs(suite, records):
@@ -370,7 +372,7 @@ def _check(folder: Path, name: str, scale: Scale, options: argparse.Namespace) -
 
 
 def _open_results(
-    folder: Path, name: str, scale: Scale | None, styles: Styles | None
+    folder: Path, name: str, scale: Scale | None, styles: Styles | None, loaded: Suite | None = None
 ) -> tuple[Suite, Records, dict[str, bytes]]:
     """Read the suite and the records in a results folder.
 
@@ -378,7 +380,7 @@ def _open_results(
     are given, they replace the stored ones. The third value is the new content of suite.json if
     either has changed the suite.
     """
-    stored, records = folders.open_report(folder)
+    stored, records = folders.open_report(folder, loaded)
     suite, note = folders.with_current_items(stored, name, scale) if scale else (stored, None)
     if note:
         warn(f"{folder}: {note}")

@@ -185,7 +185,9 @@ class _Transfer:
     def rows(self) -> dict[int, Tensor]:
         """Wait for the rows that this process needs, and return them by their model."""
         assert self._received is not None
-        rows = dict(zip(self._tokens, self._own().split(1), strict=True)) if self._own else {}
+        rows = (
+            dict(zip(self._tokens, torch.split(self._own(), 1), strict=True)) if self._own else {}
+        )
         return rows | self._received()
 
     def _send(self, own: Snapshot) -> None:

@@ -28,6 +28,7 @@ from teleport_bench.suite.suite import (
     depends_on_tuning_rules,
     find,
     from_json,
+    is_stored_as,
     read_source,
     suite_name,
     to_json,
@@ -50,11 +51,12 @@ them.
 """
 
 
-def open_report(folder: Path) -> tuple[Suite, Records]:
+def open_report(folder: Path, loaded: Suite | None = None) -> tuple[Suite, Records]:
     """Load the suite that was run into a folder, and its records.
 
     Args:
         folder: The results folder of one suite, such as `results/demo`.
+        loaded: A suite whose runs need not be planned again, if it is the stored one.
 
     Returns:
         The suite as it was stored, and the records of its runs.
@@ -74,7 +76,7 @@ def open_report(folder: Path) -> tuple[Suite, Records]:
         text = path.read_text("utf-8")
     except (OSError, UnicodeDecodeError) as error:
         raise UserError(f"{path} cannot be read ({error}): run the suite again") from None
-    suite = from_json(text, str(path))
+    suite = loaded if loaded and is_stored_as(loaded, text) else from_json(text, str(path))
     return suite, load_records(suite, Store(folder))
 
 
@@ -218,7 +220,9 @@ def load_finished(name: str, overrides: Sequence[str], scale: Scale, out: Path) 
     with contextlib.suppress(UserError, OSError):
         for path in sorted((out / suite_name(name, scale)).rglob(SUITE_FILE)):
             if lengths := _stored_lengths(path, read_source(name, overrides, scale)[0]):
-                suite = Suite.load(name, overrides, scale, lengths=lengths, check=check_tables)
+                suite = Suite.load(
+                    name, overrides, scale, lengths=lengths, check=check_tables, sort_keys=True
+                )
                 suite = with_stored_candidates(suite, path.parent)
                 return suite if _is_finished(suite, Store(path.parent).read()) else None
     return None

@@ -212,6 +212,7 @@ class Suite(FillsNewFields):
         *,
         lengths: Mapping[str, list[Any]] = NO_LENGTHS,
         check: Callable[[Suite, Mistakes], None] | None = None,
+        sort_keys: bool = False,
     ) -> Suite:
         """Load a built-in suite by name, or a suite file by path.
 
@@ -221,6 +222,7 @@ class Suite(FillsNewFields):
             scale: "small" applies the suite's `[small]` table.
             lengths: The rounds for each budget that need not be planned, as in `from_source`.
             check: A further check, as in `from_source`.
+            sort_keys: Whether to sort the keys of all tables, as those of a stored suite are.
 
         Returns:
             The validated suite.
@@ -240,6 +242,8 @@ class Suite(FillsNewFields):
             50
         """
         source, where = read_source(name, overrides, scale)
+        if sort_keys:
+            source = json.loads(json.dumps(source, sort_keys=True))
         try:
             suite = cls.from_source(
                 suite_name(name, scale), source, where, lengths=lengths, check=check
@@ -766,6 +770,12 @@ def to_json(suite: Suite) -> str:
     if used := used_versions(suite.source):
         content["plugins"] = used
     return json.dumps(content, indent=2, sort_keys=True) + "\n"
+
+
+def is_stored_as(suite: Suite, text: str) -> bool:
+    """Tell whether `from_json` would return this suite, whose order of keys a report follows."""
+    is_sorted = json.dumps(suite.source) == json.dumps(suite.source, sort_keys=True)
+    return is_sorted and to_json(suite) == text
 
 
 def from_json(text: str, path: str = "suite.json") -> Suite:

@@ -7,6 +7,7 @@ from teleport_bench.cli import main
 from teleport_bench.core.registry import clear_component_caches
 from teleport_bench.costs.budgets import Spending
 from teleport_bench.costs.events import Events
+from teleport_bench.report import folders
 
 NETWORK = {"compute": 0.1, "upload": "2 kB/s", "latency": 0.01}
 RUN = {"nodes": 4, "problem": {"name": "quadratic", "dim": 25}, "lr": 0.05, "rounds": 1}
@@ -85,3 +86,15 @@ def test_a_finished_suite_is_only_planned_for_an_update_or_a_change(monkeypatch,
     (tmp_path / "timed" / "records.jsonl.xz").unlink()
     assert is_planned()
     assert is_planned("--set", "network.latency=0.1")
+
+
+def test_a_finished_suite_is_expanded_once_and_has_the_stored_report(monkeypatch, tmp_path):
+    path = tmp_path / "timed.toml"
+    grid = "grid = { seed = [0, 1], nodes = [4, 2], momentum = [0.5, 0.0] }\n"
+    path.write_text(SUITE + grid + 'table = [{ name = "gap", values = ["objective_gap"] }]')
+    command = ["run", str(path), "--out", str(tmp_path)]
+    assert main(command) == 0
+    with monkeypatch.context() as patch:
+        patch.delattr(folders, "from_json")
+        assert main(command) == 0
+    assert main(["report", str(path), "--out", str(tmp_path), "--check"]) == 0
