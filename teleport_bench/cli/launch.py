@@ -6,11 +6,12 @@ import argparse
 import hashlib
 import json
 from collections.abc import Collection
+from typing import cast
 
 from teleport_bench.analysis.tune import choose, step_sizes
 from teleport_bench.cli import OK, run_command, warn
 from teleport_bench.cli.execute import Build, checked_setup, execute_suite, run, setup_of, stoppable
-from teleport_bench.cli.parser import suites_of
+from teleport_bench.cli.parser import Default, suites_of
 from teleport_bench.cli.real_times import RealTime, format_times
 from teleport_bench.conditions.network import Network, is_in_seconds
 from teleport_bench.core.errors import UserError, counted
@@ -62,9 +63,10 @@ def launch(options: argparse.Namespace) -> int:
             f"each needs one: use 1 to {min_nodes} processes"
         )
     networks = [{**suite.spec.network, **each.network} for each in runs]
-    is_fused = {network.get("form") for network in networks} == {"fused"}
+    forms = {network.get("form") for network in networks}
+    would_be_fused = forms == {"fused"} and isinstance(options.form, Default)
     # A whole suite keeps the simple form, in which earlier releases have saved its checkpoints.
-    form: Form = options.form or ("fused" if is_fused and labels else "simple")
+    form = cast(Form, "fused" if would_be_fused and labels else str(options.form))
     settings = digest_of(suite, form)
     limits = options.patience, options.silence
     if world.rank:
@@ -74,7 +76,7 @@ def launch(options: argparse.Namespace) -> int:
 
     if any(network.get("links") for network in networks):
         warn(STRAIGHT)
-    if is_fused and form == "simple" and not options.form:
+    if would_be_fused and not labels:
         warn("the suite's network has the fused form: add --form fused to send as it does")
 
     def build(meter: Meter, setup: Setup) -> NodesExecutor:

@@ -17,6 +17,7 @@ from teleport_bench.algorithms.declarations import as_declared
 from teleport_bench.cli import OK, measured_files, run_command, warn
 from teleport_bench.cli.execute import setup_of, stoppable
 from teleport_bench.cli.launch import STRAIGHT, digest_of, find_world, single_suite
+from teleport_bench.cli.parser import Default
 from teleport_bench.cli.real_times import RealTime, format_table, format_times
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.errors import UserError, counted, first_few
@@ -71,7 +72,7 @@ def measure(options: argparse.Namespace) -> int:
     setup.apply()
     original, where = read_source(name, options.overrides, scale)
     source, removed = without_machines(original)
-    if options.form:
+    if not isinstance(options.form, Default):
         source["network"]["form"] = options.form
     suite = Suite.from_source(suite_name(name, scale), without_time(source), where)
     _check_nodes(suite, world.size)

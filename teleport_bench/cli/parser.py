@@ -19,6 +19,10 @@ def _number(text: str) -> int | float | str:
     return text
 
 
+class Default(str):
+    """The default of a flag, which can be told from the same word if the user has typed it."""
+
+
 def _seconds(text: str) -> float:
     """Parse a positive number of seconds."""
     with contextlib.suppress(ValueError):
@@ -145,6 +149,7 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
         "not with torchrun",
     },
     "--form": {
+        "default": Default("simple"),
         "choices": ("simple", "fused"),
         "help": "how tokens move: after the gossip, or together with it in one phase of messages "
         "(default: as in the suite's network, but simple for launch without --method)",

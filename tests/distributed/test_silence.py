@@ -91,6 +91,7 @@ def stop_the_last(rank, folder):
     (folder / f"{rank}.error").write_text(str(caught.value))
 
 
+@pytest.mark.extended
 @needs_linux
 def test_a_stopped_process_is_named_once_and_in_the_errors_of_all(tmp_path):
     *others, stopped = start(stop_the_last, tmp_path, range(3), 3)
