@@ -36,7 +36,7 @@ DRAFTS = {
 
 FAMILIES = ("dsgd", "allreduce", "local_sgd", "teleportation", "teleportation_ahead", "slowmo")
 FAMILIES += ("diloco", "exact_diffusion", "momentum_tracking", "choco_sgd", "overlap_sgp")
-FAMILIES += ("scaffold",)
+FAMILIES += ("scaffold", "dsgd_compressed")
 
 ON_SERVER = {"algorithm": {"name": "allreduce", "mean_by": "server"}, "label": "SGD on a server"}
 

@@ -395,7 +395,8 @@ COMMANDS = {
                 | {
                     "metavar": "LABEL",
                     "help": "run only the method with this label, pattern or algorithm, with the "
-                    "settings that `run` has tuned, into DIR/SUITE-real; repeatable",
+                    "settings that `run` has tuned or the leaderboard ships, into DIR/SUITE-real; "
+                    "repeatable",
                 },
             ),
             *RUN_OPTIONS,

@@ -62,6 +62,7 @@ FIRST_STYLES = {
     "deep_squeeze": (GREEN, "8"),
     "demo": (BLACK, "d"),
     "diloco": (BLACK, "s"),
+    "dsgd_compressed": (VERMILION, "s"),
     "eager_diloco": (BLACK, ">"),
     "epidemic": (GREY, "d"),
     "exact_diffusion": (WINE, "8"),

@@ -15,6 +15,7 @@ PLAIN: dict[str, dict[str, Any]] = {
     "dcd": ALL,
     "deep_squeeze": ALL | {"consensus_lr": 1.0},
     "diloco": {"outer_lr": 1.0, "outer_momentum": 0.0},
+    "dsgd_compressed": ALL,
     "eager_diloco": {"outer_lr": 1.0, "outer_momentum": 0.0},
     "motef": ALL | {"consensus_lr": 1.0, "gradient_weight": 1.0},
     "noloco": {"outer_lr": 1.0, "outer_momentum": 0.0},

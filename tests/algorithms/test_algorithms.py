@@ -391,7 +391,7 @@ def ad_psgd(c: Case) -> list[Array]:
     return out
 
 
-@loop_of("teleportation_compressed")
+@loop_of("teleportation_compressed", "dsgd_compressed")
 def teleportation_compressed(c: Case) -> list[Array]:
     x, m, out = c.x0, np.zeros_like(c.x0), []
     for t, eta in enumerate(c.eta):
