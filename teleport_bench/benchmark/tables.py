@@ -42,7 +42,8 @@ def score_table(standings: Sequence[Standings]) -> Table:
     rows: list[list[Cell]] = []
     bold = set()
     for label, mean_rank in mean_ranks(standings).items():
-        row: list[Cell] = [label, f"{mean_rank:.1f}" if math.isfinite(mean_rank) else ""]
+        unranked = "" if any(label in each.ranks for each in standings) else "reference"
+        row: list[Cell] = [label, f"{mean_rank:.1f}" if math.isfinite(mean_rank) else unranked]
         for each in standings:
             place = each.places.get(label)
             if (place.best if place else each.ranks.get(label)) == 1:
