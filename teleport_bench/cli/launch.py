@@ -18,6 +18,7 @@ from teleport_bench.core.errors import UserError, counted
 from teleport_bench.distributed.executor import NodesExecutor
 from teleport_bench.distributed.job import serve
 from teleport_bench.distributed.plan import Form
+from teleport_bench.distributed.refusals import check_synchronous
 from teleport_bench.distributed.rendezvous import Rendezvous
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.work_units import Setup
@@ -93,6 +94,8 @@ def _launch_methods(
     setup = checked_setup(options)
     setup.apply()
     runs = _tuned_runs(options, name, suite, labels)
+    for planned in runs:
+        check_synchronous(planned.spec.resolve())
     chosen = suite_of_runs(suite, runs, f"{suite.name}-real")
     with stoppable():
         code = execute_suite(options, setup, name, chosen, build, is_derived=True)

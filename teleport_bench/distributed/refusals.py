@@ -8,7 +8,17 @@ from teleport_bench.core.errors import UserError
 from teleport_bench.distributed.plan import Plan
 from teleport_bench.distributed.tokens import GossipCall
 from teleport_bench.spec.checks import warn_if_undeclared
+from teleport_bench.spec.run import Run
 from teleport_bench.steps.rehearsal import Doubt, layout_of
+
+
+def check_synchronous(run: Run) -> None:
+    """Raise UserError if a run's algorithm is asynchronous."""
+    if as_declared(run.algorithm).asynchronous:
+        raise UserError(
+            f"'{run.spec.algorithm['name']}' is asynchronous, but real nodes exchange their "
+            "messages in common rounds: simulate it, with `teleport-bench run` or tb.run"
+        )
 
 
 def check_run(plan: Plan, *, has_own_step: bool) -> None:
@@ -20,11 +30,7 @@ def check_run(plan: Plan, *, has_own_step: bool) -> None:
         )
     if plan.fused:
         warn_if_undeclared(spec.algorithm["name"], algorithm, "supports_outages", 'form = "fused"')
-    if as_declared(algorithm).asynchronous:
-        raise UserError(
-            f"'{spec.algorithm['name']}' is asynchronous, but real nodes exchange their "
-            "messages in common rounds: simulate it, with `teleport-bench run` or tb.run"
-        )
+    check_synchronous(plan.run)
     if has_own_step and plan.run.fetched_on_return:
         raise UserError(
             "a node that returns from an outage fetches the optimiser's state, which a torch "

@@ -209,3 +209,10 @@ def test_launch_says_how_it_differs_from_the_suites_network(bench, write, tmp_pa
     assert "real messages go straight to their receivers" in whole
     assert "add --form fused" in whole
     assert "add --form fused" not in bench(*options, "--form", "simple").err
+
+
+def test_a_chosen_method_must_be_synchronous(bench, write, tmp_path):
+    suite = write(SUITE + "[network]\ncompute = 0.01\nlatency = 0.01\n" + method("swift"))
+    done = bench("launch", suite, "--method", "swift", "--processes", 2, "--out", tmp_path)
+    assert done.code == 2
+    assert "'swift' is asynchronous" in done.err
