@@ -1,16 +1,20 @@
 """Tries to break a ranking: does a generic aid, which has no idea of its own, beat every baseline?
 
-    python suites/bench/aids.py [DRAFT ..] [--plugin FILE --methods a,b] [--no-overhead]
+    python suites/bench/aids.py [DRAFT ..] [--plugin FILE --methods a,b] [--cosine] [--no-overhead]
 
 A draft is a problem of version 1 on the newest network, tuned by a climb, and scored on seeds that
 no task reports. Its baselines stand for the families of methods. Each aid is added to D-SGD and to
 the best baseline, which are then tuned again with as many trials. The runs resume in --out.
+
+All methods search how late their step size decays. With --cosine they have the fixed schedule of
+version 1, and the late decay is one of the aids.
 """
 
 from __future__ import annotations
 
 import argparse
 import copy
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -40,11 +44,13 @@ FAMILIES += ("scaffold", "dsgd_compressed")
 
 ON_SERVER = {"algorithm": {"name": "allreduce", "mean_by": "server"}, "label": "SGD on a server"}
 
+DECAY = {"schedule.decay": {"low": 0.03, "high": 1.0, "log": True}}
+
 TUNING_SEEDS = list(range(100, 101 + CONVEX_CLIMB["stages"]))
 SCORED_SEEDS = list(range(200, 205))
 
 
-def draft(name: str, *, has_overhead: bool) -> OwnTask:
+def draft(name: str, *, has_overhead: bool, has_cosine: bool) -> OwnTask:
     """Return a draft as a task of its own."""
     earlier, links = DRAFTS[name]
     source = copy.deepcopy(all_tasks()[earlier].fixed)
@@ -60,6 +66,11 @@ def draft(name: str, *, has_overhead: bool) -> OwnTask:
     if isinstance(tune["lr"], list):
         tune["lr"] = {"low": tune["lr"][0], "high": 100 * tune["lr"][-1], "log": True}
     tune |= CONVEX_CLIMB | {"strategy": "climb", "seeds": TUNING_SEEDS}
+    if has_cosine:
+        name += "-cosine"
+    else:
+        source["run"]["schedule"] = "trapezoid"
+        tune |= DECAY
     source["grid"]["seed"] = SCORED_SEEDS
     source["method"] = [*({"algorithm": method} for method in FAMILIES), ON_SERVER]
     return OwnTask.read(source | {"name": name + "-free" * (not has_overhead), "title": name})
@@ -69,8 +80,9 @@ def aids(task: OwnTask) -> dict[str, dict[str, Any]]:
     """Return the keys that each aid adds to a `[[method]]`."""
     step_sizes = task.written["tune"]["lr"]
     for_adam = {"low": 1e-4, "high": step_sizes["high"] / 10, "log": True}
-    return {
-        "nesterov": {"nesterov": True},
+    late = {"late-decay": {"schedule": "trapezoid", "tune": DECAY}}
+    return (late if task.written["run"]["schedule"] == "cosine" else {}) | {
+        "nesterov": {"tune": {"nesterov": [True]}},
         "adamw": {"optimizer": "adamw", "tune": {"lr": for_adam}},
         "clipping": {"tune": {"clip": {"low": 0.03, "high": 100.0, "log": True}}},
         "warm-up": {"tune": {"schedule.warmup": [2, 5, 10, 20, 40]}},
@@ -101,7 +113,7 @@ def attempts(
         try:
             (entry,) = tuned(task, name, {"method": [method], "tune": tune}, out)
         except tb.UserError as error:
-            yield [name, f"refused: {error}".splitlines()[0][:80]]
+            print(f"skipped: {error}", file=sys.stderr)
             continue
         gains = (advantage(task, entry, other) for other in (base, standings.entries[0]))
         beats_all = all(advantage(task, entry, other).exceeds() for other in standings.entries)
@@ -121,13 +133,14 @@ def main() -> None:
     parser.add_argument("drafts", nargs="*", help=f"by default all: {', '.join(DRAFTS)}")
     parser.add_argument("--plugin", action="append", default=[])
     parser.add_argument("--methods", type=lambda names: names.split(","), default=[])
+    parser.add_argument("--cosine", action="store_true", help="fix the schedule of version 1")
     parser.add_argument("--no-overhead", action="store_true", help="only rank, without overhead")
     parser.add_argument("--out", type=Path, default=Path("out/aids"))
     options = parser.parse_args()
     for path in options.plugin:
         tb.load_plugin(path)
     for name in options.drafts or DRAFTS:
-        task = draft(name, has_overhead=not options.no_overhead)
+        task = draft(name, has_overhead=not options.no_overhead, has_cosine=options.cosine)
         standings = Standings.of(task, tuned(task, "baselines", {}, options.out))
         rows = [
             [standings.describe(e.label), e.label, describe(task, e), format_settings(e.settings)]

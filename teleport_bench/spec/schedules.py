@@ -104,3 +104,23 @@ def step(
         The factor on the step size, as a function of the round.
     """
     return _with_warmup(lambda t: factor ** sum(t >= m for m in milestones), warmup)
+
+
+@SCHEDULES.register("trapezoid")
+def trapezoid(
+    rounds: int, *, decay: Annotated[float, Field(gt=0, le=1)] = 0.2, warmup: Warmup = 0
+) -> Factor:
+    """A constant step size that falls linearly to zero at the end, after an optional warm-up.
+
+    It is also known as warmup-stable-decay. With decay = 1 it is a linear schedule.
+
+    Args:
+        rounds: The number of rounds of the run.
+        decay: The share of the rounds after the warm-up in which the step size falls.
+        warmup: The number of warm-up rounds.
+
+    Returns:
+        The factor on the step size, as a function of the round.
+    """
+    span = max(1, rounds - warmup)
+    return _with_warmup(lambda t: min(1.0, max(0, warmup + span - t) / (decay * span)), warmup)

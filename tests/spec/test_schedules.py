@@ -3,6 +3,7 @@
 import itertools
 
 import pytest
+import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -77,3 +78,15 @@ def test_inverse_time_is_a_over_t_plus_b():
     assert [a / b * factor(t) for t in range(100)] == pytest.approx(
         [a / (t + b) for t in range(100)]
     )
+
+
+def test_a_trapezoid_is_torchs_linear_decay_after_a_constant_step_size():
+    optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=1.0)
+    linear = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total_iters=10)
+    falling = []
+    for _ in range(10):
+        falling += linear.get_last_lr()
+        optimizer.step()
+        linear.step()
+    factor = schedule("trapezoid", 43, decay=0.25, warmup=3)
+    assert [*map(factor, range(43))] == pytest.approx([0.25, 0.5, 0.75, *[1.0] * 30, *falling])

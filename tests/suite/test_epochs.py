@@ -80,6 +80,7 @@ SCHEDULES_OF_ROUNDS = {
     "cosine": {"name": "cosine", "warmup": 10},
     "constant": {"name": "constant", "warmup": 10},
     "inverse_time": {"name": "inverse_time", "offset": 20, "warmup": 10},
+    "trapezoid": {"name": "trapezoid", "decay": 0.5, "warmup": 10},
 }
 
 
