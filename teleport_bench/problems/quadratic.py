@@ -46,7 +46,7 @@ class QuadraticInstance:
 
 @PROBLEMS.register("quadratic")
 class Quadratic(Problem):
-    """Quadratics of three families, with gradient noise N(0, sigma2/d I) and the start N(0, I).
+    """Quadratics of four families, with gradient noise N(0, sigma2/d I) and the start N(0, I).
 
     "paper": f_i = 1/2 ||A_i (x - b_i)||^2 with A_i = (i / sqrt(n)) I and b_i ~ N(0, zeta2/i^2 I),
     i = 1..n, as in Section 5.1 of Takezawa and Stich 2025, which does not give the start.
@@ -56,17 +56,21 @@ class Quadratic(Problem):
 
     "spectrum": H_i = Q_i diag(mu .. L) Q_i^T, log-spaced (only L in one dimension), with random
     rotations Q_i, and gradients at the optimum scaled so that (1/n) sum ||grad f_i(x*)||^2 = zeta2
-    exactly.
+    exactly. The rotations average out, so the mean function is well conditioned for any mu.
+
+    "regression": least squares, where each node has d samples of N(0, S) and H_i is their second
+    moment. S = Q diag(mu .. L) Q^T is the same for all nodes, so the mean function has a condition
+    number of about L / mu. The gradients at the optimum are those of "spectrum".
 
     With weight decay, all metrics refer to f(x) + weight_decay/2 ||x||^2 and to its minimum.
 
     Args:
-        family: Which of the three families the nodes' functions come from.
+        family: Which of the families the nodes' functions come from.
         dim: The dimension d of the parameters.
         zeta2: The heterogeneity of the nodes; with 0, all have the same minimiser.
         sigma2: The variance of the gradient noise, summed over all coordinates.
-        mu: The smallest curvature, in the family "spectrum".
-        L: The largest curvature, in the family "spectrum".
+        mu: The smallest curvature, in the families "spectrum" and "regression".
+        L: The largest curvature, in these two families.
 
     Raises:
         UserError: If mu exceeds L.
@@ -80,7 +84,7 @@ class Quadratic(Problem):
     def __init__(
         self,
         *,
-        family: Literal["paper", "curvature", "spectrum"] = "spectrum",
+        family: Literal["paper", "curvature", "spectrum", "regression"] = "spectrum",
         dim: PositiveInt = 50,
         zeta2: NonNegativeFloat = 1.0,
         sigma2: NonNegativeFloat = 1.0,
@@ -99,6 +103,11 @@ class Quadratic(Problem):
         self.L = L
 
     @property
+    def has_spectrum(self) -> bool:
+        """Whether the Hessians are matrices with curvatures from mu to L, not multiples of I."""
+        return self.family in ("spectrum", "regression")
+
+    @property
     def n_params(self) -> int:
         return self.dim
 
@@ -107,7 +116,7 @@ class Quadratic(Problem):
         return ("objective_gap", "gradient_norm2")
 
     def check(self, n_nodes: int) -> None:
-        if self.family == "spectrum" and n_nodes == 1 and self.zeta2 > 0:
+        if self.has_spectrum and n_nodes == 1 and self.zeta2 > 0:
             raise UserError(
                 f"a single node cannot have heterogeneity, got zeta2={self.zeta2}: set zeta2 = 0"
             )
@@ -120,7 +129,7 @@ class Quadratic(Problem):
         return gradients / n_nodes
 
     def operations(self) -> int:
-        return self.dim * (2 * self.dim + 2 if self.family == "spectrum" else 3)
+        return self.dim * (2 * self.dim + 2 if self.has_spectrum else 3)
 
     def drawn(self) -> int:
         return self.dim if self.sigma2 else 0
@@ -129,7 +138,7 @@ class Quadratic(Problem):
         self, members: Sequence[Member], rows: int, device: torch.device, *, compiled: bool
     ) -> int:
         n_nodes = sum(n for _, n in worlds_of(members))
-        hessian_size = self.dim * (self.dim if self.family == "spectrum" else 1)
+        hessian_size = self.dim * (self.dim if self.has_spectrum else 1)
         # on the CPU, a node's Hessian is held twice in float64 and once in float32
         bytes_per_node = 20 if device.type == "cpu" else 12
         # torch gathers the Hessian of each row, and its elementwise product with the row
@@ -151,7 +160,7 @@ class Quadratic(Problem):
             The functions, which depend only on these arguments and on the problem's options.
         """
         rng = generator(seed, "quadratic", family=self.family, nodes=n_nodes, dim=self.dim)
-        if self.family != "spectrum":
+        if not self.has_spectrum:
             i = np.arange(1, n_nodes + 1)[:, None]
             b = rng.standard_normal((n_nodes, self.dim)) * math.sqrt(self.zeta2) / i
             a = i / math.sqrt(n_nodes)
@@ -162,9 +171,15 @@ class Quadratic(Problem):
             optimum = (a * b).mean(0) / (a**2).mean()
             minimum = 0.5 * ((a * optimum - b) ** 2).sum(1).mean()
             return QuadraticInstance(a**2, a**2 * optimum - a * b, optimum, float(minimum))
-        rotations = np.linalg.qr(rng.standard_normal((n_nodes, self.dim, self.dim)))[0]
+        normals = rng.standard_normal((n_nodes, self.dim, self.dim))
         spectrum = np.geomspace(self.mu, self.L, self.dim) if self.dim > 1 else np.array([self.L])
-        hessian = (rotations * spectrum) @ rotations.transpose(0, 2, 1)
+        if self.family == "spectrum":
+            rotations = np.linalg.qr(normals)[0]
+            hessian = (rotations * spectrum) @ rotations.transpose(0, 2, 1)
+        else:
+            rotation = np.linalg.qr(rng.standard_normal((self.dim, self.dim)))[0]
+            samples = (normals * np.sqrt(spectrum)) @ rotation.T
+            hessian = samples.transpose(0, 2, 1) @ samples / self.dim
         v = rng.standard_normal((n_nodes, self.dim))
         # The nodes' gradients at the optimum must sum to 0, and have the mean square zeta2.
         v -= v.mean(0)

@@ -586,7 +586,7 @@ def _notes_on_run(spec: RunSpec) -> Iterator[str]:
             "with lr = 0 nothing changes, since all nodes start from the same model: to compare "
             'gossip alone, use problem = "consensus"'
         )
-    if is_quadratic and problem["family"] != "spectrum":
+    if is_quadratic and problem["family"] in ("paper", "curvature"):
         for key in ("mu", "L"):
             if problem[key] != PROBLEMS.entry_of(problem).options.model_fields[key].default:
                 yield (

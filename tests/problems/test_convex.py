@@ -335,3 +335,16 @@ def test_more_badly_scaled_features_than_samples_have_the_minimum_of_the_dual(
     expected = inputs.T @ np.linalg.solve(inputs @ inputs.T + 50e-4 * np.eye(50), targets)
     x = minimiser_of(SquaredLoss(), sparse.csr_array(inputs), targets, 1e-4)
     assert np.linalg.norm(x - expected) < 1e-6 * np.linalg.norm(expected)
+
+
+@pytest.mark.parametrize("data", [DENSE, SPARSE], ids=["dense", "sparse"])
+def test_a_rotation_changes_adam_but_not_gradient_descent(data):
+    def gaps(optimizer):
+        run = {"optimizer": optimizer}
+        specs = [spec_of("logistic_regression", run, data=data, rotate=r) for r in (False, True)]
+        return [tb.run(spec).final("objective_gap") for spec in specs]
+
+    plain, rotated = gaps("sgd")
+    assert rotated == pytest.approx(plain, rel=1e-6)
+    plain, rotated = gaps("adamw")
+    assert rotated != pytest.approx(plain, rel=0.01)

@@ -21,7 +21,7 @@ from teleport_bench.problems import Member
 CPU = torch.device("cpu")
 LOG = math.log(1e9)
 U32, U64 = 2.0**-24, 2.0**-53
-FAMILIES = ["curvature", "spectrum"]
+FAMILIES = ["curvature", "spectrum", "regression"]
 
 
 def quadratic(**options):
@@ -139,6 +139,18 @@ def test_the_spectrum_family_has_the_given_eigenvalues_at_every_node(
     for hessian in world.hessian:
         assert np.abs(hessian - hessian.T).max() <= tolerance
         assert np.abs(np.linalg.eigvalsh(hessian) - expected).max() <= tolerance
+
+
+def test_only_the_regression_family_has_an_ill_conditioned_mean():
+    def curvatures(family):
+        hessians = quadratic(family=family, dim=16, mu=0.001).world(0, 256).hessian
+        assert np.abs(hessians[0] - hessians[1]).max() > 0.05
+        return np.linalg.eigvalsh(hessians.mean(0))
+
+    # the eigenvalues of a second moment of m samples are within (1 ± sqrt(d / m))^2 of those of S
+    assert curvatures("regression") == pytest.approx(np.geomspace(0.001, 1, 16), rel=0.15)
+    smallest, *_, largest = curvatures("spectrum")
+    assert largest / smallest < 1.5
 
 
 def test_the_hessians_of_the_spectrum_family_differ_from_node_to_node():

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 import numpy as np
 
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import DATA, Choice, component_cache
+from teleport_bench.core.seeds import generator
 from teleport_bench.data.array_files import ArrayData, Arrays, Matrix
 from teleport_bench.data.dataset import Dataset
 from teleport_bench.data.in_memory import to_dataset
@@ -15,6 +17,9 @@ from teleport_bench.data.samples import kind_of
 
 MAX_SPARSE_DENSITY = 0.25
 """The fraction of nonzero features above which a dense matrix is faster than a sparse one."""
+
+MAX_ROTATED = 4096
+"""The most features that are rotated, by a matrix of 128 MiB."""
 
 
 @component_cache(maxsize=4)
@@ -56,6 +61,23 @@ def load_features(choice: Choice, intercept: bool) -> ArrayData:
         origin=data.origin,
         labels=data.labels,
     )
+
+
+def rotated(data: ArrayData) -> ArrayData:
+    """Turn all features by one fixed random rotation. Raises UserError if there are too many."""
+    n_features = data.train.inputs.shape[1]
+    if n_features > MAX_ROTATED:
+        raise UserError(
+            f"rotate makes the features dense, and takes at most {MAX_ROTATED:,}, but {data.name} "
+            f"has {n_features:,}: remove it"
+        )
+    normals = generator(0, "rotation", features=n_features).standard_normal((n_features,) * 2)
+    rotation = np.linalg.qr(normals)[0]
+    parts = {
+        part: Arrays(np.ascontiguousarray(arrays.inputs @ rotation), arrays.targets)
+        for part, arrays in data.parts().items()
+    }
+    return dataclasses.replace(data, **parts)
 
 
 def _as_array_data(name: str, value: Any) -> ArrayData:

@@ -25,7 +25,7 @@ from teleport_bench.data.partition import (
     shard_sizes,
 )
 from teleport_bench.problems.base import Member, Problem, worlds_of
-from teleport_bench.problems.convex.features import load_features
+from teleport_bench.problems.convex.features import load_features, rotated
 from teleport_bench.problems.convex.losses import Floats, SampleLoss, SquaredLoss
 from teleport_bench.problems.convex.objective import Objective
 
@@ -60,6 +60,7 @@ class LinearProblem(Problem):
         batch_size: BatchSize,
         batches: str,
         intercept: bool,
+        rotate: bool = False,
     ) -> None:
         if batch_size == "full" and batches == "shuffle":
             raise UserError('batches = "shuffle" has no effect on full gradients: set a batch_size')
@@ -70,13 +71,15 @@ class LinearProblem(Problem):
         """The number of samples in a gradient; None for all samples of the node."""
         self.batches = batches
         self.intercept = intercept
+        self.rotate = rotate
         self._objectives: dict[tuple[bytes, float], Objective] = {}
         self._partitions: dict[tuple[int, int], Shards] = {}
 
     @functools.cached_property
     def features(self) -> ArrayData:
         """The data as feature vectors, with the targets that their files have."""
-        return load_features(self.data, self.intercept)
+        features = load_features(self.data, self.intercept)
+        return rotated(features) if self.rotate else features
 
     @abstractmethod
     def samples(self, part: str) -> Arrays | None:

@@ -13,6 +13,7 @@ from pydantic import AfterValidator, Field, NonNegativeFloat
 
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.registry import DATA, PARTITIONS, PROBLEMS, Choice
+from teleport_bench.core.strict_model import ADDED
 from teleport_bench.data.array_files import Arrays
 from teleport_bench.problems.base import Member
 from teleport_bench.problems.convex.fleet import FleetLinear
@@ -51,6 +52,9 @@ class LogisticRegression(LinearProblem):
         positive: The labels that count as +1, as the files write them, such as [0, 1, 2, 3, 4] for
             digits or ["setosa"]. If no label is a number, integers count the classes from 0 in
             sorted order. By default the data must have two labels, and the larger one is +1.
+        rotate: Whether to turn the features by a fixed random rotation. That changes neither the
+            minimum nor the losses of gradient descent. It takes away what Adam and sparse messages
+            gain from features of very different sizes, such as pixels that are nearly always 0.
     """
 
     loss = LogisticLoss()
@@ -66,6 +70,7 @@ class LogisticRegression(LinearProblem):
         batches: Literal["replacement", "shuffle"] = "replacement",
         intercept: bool = False,
         positive: Annotated[tuple[Label, ...], Field(min_length=1)] | None = None,
+        rotate: Annotated[bool, ADDED] = False,
     ) -> None:
         super().__init__(
             data=data,
@@ -74,6 +79,7 @@ class LogisticRegression(LinearProblem):
             batch_size=batch_size,
             batches=batches,
             intercept=intercept,
+            rotate=rotate,
         )
         self.positive = positive
 
