@@ -6,6 +6,7 @@
 3. In each stage a climber tries neighbours on a new seed. The best neighbour replaces it only if it
    is better on average over all seeds so far. In the last third only the better climber goes on.
 4. The climbers of all studies and the simpler method's choice race on all seeds.
+5. Each sweep tries all single changes of the winner on one seed. The best three join that race.
 
 The search only reads the order of a race, so it works with any metric. Stored suites rebuild their
 trials from their records, so any change of these rules needs a new version of the rules of tuning.
@@ -17,13 +18,13 @@ import itertools
 from collections.abc import Generator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from teleport_bench.analysis.neighbours import Neighbours, family_of, start_from
+from teleport_bench.analysis.neighbours import Neighbours, family_of, single_changes, start_from
 from teleport_bench.core.seeds import generator
 from teleport_bench.suite.keys import Tune
 from teleport_bench.suite.tuning import Setting, TuningGrid
 
 N_BEST_FIRST = 3
-"""So many of the quasi-random trials get a second seed."""
+"""So many of the quasi-random trials get a second seed, and of a sweep's trials all seeds."""
 
 FIRST_WIDTH, LAST_WIDTH = 0.14, 0.06
 """The standard deviation of a move in the first and the last stage, as a share of a range."""
@@ -43,8 +44,8 @@ returns the settings that are left.
 
 
 def count_races(tune: Tune) -> int:
-    """Return how often `climb` yields: twice in each stage, and once for the final."""
-    return 2 * tune.stages + 1
+    """Return how often `climb` yields: twice in each stage and sweep, and once for the final."""
+    return 2 * (tune.stages + tune.sweeps) + 1
 
 
 def climb(grid: TuningGrid, tune: Tune, usual: Mapping[str, Any], simpler: Setting | None) -> Races:
@@ -52,7 +53,7 @@ def climb(grid: TuningGrid, tune: Tune, usual: Mapping[str, Any], simpler: Setti
 
     Args:
         grid: The space of the method.
-        tune: The trials, stages, studies and seeds.
+        tune: The trials, stages, studies, sweeps and seeds.
         usual: The usual values of the method's options, by dotted key.
         simpler: The choice of the simpler method; None if there is none.
 
@@ -75,6 +76,10 @@ def climb(grid: TuningGrid, tune: Tune, usual: Mapping[str, Any], simpler: Setti
             except StopIteration as end:
                 finalists += end.value
     (order,) = yield [Race([*finalists, *plain], tune.seeds)]
+    for _ in range(tune.sweeps):
+        changes = [each for each in single_changes(grid, order[0]) if each not in order]
+        (screened,) = yield [Race(changes[: (tune.trials or 0) // 2], tune.seeds[:1])]
+        (order,) = yield [Race([*order, *screened[:N_BEST_FIRST]], tune.seeds)]
     return order
 
 

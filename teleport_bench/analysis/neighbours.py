@@ -21,6 +21,9 @@ ATTEMPTS = 30
 ATTEMPTS_WITH_KEY = 6
 """After so many, any setting may be changed in place of the one whose turn it is."""
 
+SWEPT_DISTANCES = (0.04, 0.12, 0.36, 1.0)
+"""A sweep moves within a range by the first of these shares that gives another value."""
+
 LAST_SHARE = 1 - 1e-9  # coordinates lie in [0, 1)
 
 
@@ -68,6 +71,37 @@ def family_of(grid: TuningGrid, setting: Setting) -> list[Any]:
 
 def _is_continuous(values: Values) -> bool:
     return isinstance(values, Range) and not values.integer
+
+
+def single_changes(grid: TuningGrid, setting: Setting) -> list[Setting]:
+    """List the settings with one adjacent value, and then these with an adjacent step size too."""
+    shares = grid.shares_of(setting)
+    moves = {key: _adjacent(grid.space[key], share) for key, share in shares.items()}
+    alone = [{key: share} for key in moves for share in moves[key]]
+    paired = [move | {"lr": lr} for lr in moves.get("lr", ()) for move in alone if "lr" not in move]
+    changes: list[Setting] = []
+    for move in alone + paired:
+        trial = grid.trial_at({key: _inside(share) for key, share in (shares | move).items()})
+        if trial != setting and trial not in changes:
+            changes.append(trial)
+    return changes
+
+
+def _adjacent(values: Values, share: float) -> list[float]:
+    """Return the coordinates of the next lower and higher value, or of all others without order."""
+    current = value_at(values, _inside(share))
+    if isinstance(values, Range):
+        adjacent = []
+        for sign in (-1, 1):
+            moved = (_inside(share + sign * distance) for distance in SWEPT_DISTANCES)
+            adjacent += [each for each in moved if values.at(each) != current][:1]
+        return adjacent
+    if all(map(is_number, values)):
+        index = sorted(values).index(current)
+        others = sorted(values)[max(0, index - 1) : index + 2]
+    else:
+        others = list(values)
+    return [share_of(values, value) for value in others if value != current]
 
 
 class Neighbours:

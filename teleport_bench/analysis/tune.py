@@ -308,6 +308,7 @@ class _Judge:
 
     def __init__(self, suite: Suite, tune: Tune, run: PlannedRun) -> None:
         self.metric = tune.metric
+        self._max_rise = tune.max_rise
         self._n_seeds = len(tune.seeds)
         self._is_earlier = suite.plan.tuning_rules == EARLIER_RULES
         self._unit: Unit | None = None
@@ -341,7 +342,7 @@ class _Judge:
         """Return the value of each run; None unless it finished and the metric has a value."""
         records = [by_id[run.spec.id] for run in runs]
         if self.metric != ROUNDS_TO_TARGET:
-            return [_read_final(record, self.metric) for record in records]
+            return [_read_final(record, self.metric, self._max_rise) for record in records]
         for run, record in zip(runs, records, strict=True):
             if record.status == "finished" and record.id not in self._costs:
                 self._costs[record.id] = self._cost(run.spec, record)
@@ -557,12 +558,17 @@ def _mean_score(trials: Sequence[Trial | None]) -> Trial:
     return math.fsum(values) / len(trials), math.fsum(closeness)
 
 
-def _read_final(record: Record, metric: str) -> Trial | None:
-    """Return the final value of one run; None unless it finished and the metric has a value."""
+def _read_final(record: Record, metric: str, max_rise: float | None) -> Trial | None:
+    """Return the final value of one run; None if it has none, or has risen too far before."""
     if record.status != "finished":
         return None
-    value = record.final(after_ending(metric, record.spec.get("ending", "none")))
-    return None if math.isnan(value) else (value, 0.0)
+    metric = after_ending(metric, record.spec.get("ending", "none"))
+    value = record.final(metric)
+    if math.isnan(value):
+        return None
+    curve = record.curves[metric]
+    has_risen = max_rise and any(each > max_rise * curve[0] for each in curve if each is not None)
+    return None if has_risen else (value, 0.0)
 
 
 def costs(suite: Suite, records: Mapping[str, Record]) -> dict[str, Counter[str]]:

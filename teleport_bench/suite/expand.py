@@ -46,6 +46,7 @@ from teleport_bench.spec.on_links import graph_for, on_links
 from teleport_bench.spec.run import RunSpec, canonical, flatten, id_of
 from teleport_bench.spec.settings import MAX_SEED
 from teleport_bench.suite.keys import (
+    RISE_CHECKS,
     Candidates,
     Method,
     MethodTune,
@@ -581,10 +582,11 @@ class _MethodRuns:
                     yield dataclasses.replace(run, spec=spec, positions=positions)
 
     def _trial(self, point: dict[str, Any], **trial: Any) -> RunSpec:
-        """Return the settings of a tuning run, which is only evaluated at its end."""
+        """Return the settings of a tuning run, which by default is only evaluated at its end."""
         assert self.suite.tune
         spec, _ = self.spec_at(point, **trial)
-        spec = spec.varied(eval_every=spec.rounds, eval_at=())
+        n_evaluations = RISE_CHECKS if self.suite.tune.max_rise else 1
+        spec = spec.varied(eval_every=-(-spec.rounds // n_evaluations), eval_at=())
         metric = after_ending(self.suite.tune.metric, spec.ending)
         is_requested = metric in (*spec.metrics, spec.stop and spec.stop.metric)
         if not is_requested and metric in build_problem(spec.problem).on_request:

@@ -10,6 +10,7 @@ from pydantic import AfterValidator, Field, NonNegativeInt, PositiveFloat, model
 
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief, suggest_name
+from teleport_bench.core.metrics import METRICS, TO_TARGET
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.core.seeds import seed_for
 from teleport_bench.core.spaces import is_number, is_range_table
@@ -66,6 +67,8 @@ MAX_TRIALS = 4096  # upper limit on the trials of a quasi-random search
 MAX_STAGES = 16
 
 MAX_STUDIES = 16
+
+RISE_CHECKS = 8  # evaluations of a trial that `max_rise` watches
 
 MAX_ITEMS = 500  # upper limit on the methods of a suite, and on its items of each kind
 
@@ -170,9 +173,16 @@ class Tune(TunedValues):
     studies: Annotated[int, Field(gt=0, le=MAX_STUDIES)] = 1
     """The number of independent climbs, each with all `trials`. The best of their results on all
     seeds is chosen. Three help methods with many settings."""
+    sweeps: Annotated[int, Field(ge=0, le=MAX_STAGES)] = 0
+    """How often a climb finally tries every single change of its best setting, in at most half as
+    many further trials each time. Three help if one step in a list changes the score a lot."""
     start: dict[Simplest, dict[str, Any]] = {}
     """Tuned settings of "dsgd" or "allreduce" from which climbs start, if the suite does not tune
     these itself, as in `start.dsgd = { lr = 0.1, momentum = 0.9 }`."""
+    max_rise: Annotated[float, Field(gt=1)] | None = None
+    """If set, trials are also evaluated while they run, and one counts as diverged if its `metric`
+    is ever above so many times its first value. On a quadratic, a step size that decays can bring a
+    run back from any height. Such a trial may win, and then diverge when it is reported."""
     declared: bool = True
     """Whether a search with `trials` adapts the settings to each algorithm and adds its
     `search_space`. If false, all methods search exactly what the suite lists."""
@@ -200,9 +210,17 @@ class Tune(TunedValues):
         return self
 
     @model_validator(mode="after")
+    def _has_metric_that_may_rise(self) -> Tune:
+        if self.max_rise and (self.metric in TO_TARGET or METRICS[self.metric].sign > 0):
+            message = f"max_rise needs a loss or a gap as the metric, got {self.metric}: remove it"
+            raise error_at(("max_rise", message))
+        return self
+
+    @model_validator(mode="after")
     def _suits_strategy(self) -> Tune:
         if not self.climbs:
-            if key := ("studies" if self.studies > 1 else "start" if self.start else None):
+            is_set = {"studies": self.studies > 1, "sweeps": self.sweeps, "start": self.start}
+            if key := next((key for key in is_set if is_set[key]), None):
                 raise error_at((key, f'{key} belongs to a climb: add strategy = "climb"'))
             return self
         if self.trials is None:

@@ -266,6 +266,44 @@ def test_rank_repeats_the_search_of_a_baseline_from_the_shipped_settings(make_re
     assert again == {"local_sgd": chosen["local_sgd"]}
 
 
+@pytest.mark.parametrize("first_seed", [100, 200, 300])
+def test_sweeps_end_where_no_single_change_is_better(first_seed):
+    space = {"lr": [0.1, 0.2, 0.4, 0.8], "topology": [*"abcdefgh"], "clip": [1.0, 2.0, 3.0]}
+    space["accumulate"] = tb.Range(1, 4, log=True, integer=True)
+
+    def loss(setting, _):
+        distances = abs(math.log2(setting["lr"] / 0.4)), setting["clip"], setting["accumulate"]
+        return sum(distances) + (setting["topology"] != "f")
+
+    keys = {"trials": 40, "stages": 1, "seeds": [first_seed + i for i in range(3)]}
+    best = {"lr": 0.4, "topology": "f", "clip": 1.0, "accumulate": 1}
+    plain, plain_runs = search(space, loss, **keys)
+    swept, runs = search(space, loss, **keys, sweeps=4)
+    assert swept == best != plain
+    assert set(plain_runs) < set(runs)
+
+
+def test_max_rise_excludes_a_trial_that_only_comes_back_after_it_has_diverged(tmp_path):
+    # Here x is multiplied by 1 - lr in each round. A step size that falls from 8 passes exactly 1.
+    problem = {"name": "quadratic", "dim": 1, "sigma2": 0.0, "zeta2": 0.0}
+    run = {"nodes": 2, "rounds": 16, "eval_every": 1, "problem": problem}
+    run["schedule"] = {"name": "trapezoid", "decay": 1.0}
+    source = {"title": "Rise", "run": run, "method": [{"algorithm": "allreduce"}]}
+    tune = {"lr": [0.1, 8.0], "seeds": [100], "metric": "objective_gap"}
+
+    def reported(name, **more):
+        suite = tb.Suite.from_source(name, source | {"tune": tune | more})
+        tb.run_suite(suite, tmp_path, progress=False)
+        suite, records = open_report(tmp_path / name)
+        (planned,) = tuned_runs(suite, records)
+        return planned.spec.lr, records[planned.spec.id].status
+
+    assert reported("plain") == (8.0, "diverged")
+    assert reported("watched", max_rise=100.0) == (0.1, "finished")
+    with pytest.raises(tb.UserError, match="max_rise needs a loss or a gap"):
+        reported("accuracy", max_rise=100.0, metric="validation_accuracy")
+
+
 def test_diverged_runs_lose_and_nothing_is_chosen_if_all_diverge(make_record):
     suite = suite_of("dsgd", "local_sgd", run={"rounds": 10})
     records = tune_by(suite, lambda s: None if s.lr > 0.05 else 1 - s.lr, make_record)
