@@ -147,9 +147,9 @@ def rank(
         methods: The names of registered algorithms. By default all that are not built in. One may
             fix options and settings, which are then not searched, as in "diloco:outer_lr=1" or
             `{"name": "diloco", "outer_lr": 1}`.
-        tasks: The names of tasks, or "all". By default those that need no download. Your own task
-            is the path of a suite file, or a dict of its keys, which may also have a `name`. The
-            methods that it lists are tuned as its baselines.
+        tasks: The names of tasks, or "all". By default those of the newest version that need no
+            download. Your own task is the path of a suite file, or a dict of its keys, which may
+            also have a `name`. The methods that it lists are tuned as its baselines.
         out: The folder for the page, the figure, the tables and the records.
         device: "cpu", "cuda", "cuda:N", or "auto" for CUDA if it is available.
         progress: Whether to show progress bars.
@@ -162,7 +162,7 @@ def rank(
             interrupted.
 
     Example:
-        >>> ranking = tb.rank("allreduce", "quadratic", progress=False)
+        >>> ranking = tb.rank("allreduce", "quadratic-v1", progress=False)
         >>> ranking.tables["places"].to_frame()["method"].tolist()
         ['All-reduce SGD (repeated)']
     """

@@ -1,159 +1,166 @@
 """Tries to break a ranking: does a generic aid, which has no idea of its own, beat every baseline?
 
-    python suites/bench/aids.py [DRAFT ..] [--plugin FILE --methods a,b] [--cosine] [--no-overhead]
+    python suites/bench/aids.py [TASK ..] [--plugin FILE --methods a,b] [--no-overhead]
 
-A draft is a problem of version 1 on the newest network, tuned by a climb, and scored on seeds that
-no task reports. Its baselines stand for the families of methods. Each aid is added to D-SGD and to
-the best baseline, which are then tuned again with as many trials. The runs resume in --out.
+Each aid is added to D-SGD and to the task's best baseline. These keep their tuned options and
+graph, and climb once more in the step size, the momentum, the decay and the aid's own values. That
+is more tuning than the baselines had, so the row "nothing" shows what it gains alone. The --methods
+of a plugin are tuned as `rank` tunes them. --no-overhead instead tunes some baselines on a network
+whose messages have no overhead, and compares their order.
 
-All methods search how late their step size decays. With --cosine they have the fixed schedule of
-version 1, and the late decay is one of the aids.
+All scores are of seeds that no task reports. The runs resume in --out.
 """
 
 from __future__ import annotations
 
 import argparse
-import copy
+import dataclasses
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+import warnings
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from tabulate import tabulate
-from tasks import describe
-from tuning import CONVEX_CLIMB, run
+from tasks import ORDER_HEADINGS, compare_orders, describe, families_of, run
 
 import teleport_bench as tb
-from teleport_bench.benchmark.entries import Entry, entries_of
-from teleport_bench.benchmark.own_tasks import OwnTask
+from teleport_bench.algorithms import Round, State
+from teleport_bench.benchmark.entries import Entry, baselines
 from teleport_bench.benchmark.ranks import Standings, advantage
-from teleport_bench.benchmark.tasks import all_tasks
+from teleport_bench.benchmark.tasks import Task, choose_tasks
 from teleport_bench.report.items.claim_tables import format_advantage
 from teleport_bench.report.items.trials import format_settings
 
-DRAFTS = {
-    "quadratic": ("quadratic-v1", None),
-    "logistic": ("logistic-v1", None),
-    "logistic_ring": ("logistic-v1", "ring"),
+SCORED_SEEDS = {"seed": list(range(200, 205))}
+
+SEARCHED_AGAIN = ("lr", "momentum", "schedule.decay")
+
+AIDS: dict[str, dict[str, Any]] = {
+    "nothing": {},
+    "Nesterov": {"tune": {"nesterov": [True]}},
+    "AdamW": {"optimizer": "adamw", "tune": {"lr": {"low": 0.001, "high": 4.0, "log": True}}},
+    "clipping": {"tune": {"clip": {"low": 0.03, "high": 100.0, "log": True}}},
+    "warm-up": {"tune": {"schedule.warmup": [1, 2, 4, 8, 16]}},
+    "late decay": {"tune": {"schedule.decay": [0.01, 0.03, 0.07]}},
 }
-"""For each draft, the task whose problem and budget it has, and the only links of its network."""
+"""The keys that each aid adds to a `[[method]]`. Muon is AdamW for a model without a matrix."""
 
-FAMILIES = ("dsgd", "allreduce", "local_sgd", "teleportation", "teleportation_ahead", "slowmo")
-FAMILIES += ("diloco", "exact_diffusion", "momentum_tracking", "choco_sgd", "overlap_sgp")
-FAMILIES += ("scaffold", "dsgd_compressed")
-
-ON_SERVER = {"algorithm": {"name": "allreduce", "mean_by": "server"}, "label": "SGD on a server"}
-
-DECAY = {"schedule.decay": {"low": 0.03, "high": 1.0, "log": True}}
-
-TUNING_SEEDS = list(range(100, 101 + CONVEX_CLIMB["stages"]))
-SCORED_SEEDS = list(range(200, 205))
+AVERAGING_RATE = 0.2
 
 
-def draft(name: str, *, has_overhead: bool, has_cosine: bool) -> OwnTask:
-    """Return a draft as a task of its own."""
-    earlier, links = DRAFTS[name]
-    source = copy.deepcopy(all_tasks()[earlier].fixed)
-    network, tune = source["network"], source["tune"]
-    network["name"] += "-v2"
-    if not has_overhead:
-        network["overhead"] = 0.0
-    if links:
-        network["links"] = links
-        tune["topology"] = ["network", "complete"]
-    else:
-        tune["topology"].append("complete")
-    if isinstance(tune["lr"], list):
-        tune["lr"] = {"low": tune["lr"][0], "high": 100 * tune["lr"][-1], "log": True}
-    tune |= CONVEX_CLIMB | {"strategy": "climb", "seeds": TUNING_SEEDS}
-    if has_cosine:
-        name += "-cosine"
-    else:
-        source["run"]["schedule"] = "trapezoid"
-        tune |= DECAY
-    source["grid"]["seed"] = SCORED_SEEDS
-    source["method"] = [*({"algorithm": method} for method in FAMILIES), ON_SERVER]
-    return OwnTask.read(source | {"name": name + "-free" * (not has_overhead), "title": name})
+def with_average_of_iterates(name: str) -> str:
+    """Register a variant of an algorithm that reports a moving average, and return its name."""
+    base: Any = tb.ALGORITHMS[name].component
+
+    class Averaged(base):  # type: ignore[misc]
+        """The method, whose model is a moving average of its iterates."""
+
+        needs_static_graph = needs_doubly_stochastic = False  # as the base has passed
+
+        def start(self, x: Any, **options: Any) -> State:
+            state: State = super().start(x, **options)
+            return state | {"iterate": x.clone()}
+
+        def step(self, state: State, r: Round) -> State:
+            new: State = super().step(state | {"x": state["iterate"]}, r)
+            mean = r.combine((1 - AVERAGING_RATE, state["x"]), (AVERAGING_RATE, new["x"]))
+            return new | {"iterate": new["x"], "x": mean}
+
+    variant = f"{name}_averaged"
+    if variant not in tb.ALGORITHMS:
+        tb.ALGORITHMS.register(variant)(Averaged)
+    return variant
 
 
-def aids(task: OwnTask) -> dict[str, dict[str, Any]]:
-    """Return the keys that each aid adds to a `[[method]]`."""
-    step_sizes = task.written["tune"]["lr"]
-    for_adam = {"low": 1e-4, "high": step_sizes["high"] / 10, "log": True}
-    late = {"late-decay": {"schedule": "trapezoid", "tune": DECAY}}
-    return (late if task.written["run"]["schedule"] == "cosine" else {}) | {
-        "nesterov": {"tune": {"nesterov": [True]}},
-        "adamw": {"optimizer": "adamw", "tune": {"lr": for_adam}},
-        "clipping": {"tune": {"clip": {"low": 0.03, "high": 100.0, "log": True}}},
-        "warm-up": {"tune": {"schedule.warmup": [2, 5, 10, 20, 40]}},
-    }
+def rescored(task: Task, out: Path) -> list[Entry]:
+    """Run the baselines with their shipped settings on the `SCORED_SEEDS`."""
+    shipped = baselines(task)
+    methods = [entry.as_method(task) | {"label": entry.label} for entry in shipped]
+    source = {"network": task.source["network"], "run": task.source["run"], "grid": SCORED_SEEDS}
+    again = run(task, source | {"method": methods}, out / "baselines")
+    return [
+        dataclasses.replace(old, scores=new.scores, states=new.states)
+        for old, new in zip(shipped, again, strict=True)
+    ]
 
 
-def tuned(task: OwnTask, name: str, changes: Mapping[str, Any], out: Path) -> list[Entry]:
-    """Tune and score the methods of a variant of a task."""
-    source = dict(task.written) | dict(changes)
-    return entries_of(task, run(task, name, source, out / task.name))
+def aided(task: Task, base: Entry) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield the name and the `[[method]]` of each variant of a baseline."""
+    kept = {key: base.settings[key] for key in base.settings if key not in SEARCHED_AGAIN}
+    method = dataclasses.replace(base, settings=kept).as_method(task)
+    for aid, keys in AIDS.items():
+        yield aid, method | keys
+    averaged = method["algorithm"] | {"name": with_average_of_iterates(base.method)}
+    yield "averaging", method | {"algorithm": averaged}
 
 
-def attempts(
-    task: OwnTask, standings: Standings, others: Sequence[str], out: Path
-) -> Iterator[list[str]]:
-    """Yield a row for each aid on D-SGD and on the best baseline, and for some other methods."""
+def attempts(standings: Standings, plugins: Sequence[str], out: Path) -> Iterator[list[str]]:
+    """Yield a row for each aid on D-SGD and on the best baseline, and for each plugin."""
+    task = standings.task
     by_key = {entry.key: entry for entry in standings.entries}
     best = next(entry for entry in standings.entries if not entry.is_reference)
     starts = {name: by_key[name].settings for name in ("dsgd", "allreduce")}
-    tune = task.written["tune"] | {"start": starts}
     variants = [
-        (f"{base.key}-{aid}", base, {"algorithm": base.method} | keys)
+        (
+            f"{base.key}-{aid}",
+            base,
+            method,
+            {"studies": 1, "sweeps": 0, "start": {"dsgd": base.settings}},
+        )
         for base in {each.key: each for each in (by_key["dsgd"], best)}.values()
-        for aid, keys in aids(task).items()
+        for aid, method in aided(task, base)
     ]
-    variants += [(name, by_key["dsgd"], {"algorithm": name}) for name in others]
-    for name, base, method in variants:
+    variants += [(name, by_key["dsgd"], {"algorithm": name}, {"start": starts}) for name in plugins]
+    for name, base, method, search in variants:
+        changes = {"method": [method], "tune": task.source["tune"] | search, "grid": SCORED_SEEDS}
         try:
-            (entry,) = tuned(task, name, {"method": [method], "tune": tune}, out)
+            (entry,) = run(task, task.fixed | changes, out / name)
         except tb.UserError as error:
-            print(f"skipped: {error}", file=sys.stderr)
+            print(f"{name} cannot run: {error}", file=sys.stderr)
             continue
         gains = (advantage(task, entry, other) for other in (base, standings.entries[0]))
         beats_all = all(advantage(task, entry, other).exceeds() for other in standings.entries)
         yield [
-            *(name, describe(task, entry)),
+            *(task.name, name, describe(task, entry)),
             *(format_advantage(task.metric, gain) for gain in gains),
             "yes" if beats_all else "no",
             format_settings(entry.settings),
         ]
 
 
+def without_overhead(standings: Standings, out: Path) -> list[Any]:
+    """Tune the families of methods without overhead, and compare the two orders."""
+    task = standings.task
+    network = task.source["network"] | {"overhead": 0.0}
+    changes = {"network": network, "method": families_of(task), "grid": SCORED_SEEDS}
+    retuned = run(task, task.fixed | changes, out / "no-overhead")
+    return compare_orders(task, standings.entries, retuned)
+
+
 def main() -> None:
-    """Print the standings of each draft, and what the aids gain."""
+    """Print what the aids gain on each task."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("drafts", nargs="*", help=f"by default all: {', '.join(DRAFTS)}")
+    parser.add_argument("tasks", nargs="*", help="by default those that need no download")
     parser.add_argument("--plugin", action="append", default=[])
     parser.add_argument("--methods", type=lambda names: names.split(","), default=[])
-    parser.add_argument("--cosine", action="store_true", help="fix the schedule of version 1")
-    parser.add_argument("--no-overhead", action="store_true", help="only rank, without overhead")
+    parser.add_argument("--no-overhead", action="store_true")
     parser.add_argument("--out", type=Path, default=Path("out/aids"))
     options = parser.parse_args()
+    warnings.filterwarnings("ignore", ".*(is not searched|does not hold)")  # meant for all methods
     for path in options.plugin:
         tb.load_plugin(path)
-    for name in options.drafts or DRAFTS:
-        task = draft(name, has_overhead=not options.no_overhead, has_cosine=options.cosine)
-        standings = Standings.of(task, tuned(task, "baselines", {}, options.out))
-        rows = [
-            [standings.describe(e.label), e.label, describe(task, e), format_settings(e.settings)]
-            for e in standings.entries
-        ]
-        print(f"\n## {task.name}\n")
-        headings = ["place", "method", "score", "settings"]
-        print(tabulate(rows, headings, tablefmt="github", disable_numparse=True), flush=True)
-        if not options.no_overhead:
-            rows = [*attempts(task, standings, options.methods, options.out)]
-            headings = ["attempt", "score", "over its base", "over the best", "beats all"]
-            table = tabulate(rows, [*headings, "settings"], "github", disable_numparse=True)
-            print(f"\n{table}", flush=True)
+    for task in choose_tasks(options.tasks):
+        standings = Standings.of(task, rescored(task, options.out))
+        if options.no_overhead:
+            headings, rows = ORDER_HEADINGS, [without_overhead(standings, options.out)]
+        else:
+            headings = ["task", "attempt", "score", "over its base", "over the best", "beats all"]
+            headings += ["settings"]
+            rows = [*attempts(standings, options.methods, options.out)]
+        print(tabulate(rows, headings, "github", disable_numparse=True), end="\n\n", flush=True)
 
 
 if __name__ == "__main__":

@@ -5,9 +5,9 @@
 seeds    compares the differences between good baselines with those between seeds. It runs nothing.
 ceiling  gives the best baseline four times the budget, at its tuned settings.
 central  trains the model of an image task on one node with all data, until it stops improving.
-trials   tunes three methods with four times the trials, and ranks each among the other baselines.
+again    tunes one method of each family again, on other seeds, and compares the two orders.
 
-The runs of `ceiling` and `trials` resume in --out.
+The runs of `ceiling` and `again` resume in --out.
 """
 
 from __future__ import annotations
@@ -16,27 +16,36 @@ import argparse
 import copy
 import dataclasses
 import functools
+import itertools
 import json
 import math
 import statistics
+import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from scipy.stats import kendalltau
 from tabulate import tabulate
 
 import teleport_bench as tb
 from teleport_bench.benchmark.entries import Entry, baselines, entries_of
 from teleport_bench.benchmark.ranks import Standings, advantage
 from teleport_bench.benchmark.tasks import Task, choose_tasks
-from teleport_bench.report.folders import open_report
+from teleport_bench.report.folders import open_report, place_of
 from teleport_bench.report.items.claim_tables import format_advantage
 from teleport_bench.report.results import Results
 from teleport_bench.spec.lengths import read_length
 
 FACTOR = 4
 
-METHODS = ("dsgd", "teleportation", "scaffold")
-"""A method with three settings to tune, one with five, and one with a server and four."""
+NAMES = ("dsgd", "allreduce", "local_sgd", "teleportation", "diloco", "momentum_tracking")
+NAMES += ("exact_diffusion", "choco_sgd")
+FAMILIES = [{"algorithm": name} for name in NAMES]
+"""The methods that stand for the families, as tasks list them."""
+
+ORDER_HEADINGS = ["task", "methods", "Kendall's tau", "largest move", "largest change of a score"]
+ORDER_HEADINGS += ["verdicts: of them tied, reversed"]
 
 CENTRAL = {"algorithm": "allreduce", "nodes": 1, "momentum": 0.9, "schedule": "cosine"}
 CENTRAL_BATCH = 64
@@ -46,8 +55,10 @@ FIRST_ROUNDS = 100
 
 def run(task: Task, source: dict[str, Any], out: Path) -> list[Entry]:
     """Execute a variant of a task, and return the entries of its methods."""
-    tb.run_suite(tb.Suite.from_source(task.name, source | {"title": task.title}), out)
-    return entries_of(task, Results.of(*open_report(out / task.name)))
+    suite = tb.Suite.from_source(task.name, source | {"title": task.title})
+    tb.run_suite(suite, out, progress=sys.stderr.isatty())
+    folder, _ = place_of(suite, out / task.name)
+    return entries_of(task, Results.of(*open_report(folder, suite)))
 
 
 def describe(task: Task, entry: Entry) -> str:
@@ -86,7 +97,7 @@ def ceiling(task: Task, out: Path) -> list[list[Any]]:
     length = read_length(source["run"]["rounds"])
     assert length is not None
     source["run"] |= dict.fromkeys(("rounds", "eval_every"), f"{FACTOR * length.amount} s")
-    (longer,) = run(task, source | {"method": [best.as_method()]}, out)
+    (longer,) = run(task, source | {"method": [best.as_method(task)]}, out)
     gain = format_advantage(task.metric, advantage(task, longer, best))
     return [[task.name, best.label, describe(task, best), gain]]
 
@@ -127,28 +138,55 @@ def central(task: Task, _: Path) -> list[list[Any]]:
     return [[task.name, describe(task, best), describe(task, limit), gain, rounds, lr]]
 
 
-def trials(task: Task, out: Path) -> list[list[Any]]:
-    """Rank some methods after more trials, each in place of its baseline."""
-    known = {entry.method: entry for entry in baselines(task)}
-    source = copy.deepcopy(task.fixed)
-    source["tune"]["trials"] *= FACTOR
-    source["method"] = [{"algorithm": name} for name in METHODS if name in known]
-    ranks = Standings.of(task, known.values()).ranks
-    rows = []
-    for entry in run(task, source, out):
-        before = known[entry.method]
-        retuned = dataclasses.replace(entry, label=before.label)
-        rank = Standings.of(task, (known | {entry.method: retuned}).values()).ranks[before.label]
-        gain = format_advantage(task.metric, advantage(task, entry, before))
-        rows.append([task.name, before.label, ranks[before.label], rank, gain])
-    return rows
+def families_of(task: Task) -> list[dict[str, Any]]:
+    """Return the `[[method]]` of each of the `FAMILIES` that a task lists."""
+    return [method for method in task.source["method"] if method in FAMILIES]
+
+
+def compare_orders(task: Task, first: Sequence[Entry], second: Sequence[Entry]) -> list[Any]:
+    """Return a row under the `ORDER_HEADINGS`, for the methods of a second tuning."""
+    new = {entry.label: entry for entry in second}
+    old = {entry.label: entry for entry in first if entry.label in new}
+    before, after = (Standings.of(task, each.values()).ranks for each in (old, new))
+    tau = kendalltau([*before.values()], [after[label] for label in before]).statistic
+    moved = max(before, key=lambda label: abs(before[label] - after[label]))
+    gains = {label: advantage(task, new[label], old[label]) for label in old}
+    changed = max(gains, key=lambda label: _distance(task, new[label], old[label]))
+    pairs = [(a, b) for a, b in itertools.permutations(old, 2) if _is_ahead(task, old[a], old[b])]
+    n_kept = sum(_is_ahead(task, new[a], new[b]) for a, b in pairs)
+    n_reversed = sum(_is_ahead(task, new[b], new[a]) for a, b in pairs)
+    return [
+        *(task.name, len(old), f"{tau:.2f}"),
+        f"{moved}: {before[moved]} to {after[moved]}" if before != after else "none",
+        f"{changed}: {format_advantage(task.metric, gains[changed])}",
+        f"{len(pairs)}: {len(pairs) - n_kept - n_reversed}, {n_reversed}",
+    ]
+
+
+def _is_ahead(task: Task, a: Entry, b: Entry) -> bool:
+    return bool(advantage(task, a, b).exceeds())
+
+
+def _distance(task: Task, a: Entry, b: Entry) -> float:
+    """Return by how much two entries differ in the mean, on the scale of their advantage."""
+    scale = math.log if task.metric.log else float
+    first, second = (statistics.fmean(scale(r.value) for r in e.results(task)) for e in (a, b))
+    return abs(first - second)
+
+
+def again(task: Task, out: Path) -> list[list[Any]]:
+    """Tune the families of methods on other seeds, and compare the order with the shipped one."""
+    tune = task.source["tune"]
+    other_seeds = {"seeds": [seed + len(tune["seeds"]) for seed in tune["seeds"]]}
+    source = task.fixed | {"tune": tune | other_seeds, "method": families_of(task)}
+    return [compare_orders(task, baselines(task), run(task, source, out))]
 
 
 CHECKS = {
     "seeds": (seeds, ["task", "spread", "over the tenth", "first behind", "behind: of ten; all"]),
     "ceiling": (ceiling, ["task", "best", "score", "gain by 4 x the time"]),
     "central": (central, ["task", "best baseline", "central", "gain", "rounds", "step size"]),
-    "trials": (trials, ["task", "method", "rank", "with 4 x the trials", "gain"]),
+    "again": (again, ORDER_HEADINGS),
 }
 
 

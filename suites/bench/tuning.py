@@ -85,7 +85,7 @@ def search(task: Task, options: argparse.Namespace, replication: int) -> None:
 
 def on_fresh_seeds(task: Task, entry: Entry, out: Path) -> Entry:
     """Return the entry with its settings run on `FRESH_SEEDS`."""
-    method = entry.as_method()
+    method = entry.as_method(task)
     network = tb.Network(**task.source["network"])
     settings = task.source["run"] | method | {"rounds": 1, "eval_every": 1}
     path = out / "fresh.json"

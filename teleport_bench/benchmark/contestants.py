@@ -31,6 +31,15 @@ class Contestant:
     """The name of the algorithm."""
     fixed: Mapping[str, Any]
     """The fixed settings, by the dotted keys of a suite."""
+    label: str | None = None
+    """Its name in tables, if a task lists it under one."""
+
+    @classmethod
+    def listed(cls, method: Mapping[str, Any]) -> Contestant:
+        """Read a `[[method]]` of a built-in task."""
+        algorithm = method["algorithm"]
+        name = algorithm if isinstance(algorithm, str) else algorithm["name"]
+        return cls(name, fixed_by(method), method.get("label"))
 
     @classmethod
     def read(cls, written: str | Mapping[str, Any]) -> Contestant:
@@ -73,6 +82,7 @@ class Contestant:
         """The `--set` that makes it the only method of a suite."""
         has_options = any(key.startswith("algorithm.") for key in self.fixed)
         table = {"algorithm.name" if has_options else "algorithm": self.algorithm, **self.fixed}
+        table |= {"label": self.label} if self.label else {}
         return f"method=[{{{', '.join(assignments(table))}}}]"
 
 

@@ -66,7 +66,7 @@ class Contest:
             return self
         if (entries := self.of_baselines.entries()) is None:
             return None
-        return dataclasses.replace(self, suite=_suite_of(self.contestant, self.task, entries))
+        return dataclasses.replace(self, suite=suite_of(self.contestant, self.task, entries))
 
 
 Outcome = tuple[Contest, list[Entry] | None]
@@ -113,7 +113,7 @@ def plan_contests(
         possible = [task for task in tasks if has_optimizers or not task.needs_optimizer]
         for task in possible or tasks:
             try:
-                suite = _suite_of(contestant, task, [] if task in of_baselines else baselines(task))
+                suite = suite_of(contestant, task, [] if task in of_baselines else baselines(task))
                 suite.planned()[0].spec.check()  # the data set may be missing
             except UserError as error:
                 raise UserError(
@@ -135,7 +135,7 @@ def _climbs(task: Task) -> bool:
     return bool(task.source["tune"].get("strategy") == "climb")
 
 
-def _suite_of(contestant: Contestant, task: Task, known: Sequence[Entry]) -> Suite:
+def suite_of(contestant: Contestant, task: Task, known: Sequence[Entry]) -> Suite:
     """Load a task for one method, whose climb starts from the same settings as the baselines'."""
     starts: dict[str, dict[str, Any]] = {}
     for entry in known if _climbs(task) else ():

@@ -49,7 +49,8 @@ def curve_picture(standings: Standings, look: StyleSpec = PLAIN) -> Drawing | No
     points = [{"method": entry.label} | point for entry in entries for point in entry.curve]
     caption = (
         f"{task.name}: the score of the local models during training, before the final average. "
-        "Lines are means over the seeds, and bands their range."
+        "A curve can end above the score if these models drift apart. Lines are means over the "
+        "seeds, and bands their range."
     )
     return Drawing(name, caption, forms | {"csv": frame_to_csv(pd.DataFrame(points))}, None, points)
 

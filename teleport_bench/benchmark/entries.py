@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
 import json
@@ -14,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from teleport_bench.benchmark.contestants import fixed_by, suffix_of
-from teleport_bench.benchmark.tasks import GROUP, Task, all_tasks
+from teleport_bench.benchmark.tasks import BASELINES, GROUP, Task, all_tasks
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.metrics import after_ending
 from teleport_bench.core.pickles import FillsNewFields
@@ -27,8 +28,6 @@ from teleport_bench.spec.components import build_algorithm
 from teleport_bench.suite.items import FigureSpec
 from teleport_bench.suite.keys import Scale, set_nested
 from teleport_bench.suite.suite import Suite, read_source
-
-BASELINES = "baselines.json"
 
 CURVE_AXES = ("time", "bytes_per_node")
 
@@ -81,12 +80,20 @@ class Entry(FillsNewFields):
         """Whether no run is missing, has failed, or was made by code that has changed."""
         return self.is_complete and not self.outdated and "failed" not in self.states
 
-    def as_method(self) -> dict[str, Any]:
-        """Return a `[[method]]` with its fixed and its tuned settings."""
+    def as_method(self, task: Task | None = None) -> dict[str, Any]:
+        """Return a `[[method]]` with its settings, and the task's components that they change."""
         method: dict[str, Any] = {"algorithm": {"name": self.method}}
         for key, value in (self.fixed | self.settings).items():
-            set_nested(method, key.split("."), value)
+            path = key.split(".")
+            if task and path[1:] and path[0] in task.source["run"]:  # such as "schedule.decay"
+                method.setdefault(path[0], copy.deepcopy(task.source["run"][path[0]]))
+            set_nested(method, path, value)
         return method
+
+    def as_argument(self) -> str:
+        """Return the value of `--method` that names it, as in "allreduce:mean_by=server"."""
+        options = (f"{key.removeprefix('algorithm.')}={value}" for key, value in self.fixed.items())
+        return f"{self.method}:{','.join(options)}" if self.fixed else self.method
 
     def results(self, task: Task) -> list[Result]:
         """Return the score of each seed; the worst possible one for a run without any."""
@@ -192,16 +199,29 @@ def baselines_file() -> Path:
     raise UserError(f"the file {BASELINES} of the package is missing: install teleport-bench again")
 
 
+def read_entries(path: Path) -> dict[Task, list[Entry]]:
+    """Read a file that `to_json` has written. Raises UserError if it is damaged."""
+    entries: dict[Task, list[Entry]] = {}
+    try:
+        for row in json.loads(path.read_text("utf-8"))["entries"]:
+            task = all_tasks()[row.pop("task")]
+            entries.setdefault(task, []).append(Entry(**row))
+    except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+        raise UserError(
+            f"cannot read the scores in {path} ({type(error).__name__}: {error}): restore the "
+            "file, or delete it to tune all methods again"
+        ) from None
+    return entries
+
+
 @functools.cache
-def _shipped() -> dict[str, Any]:
-    content: dict[str, Any] = json.loads(baselines_file().read_text("utf-8"))
-    return content
+def _shipped() -> dict[Task, list[Entry]]:
+    return read_entries(baselines_file())
 
 
 def baselines(task: Task) -> list[Entry]:
     """Return the shipped entries of a task."""
-    rows = (dict(row) for row in _shipped()["entries"])
-    return [Entry(**row) for row in rows if row.pop("task") == task.name]
+    return copy.deepcopy(_shipped().get(task, []))
 
 
 def load_as_ranked(name: str, overrides: Sequence[str], scale: Scale) -> Suite | None:
@@ -221,6 +241,6 @@ def load_as_ranked(name: str, overrides: Sequence[str], scale: Scale) -> Suite |
     source, _ = read_source(name, overrides, scale)
     if source | {"grid": None} != read_source(name)[0] | {"grid": None}:
         return None
-    methods = [entry.as_method() | {"label": entry.label} for entry in baselines(task)]
+    methods = [entry.as_method(task) | {"label": entry.label} for entry in baselines(task)]
     del source["tune"]
     return Suite.from_source(name, source | {"method": methods})

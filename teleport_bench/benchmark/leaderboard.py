@@ -1,84 +1,111 @@
-"""Builds the leaderboard of the built-in methods from the records of the tasks' suites."""
+"""Builds the pages of the leaderboard from the entries of the built-in methods."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from teleport_bench.benchmark import tables
-from teleport_bench.benchmark.entries import BASELINES, entries_of, to_json
+from teleport_bench.benchmark.entries import to_json
+from teleport_bench.benchmark.findings import findings
+from teleport_bench.benchmark.picture import rank_picture
 from teleport_bench.benchmark.ranking import Ranking
 from teleport_bench.benchmark.ranks import Standings
-from teleport_bench.benchmark.tasks import all_tasks
-from teleport_bench.record.store import SUITE_FILE
-from teleport_bench.report.folders import open_report
-from teleport_bench.report.results import Results
+from teleport_bench.benchmark.stored_baselines import all_entries
+from teleport_bench.benchmark.tasks import ANY_LINK, BASELINES, FIXED_GRAPH, newest
+from teleport_bench.report.drawing import Drawing
+from teleport_bench.report.results import grouped
 from teleport_bench.report.table import Table, markdown
 
 RULES = "../../docs/benchmark.md"
 
-CAUTION = (
-    "**Do not rely on these ranks yet.** The tasks charge an all-reduce too many latencies. Among "
-    "the synchronous methods, only `teleportation_ahead` may compute while it sends. Only some "
-    "methods may use momentum. The intervals leave out the luck of tuning, which moves a rank by "
-    "up to 16 places."
-)
+TRACKS = {
+    ANY_LINK: "Every node reaches every other, as TELEPORTATION assumes.",
+    FIXED_GRAPH: "Only the links of a sparse graph exist, and messages are passed on along them.",
+}
 
 
 def leaderboard_files(folder: Path) -> dict[str, bytes]:
-    """Render the leaderboard.
+    """Render the leaderboard of the newest version that has any results.
 
     Args:
-        folder: The folder with a subfolder of results for each task, such as `results/leaderboard`.
+        folder: The folder with the stored entries, such as `results/leaderboard`. Tasks that were
+            run as whole suites have their results in its subfolders.
 
     Returns:
         The content of each file by its path in the folder: the entries that the package ships, the
-        picture, the tables and the pages. It is empty if no method has finished a task.
+        pictures, the tables and the pages. It is empty if no method has finished a task.
 
     Raises:
-        UserError: If the results of a task cannot be read.
+        UserError: If the entries or the results of a task cannot be read.
     """
-    entries = {}
-    for task in all_tasks().values():
-        if (folder / task.name / SUITE_FILE).is_file():
-            results = Results.of(*open_report(folder / task.name))
-            if results.suite.overrides:
-                continue  # it was run with other settings than the task fixes
-            if complete := [entry for entry in entries_of(task, results) if entry.is_complete]:
-                entries[task] = complete
+    entries = all_entries(folder)
     if not entries:
         return {}
-    ranking = Ranking([Standings.of(task, of_task) for task, of_task in entries.items()])
-    files = ranking.files()
-    pages = {"README.md": _front_page(ranking), "methods.md": _page_of_methods(ranking)}
-    texts = {name: "\n\n".join(parts) + "\n" for name, parts in pages.items()}
-    return (
-        files
-        | {name: text.encode() for name, text in texts.items()}
-        | {BASELINES: to_json(entries)}
-    )
+    ranking = Ranking([Standings.of(task, entries[task]) for task in newest(entries)])
+    tracks = grouped(ranking.standings, lambda each: each.task.track)
+    pictures = {
+        track: rank_picture(standings, name=f"ranks-{track.replace(' ', '-')}")
+        for track, standings in tracks.items()
+    }
+    files = ranking.files() | {BASELINES: to_json(entries)}
+    for picture in pictures.values():
+        files |= picture.files()
+    pages = {
+        "README.md": _front_page(ranking, tracks, pictures),
+        "methods.md": _page_of_methods(ranking),
+    }
+    return files | {name: ("\n\n".join(parts) + "\n").encode() for name, parts in pages.items()}
 
 
-def _front_page(ranking: Ranking) -> Iterator[str]:
-    """Yield the paragraphs of the page with the picture, and with the ranks on each task."""
+def _front_page(
+    ranking: Ranking, tracks: Mapping[str, Sequence[Standings]], pictures: Mapping[str, Drawing]
+) -> Iterator[str]:
+    """Yield the paragraphs of the page with the findings, and with the places on each task."""
     yield "# Leaderboard"
-    yield CAUTION
+    if ranking.standings[0].task.shares_ranks:
+        yield f"**{tables.FIRST_VERSION}**"
+    else:
+        yield "## What was found"
+        for track, standings in tracks.items():
+            yield f"**{track.capitalize()}.** {TRACKS[track]}"
+            yield "\n".join(
+                f"- [{each.task.title}](#{each.task.name}): {findings(each)}" for each in standings
+            )
+        kind = "convex " * all(each.task.is_gap for each in ranking.standings)
+        yield (
+            f"These findings hold for {len(ranking.standings)} {kind}tasks and the "
+            f"{len(ranking.labels)} methods below. `rank --method NAME` adds any other."
+        )
+    yield from tables.warnings_of(ranking.standings)
+    yield "## How to read it"
     yield (
         "Every method gets the same simulated seconds and the same number of tuning trials. Its "
         "score is the mean over the models that all nodes hold at the deadline, for five seeds. "
+        f"{ranking.tables[ranking.standings[0].task.name].notes[0]}"
+    )
+    if not ranking.standings[0].task.shares_ranks:
+        yield (
+            f"{tables.PLACES} See [how far a second tuning moved the places]"
+            f"({RULES}#how-far-the-places-can-be-trusted). {tables.REFERENCES}"
+        )
+    yield (
         f"[The rules, and how to rank your own method]({RULES}); "
         "[the tuned settings of each method](methods.md); [all scores](tables/scores.md)."
     )
-    yield from tables.warnings_of(ranking.standings)
-    yield f"![The rank of each method on each task](figures/{ranking.figure.name}.svg)"
-    yield ranking.figure.caption
     yield _grid(ranking.tables["tasks"])
-    yield f"In the tables below: {ranking.tables[ranking.standings[0].task.name].notes[0]}"
-    for each in ranking.standings:
-        task = each.task
-        yield f"## {task.name}"
-        yield f"**{task.title}.** {task.source['about'].strip()} [Its runs]({task.name})."
-        yield _grid(ranking.tables[task.name])
+    for track, standings in tracks.items():
+        yield f"## {track.capitalize()}"
+        yield f"![The place of each method on each task](figures/{pictures[track].name}.svg)"
+        yield pictures[track].caption
+        for each in standings:
+            task = each.task
+            yield f"### {task.name}"
+            yield f"**{task.title}.** {task.source['about'].strip()}"
+            if curves := ranking.curves.get(task.name):
+                yield f"![The best methods and D-SGD during training](figures/{curves.name}.svg)"
+                yield curves.caption
+            yield _grid(ranking.tables[task.name])
 
 
 def _page_of_methods(ranking: Ranking) -> Iterator[str]:
@@ -91,11 +118,10 @@ def _page_of_methods(ranking: Ranking) -> Iterator[str]:
     )
     for label in sorted(ranking.labels, key=str.lower):
         of_method = [(s.task, entry) for s in ranking.standings if (entry := s.entry(label))]
-        has_all = len(of_method) == len(all_tasks())
-        names = "all" if has_all else " ".join(task.name for task, _ in of_method)
+        names = " ".join(task.name for task, _ in of_method)
         yield f"## {markdown(label)}"
         yield _grid(tables.settings_table(label, ranking.standings))
-        yield f"```sh\nteleport-bench rank --method {of_method[0][1].method} {names}\n```"
+        yield f"```sh\nteleport-bench rank --method {of_method[0][1].as_argument()} {names}\n```"
 
 
 def _grid(table: Table) -> str:

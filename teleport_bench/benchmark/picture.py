@@ -28,12 +28,14 @@ NEW = "#c2410c"
 """The colour that marks a method which is no baseline."""
 
 
-def rank_picture(standings: Sequence[Standings], look: StyleSpec = PLAIN) -> Drawing:
+def rank_picture(
+    standings: Sequence[Standings], look: StyleSpec = PLAIN, name: str = NAME
+) -> Drawing:
     """Draw a cell for each method and task, with the rank and the score; darker is better."""
     means = mean_ranks(standings)
     new = {entry.label for each in standings for entry in each.entries if not entry.is_baseline}
     width = len(standings)
-    with canvas(NAME, LABELS + COLUMN * width, HEADINGS + ROW * len(means), look) as figure:
+    with canvas(name, LABELS + COLUMN * width, HEADINGS + ROW * len(means), look) as figure:
         ax = figure.add_subplot()
         for x, each in enumerate(standings):
             for y, label in enumerate(means):
@@ -58,7 +60,7 @@ def rank_picture(standings: Sequence[Standings], look: StyleSpec = PLAIN) -> Dra
             "The rank and the mean score of each method on each task, at equal time; darker is "
             f"better. {ties} In brackets: the mean rank, over the tasks that rank most methods."
         )
-        return Drawing(NAME, caption, render(figure, None, look))
+        return Drawing(name, caption, render(figure, None, look))
 
 
 def _draw_cell(ax: Axes, x: int, y: int, standings: Standings, label: str) -> None:

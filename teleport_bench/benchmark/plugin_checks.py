@@ -96,7 +96,7 @@ def check_algorithm(name: str) -> PluginReport:
         warnings.simplefilter("always", TeleportWarning)
         verdicts = [_verdict("alone", run_alone)]
         if verdicts[0].status == "ok":
-            task = choose_tasks(["quadratic"])
+            task = choose_tasks(["quadratic-v1"])  # whose trials are planned fastest
             verdicts.append(_verdict("rules of rank", plan_contests, [name], task, Path()))
             verdicts += [_verdict(check, _compare, alone, way) for check, way in WAYS.items()]
     notes = (str(each.message).removeprefix("teleport_bench: ") for each in caught)

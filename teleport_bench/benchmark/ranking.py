@@ -26,7 +26,7 @@ class Ranking:
     """The ranks of methods among the baselines, as `tb.rank` returns them.
 
     Example:
-        >>> ranking = tb.rank("allreduce", "quadratic", progress=False)
+        >>> ranking = tb.rank("allreduce", "quadratic-v1", progress=False)
         >>> sorted(ranking.tables)
         ['places', 'quadratic-v1', 'scores', 'settings-allreduce', 'tasks']
     """
@@ -68,12 +68,12 @@ class Ranking:
 
         Returns:
             A row for each task and method, with its `rank`, its mean `score`, the `scores` of its
-            seeds, its tuned `settings`, what it has spent, and whether it `is_baseline`. On your
-            own tasks, `best_rank` and `worst_rank` are the places that the intervals allow, and a
-            method with a server has no rank.
+            seeds, its tuned `settings`, what it has spent, and whether it `is_baseline`. Except
+            on version 1, `best_rank` and `worst_rank` are the places that the intervals allow, and
+            a method with a server has no rank.
 
         Example:
-            >>> frame = tb.rank("allreduce", "quadratic", progress=False).to_frame()
+            >>> frame = tb.rank("allreduce", "quadratic-v1", progress=False).to_frame()
             >>> frame[~frame.is_baseline].task.tolist()
             ['quadratic-v1']
         """
@@ -94,7 +94,7 @@ class Ranking:
             The content of each file, by its path within the folder of the ranking.
 
         Example:
-            >>> "tables/scores.tex" in tb.rank("allreduce", "quadratic", progress=False).files()
+            >>> "tables/scores.tex" in tb.rank("allreduce", "quadratic-v1", progress=False).files()
             True
         """
         files = self.figure.files()

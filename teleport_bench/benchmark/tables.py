@@ -30,6 +30,12 @@ PLACES = (
 
 REFERENCES = "A reference has a server, which is an extra machine, and so gets no place."
 
+FIRST_VERSION = (
+    "Do not rely on the ranks of version 1. Its tasks charge an all-reduce too many latencies. "
+    "Among the synchronous methods, only teleportation_ahead may compute while it sends. Only some "
+    "methods may use momentum. The luck of tuning moves a rank by up to 16 places."
+)
+
 
 def task_table(tasks: Sequence[Task]) -> Table:
     """Describe each task in a row."""
@@ -136,7 +142,9 @@ def settings_table(label: str, standings: Sequence[Standings]) -> Table:
 
 
 def _notes_on_places(standings: Sequence[Standings]) -> Iterator[str]:
-    """Explain ranges of places and references, if there are any."""
+    """Explain ranges of places and references, and what is wrong with version 1."""
+    if any(each.task.shares_ranks for each in standings):
+        yield FIRST_VERSION
     if any(each.places for each in standings):
         yield PLACES
     if any(entry.is_reference for each in standings for entry in each.entries):

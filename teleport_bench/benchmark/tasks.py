@@ -17,11 +17,17 @@ from teleport_bench.suite.suite import Suite
 GROUP = "leaderboard"
 """The folder of the tasks among the suites, and of their results."""
 
+BASELINES = "baselines.json"
+"""The file in that folder of results with the settings and scores of the baselines."""
+
 PACKAGED_DATA = (None, "digits", "mnist5k")
 """The data sets that come with the installation; None is that of a synthetic problem."""
 
 ALL = "all"
 """The word that stands for the latest version of every task."""
+
+FIXED_GRAPH, ANY_LINK = "fixed graph", "any link"
+"""The tracks: whether a task's network only has the links of a graph, or all."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -52,6 +58,11 @@ class Task:
     def shares_ranks(self) -> bool:
         """Whether it ranks as version 1 does: ties share a rank, and servers compete."""
         return self.version == 1
+
+    @property
+    def track(self) -> str:
+        """`FIXED_GRAPH` or `ANY_LINK`."""
+        return FIXED_GRAPH if "links" in self.source["network"] else ANY_LINK
 
     def load(self, overrides: Sequence[str] = ()) -> Suite:
         """Return its suite, with overrides as for `--set`."""
@@ -111,12 +122,13 @@ class Task:
 
     def facts(self) -> dict[str, str]:
         """Describe the task by a few short values, each under its heading."""
-        run = self.source["run"]
+        run, network, tune = (self.source[key] for key in ("run", "network", "tune"))
+        links = f", {network['links']}" if isinstance(network.get("links"), str) else ""
         return {
             "nodes": str(run["nodes"]),
-            "network": self.source["network"].get("name", "its own"),
+            "network": network.get("name", "its own") + links,
             "budget": run["rounds"],
-            "trials": str(self.source["tune"]["trials"]),
+            "trials": str(tune["trials"] * tune.get("studies", 1)),
             "score": self.score_name,
             "download": str(self.data) if self.needs_download else "none",
         }
@@ -135,12 +147,19 @@ def all_tasks() -> dict[str, Task]:
     return {task.name: task for task in tasks}
 
 
+def newest(tasks: Iterable[Task]) -> list[Task]:
+    """Return those of the highest version among some tasks."""
+    tasks = list(tasks)
+    version = max((task.version for task in tasks), default=0)
+    return [task for task in tasks if task.version == version]
+
+
 def choose_tasks(names: Iterable[str] = ()) -> list[Task]:
     """Look up tasks.
 
     Args:
         names: Their names. One without a version means the latest, and "all" the latest of each
-            task. Without any name, those that need no download are chosen.
+            task. Without any name, those of the newest version that need no download are chosen.
 
     Returns:
         Each task once.
@@ -159,4 +178,5 @@ def choose_tasks(names: Iterable[str] = ()) -> list[Task]:
                 "tasks` describes all"
             )
         chosen += latest.values() if name == ALL else [known[name]]
-    return [*dict.fromkeys(chosen or (t for t in latest.values() if not t.needs_download))]
+    by_default = (task for task in newest(latest.values()) if not task.needs_download)
+    return [*dict.fromkeys(chosen or by_default)]

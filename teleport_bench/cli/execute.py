@@ -15,7 +15,6 @@ from pathlib import Path
 
 from teleport_bench.analysis.changed_weights import changed_weights
 from teleport_bench.analysis.tune import tuned_runs
-from teleport_bench.benchmark.tasks import GROUP
 from teleport_bench.cli import BAD_INPUT, OK, warn
 from teleport_bench.cli.parser import suites_of
 from teleport_bench.core import trace
@@ -113,10 +112,8 @@ def _execute_all(options: argparse.Namespace, build: Build | None = None) -> int
             refused.append(name)
             code = BAD_INPUT
     if len(suites) > 1 and not options.dry_run:
-        from teleport_bench.cli.report import leaderboard, show_claims
+        from teleport_bench.cli.report import show_claims
 
-        if options.suite.rstrip("/") == GROUP and not (options.overrides or options.tuning_only):
-            leaderboard(options.out, check=False)
         show_claims([options.out / suite_name(name, scale) for name, scale in suites], options)
     if refused:  # their errors may have scrolled away
         warn(f"skipped for the errors above: {', '.join(refused)}")

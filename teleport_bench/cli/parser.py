@@ -205,8 +205,8 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     "tasks": {
         "metavar": "TASK",
         "nargs": "*",
-        "help": "names from `list tasks`, all, or your own TASK.toml; by default those that need "
-        "no download",
+        "help": "names from `list tasks`, all, or your own TASK.toml; by default those of version "
+        "2 that need no download",
     },
     "--method": {
         "action": "append",
@@ -351,7 +351,7 @@ COMMANDS = {
     ),
     "run": Command(
         help="make the missing runs of a suite, and write its report",
-        handler="execute.run",
+        handler="dispatch.run",
         options=[
             _suite("a built-in suite (demo), a folder of suites (paper), or a .toml file"),
             *SIMULATION_OPTIONS,

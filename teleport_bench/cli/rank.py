@@ -1,4 +1,4 @@
-"""The command `rank`: tunes and runs methods on the tasks, and ranks them among the baselines."""
+"""The commands `rank` and `run leaderboard`, which tune and run methods on the tasks."""
 
 from __future__ import annotations
 
@@ -15,11 +15,19 @@ from teleport_bench.benchmark.contests import (
     rank_contests,
     users_methods,
 )
+from teleport_bench.benchmark.entries import Entry
 from teleport_bench.benchmark.own_tasks import OwnTask, read_tasks
+from teleport_bench.benchmark.stored_baselines import (
+    baseline_contest,
+    missing_baselines,
+    store_entries,
+)
+from teleport_bench.benchmark.tasks import GROUP
 from teleport_bench.cli import OK, WAITING, execute, report, warn
 from teleport_bench.core import plugins
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import UserError, counted
 from teleport_bench.execution.executors.choice import ExecutorChoice
+from teleport_bench.execution.work_units import Setup
 from teleport_bench.report.folders import PAGE
 from teleport_bench.suite.styles import StyleSpec, given_style, users_style
 
@@ -44,7 +52,6 @@ def rank(options: argparse.Namespace) -> int:
     contests = plan_contests(methods, tasks, options.out)
     for note in notes_on(contests, tasks):
         warn(note)
-    is_elsewhere = options.shard or ExecutorChoice.parse(options.executor).name == "slurm"
     code = OK
     results: list[Outcome] = []
     for number, planned in enumerate(contests, 1):
@@ -52,28 +59,12 @@ def rank(options: argparse.Namespace) -> int:
         if contest is None:
             results.append((planned, None))
             continue
-        entries = None if options.rerun else contest.entries()
-        if are_up_to_date(entries) and not options.dry_run:
-            results.append((contest, entries))
-            continue
-        if is_elsewhere and any(entry.outdated for entry in entries or ()):
-            raise UserError(
-                f"the runs of '{contest.method}' on {contest.task.name} are outdated, but shards "
-                f"cannot replace runs: delete {contest.out}, or choose another --out"
-            )
-        print(
-            f"{number} of {len(contests)}: {contest.method} on {contest.task.name}", file=sys.stderr
-        )
-        of_suite = _as_run(options, contest, update=not is_elsewhere)
-        with execute.stoppable():
-            status = execute.execute_suite(
-                of_suite, setup, contest.task.suite, contest.suite, shown=()
-            )
+        status, entries = _execute(options, setup, contest, f"{number} of {len(contests)}")
         code = max(code, status)
-        results.append((contest, None if options.dry_run else contest.entries()))
+        results.append((contest, entries))
     if options.dry_run:
         return code
-    if is_elsewhere and any(entries is None for _, entries in results):
+    if _is_elsewhere(options) and any(entries is None for _, entries in results):
         warn("when all runs have finished, run this command again to get the ranks")
         return WAITING
     look = StyleSpec.model_validate(users_style() | given_style(options.styles))
@@ -86,6 +77,54 @@ def rank(options: argparse.Namespace) -> int:
     print(f"\nThe page: {options.out / PAGE}")
     print(f"For a paper: {options.out / 'figures'}, {options.out / 'tables' / 'scores.tex'}")
     return code
+
+
+def run_leaderboard(options: argparse.Namespace) -> int:
+    """Tune and run the baselines that the leaderboard in `--out` lacks, and write its pages."""
+    setup = execute.checked_setup(options)
+    setup.apply()
+    folder = options.out / GROUP
+    missing = missing_baselines(folder, everything=options.rerun)
+    code = OK
+    for number, (task, contestant) in enumerate(missing, 1):
+        entries = None
+        if contest := baseline_contest(folder, task, contestant, needs_starts=not options.dry_run):
+            status, entries = _execute(options, setup, contest, f"{number} of {len(missing)}")
+            code = max(code, status)
+        if entries:
+            store_entries(folder, task, entries)
+        elif not options.dry_run:
+            code = max(code, WAITING)
+    if options.dry_run:
+        print(f"{counted(len(missing), 'baseline')} to tune and run")
+        return code
+    if code == WAITING:
+        warn("when all runs have finished, run this command again to go on")
+    return max(code, report.leaderboard(options.out, check=False))
+
+
+def _is_elsewhere(options: argparse.Namespace) -> bool:
+    """Tell whether runs are left to other commands, as with Slurm or `--shard`."""
+    return bool(options.shard) or ExecutorChoice.parse(options.executor).name == "slurm"
+
+
+def _execute(
+    options: argparse.Namespace, setup: Setup, contest: Contest, position: str
+) -> tuple[int, list[Entry] | None]:
+    """Execute what a contest has left to run. Return the exit code and its `Contest.entries`."""
+    entries = None if options.rerun else contest.entries()
+    if are_up_to_date(entries) and not options.dry_run:
+        return OK, entries
+    if _is_elsewhere(options) and any(entry.outdated for entry in entries or ()):
+        raise UserError(
+            f"the runs of '{contest.method}' on {contest.task.name} are outdated, but shards "
+            f"cannot replace runs: delete {contest.out}, or choose another --out"
+        )
+    print(f"{position}: {contest.method} on {contest.task.name}", file=sys.stderr)
+    of_suite = _as_run(options, contest, update=not _is_elsewhere(options))
+    with execute.stoppable():
+        code = execute.execute_suite(of_suite, setup, contest.task.suite, contest.suite, shown=())
+    return code, None if options.dry_run else contest.entries()
 
 
 def chosen_methods(

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path, PurePath
 
 from teleport_bench.analysis.outdated import Outdated, outdated_runs
-from teleport_bench.benchmark.tasks import GROUP
+from teleport_bench.benchmark.tasks import BASELINES, GROUP
 from teleport_bench.cli import OK, SOME_FAILED, run_command, warn
 from teleport_bench.cli.parser import suites_of
 from teleport_bench.core.earlier_names import keep_earlier_names
@@ -77,10 +77,12 @@ def report(options: argparse.Namespace) -> int:
 def _suites_with_results(options: argparse.Namespace) -> list[tuple[str, Scale]]:
     """Return the suites that the command names; of a folder, skip and name those never run."""
     named = suites_of(options)
-    if len(named) == 1:
+    if [name for name, _ in named] == [options.suite]:
         return named
     # lexists: a link is refused with its own reason later, and a name too long does not raise
     chosen = [s for s in named if os.path.lexists(options.out / suite_name(*s) / SUITE_FILE)]
+    if options.suite.rstrip("/") == GROUP and (options.out / GROUP / BASELINES).is_file():
+        return chosen  # its pages only need the stored scores
     if not chosen:
         raise UserError(
             f"{options.out / options.suite} has no results: run the suites first, or choose their "
@@ -117,14 +119,14 @@ def export(options: argparse.Namespace) -> int:
 
 
 def leaderboard(out: Path, *, check: bool) -> int:
-    """Rebuild or check the leaderboard of the tasks that were run into a folder, if any were."""
+    """Rebuild or check the leaderboard from the scores in an output folder, if it has any."""
     from teleport_bench.benchmark.leaderboard import leaderboard_files  # loads matplotlib
 
     folder = out / GROUP
     if not (files := leaderboard_files(folder)):
         return OK
     if check:
-        return _compare(folder, files, "the records of its tasks")
+        return _compare(folder, files, "the scores of its tasks")
     write(folder, files, folders.earlier_files(folder))
     print(f"The leaderboard: {folder / folders.PAGE}")
     return OK

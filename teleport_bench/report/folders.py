@@ -42,6 +42,9 @@ SEARCH_FILE = "search.json"
 CLAIMS_FILE = "claims.json"
 LEADERBOARD = "leaderboard.html"
 
+TRIALS = ".trials"
+"""The folder with the records of the benchmark's baselines, which overviews leave out."""
+
 FORMS = {"tables": (".md", ".csv", ".tex"), "figures": (".svg", ".png", ".pdf", ".pgf", ".csv")}
 """The subfolders of a report, each with the endings of its files."""
 

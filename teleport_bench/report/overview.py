@@ -25,7 +25,7 @@ from teleport_bench.core.metrics import METRICS, TO_TARGET, Metric
 from teleport_bench.core.seeds import generator
 from teleport_bench.record.store import SUITE_FILE, Store, records_folder
 from teleport_bench.report.build import address, template
-from teleport_bench.report.folders import CLAIMS_FILE, LEADERBOARD, PAGE, open_report
+from teleport_bench.report.folders import CLAIMS_FILE, LEADERBOARD, PAGE, TRIALS, open_report
 from teleport_bench.report.items.claim_tables import stored_verdict
 from teleport_bench.report.items.claims import MIN_SEEDS, Key
 from teleport_bench.report.results import ReportedRun, Results, grouped
@@ -93,7 +93,11 @@ def _collect_paper_claims(suites: Sequence[dict[str, Any]]) -> dict[str, list[di
 def suite_folders(folder: Path) -> list[Path]:
     """Return the results folders of suites in alphabetical order, without variants from `--set`."""
     folders = sorted(path.parent for path in folder.rglob(SUITE_FILE))
-    return [path for path in folders if records_folder(path) == path]
+    return [
+        path
+        for path in folders
+        if records_folder(path) == path and TRIALS not in path.relative_to(folder).parts
+    ]
 
 
 def _read_suite(root: Path, place: Path) -> dict[str, Any]:

@@ -35,7 +35,7 @@ def _elsewhere(monkeypatch, restored, tmp_path):  # noqa: ARG001
 
 
 def plan(method):
-    return plan_contests([method], choose_tasks(["quadratic"]), Path("ranking"))
+    return plan_contests([method], choose_tasks(["quadratic-v1"]), Path("ranking"))
 
 
 def register(**members):
@@ -48,7 +48,7 @@ def register(**members):
 
 def test_a_copy_of_dsgd_gets_its_settings_scores_and_rank(bench):
     Path("mine.py").write_text(COPY)
-    outcome = bench("rank", "--plugin", "mine.py", "quadratic", "--device", "cpu")
+    outcome = bench("rank", "--plugin", "mine.py", "quadratic-v1", "--device", "cpu")
     assert outcome.code == 0, outcome.err
     assert "search_space" not in outcome.err
     assert "D-SGD (yours)" in outcome.out
@@ -57,7 +57,7 @@ def test_a_copy_of_dsgd_gets_its_settings_scores_and_rank(bench):
 
     stored = Path("ranking/methods/copy/leaderboard/quadratic-v1/records.jsonl.xz")
     written = stored.stat().st_mtime_ns
-    frame = tb.rank(tasks="quadratic").to_frame().set_index("method")
+    frame = tb.rank(tasks="quadratic-v1").to_frame().set_index("method")
     assert stored.stat().st_mtime_ns == written
     assert frame.settings["copy"] == frame.settings["dsgd"]
     # another processor may round gradients differently
@@ -74,7 +74,7 @@ def test_an_edited_method_is_run_again_and_a_missing_space_is_named():
         }
         register(step=steps[factor])
         with pytest.warns(tb.TeleportWarning, match="only its step size is searched"):
-            frame = tb.rank("mine", "quadratic", progress=False).to_frame()
+            frame = tb.rank("mine", "quadratic-v1", progress=False).to_frame()
         return frame.set_index("method").score["mine"]
 
     assert rank(1) < 0.1 < rank(0)
@@ -83,7 +83,7 @@ def test_an_edited_method_is_run_again_and_a_missing_space_is_named():
 @pytest.mark.extended
 def test_shards_and_processes_reach_the_same_ranking(bench):
     Path("mine.py").write_text(COPY)
-    command = ("rank", "--plugin", "mine.py", "quadratic", "--device", "cpu")
+    command = ("rank", "--plugin", "mine.py", "quadratic-v1", "--device", "cpu")
     assert bench(*command, "--executor", "processes:2", "--out", "whole").code == 0
     codes = [bench(*command, "--shard", f"{i}/2").code for _ in range(5) for i in (1, 2)]
     assert (codes[0], codes[-1]) == (3, 0)
@@ -93,7 +93,9 @@ def test_shards_and_processes_reach_the_same_ranking(bench):
 
 def test_slurm_s_jobs_run_the_task_with_only_that_method(bench):
     Path("mine.py").write_text(COPY)
-    out = bench("rank", "--plugin", "mine.py", "quadratic", "--executor", "slurm", "--dry-run").out
+    out = bench(
+        "rank", "--plugin", "mine.py", "quadratic-v1", "--executor", "slurm", "--dry-run"
+    ).out
     assert """run leaderboard/quadratic-v1 --set 'method=[{algorithm="copy"}]'""" in out
     assert "--out ranking/methods/copy" in out.replace("\\", "/")
     assert not Path("ranking").exists()
@@ -102,7 +104,7 @@ def test_slurm_s_jobs_run_the_task_with_only_that_method(bench):
 def test_the_command_that_follows_slurm_s_jobs_knows_the_plugin(bench, monkeypatch):
     Path("mine.py").write_text(COPY)
     monkeypatch.setattr(JobChain, "submit", lambda _: ["1"])
-    outcome = bench("rank", "--plugin", "mine.py", "quadratic", "--executor", "slurm")
+    outcome = bench("rank", "--plugin", "mine.py", "quadratic-v1", "--executor", "slurm")
     assert outcome.code == 3
     assert re.search(r"teleport-bench status \S+quadratic-v1\S? --plugin mine.py\n", outcome.out)
 
@@ -170,7 +172,7 @@ def test_a_required_option_may_come_from_the_space():
 
 
 def test_a_method_for_sgd_skips_the_task_with_adamw_unless_that_is_all():
-    tasks = choose_tasks(["quadratic", "language"])
+    tasks = choose_tasks(["quadratic-v1", "language"])
     contests = plan_contests(["extra"], tasks, Path("ranking"))
     assert [contest.task for contest in contests] == tasks[:1]
     assert ["skips language-v1" in note for note in notes_on(contests, tasks)] == [True]

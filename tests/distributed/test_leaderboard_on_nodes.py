@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import copy
+import dataclasses
 
 import pytest
 import torch
@@ -28,17 +28,14 @@ def entries():
 
 def tiny_spec(task, entry):
     """Return the entry's run with few nodes, rounds and local steps, on a small quadratic."""
-    settings = copy.deepcopy(task.source["run"]) | {"algorithm": {"name": entry.method}}
-    for key, value in (entry.fixed | entry.settings).items():
+    small = {}
+    for key, value in entry.settings.items():
         if key in COUNTS_OF_NODES and isinstance(value, int):
             value = NODES if value >= task.source["run"]["nodes"] else min(value, NODES - 2)
-        *path, name = key.split(".")
-        table = settings
-        for part in path:
-            if isinstance(table[part], str):
-                table[part] = {"name": table[part]}
-            table = table[part]
-        table[name] = min(value, MAX_STEPS) if name == "local_steps" else value
+        elif key in ("algorithm.local_steps", "accumulate"):
+            value = min(value, MAX_STEPS)
+        small[key] = "ring" if (key, value) == ("topology", "network") else value
+    settings = task.source["run"] | dataclasses.replace(entry, settings=small).as_method(task)
     settings.pop("metrics", None)
     settings |= {"nodes": NODES, "rounds": ROUNDS, "eval_every": 2, "schedule": "cosine"}
     # a step size that suits the task's own problem might diverge on this one

@@ -12,16 +12,16 @@ from teleport_bench.analysis.tune import tuned_runs, tuning_runs
 from teleport_bench.record.records import Records
 from teleport_bench.report import overview
 from teleport_bench.report.build import build
-from teleport_bench.report.folders import NOT_COMMITTED, check, open_report
+from teleport_bench.report.folders import NOT_COMMITTED, TRIALS, check, open_report
 from teleport_bench.suite.suite import Suite
 
 RESULTS = Path(__file__).parents[2] / "results"
-SUITES = sorted(p.parent.relative_to(RESULTS).as_posix() for p in RESULTS.rglob("suite.json"))
+SUITES = [path.relative_to(RESULTS).as_posix() for path in overview.suite_folders(RESULTS)]
 QUICK = {"compression"}
 """A suite with tables, figures, tuning and a claim, which is checked each time."""
 
 EXTENDED = {
-    *("byzantine", "conditions", "demo", "directed", "leaderboard/quadratic-v1", "paper/table2"),
+    *("byzantine", "conditions", "demo", "directed", "paper/table2"),
     *("paper/fig3_cifar10", "paper/fig3_fashion_mnist", "scale/million"),
 }
 """Suites with all other kinds of tables, figures and claims. The rest takes two minutes more."""
@@ -56,10 +56,7 @@ def test_every_run_of_today_s_suite_has_a_committed_record(committed: Opened) ->
     assert today.name == suite.name
     # suite.json sorts the keys of grids
     now, stored = ({run.spec.id: run.spec for run in s.all_runs()} for s in (today, suite))
-    specs = now | stored
-    differing = {specs[key].algorithm["name"] for key in now.keys() ^ stored.keys()}
-    # an earlier clock has planned these rounds, and the leaderboard marks them as outdated
-    assert differing <= ({"teleportation_ahead"} if name.startswith("leaderboard/") else set())
+    assert now.keys() == stored.keys()
     tuned = {run.spec.id for run in tuning_runs(suite, records)}
     reported = {run.spec.id for run in tuned_runs(suite, records)}
     assert set(records) == tuned | reported
@@ -95,5 +92,6 @@ def test_the_index_names_every_suite_and_links_the_pages_that_were_made() -> Non
 def test_a_checkout_has_a_limited_size() -> None:
     """Pages, LaTeX, PNG and PDF are made from the records in seconds; see .gitignore."""
     paths = [p for p in RESULTS.rglob("*") if p.is_file() and p.suffix not in NOT_COMMITTED]
+    paths = [path for path in paths if TRIALS not in path.parts]
     assert len(paths) < 1100
     assert sum(path.stat().st_size for path in paths) < 30e6

@@ -77,7 +77,7 @@ def rotated(data: ArrayData) -> ArrayData:
         part: Arrays(np.ascontiguousarray(arrays.inputs @ rotation), arrays.targets)
         for part, arrays in data.parts().items()
     }
-    return dataclasses.replace(data, **parts)
+    return dataclasses.replace(data, train=parts["train"], test=parts.get("test"))
 
 
 def _as_array_data(name: str, value: Any) -> ArrayData:

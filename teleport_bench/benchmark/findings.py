@@ -1,0 +1,67 @@
+"""Says in a few sentences what wins on a task, and where TELEPORTATION stands."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from teleport_bench.benchmark.entries import Entry
+from teleport_bench.benchmark.ranks import Standings, advantage
+from teleport_bench.benchmark.tables import REFERENCE
+from teleport_bench.core.errors import counted
+from teleport_bench.report.items.claim_tables import format_advantage
+
+SUBJECT = "teleportation"
+"""The method whose place is named. The names of its variants begin with this one."""
+
+MAX_NAMED = 3
+"""So many of the methods that could be first are named."""
+
+
+def findings(standings: Standings) -> str:
+    """Return the sentences on a task with ranges of places; each follows from its intervals."""
+    placed = [entry for entry in standings.entries if entry.label in standings.places]
+    if not placed:
+        return "Only references have finished."
+    return " ".join([*_on_winners(standings, placed), *_on_subject(standings, placed)])
+
+
+def _on_winners(standings: Standings, placed: list[Entry]) -> Iterator[str]:
+    """Name the methods that could be first, and the references that are ahead of the best."""
+    best = placed[0]
+    names = [f"**{entry.label}**" for entry in placed if standings.places[entry.label].best == 1]
+    if len(names) > MAX_NAMED:
+        names = [*names[: MAX_NAMED - 1], counted(len(names) - MAX_NAMED + 1, "other")]
+    if len(names) == 1:
+        yield f"{names[0]} wins."
+    else:
+        yield f"{', '.join(names[:-1])} and {names[-1]} could be first."
+    reference = next((entry for entry in standings.entries if entry.is_reference), None)
+    if reference and advantage(standings.task, reference, best).exceeds():
+        comparison = _compared(standings, reference, best)
+        yield f"The best reference, {reference.label}, is {comparison}."
+
+
+def _on_subject(standings: Standings, placed: list[Entry]) -> Iterator[str]:
+    """Give the place of TELEPORTATION, and of a variant if that is surely better."""
+    by_key = {entry.key: entry for entry in placed}
+    if (subject := by_key.get(SUBJECT)) is None:
+        return
+    nodes = standings.task.source["run"]["nodes"]
+    text = f"{subject.label} has place {standings.describe(subject.label)} of {len(placed)}"
+    if "active" in subject.settings:
+        text += f", with k = {subject.settings['active']} of {nodes} nodes"
+    if REFERENCE in by_key:
+        text += f", and is {_compared(standings, subject, by_key[REFERENCE])}"
+    yield f"{text}."
+    variant = next(entry for entry in placed if entry.method.startswith(SUBJECT))
+    if advantage(standings.task, variant, subject).exceeds():
+        yield f"Its variant `{variant.method}` has place {standings.describe(variant.label)}."
+
+
+def _compared(standings: Standings, a: Entry, b: Entry) -> str:
+    """Say whether a is ahead of b, behind it or neither, with the interval."""
+    task = standings.task
+    for words, gain in (("ahead of", advantage(task, a, b)), ("behind", advantage(task, b, a))):
+        if gain.exceeds():
+            return f"{words} {b.label} by {format_advantage(task.metric, gain)}"
+    return f"not distinguishable from {b.label}"

@@ -1,0 +1,135 @@
+"""`run leaderboard` only tunes the baselines that its folder lacks, and says what was found."""
+
+import json
+import tomllib
+
+import pytest
+
+import teleport_bench as tb
+from teleport_bench.benchmark import tasks
+from teleport_bench.benchmark.entries import Entry, entries_of
+from teleport_bench.benchmark.findings import findings
+from teleport_bench.benchmark.ranks import Standings
+from teleport_bench.benchmark.stored_baselines import stored_entries
+from teleport_bench.report.folders import open_report
+from teleport_bench.report.results import Results
+from teleport_bench.suite import catalog, suite
+
+TASK = """
+title = "Tiny"
+about = "A tiny task."
+method = [
+  { algorithm = "local_sgd" },
+  { algorithm = "dsgd" },
+  { algorithm = "allreduce" },
+  { algorithm = { name = "allreduce", mean_by = "server" }, label = "SGD on a server" },
+]
+network = { name = "datacenter-v2", compute = "10 ms" }
+grid = { seed = [0, 1] }
+
+[run]
+nodes = 4
+rounds = "0.7 s"
+eval_every = "0.35 s"
+ending = "average"
+schedule = "trapezoid"
+metrics = ["objective_gap_rows"]
+problem = { name = "quadratic", dim = 3 }
+
+[tune]
+strategy = "climb"
+trials = 4
+seeds = [100, 101, 102]
+metric = "objective_gap_rows"
+lr = { low = 0.01, high = 1.0, log = true }
+"schedule.decay" = [0.2, 1.0]
+"algorithm.local_steps" = [1, 2]
+accumulate = [1]
+"""
+
+
+@pytest.fixture
+def task(monkeypatch, tmp_path):
+    """The only task of the benchmark."""
+    path = tmp_path / "tiny-v2.toml"
+    path.write_text(TASK)
+    files = {"leaderboard/tiny-v2": path}
+    for module in (catalog, suite):
+        monkeypatch.setattr(module, "suite_files", lambda: files, raising=False)
+    tasks.all_tasks.cache_clear()
+    yield tasks.all_tasks()["tiny-v2"]
+    tasks.all_tasks.cache_clear()
+
+
+@pytest.mark.extended
+def test_only_missing_baselines_are_tuned_and_need_no_records_of_others(bench, task, tmp_path):
+    out = tmp_path / "out"
+    folder = out / "leaderboard"
+    assert "4 baselines to tune" in bench("run", "leaderboard", "--out", out, "--dry-run").out
+    assert not out.exists()
+    done = bench("run", "leaderboard", "--out", out)
+    assert done.code == 0, done.err
+    entries = stored_entries(folder)[task]
+    assert [entry.label for entry in entries if entry.is_reference] == ["SGD on a server"]
+
+    tb.run_suite(task.load(), tmp_path / "whole", progress=False)
+    together = entries_of(task, Results.of(*open_report(tmp_path / "whole" / task.suite)))
+    assert entries == sorted(together, key=lambda entry: entry.key)
+
+    (folder / ".trials").rename(tmp_path / "trials")  # as in a clone
+    assert bench("report", "leaderboard", "--out", out, "--check").code == 0
+    before = (folder / "baselines.json").read_text("utf-8")
+    content = json.loads(before)
+    content["entries"] = [row for row in content["entries"] if row["method"] != "local_sgd"]
+    (folder / "baselines.json").write_text(json.dumps(content), "utf-8")
+    assert bench("report", "leaderboard", "--out", out, "--check").code == 1
+    assert "1 of 1: local_sgd on tiny-v2" in bench("run", "leaderboard", "--out", out).err
+    assert [path.name for path in (folder / ".trials").iterdir()] == ["local_sgd"]
+    assert (folder / "baselines.json").read_text("utf-8") == before
+
+
+@pytest.mark.extended
+def test_shards_wait_for_the_methods_from_which_others_start(bench, task, tmp_path):
+    command = ("run", "leaderboard", "--out", tmp_path / "out", "--shard")
+    assert bench(*command, "1/2").code == 3
+    assert not (tmp_path / "out/leaderboard/.trials/local_sgd").exists()
+    for turn in range(1, 40):
+        if bench(*command, f"{turn % 2 + 1}/2").code == 0:
+            break
+    assert len(stored_entries(tmp_path / "out/leaderboard")[task]) == 4
+
+
+@pytest.mark.parametrize("content", ["", "[]", '{"entries": [{"task": "tiny-v2"}]}'])
+@pytest.mark.usefixtures("task")
+def test_damaged_scores_are_refused_and_kept(bench, tmp_path, content):
+    path = tmp_path / "leaderboard" / "baselines.json"
+    path.parent.mkdir()
+    path.write_text(content)
+    done = bench("run", "leaderboard", "--out", tmp_path)
+    assert (done.code, path.read_text()) == (2, content)
+    assert "cannot read the scores" in done.err
+
+
+def entry(method, factor, noise=(1.0, 1.02, 0.99), **fields):
+    scores = [factor * each for each in noise]
+    fields = {"spent": {}, "settings": {}, "edges": {}, "outdated": []} | fields
+    return Entry(method, method.upper(), ["finished"] * 3, scores, scores, **fields)
+
+
+def test_findings_only_claim_what_the_intervals_show():
+    task = tasks.Task("tiny-v2", tomllib.loads(TASK))
+    noisy = (0.8, 1.3, 1.0)
+    subject = entry("teleportation", 4, settings={"active": 2})
+    entries = [entry("a", 1), entry("dsgd", 2), subject, entry("b", 0.9, noisy, is_reference=True)]
+    assert findings(Standings.of(task, entries)) == (
+        "**A** wins. TELEPORTATION has place 3 of 3, with k = 2 of 4 nodes, and is behind DSGD by "
+        "×2 [2, 2]."
+    )
+    entries = [entry("teleportation_ahead", 1), entry("a", 1.1, noisy), entry("dsgd", 4.1, noisy)]
+    entries += [subject, entry("b", 0.5, is_reference=True)]
+    assert findings(Standings.of(task, entries)) == (
+        "**TELEPORTATION_AHEAD** and **A** could be first. The best reference, B, is ahead of "
+        "TELEPORTATION_AHEAD by ×2 [2, 2]. TELEPORTATION has place 3 (3 to 4) of 4, with k = 2 of "
+        "4 nodes, and is not distinguishable from DSGD. Its variant `teleportation_ahead` has "
+        "place 1 (1 to 2)."
+    )
