@@ -215,13 +215,13 @@ def read_entries(path: Path) -> dict[Task, list[Entry]]:
 
 
 @functools.cache
-def _shipped() -> dict[Task, list[Entry]]:
-    return read_entries(baselines_file())
+def _shipped() -> dict[str, list[Entry]]:
+    return {task.name: entries for task, entries in read_entries(baselines_file()).items()}
 
 
 def baselines(task: Task) -> list[Entry]:
     """Return the shipped entries of a task."""
-    return copy.deepcopy(_shipped().get(task, []))
+    return copy.deepcopy(_shipped().get(task.name, []))
 
 
 def load_as_ranked(name: str, overrides: Sequence[str], scale: Scale) -> Suite | None:

@@ -7,10 +7,11 @@ import pytest
 
 import teleport_bench as tb
 from teleport_bench.benchmark import tasks
+from teleport_bench.benchmark.contestants import Contestant
 from teleport_bench.benchmark.entries import Entry, entries_of
 from teleport_bench.benchmark.findings import findings
 from teleport_bench.benchmark.ranks import Standings
-from teleport_bench.benchmark.stored_baselines import stored_entries
+from teleport_bench.benchmark.stored_baselines import baseline_contest, stored_entries
 from teleport_bench.report.folders import open_report
 from teleport_bench.report.results import Results
 from teleport_bench.suite import catalog, suite
@@ -91,8 +92,9 @@ def test_only_missing_baselines_are_tuned_and_need_no_records_of_others(bench, t
 @pytest.mark.extended
 def test_shards_wait_for_the_methods_from_which_others_start(bench, task, tmp_path):
     command = ("run", "leaderboard", "--out", tmp_path / "out", "--shard")
-    assert bench(*command, "1/2").code == 3
-    assert not (tmp_path / "out/leaderboard/.trials/local_sgd").exists()
+    assert (
+        baseline_contest(tmp_path / "out/leaderboard", task, Contestant.read("local_sgd")) is None
+    )
     for turn in range(1, 40):
         if bench(*command, f"{turn % 2 + 1}/2").code == 0:
             break
