@@ -16,7 +16,6 @@ import argparse
 import copy
 import dataclasses
 import functools
-import itertools
 import json
 import math
 import statistics
@@ -27,6 +26,7 @@ from typing import Any
 
 from scipy.stats import kendalltau
 from tabulate import tabulate
+from tuning import verdicts
 
 import teleport_bench as tb
 from teleport_bench.benchmark.entries import Entry, baselines, entries_of
@@ -152,19 +152,15 @@ def compare_orders(task: Task, first: Sequence[Entry], second: Sequence[Entry]) 
     moved = max(before, key=lambda label: abs(before[label] - after[label]))
     gains = {label: advantage(task, new[label], old[label]) for label in old}
     changed = max(gains, key=lambda label: _distance(task, new[label], old[label]))
-    pairs = [(a, b) for a, b in itertools.permutations(old, 2) if _is_ahead(task, old[a], old[b])]
-    n_kept = sum(_is_ahead(task, new[a], new[b]) for a, b in pairs)
-    n_reversed = sum(_is_ahead(task, new[b], new[a]) for a, b in pairs)
+    pairs, new_pairs = verdicts(task, old), verdicts(task, new)
+    n_kept = len(pairs & new_pairs)
+    n_reversed = sum((b, a) in new_pairs for a, b in pairs)
     return [
         *(task.name, len(old), f"{tau:.2f}"),
         f"{moved}: {before[moved]} to {after[moved]}" if before != after else "none",
         f"{changed}: {format_advantage(task.metric, gains[changed])}",
         f"{len(pairs)}: {len(pairs) - n_kept - n_reversed}, {n_reversed}",
     ]
-
-
-def _is_ahead(task: Task, a: Entry, b: Entry) -> bool:
-    return bool(advantage(task, a, b).exceeds())
 
 
 def _distance(task: Task, a: Entry, b: Entry) -> float:

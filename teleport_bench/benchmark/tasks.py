@@ -12,6 +12,7 @@ from typing import Any
 from teleport_bench.core.errors import UserError, brief, suggest_name
 from teleport_bench.core.metrics import METRICS, Metric, after_ending
 from teleport_bench.suite.catalog import built_in
+from teleport_bench.suite.keys import has_links
 from teleport_bench.suite.suite import Suite
 
 GROUP = "leaderboard"
@@ -62,7 +63,7 @@ class Task:
     @property
     def track(self) -> str:
         """`FIXED_GRAPH` or `ANY_LINK`."""
-        return FIXED_GRAPH if "links" in self.source["network"] else ANY_LINK
+        return FIXED_GRAPH if has_links(self.source) else ANY_LINK
 
     def load(self, overrides: Sequence[str] = ()) -> Suite:
         """Return its suite, with overrides as for `--set`."""

@@ -15,4 +15,5 @@ def run(options: argparse.Namespace) -> int:
     from teleport_bench.cli.rank import run_leaderboard  # loads matplotlib
 
     options.tuning_only = False
-    return run_leaderboard(options)
+    with execute.profiled(options.profile), execute.stoppable():
+        return run_leaderboard(options)

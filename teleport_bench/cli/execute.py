@@ -53,7 +53,7 @@ def run(options: argparse.Namespace, build: Build | None = None) -> int:
         The exit code.
     """
     options.tuning_only = False
-    with _profiled(options.profile), stoppable():
+    with profiled(options.profile), stoppable():
         return _execute_all(options, build)
 
 
@@ -285,7 +285,7 @@ def stoppable() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _profiled(path: Path | None) -> Iterator[None]:
+def profiled(path: Path | None) -> Iterator[None]:
     """Trace all runs in this block, and write the trace also after an error."""
     if path is None:
         yield

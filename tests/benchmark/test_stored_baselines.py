@@ -101,6 +101,14 @@ def test_shards_wait_for_the_methods_from_which_others_start(bench, task, tmp_pa
     assert len(stored_entries(tmp_path / "out/leaderboard")[task]) == 4
 
 
+@pytest.mark.usefixtures("task")
+def test_profile_also_holds_for_the_leaderboard(bench, tmp_path):
+    trace = tmp_path / "trace.json"
+    done = bench("run", "leaderboard", "--out", tmp_path / "out", "--dry-run", "--profile", trace)
+    assert done.code == 0, done.err
+    assert "traceEvents" in json.loads(trace.read_text("utf-8"))
+
+
 @pytest.mark.parametrize("content", ["", "[]", '{"entries": [{"task": "tiny-v2"}]}'])
 @pytest.mark.usefixtures("task")
 def test_damaged_scores_are_refused_and_kept(bench, tmp_path, content):

@@ -142,9 +142,7 @@ def test_the_shipped_scores_know_the_latest_correction():
 
 @pytest.mark.extended
 def test_the_pages_follow_from_the_shipped_scores():
-    files = leaderboard_files(RESULTS)
-    # plotting libraries of other versions draw other bytes
-    assert [line for line in check(RESULTS, files) if ".svg: differs" not in line] == []
+    assert check(RESULTS, leaderboard_files(RESULTS)) == []
 
 
 def test_the_readme_says_what_the_shipped_scores_show():
