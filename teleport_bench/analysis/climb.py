@@ -7,6 +7,8 @@
    is better on average over all seeds so far. In the last third only the better climber goes on.
 4. The climbers of all studies and the simpler method's choice race on all seeds.
 5. Each sweep tries all single changes of the winner on one seed. The best three join that race.
+6. If the trials were short, the winner races against its half and its double step size on whole
+   runs, and goes on in the direction that wins.
 
 The search only reads the order of a race, so it works with any metric. Stored suites rebuild their
 trials from their records, so any change of these rules needs a new version of the rules of tuning.
@@ -18,7 +20,13 @@ import itertools
 from collections.abc import Generator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from teleport_bench.analysis.neighbours import Neighbours, family_of, single_changes, start_from
+from teleport_bench.analysis.neighbours import (
+    Neighbours,
+    family_of,
+    single_changes,
+    start_from,
+    step_size_ladder,
+)
 from teleport_bench.core.seeds import generator
 from teleport_bench.suite.keys import Tune
 from teleport_bench.suite.tuning import Setting, TuningGrid
@@ -29,12 +37,17 @@ N_BEST_FIRST = 3
 FIRST_WIDTH, LAST_WIDTH = 0.14, 0.06
 """The standard deviation of a move in the first and the last stage, as a share of a range."""
 
+N_WHOLE_RACES = 3
+"""After short trials, the step size moves by a factor of 2 at most so often."""
+
 
 class Race(NamedTuple):
     """A comparison of settings by their mean over the same seeds."""
 
     settings: Sequence[Setting]
     seeds: Sequence[int]
+    is_whole: bool = False
+    """Whether the runs have their whole length in spite of `short_trials`."""
 
 
 Races = Generator[list[Race], list[list[Setting]], list[Setting]]
@@ -44,8 +57,8 @@ returns the settings that are left.
 
 
 def count_races(tune: Tune) -> int:
-    """Return how often `climb` yields: twice in each stage and sweep, and once for the final."""
-    return 2 * (tune.stages + tune.sweeps) + 1
+    """Return how often `climb` yields: twice in each stage and sweep, and in the final races."""
+    return 2 * (tune.stages + tune.sweeps) + 1 + (N_WHOLE_RACES if tune.short_trials else 0)
 
 
 def climb(grid: TuningGrid, tune: Tune, usual: Mapping[str, Any], simpler: Setting | None) -> Races:
@@ -80,6 +93,19 @@ def climb(grid: TuningGrid, tune: Tune, usual: Mapping[str, Any], simpler: Setti
         changes = [each for each in single_changes(grid, order[0]) if each not in order]
         (screened,) = yield [Race(changes[: (tune.trials or 0) // 2], tune.seeds[:1])]
         (order,) = yield [Race([*order, *screened[:N_BEST_FIRST]], tune.seeds)]
+    if tune.short_trials:
+        order = yield from _step_size_on_whole_runs(grid, tune, order[0])
+    return order
+
+
+def _step_size_on_whole_runs(grid: TuningGrid, tune: Tune, winner: Setting) -> Races:
+    """Race the best step size so far against the next smaller and larger one, again and again."""
+    ladder = step_size_ladder(grid, winner, N_WHOLE_RACES)
+    order = [winner]
+    for _ in range(N_WHOLE_RACES):
+        rung = ladder.index(order[0])
+        untried = [each for each in ladder[max(0, rung - 1) : rung + 2] if each not in order]
+        (order,) = yield [Race([*order, *untried], tune.deciding_seeds, is_whole=True)]
     return order
 
 

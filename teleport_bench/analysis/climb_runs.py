@@ -49,7 +49,7 @@ class Track:
         assert self._first.origin
         self._origin = self._first.origin
         self._grid = self._first.tuning_grid
-        self._runs = {(run.positions, run.spec.seed): run for run in first_runs}
+        self._runs = {(run.positions, run.spec.seed, False): run for run in first_runs}
         self._asked = dict.fromkeys(self._runs)  # also the invalid ones
 
     @property
@@ -60,12 +60,13 @@ class Track:
 
     def plan(self, races: Sequence[Race]) -> list[PlannedRun]:
         """Return the valid runs of these races that no earlier race had."""
+        whole = any(race.is_whole for race in races)  # all of them are, or none
         new_seeds: dict[Positions, list[int]] = defaultdict(list)
         for race in races:
             for positions in map(self._grid.add, race.settings):
                 for seed in race.seeds:
-                    if (positions, seed) not in self._asked:
-                        self._asked[positions, seed] = None
+                    if (positions, seed, whole) not in self._asked:
+                        self._asked[positions, seed, whole] = None
                         new_seeds[positions].append(seed)
         by_seeds: dict[tuple[int, ...], list[Positions]] = defaultdict(list)
         for positions, seeds in new_seeds.items():
@@ -73,15 +74,18 @@ class Track:
         runs = [
             run
             for seeds, trials in by_seeds.items()
-            for run in self._origin.plan_trials(self._first, tuple(trials), seeds)
+            for run in self._origin.plan_trials(self._first, tuple(trials), seeds, whole=whole)
         ]
-        self._runs |= {(run.positions, run.spec.seed): run for run in runs}
+        self._runs |= {(run.positions, run.spec.seed, whole): run for run in runs}
         return runs
 
-    def runs_of(self, setting: Setting, seeds: Sequence[int]) -> list[PlannedRun]:
-        """Return the runs of a setting with these seeds, without the invalid ones."""
-        positions = self._grid.add(setting)
-        return [self._runs[positions, seed] for seed in seeds if (positions, seed) in self._runs]
+    def runs_in(self, race: Race) -> list[list[PlannedRun]]:
+        """Return the runs of each setting of a race, without the invalid ones."""
+        keys = (
+            [(positions, seed, race.is_whole) for seed in race.seeds]
+            for positions in map(self._grid.add, race.settings)
+        )
+        return [[self._runs[key] for key in each if key in self._runs] for each in keys]
 
     def by_trial(self) -> list[list[PlannedRun]]:
         """Return the runs of each setting that has any."""
@@ -92,5 +96,5 @@ class Track:
 
     def refused(self) -> tuple[str, ...]:
         """Return the reason for each setting of a later stage that is not a valid run."""
-        asked = dict.fromkeys(positions for positions, _ in self._asked)
+        asked = dict.fromkeys(positions for positions, *_ in self._asked)
         return tuple(self._origin.refusals[p] for p in asked if p in self._origin.refusals)

@@ -87,6 +87,19 @@ def single_changes(grid: TuningGrid, setting: Setting) -> list[Setting]:
     return changes
 
 
+def step_size_ladder(grid: TuningGrid, setting: Setting, reach: int) -> list[Setting]:
+    """List a setting by ascending step size: those of a list, or its own times powers of two."""
+    values = grid.space.get("lr")
+    if values is None:
+        return [setting]
+    if not isinstance(values, Range):
+        return [setting | {"lr": lr} for lr in sorted(values)]
+    drawn = grid.as_drawn(setting)
+    scaled = (nearest(values, drawn["lr"] * 2.0**power) for power in range(-reach, reach + 1))
+    step_sizes = {grid.from_drawn(drawn | {"lr": lr})["lr"] for lr in scaled} | {setting["lr"]}
+    return [setting | {"lr": lr} for lr in sorted(step_sizes)]
+
+
 def _adjacent(values: Values, share: float) -> list[float]:
     """Return the coordinates of the next lower and higher value, or of all others without order."""
     current = value_at(values, _inside(share))

@@ -275,8 +275,7 @@ def _climb(
 
     def order(race: Race) -> list[Setting]:
         """Sort the settings of a race, the best first. Ties go to the smaller step size."""
-        runs = [track.runs_of(setting, race.seeds) for setting in race.settings]
-        losses = judge.losses(runs, records, len(race.seeds))
+        losses = judge.losses(track.runs_in(race), records, len(race.seeds))
         step_sizes = (setting.get("lr", 0) for setting in race.settings)
         ranked = sorted(zip(losses, step_sizes, itertools.count(), strict=False))
         return [race.settings[index] for *_, index in ranked]
@@ -288,14 +287,14 @@ def _climb(
             heat = races.send([*map(order, heat)])
             yield track.plan(heat)
     except StopIteration as end:
-        finalists: list[Setting] = end.value
-    by_finalist = [track.runs_of(setting, tune.seeds) for setting in finalists]
+        final = Race(end.value, tune.deciding_seeds, is_whole=bool(tune.short_trials))
+    by_finalist = track.runs_in(final)
     # Of equally good finalists only the first stays, since positions depend on the history.
     distinct: dict[tuple[float, ...], list[PlannedRun]] = {}
     for loss, runs in zip(
-        judge.losses(by_finalist, records, len(tune.seeds)), by_finalist, strict=True
+        judge.losses(by_finalist, records, len(final.seeds)), by_finalist, strict=True
     ):
-        if len(runs) == len(tune.seeds):
+        if len(runs) == len(final.seeds):
             distinct.setdefault(loss, runs)
     choice = _tune_cell([*itertools.chain(*distinct.values())] or first_runs, records, judge)
     by_trial = track.by_trial()

@@ -164,6 +164,26 @@ def has_units(settings: Mapping[str, Any]) -> bool:
     return any((match := QUANTITY.fullmatch(text)) and match[2] for text in texts)
 
 
+def shortened(settings: Mapping[str, Any], share: float) -> dict[str, Any]:
+    """Return the settings of a run, not yet validated, with a share of its length and schedule."""
+
+    def scale(value: Any, *, is_fractional: bool) -> Any:
+        if isinstance(value, list | tuple):
+            return [scale(entry, is_fractional=is_fractional) for entry in value]
+        if read_length(value) and (match := QUANTITY.fullmatch(value)):
+            return f"{float(match[1]) * share:.12g} {match[2]}"
+        return _scale(value, share, 1, is_fractional=is_fractional)
+
+    short = dict(settings)
+    for parent, key, is_fractional in lengths_of(settings):
+        if parent in (None, "schedule"):
+            if parent:
+                short[parent] = dict(short[parent])
+            table = _table_of(short, parent)
+            table[key] = scale(table[key], is_fractional=is_fractional)
+    return short
+
+
 @dataclass
 class Converted:
     """The settings of a run, with all lengths in rounds."""

@@ -41,6 +41,7 @@ from teleport_bench.spec.lengths import (
     gradients_per_epoch,
     has_units,
     read_length,
+    shortened,
 )
 from teleport_bench.spec.on_links import graph_for, on_links
 from teleport_bench.spec.run import RunSpec, canonical, flatten, id_of
@@ -110,10 +111,8 @@ class Origin(FillsNewFields):
     lengths: Plan
     """A plan without runs, which shares its lengths with the suite's."""
 
-    _planned: dict[tuple[tuple[Positions, ...], tuple[int, ...]], list[PlannedRun]] = field(
-        default_factory=dict
-    )
-    """The tuning runs that have been planned, by their trials and seeds."""
+    _planned: dict[tuple[Any, ...], list[PlannedRun]] = field(default_factory=dict)
+    """The tuning runs that have been planned, by the arguments of `plan_trials`."""
     refusals: dict[Positions, str] = field(default_factory=dict)
     """For each trial of a later stage that is not a valid run, the reason."""
 
@@ -129,22 +128,29 @@ class Origin(FillsNewFields):
         return spec
 
     def plan_trials(
-        self, run: PlannedRun, trials: tuple[Positions, ...], seeds: tuple[int, ...]
+        self,
+        run: PlannedRun,
+        trials: tuple[Positions, ...],
+        seeds: tuple[int, ...],
+        *,
+        whole: bool = False,
     ) -> list[PlannedRun]:
         """Return the runs of the valid ones of further trials, given a run of the same cell."""
-        if (trials, seeds) not in self._planned:
+        if (trials, seeds, whole) not in self._planned:
             try:
                 with self._method() as method:
-                    runs = [*method.trials(run, {**self.point}, "paper", trials, seeds)]
+                    point = {**self.point}
+                    runs = [*method.trials(run, point, "paper", trials, seeds, whole=whole)]
             except UserError as error:
                 if len(trials) > 1:
-                    runs = [each for t in trials for each in self.plan_trials(run, (t,), seeds)]
+                    alone = (self.plan_trials(run, (t,), seeds, whole=whole) for t in trials)
+                    runs = [*itertools.chain(*alone)]
                 else:
                     reason = str(error).removeprefix(f"{self.suite.title}: ")
                     self.refusals[trials[0]] = reason.partition("\n")[0]
                     runs = []
-            self._planned[trials, seeds] = runs
-        return self._planned[trials, seeds]
+            self._planned[trials, seeds, whole] = runs
+        return self._planned[trials, seeds, whole]
 
     @contextlib.contextmanager
     def _method(self) -> Iterator[_MethodRuns]:
@@ -551,6 +557,8 @@ class _MethodRuns:
         candidates: Candidates,
         combinations: Sequence[Positions],
         seeds: Sequence[int],
+        *,
+        whole: bool = False,
     ) -> Iterator[PlannedRun]:
         """Yield the tuning runs for one reported run.
 
@@ -560,6 +568,7 @@ class _MethodRuns:
             candidates: Which values of k tuning tries.
             combinations: The combinations of the other settings in the run's `tuning_grid`.
             seeds: The tuning seeds.
+            whole: Whether the runs have their whole length in spite of `short_trials`.
 
         Yields:
             A run for each combination of the tuned settings, with each of these seeds.
@@ -573,7 +582,7 @@ class _MethodRuns:
                 step_sizes = self.tuning_grid.lr or [tuned.get("lr", run.spec.lr)]
                 # A budget pays for other rounds with each seed; otherwise one run stands for all.
                 templates = {
-                    seed: self._trial(point, lr=step_sizes[0], seed=seed, **k_settings)
+                    seed: self._trial(point, whole, lr=step_sizes[0], seed=seed, **k_settings)
                     for seed in (seeds if run.budgets else seeds[:1])
                 }
                 for lr, seed in itertools.product(step_sizes, seeds):
@@ -581,10 +590,10 @@ class _MethodRuns:
                     spec = template.varied(lr=lr, seed=seed)
                     yield dataclasses.replace(run, spec=spec, positions=positions)
 
-    def _trial(self, point: dict[str, Any], **trial: Any) -> RunSpec:
+    def _trial(self, point: dict[str, Any], whole: bool, **trial: Any) -> RunSpec:
         """Return the settings of a tuning run, which by default is only evaluated at its end."""
         assert self.suite.tune
-        spec, _ = self.spec_at(point, **trial)
+        spec, _ = self.spec_at(point, None if whole else self.suite.tune.short_trials, **trial)
         n_evaluations = RISE_CHECKS if self.suite.tune.max_rise else 1
         spec = spec.varied(eval_every=-(-spec.rounds // n_evaluations), eval_at=())
         metric = after_ending(self.suite.tune.metric, spec.ending)
@@ -682,8 +691,13 @@ class _MethodRuns:
                 self.mistakes.add(self.where.at((*place, *path), message))
                 self.removed.add(tuple(key.split(".")))
 
-    def spec_at(self, cell: dict[str, Any], **trial: Any) -> tuple[RunSpec, Converted]:
-        """Return the run at a point of the grid, and its lengths; `trial` overrides settings."""
+    def spec_at(
+        self, cell: dict[str, Any], length: float | None = None, **trial: Any
+    ) -> tuple[RunSpec, Converted]:
+        """Return the run at a point of the grid, and its lengths.
+
+        It is cut to the share `length` if that is given, and `trial` overrides settings.
+        """
         merged = copy.deepcopy(self.base)
         key = ""
         try:
@@ -701,7 +715,7 @@ class _MethodRuns:
             key = "topology"
             settings = on_links(merged | trial, network)
             key = "rounds"
-            converted = self._in_rounds(settings, cell)
+            converted = self._in_rounds(shortened(settings, length) if length else settings, cell)
         except UserError as error:
             if isinstance(error, SmallBudgetError) and self.tuning_grid.climbs and "seed" in trial:
                 raise  # the trial is skipped

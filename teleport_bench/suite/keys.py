@@ -176,6 +176,9 @@ class Tune(TunedValues):
     sweeps: Annotated[int, Field(ge=0, le=MAX_STAGES)] = 0
     """How often a climb finally tries every single change of its best setting, in at most half as
     many further trials each time. Three help if one step in a list changes the score a lot."""
+    short_trials: Annotated[float, Field(gt=0, lt=1)] | None = None
+    """For costly runs: the share of their length that the trials of a climb get, such as 0.1. Only
+    the step size of its winner is then tuned on whole runs, at most five, with the first seed."""
     start: dict[Simplest, dict[str, Any]] = {}
     """Tuned settings of "dsgd" or "allreduce" from which climbs start, if the suite does not tune
     these itself, as in `start.dsgd = { lr = 0.1, momentum = 0.9 }`."""
@@ -220,9 +223,13 @@ class Tune(TunedValues):
     def _suits_strategy(self) -> Tune:
         if not self.climbs:
             is_set = {"studies": self.studies > 1, "sweeps": self.sweeps, "start": self.start}
+            is_set |= {"short_trials": self.short_trials}
             if key := next((key for key in is_set if is_set[key]), None):
                 raise error_at((key, f'{key} belongs to a climb: add strategy = "climb"'))
             return self
+        if self.short_trials and self.metric in TO_TARGET:
+            message = "a short trial would miss the target of a whole run: remove short_trials"
+            raise error_at(("short_trials", message))
         if self.trials is None:
             raise error_at(("strategy", "a climb needs a number of trials: add trials = 56"))
         if len(self.seeds) < (needed := max(self.stages, 2) + 1):
@@ -244,6 +251,11 @@ class Tune(TunedValues):
     def climbs(self) -> bool:
         """Whether the strategy is "climb"."""
         return self.strategy == "climb"
+
+    @property
+    def deciding_seeds(self) -> list[int]:
+        """The seeds on which the last comparison is made."""
+        return self.seeds[:1] if self.short_trials else self.seeds
 
     @property
     def study_seeds(self) -> list[int]:

@@ -304,6 +304,53 @@ def test_max_rise_excludes_a_trial_that_only_comes_back_after_it_has_diverged(tm
         reported("accuracy", max_rise=100.0, metric="validation_accuracy")
 
 
+@pytest.mark.parametrize(("factor", "n_whole"), [(1, 3), (1 / 2, 4), (1 / 8, 5), (4, 5)])
+def test_short_trials_choose_the_options_and_whole_runs_the_step_size(make_record, factor, n_whole):
+    run = {"rounds": "10 s", "accumulate": 1, "schedule": {"name": "cosine", "warmup": 50}}
+    lr = {"low": 0.001, "high": 10.0, "log": True}
+    tune = {"short_trials": 0.1, "trials": 24, "lr": lr, "momentum": [0.0]}
+    suite = suite_of("dsgd", "local_sgd", run=run, **tune)
+
+    def is_short(spec):
+        return spec.schedule["warmup"] == 5
+
+    def on_short(spec):
+        return math.log(spec.lr / 0.1) ** 2 + (spec.topology["name"] == "ring")
+
+    def trials_of(records):
+        runs = tuning_runs(suite, records)
+        return [run.spec for run in runs if run.spec.algorithm["name"] == "dsgd"]
+
+    first = tune_by(suite, lambda spec: on_short(spec) if is_short(spec) else 1.0, make_record)
+    winner = next(spec for spec in trials_of(first) if not is_short(spec))
+    assert winner.topology["name"] == "one_peer_exponential"
+
+    def gap(spec):
+        return on_short(spec) if is_short(spec) else math.log(spec.lr / winner.lr / factor) ** 2
+
+    records = tune_by(suite, gap, make_record)
+    whole = [spec for spec in trials_of(records) if not is_short(spec)]
+    (reported, _) = tuned_runs(suite, records)
+    assert reported.spec.lr == pytest.approx(factor * winner.lr, rel=0.01)
+    assert len(whole) == n_whole
+    assert {spec.varied(lr=1.0).id for spec in whole} == {winner.varied(lr=1.0).id}
+    assert (winner.rounds, winner.seed) == (reported.spec.rounds, 100)
+    short = [spec for spec in trials_of(records) if is_short(spec)]
+    assert {s.rounds for s in short if s.topology == winner.topology} == {winner.rounds // 10}
+
+
+def test_short_trials_are_reported_and_resumed(write, bench, tmp_path):
+    path = write(FILE.replace("trials = 6", "trials = 6\nshort_trials = 0.25"))
+    assert bench("run", path, "--out", tmp_path).code == 0
+    suite, records = open_report(tmp_path / path.stem)
+    assert {run.spec.rounds for run in tuning_runs(suite, records)} == {5, 20}
+    assert {run.spec.rounds for run in tuned_runs(suite, records)} == {20}
+    table = (tmp_path / path.stem / "tables/tuned-settings.md").read_text("utf-8")
+    assert "of 0.25 times the length" in table
+    assert "over 1 tuning seed" in table
+    assert "All runs are finished" in bench("run", path, "--out", tmp_path, "--dry-run").out
+
+
 def test_diverged_runs_lose_and_nothing_is_chosen_if_all_diverge(make_record):
     suite = suite_of("dsgd", "local_sgd", run={"rounds": 10})
     records = tune_by(suite, lambda s: None if s.lr > 0.05 else 1 - s.lr, make_record)
@@ -342,6 +389,9 @@ def test_a_small_space_is_tried_once(make_record):
         ("trials = 6", "trials = 6\nstages = 3", "needs at least 4, got 3"),
         ('"climb"', '"clim"', "climb"),
         ('strategy = "climb"', "studies = 3", 'add strategy = "climb"'),
+        ('strategy = "climb"', "short_trials = 0.1", 'add strategy = "climb"'),
+        ("trials = 6", "trials = 6\nshort_trials = 10", "short_trials"),
+        ('"objective_gap"', '"rounds_to_target"\nshort_trials = 0.1', "would miss the target"),
         ("trials = 6", "trials = 6\nstart.dsgd = { lr = -1 }", "must be a positive number"),
         ("trials = 6", "trials = 6\nstart.dsgd = { momentun = 0.9 }", "momentum"),
         ("trials = 6", "trials = 6\nstart.sgd = { lr = 1 }", "dsgd"),

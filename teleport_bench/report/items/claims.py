@@ -333,7 +333,7 @@ def judge(results: Results, claim: ClaimSpec) -> Verdict:
     return Verdict(
         claim,
         cases,
-        tuning_seeds=len(tune.seeds) if tune else 0,
+        tuning_seeds=len(tune.deciding_seeds) if tune else 0,
         runners_up=bool(tune and tune.runners_up),
         axis=axis,
         tuned_on_test_set=not labels.isdisjoint(results.suite.tuned_on_test_set),
@@ -555,8 +555,9 @@ def _explain_untestable(
     if n_seeds < claim.min_seeds:
         return f"common seeds: {n_seeds}, at least {claim.min_seeds} are needed"
     tune = results.suite.spec.tune
-    if tune and any(run.tuned for run in all_runs) and len(tune.seeds) < claim.min_tuning_seeds:
-        return f"tuning seeds: {len(tune.seeds)}, at least {claim.min_tuning_seeds} are needed"
+    n_seeds = len(tune.deciding_seeds) if tune else 0
+    if tune and any(run.tuned for run in all_runs) and n_seeds < claim.min_tuning_seeds:
+        return f"tuning seeds: {n_seeds}, at least {claim.min_tuning_seeds} are needed"
     return ""
 
 
@@ -571,7 +572,7 @@ def _resampled_shares(results: Results, method: _Side, baseline: _Side) -> _Shar
     if not (tune and tuned_sides and all(side.cell in results.choices for side in tuned_sides)):
         return {}
 
-    _, weights = resamples(len(tune.seeds))
+    _, weights = resamples(len(tune.deciding_seeds))
 
     # A method that was not tuned has the same settings in every resample.
     def winners_of(side: _Side) -> Sequence[Candidate | None]:

@@ -366,8 +366,8 @@ def tuned_settings(results: Results, tune: Tune) -> Table:
                 n_at_edge += are_numbers and values[best] in (min(values), max(values))
     notes = [
         f"Mean {score_label(results, tune)} after the last round over "
-        f"{counted(len(tune.seeds), 'tuning seed')}, for each value at the best other tuned "
-        "settings; * marks the chosen value. no result: runs diverged or failed.",
+        f"{counted(len(tune.deciding_seeds), 'tuning seed')}, for each value at the best other "
+        "tuned settings; * marks the chosen value. no result: runs diverged or failed.",
         f"{n_at_edge} of {counted(len(rows), 'choice')} {'lies' if n_at_edge == 1 else 'lie'} at "
         "an end of a list of numbers.",
         "by resamples: how often each combination would be chosen if the tuning seeds were drawn "
@@ -385,9 +385,10 @@ def _tuning_notes(results: Results, tune: Tune) -> list[str]:
     grids = {run.cell: run.tuning_grid for run in results.suite.planned()}
     cells = [cell for cell in results.suite.cells() if grids[cell[0]].lr]
     edges = sum(results.choices[cell].at_edge for cell, *_ in cells if cell in results.choices)
-    seeds = "seed that is" if len(tune.seeds) == 1 else "seeds that are"
+    n_seeds = len(tune.deciding_seeds)
+    seeds = "seed that is" if n_seeds == 1 else "seeds that are"
     notes = [
-        f"Mean {score_label(results, tune)} after the last round over {len(tune.seeds)} {seeds} "
+        f"Mean {score_label(results, tune)} after the last round over {n_seeds} {seeds} "
         "not reported; * marks the chosen value: the best one, or the smaller of equal ones.",
         f"{edges} of {counted(len(cells), 'choice')} {'lies' if edges == 1 else 'lie'} at an end "
         "of the grid of step sizes.",

@@ -38,8 +38,8 @@ def chosen_trials(
             row["edges"] = format_edges(edges)
     notes = [
         f"score: {score_label(results, tune)} at the end of the best trial, averaged over "
-        f"{counted(len(tune.seeds), 'tuning seed')}. finished: the trials that neither diverged "
-        "nor failed.",
+        f"{counted(len(tune.deciding_seeds), 'tuning seed')}. finished: the trials that neither "
+        "diverged nor failed.",
         f"{n_at_edge} of {counted(len(rows), 'choice')} {'lies' if n_at_edge == 1 else 'lie'} at "
         "an edge: in the outer tenth of a range, or at an end of a list of numbers. A wider space "
         "may do better there.",
@@ -50,6 +50,8 @@ def chosen_trials(
     if tune.climbs:
         trials = counted(tune.trials or 0, "trial")
         caption = f"The best of {counted(tune.studies, 'climb')} with {trials}"
+    if tune.short_trials:
+        caption += f" of {tune.short_trials:g} times the length, and then of whole runs"
     heads = {"edges": "at an edge"}
     return Table.of(TUNED_SETTINGS, caption, rows, heads, notes=notes, texts=(0, last - 3, last))
 
