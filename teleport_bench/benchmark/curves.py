@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 import pandas as pd
 from matplotlib.lines import Line2D
@@ -22,6 +23,8 @@ from teleport_bench.suite.styles import StyleSpec
 N_BEST = 3
 """So many of the best baselines are drawn, besides D-SGD."""
 
+SCORE_MARK: dict[str, Any] = {"marker": "*", "ms": 9, "mec": "white", "mew": 0.5, "zorder": 5}
+
 AXIS_NAMES = {"time": "simulated time (s)", "bytes_per_node": "bytes sent per node"}
 
 
@@ -38,6 +41,8 @@ def curve_picture(standings: Standings, look: StyleSpec = PLAIN) -> Drawing | No
         for ax, x in zip(axes, CURVE_AXES, strict=True):
             spec = FigureSpec(name=name, x=x, y=task.score)
             draw_curves(ax, spec, [(s, e.curve) for s, e in zip(styles, entries, strict=True)])
+            for style, entry in zip(styles, entries, strict=True):
+                ax.plot(entry.curve[-1][x], entry.summary().mean, color=style.colour, **SCORE_MARK)
             scale_cost_axis(ax, spec, look, [entry.curve[-1][x] for entry in entries])
             ax.set(xlabel=AXIS_NAMES[x], yscale="log" if is_log else "linear")
         axes[0].xaxis.set_major_formatter("{x:g}")
@@ -48,9 +53,9 @@ def curve_picture(standings: Standings, look: StyleSpec = PLAIN) -> Drawing | No
         forms = render(figure, None, look, handles)
     points = [{"method": entry.label} | point for entry in entries for point in entry.curve]
     caption = (
-        f"{task.name}: the score of the local models during training, before the final average. "
-        "A curve can end above the score if these models drift apart. Lines are means over the "
-        "seeds, and bands their range."
+        f"{task.name}: the score of the local models during training. Lines are means over the "
+        "seeds, and bands their range. A star is the score at the deadline, after the final "
+        "average; it is better than the end of its line if the local models differ."
     )
     return Drawing(name, caption, forms | {"csv": frame_to_csv(pd.DataFrame(points))}, None, points)
 

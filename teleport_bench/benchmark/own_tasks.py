@@ -70,6 +70,11 @@ class OwnTask(Task):
         return False
 
     @property
+    def fixed_optimizer(self) -> None:
+        """None: its baselines may have any optimiser."""
+        return None
+
+    @property
     def needs_download(self) -> bool:
         """False: it brings its data."""
         return False

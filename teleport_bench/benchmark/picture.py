@@ -55,7 +55,7 @@ def rank_picture(
         sns.despine(ax=ax, left=True, bottom=True)
         ties = "Methods that cannot be told apart share a rank."
         if any(each.places for each in standings):
-            ties = "The tables say which ranks the seeds allow. A method with a server has none."
+            ties = "The tables say which ranks the seeds allow. A reference has none."
         caption = (
             "The rank and the mean score of each method on each task, at equal time; darker is "
             f"better. {ties} In brackets: the mean rank, over the tasks that rank most methods."

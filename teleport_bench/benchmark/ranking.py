@@ -70,7 +70,7 @@ class Ranking:
             A row for each task and method, with its `rank`, its mean `score`, the `scores` of its
             seeds, its tuned `settings`, what it has spent, and whether it `is_baseline`. Except
             on version 1, `best_rank` and `worst_rank` are the places that the intervals allow, and
-            a method with a server has no rank.
+            a reference, such as a method with a server, has no rank.
 
         Example:
             >>> frame = tb.rank("allreduce", "quadratic-v1", progress=False).to_frame()

@@ -59,13 +59,16 @@ def mean_ranks(standings: Sequence[Standings]) -> dict[str, float]:
     """Return each method's mean rank over the tasks that it has run, by label, the best first.
 
     A task with less than three quarters of the methods of another does not count, since its ranks
-    are smaller.
+    are smaller. Methods that have run less than half of the tasks come after the others.
     """
     most = max(len(each.entries) for each in standings)
     counted = [each for each in standings if 4 * len(each.entries) >= 3 * most]
     labels = {entry.label for each in standings for entry in each.entries}
     means = {}
+    is_rare = {}
     for label in labels:
         ranks = [each.ranks[label] for each in counted if label in each.ranks]
         means[label] = statistics.fmean(ranks) if ranks else math.inf
-    return dict(sorted(means.items(), key=lambda item: (item[1], item[0])))
+        is_rare[label] = 2 * len(ranks) < len(counted)
+    order = sorted(labels, key=lambda label: (is_rare[label], means[label], label))
+    return {label: means[label] for label in order}

@@ -28,7 +28,10 @@ PLACES = (
     "settings, and leave out the luck of tuning."
 )
 
-REFERENCES = "A reference has a server, which is an extra machine, and so gets no place."
+REFERENCES = (
+    "A reference gets no place, since it has an aid that not all methods have: a server, which is "
+    "an extra machine, or on a neural task of the benchmark another optimiser."
+)
 
 FIRST_VERSION = (
     "Do not rely on the ranks of version 1. Its tasks charge an all-reduce too many latencies. "

@@ -121,13 +121,25 @@ class Task:
         """Whether its runs have another optimiser than SGD."""
         return "optimizer" in self.source["run"]
 
+    @property
+    def fixed_optimizer(self) -> str | None:
+        """The optimiser of all methods with a place; None if they may choose one.
+
+        Adaptive ones help on neural networks, but half of the methods cannot use them.
+        """
+        if self.shares_ranks or self.is_gap:
+            return None
+        return str(self.source["run"].get("optimizer", "sgd"))
+
     def facts(self) -> dict[str, str]:
         """Describe the task by a few short values, each under its heading."""
         run, network, tune = (self.source[key] for key in ("run", "network", "tune"))
-        links = f", {network['links']}" if isinstance(network.get("links"), str) else ""
+        links = network.get("links", "")
+        if isinstance(links, Mapping):
+            links = f"{len(links['edges'])} links" if "edges" in links else links["name"]
         return {
             "nodes": str(run["nodes"]),
-            "network": network.get("name", "its own") + links,
+            "network": network.get("name", "its own") + (f", {links}" if links else ""),
             "budget": run["rounds"],
             "trials": str(tune["trials"] * tune.get("studies", 1)),
             "score": self.score_name,

@@ -10,7 +10,7 @@ from teleport_bench.benchmark import tasks
 from teleport_bench.benchmark.contestants import Contestant
 from teleport_bench.benchmark.entries import Entry, entries_of
 from teleport_bench.benchmark.findings import findings
-from teleport_bench.benchmark.ranks import Standings
+from teleport_bench.benchmark.ranks import Standings, mean_ranks
 from teleport_bench.benchmark.stored_baselines import baseline_contest, stored_entries
 from teleport_bench.report.folders import open_report
 from teleport_bench.report.results import Results
@@ -124,6 +124,26 @@ def entry(method, factor, noise=(1.0, 1.02, 0.99), **fields):
     scores = [factor * each for each in noise]
     fields = {"spent": {}, "settings": {}, "edges": {}, "outdated": []} | fields
     return Entry(method, method.upper(), ["finished"] * 3, scores, scores, **fields)
+
+
+def test_a_method_that_has_run_few_tasks_does_not_head_the_list():
+    task = tasks.Task("tiny-v2", tomllib.loads(TASK))
+    usual = [entry("a", 2), entry("b", 3), entry("c", 4)]
+    standings = [Standings.of(task, each) for each in (usual, usual, [*usual, entry("rare", 1)])]
+    assert [*mean_ranks(standings).items()][::3] == [("A", 4 / 3), ("RARE", 1)]
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_another_optimizer_makes_a_reference_on_a_neural_task(tmp_path, version):
+    source = tomllib.loads(TASK)
+    source["run"] |= {"problem": {"name": "classification", "model": "mlp", "data": "digits"}}
+    source["run"] |= {"rounds": "0.1 s", "eval_every": "0.1 s", "metrics": []}
+    source["tune"] = {"lr": [0.1], "seeds": [100], "metric": "validation_accuracy_rows"}
+    source["method"] = [{"algorithm": "dsgd"}, {"algorithm": "dsgd", "optimizer": "adamw"}]
+    task = tasks.Task(f"tiny-v{version}", source)
+    tb.run_suite(tb.Suite.from_source("tiny", source), tmp_path, progress=False)
+    entries = entries_of(task, Results.of(*open_report(tmp_path / "tiny")))
+    assert [each.is_reference for each in entries] == [False, version == 2]
 
 
 def test_findings_only_claim_what_the_intervals_show():
