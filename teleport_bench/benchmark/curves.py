@@ -42,7 +42,9 @@ def curve_picture(standings: Standings, look: StyleSpec = PLAIN) -> Drawing | No
             spec = FigureSpec(name=name, x=x, y=task.score)
             draw_curves(ax, spec, [(s, e.curve) for s, e in zip(styles, entries, strict=True)])
             for style, entry in zip(styles, entries, strict=True):
-                ax.plot(entry.curve[-1][x], entry.summary().mean, color=style.colour, **SCORE_MARK)
+                score = entry.summary().mean
+                if score is not None:
+                    ax.plot(entry.curve[-1][x], score, color=style.colour, **SCORE_MARK)
             scale_cost_axis(ax, spec, look, [entry.curve[-1][x] for entry in entries])
             ax.set(xlabel=AXIS_NAMES[x], yscale="log" if is_log else "linear")
         axes[0].xaxis.set_major_formatter("{x:g}")
