@@ -16,7 +16,7 @@ WITH_ERROR_FEEDBACK = {
     "compressor": Added(
         [*USUAL_COMPRESSORS, {"name": "top_k", "share": 0.01}], earlier=USUAL_COMPRESSORS
     ),
-    "consensus_lr": Added(Range(0.01, 1, log=True), earlier=Range(0.03, 1, log=True)),
+    "consensus_lr": Added(Range(0.01, 1, log=True, off=1), earlier=Range(0.03, 1, log=True)),
 }
 """The space of a gossip with error feedback. The code of CHOCO-SGD's authors goes down to 1 % of
 the entries, and to a step size of 0.01.
