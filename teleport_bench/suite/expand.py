@@ -13,7 +13,7 @@ import functools
 import itertools
 import math
 import operator
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, get_args
@@ -457,7 +457,7 @@ class _MethodRuns:
             placeholders["active"] = 1
         planned = {
             positions: self.spec_at(cell | grid.values_at(positions), **placeholders)
-            for positions in itertools.islice(grid.combinations(), 1 if grid.trials else None)
+            for positions in self._combinations_to_plan(cell, placeholders)
         }
         variants = {positions: spec for positions, (spec, _) in planned.items()}
         first_positions, (spec, converted) = next(iter(planned.items()))
@@ -490,6 +490,19 @@ class _MethodRuns:
             has_outdated_length=is_outdated,
             network=with_files(network, self.suite),
         )
+
+    def _combinations_to_plan(
+        self, cell: dict[str, Any], placeholders: Mapping[str, Any]
+    ) -> Iterable[Positions]:
+        """Return all combinations of a grid, or one trial of a search that its budget pays for."""
+        grid = self.tuning_grid
+        if grid.climbs and self.suite.tune:
+            for positions in grid.combinations():
+                with contextlib.suppress(SmallBudgetError):
+                    point = cell | grid.values_at(positions)
+                    self.spec_at(point, **placeholders, seed=self.suite.tune.seeds[0])
+                    return [positions]
+        return itertools.islice(grid.combinations(), 1 if grid.trials else None)
 
     def _label(self, spec: RunSpec, tuned_keys: set[str], budgets: Mapping[str, Any]) -> str:
         """Fill in the method's label, which cannot show settings that tuning has yet to choose."""

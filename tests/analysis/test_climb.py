@@ -371,6 +371,15 @@ def test_accumulation_is_searched_if_the_budget_charges_it_and_skipped_beyond_th
     assert choice.chosen["accumulate"] * choice.chosen["algorithm.local_steps"] < 10
 
 
+def test_a_budget_is_only_refused_if_it_pays_for_no_trial_at_all():
+    steps = {"algorithm.local_steps": [1, 64, 128]}
+    method = {"algorithm": "local_sgd", "accumulate": 1, "tune": steps}
+    suite = suite_of(method, trials=24, run={"rounds": "0.1 s"})
+    assert {run.spec.algorithm["local_steps"] for run in suite.tuning} == {1}
+    with pytest.raises(tb.UserError, match="does not pay for one round of local_sgd"):
+        suite_of(method, trials=24, run={"rounds": "1 ms"})
+
+
 def test_a_small_space_is_tried_once(make_record):
     source = {key: SOURCE[key] for key in ("title", "run", "network")}
     tune = {"strategy": "climb", "trials": 12, "seeds": [1, 2, 3, 4], "metric": "objective_gap"}
