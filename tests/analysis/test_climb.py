@@ -372,11 +372,10 @@ def test_accumulation_is_searched_if_the_budget_charges_it_and_skipped_beyond_th
 
 
 def test_a_budget_is_only_refused_if_it_pays_for_no_trial_at_all():
-    steps = {"algorithm.local_steps": [1, 64, 128]}
-    method = {"algorithm": "local_sgd", "accumulate": 1, "tune": steps}
-    suite = suite_of(method, trials=24, run={"rounds": "0.1 s"})
-    assert {run.spec.algorithm["local_steps"] for run in suite.tuning} == {1}
-    with pytest.raises(tb.UserError, match="does not pay for one round of local_sgd"):
+    method = {"algorithm": "dsgd", "accumulate": 1, "tune": {"topology": ["complete", "ring"]}}
+    suite = suite_of(method, trials=24, run={"nodes": 64, "rounds": "15 ms"})
+    assert {run.spec.topology["name"] for run in suite.tuning} == {"ring"}
+    with pytest.raises(tb.UserError, match="does not pay for one round of dsgd"):
         suite_of(method, trials=24, run={"rounds": "1 ms"})
 
 
