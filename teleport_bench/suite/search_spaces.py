@@ -212,7 +212,8 @@ def _with_space(
     of_run = {} if "algorithm" in method else {"algorithm": run.get("algorithm")}
     space = {key: space[key] for key in space if not _sets(of_run, key)}
     own_space = by_dotted_key(own_tune)
-    if not _may_use_sgd(space | own_space, given):
+    has_no_momentum = given.get("momentum") == 0 and "momentum" not in space | own_space
+    if has_no_momentum or not _may_use_sgd(space | own_space, given):
         for key, off in WITHOUT_MOMENTUM.items():
             if space.get(key, [off]) != [off]:
                 del space[key]

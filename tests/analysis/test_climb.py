@@ -379,6 +379,12 @@ def test_a_budget_is_only_refused_if_it_pays_for_no_trial_at_all():
         suite_of(method, trials=24, run={"rounds": "1 ms"})
 
 
+def test_a_method_without_momentum_does_not_search_nesterov():
+    suite = suite_of("dsgd", {"algorithm": "dsgd", "momentum": 0, "label": "A"}, nesterov=[True])
+    spaces = [run.tuning_grid.space for run in suite.planned()]
+    assert ["nesterov" in space for space in spaces] == [True, False]
+
+
 def test_a_small_space_is_tried_once(make_record):
     source = {key: SOURCE[key] for key in ("title", "run", "network")}
     tune = {"strategy": "climb", "trials": 12, "seeds": [1, 2, 3, 4], "metric": "objective_gap"}
