@@ -34,7 +34,7 @@ from teleport_bench.report.items.trials import format_settings
 
 SCORED_SEEDS = {"seed": list(range(200, 205))}
 
-SEARCHED_AGAIN = ("lr", "momentum", "schedule.decay")
+SEARCHED_AGAIN = ("lr", "momentum", "nesterov", "schedule.decay")
 
 AIDS: dict[str, dict[str, Any]] = {
     "nothing": {},
@@ -90,7 +90,8 @@ def aided(task: Task, base: Entry) -> Iterator[tuple[str, dict[str, Any]]]:
     kept = {key: base.settings[key] for key in base.settings if key not in SEARCHED_AGAIN}
     method = dataclasses.replace(base, settings=kept).as_method(task)
     for aid, keys in AIDS.items():
-        yield aid, method | keys
+        if aid != "Nesterov" or "nesterov" not in task.source["tune"]:
+            yield aid, method | keys
     averaged = method["algorithm"] | {"name": with_average_of_iterates(base.method)}
     yield "averaging", method | {"algorithm": averaged}
 

@@ -60,7 +60,7 @@ class Entry(FillsNewFields):
     fixed: dict[str, Any] = field(default_factory=dict)
     """The settings that the method fixes and does not search, by dotted key."""
     is_reference: bool = False
-    """Whether it gets no place, since it has a server, or not the optimiser that the task fixes."""
+    """Whether it gets no place, since it has a server, or not the `fixed_update` of its task."""
     curve: list[dict[str, float]] = field(default_factory=list)
     """For each evaluation: the `CURVE_AXES`, and the "mean", "min" and "max" over the seeds of the
     local models' score. Empty on the tasks of version 1, and if a run has not finished."""
@@ -135,7 +135,7 @@ def entries_of(task: Task, results: Results) -> list[Entry]:
         if fixed:
             label += f", {format_settings(fixed)}"
         has_server = algorithm.communication == "server" and not task.shares_ranks
-        has_other_optimizer = task.fixed_optimizer not in (None, spec.optimizer["name"])
+        has_other_update = task.fixed_update not in (None, (spec.optimizer["name"], spec.clip))
         entry = Entry(
             method=method,
             label=runs[0].label if "label" in written else label,
@@ -147,7 +147,7 @@ def entries_of(task: Task, results: Results) -> list[Entry]:
             edges=edges,
             outdated=sorted(faults_by_method.get(method, ())),
             fixed=fixed,
-            is_reference=has_server or has_other_optimizer,
+            is_reference=has_server or has_other_update,
             curve=curves.get(runs[0].label, []),
         )
         entries.append(entry)

@@ -70,8 +70,8 @@ class OwnTask(Task):
         return False
 
     @property
-    def fixed_optimizer(self) -> None:
-        """None: its baselines may have any optimiser."""
+    def fixed_update(self) -> None:
+        """None: its baselines may have any optimiser, and may clip."""
         return None
 
     @property

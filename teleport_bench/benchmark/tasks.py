@@ -122,14 +122,16 @@ class Task:
         return "optimizer" in self.source["run"]
 
     @property
-    def fixed_optimizer(self) -> str | None:
-        """The optimiser of all methods with a place; None if they may choose one.
+    def fixed_update(self) -> tuple[str, float] | None:
+        """The optimiser and the `clip` of all methods with a place; None if they may choose them.
 
-        Adaptive ones help on neural networks, but half of the methods cannot use them.
+        Both help on neural networks. But half of the methods cannot use an adaptive optimiser, and
+        clipping biases those that correct for heterogeneous data.
         """
         if self.shares_ranks or self.is_gap:
             return None
-        return str(self.source["run"].get("optimizer", "sgd"))
+        run = self.source["run"]
+        return run.get("optimizer", "sgd"), run.get("clip", 0.0)
 
     def facts(self) -> dict[str, str]:
         """Describe the task by a few short values, each under its heading."""

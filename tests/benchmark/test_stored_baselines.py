@@ -134,16 +134,17 @@ def test_a_method_that_has_run_few_tasks_does_not_head_the_list():
 
 
 @pytest.mark.parametrize("version", [1, 2])
-def test_another_optimizer_makes_a_reference_on_a_neural_task(tmp_path, version):
+def test_clipping_or_another_optimizer_makes_a_reference_on_a_neural_task(tmp_path, version):
     source = tomllib.loads(TASK)
     source["run"] |= {"problem": {"name": "classification", "model": "mlp", "data": "digits"}}
     source["run"] |= {"rounds": "0.1 s", "eval_every": "0.1 s", "metrics": []}
     source["tune"] = {"lr": [0.1], "seeds": [100], "metric": "validation_accuracy_rows"}
     source["method"] = [{"algorithm": "dsgd"}, {"algorithm": "dsgd", "optimizer": "adamw"}]
+    source["method"] += [{"algorithm": "dsgd", "clip": 1.0}]
     task = tasks.Task(f"tiny-v{version}", source)
     tb.run_suite(tb.Suite.from_source("tiny", source), tmp_path, progress=False)
     entries = entries_of(task, Results.of(*open_report(tmp_path / "tiny")))
-    assert [each.is_reference for each in entries] == [False, version == 2]
+    assert [each.is_reference for each in entries] == [False, version == 2, version == 2]
 
 
 def test_findings_only_claim_what_the_intervals_show():

@@ -1,6 +1,8 @@
 """A version of a task never changes, and the shipped scores are those of its settings."""
 
 import json
+import os
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -35,6 +37,9 @@ PINNED = {
     "quadratic_torus-v2": ("e296f0ea7c7b", "9a94840fbd21"),
     "logistic-v2": ("54496e6ad69a", "c245073528e8"),
     "logistic_ring-v2": ("a3b2f4b0331e", "0e17628a0339"),
+    "fashion_irregular-v2": ("44613615549f", "0a5a00280a08"),
+    "fashion_slow_links-v2": ("964b0ce500d8", "5189db1e78c3"),
+    "fashion_slow_machines-v2": ("3b85915067d2", "ba9e8994ef3e"),
 }
 """For each task: a hash of what it fixes, and the id of a run of D-SGD, which also covers the
 defaults and the rounds that the budget pays for. To change a task, add a new version.
@@ -123,6 +128,9 @@ def test_servers_are_references_and_every_entry_has_a_curve(task):
 @each_new_task
 def test_the_shipped_settings_give_the_shipped_scores(task):
     """Otherwise delete the method's lines of baselines.json, and `run leaderboard`."""
+    root = os.environ.get("TELEPORT_BENCH_DATA")
+    if task.needs_download and not (root and (Path(root) / task.data).is_dir()):
+        pytest.skip(f"TELEPORT_BENCH_DATA names no folder with {task.data}")
     suite = load_as_ranked(task.suite, ["grid.seed=[0]"], "full")
     planned = {run.label: run.spec for run in suite.planned()}
     entries = baselines(task)
@@ -131,8 +139,9 @@ def test_the_shipped_settings_give_the_shipped_scores(task):
     ):
         score = record.final(after_ending(task.score, planned[entry.label].ending))
         # another processor rounds differently, and a compressor then draws other bits
-        tolerance = 0.3 if "algorithm.compressor" in entry.settings else 0.01
-        assert score == pytest.approx(entry.scores[0], rel=tolerance), entry.label
+        of_gap = {"rel": 0.3 if "algorithm.compressor" in entry.settings else 0.01}
+        tolerance = of_gap if task.is_gap else {"abs": 0.015}
+        assert score == pytest.approx(entry.scores[0], **tolerance), entry.label
 
 
 def test_the_shipped_scores_know_the_latest_correction():
@@ -147,14 +156,16 @@ def test_the_pages_follow_from_the_shipped_scores():
 
 def test_the_readme_says_what_the_shipped_scores_show():
     readme = " ".join((RESULTS.parents[1] / "README.md").read_text("utf-8").split())
-    winners = {}
+    could_be_first, n_behind = Counter(), 0
     for task in newest(all_tasks().values()):
         standings = Standings.of(task, baselines(task))
         subject, dsgd = standings.entry("TELEPORTATION"), standings.entry("D-SGD")
         assert subject.settings["active"] == task.source["run"]["nodes"]
         assert not advantage(task, subject, dsgd).exceeds()
-        has_noise = "sigma2" in task.source["run"]["problem"]
-        winners.setdefault(has_noise, []).append(min(standings.ranks, key=standings.ranks.get))
-    assert winners == {True: ["Momentum Tracking"] * 3, False: ["CHOCO-SGD", "Exact diffusion"]}
-    assert "Momentum Tracking has the best mean on the three tasks with noise, and CHOCO" in readme
-    assert "all nodes active, and is not significantly ahead of D-SGD on any" in readme
+        n_behind += bool(advantage(task, dsgd, subject).exceeds())
+        could_be_first.update(key for key, place in standings.places.items() if place.best == 1)
+    assert could_be_first.pop("Momentum Tracking") == 4
+    assert max(could_be_first.values()) == 3
+    assert "Tracking could be first on four tasks, and no other on more than three" in readme
+    assert n_behind == 4
+    assert "active, is significantly behind D-SGD on four tasks, and is ahead of it on no" in readme
