@@ -377,6 +377,7 @@ class _MethodRuns:
         self._lengths = dataclasses.replace(plan, reported=[], tuning=[])
         self._networks: dict[str, Network | None] = {}  # by the settings that the grid varies
         self._points: list[dict[str, Any]] = []  # the grid point of each run
+        self._placeholder = 0  # the index of the trial that stands for a search in `runs`
         self._first: dict[str, PlannedRun] = {}  # the first run of each cell
         self.method = self._validated(suite.method[index])
         # a setting whose list of values was invalid is now missing, which is no further mistake
@@ -415,6 +416,10 @@ class _MethodRuns:
         label_has_settings = "{" in (self.method.label or "{")
         if len(self.runs) < n_points or (self.has_own_mistakes and label_has_settings):
             self.mistakes.has_all_labels = False
+        elif self._placeholder and len({run.positions for run in self.runs}) > 1:
+            # tables would take differing placeholders for settings of the grid
+            self.runs, self._points, self._first = [], [], {}
+            self.plan_all()
 
     def plan(self, cell: dict[str, Any]) -> PlannedRun:
         """Return the run at a grid point, before any of its settings are tuned."""
@@ -496,13 +501,16 @@ class _MethodRuns:
     ) -> Iterable[Positions]:
         """Return all combinations of a grid, or one trial of a search that its budget pays for."""
         grid = self.tuning_grid
+        if not grid.trials:
+            return grid.combinations()
         if grid.climbs and self.suite.tune:
-            for positions in grid.combinations():
+            for index in range(self._placeholder, len(grid.trials)):
                 with contextlib.suppress(SmallBudgetError):
-                    point = cell | grid.values_at(positions)
+                    point = cell | grid.values_at(grid.trials[index])
                     self.spec_at(point, **placeholders, seed=self.suite.tune.seeds[0])
-                    return [positions]
-        return itertools.islice(grid.combinations(), 1 if grid.trials else None)
+                    self._placeholder = index
+                    break
+        return [grid.trials[self._placeholder]]
 
     def _label(self, spec: RunSpec, tuned_keys: set[str], budgets: Mapping[str, Any]) -> str:
         """Fill in the method's label, which cannot show settings that tuning has yet to choose."""

@@ -375,6 +375,9 @@ def test_a_budget_is_only_refused_if_it_pays_for_no_trial_at_all():
     method = {"algorithm": "dsgd", "accumulate": 1, "tune": {"topology": ["complete", "ring"]}}
     suite = suite_of(method, trials=24, run={"nodes": 64, "rounds": "15 ms"})
     assert {run.spec.topology["name"] for run in suite.tuning} == {"ring"}
+    both = suite_of(method, trials=24, run={"rounds": "15 ms"}, grid={"nodes": [4, 64]})
+    assert len({run.settings["topology.name"] for run in both.planned()}) == 1  # or tables split
+    assert {run.spec.topology["name"] for run in both.tuning} == {"ring", "complete"}
     with pytest.raises(tb.UserError, match="does not pay for one round of dsgd"):
         suite_of(method, trials=24, run={"rounds": "1 ms"})
 
