@@ -23,6 +23,8 @@ def test_the_opening_counts_the_cells_of_both_maps():
     maps = pd.concat([table(name, "winners") for name in ("map_images", "map_quadratics")])
     ranks = maps[maps["method"] == "TELEPORTATION"]["rank"]
     assert f"in {sum(ranks == 1)} of the {len(ranks)} conditions" in PAGE
+    first = maps[maps["rank"] == 1]["method"].value_counts()
+    assert f"{first['DiLoCo']} cells, and all-reduce SGD in {first['All-reduce SGD']}." in PAGE
 
 
 def test_the_iterations_are_those_of_the_suite():
