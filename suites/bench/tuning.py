@@ -32,6 +32,7 @@ from teleport_bench.benchmark.ranks import advantage
 from teleport_bench.benchmark.tasks import Task, choose_tasks
 from teleport_bench.report.folders import open_report
 from teleport_bench.report.results import Results
+from teleport_bench.suite.search_spaces import with_search_spaces
 
 TASKS = ("quadratic-v1", "logistic-v1", "mnist_fast_links-v1")
 
@@ -59,6 +60,20 @@ def run(task: Task, name: str, source: dict[str, Any], out: Path) -> Results:
     return Results.of(*open_report(out / name))
 
 
+def with_spaces_of_box(source: dict[str, Any], task: Task) -> dict[str, Any]:
+    """Return a climbing suite whose methods only search what the task's own box gives them."""
+    climbing = with_search_spaces(source, is_built_in=True)
+    boxed = with_search_spaces(source | {"tune": task.source["tune"]}, is_built_in=True)
+    for method, narrow in zip(climbing["method"], boxed["method"], strict=True):
+        wide, space = method["tune"], narrow["tune"]
+        for key, values in space.items():
+            if isinstance(values, dict) and "off" in wide[key]:
+                values["off"] = wide[key]["off"]
+        usual = {key: value for key, value in wide["usual"].items() if key in space}
+        method["tune"] = space | {"simpler": wide["simpler"], "usual": usual}
+    return dict(climbing)
+
+
 def search(task: Task, options: argparse.Namespace, replication: int) -> None:
     """Tune the methods on the seeds of one replication, and write their entries and costs."""
     source = copy.deepcopy(task.fixed)
@@ -75,6 +90,8 @@ def search(task: Task, options: argparse.Namespace, replication: int) -> None:
         n_seeds = tune["stages"] + 1
         kind += f"-{options.studies}"
     tune["seeds"] = [100 + 20 * replication + i for i in range(n_seeds)]
+    if options.narrow:
+        source = with_spaces_of_box(source, task)
     name = f"{kind}_{replication}"
     results = run(task, name, source, options.out / task.name)
     n_runs = [cost["trials"] for cost in costs(results.suite, results.records).values()]
@@ -178,6 +195,9 @@ def main() -> None:
     parser.add_argument("--strategy", choices=("climb", "box"), default="climb")
     parser.add_argument("--studies", type=int, default=1)
     parser.add_argument("--accumulate", type=int, help="fix it for all methods; use another --out")
+    parser.add_argument(
+        "--narrow", action="store_true", help="climb in the spaces of version 1; use another --out"
+    )
     parser.add_argument("--replications", type=int, default=4)
     parser.add_argument("--methods", type=lambda names: tuple(names.split(",")))
     parser.add_argument("--out", type=Path, default=Path("out/tuning"))
