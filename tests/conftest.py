@@ -194,6 +194,18 @@ def _same_folder_of_data() -> Iterator[None]:
         os.environ[name] = before
 
 
+@pytest.fixture
+def require_data() -> Callable[[str], None]:
+    """Return a function that skips the test unless TELEPORT_BENCH_DATA has a named data set."""
+
+    def require(name: str) -> None:
+        root = os.environ.get("TELEPORT_BENCH_DATA")
+        if not root or not (Path(root) / name).is_dir():
+            pytest.skip(f"TELEPORT_BENCH_DATA names no folder with {name}")
+
+    return require
+
+
 class Outcome(NamedTuple):
     code: int
     out: str

@@ -1,7 +1,6 @@
 """A version of a task never changes, and the shipped scores are those of its settings."""
 
 import json
-import os
 from collections import Counter
 from pathlib import Path
 
@@ -126,11 +125,10 @@ def test_servers_are_references_and_every_entry_has_a_curve(task):
 
 @pytest.mark.extended
 @each_new_task
-def test_the_shipped_settings_give_the_shipped_scores(task):
+def test_the_shipped_settings_give_the_shipped_scores(task, require_data):
     """Otherwise delete the method's lines of baselines.json, and `run leaderboard`."""
-    root = os.environ.get("TELEPORT_BENCH_DATA")
-    if task.needs_download and not (root and (Path(root) / task.data).is_dir()):
-        pytest.skip(f"TELEPORT_BENCH_DATA names no folder with {task.data}")
+    if task.needs_download:
+        require_data(task.data)
     suite = load_as_ranked(task.suite, ["grid.seed=[0]"], "full")
     planned = {run.label: run.spec for run in suite.planned()}
     entries = baselines(task)

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import os
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -13,8 +11,6 @@ import pytest
 from teleport_bench.core.registry import DATA
 from teleport_bench.data import hub
 from teleport_bench.data.source import Source
-
-ROOT = os.environ.get("TELEPORT_BENCH_DATA")
 
 
 class Known(NamedTuple):
@@ -66,11 +62,10 @@ KNOWN = {
     [pytest.param(n, marks=[pytest.mark.extended] * (n != "mnist")) for n in KNOWN],
 )
 def test_images_and_labels_equal_the_published_ones(
-    name: str, monkeypatch: pytest.MonkeyPatch
+    name: str, monkeypatch: pytest.MonkeyPatch, require_data
 ) -> None:
     """All of them, divided into three splits without decoding them again."""
-    if not ROOT or not (Path(ROOT) / name).is_dir():
-        pytest.skip(f"TELEPORT_BENCH_DATA names no folder with {name}")
+    require_data(name)
     known = KNOWN[name]
     splits, _ = hub.read(known.place)
     for split, size, first, pixels in zip(
