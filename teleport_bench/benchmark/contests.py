@@ -54,7 +54,7 @@ class Contest:
         folder, _ = folders.place_of(self.suite, self.out / self.suite.name)
         if not (folder / SUITE_FILE).is_file():
             return None
-        stored, records = folders.open_report(folder)
+        stored, records = folders.open_report(folder, self.suite)
         if canonical(stored.source) != canonical(self.suite.source):
             return None
         entries = entries_of(self.task, Results.of(stored, records))

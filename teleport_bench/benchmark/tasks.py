@@ -67,7 +67,8 @@ class Task:
 
     def load(self, overrides: Sequence[str] = ()) -> Suite:
         """Return its suite, with overrides as for `--set`."""
-        return Suite.load(self.suite, overrides)
+        # With sorted keys it is the suite that its results store, which need not be planned again.
+        return Suite.load(self.suite, overrides, sort_keys=True)
 
     @property
     def title(self) -> str:

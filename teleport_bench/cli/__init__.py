@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import errno
+import gc
 import importlib
 import io
 import os
@@ -32,6 +33,10 @@ WAITING = 3
 """Exit code: runs are missing, which other processes must execute."""
 INTERRUPTED = 130
 """Exit code: the command was stopped by Ctrl-C."""
+
+COLLECT_AFTER = 50_000
+"""The program looks for reference cycles after so many new objects. Python's default, 700 up to
+version 3.12, costs a search with short trials a twentieth of its time."""
 
 _NOWHERE = Path(os.devnull)
 
@@ -171,6 +176,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     Returns:
         The exit code.
     """
+    if arguments is None:  # a caller in Python keeps its own setting
+        gc.set_threshold(COLLECT_AFTER)
     with safe_streams() as output:
         try:
             code = _main(arguments)

@@ -203,13 +203,15 @@ class NativeRound(TorchRound):
             return self._context.column_of(factor, torch.float64)
         return factor
 
-    def _compress(self, compressor: Compressor, x: Tensor, key: Tensor) -> Tensor:
+    def _compress(self, compressor: Compressor, x: Tensor, key: Tensor, call: int) -> Tensor:
         is_native = type(compressor) in native.COMPRESSORS and self._context.dtype == torch.float32
         if not is_native or not self._is_whole(x):
-            return super()._compress(compressor, x, key)
+            return super()._compress(compressor, x, key, call)
         rows = self._engine.rows
         with unwatched():
-            return self._compute(lambda x, out: native.compress(compressor, x, key, rows, out), x)
+            return self._compute(
+                lambda x, out: native.compress(compressor, x, key, rows, out, call), x
+            )
 
     def _direction(self, grad: Tensor, buffers: Tensor) -> Tensor:
         context = self._context

@@ -386,10 +386,9 @@ class TorchRound:
         x = self._context.columns("the x of r.compress", x)
         with unwatched():
             key = entry_of_round(self._context.draws.key, self._i)
-        if compressor.random:
-            key = key_of_call(key, self._n_compressions)
+        call = self._n_compressions if compressor.random else 0
         self._n_compressions += 1
-        return self._compress(compressor, x, key)
+        return self._compress(compressor, x, key, call)
 
     def decayed(self, grad: Tensor, x: Tensor) -> Tensor:
         decay = self._context.run.spec.weight_decay
@@ -574,9 +573,10 @@ class TorchRound:
         with self._context.phases("mix"):
             return tk.gossip_mix(x, mixing, differences=True, out=self._context.spare_like(x))
 
-    def _compress(self, compressor: Compressor, x: Tensor, key: Tensor) -> Tensor:
+    def _compress(self, compressor: Compressor, x: Tensor, key: Tensor, call: int) -> Tensor:
         """Compress each model's vector. Runs with the same random choices share their keys."""
         context = self._context
+        key = key_of_call(key, call)
         with context.phases("mix"):
             compressed = compressor.compress(x, key[context.stack.member_row][:, None])
             return context.like("the result of the compressor", compressed, x)

@@ -260,7 +260,9 @@ COMPRESSORS: tuple[type[Compressor], ...] = (TopK, RandomK, Sign, QSGD)
 """The compressors that the library implements; the index is their code in C++."""
 
 
-def compress(compressor: Compressor, x: Tensor, key: Tensor, rows: Rows, out: Tensor) -> Call:
+def compress(
+    compressor: Compressor, x: Tensor, key: Tensor, rows: Rows, out: Tensor, call: int = 0
+) -> Call:
     """Prepare a call that compresses each vector.
 
     Args:
@@ -269,6 +271,7 @@ def compress(compressor: Compressor, x: Tensor, key: Tensor, rows: Rows, out: Te
         key: The random keys, int64 of shape (members,).
         rows: Assigns each model to one of the keys.
         out: Receives the compressed vectors in dense form. It must not share memory with `x`.
+        call: The number of earlier compressions in the round, as in `key_of_call`.
 
     Returns:
         The call, not yet executed.
@@ -289,6 +292,7 @@ def compress(compressor: Compressor, x: Tensor, key: Tensor, rows: Rows, out: Te
         key.data_ptr(),
         rows.member.data_ptr(),
         COMPRESSORS.index(type(compressor)),
+        call,
         n_kept(getattr(compressor, "share", 1.0), width),
         getattr(compressor, "levels", 1),
         getattr(compressor, "bucket", 0) or width,

@@ -19,6 +19,9 @@ FIRST_ROUNDS = STEADY_ROUND + 2
 PROBED_SCALES = (1e-12, 1e-3, 1.0, 1e3, 1e12)
 """A step that reads its values is also rehearsed on random values of each of these sizes."""
 
+KEPT_LENGTHS = 4
+"""If the facts of a step depend on the length of its run, they are kept for so many lengths."""
+
 LARGE = 2**22
 """A step that reads the shapes of tensors is tried on the real ones, up to so many entries."""
 
@@ -140,9 +143,9 @@ def examine(step: Step, *, cache: bool = True) -> StepFacts:
     Returns:
         Its facts.
     """
-    earlier = _earlier_facts(step) if cache else []
+    earlier = _earlier_facts(replace(step, n_rounds=0)) if cache else []
     for facts, variables in earlier:
-        if not variables or not variables.change():
+        if _hold_for(facts, step.n_rounds) and not (variables and variables.change()):
             return facts
     algorithm = step.build()
     if components := components_of(algorithm):
@@ -153,14 +156,26 @@ def examine(step: Step, *, cache: bool = True) -> StepFacts:
     rows, width = facts.calls.seen(FIRST_ROUNDS).shape
     holds_memory = not facts.calls.is_complete and rows * width > SMALL
     stays_valid = not facts.depends_on_weights and (not variables or variables.is_complete)
-    earlier[:] = [(facts, variables)] if stays_valid and not holds_memory else []
+    earlier[:] = [each for each in earlier if not _hold_for(each[0], step.n_rounds)]
+    if stays_valid and not holds_memory:
+        earlier[:] = [(facts, variables), *earlier[: KEPT_LENGTHS - 1]]
     return facts
 
 
-@component_cache(maxsize=32)
+@component_cache(maxsize=128)
 def _earlier_facts(_: Step) -> list[tuple[StepFacts, StepVariables | None]]:
     """Return the list that keeps the facts of a step, with the variables for which they hold."""
     return []
+
+
+def _hold_for(facts: StepFacts, n_rounds: int) -> bool:
+    """Tell whether these are also the facts of the same step in a run of so many rounds."""
+    if n_rounds == facts.step.n_rounds:
+        return True
+    if min(n_rounds, facts.step.n_rounds) < FIRST_ROUNDS or facts.reason_to_count:
+        return False
+    # a user's step may only read the length of the run if its nodes are uneven
+    return facts.first.used.isdisjoint({"n_rounds", "uneven"})
 
 
 def _examine_users_step(step: Step) -> StepFacts:

@@ -614,9 +614,10 @@ class _MethodRuns:
     def _trial(self, point: dict[str, Any], whole: bool, **trial: Any) -> RunSpec:
         """Return the settings of a tuning run, which by default is only evaluated at its end."""
         assert self.suite.tune
-        spec, _ = self.spec_at(point, None if whole else self.suite.tune.short_trials, **trial)
+        length = None if whole else self.suite.tune.short_trials
+        spec, _ = self.spec_at(point, length, eval_every=None, eval_at=(), **trial)
         n_evaluations = RISE_CHECKS if self.suite.tune.max_rise else 1
-        spec = spec.varied(eval_every=-(-spec.rounds // n_evaluations), eval_at=())
+        spec = spec.varied(eval_every=-(-spec.rounds // n_evaluations))
         metric = after_ending(self.suite.tune.metric, spec.ending)
         is_requested = metric in (*spec.metrics, spec.stop and spec.stop.metric)
         if not is_requested and metric in build_problem(spec.problem).on_request:

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from teleport_bench import COMPRESSORS, Compressor, native
-from teleport_bench.compressors.base import random_bits
+from teleport_bench.compressors.base import key_of_call, random_bits
 from teleport_bench.native.calls import Rows
 
 CASES: list[Any] = [
@@ -47,8 +47,9 @@ def test_the_cases_include_every_compressor() -> None:
 def test_cpp_and_torch_have_the_same_bits(choice: Any) -> None:
     for n in (1, 7, 1003):
         x, out = rows(n), torch.empty(5, n)
-        native.compress(built(choice), x, KEY, Rows(torch.arange(5)), out)()
-        assert torch.equal(out, built(choice).compress(x, KEY[:, None]))
+        for call in (0, 1, 5):
+            native.compress(built(choice), x, KEY, Rows(torch.arange(5)), out, call)()
+            assert torch.equal(out, built(choice).compress(x, key_of_call(KEY, call)[:, None]))
 
 
 @pytest.mark.skipif(not native.available(), reason="no C++ compiler on this machine")

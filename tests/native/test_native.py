@@ -248,6 +248,18 @@ def by_replay(*specs: RunSpec) -> tuple[Any, Any, Fleet]:
     return [o.curves for o in fleet.advance()], [o.curves for o in stepped], fleet
 
 
+def test_a_round_with_two_random_compressions_is_replayed_and_agrees_with_torch():
+    motef = spec(algorithm={"name": "motef", "compressor": "qsgd"}, topology="ring")
+    replayed, stepped, fleet = by_replay(motef)
+    assert fleet.round_engine.tapes
+    assert replayed == stepped
+    # few rounds, since the last bit of a gradient soon changes how an entry is rounded
+    in_cpp, in_torch = (Fleet([motef.varied(rounds=3)], compiled=c) for c in (True, False))
+    in_cpp.advance()
+    in_torch.advance()
+    torch.testing.assert_close(in_cpp.final, in_torch.final)
+
+
 def test_rounds_are_right_with_more_places_in_the_period_than_tapes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

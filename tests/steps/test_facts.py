@@ -117,6 +117,19 @@ def test_real_rounds_of_built_in_methods_cost_what_their_facts_say(entry):
 OPTIONS = {"twice": False}
 
 
+def test_runs_of_other_lengths_only_share_facts_if_the_step_never_asks_for_the_length():
+    register(lambda state, r: state | {"x": r.mix(state["x"])})
+    assert facts_of(rounds=10) is facts_of(rounds=500)
+
+    def step(state, r):
+        x = r.mix(state["x"])
+        return state | {"x": r.mix(x) if r.n_rounds > 100 else x}
+
+    register(step)
+    counts = [len(facts_of(rounds=rounds).calls.of(0).gossips) for rounds in (10, 500, 10)]
+    assert counts == [1, 2, 1]
+
+
 def test_facts_are_shared_until_a_variable_of_the_step_changes(monkeypatch):
     register(gossips_again(lambda *_: OPTIONS["twice"]))
     facts = facts_of()

@@ -313,8 +313,15 @@ struct Compress {
     int64_t out_stride;
     const int64_t *key, *member;
     int64_t kind;  // top-k, random-k, sign, QSGD
+    int64_t call;  // the number of earlier compressions in the round
     int64_t kept, levels, bucket, threads;
 };
+
+// The key of a row in this compression, as `key_of_call` in compressors/base.py.
+inline int64_t key_of(const Compress* a, int64_t row) {
+    const int64_t first = a->key[a->member[row]];
+    return a->call ? hashed(first ^ 0x5BD1E995, uint32_t(a->call - 1)) : first;
+}
 
 // QSGD's rounding of the entries from `from` to `end`, which share a scale.
 static void round_bucket(const Compress* a, const float* __restrict x, float* __restrict out,
@@ -343,7 +350,7 @@ static void round_bucket(const Compress* a, const float* __restrict x, float* __
 static void compress_row(const Compress* a, int64_t row) {
     const float* __restrict const x = a->x + row * a->x_stride;
     float* __restrict const out = a->out + row * a->out_stride;
-    const int64_t n = a->width, key = a->key[a->member[row]];
+    const int64_t n = a->width, key = key_of(a, row);
     if (a->kind < 2 && a->kept == n) {
         std::memcpy(out, x, n * sizeof(float));
     } else if (a->kind == 0) {
