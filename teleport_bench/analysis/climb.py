@@ -8,7 +8,7 @@
 4. The climbers of all studies and the simpler method's choice race on all seeds.
 5. Each sweep tries all single changes of the winner on one seed. The best three join that race.
 6. If the trials were short, the winner races against its half and its double step size on whole
-   runs, and goes on in the direction that wins.
+   runs, and goes on in the direction that wins. So it does for the other keys of `whole_runs`.
 
 The search only reads the order of a race, so it works with any metric. Stored suites rebuild their
 trials from their records, so any change of these rules needs a new version of the rules of tuning.
@@ -23,9 +23,9 @@ from typing import Any, NamedTuple
 from teleport_bench.analysis.neighbours import (
     Neighbours,
     family_of,
+    ladder_of,
     single_changes,
     start_from,
-    step_size_ladder,
 )
 from teleport_bench.core.seeds import generator
 from teleport_bench.suite.keys import Tune
@@ -38,7 +38,7 @@ FIRST_WIDTH, LAST_WIDTH = 0.14, 0.06
 """The standard deviation of a move in the first and the last stage, as a share of a range."""
 
 N_WHOLE_RACES = 3
-"""After short trials, the step size moves by a factor of 2 at most so often."""
+"""After short trials, a setting moves by a factor of 2 at most so often."""
 
 
 class Race(NamedTuple):
@@ -58,7 +58,8 @@ returns the settings that are left.
 
 def count_races(tune: Tune) -> int:
     """Return how often `climb` yields: twice in each stage and sweep, and in the final races."""
-    return 2 * (tune.stages + tune.sweeps) + 1 + (N_WHOLE_RACES if tune.short_trials else 0)
+    n_whole = N_WHOLE_RACES * len(tune.whole_runs) if tune.short_trials else 0
+    return 2 * (tune.stages + tune.sweeps) + 1 + n_whole
 
 
 def climb(grid: TuningGrid, tune: Tune, usual: Mapping[str, Any], simpler: Setting | None) -> Races:
@@ -94,18 +95,19 @@ def climb(grid: TuningGrid, tune: Tune, usual: Mapping[str, Any], simpler: Setti
         (screened,) = yield [Race(changes[: (tune.trials or 0) // 2], tune.seeds[:1])]
         (order,) = yield [Race([*order, *screened[:N_BEST_FIRST]], tune.seeds)]
     if tune.short_trials:
-        order = yield from _step_size_on_whole_runs(grid, tune, order[0])
+        order = yield from _on_whole_runs(grid, tune, order[0])
     return order
 
 
-def _step_size_on_whole_runs(grid: TuningGrid, tune: Tune, winner: Setting) -> Races:
-    """Race the best step size so far against the next smaller and larger one, again and again."""
-    ladder = step_size_ladder(grid, winner, N_WHOLE_RACES)
+def _on_whole_runs(grid: TuningGrid, tune: Tune, winner: Setting) -> Races:
+    """For each key in turn, race the best value so far against the next smaller and larger one."""
     order = [winner]
-    for _ in range(N_WHOLE_RACES):
-        rung = ladder.index(order[0])
-        untried = [each for each in ladder[max(0, rung - 1) : rung + 2] if each not in order]
-        (order,) = yield [Race([*order, *untried], tune.deciding_seeds, is_whole=True)]
+    for key in tune.whole_runs:
+        ladder = ladder_of(grid, order[0], key, N_WHOLE_RACES)
+        for _ in range(N_WHOLE_RACES):
+            rung = ladder.index(order[0])
+            untried = [each for each in ladder[max(0, rung - 1) : rung + 2] if each not in order]
+            (order,) = yield [Race([*order, *untried], tune.deciding_seeds, is_whole=True)]
     return order
 
 

@@ -87,17 +87,25 @@ def single_changes(grid: TuningGrid, setting: Setting) -> list[Setting]:
     return changes
 
 
-def step_size_ladder(grid: TuningGrid, setting: Setting, reach: int) -> list[Setting]:
-    """List a setting by ascending step size: those of a list, or its own times powers of two."""
-    values = grid.space.get("lr")
-    if values is None:
-        return [setting]
-    if not isinstance(values, Range):
-        return [setting | {"lr": lr} for lr in sorted(values)]
+def ladder_of(grid: TuningGrid, setting: Setting, key: str, reach: int) -> list[Setting]:
+    """List a setting with each value of a key's list, or with its own times powers of two.
+
+    Numbers ascend, and the effective step size stays the same unless the key is "lr".
+    """
+    values = grid.space.get(key)
     drawn = grid.as_drawn(setting)
-    scaled = (nearest(values, drawn["lr"] * 2.0**power) for power in range(-reach, reach + 1))
-    step_sizes = {grid.from_drawn(drawn | {"lr": lr})["lr"] for lr in scaled} | {setting["lr"]}
-    return [setting | {"lr": lr} for lr in sorted(step_sizes)]
+    if values is None or key not in drawn:
+        return [setting]
+    if isinstance(values, Range):
+        values = [nearest(values, drawn[key] * 2.0**power) for power in range(-reach, reach + 1)]
+    ladder: list[Setting] = []
+    for value in values:
+        rung = setting | grid.from_drawn(drawn | {key: value})
+        if all(rung[key] != other[key] for other in ladder):
+            ladder.append(setting if rung[key] == setting[key] else rung)
+    ladder += [] if setting in ladder else [setting]
+    is_ordered = all(is_number(rung[key]) for rung in ladder)
+    return sorted(ladder, key=lambda rung: rung[key]) if is_ordered else ladder
 
 
 def _adjacent(values: Values, share: float) -> list[float]:

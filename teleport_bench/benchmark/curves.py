@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import pandas as pd
@@ -35,7 +35,7 @@ def curve_picture(standings: Standings, look: StyleSpec = PLAIN) -> Drawing | No
     if not entries:
         return None
     name = f"curves-{task.name}"
-    styles = [*_styles(entries, look)]
+    styles = _styles(entries, look)
     is_log = METRICS[task.score].log and min(p["min"] for e in entries for p in e.curve) > 0
     with panels(name, len(CURVE_AXES), look) as (figure, axes, _):
         for ax, x in zip(axes, CURVE_AXES, strict=True):
@@ -69,10 +69,12 @@ def _shown(standings: Standings) -> list[Entry]:
     return [e for e in drawable if not e.is_baseline or e in placed[:N_BEST] or e.key == REFERENCE]
 
 
-def _styles(entries: Sequence[Entry], look: StyleSpec) -> Iterator[Style]:
-    """Yield the usual style of each method, in another colour if an earlier one has that."""
+def _styles(entries: Sequence[Entry], look: StyleSpec) -> list[Style]:
+    """Return the usual style of each method, in another colour if another method has that."""
     taken: set[str] = set()
-    for entry in entries:
+    styles = {}
+    # not in the order of the places, so that a method mostly has the same colour on all tasks
+    for entry in sorted(entries, key=lambda e: (e.key != REFERENCE, not e.is_baseline, e.key)):
         options = [
             *itertools.islice(
                 alternatives(style_of(entry.method, "best", "ring"), colours=True), 16
@@ -80,4 +82,6 @@ def _styles(entries: Sequence[Entry], look: StyleSpec) -> Iterator[Style]:
         ]
         style = next((each for each in options if each.colour not in taken), options[-1])
         taken.add(style.colour)
-        yield apply_overrides(style._replace(is_users=not entry.is_baseline), entry.label, look)
+        style = style._replace(is_users=not entry.is_baseline)
+        styles[entry.label] = apply_overrides(style, entry.label, look)
+    return [styles[entry.label] for entry in entries]

@@ -19,12 +19,14 @@ from teleport_bench.benchmark.tasks import BASELINES, GROUP, Task, all_tasks
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.metrics import after_ending
 from teleport_bench.core.pickles import FillsNewFields
+from teleport_bench.core.registry import OPTIMIZERS
 from teleport_bench.record.corrections import LATEST
 from teleport_bench.report.items.figures import points
 from teleport_bench.report.items.trials import format_settings
 from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.statistics import Result, Summary, summarise
 from teleport_bench.spec.components import build_algorithm
+from teleport_bench.spec.run import RunSpec
 from teleport_bench.suite.items import FigureSpec
 from teleport_bench.suite.keys import Scale, set_nested
 from teleport_bench.suite.suite import Suite, read_source
@@ -135,7 +137,7 @@ def entries_of(task: Task, results: Results) -> list[Entry]:
         if fixed:
             label += f", {format_settings(fixed)}"
         has_server = algorithm.communication == "server" and not task.shares_ranks
-        has_other_update = task.fixed_update not in (None, (spec.optimizer["name"], spec.clip))
+        has_other_update = _has_other_update(task, spec)
         entry = Entry(
             method=method,
             label=runs[0].label if "label" in written else label,
@@ -170,6 +172,14 @@ def _curves(task: Task, results: Results) -> dict[str, list[dict[str, float]]]:
 def _final(run: ReportedRun, metric: str) -> float | None:
     value = run.final.get(metric)
     return float(value) if value is not None and math.isfinite(value) else None
+
+
+def _has_other_update(task: Task, spec: RunSpec) -> bool:
+    """Tell whether a run departs from the `fixed_update` of its task, if only by an option."""
+    if task.fixed_update is None:
+        return False
+    optimizer, clip = task.fixed_update
+    return (spec.optimizer, spec.clip) != (OPTIMIZERS.resolve(optimizer), clip)
 
 
 def _state(run: ReportedRun, score: float | None) -> str:

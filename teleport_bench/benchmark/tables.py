@@ -30,7 +30,7 @@ PLACES = (
 
 REFERENCES = (
     "A reference gets no place, since it has an aid that not all methods have: a server, which is "
-    "an extra machine, or on a neural task of the benchmark clipping or another optimiser."
+    "an extra machine, or on a neural task of the benchmark its own clipping or optimiser."
 )
 
 FIRST_VERSION = (

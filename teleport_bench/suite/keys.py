@@ -178,7 +178,11 @@ class Tune(TunedValues):
     many further trials each time. Three help if one step in a list changes the score a lot."""
     short_trials: Annotated[float, Field(gt=0, lt=1)] | None = None
     """For costly runs: the share of their length that the trials of a climb get, such as 0.1. Only
-    the step size of its winner is then tuned on whole runs, at most five, with the first seed."""
+    the settings in `whole_runs` of its winner are then tuned on whole runs, with the first seed."""
+    whole_runs: Annotated[list[str], Field(min_length=1, max_length=MAX_STAGES)] = ["lr"]
+    """After `short_trials`: the dotted keys that are tuned again on whole runs, in this order. Each
+    is halved or doubled, or moves along its list, while that helps, in at most four further runs.
+    Add those whose best value depends on the length, such as "accumulate" or "schedule.decay"."""
     start: dict[Simplest, dict[str, Any]] = {}
     """Tuned settings of "dsgd" or "allreduce" from which climbs start, if the suite does not tune
     these itself, as in `start.dsgd = { lr = 0.1, momentum = 0.9 }`."""
@@ -217,6 +221,16 @@ class Tune(TunedValues):
         if self.max_rise and (self.metric in TO_TARGET or METRICS[self.metric].sign > 0):
             message = f"max_rise needs a loss or a gap as the metric, got {self.metric}: remove it"
             raise error_at(("max_rise", message))
+        return self
+
+    @model_validator(mode="after")
+    def _has_settings_for_whole_runs(self) -> Tune:
+        if self.whole_runs != ["lr"] and not self.short_trials:
+            message = "whole_runs follows short trials: add short_trials = 0.1, or remove it"
+            raise error_at(("whole_runs", message))
+        if unknown := [key for key in self.whole_runs if not is_tuned_setting(key)]:
+            remedy = suggest_name(unknown[0], RunSpec.model_fields)
+            raise error_at(("whole_runs", f"there is no setting {brief(unknown[0])}{remedy}"))
         return self
 
     @model_validator(mode="after")

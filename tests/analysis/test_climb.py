@@ -339,6 +339,30 @@ def test_short_trials_choose_the_options_and_whole_runs_the_step_size(make_recor
     assert {s.rounds for s in short if s.topology == winner.topology} == {winner.rounds // 10}
 
 
+def test_whole_runs_also_mend_the_settings_that_short_trials_get_wrong(make_record):
+    run = {"rounds": "100 s", "schedule": {"name": "trapezoid", "warmup": 50}}
+    keys = ["accumulate", "algorithm.local_steps", "schedule.decay", "momentum", "topology"]
+    tune = {"short_trials": 0.1, "whole_runs": keys, "trials": 90, "schedule.decay": [1, 0.1, 0.5]}
+    suite = suite_of("dsgd", run=run, **tune)
+
+    def gap(spec):
+        is_short = spec.schedule["warmup"] == 5
+        batches, decay, momentum = (1, 0.1, 0.0) if is_short else (4, 1.0, 0.9)
+        return (
+            abs(math.log(spec.accumulate / batches))
+            + abs(spec.schedule["decay"] - decay)
+            + abs(spec.momentum - momentum)
+            + ((spec.topology["name"] == "ring") == is_short)
+        )
+
+    records = tune_by(suite, gap, make_record)
+    whole = [run.spec for run in tuning_runs(suite, records) if run.spec.schedule["warmup"] == 50]
+    (chosen,) = (run.spec for run in tuned_runs(suite, records))
+    assert gap(chosen) == 0
+    assert [spec.accumulate for spec in whole] == [1, 2, 4, 8, 4, 4, 4, 4]
+    assert chosen.lr / (1 - 0.9) == pytest.approx(whole[0].lr, rel=0.01)
+
+
 def test_short_trials_are_reported_and_resumed(write, bench, tmp_path):
     path = write(FILE.replace("trials = 6", "trials = 6\nshort_trials = 0.25"))
     assert bench("run", path, "--out", tmp_path).code == 0
@@ -408,6 +432,8 @@ def test_a_small_space_is_tried_once(make_record):
         ('strategy = "climb"', "studies = 3", 'add strategy = "climb"'),
         ('strategy = "climb"', "short_trials = 0.1", 'add strategy = "climb"'),
         ("trials = 6", "trials = 6\nshort_trials = 10", "short_trials"),
+        ("trials = 6", 'trials = 6\nwhole_runs = ["momentum"]', "add short_trials"),
+        ("trials = 6", 'trials = 6\nshort_trials = 0.1\nwhole_runs = ["momentun"]', "'momentum'"),
         ('"objective_gap"', '"rounds_to_target"\nshort_trials = 0.1', "would miss the target"),
         ("trials = 6", "trials = 6\nstart.dsgd = { lr = -1 }", "must be a positive number"),
         ("trials = 6", "trials = 6\nstart.dsgd = { momentun = 0.9 }", "momentum"),

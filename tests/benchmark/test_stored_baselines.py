@@ -147,6 +147,20 @@ def test_clipping_or_another_optimizer_makes_a_reference_on_a_neural_task(tmp_pa
     assert [each.is_reference for each in entries] == [False, version == 2, version == 2]
 
 
+def test_on_a_task_with_adamw_and_clipping_other_options_of_them_make_a_reference(tmp_path):
+    source = tomllib.loads(TASK)
+    source["run"] |= {"problem": {"name": "classification", "model": "mlp", "data": "digits"}}
+    source["run"] |= {"rounds": "0.1 s", "eval_every": "0.1 s", "metrics": []}
+    source["run"] |= {"optimizer": "adamw", "clip": 1.0}
+    source["tune"] = {"lr": [0.01], "seeds": [100], "metric": "validation_accuracy_rows"}
+    changes = [{}, {"optimizer": {"name": "adamw", "beta2": 0.9}}, {"clip": 0.0}]
+    source["method"] = [{"algorithm": "dsgd"} | change for change in changes]
+    tb.run_suite(tb.Suite.from_source("tiny", source), tmp_path, progress=False)
+    results = Results.of(*open_report(tmp_path / "tiny"))
+    entries = entries_of(tasks.Task("tiny-v2", source), results)
+    assert [each.is_reference for each in entries] == [False, True, True]
+
+
 def test_findings_only_claim_what_the_intervals_show():
     task = tasks.Task("tiny-v2", tomllib.loads(TASK))
     noisy = (0.8, 1.3, 1.0)
