@@ -31,6 +31,7 @@ from teleport_bench.benchmark.entries import Entry, entries_of
 from teleport_bench.benchmark.ranks import advantage
 from teleport_bench.benchmark.tasks import Task, choose_tasks
 from teleport_bench.report.folders import open_report
+from teleport_bench.report.ranks import is_ahead
 from teleport_bench.report.results import Results
 from teleport_bench.suite.search_spaces import with_search_spaces
 
@@ -128,7 +129,7 @@ def mean_loss(task: Task, entry: Entry) -> float:
 def verdicts(task: Task, tuning: Tuning) -> set[tuple[str, str]]:
     """Return the pairs of methods whose first is ahead, by the paired 95 % interval."""
     pairs = itertools.permutations(tuning, 2)
-    return {(a, b) for a, b in pairs if advantage(task, tuning[a], tuning[b]).exceeds()}
+    return {(a, b) for a, b in pairs if is_ahead(advantage(task, tuning[a], tuning[b]))}
 
 
 def share(count: int, total: int) -> str:

@@ -9,6 +9,7 @@ from teleport_bench.benchmark.ranks import Standings, advantage
 from teleport_bench.benchmark.tables import REFERENCE
 from teleport_bench.core.errors import counted
 from teleport_bench.report.items.claim_tables import format_advantage
+from teleport_bench.report.ranks import is_ahead
 
 SUBJECT = "teleportation"
 """The method whose place is named. The names of its variants begin with this one."""
@@ -36,7 +37,7 @@ def _on_winners(standings: Standings, placed: list[Entry]) -> Iterator[str]:
     else:
         yield f"{', '.join(names[:-1])} and {names[-1]} could be first."
     reference = next((entry for entry in standings.entries if entry.is_reference), None)
-    if reference and advantage(standings.task, reference, best).exceeds():
+    if reference and is_ahead(advantage(standings.task, reference, best)):
         comparison = _compared(standings, reference, best)
         yield f"The best reference, {reference.label}, is {comparison}."
 
@@ -54,7 +55,7 @@ def _on_subject(standings: Standings, placed: list[Entry]) -> Iterator[str]:
         text += f", and is {_compared(standings, subject, by_key[REFERENCE])}"
     yield f"{text}."
     variant = next(entry for entry in placed if entry.method.startswith(SUBJECT))
-    if advantage(standings.task, variant, subject).exceeds():
+    if is_ahead(advantage(standings.task, variant, subject)):
         yield f"Its variant `{variant.method}` has place {standings.describe(variant.label)}."
 
 
@@ -62,6 +63,6 @@ def _compared(standings: Standings, a: Entry, b: Entry) -> str:
     """Say whether a is ahead of b, behind it or neither, with the interval."""
     task = standings.task
     for words, gain in (("ahead of", advantage(task, a, b)), ("behind", advantage(task, b, a))):
-        if gain.exceeds():
+        if is_ahead(gain):
             return f"{words} {b.label} by {format_advantage(task.metric, gain)}"
     return f"not distinguishable from {b.label}"

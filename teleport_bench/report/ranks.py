@@ -10,11 +10,18 @@ from typing import NamedTuple
 from teleport_bench.core.metrics import Metric
 from teleport_bench.report.statistics import Comparison, Result, compare, summarise
 
+ROUNDING = 1 + 1e-5
+"""A smaller factor is a tie. A method that tuning has reduced to a simpler one only differs from it
+by rounding, which may favour the same one with every seed.
+"""
+
 
 def is_ahead(comparison: Comparison) -> bool | None:
     """Tell whether the first method is better; None for a tie. With one seed the values decide."""
     if comparison.n == 1 and comparison.wins != comparison.losses:
         return comparison.wins > comparison.losses
+    if comparison.ratio and comparison.is_within(ROUNDING):
+        return None
     return comparison.exceeds()
 
 

@@ -33,6 +33,13 @@ def test_a_new_rank_begins_where_scipy_s_paired_test_finds_a_difference(task, se
         assert standings.ranks[str(i)] == rank
 
 
+@pytest.mark.parametrize(("factor", "second"), [(1 + 2e-7, "2 (1 to 2)"), (1.001, "2")])
+def test_a_method_is_not_behind_one_that_it_only_differs_from_by_rounding(factor, second):
+    gaps = np.array([0.002, 0.003, 0.0025, 0.004, 0.001])
+    entries = [entry("simple", gaps), entry("reduced", factor * gaps)]
+    assert Standings.of(all_tasks()["quadratic-v2"], entries).describe("reduced") == second
+
+
 def test_equal_methods_share_a_rank_and_one_diverged_seed_ranks_last():
     good, poor = [0.9, 0.8, 0.85], [0.5, 0.41, 0.44]
     entries = [entry("a", good), entry("copy", good), entry("poor", poor)]
