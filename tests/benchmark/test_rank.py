@@ -175,7 +175,7 @@ def test_a_method_for_sgd_skips_the_task_with_adamw_unless_that_is_all():
     tasks = choose_tasks(["quadratic-v1", "language"])
     contests = plan_contests(["extra"], tasks, Path("ranking"))
     assert [contest.task for contest in contests] == tasks[:1]
-    assert ["skips language-v1" in note for note in notes_on(contests, tasks)] == [True]
+    assert ["skips language-v2" in note for note in notes_on(contests, tasks)] == [True]
     with pytest.raises(tb.UserError, match="only works with SGD"):
         plan_contests(["extra"], tasks[1:], Path("ranking"))
 
