@@ -36,7 +36,9 @@ def curve_picture(standings: Standings, look: StyleSpec = PLAIN) -> Drawing | No
         return None
     name = f"curves-{task.name}"
     styles = _styles(entries, look)
-    is_log = METRICS[task.score].log and min(p["min"] for e in entries for p in e.curve) > 0
+    values = [point[end] for entry in entries for point in entry.curve for end in ("min", "max")]
+    # within one power of ten, a logarithmic axis has hardly any ticks
+    is_log = METRICS[task.score].log and 0 < 10 * min(values) < max(values)
     with panels(name, len(CURVE_AXES), look) as (figure, axes, _):
         for ax, x in zip(axes, CURVE_AXES, strict=True):
             spec = FigureSpec(name=name, x=x, y=task.score)
