@@ -258,7 +258,9 @@ def test_rank_repeats_the_search_of_a_baseline_from_the_shipped_settings(make_re
         for k in ("strategy", "trials", "stages", "seeds")
     ]
     load = tb.Suite.load
-    monkeypatch.setattr(tb.Suite, "load", lambda name, sets: load(name, [*changed, *sets]))
+    monkeypatch.setattr(
+        tb.Suite, "load", lambda name, sets, **options: load(name, [*changed, *sets], **options)
+    )
     (contest,) = contests.plan_contests(["local_sgd"], [Task(quadratic.name, source)], Path("out"))
     alone = contest.suite
     assert alone.spec.tune.start == {"dsgd": chosen["dsgd"]}
