@@ -108,6 +108,11 @@ def ladder_of(grid: TuningGrid, setting: Setting, key: str, reach: int) -> list[
     return sorted(ladder, key=lambda rung: rung[key]) if is_ordered else ladder
 
 
+def step_size_ladder(grid: TuningGrid, setting: Setting, reach: int) -> list[Setting]:
+    """Return `ladder_of` the step size, under the name that earlier programs use."""
+    return ladder_of(grid, setting, "lr", reach)
+
+
 def _adjacent(values: Values, share: float) -> list[float]:
     """Return the coordinates of the next lower and higher value, or of all others without order."""
     current = value_at(values, _inside(share))
