@@ -124,15 +124,12 @@ def test_servers_are_references_and_every_entry_has_a_curve(task):
     assert len(standings.entry("D-SGD").curve) >= 15
 
 
-@pytest.mark.parametrize(
-    "task",
-    [
-        pytest.param(task, id=task.name, marks=pytest.mark.extended)
-        if "short_trials" not in task.source["tune"]
-        else pytest.param(task, id=task.name, marks=pytest.mark.slow)
-        for task in newest(all_tasks().values())
-    ],
-)
+def marked_by_cost(task):
+    mark = pytest.mark.slow if "short_trials" in task.source["tune"] else pytest.mark.extended
+    return pytest.param(task, id=task.name, marks=mark)
+
+
+@pytest.mark.parametrize("task", [*map(marked_by_cost, newest(all_tasks().values()))])
 def test_the_shipped_settings_give_the_shipped_scores(task, require_data):
     """Otherwise delete the method's lines of baselines.json, and `run leaderboard`."""
     if task.data == "kjv":
