@@ -46,6 +46,10 @@ def _width(operation: Operation) -> int:
     return operation.input_shape[2]
 
 
+def _group(operation: Operation) -> int:
+    return math.prod(operation.input_shape) // operation.size
+
+
 def _transposed_blocks(operation: Operation) -> int:
     """Return the scratch memory in which a linear layer transposes its inputs or outputs."""
     return 2 * (max(operation.input_shape[2], operation.output_shape[2]) + LANES)
@@ -72,6 +76,8 @@ class Needs:
     """The size of its scratch memory, in vector registers."""
     in_place: bool = True
     """Whether a step may write its result over its input."""
+    gradient_over_input: bool = False
+    """Whether the backward step may write the gradient by "x" over "x"."""
 
 
 _LINEAR = Needs(("x",), _nothing, _transposed_blocks, in_place=False)
@@ -98,6 +104,13 @@ NEEDS = {
         ("x",),
         saved=lambda operation: 2 * operation.size,
         spare=lambda operation: 2 * _channels(operation),
+    ),
+    "pooled_group_norm": Needs(
+        ("x", "y"),
+        saved=lambda operation: 2 * operation.size,
+        spare=lambda operation: 2 * _channels(operation) + _group(operation),
+        in_place=False,
+        gradient_over_input=True,
     ),
     "batch_norm": Needs(("x",), _channels),
     "layer_norm": Needs(
@@ -194,6 +207,7 @@ def plan_of(graph: Graph, *, backward: bool) -> Plan:
         The plan, in which all buffers have their offsets.
     """
     operations = _fuse_relus(_live_operations(graph), graph.output)
+    operations = _fuse_poolings(operations, graph.output)
     values = {number: Buffer(_outputs(each)) for number, each in operations.items()}
     values[0] = Buffer(0, INPUT)
     differentiated = _depending_on_parameters(operations) if backward else set()
@@ -244,13 +258,17 @@ def _live_operations(graph: Graph) -> dict[int, Operation]:
     return {number: operation for number, operation in numbered.items() if number in live}
 
 
+def _count_uses(operations: dict[int, Operation], output: int) -> Counter[int]:
+    """Count how often each value is read, by operations and as the network's output."""
+    return Counter([output, *(number for each in operations.values() for number in each.inputs)])
+
+
 def _fuse_relus(operations: dict[int, Operation], output: int) -> dict[int, Operation]:
     """Remove the ReLUs whose work their neighbours can do without another pass over the memory.
 
     These are the ReLUs before a max pooling, and those between two linear layers.
     """
-    uses = Counter(number for operation in operations.values() for number in operation.inputs)
-    uses[output] += 1
+    uses = _count_uses(operations, output)
     fused = dict(operations)
     for number, operation in operations.items():
         relu_number = operation.inputs[0]
@@ -267,6 +285,27 @@ def _fuse_relus(operations: dict[int, Operation], output: int) -> dict[int, Oper
             continue
         fused[number] = dataclasses.replace(operation, inputs=relu.inputs, relu_before=True)
         del fused[relu_number]
+    return fused
+
+
+def _fuse_poolings(operations: dict[int, Operation], output: int) -> dict[int, Operation]:
+    """Join each group normalisation with a max pooling after it, whose windows cover the image."""
+    uses = _count_uses(operations, output)
+    fused = dict(operations)
+    for number, pooling in operations.items():
+        source = pooling.inputs[0]
+        norm = operations.get(source)
+        if pooling.kind != "tiled_max_pool" or norm is None or norm.kind != "group_norm":
+            continue
+        is_covered = not any(side % pooling.size for side in pooling.input_shape[1:])
+        if is_covered and uses[source] == 1 and norm.output_shape == pooling.input_shape:
+            fused[number] = dataclasses.replace(
+                fused.pop(source),
+                kind="pooled_group_norm",
+                output_shape=pooling.output_shape,
+                stride=pooling.size,
+                relu_before=pooling.relu_before,
+            )
     return fused
 
 
@@ -380,9 +419,10 @@ def _place_buffers(steps: Sequence[Step]) -> int:
 
 def _overwritable(step: Step, name: str) -> list[Buffer]:
     """Return the input buffers that a C++ call may overwrite with its output of this name."""
-    if not _needs_of(step.operation).in_place:
-        return []
-    source_names = {"y": ("x", "other"), "dx": ("dy",)}.get(name, ())
+    needs = _needs_of(step.operation)
+    source_names = {"y": ["x", "other"], "dx": ["dy"]}.get(name, []) if needs.in_place else []
+    if name == "dx" and needs.gradient_over_input:
+        source_names.append("x")
     sources = (step.reads[source] for source in source_names if source in step.reads)
     return [source for source in sources if source.offset != INPUT]
 

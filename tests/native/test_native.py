@@ -26,6 +26,8 @@ from teleport_bench.models.layers import (
     ReLU,
     Residual,
 )
+from teleport_bench.native import network as native_network
+from teleport_bench.native import plan
 
 pytestmark = pytest.mark.skipif(not native.available(), reason="no C++ compiler on this machine")
 
@@ -66,6 +68,16 @@ NETWORKS: dict[str, tuple[Chain, tuple[int, int, int]]] = {
             ]
         ),
         (3, 4, 4),
+    ),
+    "pooled norms": (  # as the first layer, without a ReLU, and on a value that is read twice
+        Chain(
+            [
+                *(GroupNorm(2, 4), MaxPool2d(3), Conv2d(4, 6, 3, padding=1)),
+                Residual([GroupNorm(3, 6), ReLU(), MaxPool2d(2)], 2),
+                *(GroupNorm(1, 6), ReLU(), MaxPool2d(2), Flatten(), Linear(6 * 2, 3)),
+            ]
+        ),
+        (4, 12, 24),
     ),
     "residual": (
         Chain(
@@ -158,6 +170,18 @@ def test_a_row_has_the_same_bits_with_any_other_rows_and_threads(name: str) -> N
             assert torch.equal(case.gradient(rows), together[rows])
 
 
+@pytest.mark.parametrize(("name", "n_fused"), [("pooled norms", 3), ("padded", 0)])
+def test_a_pooling_within_its_norm_changes_no_bit(name, n_fused, monkeypatch):
+    case = Case(name, 35, [0, 1])
+    steps = plan.plan_of(case.native.program.training, backward=True).forward
+    assert [step.operation.kind for step in steps].count("pooled_group_norm") == n_fused
+    fused = case.gradient()
+    monkeypatch.setattr(plan, "_fuse_poolings", lambda operations, _: operations)
+    monkeypatch.setattr(native_network, "plan_of", plan.plan_of.__wrapped__)
+    monkeypatch.setattr(native_network, "_network_of", native_network._network_of.__wrapped__)
+    assert torch.equal(Case(name, 35, [0, 1]).gradient(), fused)
+
+
 @pytest.mark.parametrize("poison", [torch.nan, torch.inf])
 @pytest.mark.parametrize("name", NETWORKS)
 def test_nan_and_infinity_stay_in_their_row(name: str, poison: float) -> None:
@@ -179,7 +203,9 @@ def test_nan_and_infinity_stay_in_their_row(name: str, poison: float) -> None:
 
 
 @pytest.mark.parametrize("samples", [1, 15, 16, 17, 50])
-@pytest.mark.parametrize("name", ["logistic", "deep", "lenet", "padded", "residual"])
+@pytest.mark.parametrize(
+    "name", ["logistic", "deep", "lenet", "padded", "pooled norms", "residual"]
+)
 def test_scores_equal_torch_s(name: str, samples: int) -> None:
     case = Case(name, 4, [0, 0, 0])
     loss, accuracy = case.native.score(case.x, case.set, samples)

@@ -7,6 +7,7 @@
 
 #include "functions.hpp"
 #include "linear.hpp"
+#include "pooling.hpp"
 
 namespace teleport {
 
@@ -49,42 +50,97 @@ inline Vector sum_of_squares(const Vector* x, int64_t n, Vector mean) {
     return sum_of(n, [=](int64_t i) { return (x[i] - mean) * (x[i] - mean); });
 }
 
-// Group normalisation saves the mean and 1 / standard deviation of each of its `size` groups in each
-// slice; `shift` is the epsilon.
-FORWARD(group_norm) {
+// Group normalisation of one pass. It saves the mean and 1 / standard deviation of each of its `size`
+// groups in each slice; `shift` is the epsilon. Groups are numbered through all slices.
+struct GroupNorm {
+    const Layer& l;
+    const Pass& p;
+    const int64_t count = p.slices * l.size;
     const int64_t each = l.channels / l.size, places = l.height * l.width, n = each * places;
     Vector* const stats = p.at(l.saved);
-    for (int64_t g = 0; g < p.slices * l.size; ++g) {
-        const Vector* const x = p.at(l.x) + g * n;
+
+    const Vector* input(int64_t g) const { return p.at(l.x) + g * n; }
+    int64_t first_channel(int64_t g) const { return g % l.size * each; }
+
+    // Compiled once, so that repeating it gives the same bits.
+    ONCE void normalise(int64_t g, Vector mean, Vector rate, Vector* y) const {
+        for (int64_t i = 0; i < each; ++i)
+            Channel(l, p, first_channel(g) + i, mean, rate).forward(input(g) + i * places, y + i * places);
+    }
+
+    ONCE void forward(int64_t g, Vector* y) const {
+        const Vector* const x = input(g);
         const Vector mean = sum_of(n, [=](int64_t i) { return x[i]; }) / float(n);
         const Vector rate = 1.0f / root(sum_of_squares(x, n, mean) / float(n) + l.shift);
         if (stats) stats[2 * g] = mean, stats[2 * g + 1] = rate;
-        for (int64_t i = 0, first = g % l.size * each; i < each; ++i)
-            Channel(l, p, first + i, mean, rate).forward(x + i * places, p.at(l.y) + g * n + i * places);
+        normalise(g, mean, rate, y);
     }
+
+    // Write a group's outputs again, from what `forward` has saved.
+    void repeat(int64_t g, Vector* y) const { normalise(g, stats[2 * g], stats[2 * g + 1], y); }
+
+    // dy_of(g) returns the gradient by the outputs of a group. dx may take the place of x or of dy.
+    template <class Gradient> void backward(Gradient dy_of) const {
+        Vector *const dscale = p.at(l.spare), *const dshift = dscale + l.channels;  // by sample
+        std::fill_n(dscale, 2 * l.channels, Vector{});
+        for (int64_t g = 0; g < count; ++g) {
+            const Vector *const x = input(g), *const dy = dy_of(g);
+            const Vector mean = stats[2 * g], rate = stats[2 * g + 1];
+            const int64_t first = first_channel(g);
+            Vector total = {}, along = {};
+            for (int64_t c = first, at = 0; c < first + each; ++c, at += places) {
+                const auto [of_shift, of_scale] =
+                    Channel(l, p, c, mean, rate).parameter_gradients(x + at, dy + at);
+                dshift[c] += of_shift, dscale[c] += of_scale;
+                total += p.row[l.weight + c] * of_shift, along += p.row[l.weight + c] * of_scale;
+            }
+            total /= float(n), along /= float(n);
+            for (int64_t c = first, at = 0; l.dx != NONE && c < first + each; ++c, at += places)
+                Channel(l, p, c, mean, rate).backward(x + at, dy + at, total, along, p.at(l.dx) + g * n + at);
+        }
+        for (int64_t c = 0; c < l.channels; ++c)
+            l.store(p, l.weight + c, dscale[c]), l.store(p, l.bias + c, dshift[c]);
+    }
+};
+
+FORWARD(group_norm) {
+    const GroupNorm groups{l, p};
+    for (int64_t g = 0; g < groups.count; ++g) groups.forward(g, p.at(l.y) + g * groups.n);
 }
 
 BACKWARD(group_norm) {
-    const int64_t each = l.channels / l.size, places = l.height * l.width, n = each * places;
-    const Vector *const x = p.at(l.x), *const stats = p.at(l.saved), *const dy = p.at(l.dy);
-    Vector *const dscale = p.at(l.spare), *const dshift = dscale + l.channels;  // by sample
-    std::fill_n(dscale, 2 * l.channels, Vector{});
-    for (int64_t g = 0; g < p.slices * l.size; ++g) {
-        const Vector mean = stats[2 * g], rate = stats[2 * g + 1];
-        const int64_t first = g % l.size * each;
-        Vector total = {}, along = {};
-        for (int64_t c = first, at = g * n; c < first + each; ++c, at += places) {
-            const auto [of_shift, of_scale] =
-                Channel(l, p, c, mean, rate).parameter_gradients(x + at, dy + at);
-            dshift[c] += of_shift, dscale[c] += of_scale;
-            total += p.row[l.weight + c] * of_shift, along += p.row[l.weight + c] * of_scale;
-        }
-        total /= float(n), along /= float(n);
-        for (int64_t c = first, at = g * n; l.dx != NONE && c < first + each; ++c, at += places)
-            Channel(l, p, c, mean, rate).backward(x + at, dy + at, total, along, p.at(l.dx) + at);
+    const GroupNorm groups{l, p};
+    groups.backward([&](int64_t g) { return p.at(l.dy) + g * groups.n; });
+}
+
+// Group normalisation, and then a max pooling whose windows of side `stride` cover the image. What lies
+// between them is only ever held for one group, which stays in the cache. The backward step repeats it.
+struct PooledGroupNorm : GroupNorm {
+    Layer pooling = l;  // of one group
+    const int64_t outputs = each * l.out_height * l.out_width;
+    Vector* const between = p.at(l.spare) + 2 * l.channels;
+
+    PooledGroupNorm(const Layer& l, const Pass& p) : GroupNorm{l, p} {
+        pooling.channels = each, pooling.size = l.stride;
     }
-    for (int64_t c = 0; c < l.channels; ++c)
-        l.store(p, l.weight + c, dscale[c]), l.store(p, l.bias + c, dshift[c]);
+};
+
+FORWARD(pooled_group_norm) {
+    const PooledGroupNorm groups(l, p);
+    for (int64_t g = 0; g < groups.count; ++g) {
+        groups.forward(g, groups.between);
+        maxima(groups.pooling, 1, groups.between, p.at(l.y) + g * groups.outputs);
+    }
+}
+
+BACKWARD(pooled_group_norm) {
+    const PooledGroupNorm groups(l, p);
+    groups.backward([&](int64_t g) {
+        const int64_t at = g * groups.outputs;
+        groups.repeat(g, groups.between);
+        maxima_back(groups.pooling, 1, groups.between, p.at(l.y) + at, p.at(l.dy) + at, groups.between);
+        return groups.between;
+    });
 }
 
 // Batch normalisation by the statistics of the batch, which must be one pass. It saves the mean and

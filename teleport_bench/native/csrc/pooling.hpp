@@ -25,11 +25,9 @@ template <class Visit> inline void tiles(const Layer& l, int64_t slices, Visit v
 
 inline Vector larger(Vector best, Vector v) { return (v > best) | (v != v) ? v : best; }
 
-FORWARD(tiled_max_pool) {
-    const Vector* const x = p.at(l.x);
-    Vector* const y = p.at(l.y);
+ONCE void maxima(const Layer& l, int64_t slices, const Vector* x, Vector* y) {
     const bool clipped = l.relu_before;  // the ReLU of a maximum is the maximum of the ReLUs
-    tiles(l, p.slices, [&](int64_t o, int64_t from, auto size) {
+    tiles(l, slices, [&](int64_t o, int64_t from, auto size) {
         Vector best = x[from];
         for (int64_t a = 0; a < size; ++a)
             for (int64_t b = 0; b < size; ++b) best = larger(best, x[from + a * l.width + b]);
@@ -37,12 +35,11 @@ FORWARD(tiled_max_pool) {
     });
 }
 
-BACKWARD(tiled_max_pool) {
-    const Vector *const x = p.at(l.x), *const y = p.at(l.y), *const dy = p.at(l.dy);
-    Vector* const dx = p.at(l.dx);
+// Only writes the places of dx that are in a window. It may be x.
+ONCE void maxima_back(const Layer& l, int64_t slices, const Vector* x, const Vector* y, const Vector* dy,
+                      Vector* dx) {
     const bool clipped = l.relu_before;
-    if (l.height % l.size || l.width % l.size) std::fill_n(dx, p.slices * l.inputs(), Vector{});
-    tiles(l, p.slices, [&](int64_t o, int64_t from, auto size) {
+    tiles(l, slices, [&](int64_t o, int64_t from, auto size) {
         const Vector best = y[o];
         Vector left = clipped ? passed(best, dy[o]) : dy[o];
         for (int64_t a = 0; a < size; ++a)
@@ -53,6 +50,13 @@ BACKWARD(tiled_max_pool) {
                 left = (Vector)((Words)left & ~here);
             }
     });
+}
+
+FORWARD(tiled_max_pool) { maxima(l, p.slices, p.at(l.x), p.at(l.y)); }
+
+BACKWARD(tiled_max_pool) {
+    if (l.height % l.size || l.width % l.size) std::fill_n(p.at(l.dx), p.slices * l.inputs(), Vector{});
+    maxima_back(l, p.slices, p.at(l.x), p.at(l.y), p.at(l.dy), p.at(l.dx));
 }
 
 // Return the offset of the middle channels of the output, of which there are as many as the input has.
