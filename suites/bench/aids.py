@@ -31,6 +31,7 @@ from teleport_bench.benchmark.ranks import Standings, advantage
 from teleport_bench.benchmark.tasks import Task, choose_tasks
 from teleport_bench.report.items.claim_tables import format_advantage
 from teleport_bench.report.items.trials import format_settings
+from teleport_bench.report.ranks import is_ahead
 
 SCORED_SEEDS = {"seed": list(range(200, 205))}
 
@@ -121,7 +122,7 @@ def attempts(standings: Standings, plugins: Sequence[str], out: Path) -> Iterato
             print(f"{name} cannot run: {error}", file=sys.stderr)
             continue
         gains = (advantage(task, entry, other) for other in (base, standings.entries[0]))
-        beats_all = all(advantage(task, entry, other).exceeds() for other in standings.entries)
+        beats_all = all(is_ahead(advantage(task, entry, other)) for other in standings.entries)
         yield [
             *(task.name, name, describe(task, entry)),
             *(format_advantage(task.metric, gain) for gain in gains),

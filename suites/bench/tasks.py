@@ -34,6 +34,7 @@ from teleport_bench.benchmark.ranks import Standings, advantage
 from teleport_bench.benchmark.tasks import Task, choose_tasks
 from teleport_bench.report.folders import open_report, place_of
 from teleport_bench.report.items.claim_tables import format_advantage
+from teleport_bench.report.ranks import is_ahead
 from teleport_bench.report.results import Results
 from teleport_bench.spec.lengths import read_length
 
@@ -81,7 +82,7 @@ def seeds(task: Task, _: Path) -> list[list[Any]]:
     entries = list(Standings.of(task, baselines(task)).entries)
     best, good = entries[0], entries[:10]
     gains = [advantage(task, best, entry) for entry in entries]
-    behind = [place for place, gain in enumerate(gains, 1) if gain.exceeds()]
+    behind = [place for place, gain in enumerate(gains, 1) if is_ahead(gain)]
     over_tenth, over_first = (
         format_advantage(task.metric, gains[place - 1]) for place in (len(good), behind[0])
     )

@@ -107,6 +107,8 @@ def with_search_spaces(
     if where and all(isinstance(method.get("tune"), dict) for method in searching):
         dropped = [key for key in shared if not any(key in method["tune"] for method in searching)]
         _warn_of_dropped_options(dropped, overrides, where, only_unknown=is_built_in)
+        searched = {key for method in searching for key in by_dotted_key(method["tune"])}
+        _warn_of_idle_whole_runs(tune.get("whole_runs"), {*shared, *searched}, where)
         if not is_built_in:
             for written, method in zip(methods, searching, strict=True):
                 _warn_of_overrides(written, method["tune"], run, where)
@@ -141,6 +143,17 @@ def _warn_of_dropped_options(
                 "move it into the tune of a method"
             )
         where.warn(("tune", key), f"[tune] {key} is not searched, since {reason}")
+
+
+def _warn_of_idle_whole_runs(keys: Any, searched: set[str], where: SourceMap) -> None:
+    """Warn of the keys of `whole_runs` that have no values to try."""
+    for key in keys if isinstance(keys, list) else ():
+        if isinstance(key, str) and key not in searched:
+            message = (
+                f"{brief(key)} in whole_runs has no effect unless you give it values in [tune], "
+                f"since no method searches it{suggest_name(key, searched)}"
+            )
+            where.warn(("tune", "whole_runs"), message)
 
 
 def _warn_of_overrides(

@@ -341,6 +341,22 @@ def test_short_trials_choose_the_options_and_whole_runs_the_step_size(make_recor
     assert {s.rounds for s in short if s.topology == winner.topology} == {winner.rounds // 10}
 
 
+@pytest.mark.parametrize(
+    ("key", "remedy"),
+    [
+        ("algorithm.local_step", "did you mean 'algorithm.local_steps'"),
+        ("clip", "give it values in [tune]"),
+        ("algorithm.outer_lr", None),  # from the algorithm's own space
+        ("accumulate", None),  # from the climb
+        ("active", None),  # for other methods
+    ],
+)
+def test_a_key_of_whole_runs_that_nobody_searches_gets_a_warning(key, remedy):
+    suite = suite_of("diloco", short_trials=0.5, whole_runs=[key, "lr"])
+    warnings = [text for text in suite.search_warnings if "whole_runs" in text]
+    assert [remedy in text for text in warnings] == ([True] if remedy else [])
+
+
 def test_whole_runs_also_mend_the_settings_that_short_trials_get_wrong(make_record):
     run = {"rounds": "100 s", "schedule": {"name": "trapezoid", "warmup": 50}}
     keys = ["accumulate", "algorithm.local_steps", "schedule.decay", "momentum", "topology"]
