@@ -9,6 +9,7 @@
 5. Each sweep tries all single changes of the winner on one seed. The best three join that race.
 6. If the trials were short, the winner races against its half and its double step size on whole
    runs, and goes on in the direction that wins. So it does for the other keys of `whole_runs`.
+   With `whole_lists`, all values of a list without an order race at once.
 
 The search only reads the order of a race, so it works with any metric. Stored suites rebuild their
 trials from their records, so any change of these rules needs a new version of the rules of tuning.
@@ -28,6 +29,7 @@ from teleport_bench.analysis.neighbours import (
     start_from,
 )
 from teleport_bench.core.seeds import generator
+from teleport_bench.core.spaces import is_number
 from teleport_bench.suite.keys import Tune
 from teleport_bench.suite.tuning import Setting, TuningGrid
 
@@ -104,9 +106,11 @@ def _on_whole_runs(grid: TuningGrid, tune: Tune, winner: Setting) -> Races:
     order = [winner]
     for key in tune.whole_runs:
         ladder = ladder_of(grid, order[0], key, N_WHOLE_RACES)
+        tries_all = tune.whole_lists and not all(is_number(each.get(key)) for each in ladder)
         for _ in range(N_WHOLE_RACES):
             rung = ladder.index(order[0])
-            untried = [each for each in ladder[max(0, rung - 1) : rung + 2] if each not in order]
+            near = ladder if tries_all else ladder[max(0, rung - 1) : rung + 2]
+            untried = [each for each in near if each not in order]
             (order,) = yield [Race([*order, *untried], tune.deciding_seeds, is_whole=True)]
     return order
 

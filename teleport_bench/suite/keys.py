@@ -183,6 +183,9 @@ class Tune(TunedValues):
     """After `short_trials`: the dotted keys that are tuned again on whole runs, in this order. Each
     is halved or doubled, or moves along its list, while that helps, in at most four further runs.
     Add those whose best value depends on the length, such as "accumulate" or "schedule.decay"."""
+    whole_lists: bool = False
+    """Whether `whole_runs` tries every value of a list that is not of numbers, such as all graphs.
+    Otherwise it moves along the list as it is written, and stops at a worse neighbour."""
     start: dict[Simplest, dict[str, Any]] = {}
     """Tuned settings of "dsgd" or "allreduce" from which climbs start, if the suite does not tune
     these itself, as in `start.dsgd = { lr = 0.1, momentum = 0.9 }`."""
@@ -228,6 +231,9 @@ class Tune(TunedValues):
         if self.whole_runs != ["lr"] and not self.short_trials:
             message = "whole_runs follows short trials: add short_trials = 0.1, or remove it"
             raise error_at(("whole_runs", message))
+        if self.whole_lists and self.whole_runs == ["lr"]:
+            message = 'whole_lists needs a list to try: add whole_runs = ["topology", "lr"]'
+            raise error_at(("whole_lists", message))
         if unknown := [key for key in self.whole_runs if not is_tuned_setting(key)]:
             remedy = suggest_name(unknown[0], RunSpec.model_fields)
             raise error_at(("whole_runs", f"there is no setting {brief(unknown[0])}{remedy}"))

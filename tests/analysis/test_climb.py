@@ -381,6 +381,20 @@ def test_whole_runs_also_mend_the_settings_that_short_trials_get_wrong(make_reco
     assert chosen.lr / (1 - 0.9) == pytest.approx(whole[0].lr, rel=0.01)
 
 
+@pytest.mark.parametrize(("whole_lists", "best"), [(False, "ring"), (True, "complete")])
+def test_whole_lists_find_a_graph_beyond_a_worse_neighbour(make_record, whole_lists, best):
+    on_short = {"complete": 2, "hypercube": 2, "ring": 1}
+    on_whole = {"complete": 1, "hypercube": 3, "ring": 2}
+    tune = {"short_trials": 0.1, "whole_runs": ["topology"], "whole_lists": whole_lists}
+    suite = suite_of("dsgd", run={"rounds": 100}, topology=[*on_short], trials=24, **tune)
+
+    def gap(spec):
+        return (on_whole if spec.rounds == 100 else on_short)[spec.topology["name"]]
+
+    (chosen,) = tuned_runs(suite, tune_by(suite, gap, make_record))
+    assert chosen.spec.topology["name"] == best
+
+
 def test_short_trials_are_reported_and_resumed(write, bench, tmp_path):
     path = write(FILE.replace("trials = 6", "trials = 6\nshort_trials = 0.25"))
     assert bench("run", path, "--out", tmp_path).code == 0
@@ -451,6 +465,7 @@ def test_a_small_space_is_tried_once(make_record):
         ('strategy = "climb"', "short_trials = 0.1", 'add strategy = "climb"'),
         ("trials = 6", "trials = 6\nshort_trials = 10", "short_trials"),
         ("trials = 6", 'trials = 6\nwhole_runs = ["momentum"]', "add short_trials"),
+        ("trials = 6", "trials = 6\nwhole_lists = true", "add whole_runs"),
         ("trials = 6", 'trials = 6\nshort_trials = 0.1\nwhole_runs = ["momentun"]', "'momentum'"),
         ('"objective_gap"', '"rounds_to_target"\nshort_trials = 0.1', "would miss the target"),
         ("trials = 6", "trials = 6\nstart.dsgd = { lr = -1 }", "must be a positive number"),
