@@ -46,6 +46,7 @@ def _on_subject(standings: Standings, placed: list[Entry]) -> Iterator[str]:
     """Give the place of TELEPORTATION, and of a variant if that is surely better."""
     by_key = {entry.key: entry for entry in placed}
     if (subject := by_key.get(SUBJECT)) is None:
+        yield f"TELEPORTATION is not among the {counted(len(placed), 'method')} with a place."
         return
     nodes = standings.task.source["run"]["nodes"]
     text = f"{subject.label} has place {standings.describe(subject.label)} of {len(placed)}"

@@ -170,6 +170,9 @@ def test_findings_only_claim_what_the_intervals_show():
         "**A** wins. TELEPORTATION has place 3 of 3, with k = 2 of 4 nodes, and is behind DSGD by "
         "×2 [2, 2]."
     )
+    assert findings(Standings.of(task, entries[:2])) == (
+        "**A** wins. TELEPORTATION is not among the 2 methods with a place."
+    )
     entries = [entry("teleportation_ahead", 1), entry("a", 1.1, noisy), entry("dsgd", 4.1, noisy)]
     entries += [subject, entry("b", 0.5, is_reference=True)]
     assert findings(Standings.of(task, entries)) == (

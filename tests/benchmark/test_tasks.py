@@ -36,6 +36,7 @@ PINNED = {
     "quadratic_torus-v2": ("e296f0ea7c7b", "9a94840fbd21"),
     "logistic-v2": ("54496e6ad69a", "c245073528e8"),
     "logistic_ring-v2": ("a3b2f4b0331e", "0e17628a0339"),
+    "cifar10-v2": ("243b5fbafe6d", "e26c333b4393"),
     "fashion_irregular-v2": ("44613615549f", "0a5a00280a08"),
     "fashion_slow_links-v2": ("964b0ce500d8", "5189db1e78c3"),
     "fashion_slow_machines-v2": ("3b85915067d2", "ba9e8994ef3e"),
@@ -49,6 +50,9 @@ each_task = pytest.mark.parametrize("task", all_tasks().values(), ids=list(all_t
 each_new_task = pytest.mark.parametrize(
     "task", newest(all_tasks().values()), ids=lambda task: task.name
 )
+
+WITH_FEW_BASELINES = ("cifar10-v2",)
+"""The tasks that only list D-SGD, all-reduce SGD and the server."""
 
 CONTAINS = {
     "local_sgd": "dsgd",
@@ -119,7 +123,10 @@ def test_no_method_is_behind_one_that_it_contains(task):
 def test_servers_are_references_and_every_entry_has_a_curve(task):
     standings = Standings.of(task, baselines(task))
     assert standings.describe("SGD on a server") == "reference"
-    assert {"D-SGD, compressed", "TELEPORTATION"} <= standings.places.keys()
+    if task.name in WITH_FEW_BASELINES:
+        assert standings.places.keys() == {"D-SGD", "All-reduce SGD"}
+    else:
+        assert {"D-SGD, compressed", "TELEPORTATION"} <= standings.places.keys()
     assert all(len(entry.curve) >= 3 for entry in standings.entries)
     assert len(standings.entry("D-SGD").curve) >= 15
 
@@ -163,6 +170,8 @@ def test_the_readme_says_what_the_shipped_scores_show():
     readme = " ".join((RESULTS.parents[1] / "README.md").read_text("utf-8").split())
     could_be_first, n_behind = Counter(), 0
     for task in newest(all_tasks().values()):
+        if task.name in WITH_FEW_BASELINES:
+            continue
         standings = Standings.of(task, baselines(task))
         subject, dsgd = standings.entry("TELEPORTATION"), standings.entry("D-SGD")
         assert subject.settings["active"] == task.source["run"]["nodes"]
