@@ -10,7 +10,7 @@ import numpy as np
 import torch
 
 from teleport_bench.core.seeds import seed_for
-from teleport_bench.models.seeding import GLOBAL_GENERATORS, generator_states, seeding_all
+from teleport_bench.models.seeding import generator_states, seeding_all
 
 
 class SeededSteps:
@@ -65,5 +65,4 @@ class SeededSteps:
         torch.set_rng_state(states[2])
 
     def _acquire(self, seed: int) -> None:
-        self._held.enter_context(GLOBAL_GENERATORS)
         self._held.enter_context(seeding_all(self._device, seed))

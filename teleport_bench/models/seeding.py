@@ -17,8 +17,8 @@ from torch import Tensor
 from teleport_bench.models.dispatch import DispatchMode
 
 GLOBAL_GENERATORS = threading.RLock()
-"""Lets one thread at a time seed the global generators for a step. Two that read torch's state at
-once can also deadlock: one holds the generator's mutex and waits for the GIL, which the other has.
+"""Lets one thread at a time seed or read the global generators. Two that read torch's state at once
+can also deadlock: one holds the generator's mutex and waits for the GIL, which the other has.
 """
 
 
@@ -47,19 +47,21 @@ def seeded(make: Callable[[], Any], seed: int) -> Any:
 def seeding_all(device: torch.device, seed: int) -> Iterator[None]:
     """Seed the global generators in a block, and restore their states after it.
 
+    Other threads that seed them wait for the end of the block.
+
     Args:
         device: The device whose generator is seeded, besides those of the CPU, NumPy and Python.
         seed: The seed of each.
     """
-    states = random.getstate(), np.random.get_state()  # noqa: NPY002 - a user's function may
-    random.seed(seed)
-    np.random.seed(seed % 2**32)  # noqa: NPY002
-    try:
-        with seeding(torch.device("cpu"), seed), seeding(device, seed):
+    with seeding(torch.device("cpu"), seed), seeding(device, seed):
+        states = random.getstate(), np.random.get_state()  # noqa: NPY002 - a user's function may
+        random.seed(seed)
+        np.random.seed(seed % 2**32)  # noqa: NPY002
+        try:
             yield
-    finally:
-        random.setstate(states[0])
-        np.random.set_state(states[1])  # noqa: NPY002
+        finally:
+            random.setstate(states[0])
+            np.random.set_state(states[1])  # noqa: NPY002
 
 
 def generator_states(device: torch.device) -> dict[str, object]:
@@ -72,11 +74,12 @@ def generator_states(device: torch.device) -> dict[str, object]:
         Comparable states, by "python", "numpy" and the type of a device.
     """
     devices = (torch.device("cpu"), device)
-    return {
-        "python": random.getstate(),
-        "numpy": pickle.dumps(np.random.get_state()),  # noqa: NPY002
-        **{each.type: generator_of(each).get_state().numpy().tobytes() for each in devices},
-    }
+    with GLOBAL_GENERATORS:
+        return {
+            "python": random.getstate(),
+            "numpy": pickle.dumps(np.random.get_state()),  # noqa: NPY002
+            **{each.type: generator_of(each).get_state().numpy().tobytes() for each in devices},
+        }
 
 
 def generator_of(device: torch.device) -> torch.Generator:
@@ -91,12 +94,13 @@ def generator_of(device: torch.device) -> torch.Generator:
 def seeding(device: torch.device, seed: int) -> Iterator[torch.Generator]:
     """Seed torch's own generator for a device in a block, and restore its state after it."""
     generator = generator_of(device)
-    before = generator.get_state()
-    generator.manual_seed(seed)
-    try:
-        yield generator
-    finally:
-        generator.set_state(before)
+    with GLOBAL_GENERATORS:
+        before = generator.get_state()
+        generator.manual_seed(seed)
+        try:
+            yield generator
+        finally:
+            generator.set_state(before)
 
 
 def is_random(operation: Any) -> bool:
@@ -143,13 +147,15 @@ class RowGenerators:
         # Not all operations take a generator, so torch's global one is set to the state of each
         # model's generator in turn.
         shared = generator_of(self._device)
-        before = shared.get_state()
         parts = []
-        for row, generator in enumerate(self._generators):
-            shared.set_state(generator.get_state())
-            parts.append(operation(*self._arguments_of_row(operation, args, row), **kwargs))
-            generator.set_state(shared.get_state())
-        shared.set_state(before)
+        # On a GPU, a backward pass has its own thread, for which the holder of the lock may wait.
+        with GLOBAL_GENERATORS if self._device.type == "cpu" else nullcontext():
+            before = shared.get_state()
+            for row, generator in enumerate(self._generators):
+                shared.set_state(generator.get_state())
+                parts.append(operation(*self._arguments_of_row(operation, args, row), **kwargs))
+                generator.set_state(shared.get_state())
+            shared.set_state(before)
         if isinstance(parts[0], tuple):  # dropout on CUDA also returns its mask
             return tuple(map(torch.stack, zip(*parts, strict=True)))
         return args[0] if operation._schema.is_mutable else torch.stack(parts)

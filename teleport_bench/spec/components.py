@@ -22,7 +22,7 @@ from teleport_bench.core.registry import (
     component_cache,
     of_this_package,
 )
-from teleport_bench.models.seeding import GLOBAL_GENERATORS, seeding_all
+from teleport_bench.models.seeding import seeding_all
 from teleport_bench.problems import Problem
 from teleport_bench.problems.learning import Learning
 from teleport_bench.spec.schedules import Factor
@@ -35,7 +35,6 @@ def build_algorithm(choice: Choice) -> Algorithm:
     """Build the chosen algorithm. It is not cached, since it may keep state between rounds."""
     with ExitStack() as stack:
         if not of_this_package(ALGORITHMS.entry_of(choice).component):  # it may draw numbers
-            stack.enter_context(GLOBAL_GENERATORS)
             stack.enter_context(seeding_all(torch.device("cpu"), 0))
         algorithm: Algorithm = ALGORITHMS.build(choice)
     adopt_earlier_attributes(type(algorithm))  # those assigned after the class was defined

@@ -19,7 +19,7 @@ from teleport_bench.algorithms.base import Neighbours
 from teleport_bench.algorithms.declarations import as_declared
 from teleport_bench.core.layers import DeferredLayers, Layers
 from teleport_bench.core.seeds import generator
-from teleport_bench.models.seeding import GLOBAL_GENERATORS, generator_states, seeding_all
+from teleport_bench.models.seeding import generator_states, seeding_all
 from teleport_bench.native.step_variables import StepVariables
 from teleport_bench.native.tape import Buffers, is_built_in
 from teleport_bench.steps.calls import MessageSizes
@@ -245,7 +245,7 @@ class _Isolation:
     def of_call(self) -> Iterator[None]:
         """Call the algorithm in this block. What it uses and changes is noted in the round."""
         r = self._r
-        with GLOBAL_GENERATORS, seeding_all(CPU, int(r.random.integers(2**32))):
+        with seeding_all(CPU, int(r.random.integers(2**32))):
             seeded = generator_states(CPU)
             if self._outside.change():
                 self._outside = StepVariables(*self._components)
