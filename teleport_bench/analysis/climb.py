@@ -29,7 +29,7 @@ from teleport_bench.analysis.neighbours import (
     start_from,
 )
 from teleport_bench.core.seeds import generator
-from teleport_bench.core.spaces import is_number
+from teleport_bench.core.spaces import has_order
 from teleport_bench.suite.keys import Tune
 from teleport_bench.suite.tuning import Setting, TuningGrid
 
@@ -106,7 +106,7 @@ def _on_whole_runs(grid: TuningGrid, tune: Tune, winner: Setting) -> Races:
     order = [winner]
     for key in tune.whole_runs:
         ladder = ladder_of(grid, order[0], key, N_WHOLE_RACES)
-        tries_all = tune.whole_lists and not all(is_number(each.get(key)) for each in ladder)
+        tries_all = tune.whole_lists and not has_order(each.get(key) for each in ladder)
         for _ in range(N_WHOLE_RACES):
             rung = ladder.index(order[0])
             near = ladder if tries_all else ladder[max(0, rung - 1) : rung + 2]

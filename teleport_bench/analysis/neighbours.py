@@ -9,7 +9,15 @@ from typing import Any
 
 import numpy as np
 
-from teleport_bench.core.spaces import Range, Values, is_number, nearest, share_of, value_at
+from teleport_bench.core.spaces import (
+    Range,
+    Values,
+    has_order,
+    is_number,
+    nearest,
+    share_of,
+    value_at,
+)
 from teleport_bench.suite.tuning import KEYS_OF_K, LOCAL_STEPS, OUTER_MOMENTA, Setting, TuningGrid
 
 TWO_MOVES = 0.3
@@ -104,7 +112,7 @@ def ladder_of(grid: TuningGrid, setting: Setting, key: str, reach: int) -> list[
         if all(rung[key] != other[key] for other in ladder):
             ladder.append(setting if rung[key] == setting[key] else rung)
     ladder += [] if setting in ladder else [setting]
-    is_ordered = all(is_number(rung[key]) for rung in ladder)
+    is_ordered = has_order(rung[key] for rung in ladder)
     return sorted(ladder, key=lambda rung: rung[key]) if is_ordered else ladder
 
 
@@ -122,7 +130,7 @@ def _adjacent(values: Values, share: float) -> list[float]:
             moved = (_inside(share + sign * distance) for distance in SWEPT_DISTANCES)
             adjacent += [each for each in moved if values.at(each) != current][:1]
         return adjacent
-    if all(map(is_number, values)):
+    if has_order(values):
         index = sorted(values).index(current)
         others = sorted(values)[max(0, index - 1) : index + 2]
     else:
@@ -188,7 +196,7 @@ class Neighbours:
                 if values.at(moved) != current:
                     break
             return moved
-        if not all(map(is_number, values)):  # graphs and compressors have no order
+        if not has_order(values):
             return share_of(values, self._pick([value for value in values if value != current]))
         ordered = sorted(values)
         index, step = ordered.index(current), self._pick(steps)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any
 
@@ -205,6 +205,11 @@ def is_number(value: Any) -> bool:
     return type(value) in (int, float)
 
 
+def has_order(values: Iterable[Any]) -> bool:
+    """Tell whether values are all numbers. Others, such as graphs, have no closer neighbours."""
+    return all(map(is_number, values))
+
+
 def nearest(values: Values, value: Any) -> Any:
     """Return the value of a range or list that is closest to a number, or else the first one."""
     if isinstance(values, Range):
@@ -212,7 +217,7 @@ def nearest(values: Values, value: Any) -> Any:
         return round(inside) if values.integer else float(inside)
     if value in values:
         return values[values.index(value)]
-    if is_number(value) and all(map(is_number, values)):
+    if is_number(value) and has_order(values):
         return min(values, key=lambda each: abs(each - value))
     return values[0]
 
@@ -241,7 +246,7 @@ def edge_of(values: Values, value: Any) -> str | None:
     """Return "low" or "high" if a number lies at that end of its range or list of numbers."""
     if isinstance(values, Range):
         is_low, is_high = value <= values.at(EDGE), value >= values.at(1 - EDGE)
-    elif len(values) > 1 and all(map(is_number, values)):
+    elif len(values) > 1 and has_order(values):
         is_low, is_high = value == min(values), value == max(values)
     else:
         return None

@@ -184,8 +184,9 @@ class Tune(TunedValues):
     is halved or doubled, or moves along its list, while that helps, in at most four further runs.
     Add those whose best value depends on the length, such as "accumulate" or "schedule.decay"."""
     whole_lists: bool = False
-    """Whether `whole_runs` tries every value of a list that is not of numbers, such as all graphs.
-    Otherwise it moves along the list as it is written, and stops at a worse neighbour."""
+    """Whether `whole_runs` tries every value of a list that is not of numbers, such as all graphs,
+    at one run for each. Otherwise it moves along the list as it is written, and stops at a worse
+    neighbour."""
     start: dict[Simplest, dict[str, Any]] = {}
     """Tuned settings of "dsgd" or "allreduce" from which climbs start, if the suite does not tune
     these itself, as in `start.dsgd = { lr = 0.1, momentum = 0.9 }`."""
