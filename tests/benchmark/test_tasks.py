@@ -52,7 +52,7 @@ each_new_task = pytest.mark.parametrize(
 )
 
 WITH_FEW_BASELINES = ("cifar10-v2",)
-"""The tasks that only list D-SGD, all-reduce SGD and the server."""
+"""The tasks that rank four methods, without a compressed D-SGD."""
 
 CONTAINS = {
     "local_sgd": "dsgd",
@@ -123,10 +123,8 @@ def test_no_method_is_behind_one_that_it_contains(task):
 def test_servers_are_references_and_every_entry_has_a_curve(task):
     standings = Standings.of(task, baselines(task))
     assert standings.describe("SGD on a server") == "reference"
-    if task.name in WITH_FEW_BASELINES:
-        assert standings.places.keys() == {"D-SGD", "All-reduce SGD"}
-    else:
-        assert {"D-SGD, compressed", "TELEPORTATION"} <= standings.places.keys()
+    assert "TELEPORTATION" in standings.places
+    assert "D-SGD, compressed" in standings.places or task.name in WITH_FEW_BASELINES
     assert all(len(entry.curve) >= 3 for entry in standings.entries)
     assert len(standings.entry("D-SGD").curve) >= 15
 
@@ -170,16 +168,17 @@ def test_the_readme_says_what_the_shipped_scores_show():
     readme = " ".join((RESULTS.parents[1] / "README.md").read_text("utf-8").split())
     could_be_first, n_behind = Counter(), 0
     for task in newest(all_tasks().values()):
-        if task.name in WITH_FEW_BASELINES:
-            continue
         standings = Standings.of(task, baselines(task))
+        if task.name in WITH_FEW_BASELINES:
+            assert len(standings.places) == 4
+            assert "four of them on CIFAR-10" in readme
         subject, dsgd = standings.entry("TELEPORTATION"), standings.entry("D-SGD")
         assert subject.settings["active"] == task.source["run"]["nodes"]
         assert not advantage(task, subject, dsgd).exceeds()
         n_behind += bool(advantage(task, dsgd, subject).exceeds())
         could_be_first.update(key for key, place in standings.places.items() if place.best == 1)
-    assert could_be_first.pop("Momentum Tracking") == 4
+    assert could_be_first.pop("Momentum Tracking") == could_be_first.pop("DiLoCo") == 4
     assert max(could_be_first.values()) == 3
-    assert "Tracking could be first on four tasks, and no other on more than three" in readme
+    assert "and DiLoCo could each be first on four tasks, and no other on more than three" in readme
     assert n_behind == 5
     assert "active, is significantly behind D-SGD on five tasks, and is ahead of it on no" in readme
