@@ -53,7 +53,7 @@ def seeding_all(device: torch.device, seed: int) -> Iterator[None]:
         device: The device whose generator is seeded, besides those of the CPU, NumPy and Python.
         seed: The seed of each.
     """
-    with seeding(torch.device("cpu"), seed), seeding(device, seed):
+    with seeding(torch.device("cpu"), seed), seeding(device, seed):  # first, for their lock
         states = random.getstate(), np.random.get_state()  # noqa: NPY002 - a user's function may
         random.seed(seed)
         np.random.seed(seed % 2**32)  # noqa: NPY002

@@ -345,7 +345,7 @@ def test_short_trials_choose_the_options_and_whole_runs_the_step_size(make_recor
     ("key", "remedy"),
     [
         ("algorithm.local_step", "did you mean 'algorithm.local_steps'"),
-        ("clip", "'clip' in whole_runs has no effect"),
+        ("clip", "'clip' in whole_runs has no effect unless you give it values in [tune]"),
         ("algorithm.outer_lr", None),  # from the algorithm's own space
         ("accumulate", None),  # from the climb
         ("active", None),  # for other methods
