@@ -51,9 +51,6 @@ each_new_task = pytest.mark.parametrize(
     "task", newest(all_tasks().values()), ids=lambda task: task.name
 )
 
-WITH_FEW_BASELINES = ("cifar10-v2",)
-"""The tasks that rank four methods, without a compressed D-SGD."""
-
 CONTAINS = {
     "local_sgd": "dsgd",
     "slowmo": "allreduce",
@@ -124,7 +121,7 @@ def test_servers_are_references_and_every_entry_has_a_curve(task):
     standings = Standings.of(task, baselines(task))
     assert standings.describe("SGD on a server") == "reference"
     assert "TELEPORTATION" in standings.places
-    assert "D-SGD, compressed" in standings.places or task.name in WITH_FEW_BASELINES
+    assert "D-SGD, compressed" in standings.places
     assert all(len(entry.curve) >= 3 for entry in standings.entries)
     assert len(standings.entry("D-SGD").curve) >= 15
 
@@ -169,16 +166,18 @@ def test_the_readme_says_what_the_shipped_scores_show():
     could_be_first, n_behind = Counter(), 0
     for task in newest(all_tasks().values()):
         standings = Standings.of(task, baselines(task))
-        if task.name in WITH_FEW_BASELINES:
-            assert len(standings.places) == 4
-            assert "four of them on CIFAR-10" in readme
+        if task.data == "cifar10":
+            assert len(standings.places) == 5
+            assert "five of them on CIFAR-10" in readme
         subject, dsgd = standings.entry("TELEPORTATION"), standings.entry("D-SGD")
         assert subject.settings["active"] == task.source["run"]["nodes"]
         assert not advantage(task, subject, dsgd).exceeds()
         n_behind += bool(advantage(task, dsgd, subject).exceeds())
         could_be_first.update(key for key, place in standings.places.items() if place.best == 1)
-    assert could_be_first.pop("Momentum Tracking") == could_be_first.pop("DiLoCo") == 4
+    for label in ("Momentum Tracking", "D-SGD, compressed", "DiLoCo"):
+        assert could_be_first.pop(label) == 4
     assert max(could_be_first.values()) == 3
-    assert "and DiLoCo could each be first on four tasks, and no other on more than three" in readme
+    assert "Momentum Tracking, compressed D-SGD and DiLoCo could each be first on four" in readme
+    assert "tasks, and no other on more than three" in readme
     assert n_behind == 5
     assert "active, is significantly behind D-SGD on five tasks, and is ahead of it on no" in readme
