@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
+
+from markupsafe import Markup, escape
 
 from teleport_bench.benchmark.entries import Entry
 from teleport_bench.benchmark.ranks import Standings, advantage
 from teleport_bench.benchmark.tables import REFERENCE
+from teleport_bench.benchmark.tasks import ANY_LINK, FIXED_GRAPH
 from teleport_bench.core.errors import counted
 from teleport_bench.report.items.claim_tables import format_advantage
 from teleport_bench.report.ranks import is_ahead
@@ -17,6 +21,11 @@ SUBJECT = "teleportation"
 MAX_NAMED = 3
 """So many of the methods that could be first are named."""
 
+TRACKS = {
+    ANY_LINK: "Every node reaches every other, as TELEPORTATION assumes.",
+    FIXED_GRAPH: "Only the links of a sparse graph exist, and messages are passed on along them.",
+}
+
 
 def findings(standings: Standings) -> str:
     """Return the sentences on a task with ranges of places; each follows from its intervals."""
@@ -24,6 +33,12 @@ def findings(standings: Standings) -> str:
     if not placed:
         return "Only references have finished."
     return " ".join([*_on_winners(standings, placed), *_on_subject(standings, placed)])
+
+
+def findings_as_html(standings: Standings) -> Markup:
+    """Return the `findings` with HTML tags in place of Markdown's bold and code."""
+    text = re.sub(r"\*\*(.+?)\*\*", r"<b>\1</b>", str(escape(findings(standings))))
+    return Markup(re.sub(r"`(.+?)`", r"<code>\1</code>", text))
 
 
 def _on_winners(standings: Standings, placed: list[Entry]) -> Iterator[str]:

@@ -7,22 +7,17 @@ from pathlib import Path
 
 from teleport_bench.benchmark import tables
 from teleport_bench.benchmark.entries import to_json
-from teleport_bench.benchmark.findings import findings
+from teleport_bench.benchmark.findings import TRACKS, findings
 from teleport_bench.benchmark.picture import rank_picture
 from teleport_bench.benchmark.ranking import Ranking
 from teleport_bench.benchmark.ranks import Standings
 from teleport_bench.benchmark.stored_baselines import all_entries
-from teleport_bench.benchmark.tasks import ANY_LINK, BASELINES, FIXED_GRAPH, newest
+from teleport_bench.benchmark.tasks import BASELINES, newest
 from teleport_bench.report.drawing import Drawing
 from teleport_bench.report.results import grouped
 from teleport_bench.report.table import Table, markdown
 
 RULES = "../../docs/benchmark.md"
-
-TRACKS = {
-    ANY_LINK: "Every node reaches every other, as TELEPORTATION assumes.",
-    FIXED_GRAPH: "Only the links of a sparse graph exist, and messages are passed on along them.",
-}
 
 
 def leaderboard_files(folder: Path) -> dict[str, bytes]:

@@ -10,6 +10,7 @@ import pandas as pd
 
 from teleport_bench.benchmark import tables
 from teleport_bench.benchmark.curves import curve_picture
+from teleport_bench.benchmark.findings import TRACKS, findings_as_html
 from teleport_bench.benchmark.own_tasks import OwnTask
 from teleport_bench.benchmark.picture import rank_picture
 from teleport_bench.benchmark.ranks import Standings, mean_ranks
@@ -17,6 +18,7 @@ from teleport_bench.report.build import template
 from teleport_bench.report.drawing import PLAIN, Drawing
 from teleport_bench.report.folders import PAGE
 from teleport_bench.report.ranks import Place
+from teleport_bench.report.results import grouped
 from teleport_bench.report.table import Table
 from teleport_bench.suite.styles import StyleSpec
 
@@ -104,8 +106,14 @@ class Ranking:
             files |= table.files(points=self.look.points)
         has_own = any(isinstance(each.task, OwnTask) for each in self.standings)
         labels = self._new or ["the baselines" if has_own else "the built-in methods"]
+        # The page of a user's method begins with its places instead.
+        is_leaderboard = not (self._new or has_own)
+        with_findings = [s for s in self.standings if is_leaderboard and not s.task.shares_ranks]
         page = template("ranking.html.j2").render(
             title=f"The benchmark: {', '.join(labels)}",
+            tracks=grouped(with_findings, lambda each: each.task.track),
+            premises=TRACKS,
+            findings=findings_as_html,
             figures=[self.figure, *self.curves.values()],
             tables=self.tables.values(),
             about={each.task.name: each.task.source.get("about", "") for each in self.standings},

@@ -1,5 +1,6 @@
 """A version of a task never changes, and the shipped scores are those of its settings."""
 
+import dataclasses
 import json
 from collections import Counter
 from pathlib import Path
@@ -10,6 +11,7 @@ import teleport_bench as tb
 from teleport_bench.benchmark.contestants import Contestant
 from teleport_bench.benchmark.entries import baselines, baselines_file, load_as_ranked
 from teleport_bench.benchmark.leaderboard import leaderboard_files
+from teleport_bench.benchmark.ranking import Ranking
 from teleport_bench.benchmark.ranks import Standings, advantage
 from teleport_bench.benchmark.tasks import FIXED_GRAPH, all_tasks, choose_tasks, newest
 from teleport_bench.conditions.node_values import of_nodes
@@ -159,6 +161,24 @@ def test_the_shipped_scores_know_the_latest_correction():
 @pytest.mark.extended
 def test_the_pages_follow_from_the_shipped_scores():
     assert check(RESULTS, leaderboard_files(RESULTS)) == []
+
+
+@pytest.mark.parametrize(
+    ("name", "is_baseline", "has_findings"),
+    [("quadratic-v2", True, True), ("quadratic-v2", False, False), ("quadratic-v1", True, False)],
+)
+def test_the_page_of_the_leaderboard_begins_with_the_findings(name, is_baseline, has_findings):
+    task = all_tasks()[name]
+    best, *others = Standings.of(task, baselines(task)).entries
+    best = dataclasses.replace(best, label="A <b> & B", is_baseline=is_baseline)
+    page = Ranking([Standings.of(task, [best, *others])]).files()["index.html"].decode()
+    beginning = page[page.index("<body>") : page.index("<figure")]
+    for text in (
+        "What was found",
+        "<b>A &lt;b&gt; &amp; B</b>",
+        "<code>teleportation_ahead</code>",
+    ):
+        assert (text in beginning) == has_findings
 
 
 def test_the_readme_says_what_the_shipped_scores_show():
