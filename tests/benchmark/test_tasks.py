@@ -197,7 +197,9 @@ def test_the_readme_says_what_the_shipped_scores_show():
     for label in ("Momentum Tracking", "D-SGD, compressed", "DiLoCo"):
         assert could_be_first.pop(label) == 4
     assert max(could_be_first.values()) == 3
-    assert "Momentum Tracking, compressed D-SGD and DiLoCo could each be first on four" in readme
-    assert "tasks, and no other on more than three" in readme
+    assert (
+        "Momentum Tracking, compressed D-SGD and DiLoCo could each be first on four tasks, "
+        "and no other on more than three"
+    ) in readme
     assert n_behind == 5
     assert "active, is significantly behind D-SGD on five tasks, and is ahead of it on no" in readme
