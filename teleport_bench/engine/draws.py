@@ -272,15 +272,20 @@ class Draws:
         self._first_block = first
         self._next_block = first
         """The number of the first block of rounds that no thread has been asked to draw yet."""
-        with ThreadPoolExecutor(self._max_tasks) as self._pool:
-            if self._problem.in_order:  # its draws depend on the earlier ones, so repeat those
-                for earlier in range(first):
-                    self._draw(earlier)
-            try:
-                yield
-            finally:
-                for task in self._tasks:
-                    task.cancel()
+        if self._problem.in_order:  # its draws depend on the earlier ones, so repeat those
+            for earlier in range(first):
+                self._draw(earlier)
+        self._pool = ThreadPoolExecutor(self._max_tasks)
+        may_wait = True
+        try:
+            yield
+        except GeneratorExit:
+            # The garbage collector closes the rounds of an abandoned node at any allocation, even
+            # one at which `threading` holds the lock that joining a thread needs.
+            may_wait = False
+            raise
+        finally:
+            self._pool.shutdown(wait=may_wait, cancel_futures=True)
 
     def take(self) -> list[NDArray[np.int64]]:
         """Load the random choices of the next 64 rounds into the tensors.

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import runpy
+import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -182,3 +185,19 @@ def test_a_lost_neighbour_causes_an_error_at_once(together: Together) -> None:
     with pytest.raises(KeyboardInterrupt):
         together(noted, 3)
     assert errors == ["process 1 is gone"] * 2
+
+
+def test_the_garbage_collector_waits_for_no_thread_of_an_unclosed_node(monkeypatch) -> None:
+    """It may run anywhere, also where `threading` holds the lock that joining a thread needs."""
+    joined = []
+    monkeypatch.setattr(threading.Thread, "join", lambda thread, *_: joined.append(thread))
+    earlier = set(threading.enumerate())
+    node = tb.Node(line(), lr=0.1, wire=Mailboxes(1).wire(0))
+    (drawing,) = set(threading.enumerate()) - earlier
+    del node
+    deadline = time.monotonic() + 60
+    while drawing.is_alive() and time.monotonic() < deadline:
+        gc.collect()  # which spares the node for as long as its thread draws
+        time.sleep(0.01)
+    assert not drawing.is_alive()
+    assert not joined
