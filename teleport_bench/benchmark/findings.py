@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from markupsafe import Markup, escape
 
@@ -35,10 +35,25 @@ def findings(standings: Standings) -> str:
     return " ".join([*_on_winners(standings, placed), *_on_subject(standings, placed)])
 
 
-def findings_as_html(standings: Standings) -> Markup:
-    """Return the `findings` with HTML tags in place of Markdown's bold and code."""
-    text = re.sub(r"\*\*(.+?)\*\*", r"<b>\1</b>", str(escape(findings(standings))))
+def scope_of_findings(standings: Sequence[Standings]) -> str:
+    """Return the sentence that says for how many tasks and methods the findings hold."""
+    kind = "convex " * all(each.task.is_gap for each in standings)
+    labels = {entry.label for each in standings for entry in each.entries}
+    return (
+        f"These findings hold for {counted(len(standings), f'{kind}task')} and the "
+        f"{counted(len(labels), 'method')} below. `rank --method NAME` adds any other."
+    )
+
+
+def as_html(text: str) -> Markup:
+    """Escape a text, and put HTML tags in place of Markdown's bold and code."""
+    text = re.sub(r"\*\*(.+?)\*\*", r"<b>\1</b>", str(escape(text)))
     return Markup(re.sub(r"`(.+?)`", r"<code>\1</code>", text))
+
+
+def findings_as_html(standings: Standings) -> Markup:
+    """Return the `findings` for a page of HTML."""
+    return as_html(findings(standings))
 
 
 def _on_winners(standings: Standings, placed: list[Entry]) -> Iterator[str]:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from teleport_bench.benchmark import tables
 from teleport_bench.benchmark.entries import to_json
-from teleport_bench.benchmark.findings import TRACKS, findings
+from teleport_bench.benchmark.findings import TRACKS, findings, scope_of_findings
 from teleport_bench.benchmark.picture import rank_picture
 from teleport_bench.benchmark.ranking import Ranking
 from teleport_bench.benchmark.ranks import Standings
@@ -67,11 +67,7 @@ def _front_page(
             yield "\n".join(
                 f"- [{each.task.title}](#{each.task.name}): {findings(each)}" for each in standings
             )
-        kind = "convex " * all(each.task.is_gap for each in ranking.standings)
-        yield (
-            f"These findings hold for {len(ranking.standings)} {kind}tasks and the "
-            f"{len(ranking.labels)} methods below. `rank --method NAME` adds any other."
-        )
+        yield scope_of_findings(ranking.standings)
     yield from tables.warnings_of(ranking.standings)
     yield "## How to read it"
     yield (

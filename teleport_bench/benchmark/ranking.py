@@ -10,7 +10,7 @@ import pandas as pd
 
 from teleport_bench.benchmark import tables
 from teleport_bench.benchmark.curves import curve_picture
-from teleport_bench.benchmark.findings import TRACKS, findings_as_html
+from teleport_bench.benchmark.findings import TRACKS, as_html, findings_as_html, scope_of_findings
 from teleport_bench.benchmark.own_tasks import OwnTask
 from teleport_bench.benchmark.picture import rank_picture
 from teleport_bench.benchmark.ranks import Standings, mean_ranks
@@ -114,9 +114,10 @@ class Ranking:
             tracks=grouped(with_findings, lambda each: each.task.track),
             premises=TRACKS,
             findings=findings_as_html,
+            scope=as_html(scope_of_findings(with_findings)),
             figures=[self.figure, *self.curves.values()],
             tables=self.tables.values(),
-            about={each.task.name: each.task.source.get("about", "") for each in self.standings},
+            about={s.task.name: as_html(s.task.source.get("about", "")) for s in self.standings},
         )
         return files | {PAGE: page.encode()}
 

@@ -177,8 +177,15 @@ def test_the_page_of_the_leaderboard_begins_with_the_findings(name, is_baseline,
         "What was found",
         "<b>A &lt;b&gt; &amp; B</b>",
         "<code>teleportation_ahead</code>",
+        f"hold for 1 convex task and the {1 + len(others)} methods below. <code>rank",
     ):
         assert (text in beginning) == has_findings
+
+
+def test_the_page_sets_the_code_in_the_text_of_a_task():
+    task = all_tasks()["language-v2"]
+    page = Ranking([Standings.of(task, baselines(task))]).files()["index.html"].decode()
+    assert "the extra <code>text</code>" in page
 
 
 def test_the_readme_says_what_the_shipped_scores_show():
