@@ -194,8 +194,8 @@ def test_the_readme_says_what_the_shipped_scores_show():
     for task in newest(all_tasks().values()):
         standings = Standings.of(task, baselines(task))
         if task.data == "cifar10":
-            assert len(standings.places) == 5
-            assert "five of them on CIFAR-10" in readme
+            assert len(standings.places) == 6
+            assert "six of them on CIFAR-10" in readme
         subject, dsgd = standings.entry("TELEPORTATION"), standings.entry("D-SGD")
         assert subject.settings["active"] == task.source["run"]["nodes"]
         assert not advantage(task, subject, dsgd).exceeds()
