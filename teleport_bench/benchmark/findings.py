@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from markupsafe import Markup, escape
 
 from teleport_bench.benchmark.entries import Entry
-from teleport_bench.benchmark.ranks import Standings, advantage
+from teleport_bench.benchmark.ranks import Standings, advantage, mean_ranks
 from teleport_bench.benchmark.tables import REFERENCE
 from teleport_bench.benchmark.tasks import ANY_LINK, FIXED_GRAPH
 from teleport_bench.core.errors import counted
@@ -38,10 +38,10 @@ def findings(standings: Standings) -> str:
 def scope_of_findings(standings: Sequence[Standings]) -> str:
     """Return the sentence that says for how many tasks and methods the findings hold."""
     kind = "convex " * all(each.task.is_gap for each in standings)
-    labels = {entry.label for each in standings for entry in each.entries}
+    n_methods = len(mean_ranks(standings))
     return (
         f"These findings hold for {counted(len(standings), f'{kind}task')} and the "
-        f"{counted(len(labels), 'method')} below. `rank --method NAME` adds any other."
+        f"{counted(n_methods, 'method')} below. `rank --method NAME` adds any other."
     )
 
 
@@ -49,11 +49,6 @@ def as_html(text: str) -> Markup:
     """Escape a text, and put HTML tags in place of Markdown's bold and code."""
     text = re.sub(r"\*\*(.+?)\*\*", r"<b>\1</b>", str(escape(text)))
     return Markup(re.sub(r"`(.+?)`", r"<code>\1</code>", text))
-
-
-def findings_as_html(standings: Standings) -> Markup:
-    """Return the `findings` for a page of HTML."""
-    return as_html(findings(standings))
 
 
 def _on_winners(standings: Standings, placed: list[Entry]) -> Iterator[str]:

@@ -10,7 +10,7 @@ import pandas as pd
 
 from teleport_bench.benchmark import tables
 from teleport_bench.benchmark.curves import curve_picture
-from teleport_bench.benchmark.findings import TRACKS, as_html, findings_as_html, scope_of_findings
+from teleport_bench.benchmark.findings import TRACKS, as_html, findings, scope_of_findings
 from teleport_bench.benchmark.own_tasks import OwnTask
 from teleport_bench.benchmark.picture import rank_picture
 from teleport_bench.benchmark.ranks import Standings, mean_ranks
@@ -113,11 +113,12 @@ class Ranking:
             title=f"The benchmark: {', '.join(labels)}",
             tracks=grouped(with_findings, lambda each: each.task.track),
             premises=TRACKS,
-            findings=findings_as_html,
-            scope=as_html(scope_of_findings(with_findings)),
+            findings=findings,
+            scope=scope_of_findings(with_findings) if with_findings else "",
+            as_html=as_html,
             figures=[self.figure, *self.curves.values()],
             tables=self.tables.values(),
-            about={s.task.name: as_html(s.task.source.get("about", "")) for s in self.standings},
+            about={each.task.name: each.task.source.get("about", "") for each in self.standings},
         )
         return files | {PAGE: page.encode()}
 
