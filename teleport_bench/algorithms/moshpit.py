@@ -47,10 +47,12 @@ class Moshpit(Algorithm):
     communication = "groups"  # counted as an all-reduce in each group, not as messages in pairs
     search_space = Widened(
         {
-            # the authors average in groups of 32
+            # The authors average in groups of 32. On so many nodes, that is all-reduce SGD.
             "group_size": Added(
-                Range(2, 32, log=True, integer=True), earlier=Range(2, 16, log=True, integer=True)
-            )
+                Range(2, 32, log=True, integer=True, off=32),
+                earlier=Range(2, 16, log=True, integer=True),
+            ),
+            "ending": Added(["average", "none"]),  # in one group, the models are already equal
         }
     )
     counts_of_nodes = ("group_size",)

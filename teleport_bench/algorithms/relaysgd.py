@@ -13,6 +13,7 @@ from teleport_bench.algorithms.base import Algorithm, Round, State
 from teleport_bench.algorithms.two_trees import FirstHalf, join_halves, second_half_first
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS, TOPOLOGIES, Choice
+from teleport_bench.core.spaces import Added, Widened
 from teleport_bench.core.strict_model import ADDED
 from teleport_bench.topologies import (
     AnyTopology,
@@ -64,7 +65,13 @@ class RelaySGD(Algorithm):
     needs_doubly_stochastic = True  # every node must count equally in the mean
     supports_outages = False  # the state has the messages in transit
     supports_message_faults = False  # a lost message would drop a whole subtree from the sum
-    search_space = {"trees": [2], "topology": ["double_binary_trees"]}  # as in the paper
+    search_space = Widened(
+        {
+            "trees": [2],
+            # The trees are the paper's. The chain of a ring is stable at larger steps.
+            "topology": Added(["double_binary_trees", "ring"], earlier=["double_binary_trees"]),
+        }
+    )
     lr_scale = 4.0  # the mean model moves by 1 / (1 + D) of a step
 
     trees = 1

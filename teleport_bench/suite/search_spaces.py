@@ -238,7 +238,7 @@ def _starts_of_climb(
     choice: Choice, algorithm: Algorithm, space: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return `simpler` and `usual` of a method's `tune`, as its algorithm implies them."""
-    is_central = algorithm.communication in ("all_reduce", "server")
+    is_central = algorithm.communication in ("all_reduce", "groups", "server")
     options = ALGORITHMS.entry_of(choice).options.model_fields
     defaults = {f"algorithm.{name}": option.default for name, option in options.items()}
     usual = {k: v for k, v in defaults.items() if k in space and type(v) in (int, float, str, bool)}

@@ -18,7 +18,7 @@ from teleport_bench.benchmark import contests
 from teleport_bench.benchmark.tasks import Task, choose_tasks
 from teleport_bench.core.spaces import contains
 from teleport_bench.report.folders import open_report
-from teleport_bench.suite.keys import Tune
+from teleport_bench.suite.keys import Tune, set_nested
 from teleport_bench.suite.tuning import TuningGrid
 
 pytestmark = pytest.mark.usefixtures("undrawn", "restored")
@@ -180,6 +180,22 @@ def test_a_climb_starts_with_options_off_and_as_usual(method, off, usual):
         )
         start = {key.removeprefix("algorithm."): value for key, value in start.items()}
         assert {key: start[key] for key in expected} == expected
+
+
+@pytest.mark.parametrize("method", ["slowmo", "diloco", "moshpit"])
+def test_the_plain_start_of_a_method_with_all_reduces_is_all_reduce_sgd(method):
+    simpler = {"lr": 0.02, "momentum": 0.9, "accumulate": 2, "ending": "none"}
+    run = suite_of(method, run={"ending": "average"}).planned()[0]
+    assert run.origin.tune.simpler == "allreduce"
+    start = start_from(run.tuning_grid, simpler, run.origin.tune.usual, switched_off=True)
+    written = [{"algorithm": {"name": name}} for name in ("allreduce", method)]
+    for each, settings in zip(written, (simpler, start), strict=True):
+        for key, value in settings.items():
+            set_nested(each, key.split("."), value)
+    source = {key: SOURCE[key] for key in ("title", "network", "run")} | {"method": written}
+    specs = [each.spec for each in tb.Suite.from_source("plain", source).planned()]
+    expected, found = (record.final("objective_gap") for record in tb.run_fleet(specs))
+    assert found == pytest.approx(expected, rel=1e-3)
 
 
 def test_a_plugin_only_needs_its_defaults_and_the_off_of_its_range():
