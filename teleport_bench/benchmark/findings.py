@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from markupsafe import Markup, escape
 
 from teleport_bench.benchmark.entries import Entry
-from teleport_bench.benchmark.ranks import Standings, advantage, mean_ranks
+from teleport_bench.benchmark.ranks import Standings, advantage
 from teleport_bench.benchmark.tables import REFERENCE
 from teleport_bench.benchmark.tasks import ANY_LINK, FIXED_GRAPH
 from teleport_bench.core.errors import counted
@@ -38,10 +38,12 @@ def findings(standings: Standings) -> str:
 def scope_of_findings(standings: Sequence[Standings]) -> str:
     """Return the sentence that says for how many tasks and methods the findings hold."""
     kind = "convex " * all(each.task.is_gap for each in standings)
-    n_methods = len(mean_ranks(standings))
+    sizes = sorted({len(each.entries) for each in standings})
+    fewest = f"{sizes[0]} to " if len(sizes) > 1 else ""
     return (
-        f"These findings hold for {counted(len(standings), f'{kind}task')} and the "
-        f"{counted(n_methods, 'method')} below. `rank --method NAME` adds any other."
+        f"These findings hold for {counted(len(standings), f'{kind}task')}, and for the "
+        f"{fewest}{counted(sizes[-1], 'method')} that a task lists below. "
+        "`rank --method NAME` adds any other."
     )
 
 

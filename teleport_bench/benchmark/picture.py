@@ -12,7 +12,7 @@ from matplotlib import colormaps
 from matplotlib.axes import Axes
 from matplotlib.patches import Rectangle
 
-from teleport_bench.benchmark.ranks import Standings, mean_ranks
+from teleport_bench.benchmark.ranks import Standings, mean_ranks, note_on_mean_ranks
 from teleport_bench.report.drawing import PLAIN, Drawing, canvas, render
 from teleport_bench.suite.styles import StyleSpec
 
@@ -58,17 +58,17 @@ def rank_picture(
             ties = "The tables say which ranks the seeds allow. A reference has none."
         caption = (
             "The rank and the mean score of each method on each task, at equal time; darker is "
-            f"better. {ties} In brackets: the mean rank, over the tasks that rank most methods."
+            f"better. {ties} An empty cell was not run. In brackets: the mean rank."
+            f"{note_on_mean_ranks(standings)}"
         )
         return Drawing(name, caption, render(figure, None, look))
 
 
 def _draw_cell(ax: Axes, x: int, y: int, standings: Standings, label: str) -> None:
     """Draw the rank and the score of a method on a task."""
-    write = functools.partial(ax.text, y=y + 0.55, size="small", ha="right", va="center")
     if (entry := standings.entry(label)) is None:
-        write(x + 0.93, s="not run", color="#888888")
         return
+    write = functools.partial(ax.text, y=y + 0.55, size="small", ha="right", va="center")
     rank = standings.ranks.get(label)
     share = (rank - 1) / max(1, len(standings.ranks) - 1) if rank else 1
     colour = colormaps["Blues"](0.92 * (1 - share) ** 1.5) if rank else "#e5e5e5"

@@ -58,17 +58,39 @@ def advantage(task: Task, a: Entry, b: Entry) -> Comparison:
 def mean_ranks(standings: Sequence[Standings]) -> dict[str, float]:
     """Return each method's mean rank over the tasks that it has run, by label, the best first.
 
-    A task with less than three quarters of the methods of another does not count, since its ranks
-    are smaller. Methods that have run less than half of the tasks come after the others.
+    Methods that have run less than half of the tasks come after the others.
     """
-    most = max(len(each.entries) for each in standings)
-    counted = [each for each in standings if 4 * len(each.entries) >= 3 * most]
+    most = max(len(each.ranks) for each in standings)
+    counted = [ranks for each in standings if (ranks := _ranks_among(most, each))]
     labels = {entry.label for each in standings for entry in each.entries}
     means = {}
     is_rare = {}
     for label in labels:
-        ranks = [each.ranks[label] for each in counted if label in each.ranks]
-        means[label] = statistics.fmean(ranks) if ranks else math.inf
-        is_rare[label] = 2 * len(ranks) < len(counted)
+        own = [ranks[label] for ranks in counted if label in ranks]
+        means[label] = statistics.fmean(own) if own else math.inf
+        is_rare[label] = 2 * len(own) < len(counted)
     order = sorted(labels, key=lambda label: (is_rare[label], means[label], label))
     return {label: means[label] for label in order}
+
+
+def _ranks_among(most: int, standings: Standings) -> Mapping[str, float]:
+    """Return the ranks that a task's methods can expect among `most` methods; none if unknown.
+
+    The r-th of n methods that are drawn at random has the expected rank r (most + 1) / (n + 1). A
+    small task of version 1 is no such sample, since it has the methods that are best on the others.
+    """
+    n = len(standings.ranks)
+    if standings.task.shares_ranks:
+        return standings.ranks if 4 * n >= 3 * most else {}
+    return {label: rank * (most + 1) / (n + 1) for label, rank in standings.ranks.items()}
+
+
+def note_on_mean_ranks(standings: Sequence[Standings]) -> str:
+    """Explain `mean_ranks` for tasks of different sizes, after a space; "" if they have one."""
+    sizes = {len(each.ranks) for each in standings}
+    if len(sizes) == 1:
+        return ""
+    rule = f"For the mean rank, the ranks of each task are scaled to {max(sizes)} methods."
+    if all(each.task.shares_ranks for each in standings):
+        rule = "The mean rank is over the tasks that rank most methods."
+    return f" {rule} Methods that have run less than half of the tasks follow the others."

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from teleport_bench.analysis.outdated import how_made
 from teleport_bench.benchmark.entries import Entry
-from teleport_bench.benchmark.ranks import Standings, advantage, mean_ranks
+from teleport_bench.benchmark.ranks import Standings, advantage, mean_ranks, note_on_mean_ranks
 from teleport_bench.benchmark.tasks import Task
 from teleport_bench.core.errors import first_few
 from teleport_bench.report.items.claim_tables import format_advantage
@@ -70,7 +70,7 @@ def score_table(standings: Sequence[Standings]) -> Table:
         rows,
         [
             f"Mean ± standard deviation over the seeds. Bold: the methods that {first}. An empty "
-            "cell was not run.",
+            f"cell was not run.{note_on_mean_ranks(standings)}",
             *warnings_of(standings),
         ],
         bold=frozenset(bold),

@@ -1,10 +1,14 @@
 """Methods share a rank unless a paired test tells them apart."""
 
+import itertools
+import statistics
+
 import numpy as np
 import pytest
 from scipy import stats
 
 from teleport_bench.benchmark.entries import Entry
+from teleport_bench.benchmark.ranking import Ranking
 from teleport_bench.benchmark.ranks import Standings, mean_ranks
 from teleport_bench.benchmark.tables import warnings_of
 from teleport_bench.benchmark.tasks import all_tasks
@@ -54,6 +58,30 @@ def test_a_task_with_a_selection_of_methods_does_not_count_for_the_mean_rank():
 
     means = mean_ranks([standings("abcde"), standings("badc"), standings("eab")])
     assert means == {"a": 1.5, "b": 1.5, "c": 3.5, "d": 3.5, "e": 5}
+
+
+def test_a_sample_of_the_methods_gives_their_mean_rank_on_average():
+    task = all_tasks()["quadratic-v2"]
+    entries = [entry(name, [i + 1.0, i + 1.0]) for i, name in enumerate("abcdefg")]
+    whole = Standings.of(task, entries)
+    for position in range(3):
+        found = []
+        for sample in itertools.combinations(entries, 3):
+            label = sample[position].label
+            means = mean_ranks([whole, Standings.of(task, sample)])
+            found.append(means[label] - whole.ranks[label])
+        assert statistics.fmean(found) == pytest.approx(0)
+
+
+def test_a_last_place_among_few_methods_counts_for_the_mean_rank():
+    def standings(labels):
+        entries = [entry(name, [i + 1.0, i + 1.0]) for i, name in enumerate(labels)]
+        return Standings.of(all_tasks()["quadratic-v2"], entries)
+
+    both = [standings("abcdefg"), standings("bca")]
+    assert [*mean_ranks(both).items()][:3] == [("b", 2), ("a", 3.5), ("c", 3.5)]
+    assert "scaled to 7 methods" in Ranking(both).tables["scores"].notes[0]
+    assert "scaled" not in Ranking(both[:1]).tables["scores"].notes[0]
 
 
 def test_a_baseline_that_a_correction_affects_is_named():

@@ -130,7 +130,7 @@ def test_a_method_that_has_run_few_tasks_does_not_head_the_list():
     task = tasks.Task("tiny-v2", tomllib.loads(TASK))
     usual = [entry("a", 2), entry("b", 3), entry("c", 4)]
     standings = [Standings.of(task, each) for each in (usual, usual, [*usual, entry("rare", 1)])]
-    assert [*mean_ranks(standings).items()][::3] == [("A", 4 / 3), ("RARE", 1)]
+    assert [*mean_ranks(standings).items()][::3] == [("A", 1.5), ("RARE", 1)]
 
 
 @pytest.mark.parametrize("version", [1, 2])
