@@ -57,6 +57,11 @@ CONTAINS = {
     "local_sgd": "dsgd",
     "slowmo": "allreduce",
     "diloco": "allreduce",
+    "moshpit": "allreduce",
+    "accelerated_gossip": "dsgd",
+    "client_sampling": "dsgd",
+    "nids": "exact_diffusion",
+    "streaming_diloco": "diloco",
 }
 """The methods that have another one in their space, at the same cost."""
 
@@ -114,8 +119,18 @@ def test_no_baseline_computes_more_gradients_than_its_nodes_have_time_for(task):
 @each_new_task
 def test_no_method_is_behind_one_that_it_contains(task):
     by_key = {entry.key: entry for entry in baselines(task)}
-    for method in CONTAINS.keys() & by_key.keys():
+    if task.source["run"]["nodes"] > 32:
+        by_key.pop("moshpit", None)  # its largest group no longer has all nodes
+    for method in (each for each in CONTAINS if {each, CONTAINS[each]} <= by_key.keys()):
         assert not advantage(task, by_key[CONTAINS[method]], by_key[method]).exceeds(), method
+
+
+def test_the_task_logistic_lists_every_method_that_repeats_no_other():
+    listed = {entry.method for entry in baselines(all_tasks()["logistic-v2"])}
+    built_in = {
+        each.name for each in tb.ALGORITHMS if each.component.__module__.startswith(tb.__name__)
+    }
+    assert built_in - listed == {"sgp", "dadam", "teleportation_walk"}
 
 
 @each_new_task
@@ -177,7 +192,7 @@ def test_the_page_of_the_leaderboard_begins_with_the_findings(name, is_baseline,
         "What was found",
         "<b>A &lt;b&gt; &amp; B</b>",
         "<code>teleportation_ahead</code>",
-        f"hold for 1 convex task and the {1 + len(others)} methods below. <code>rank",
+        f"1 convex task, and for the {1 + len(others)} methods that a task lists below. <code>rank",
     ):
         assert (text in beginning) == has_findings
 
@@ -190,23 +205,26 @@ def test_the_page_sets_the_code_in_the_text_of_a_task():
 
 def test_the_readme_says_what_the_shipped_scores_show():
     readme = " ".join((RESULTS.parents[1] / "README.md").read_text("utf-8").split())
-    could_be_first, n_behind = Counter(), 0
+    could_be_first, n_behind, n_large = Counter(), 0, 0
     for task in newest(all_tasks().values()):
         standings = Standings.of(task, baselines(task))
         if task.data == "cifar10":
-            assert len(standings.places) == 6
-            assert "six of them on CIFAR-10" in readme
+            assert len(standings.places) == 7
+            assert "seven on CIFAR-10" in readme
+        n_large += task.is_gap and len(standings.places) > 30
         subject, dsgd = standings.entry("TELEPORTATION"), standings.entry("D-SGD")
         assert subject.settings["active"] == task.source["run"]["nodes"]
         assert not advantage(task, subject, dsgd).exceeds()
         n_behind += bool(advantage(task, dsgd, subject).exceeds())
         could_be_first.update(key for key, place in standings.places.items() if place.best == 1)
-    for label in ("Momentum Tracking", "D-SGD, compressed", "DiLoCo"):
+    for label in ("Momentum Tracking", "DiLoCo"):
         assert could_be_first.pop(label) == 4
     assert max(could_be_first.values()) == 3
     assert (
-        "Momentum Tracking, compressed D-SGD and DiLoCo could each be first on four tasks, "
+        "Momentum Tracking and DiLoCo could each be first on four tasks, "
         "and no other on more than three"
     ) in readme
+    assert n_large == 3
+    assert "over thirty methods on three convex tasks" in readme
     assert n_behind == 5
     assert "active, is significantly behind D-SGD on five tasks, and is ahead of it on no" in readme
