@@ -104,7 +104,9 @@ def test_each_listed_method_has_five_scores_and_the_best_ones_differ(task):
     # its rounds were planned by an earlier clock
     outdated = {"teleportation_ahead"} if task.version == 1 else set()
     assert {entry.method for entry in entries if entry.outdated} == outdated & listed
-    best, *others = Standings.of(task, entries).entries[:10]
+    # A task whose ten best methods cannot be told apart must warn of its places.
+    n_compared = None if "Do not rely on its places" in task.source["about"] else 10
+    best, *others = Standings.of(task, entries).entries[:n_compared]
     assert any(advantage(task, best, other).exceeds() for other in others)
 
 
