@@ -205,6 +205,10 @@ def _with_space(
     declared = _declared_space(choice, algorithm, wide=wide, with_off=climbs)
     if on_links:
         declared = _for_links(declared, choice)
+    if given.get("ending") != "average" and "ending" not in (
+        as_declared(algorithm).search_space or {}
+    ):
+        declared.pop("ending", None)  # a wide space may decline the final average, but not add it
     space = {key: shared[key] for key in shared if _has_setting(choice, algorithm, key, given)}
     if is_buffered(algorithm) and not wide:
         space = {key: space[key] for key in space if key not in ("momentum", "nesterov")}

@@ -198,6 +198,13 @@ def test_the_plain_start_of_a_method_with_all_reduces_is_all_reduce_sgd(method):
     assert found == pytest.approx(expected, rel=1e-3)
 
 
+def test_moshpit_gets_no_final_average_that_the_other_methods_lack():
+    for run in ({}, {"ending": "none"}):
+        assert "ending" not in suite_of("moshpit", run=run).source["method"][0]["tune"]
+    (method,) = suite_of("moshpit", run={"ending": "average"}).source["method"]
+    assert method["tune"]["ending"] == ["average", "none"]
+
+
 def test_a_plugin_only_needs_its_defaults_and_the_off_of_its_range():
     class Damped(tb.ALGORITHMS["dsgd"].component):
         search_space = {"gamma": tb.Range(0.1, 1, off=1), "kind": ["a", "b"]}
