@@ -164,6 +164,18 @@ def has_units(settings: Mapping[str, Any]) -> bool:
     return any((match := QUANTITY.fullmatch(text)) and match[2] for text in texts)
 
 
+def seconds_in_schedule(schedule: Any) -> dict[str, Any]:
+    """Return the options of a schedule that are times, which only a network turns into rounds."""
+
+    def has_time(value: Any) -> bool:
+        return any(length and length.unit == "time" for length in map(read_length, _entries(value)))
+
+    if not isinstance(schedule, Mapping) or not any(map(has_time, schedule.values())):
+        return {}
+    lengths = {key: schedule[key] for _, key, _ in lengths_of({"schedule": schedule})}
+    return {key: value for key, value in lengths.items() if has_time(value)}
+
+
 def shortened(settings: Mapping[str, Any], share: float) -> dict[str, Any]:
     """Return the settings of a run, not yet validated, with a share of its length and schedule."""
 

@@ -147,8 +147,8 @@ class Planner:
         if network is None:
             raise UserError(
                 "a budget of time needs machines: add a [network] to the suite, or in Python use "
-                "tb.with_budget(spec, network, budget), which also takes other settings in "
-                "seconds, as in schedule=.. or eval_every=.."
+                "tb.with_budget(spec, network, budget), which converts the spec's schedule and "
+                "takes other settings in seconds, as in eval_every=.."
             )
         return network
 

@@ -55,7 +55,7 @@ from teleport_bench.spec.checks import CHECKS, check_declared_values
 from teleport_bench.spec.components import build_algorithm as build_algorithm  # also found here
 from teleport_bench.spec.components import build_problem as build_problem
 from teleport_bench.spec.components import graphs_of, problem_of, relays_of, schedule_of
-from teleport_bench.spec.lengths import Converter, has_units
+from teleport_bench.spec.lengths import Converter, has_units, seconds_in_schedule
 from teleport_bench.spec.schedules import Factor, constant_factor
 from teleport_bench.spec.settings import (
     CHOSEN_FROM,
@@ -80,7 +80,8 @@ class RunSpec(Settings, OfRunSpec):
 
     `algorithm`, `problem`, `topology`, `schedule`, `optimizer` and `mixing` each choose a
     component: either by its name, or by a dict with the name and options. `teleport-bench list
-    WORD` searches the components.
+    WORD` searches the components. A schedule may have lengths in seconds, such as a warm-up of
+    "2 s". Such a spec only runs after `tb.with_budget` has turned them into rounds.
 
     Raises:
         UserError: If a setting is invalid. The message names each wrong key and the expected value.
@@ -110,7 +111,12 @@ class RunSpec(Settings, OfRunSpec):
     if not TYPE_CHECKING:  # for type checkers, the fields are the arguments
 
         def __init__(self, /, **settings: Any) -> None:
+            if times := seconds_in_schedule(schedule := settings.get("schedule")):
+                stand_ins = {key: 1 if isinstance(v, str) else [1] for key, v in times.items()}
+                settings["schedule"] = {**schedule, **stand_ins}
             super().__init__(**settings)
+            if times:  # they stay as they are written, until `with_budget` converts them
+                object.__setattr__(self, "schedule", Choice(self.schedule | python_values(times)))
             warn_of_surprises(self, settings.get("topology"))
 
         # Tells pydantic to skip this `__init__` when it validates a dict, so that runs from suites
@@ -295,6 +301,8 @@ class RunSpec(Settings, OfRunSpec):
             >>> spec.resolve().algorithm.label
             'D-SGD'
         """
+        if seconds_in_schedule(self.schedule):
+            self.validated()  # says that seconds need machines
         algorithm = build_algorithm(self.algorithm)
         if algorithm.compressor and self.precision == "float64":
             algorithm.compressor = copy.copy(algorithm.compressor)  # other runs may share it

@@ -103,6 +103,25 @@ def test_a_budget_that_cannot_be_planned_is_refused(rounds, message):
 
 
 @pytest.mark.parametrize(
+    ("in_seconds", "in_rounds"),
+    [
+        ({"name": "cosine", "warmup": "1 s"}, {"name": "cosine", "warmup": 40}),
+        ({"name": "step", "milestones": (10, "5 s")}, {"name": "step", "milestones": [10, 200]}),
+    ],
+)
+def test_a_schedule_in_seconds_only_runs_with_a_budget(in_seconds, in_rounds):
+    network = tb.Network(latency=0.02, compute=0.005)
+    spec = a_run(algorithm="dsgd", rounds=1, schedule=in_seconds)
+    expected = a_run(algorithm="dsgd", rounds=400, schedule=in_rounds)
+    assert tb.with_budget(spec, network, "10 s") == expected
+    for use in (tb.run, tb.RunSpec.resolve):
+        with pytest.raises(tb.UserError, match="needs machines"):
+            use(spec)
+    with pytest.raises(tb.UserError, match="wormup"):
+        a_run(algorithm="dsgd", rounds=1, schedule=in_seconds | {"wormup": "1 s"})
+
+
+@pytest.mark.parametrize(
     ("change", "message"),
     [
         (
