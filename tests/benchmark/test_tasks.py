@@ -35,9 +35,9 @@ PINNED = {
     "language-v1": ("6dea32e71d84", "a404cd6dd45e"),
     "quadratic-v2": ("4086d2dafc65", "899b79dcc81f"),
     "quadratic_256-v2": ("e54ffa94c5a3", "a79447ae20f0"),
-    "quadratic_torus-v2": ("e296f0ea7c7b", "9a94840fbd21"),
+    "quadratic_torus-v2": ("a5069044bbae", "ed4c2cea9e68"),
     "logistic-v2": ("54496e6ad69a", "c245073528e8"),
-    "logistic_ring-v2": ("a3b2f4b0331e", "0e17628a0339"),
+    "logistic_ring-v2": ("70140f322267", "f6fc369dc348"),
     "cifar10-v2": ("243b5fbafe6d", "e26c333b4393"),
     "fashion_irregular-v2": ("44613615549f", "0a5a00280a08"),
     "fashion_slow_links-v2": ("964b0ce500d8", "5189db1e78c3"),
@@ -141,7 +141,7 @@ def test_servers_are_references_and_every_entry_has_a_curve(task):
     assert standings.describe("SGD on a server") == "reference"
     assert "TELEPORTATION" in standings.places
     assert "D-SGD, compressed" in standings.places
-    assert all(len(entry.curve) >= 3 for entry in standings.entries)
+    assert all(3 <= len(entry.curve) <= 80 for entry in standings.entries)
     assert len(standings.entry("D-SGD").curve) >= 15
 
 
@@ -226,7 +226,7 @@ def test_the_readme_says_what_the_shipped_scores_show():
         "Momentum Tracking and DiLoCo could each be first on four tasks, "
         "and no other on more than three"
     ) in readme
-    assert n_large == 3
-    assert "over thirty methods on three convex tasks" in readme
+    assert n_large == 4
+    assert "over thirty methods on four convex tasks" in readme
     assert n_behind == 5
     assert "active, is significantly behind D-SGD on five tasks, and is ahead of it on no" in readme
