@@ -211,8 +211,8 @@ def test_the_readme_says_what_the_shipped_scores_show():
     for task in newest(all_tasks().values()):
         standings = Standings.of(task, baselines(task))
         if task.data == "cifar10":
-            assert len(standings.places) == 7
-            assert "seven on CIFAR-10" in readme
+            assert len(standings.places) == 8
+            assert "eight on CIFAR-10" in readme
         n_large += task.is_gap and len(standings.places) > 30
         subject, dsgd = standings.entry("TELEPORTATION"), standings.entry("D-SGD")
         assert subject.settings["active"] == task.source["run"]["nodes"]
