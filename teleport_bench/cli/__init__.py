@@ -201,6 +201,7 @@ def _main(arguments: Sequence[str] | None) -> int:
     """Parse the arguments, call the command's handler, and turn errors into exit codes."""
     options = build_parser().parse_args(arguments)
     options.arguments = list(sys.argv[1:] if arguments is None else arguments)
+    options.is_program = arguments is None
     try:
         if plugins := getattr(options, "plugins", ()):
             from teleport_bench.core.registry import load_plugin

@@ -379,7 +379,15 @@ COMMANDS = {
                 },
             ),
             *_named("--dry-run", "--device", "--compile", "--data", "--rerun"),
-            *_named("--executor", "--slurm-option", "--shard", "--deterministic"),
+            (
+                "--executor",
+                {
+                    "metavar": "NAME",
+                    "help": "where to execute the runs, as for `run`. By default the tasks that "
+                    "need no download run side by side, one on each core, and the others here",
+                },
+            ),
+            *_named("--slurm-option", "--shard", "--deterministic"),
             *OUTPUT_OPTIONS,
         ],
     ),
@@ -519,7 +527,12 @@ def build_parser() -> argparse.ArgumentParser:
         device="cpu", executor="local", deterministic=False, keep=None, share_frozen=False
     )
     subparsers.choices["rank"].set_defaults(
-        scale="full", watch=False, keep=None, share_frozen=False, tuning_only=False
+        scale="full",
+        watch=False,
+        keep=None,
+        share_frozen=False,
+        tuning_only=False,
+        is_program=False,
     )
     return parser
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from teleport_bench.benchmark.contests import (
@@ -24,8 +25,10 @@ from teleport_bench.benchmark.stored_baselines import (
 )
 from teleport_bench.benchmark.tasks import GROUP
 from teleport_bench.cli import OK, WAITING, execute, report, warn
+from teleport_bench.cli.side_by_side import run_side_by_side
 from teleport_bench.core import plugins
 from teleport_bench.core.errors import UserError, counted
+from teleport_bench.core.machine import cores
 from teleport_bench.execution.executors.choice import ExecutorChoice
 from teleport_bench.execution.work_units import Setup
 from teleport_bench.report.folders import PAGE
@@ -44,6 +47,9 @@ def rank(options: argparse.Namespace) -> int:
     Raises:
         UserError: If there is no method, or one cannot be ranked.
     """
+    # A caller in Python may have registered components that other processes would lack.
+    may_spread = options.executor is None and options.is_program
+    options.executor = options.executor or "local"
     setup = execute.checked_setup(options)
     setup.apply()
     tasks = read_tasks(options.tasks)
@@ -52,14 +58,15 @@ def rank(options: argparse.Namespace) -> int:
     contests = plan_contests(methods, tasks, options.out)
     for note in notes_on(contests, tasks):
         warn(note)
-    code = OK
+    spread = _execute_side_by_side(options, setup, contests) if may_spread else {}
+    code = max([OK, *spread.values()])
     results: list[Outcome] = []
-    for number, planned in enumerate(contests, 1):
+    for index, planned in enumerate(contests):
         contest = planned.after_baselines() or (planned if options.dry_run else None)
-        if contest is None:
-            results.append((planned, None))
+        if contest is None or index in spread:
+            results.append((planned, planned.entries() if contest else None))
             continue
-        status, entries = _execute(options, setup, contest, f"{number} of {len(contests)}")
+        status, entries = _execute(options, setup, contest, f"{index + 1} of {len(contests)}")
         code = max(code, status)
         results.append((contest, entries))
     if options.dry_run:
@@ -108,6 +115,31 @@ def _is_elsewhere(options: argparse.Namespace) -> bool:
     return bool(options.shard) or ExecutorChoice.parse(options.executor).name == "slurm"
 
 
+def _execute_side_by_side(
+    options: argparse.Namespace, setup: Setup, contests: Sequence[Contest]
+) -> dict[int, int]:
+    """Give each unfinished contest on a small task a core. Return the exit codes, by index.
+
+    The runs of these tasks are too small for several threads, and their planning takes as long as
+    they do. Nothing is executed unless that keeps several cores busy.
+    """
+    if options.dry_run or options.shard or setup.device != "cpu" or cores() == 1:
+        return {}
+    indices = {
+        f"{contest.method} on {contest.task.name}": index
+        for index, contest in enumerate(contests)
+        if not (isinstance(contest.task, OwnTask) or contest.task.needs_download)
+        if options.rerun or not are_up_to_date(contest.entries())
+    }
+    if len(indices) < 2:
+        return {}
+    flag = "--rerun" if options.rerun else "--update"
+    commands = {label: [*_words(options, contests[i]), flag] for label, i in indices.items()}
+    with execute.stoppable():
+        codes = run_side_by_side(commands)
+    return {indices[label]: code for label, code in codes.items()}
+
+
 def _execute(
     options: argparse.Namespace, setup: Setup, contest: Contest, position: str
 ) -> tuple[int, list[Entry] | None]:
@@ -150,7 +182,13 @@ def chosen_methods(
 
 
 def _as_run(options: argparse.Namespace, contest: Contest, *, update: bool) -> argparse.Namespace:
-    """Return the options of the command `run` that executes a contest, as Slurm's jobs do."""
+    """Return the options of the command `run` that executes a contest."""
+    changes = {"suite": contest.task.suite, "out": contest.out, "update": update}
+    return argparse.Namespace(**(vars(options) | changes | {"arguments": _words(options, contest)}))
+
+
+def _words(options: argparse.Namespace, contest: Contest) -> list[str]:
+    """Return the command with which another process, such as a job of Slurm, runs a contest."""
     words = ["run", contest.task.suite]
     for override in contest.suite.overrides:
         words += ["--set", override]
@@ -160,5 +198,4 @@ def _as_run(options: argparse.Namespace, contest: Contest, *, update: bool) -> a
     words += ["--deterministic"] if options.deterministic else []
     for path in options.plugins:
         words += ["--plugin", path]
-    changes = {"suite": contest.task.suite, "out": contest.out, "arguments": words}
-    return argparse.Namespace(**(vars(options) | changes | {"update": update}))
+    return words

@@ -1,17 +1,26 @@
 """`rank` tunes and runs a user's method as the baselines were, and gives nothing for free."""
 
+import os
 import re
+import subprocess
+import sys
+import time
 from pathlib import Path
 
 import numpy as np
+import psutil
 import pytest
 import torch
 
 import teleport_bench as tb
 from teleport_bench.benchmark.contests import notes_on, plan_contests
+from teleport_bench.benchmark.entries import baselines
 from teleport_bench.benchmark.tasks import choose_tasks
+from teleport_bench.cli.side_by_side import run_side_by_side
 from teleport_bench.core import plugins
 from teleport_bench.execution.executors.slurm import JobChain
+
+SMALL_TASKS = ["quadratic-v1", "logistic-v1"]
 
 COPY = """
 import teleport_bench as tb
@@ -89,6 +98,56 @@ def test_shards_and_processes_reach_the_same_ranking(bench):
     assert (codes[0], codes[-1]) == (3, 0)
     whole, sharded = (Path(out, "tables/places.md").read_text() for out in ("whole", "ranking"))
     assert whole == sharded
+
+
+def rank_as_program():
+    """Start `rank` on two small tasks, in a program that believes it has two cores."""
+    code = (
+        "import teleport_bench.core.machine as machine; machine.cores = lambda: 2\n"
+        "from teleport_bench.cli import main; raise SystemExit(main())"
+    )
+    command = [sys.executable, "-c", code, "rank", "--plugin", "mine.py", "--device", "cpu"]
+    return subprocess.Popen(
+        [*command, *SMALL_TASKS],
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+        encoding="utf-8",
+    )
+
+
+@pytest.mark.extended
+def test_tasks_side_by_side_stop_together_and_reach_the_shipped_settings():
+    Path("mine.py").write_text(COPY)
+    with rank_as_program() as stopped:
+        next(line for line in stopped.stderr if line.startswith("2 of 2"))
+        while len(children := psutil.Process(stopped.pid).children()) < 2:
+            assert stopped.poll() is None
+            time.sleep(0.1)
+        stopped.terminate()
+        stopped.communicate()
+    if os.name == "posix":  # Windows kills a process without a signal that it could handle
+        assert stopped.returncode == 130
+        assert not any(child.is_running() for child in children)
+    psutil.wait_procs(children)
+
+    resumed = rank_as_program()
+    messages = resumed.communicate()[1]
+    assert resumed.returncode == 0, messages
+    assert re.search(r"^copy on logistic-v1: \d+ runs, \d+ of them new$", messages, re.M)
+    tb.load_plugin("mine.py")
+    for contest in plan_contests(["copy"], choose_tasks(SMALL_TASKS), Path("ranking")):
+        (entry,) = contest.entries()
+        assert entry.is_up_to_date
+        shipped = {each.key: each.settings for each in baselines(contest.task)}
+        assert entry.settings == shipped["dsgd"]
+
+
+def test_commands_side_by_side_pass_on_their_errors_and_exit_codes(capsys):
+    codes = run_side_by_side({"good": ["--help"], "bad": ["--no-such"], "last": ["--version"]})
+    assert codes == {"good": 0, "bad": 2, "last": 0}
+    out, err = capsys.readouterr()
+    assert not out
+    assert re.search("^bad: .*--no-such", err, re.M)
 
 
 def test_slurm_s_jobs_run_the_task_with_only_that_method(bench):
