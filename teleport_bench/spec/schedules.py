@@ -107,12 +107,11 @@ def step(
 
 
 @SCHEDULES.register("trapezoid")
-def trapezoid(
-    rounds: int, *, decay: Annotated[float, Field(gt=0, le=1)] = 0.2, warmup: Warmup = 0
-) -> Factor:
+def trapezoid(rounds: int, *, decay: Fraction = 0.2, warmup: Warmup = 0) -> Factor:
     """A constant step size that falls linearly to zero at the end, after an optional warm-up.
 
-    It is also known as warmup-stable-decay. With decay = 1 it is a linear schedule.
+    It is also known as warmup-stable-decay. With decay = 1 it is a linear schedule, and with
+    decay = 0 a constant one.
 
     Args:
         rounds: The number of rounds of the run.
@@ -122,5 +121,7 @@ def trapezoid(
     Returns:
         The factor on the step size, as a function of the round.
     """
+    if decay == 0:
+        return constant(rounds, warmup=warmup)
     span = max(1, rounds - warmup)
     return _with_warmup(lambda t: min(1.0, max(0, warmup + span - t) / (decay * span)), warmup)

@@ -90,3 +90,8 @@ def test_a_trapezoid_is_torchs_linear_decay_after_a_constant_step_size():
         linear.step()
     factor = schedule("trapezoid", 43, decay=0.25, warmup=3)
     assert [*map(factor, range(43))] == pytest.approx([0.25, 0.5, 0.75, *[1.0] * 30, *falling])
+
+
+def test_a_trapezoid_without_a_decay_is_constant_after_its_warmup():
+    factor = schedule("trapezoid", 8, decay=0, warmup=3)
+    assert [*map(factor, range(8))] == [0.25, 0.5, 0.75, *[1.0] * 5]
