@@ -740,6 +740,12 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
     lr_scale: ClassVar[float] = 1.0
     """The factor on the step sizes of such a search, if the method needs others than SGD does."""
 
+    tb_simpler: ClassVar[str | None] = None
+    """The method from whose tuned settings a climb starts: "dsgd", "allreduce" or "diloco".
+
+    With None, `communication` chooses one of the first two.
+    """
+
     def message(self, n_params: int) -> int:
         """Return the number of bytes that a node sends to one neighbour in a round.
 

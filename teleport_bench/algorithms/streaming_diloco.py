@@ -63,12 +63,14 @@ class StreamingDiLoCo(WithErrorFeedback):
     supports_outages = False  # a node cannot go on from its old state: see tb_fetched_on_return
     graph = "complete"  # a mix on this graph is the mean over all nodes
     communication = "all_reduce"  # counted as a ring all-reduce, not as n (n - 1) messages
+    tb_simpler = "diloco"
     search_space = Widened(
         {
             "outer_lr": Range(0.3, 2, log=True, off=1),
             "outer_momentum": Range(0, 0.95, off=0),
             "momentum": Added(earlier=[0.0]),
-            "fragments": Added([1, 2, 4, 8]),
+            "ending": Added(["average", "none"]),  # with one fragment, the models may be equal
+            "fragments": Added(Range(1, 8, log=True, integer=True, off=1)),
             "delay": Added([0, 0.125, 0.25, 0.5, 0.75]),  # shares, which suit any number of steps
             "local_share": Added([0.0, 0.5]),
             "compressor": Added(OUTER_COMPRESSORS),

@@ -8,7 +8,7 @@ from typing import Any, get_args
 
 from teleport_bench.analysis.climb import Race
 from teleport_bench.suite.expand import PlannedRun
-from teleport_bench.suite.keys import Simplest, Tune
+from teleport_bench.suite.keys import Simpler, Simplest, Tune
 from teleport_bench.suite.tuning import Positions, Setting
 
 
@@ -24,13 +24,15 @@ def source_of_start(
 
     Returns:
         A run of the simpler method at the same point of the grid, or else the settings in `start`.
-        If the suite has neither, the other one of D-SGD and all-reduce SGD serves. None for these
-        two themselves, and if there is nothing to start from.
+        If the suite has neither, all-reduce SGD or else D-SGD serves. None for these two
+        themselves, and if there is nothing to start from.
     """
-    if not tune.climbs or run.origin is None or run.spec.algorithm["name"] in get_args(Simplest):
+    own_name = run.spec.algorithm["name"]
+    if not tune.climbs or run.origin is None or own_name in get_args(Simplest):
         return None
     point = run.origin.point
-    for name in (run.origin.tune.simpler or "dsgd", *get_args(Simplest)):
+    names: list[Simpler] = [run.origin.tune.simpler or "dsgd", "allreduce", "dsgd"]
+    for name in (each for each in names if each != own_name):
         for other in others:
             if other.origin and other.spec.algorithm["name"] == name:
                 shared = point.keys() & other.origin.point.keys() - {"seed"}

@@ -45,6 +45,7 @@ def start_from(
         simpler: The tuned settings of the other method.
         usual: The usual values of this method's options.
         switched_off: Whether options take their `off`, and one local step, or their usual values.
+            Those that the other method has tuned too then keep its values.
 
     Returns:
         The closest setting of the space, with all nodes active.
@@ -59,11 +60,14 @@ def start_from(
             wanted[key] = values.off
         elif switched_off and key == LOCAL_STEPS:
             wanted[key] = 1
+    shared = {key: simpler[key] for key in simpler if switched_off and key.startswith("algorithm.")}
+    wanted |= shared
     if not switched_off and any(usual.get(key) for key in OUTER_MOMENTA):
         wanted["momentum"] = 0.0  # the outer momentum takes its place
     drawn = {key: nearest(grid.space[key], wanted.get(key)) for key in grid.others}
     if isinstance(step_sizes := grid.space.get("lr"), Range):
-        drawn["lr"] = nearest(step_sizes, drawn["lr"] / math.sqrt(drawn.get(LOCAL_STEPS, 1)))
+        more_steps = drawn.get(LOCAL_STEPS, 1) / shared.get(LOCAL_STEPS, 1)
+        drawn["lr"] = nearest(step_sizes, drawn["lr"] / math.sqrt(more_steps))
     return grid.from_drawn(drawn)
 
 

@@ -205,17 +205,17 @@ def _search(suite: Suite, tune: Tune, records: Mapping[str, Record]) -> _Search:
         runs_by_cell[run.cell].append(run)
     first_runs = [runs[0] for runs in runs_by_cell.values()]
     sources = {run.cell: source_of_start(run, first_runs, tune) for run in first_runs}
-    waits = {cell: isinstance(source, PlannedRun) for cell, source in sources.items()}
+    waits = {cell: _count_earlier_climbs(cell, sources) for cell in sources}
     n_stages = tune.stages
     if tune.climbs:
-        n_stages = count_races(tune) * 2 - 1 if any(waits.values()) else count_races(tune)
+        n_stages = 1 + (1 + max(waits.values(), default=0)) * (count_races(tune) - 1)
     stages: list[list[PlannedRun]] = [[] for _ in range(n_stages)]
     choices: dict[str, Tuned] = {}
     for cell in sorted(runs_by_cell, key=waits.__getitem__):
         runs = runs_by_cell[cell]
         judge = _Judge(suite, tune, runs[0])
         if tune.climbs:
-            steps = _climb(runs, records, judge, tune, sources[cell], choices)
+            steps = _climb(runs, records, judge, tune, sources[cell], waits[cell], choices)
         else:
             steps = _shrink_box(runs, records, judge, tune)
         try:
@@ -231,6 +231,12 @@ def _search(suite: Suite, tune: Tune, records: Mapping[str, Record]) -> _Search:
     search = _Search(stages, {cell: choices[cell] for cell in runs_by_cell if cell in choices})
     derived["search"] = suite.plan, search
     return search
+
+
+def _count_earlier_climbs(cell: str, sources: Mapping[str, PlannedRun | Setting | None]) -> int:
+    """Return how many climbs must end, one after the other, until that of a cell has its start."""
+    source = sources[cell]
+    return 1 + _count_earlier_climbs(source.cell, sources) if isinstance(source, PlannedRun) else 0
 
 
 def _shrink_box(
@@ -261,13 +267,14 @@ def _climb(
     judge: _Judge,
     tune: Tune,
     source: PlannedRun | Setting | None,
+    n_earlier: int,
     choices: Mapping[str, Tuned],
 ) -> _Stages:
     """Run the races of a configuration's climbs, and choose among their finalists on all seeds."""
     track = Track(first_runs)
     yield first_runs
     if isinstance(source, PlannedRun):
-        for _ in range(count_races(tune) - 1):
+        for _ in range(n_earlier * (count_races(tune) - 1)):
             yield []  # fixed, so that every process forms the same fleets in each stage
         if source.cell not in choices:
             return None

@@ -6,13 +6,13 @@ import json
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, get_args
 
 from teleport_bench.core.errors import UserError, brief, suggest_name
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.core.strict_model import python_values
 from teleport_bench.spec.run import canonical, flatten, id_of
-from teleport_bench.suite.keys import set_nested
+from teleport_bench.suite.keys import Simplest, set_nested
 from teleport_bench.suite.search_spaces import DECLARABLE
 from teleport_bench.suite.settings import check_name
 from teleport_bench.suite.toml import value_of_option
@@ -76,6 +76,12 @@ class Contestant:
     def name(self) -> str:
         """A name that tells it from other variants of the algorithm, and suits files."""
         return check_name(ALGORITHMS[self.algorithm].name + suffix_of(self.fixed))
+
+    @property
+    def starts_from(self) -> set[str]:
+        """The algorithms whose tuned settings its climb is given."""
+        simpler = getattr(ALGORITHMS[self.algorithm].component, "tb_simpler", None)
+        return {*get_args(Simplest), *([simpler] if simpler else [])}
 
     @property
     def override(self) -> str:

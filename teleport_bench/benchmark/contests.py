@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any
 
 from teleport_bench.algorithms.declarations import as_declared
 from teleport_bench.benchmark.contestants import Contestant, assignments
@@ -24,7 +24,6 @@ from teleport_bench.report.drawing import PLAIN
 from teleport_bench.report.results import Results, grouped
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import canonical
-from teleport_bench.suite.keys import Simplest
 from teleport_bench.suite.styles import StyleSpec
 from teleport_bench.suite.suite import Suite
 
@@ -139,7 +138,7 @@ def suite_of(contestant: Contestant, task: Task, known: Sequence[Entry]) -> Suit
     """Load a task for one method, whose climb starts from the same settings as the baselines'."""
     starts: dict[str, dict[str, Any]] = {}
     for entry in known if _climbs(task) else ():
-        if entry.method in get_args(Simplest):
+        if entry.method in contestant.starts_from:
             starts.setdefault(entry.method, entry.settings)
     return task.load(
         [contestant.override, *assignments({"tune": {"start": starts}} if starts else {})]

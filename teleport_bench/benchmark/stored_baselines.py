@@ -17,7 +17,7 @@ from teleport_bench.benchmark.tasks import BASELINES, Task, all_tasks, newest
 from teleport_bench.record.store import SUITE_FILE
 from teleport_bench.report import folders
 from teleport_bench.report.results import Results
-from teleport_bench.suite.keys import Simplest
+from teleport_bench.suite.keys import Simpler, Simplest
 
 
 def stored_entries(folder: Path) -> dict[Task, list[Entry]]:
@@ -66,10 +66,15 @@ def missing_baselines(folder: Path, *, everything: bool = False) -> list[tuple[T
     for task in newest(all_tasks().values()):
         done = {entry.key for entry in stored.get(task, ()) if entry.is_up_to_date}
         listed = map(Contestant.listed, task.source["method"])
-        for contestant in sorted(listed, key=lambda each: each.name not in get_args(Simplest)):
+        for contestant in sorted(listed, key=_place_in_tuning):
             if contestant.name not in done:
                 missing.append((task, contestant))
     return missing
+
+
+def _place_in_tuning(contestant: Contestant) -> tuple[bool, bool]:
+    """Return a key that sorts each method behind those from which its climb starts."""
+    return contestant.name not in get_args(Simplest), contestant.name not in get_args(Simpler)
 
 
 def baseline_contest(
@@ -89,8 +94,10 @@ def baseline_contest(
     starts = []
     if contestant.algorithm not in get_args(Simplest):
         stored = stored_entries(folder).get(task, ())
-        starts = [entry for entry in stored if entry.key in get_args(Simplest)]
-        if needs_starts and len(starts) < len(get_args(Simplest)):
+        listed = {Contestant.listed(method).name for method in task.source["method"]}
+        needed = contestant.starts_from & listed - {contestant.name}
+        starts = [entry for entry in stored if entry.key in needed]
+        if needs_starts and len(starts) < len(needed):
             return None
     out = folder / folders.TRIALS / contestant.name
     return Contest(task, contestant, suite_of(contestant, task, starts), out)

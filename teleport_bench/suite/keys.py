@@ -52,7 +52,10 @@ Candidates = Literal["paper", "powers_of_two"]
 The second is only needed to read results that earlier releases stored."""
 
 Simplest = Literal["dsgd", "allreduce"]
-"""The algorithms from whose tuned settings the climbs of other methods start."""
+"""The algorithms whose climbs start from no other method."""
+
+Simpler = Literal[Simplest, "diloco"]
+"""The algorithms from whose tuned settings the climbs of other methods can start."""
 
 ITEMS = ("table", "figure", "claim", "profile", "timeline", "map")
 """The keys of a suite that describe its report."""
@@ -122,9 +125,9 @@ class TunedValues(StrictModel):
 class MethodTune(TunedValues):
     """What tuning tries for one method, and where a climb starts."""
 
-    simpler: Simplest | None = None
-    """The method from whose tuned settings a climb starts. By default it is "allreduce" for a
-    method with an all-reduce or a server, and "dsgd" for others."""
+    simpler: Simpler | None = None
+    """The method from whose tuned settings a climb starts. By default it is "diloco" for Streaming
+    DiLoCo, "allreduce" for other methods with an all-reduce or a server, and else "dsgd"."""
     usual: Annotated[dict[str, Any], AfterValidator(by_dotted_key)] = {}
     """The usual values of searched options, by dotted key, from which a second climber starts. By
     default they are the defaults of the algorithm."""
@@ -187,9 +190,9 @@ class Tune(TunedValues):
     """Whether `whole_runs` tries every value of a list that is not of numbers, such as all graphs,
     at one run for each. Otherwise it moves along the list as it is written, and stops at a worse
     neighbour."""
-    start: dict[Simplest, dict[str, Any]] = {}
-    """Tuned settings of "dsgd" or "allreduce" from which climbs start, if the suite does not tune
-    these itself, as in `start.dsgd = { lr = 0.1, momentum = 0.9 }`."""
+    start: dict[Simpler, dict[str, Any]] = {}
+    """Tuned settings of "dsgd", "allreduce" or "diloco" from which climbs start, if the suite does
+    not tune these itself, as in `start.dsgd = { lr = 0.1, momentum = 0.9 }`."""
     max_rise: Annotated[float, Field(gt=1)] | None = None
     """If set, trials are also evaluated while they run, and one counts as diverged if its `metric`
     is ever above so many times its first value. On a quadratic, a step size that decays can bring a

@@ -104,6 +104,8 @@ def with_search_spaces(
         )
         for method in methods
     ]
+    if isinstance(starts := options.get("start"), dict):
+        options["start"] = {name: _by_tuned_key(starts[name]) for name in starts}
     if where and all(isinstance(method.get("tune"), dict) for method in searching):
         dropped = [key for key in shared if not any(key in method["tune"] for method in searching)]
         _warn_of_dropped_options(dropped, overrides, where, only_unknown=is_built_in)
@@ -113,6 +115,13 @@ def with_search_spaces(
             for written, method in zip(methods, searching, strict=True):
                 _warn_of_overrides(written, method["tune"], run, where)
     return source | {"tune": options | kept | {"declared": False}, "method": searching}
+
+
+def _by_tuned_key(start: Any) -> Any:
+    """Give the settings of a start the dotted keys of a space, which has components whole."""
+    if not isinstance(start, dict):
+        return start  # its validation reports that
+    return flatten(start, is_leaf=lambda table: "name" in table)
 
 
 def _charges_gradients(source: Mapping[str, Any]) -> bool:
@@ -246,7 +255,8 @@ def _starts_of_climb(
     options = ALGORITHMS.entry_of(choice).options.model_fields
     defaults = {f"algorithm.{name}": option.default for name, option in options.items()}
     usual = {k: v for k, v in defaults.items() if k in space and type(v) in (int, float, str, bool)}
-    return {"simpler": "allreduce" if is_central else "dsgd", "usual": usual}
+    simpler = algorithm.tb_simpler or ("allreduce" if is_central else "dsgd")
+    return {"simpler": simpler, "usual": usual}
 
 
 def _for_links(declared: dict[str, Any], choice: Choice) -> dict[str, Any]:

@@ -182,20 +182,60 @@ def test_a_climb_starts_with_options_off_and_as_usual(method, off, usual):
         assert {key: start[key] for key in expected} == expected
 
 
+def final_gaps(settings_by_method):
+    written = [{"algorithm": {"name": name}} for name in settings_by_method]
+    for each, settings in zip(written, settings_by_method.values(), strict=True):
+        for key, value in settings.items():
+            set_nested(each, key.split("."), value)
+    source = {key: SOURCE[key] for key in ("title", "network", "run")} | {"method": written}
+    specs = [each.spec for each in tb.Suite.from_source("plain", source).planned()]
+    return [record.final("objective_gap") for record in tb.run_fleet(specs)]
+
+
 @pytest.mark.parametrize("method", ["slowmo", "diloco", "moshpit"])
 def test_the_plain_start_of_a_method_with_all_reduces_is_all_reduce_sgd(method):
     simpler = {"lr": 0.02, "momentum": 0.9, "accumulate": 2, "ending": "none"}
     run = suite_of(method, run={"ending": "average"}).planned()[0]
     assert run.origin.tune.simpler == "allreduce"
     start = start_from(run.tuning_grid, simpler, run.origin.tune.usual, switched_off=True)
-    written = [{"algorithm": {"name": name}} for name in ("allreduce", method)]
-    for each, settings in zip(written, (simpler, start), strict=True):
-        for key, value in settings.items():
-            set_nested(each, key.split("."), value)
-    source = {key: SOURCE[key] for key in ("title", "network", "run")} | {"method": written}
-    specs = [each.spec for each in tb.Suite.from_source("plain", source).planned()]
-    expected, found = (record.final("objective_gap") for record in tb.run_fleet(specs))
+    expected, found = final_gaps({"allreduce": simpler, method: start})
     assert found == pytest.approx(expected, rel=1e-3)
+
+
+def test_the_plain_start_of_streaming_diloco_is_the_tuned_diloco():
+    options = {"local_steps": 5, "outer_lr": 1.4, "outer_momentum": 0.5, "compressor": "sign"}
+    simpler = {"lr": 0.02, "momentum": 0.0, "accumulate": 2, "ending": "none"}
+    simpler |= {f"algorithm.{key}": value for key, value in options.items()}
+    run = suite_of("streaming_diloco", run={"ending": "average"}).planned()[0]
+    start = start_from(run.tuning_grid, simpler, run.origin.tune.usual, switched_off=True)
+    expected, found = final_gaps({"diloco": simpler, "streaming_diloco": start})
+    assert found == pytest.approx(expected, rel=1e-3)
+
+
+@pytest.mark.parametrize("others", [("diloco", "allreduce"), ("diloco",), ("dsgd", "allreduce")])
+def test_streaming_diloco_waits_for_the_nearest_method_that_it_contains(others, make_record):
+    suite = suite_of("streaming_diloco", *others, run={"rounds": 10, "ending": "average"})
+
+    def gap(spec):
+        options = {"local_steps": 1, "fragments": 1} | dict(spec.algorithm)
+        return options["fragments"] / options["local_steps"] + abs(math.log(spec.lr / 0.05))
+
+    records = tune_by(suite, gap, make_record)
+    chosen = chosen_by_method(suite, records)
+    source = chosen["diloco" if "diloco" in others else "allreduce"]
+    trials = [
+        run.spec.seed
+        for run in tuning_runs(suite, records)
+        if run.label == "Streaming DiLoCo"
+        and source.items() <= run.tuning_grid.values_at(run.positions).items()
+        and run.spec.algorithm["fragments"] == 1
+    ]
+    assert {*trials} == {100, 101, 102, 103}
+
+
+def test_diloco_cannot_wait_for_itself(make_record):
+    suite = suite_of({"algorithm": "diloco", "tune": {"simpler": "diloco"}}, run={"rounds": 10})
+    assert chosen_by_method(suite, tune_by(suite, lambda spec: spec.lr, make_record))["diloco"]
 
 
 def test_moshpit_gets_no_final_average_that_the_other_methods_lack():

@@ -8,10 +8,15 @@ import pytest
 import teleport_bench as tb
 from teleport_bench.benchmark import tasks
 from teleport_bench.benchmark.contestants import Contestant
-from teleport_bench.benchmark.entries import Entry, entries_of
+from teleport_bench.benchmark.entries import Entry, baselines, entries_of
 from teleport_bench.benchmark.findings import findings
 from teleport_bench.benchmark.ranks import Standings, mean_ranks
-from teleport_bench.benchmark.stored_baselines import baseline_contest, stored_entries
+from teleport_bench.benchmark.stored_baselines import (
+    baseline_contest,
+    missing_baselines,
+    store_entries,
+    stored_entries,
+)
 from teleport_bench.report.folders import open_report
 from teleport_bench.report.results import Results
 from teleport_bench.suite import catalog, suite
@@ -181,3 +186,20 @@ def test_findings_only_claim_what_the_intervals_show():
         "4 nodes, and is not distinguishable from DSGD. Its variant `teleportation_ahead` has "
         "place 1 (1 to 2)."
     )
+
+
+def test_streaming_diloco_waits_for_diloco_and_only_it_starts_from_there(tmp_path):
+    task = tasks.all_tasks()["logistic-v2"]
+    order = [each.name for of, each in missing_baselines(tmp_path) if of is task]
+    assert order[:3] == ["allreduce", "dsgd", "diloco"]
+
+    def starts(method):
+        contest = baseline_contest(tmp_path, task, Contestant.read(method))
+        return contest and contest.suite.spec.tune.start
+
+    shipped = {entry.key: entry for entry in baselines(task)}
+    store_entries(tmp_path, task, [shipped["allreduce"], shipped["dsgd"]])
+    assert starts("streaming_diloco") is None
+    store_entries(tmp_path, task, [shipped["diloco"]])
+    assert starts("streaming_diloco")["diloco"] == shipped["diloco"].settings
+    assert starts("diloco").keys() == starts("slowmo").keys() == {"allreduce", "dsgd"}
