@@ -3,7 +3,7 @@
     python suites/bench/aids.py [TASK ..] [--plugin FILE --methods a,b] [--no-overhead]
 
 Each aid is added to D-SGD and to the task's best baseline. These keep their tuned options and
-graph, and climb once more in the step size, the momentum, the decay and the aid's own values. That
+graph, and climb once more in the step size, the momentum, the schedule and the aid's values. That
 is more tuning than the baselines had, so the row "nothing" shows what it gains alone. The --methods
 of a plugin are tuned as `rank` tunes them. --no-overhead instead tunes some baselines on a network
 whose messages have no overhead, and compares their order.
@@ -35,7 +35,7 @@ from teleport_bench.report.ranks import is_ahead
 
 SCORED_SEEDS = {"seed": list(range(200, 205))}
 
-SEARCHED_AGAIN = ("lr", "momentum", "nesterov", "schedule.decay")
+SEARCHED_AGAIN = ("lr", "momentum", "nesterov", "schedule.warmup", "schedule.decay")
 
 AIDS: dict[str, dict[str, Any]] = {
     "nothing": {},
@@ -43,7 +43,7 @@ AIDS: dict[str, dict[str, Any]] = {
     "AdamW": {"optimizer": "adamw", "tune": {"lr": {"low": 0.001, "high": 4.0, "log": True}}},
     "clipping": {"tune": {"clip": {"low": 0.03, "high": 100.0, "log": True}}},
     "warm-up": {"tune": {"schedule.warmup": [1, 2, 4, 8, 16]}},
-    "late decay": {"tune": {"schedule.decay": [0.01, 0.03, 0.07]}},
+    "late decay": {"tune": {"schedule.decay": [0.0, 0.01, 0.03, 0.07]}},
 }
 """The keys that each aid adds to a `[[method]]`. Muon is AdamW for a model without a matrix."""
 

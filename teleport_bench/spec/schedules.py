@@ -122,6 +122,6 @@ def trapezoid(rounds: int, *, decay: Fraction = 0.2, warmup: Warmup = 0) -> Fact
         The factor on the step size, as a function of the round.
     """
     if decay == 0:
-        return constant(rounds, warmup=warmup)
+        return _with_warmup(constant_factor, warmup)
     span = max(1, rounds - warmup)
     return _with_warmup(lambda t: min(1.0, max(0, warmup + span - t) / (decay * span)), warmup)

@@ -517,11 +517,13 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
     yield from notes_on_methods(suite, variants, networks)
     # The notes depend only on these settings, so one run of each combination is enough.
     representatives = {}
-    for spec in (spec for run in plan.reported for spec in run.variants.values()):
-        settings = spec.rounds, spec.schedule, spec.eval_every, spec.stop, spec.problem
-        representatives[settings, spec.lr == 0] = spec
-    for spec in representatives.values():
-        yield from _notes_on_run(spec)
+    for run in plan.reported:
+        tunes_warmup = "schedule.warmup" in run.tuning_grid.keys
+        for spec in run.variants.values():
+            settings = spec.rounds, spec.schedule, spec.eval_every, spec.stop, spec.problem
+            representatives[settings, spec.lr == 0, tunes_warmup] = spec
+    for (*_, tunes_warmup), spec in representatives.items():
+        yield from _notes_on_run(spec, tunes_warmup=tunes_warmup)
         if suite.equal != "rounds" and spec.stop and not spec.stop.every:
             yield (
                 f'equal = "{suite.equal}" does not stretch the checks of stop: set their interval, '
@@ -575,7 +577,7 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
         )
 
 
-def _notes_on_run(spec: RunSpec) -> Iterator[str]:
+def _notes_on_run(spec: RunSpec, *, tunes_warmup: bool) -> Iterator[str]:
     """Yield notes on a run's settings that are ignored, or only apply after its end."""
     rounds = spec.rounds
     schedule = spec.schedule
@@ -596,7 +598,7 @@ def _notes_on_run(spec: RunSpec) -> Iterator[str]:
     warmup = schedule.get("warmup", 0)
     milestones = schedule.get("milestones", ())
     if SCHEDULES.entry_of(schedule).component.__module__ == "teleport_bench.spec.schedules":
-        if warmup >= rounds:
+        if warmup >= rounds and not tunes_warmup:  # or else the run only stands for a choice
             yield (
                 f"schedule: the warm-up of {warmup} rounds is not over after {rounds} rounds, so "
                 "the step size stays below lr: set more rounds, or a shorter warm-up"

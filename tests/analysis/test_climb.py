@@ -233,6 +233,14 @@ def test_streaming_diloco_waits_for_the_nearest_method_that_it_contains(others, 
     assert {*trials} == {100, 101, 102, 103}
 
 
+def test_only_a_fixed_warmup_that_outlasts_the_run_gets_a_note():
+    run = {"rounds": 10, "schedule": "trapezoid"}
+    searched = suite_of("dsgd", run=run, **{"schedule.warmup": [16, 32]})
+    fixed = suite_of("dsgd", run=run | {"schedule": {"name": "trapezoid", "warmup": 16}})
+    noted = [any("is not over" in note for note in each.notes()) for each in (searched, fixed)]
+    assert noted == [False, True]
+
+
 def test_diloco_cannot_wait_for_itself(make_record):
     suite = suite_of({"algorithm": "diloco", "tune": {"simpler": "diloco"}}, run={"rounds": 10})
     assert chosen_by_method(suite, tune_by(suite, lambda spec: spec.lr, make_record))["diloco"]

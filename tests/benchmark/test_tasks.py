@@ -8,7 +8,10 @@ from pathlib import Path
 import pytest
 
 import teleport_bench as tb
+from teleport_bench.analysis.climb_runs import source_of_start
+from teleport_bench.analysis.neighbours import start_from
 from teleport_bench.benchmark.contestants import Contestant
+from teleport_bench.benchmark.contests import suite_of
 from teleport_bench.benchmark.entries import baselines, baselines_file, load_as_ranked
 from teleport_bench.benchmark.leaderboard import leaderboard_files
 from teleport_bench.benchmark.ranking import Ranking
@@ -36,12 +39,12 @@ PINNED = {
     "quadratic-v2": ("4086d2dafc65", "899b79dcc81f"),
     "quadratic_256-v2": ("e54ffa94c5a3", "a79447ae20f0"),
     "quadratic_torus-v2": ("a5069044bbae", "ed4c2cea9e68"),
-    "logistic-v2": ("54496e6ad69a", "c245073528e8"),
-    "logistic_ring-v2": ("70140f322267", "f6fc369dc348"),
+    "logistic-v2": ("0f79837dc3a4", "31e9ed34a57d"),
+    "logistic_ring-v2": ("6a441f7201ab", "23e750822a30"),
     "cifar10-v2": ("243b5fbafe6d", "e26c333b4393"),
     "fashion_irregular-v2": ("44613615549f", "0a5a00280a08"),
     "fashion_slow_links-v2": ("964b0ce500d8", "5189db1e78c3"),
-    "fashion_slow_machines-v2": ("3b85915067d2", "ba9e8994ef3e"),
+    "fashion_slow_machines-v2": ("02199aef3b44", "8158241281d6"),
     "language-v2": ("09d2b0ae6c0a", "8a6bbd85a07b"),
 }
 """For each task: a hash of what it fixes, and the id of a run of D-SGD, which also covers the
@@ -127,6 +130,18 @@ def test_no_method_is_behind_one_that_it_contains(task):
         assert not advantage(task, by_key[CONTAINS[method]], by_key[method]).exceeds(), method
 
 
+@each_new_task
+def test_a_new_method_starts_from_all_tuned_settings_of_dsgd(task):
+    entries = baselines(task)
+    suite = suite_of(Contestant.read("local_sgd"), task, entries)
+    run = suite.planned()[0]
+    source = source_of_start(run, [run], suite.spec.tune)
+    start = start_from(run.tuning_grid, source, run.origin.tune.usual, switched_off=True)
+    (dsgd,) = (entry for entry in entries if entry.key == "dsgd")
+    assert "schedule.decay" in dsgd.settings
+    assert start == dsgd.settings | {"algorithm.local_steps": 1}
+
+
 def test_the_task_logistic_lists_every_method_that_repeats_no_other():
     listed = {entry.method for entry in baselines(all_tasks()["logistic-v2"])}
     built_in = {
@@ -207,7 +222,7 @@ def test_the_page_sets_the_code_in_the_text_of_a_task():
 
 def test_the_readme_says_what_the_shipped_scores_show():
     readme = " ".join((RESULTS.parents[1] / "README.md").read_text("utf-8").split())
-    could_be_first, n_behind, n_large = Counter(), 0, 0
+    could_be_first, n_behind, n_ahead, n_large = Counter(), 0, 0, 0
     for task in newest(all_tasks().values()):
         standings = Standings.of(task, baselines(task))
         if task.data == "cifar10":
@@ -216,7 +231,11 @@ def test_the_readme_says_what_the_shipped_scores_show():
         n_large += task.is_gap and len(standings.places) > 30
         subject, dsgd = standings.entry("TELEPORTATION"), standings.entry("D-SGD")
         assert subject.settings["active"] == task.source["run"]["nodes"]
-        assert not advantage(task, subject, dsgd).exceeds()
+        if advantage(task, subject, dsgd).exceeds():
+            n_ahead += 1
+            luckier = standings.entry("Local SGD")
+            assert luckier.settings["algorithm.local_steps"] == 1  # so it is D-SGD
+            assert not advantage(task, subject, luckier).exceeds()
         n_behind += bool(advantage(task, dsgd, subject).exceeds())
         could_be_first.update(key for key, place in standings.places.items() if place.best == 1)
     for label in ("Momentum Tracking", "DiLoCo"):
@@ -228,5 +247,5 @@ def test_the_readme_says_what_the_shipped_scores_show():
     ) in readme
     assert n_large == 4
     assert "over thirty methods on four convex tasks" in readme
-    assert n_behind == 5
-    assert "active, is significantly behind D-SGD on five tasks, and is ahead of it on no" in readme
+    assert (n_behind, n_ahead) == (5, 1)
+    assert "significantly behind D-SGD on five tasks, and is ahead of it on one, where" in readme
