@@ -287,6 +287,14 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
 """The keywords for `add_argument` of each option and positional argument, by its name."""
 
 
+class _ChooseExecutor(argparse.Action):
+    """Stores `--executor`, and notes that it was given, even if it is the default."""
+
+    def __call__(self, _: Any, namespace: Any, values: Any, __: Any = None) -> None:  # type: ignore[override]
+        namespace.executor = values
+        namespace.has_executor = True
+
+
 def _named(*names: str) -> list[Option]:
     """Look up options in `ARGUMENTS`."""
     return [(name, ARGUMENTS[name]) for name in names]
@@ -383,6 +391,8 @@ COMMANDS = {
                 "--executor",
                 {
                     "metavar": "NAME",
+                    "default": "local",
+                    "action": _ChooseExecutor,
                     "help": "where to execute the runs, as for `run`. By default the tasks that "
                     "need no download run side by side, one on each core, and the others here",
                 },
@@ -533,6 +543,7 @@ def build_parser() -> argparse.ArgumentParser:
         share_frozen=False,
         tuning_only=False,
         is_program=False,
+        has_executor=False,
     )
     return parser
 

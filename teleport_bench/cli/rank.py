@@ -48,8 +48,7 @@ def rank(options: argparse.Namespace) -> int:
         UserError: If there is no method, or one cannot be ranked.
     """
     # A caller in Python may have registered components that other processes would lack.
-    may_spread = options.executor is None and options.is_program
-    options.executor = options.executor or "local"
+    may_spread = options.is_program and not options.has_executor
     setup = execute.checked_setup(options)
     setup.apply()
     tasks = read_tasks(options.tasks)

@@ -16,6 +16,7 @@ import teleport_bench as tb
 from teleport_bench.benchmark.contests import notes_on, plan_contests
 from teleport_bench.benchmark.entries import baselines
 from teleport_bench.benchmark.tasks import choose_tasks
+from teleport_bench.cli.parser import build_parser
 from teleport_bench.cli.side_by_side import run_side_by_side
 from teleport_bench.core import plugins
 from teleport_bench.execution.executors.slurm import JobChain
@@ -140,6 +141,12 @@ def test_tasks_side_by_side_stop_together_and_reach_the_shipped_settings():
         assert entry.is_up_to_date
         shipped = {each.key: each.settings for each in baselines(contest.task)}
         assert entry.settings == shipped["dsgd"]
+
+
+def test_naming_the_default_executor_is_told_from_naming_none():
+    given, default = (build_parser().parse_args(["rank", *w]) for w in (["--executor=local"], []))
+    assert given.executor == default.executor == "local"
+    assert (given.has_executor, default.has_executor) == (True, False)
 
 
 def test_commands_side_by_side_pass_on_their_errors_and_exit_codes(capsys):
