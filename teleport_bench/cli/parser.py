@@ -290,7 +290,7 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
 class _ChooseExecutor(argparse.Action):
     """Stores `--executor`, and notes that it was given, even if it is the default."""
 
-    def __call__(self, _: Any, namespace: Any, values: Any, __: Any = None) -> None:  # type: ignore[override]
+    def __call__(self, _: Any, namespace: Any, values: Any, __: Any = None) -> None:
         namespace.executor = values
         namespace.has_executor = True
 
