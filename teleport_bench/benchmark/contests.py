@@ -154,9 +154,9 @@ def notes_on(contests: Sequence[Contest], tasks: Sequence[Task]) -> Iterator[str
         algorithm = build_algorithm(own[0].suite.planned()[0].spec.algorithm)
         if as_declared(algorithm).search_space is None:
             yield (
-                f"'{method}' declares no search_space, so only its step size is searched, and k if "
-                "it has one. Set search_space = {} in its class to search momentum, local steps "
-                "and the graph as the baselines do, and add its own options there"
+                f"'{method}' declares no search_space, so its momentum, local steps and graph are "
+                "not searched. Set search_space = {} in its class to search them as the baselines "
+                "do, and add its own options there"
             )
 
 

@@ -57,15 +57,16 @@ def rank(options: argparse.Namespace) -> int:
     contests = plan_contests(methods, tasks, options.out)
     for note in notes_on(contests, tasks):
         warn(note)
-    spread = _execute_side_by_side(options, setup, contests) if may_spread else {}
-    code = max([OK, *spread.values()])
+    done = _execute_side_by_side(options, setup, contests) if may_spread else {}
+    code = OK
     results: list[Outcome] = []
     for index, planned in enumerate(contests):
         contest = planned.after_baselines() or (planned if options.dry_run else None)
-        if contest is None or index in spread:
-            results.append((planned, planned.entries() if contest else None))
+        if contest is None:
+            results.append((planned, None))
             continue
-        status, entries = _execute(options, setup, contest, f"{index + 1} of {len(contests)}")
+        position = f"{index + 1} of {len(contests)}"
+        status, entries = done.get(index) or _execute(options, setup, contest, position)
         code = max(code, status)
         results.append((contest, entries))
     if options.dry_run:
@@ -116,27 +117,31 @@ def _is_elsewhere(options: argparse.Namespace) -> bool:
 
 def _execute_side_by_side(
     options: argparse.Namespace, setup: Setup, contests: Sequence[Contest]
-) -> dict[int, int]:
-    """Give each unfinished contest on a small task a core. Return the exit codes, by index.
+) -> dict[int, tuple[int, list[Entry] | None]]:
+    """Give each unfinished contest on a small task a core.
 
     The runs of these tasks are too small for several threads, and their planning takes as long as
-    they do. Nothing is executed unless that keeps several cores busy.
+    they do. Nothing is executed unless that keeps several cores busy. It returns what `_execute`
+    does, by index, for the contests that it has executed or found finished.
     """
     if options.dry_run or options.shard or setup.device != "cpu" or cores() == 1:
         return {}
-    indices = {
-        f"{contest.method} on {contest.task.name}": index
-        for index, contest in enumerate(contests)
-        if not (isinstance(contest.task, OwnTask) or contest.task.needs_download)
-        if options.rerun or not are_up_to_date(contest.entries())
-    }
+    done: dict[int, tuple[int, list[Entry] | None]] = {}
+    indices = {}
+    for index, contest in enumerate(contests):
+        if isinstance(contest.task, OwnTask) or contest.task.needs_download:
+            continue
+        if not options.rerun and are_up_to_date(entries := contest.entries()):
+            done[index] = OK, entries
+        else:
+            indices[f"{contest.method} on {contest.task.name}"] = index
     if len(indices) < 2:
-        return {}
+        return done
     flag = "--rerun" if options.rerun else "--update"
     commands = {label: [*_words(options, contests[i]), flag] for label, i in indices.items()}
     with execute.stoppable():
         codes = run_side_by_side(commands)
-    return {indices[label]: code for label, code in codes.items()}
+    return done | {i: (codes[label], contests[i].entries()) for label, i in indices.items()}
 
 
 def _execute(

@@ -51,7 +51,8 @@ DECLARABLE = (
 """The settings of a run that an algorithm's `search_space` may have, besides its own options."""
 
 ALWAYS_SEARCHED = ("lr", "active", "accumulate")
-"""The settings of `[tune]` that an algorithm without a `search_space` searches."""
+"""The settings of `[tune]` that an algorithm without a `search_space` searches. In a climb it
+also searches the schedule, which does not depend on its step."""
 
 ACCUMULATE = Range(1, 64, log=True, integer=True)
 """The values of `accumulate` in the wide space of every method, unless the suite has its own."""
@@ -105,7 +106,7 @@ def with_search_spaces(
         for method in methods
     ]
     if isinstance(starts := options.get("start"), dict):
-        options["start"] = {name: _by_tuned_key(starts[name]) for name in starts}
+        options["start"] = {name: _by_tuned_key(starts[name], shared) for name in starts}
     if where and all(isinstance(method.get("tune"), dict) for method in searching):
         dropped = [key for key in shared if not any(key in method["tune"] for method in searching)]
         _warn_of_dropped_options(dropped, overrides, where, only_unknown=is_built_in)
@@ -117,11 +118,12 @@ def with_search_spaces(
     return source | {"tune": options | kept | {"declared": False}, "method": searching}
 
 
-def _by_tuned_key(start: Any) -> Any:
-    """Give the settings of a start the dotted keys of a space, which has components whole."""
+def _by_tuned_key(start: Any, space: Mapping[str, Any]) -> Any:
+    """Give the settings of a start dotted keys: components whole, and their parts in `space`."""
     if not isinstance(start, dict):
         return start  # its validation reports that
-    return flatten(start, is_leaf=lambda table: "name" in table)
+    parts = {key: value for key, value in flatten(start).items() if key in space}
+    return flatten(start, is_leaf=lambda table: "name" in table) | parts
 
 
 def _charges_gradients(source: Mapping[str, Any]) -> bool:
@@ -227,7 +229,8 @@ def _with_space(
         space["topology"] = [g for g in graphs if not _refuses_graph(choice, g, nodes)] or graphs
     if as_declared(algorithm).search_space is None:
         first_graph = {"topology": space["topology"][:1]} if "topology" in space else {}
-        space = {key: space[key] for key in space if key in ALWAYS_SEARCHED} | first_graph
+        kept = [k for k in space if k in ALWAYS_SEARCHED or (climbs and is_part(k, "schedule"))]
+        space = {key: space[key] for key in kept} | first_graph
     if "lr" in space:
         space["lr"] = _scaled(space["lr"], as_declared(algorithm).lr_scale)
     space = {k: v for k, v in space.items() if not any(is_part(k, key) for key in declared)}

@@ -83,7 +83,7 @@ def test_an_edited_method_is_run_again_and_a_missing_space_is_named():
             0: lambda _, state, r: {"x": r.mix(state["x"], r.combine((0, r.gradient(state["x"]))))},
         }
         register(step=steps[factor])
-        with pytest.warns(tb.TeleportWarning, match="only its step size is searched"):
+        with pytest.warns(tb.TeleportWarning, match="local steps and graph are not searched"):
             frame = tb.rank("mine", "quadratic-v1", progress=False).to_frame()
         return frame.set_index("method").score["mine"]
 

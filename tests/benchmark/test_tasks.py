@@ -142,6 +142,21 @@ def test_a_new_method_starts_from_all_tuned_settings_of_dsgd(task):
     assert start == dsgd.settings | {"algorithm.local_steps": 1}
 
 
+@each_new_task
+@pytest.mark.usefixtures("restored")
+def test_a_method_without_a_search_space_searches_the_schedules_of_the_baselines(task):
+    members = {"search_space": None}
+    tb.ALGORITHMS.register("bare")(type("Bare", (tb.ALGORITHMS["dsgd"].component,), members))
+    bare, dsgd = (
+        suite_of(Contestant.read(name), task, []).source["method"][0]["tune"]
+        for name in ("bare", "dsgd")
+    )
+    schedules = {key: dsgd[key] for key in dsgd if key.startswith("schedule.")}
+    assert schedules
+    assert schedules.items() <= bare.items()
+    assert "momentum" not in bare
+
+
 def test_the_task_logistic_lists_every_method_that_repeats_no_other():
     listed = {entry.method for entry in baselines(all_tasks()["logistic-v2"])}
     built_in = {

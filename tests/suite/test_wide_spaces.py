@@ -110,6 +110,20 @@ def test_subclasses_only_search_the_buffer_in_the_wide_space(members, in_earlier
     assert ("accumulate" in earlier, "accumulate" in wide) == (False, True)
 
 
+@pytest.mark.parametrize(
+    "written",
+    [
+        {"schedule.decay": 0.5},
+        {"schedule": {"decay": 0.5}},
+        {"schedule": {"name": "trapezoid", "decay": 0.5}},
+    ],
+)
+def test_a_start_has_its_decay_however_it_is_written(written):
+    tune = TUNE | {"strategy": "climb", "schedule.decay": [0.1, 0.5], "start": {"dsgd": written}}
+    source = {"run": {"nodes": 4}, "method": [{"algorithm": "local_sgd"}], "tune": tune}
+    assert with_search_spaces(source)["tune"]["start"]["dsgd"]["schedule.decay"] == 0.5
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("name", tb.ALGORITHMS.names())
 def test_all_trials_of_a_wide_space_are_valid_and_have_the_aids(name):
