@@ -743,7 +743,7 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
     tb_simpler: ClassVar[str | None] = None
     """The method from whose tuned settings a climb starts: "dsgd", "allreduce" or "diloco".
 
-    With None, `communication` chooses one of the first two.
+    With None, `communication` chooses one of the first two. Short trials never start from DiLoCo.
     """
 
     def message(self, n_params: int) -> int:

@@ -101,7 +101,7 @@ def with_search_spaces(
     on_links = has_links(source)
     searching = [
         _with_space(
-            method, shared, run, grid, overrides, wide=wide, climbs=climbs, on_links=on_links
+            method, shared, run, grid, overrides, wide=wide, search=options, on_links=on_links
         )
         for method in methods
     ]
@@ -194,10 +194,11 @@ def _with_space(
     overrides: Mapping[str, Any],
     *,
     wide: bool,
-    climbs: bool,
+    search: Mapping[str, Any],
     on_links: bool,
 ) -> dict[str, Any]:
-    """Return a `[[method]]` whose `tune` has all that it searches."""
+    """Return a `[[method]]` whose `tune` has all that it searches with the options of `search`."""
+    climbs = search.get("strategy") == "climb"
     given = run | method | overrides  # type: ignore[operator]
     own_tune, own_grid = method.get("tune", {}), method.get("grid", {})
     if not (isinstance(own_tune, dict) and isinstance(own_grid, dict)):
@@ -246,12 +247,12 @@ def _with_space(
         for key, off in WITHOUT_MOMENTUM.items():
             if space.get(key, [off]) != [off]:
                 del space[key]
-    starts = _starts_of_climb(choice, algorithm, space | own_space) if climbs else {}
+    starts = _starts_of_climb(choice, algorithm, space | own_space, search) if climbs else {}
     return method | {"tune": starts | space | own_space}
 
 
 def _starts_of_climb(
-    choice: Choice, algorithm: Algorithm, space: Mapping[str, Any]
+    choice: Choice, algorithm: Algorithm, space: Mapping[str, Any], search: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return `simpler` and `usual` of a method's `tune`, as its algorithm implies them."""
     is_central = algorithm.communication in ("all_reduce", "groups", "server")
@@ -259,6 +260,8 @@ def _starts_of_climb(
     defaults = {f"algorithm.{name}": option.default for name, option in options.items()}
     usual = {k: v for k, v in defaults.items() if k in space and type(v) in (int, float, str, bool)}
     simpler = algorithm.tb_simpler or ("allreduce" if is_central else "dsgd")
+    if simpler == "diloco" and search.get("short_trials"):
+        simpler = "allreduce"  # a few trials cannot leave a DiLoCo that was tuned on whole runs
     return {"simpler": simpler, "usual": usual}
 
 
