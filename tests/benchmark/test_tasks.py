@@ -157,6 +157,12 @@ def test_a_method_without_a_search_space_searches_the_schedules_of_the_baselines
     assert "momentum" not in bare
 
 
+@pytest.mark.parametrize(("name", "simpler"), [("logistic", "diloco"), ("language", "allreduce")])
+def test_streaming_diloco_only_starts_from_diloco_if_its_trials_are_whole(name, simpler):
+    suite = suite_of(Contestant.read("streaming_diloco"), *choose_tasks([name]), [])
+    assert suite.source["method"][0]["tune"]["simpler"] == simpler
+
+
 def test_the_task_logistic_lists_every_method_that_repeats_no_other():
     listed = {entry.method for entry in baselines(all_tasks()["logistic-v2"])}
     built_in = {
@@ -253,11 +259,11 @@ def test_the_readme_says_what_the_shipped_scores_show():
             assert not advantage(task, subject, luckier).exceeds()
         n_behind += bool(advantage(task, dsgd, subject).exceeds())
         could_be_first.update(key for key, place in standings.places.items() if place.best == 1)
-    for label in ("Momentum Tracking", "DiLoCo"):
+    for label in ("Momentum Tracking", "Overlap SGP"):
         assert could_be_first.pop(label) == 4
     assert max(could_be_first.values()) == 3
     assert (
-        "Momentum Tracking and DiLoCo could each be first on four tasks, "
+        "Momentum Tracking and Overlap SGP could each be first on four tasks, "
         "and no other on more than three"
     ) in readme
     assert n_large == 4
