@@ -37,6 +37,8 @@ SCORED_SEEDS = {"seed": list(range(200, 205))}
 
 SEARCHED_AGAIN = ("lr", "momentum", "nesterov", "schedule.warmup", "schedule.decay")
 
+ONE_CLIMB: dict[str, Any] = {"studies": 1, "free_studies": 0, "sweeps": 0, "pair_sweeps": 0}
+
 AIDS: dict[str, dict[str, Any]] = {
     "nothing": {},
     "Nesterov": {"tune": {"nesterov": [True]}},
@@ -104,12 +106,7 @@ def attempts(standings: Standings, plugins: Sequence[str], out: Path) -> Iterato
     best = next(entry for entry in standings.entries if not entry.is_reference)
     starts = {name: by_key[name].settings for name in ("dsgd", "allreduce")}
     variants = [
-        (
-            f"{base.key}-{aid}",
-            base,
-            method,
-            {"studies": 1, "sweeps": 0, "start": {"dsgd": base.settings}},
-        )
+        (f"{base.key}-{aid}", base, method, ONE_CLIMB | {"start": {"dsgd": base.settings}})
         for base in {each.key: each for each in (by_key["dsgd"], best)}.values()
         for aid, method in aided(task, base)
     ]

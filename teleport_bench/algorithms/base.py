@@ -743,7 +743,8 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
     tb_simpler: ClassVar[str | None] = None
     """The method from whose tuned settings a climb starts: "dsgd", "allreduce" or "diloco".
 
-    With None, `communication` chooses one of the first two. Short trials never start from DiLoCo.
+    With None, `communication` chooses one of the first two. With short trials, "allreduce" takes
+    the place of "diloco". A `simpler` in the `tune` of a method overrides all of this.
     """
 
     def message(self, n_params: int) -> int:

@@ -18,6 +18,7 @@ from teleport_bench.core.spaces import (
     share_of,
     value_at,
 )
+from teleport_bench.spec.run import canonical
 from teleport_bench.suite.tuning import KEYS_OF_K, LOCAL_STEPS, OUTER_MOMENTA, Setting, TuningGrid
 
 TWO_MOVES = 0.3
@@ -87,12 +88,55 @@ def _is_continuous(values: Values) -> bool:
 
 def single_changes(grid: TuningGrid, setting: Setting) -> list[Setting]:
     """List the settings with one adjacent value, and then these with an adjacent step size too."""
+    alone = _single_moves(grid, setting)
+    of_lr = [move for move in alone if "lr" in move]
+    paired = [move | lr for lr in of_lr for move in alone if "lr" not in move]
+    return _moved(grid, setting, alone + paired)
+
+
+def double_changes(grid: TuningGrid, setting: Setting, rng: np.random.Generator) -> list[Setting]:
+    """List the settings with one adjacent value, and then in random order those with two.
+
+    The effective step size stays the same.
+    """
+    alone = [move for move in _single_moves(grid, setting) if "lr" not in move]
+    pairs = [a | b for a, b in itertools.combinations(alone, 2) if a.keys() != b.keys()]
+    return _moved(grid, setting, alone + [pairs[i] for i in rng.permutation(len(pairs))])
+
+
+def with_near_step_sizes(
+    grid: TuningGrid, settings: Iterable[Setting], distance: float
+) -> list[Setting]:
+    """List each setting, also with a lower and a higher step size; `distance` is a share."""
+    near = []
+    for setting in settings:
+        near.append(setting)
+        if "lr" in grid.varied:
+            shares = _adjacent(grid.space["lr"], grid.shares_of(setting)["lr"], (distance,))
+            moved = _moved(grid, setting, [{"lr": share} for share in shares])
+            near += [setting | {"lr": each["lr"]} for each in moved]
+    return near
+
+
+def first_of_each_kind(settings: Iterable[Setting]) -> list[Setting]:
+    """Drop the settings that differ from an earlier one only in the step size."""
+    kinds: dict[str, Setting] = {}
+    for setting in settings:
+        kinds.setdefault(canonical(setting | {"lr": None}), setting)
+    return [*kinds.values()]
+
+
+def _single_moves(grid: TuningGrid, setting: Setting) -> list[dict[str, float]]:
+    """List each adjacent value of a setting, as its key and its coordinate."""
     shares = grid.shares_of(setting)
-    moves = {key: _adjacent(grid.space[key], share) for key, share in shares.items()}
-    alone = [{key: share} for key in moves for share in moves[key]]
-    paired = [move | {"lr": lr} for lr in moves.get("lr", ()) for move in alone if "lr" not in move]
+    return [{key: share} for key in shares for share in _adjacent(grid.space[key], shares[key])]
+
+
+def _moved(grid: TuningGrid, setting: Setting, moves: Iterable[dict[str, float]]) -> list[Setting]:
+    """List the distinct other settings that a setting becomes with these coordinates."""
+    shares = grid.shares_of(setting)
     changes: list[Setting] = []
-    for move in alone + paired:
+    for move in moves:
         trial = grid.trial_at({key: _inside(share) for key, share in (shares | move).items()})
         if trial != setting and trial not in changes:
             changes.append(trial)
@@ -125,13 +169,15 @@ def step_size_ladder(grid: TuningGrid, setting: Setting, reach: int) -> list[Set
     return ladder_of(grid, setting, "lr", reach)
 
 
-def _adjacent(values: Values, share: float) -> list[float]:
+def _adjacent(
+    values: Values, share: float, distances: tuple[float, ...] = SWEPT_DISTANCES
+) -> list[float]:
     """Return the coordinates of the next lower and higher value, or of all others without order."""
     current = value_at(values, _inside(share))
     if isinstance(values, Range):
         adjacent = []
         for sign in (-1, 1):
-            moved = (_inside(share + sign * distance) for distance in SWEPT_DISTANCES)
+            moved = (_inside(share + sign * distance) for distance in distances)
             adjacent += [each for each in moved if values.at(each) != current][:1]
         return adjacent
     if has_order(values):

@@ -176,9 +176,16 @@ class Tune(TunedValues):
     studies: Annotated[int, Field(gt=0, le=MAX_STUDIES)] = 1
     """The number of independent climbs, each with all `trials`. The best of their results on all
     seeds is chosen. Three help methods with many settings."""
+    free_studies: NonNegativeInt = 0
+    """So many of the `studies` do not start from the choice of the simpler method. One of three
+    helps a method whose best setting is far from that choice."""
     sweeps: Annotated[int, Field(ge=0, le=MAX_STAGES)] = 0
     """How often a climb finally tries every single change of its best setting, in at most half as
     many further trials each time. Three help if one step in a list changes the score a lot."""
+    pair_sweeps: Annotated[int, Field(ge=0, le=MAX_STAGES)] = 0
+    """How often a climb then changes one or two settings of its best one, and tunes the step size
+    of these changes, in about as many further trials each time. Three help if the best step size
+    lies just below the limit of stability, which other settings move."""
     short_trials: Annotated[float, Field(gt=0, lt=1)] | None = None
     """For costly runs: the share of their length that the trials of a climb get, such as 0.1. Only
     the settings in `whole_runs` of its winner are then tuned on whole runs, with the first seed."""
@@ -247,6 +254,7 @@ class Tune(TunedValues):
     def _suits_strategy(self) -> Tune:
         if not self.climbs:
             is_set = {"studies": self.studies > 1, "sweeps": self.sweeps, "start": self.start}
+            is_set |= {"free_studies": self.free_studies, "pair_sweeps": self.pair_sweeps}
             is_set |= {"short_trials": self.short_trials}
             if key := next((key for key in is_set if is_set[key]), None):
                 raise error_at((key, f'{key} belongs to a climb: add strategy = "climb"'))
@@ -254,6 +262,9 @@ class Tune(TunedValues):
         if self.short_trials and self.metric in TO_TARGET:
             message = "a short trial would miss the target of a whole run: remove short_trials"
             raise error_at(("short_trials", message))
+        if self.free_studies > self.studies:
+            message = f"free_studies counts among the studies: set studies = {self.free_studies}"
+            raise error_at(("free_studies", f"{message} or more"))
         if self.trials is None:
             raise error_at(("strategy", "a climb needs a number of trials: add trials = 56"))
         if len(self.seeds) < (needed := max(self.stages, 2) + 1):

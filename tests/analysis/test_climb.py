@@ -157,6 +157,11 @@ def test_the_trials_never_change_since_stored_suites_depend_on_them():
     assert best == {"algorithm.local_steps": 1, "lr": 0.358, "momentum": 0.0, "topology": "a"}
     assert len(runs) == 57
 
+    keys = {"studies": 2, "free_studies": 1, "sweeps": 1, "pair_sweeps": 2}
+    best, runs = search(space, loss, SIMPLER, usual, trials=24, seeds=[*range(100, 105)], **keys)
+    assert best == {"algorithm.local_steps": 3, "lr": 0.102, "momentum": 0.0, "topology": "a"}
+    assert len(runs) == 257
+
 
 @pytest.mark.parametrize(
     ("method", "off", "usual"),
@@ -356,6 +361,66 @@ def test_sweeps_end_where_no_single_change_is_better(first_seed):
     assert set(plain_runs) < set(runs)
 
 
+def below_a_cliff(setting, _):
+    """Falls with the step size, up to a limit that only two changes at once raise."""
+    limits = {(0.9, 8): 0.5, (0.95, 32): 0.3}
+    limit = limits.get((setting["momentum"], setting["schedule.warmup"]), 0.1)
+    return 1 / setting["lr"] if setting["lr"] <= limit else 1000
+
+
+@pytest.mark.parametrize("first_seed", [100, 200, 300])
+def test_sweeps_of_pairs_cross_a_valley_and_end_just_below_the_limit_of_stability(first_seed):
+    space = {"lr": tb.Range(0.1, 100, log=True), "momentum": [0.0, 0.5, 0.8, 0.9, 0.95, 0.99]}
+    space["schedule.warmup"] = [0, 1, 2, 4, 8, 32]
+    start = {"lr": 0.3, "momentum": 0.95, "schedule.warmup": 32}
+    keys = {"trials": 24, "stages": 1, "seeds": [first_seed + i for i in range(3)], "sweeps": 3}
+    single, single_runs = search(space, below_a_cliff, start, **keys)
+    best, runs = search(space, below_a_cliff, start, **keys, pair_sweeps=3)
+    assert single == start
+    assert best == {"lr": pytest.approx(0.485, abs=0.015), "momentum": 0.9, "schedule.warmup": 8}
+    assert set(single_runs) < set(runs)
+    n_trials = len({setting for setting, _ in runs.keys() - single_runs.keys()})
+    assert n_trials <= 3 * (24 * 3 // 4 + 18)
+
+
+@pytest.mark.parametrize(
+    "space",
+    [
+        {"lr": [0.1]},
+        {"lr": [0.1, 0.2, 0.4]},
+        {"lr": tb.Range(0.1, 1)},
+        {"topology": ["a", {"name": "b"}], "clip": [1.0, 2.0]},
+    ],
+)
+def test_sweeps_of_pairs_stay_in_any_space(space):
+    _, runs = search(space, lambda *_: 1, trials=4, seeds=[1, 2, 3], pair_sweeps=2)
+    tried = [json.loads(setting) for setting, _ in runs]
+    assert all(contains(space[key], setting[key]) for setting in tried for key in space)
+
+
+def test_a_free_study_finds_a_better_valley_far_from_the_start():
+    space = {key: tb.Range(0, 1) for key in "abc"}
+    start = dict.fromkeys("abc", 0.1)
+
+    def loss(setting, _):
+        near, far = (math.dist(setting.values(), [centre] * 3) for centre in (0.1, 0.75))
+        return min(1 + 10 * near, 10 * far)
+
+    def count_escapes(**keys):
+        seeds = ([*range(first, first + 7)] for first in range(0, 200, 10))
+        choices = [search(space, loss, start, trials=54, seeds=s, **keys)[0] for s in seeds]
+        assert max(loss(choice, 0) for choice in choices) <= loss(start, 0)
+        return sum(loss(choice, 0) < 1 for choice in choices)
+
+    assert count_escapes(studies=2, free_studies=1) >= count_escapes(studies=2) + 3
+
+
+def test_a_free_study_changes_nothing_without_a_start():
+    keys = {"trials": 12, "seeds": [1, 2, 3, 4], "studies": 2}
+    space, loss = {key: tb.Range(0, 1) for key in "ab"}, noisy_bowl([0.2, 0.7], 0.01)
+    assert search(space, loss, **keys, free_studies=1) == search(space, loss, **keys)
+
+
 def test_max_rise_excludes_a_trial_that_only_comes_back_after_it_has_diverged(tmp_path):
     # Here x is multiplied by 1 - lr in each round. A step size that falls from 8 passes exactly 1.
     problem = {"name": "quadratic", "dim": 1, "sigma2": 0.0, "zeta2": 0.0}
@@ -533,6 +598,8 @@ def test_a_small_space_is_tried_once(make_record):
         ("trials = 6", "trials = 6\nstages = 3", "needs at least 4, got 3"),
         ('"climb"', '"clim"', "climb"),
         ('strategy = "climb"', "studies = 3", 'add strategy = "climb"'),
+        ('strategy = "climb"', "pair_sweeps = 3", 'add strategy = "climb"'),
+        ("trials = 6", "trials = 6\nfree_studies = 2", "set studies = 2 or more"),
         ('strategy = "climb"', "short_trials = 0.1", 'add strategy = "climb"'),
         ("trials = 6", "trials = 6\nshort_trials = 10", "short_trials"),
         ("trials = 6", 'trials = 6\nwhole_runs = ["momentum"]', "add short_trials"),
@@ -553,11 +620,20 @@ def test_a_wrong_climb_is_refused(write, old, new, message):
         tb.Suite.load(str(write(FILE.replace(old, new))))
 
 
-def test_a_climb_is_reported_stored_and_resumed_from_any_stage(write, run, bench, tmp_path):
-    path = write(FILE)
+@pytest.mark.parametrize(
+    ("keys", "caption"),
+    [
+        ("", "1 climb with 6 trials"),
+        ("studies = 2\nfree_studies = 1\npair_sweeps = 1", "2 climbs with 6 trials and 1 sweep"),
+    ],
+)
+def test_a_climb_is_reported_stored_and_resumed_from_any_stage(
+    write, run, bench, tmp_path, keys, caption
+):
+    path = write(FILE + keys)
     assert run(path).code == 0
     folder = tmp_path / "out" / "tiny"
-    assert "The best of 1 climb with 6 trials" in (folder / "tables/tuned-settings.md").read_text()
+    assert f"The best of {caption}" in (folder / "tables/tuned-settings.md").read_text()
     assert "0 of them new" in run(path).err
     assert bench("report", path, "--out", tmp_path / "out", "--check").code == 0
 

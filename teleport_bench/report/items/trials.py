@@ -50,6 +50,8 @@ def chosen_trials(
     if tune.climbs:
         trials = counted(tune.trials or 0, "trial")
         caption = f"The best of {counted(tune.studies, 'climb')} with {trials}"
+    if n_sweeps := tune.sweeps + tune.pair_sweeps:
+        caption += f" and {counted(n_sweeps, 'sweep')}"
     if tune.short_trials:
         caption += f" of {tune.short_trials:g} times the length, and then of whole runs"
     heads = {"edges": "at an edge"}
