@@ -36,11 +36,11 @@ PINNED = {
     "fashion_slow_links-v1": ("d6634b4f832e", "e6c94deb110a"),
     "fashion_slow_machines-v1": ("b7dd5b3c1c34", "eb4f8e571cf6"),
     "language-v1": ("6dea32e71d84", "a404cd6dd45e"),
-    "quadratic-v2": ("4086d2dafc65", "899b79dcc81f"),
+    "quadratic-v2": ("1b2f42f62048", "899b79dcc81f"),
     "quadratic_256-v2": ("e54ffa94c5a3", "a79447ae20f0"),
     "quadratic_torus-v2": ("a5069044bbae", "ed4c2cea9e68"),
-    "logistic-v2": ("0f79837dc3a4", "31e9ed34a57d"),
-    "logistic_ring-v2": ("6a441f7201ab", "23e750822a30"),
+    "logistic-v2": ("4166727ad987", "31e9ed34a57d"),
+    "logistic_ring-v2": ("9acc8b2afcab", "23e750822a30"),
     "cifar10-v2": ("243b5fbafe6d", "e26c333b4393"),
     "fashion_irregular-v2": ("44613615549f", "0a5a00280a08"),
     "fashion_slow_links-v2": ("964b0ce500d8", "5189db1e78c3"),
@@ -243,7 +243,7 @@ def test_the_page_sets_the_code_in_the_text_of_a_task():
 
 def test_the_readme_says_what_the_shipped_scores_show():
     readme = " ".join((RESULTS.parents[1] / "README.md").read_text("utf-8").split())
-    could_be_first, n_behind, n_ahead, n_large = Counter(), 0, 0, 0
+    could_be_first, n_all_active, n_behind, n_large = Counter(), 0, 0, 0
     for task in newest(all_tasks().values()):
         standings = Standings.of(task, baselines(task))
         if task.data == "cifar10":
@@ -251,12 +251,8 @@ def test_the_readme_says_what_the_shipped_scores_show():
             assert "eight on CIFAR-10" in readme
         n_large += task.is_gap and len(standings.places) > 30
         subject, dsgd = standings.entry("TELEPORTATION"), standings.entry("D-SGD")
-        assert subject.settings["active"] == task.source["run"]["nodes"]
-        if advantage(task, subject, dsgd).exceeds():
-            n_ahead += 1
-            luckier = standings.entry("Local SGD")
-            assert luckier.settings["algorithm.local_steps"] == 1  # so it is D-SGD
-            assert not advantage(task, subject, luckier).exceeds()
+        n_all_active += subject.settings["active"] == task.source["run"]["nodes"]
+        assert not advantage(task, subject, dsgd).exceeds()
         n_behind += bool(advantage(task, dsgd, subject).exceeds())
         could_be_first.update(key for key, place in standings.places.items() if place.best == 1)
     for label in ("Momentum Tracking", "Overlap SGP"):
@@ -268,5 +264,8 @@ def test_the_readme_says_what_the_shipped_scores_show():
     ) in readme
     assert n_large == 4
     assert "over thirty methods on four convex tasks" in readme
-    assert (n_behind, n_ahead) == (5, 1)
-    assert "significantly behind D-SGD on five tasks, and is ahead of it on one, where" in readme
+    assert (n_all_active, n_behind) == (9, 5)
+    assert (
+        "all nodes active on nine tasks, is significantly behind D-SGD on five, "
+        "and is ahead of it on none"
+    ) in readme
