@@ -741,10 +741,11 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
     """The factor on the step sizes of such a search, if the method needs others than SGD does."""
 
     tb_simpler: ClassVar[str | None] = None
-    """The method from whose tuned settings a climb starts: "dsgd", "allreduce" or "diloco".
+    """The method from whose tuned settings a climb starts.
 
-    With None, `communication` chooses one of the first two. With short trials, "allreduce" takes
-    the place of "diloco". A `simpler` in the `tune` of a method overrides all of this.
+    It is "dsgd", "allreduce", "diloco" or "exact_diffusion". With None, `communication` chooses one
+    of the first two. With short trials, "allreduce" takes the place of "diloco", and "dsgd" that of
+    "exact_diffusion". A `simpler` in the `tune` of a method overrides all of this.
     """
 
     def message(self, n_params: int) -> int:

@@ -41,6 +41,7 @@ class NIDS(Algorithm):
     needs_symmetric = True  # complex eigenvalues of W can make it diverge at any step size
     needs_static_graph = True  # the update subtracts the gossip of the last round, with the same W
     search_space = {"consensus_lr": Range(0.25, 1)}
+    tb_simpler = "exact_diffusion"
 
     def __init__(self, *, consensus_lr: PositiveFloat = 0.5) -> None:
         self.gamma = consensus_lr

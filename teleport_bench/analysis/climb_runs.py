@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any, get_args
 
 from teleport_bench.analysis.climb import Race
 from teleport_bench.suite.expand import PlannedRun
-from teleport_bench.suite.keys import Simpler, Simplest, Tune
+from teleport_bench.suite.keys import STAND_INS, Simpler, Simplest, Tune
 from teleport_bench.suite.tuning import Positions, Setting
 
 
@@ -24,15 +25,17 @@ def source_of_start(
 
     Returns:
         A run of the simpler method at the same point of the grid, or else the settings in `start`.
-        If the suite has neither, all-reduce SGD or else D-SGD serves. None for these two
-        themselves, and if there is nothing to start from.
+        If the suite has neither, its stand-in serves, or else all-reduce SGD or D-SGD. None for
+        these two themselves, and if there is nothing to start from.
     """
     own_name = run.spec.algorithm["name"]
     if not tune.climbs or run.origin is None or own_name in get_args(Simplest):
         return None
     point = run.origin.point
-    names: list[Simpler] = [run.origin.tune.simpler or "dsgd", "allreduce", "dsgd"]
-    for name in (each for each in names if each != own_name):
+    simpler = run.origin.tune.simpler or "dsgd"
+    names: list[Simpler] = [simpler, STAND_INS.get(simpler, simpler), "allreduce", "dsgd"]
+    possible = {*itertools.takewhile(lambda name: name != own_name, get_args(Simpler))}
+    for name in (each for each in names if each in possible):
         for other in others:
             if other.origin and other.spec.algorithm["name"] == name:
                 shared = point.keys() & other.origin.point.keys() - {"seed"}

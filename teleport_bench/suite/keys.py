@@ -54,8 +54,12 @@ The second is only needed to read results that earlier releases stored."""
 Simplest = Literal["dsgd", "allreduce"]
 """The algorithms whose climbs start from no other method."""
 
-Simpler = Literal[Simplest, "diloco"]
-"""The algorithms from whose tuned settings the climbs of other methods can start."""
+Simpler = Literal[Simplest, "diloco", "exact_diffusion"]
+"""The algorithms from whose tuned settings the climbs of other methods can start. Each can only
+start from those before it, so that no two wait for each other."""
+
+STAND_INS: dict[str, Simplest] = {"diloco": "allreduce", "exact_diffusion": "dsgd"}
+"""The start of a climb that cannot have the tuned settings of one of these algorithms."""
 
 ITEMS = ("table", "figure", "claim", "profile", "timeline", "map")
 """The keys of a suite that describe its report."""
@@ -127,7 +131,8 @@ class MethodTune(TunedValues):
 
     simpler: Simpler | None = None
     """The method from whose tuned settings a climb starts. By default it is "diloco" for Streaming
-    DiLoCo, "allreduce" for other methods with an all-reduce or a server, and else "dsgd"."""
+    DiLoCo, "exact_diffusion" for NIDS, "allreduce" for other methods with an all-reduce or a
+    server, and else "dsgd"."""
     usual: Annotated[dict[str, Any], AfterValidator(by_dotted_key)] = {}
     """The usual values of searched options, by dotted key, from which a second climber starts. By
     default they are the defaults of the algorithm."""
@@ -198,8 +203,8 @@ class Tune(TunedValues):
     at one run for each. Otherwise it moves along the list as it is written, and stops at a worse
     neighbour."""
     start: dict[Simpler, dict[str, Any]] = {}
-    """Tuned settings of "dsgd", "allreduce" or "diloco" from which climbs start, if the suite does
-    not tune these itself, as in `start.dsgd = { lr = 0.1, momentum = 0.9 }`."""
+    """Tuned settings of the `simpler` methods from which climbs start, if the suite does not tune
+    these itself, as in `start.dsgd = { lr = 0.1, momentum = 0.9 }`."""
     max_rise: Annotated[float, Field(gt=1)] | None = None
     """If set, trials are also evaluated while they run, and one counts as diverged if its `metric`
     is ever above so many times its first value. On a quadratic, a step size that decays can bring a

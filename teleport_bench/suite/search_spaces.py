@@ -28,7 +28,7 @@ from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.lengths import read_length
 from teleport_bench.spec.on_links import NETWORK, is_walk
 from teleport_bench.spec.run import RunSpec, check_graph, flatten
-from teleport_bench.suite.keys import has_links, has_nested, merge
+from teleport_bench.suite.keys import STAND_INS, has_links, has_nested, merge
 from teleport_bench.suite.toml import SourceMap
 from teleport_bench.suite.tuning import (
     WITHOUT_MOMENTUM,
@@ -260,8 +260,8 @@ def _starts_of_climb(
     defaults = {f"algorithm.{name}": option.default for name, option in options.items()}
     usual = {k: v for k, v in defaults.items() if k in space and type(v) in (int, float, str, bool)}
     simpler = algorithm.tb_simpler or ("allreduce" if is_central else "dsgd")
-    if simpler == "diloco" and search.get("short_trials"):
-        simpler = "allreduce"  # a few trials cannot leave a DiLoCo that was tuned on whole runs
+    if search.get("short_trials"):  # a few of them cannot leave options tuned on whole runs
+        simpler = STAND_INS.get(simpler, simpler)
     return {"simpler": simpler, "usual": usual}
 
 

@@ -12,6 +12,7 @@ import pytest
 
 import teleport_bench as tb
 from teleport_bench.analysis.climb import climb, count_races
+from teleport_bench.analysis.climb_runs import source_of_start
 from teleport_bench.analysis.neighbours import Neighbours, start_from
 from teleport_bench.analysis.tune import choose, tuned_runs, tuning_runs, tuning_stages
 from teleport_bench.benchmark import contests
@@ -246,9 +247,28 @@ def test_only_a_fixed_warmup_that_outlasts_the_run_gets_a_note():
     assert noted == [False, True]
 
 
-def test_diloco_cannot_wait_for_itself(make_record):
-    suite = suite_of({"algorithm": "diloco", "tune": {"simpler": "diloco"}}, run={"rounds": 10})
-    assert chosen_by_method(suite, tune_by(suite, lambda spec: spec.lr, make_record))["diloco"]
+@pytest.mark.parametrize(
+    "starts", [{"diloco": "diloco"}, {"diloco": "exact_diffusion", "exact_diffusion": "diloco"}]
+)
+def test_no_climb_waits_for_itself(starts, make_record):
+    methods = [{"algorithm": name, "tune": {"simpler": starts[name]}} for name in starts]
+    suite = suite_of(*methods, run={"rounds": 10})
+    chosen = chosen_by_method(suite, tune_by(suite, lambda spec: spec.lr, make_record))
+    assert chosen.keys() == starts.keys()
+
+
+@pytest.mark.parametrize(
+    ("others", "expected"),
+    [
+        (("allreduce", "dsgd", "exact_diffusion"), "exact_diffusion"),
+        (("allreduce", "dsgd"), "dsgd"),
+        (("allreduce",), "allreduce"),
+    ],
+)
+def test_nids_starts_from_the_nearest_method_of_its_suite(others, expected):
+    suite = suite_of("nids", *others, run={"rounds": 10})
+    source = source_of_start(suite.tuning[0], suite.tuning, suite.spec.tune)
+    assert source.spec.algorithm["name"] == expected
 
 
 def test_moshpit_gets_no_final_average_that_the_other_methods_lack():

@@ -157,10 +157,18 @@ def test_a_method_without_a_search_space_searches_the_schedules_of_the_baselines
     assert "momentum" not in bare
 
 
-@pytest.mark.parametrize(("name", "simpler"), [("logistic", "diloco"), ("language", "allreduce")])
-def test_streaming_diloco_only_starts_from_diloco_if_its_trials_are_whole(name, simpler):
-    suite = suite_of(Contestant.read("streaming_diloco"), *choose_tasks([name]), [])
-    assert suite.source["method"][0]["tune"]["simpler"] == simpler
+@pytest.mark.parametrize(("method", "contained"), CONTAINS.items())
+def test_each_method_starts_from_the_tuned_method_that_it_contains(method, contained):
+    (task,) = choose_tasks(["quadratic"])
+    suite = suite_of(Contestant.read(method), task, baselines(task))
+    run = suite.planned()[0]
+    (entry,) = (entry for entry in baselines(task) if entry.key == contained)
+    assert source_of_start(run, [run], suite.spec.tune) == entry.settings
+
+
+def test_short_trials_do_not_start_streaming_diloco_from_diloco():
+    suite = suite_of(Contestant.read("streaming_diloco"), *choose_tasks(["language"]), [])
+    assert suite.source["method"][0]["tune"]["simpler"] == "allreduce"
 
 
 def test_the_task_logistic_lists_every_method_that_repeats_no_other():
@@ -229,8 +237,8 @@ def test_the_page_of_the_leaderboard_begins_with_the_findings(name, is_baseline,
     for text in (
         "What was found",
         "<b>A &lt;b&gt; &amp; B</b>",
-        "<code>teleportation_ahead</code>",
-        f"1 convex task, and for the {1 + len(others)} methods that a task lists below. <code>rank",
+        f"1 convex task, and for the {1 + len(others)} methods that a task lists below.",
+        "<code>rank --method NAME</code>",
     ):
         assert (text in beginning) == has_findings
 
