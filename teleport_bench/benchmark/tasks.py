@@ -147,6 +147,7 @@ class Task:
             "trials": str(tune["trials"] * tune.get("studies", 1)),
             "score": self.score_name,
             "download": str(self.data) if self.needs_download else "none",
+            "sweeps": str(tune.get("sweeps", 0) + tune.get("pair_sweeps", 0)),
         }
 
 
