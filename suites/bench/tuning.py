@@ -46,9 +46,6 @@ CONTAINS = {"local_sgd": "dsgd", "slowmo": "allreduce", "diloco": "allreduce"}
 
 CONVEX_CLIMB, OTHER_CLIMB = {"trials": 112, "stages": 8}, {"trials": 54, "stages": 6}
 
-COUNTS = {"studies": 1, "free_studies": 0, "pair_sweeps": 0}
-"""The keys of a climb that the command line sets, with their defaults. They name the search."""
-
 FRESH_SEEDS = list(range(1000, 1012))
 """The seeds on which the choices of all searches are compared."""
 
@@ -90,10 +87,11 @@ def search(task: Task, options: argparse.Namespace, replication: int) -> None:
     kind = options.strategy
     if kind == "climb":
         tune |= CONVEX_CLIMB if task.is_gap else OTHER_CLIMB
-        counts = {key: getattr(options, key) for key in COUNTS}
-        tune |= {"strategy": "climb"} | counts
+        given = {"free_studies": options.free_studies, "pair_sweeps": options.pair_sweeps}
+        extras = {key: count for key, count in given.items() if count}
+        tune |= {"strategy": "climb", "studies": options.studies} | extras
         n_seeds = tune["stages"] + 1
-        kind += "".join(f"-{count}" for count in counts.values())
+        kind += f"-{options.studies}" + "".join(f"-{key}-{extras[key]}" for key in extras)
     tune["seeds"] = [100 + 20 * replication + i for i in range(n_seeds)]
     if options.narrow:
         source = with_spaces_of_box(source, task)
@@ -198,8 +196,9 @@ def main() -> None:
     parser.add_argument("command", choices=("search", "table"))
     parser.add_argument("tasks", nargs="*", default=TASKS)
     parser.add_argument("--strategy", choices=("climb", "box"), default="climb")
-    for key, default in COUNTS.items():
-        parser.add_argument(f"--{key.replace('_', '-')}", type=int, default=default)
+    parser.add_argument("--studies", type=int, default=1)
+    parser.add_argument("--free-studies", type=int, default=0)
+    parser.add_argument("--pair-sweeps", type=int, default=0)
     parser.add_argument("--accumulate", type=int, help="fix it for all methods; use another --out")
     parser.add_argument(
         "--narrow", action="store_true", help="climb in the spaces of version 1; use another --out"
