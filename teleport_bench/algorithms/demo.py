@@ -2,11 +2,9 @@
 
 from typing import Annotated
 
-import numpy as np
 import torch
 from pydantic import Field, PositiveInt
 from torch import Tensor
-from torch.overrides import wrap_torch_function
 
 from teleport_bench.algorithms.base import Algorithm, Round, State
 from teleport_bench.algorithms.node_momentum import (
@@ -14,13 +12,15 @@ from teleport_bench.algorithms.node_momentum import (
     start_buffer,
     through_buffer,
 )
+from teleport_bench.algorithms.row_functions import by_row
 from teleport_bench.compressors.cosines import (
     MAX_SIDE,
     StrongestFrequencies,
-    from_frequencies,
+    signs_of_mean,
     to_frequencies,
+    with_room_for_marks,
+    without_marks,
 )
-from teleport_bench.core.layers import Layers
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.core.spaces import Added, Range, Widened
 
@@ -85,29 +85,12 @@ class DeMo(Algorithm):
     def step(self, state: State, r: Round) -> State:
         buffer = NodeMomentum(self, state, r)
         x = state["x"]
+        chunks = {"layers": r.layers, "side": self.chunk}
         # The transform is linear, so the momentum is kept as frequencies and never turned back.
-        grad = to_frequencies(buffer.direction(r.gradient(x)), r.layers, self.chunk)
+        grad = by_row(r, to_frequencies, buffer.direction(r.gradient(x)), **chunks)
         m = r.combine((self.beta, state["m"]), (r.lr, grad))
-        # the second half of a message marks the frequencies that it has
-        message = r.compress(torch.cat([m, m], 1))
-        own, _ = message.chunk(2, 1)
-        direction = _direction(r.mix(message), r.layers, self.chunk)
+        message = r.compress(by_row(r, with_room_for_marks, m))
+        own = by_row(r, without_marks, message)
+        direction = by_row(r, signs_of_mean, r.mix(message), **chunks)
         x = r.combine((1, x), (-r.lr, r.decayed(direction, x)))
-        return {"x": x, "m": m - own} | buffer.state
-
-
-# It counts as one operation of torch, since the values that it reads decide no call of r.
-@wrap_torch_function(lambda received, *_: (received,))
-def _direction(received: Tensor, layers: Layers, side: int) -> Tensor:
-    """Turn the mean of the messages, (models, 2 parameters), into the signs of a step."""
-    copies: Tensor | slice = slice(None)
-    if received.is_cpu:  # a CUDA graph needs fixed shapes
-        # All nodes of a run have received the same, which only has to be transformed once.
-        values = received.numpy()  # `torch.unique_consecutive` is several times slower
-        is_new = torch.from_numpy(np.append(True, (values[1:] != values[:-1]).any(1)))
-        received, copies = received[is_new], is_new.cumsum(0) - 1
-    mean, share_of_senders = received.chunk(2, 1)
-    q = torch.where(share_of_senders > 0, mean / share_of_senders, 0)
-    direction = from_frequencies(q, layers, side)
-    # sign turns NaN into 0, which would hide that a run has diverged
-    return torch.where(direction.isnan(), direction, direction.sign())[copies]
+        return {"x": x, "m": r.combine((1, m), (-1, own))} | buffer.state

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from teleport_bench.algorithms.base import Algorithm, Round, State
+from teleport_bench.algorithms.row_functions import by_row
 from teleport_bench.algorithms.two_trees import FirstHalf, join_halves, second_half_first
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS, TOPOLOGIES, Choice
@@ -107,8 +108,9 @@ class RelaySGD(Algorithm):
             return state | _relay(state, x, y, r, encode=lambda message: message)
         # With two trees, each relays one half of the parameters.
         first = _relay(state, x, y, r, r.compress)
-        second = _relay(state, second_half_first(x), second_half_first(y), r, r.compress, SECOND)
-        return state | first | second | {"x": join_halves(first["x"], second["x"])}
+        x, y = by_row(r, second_half_first, x), by_row(r, second_half_first, y)
+        second = _relay(state, x, y, r, r.compress, SECOND)
+        return state | first | second | {"x": by_row(r, join_halves, first["x"], second["x"])}
 
 
 def _relay(

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import numpy as np
 import torch
 from torch import Tensor
+from torch.overrides import wrap_torch_function
 
 from teleport_bench.compressors.base import Compressor
 from teleport_bench.compressors.sparse import largest
@@ -18,7 +19,7 @@ MAX_SIDE = 128
 """The longest side of a chunk, whose indices must fit into 16 bits."""
 
 
-def _tilings(layers: Layers, side: int) -> Iterator[tuple[int, int, int, int]]:
+def tilings(layers: Layers, side: int) -> Iterator[tuple[int, int, int, int]]:
     """Yield for each layer, as a matrix: its chunks down, their height, those across, their width.
 
     Height and width are the largest divisors of the matrix's that do not exceed `side`.
@@ -36,7 +37,7 @@ def _tiling(shape: tuple[int, ...], side: int) -> tuple[int, int, int, int]:
 
 
 @functools.cache
-def _basis(n: int, device: torch.device) -> Tensor:
+def basis(n: int, device: torch.device) -> Tensor:
     """Return the orthogonal matrix of the DCT-II, with a row for each frequency.
 
     It is in float64, since the rounding of a product depends on the number of models, and in
@@ -44,16 +45,16 @@ def _basis(n: int, device: torch.device) -> Tensor:
     """
     steps = torch.arange(n, dtype=torch.float64)
     cosines = torch.cos(math.pi / n * steps[:, None] * (steps + 0.5))
-    basis: Tensor = cosines / cosines.norm(dim=1, keepdim=True)
-    return basis.to(device)
+    normalised: Tensor = cosines / cosines.norm(dim=1, keepdim=True)
+    return normalised.to(device)
 
 
 def to_frequencies(x: Tensor, layers: Layers, side: int) -> Tensor:
     """Transform each chunk of vectors (models, parameters). The chunks follow each other."""
     parts = []
-    for layer, tiling in zip(layers.split(x), _tilings(layers, side), strict=True):
+    for layer, tiling in zip(layers.split(x), tilings(layers, side), strict=True):
         chunks = layer.reshape(len(x), *tiling).transpose(2, 3).contiguous().double()
-        down, across = (_basis(n, x.device) for n in chunks.shape[-2:])
+        down, across = (basis(n, x.device) for n in chunks.shape[-2:])
         parts.append((down @ (chunks @ across.T)).flatten(1).to(x.dtype))
     return torch.cat(parts, 1)
 
@@ -61,12 +62,39 @@ def to_frequencies(x: Tensor, layers: Layers, side: int) -> Tensor:
 def from_frequencies(q: Tensor, layers: Layers, side: int) -> Tensor:
     """Undo `to_frequencies`."""
     parts = []
-    by_layer = torch.split(q, list(layers.sizes), 1), layers.shapes, _tilings(layers, side)
+    by_layer = torch.split(q, list(layers.sizes), 1), layers.shapes, tilings(layers, side)
     for part, shape, (n_down, height, n_across, width) in zip(*by_layer, strict=True):
         chunks = part.reshape(len(q), n_down, n_across, height, width).double()
-        chunks = _basis(height, q.device).T @ (chunks @ _basis(width, q.device))
+        chunks = basis(height, q.device).T @ (chunks @ basis(width, q.device))
         parts.append(chunks.transpose(2, 3).reshape(len(q), *shape).to(q.dtype))
     return layers.join(parts)
+
+
+def with_room_for_marks(q: Tensor) -> Tensor:
+    """Turn frequencies into what `StrongestFrequencies` takes, (models, 2 parameters)."""
+    return torch.cat([q, q], 1)
+
+
+def without_marks(message: Tensor) -> Tensor:
+    """Return the frequencies of what `StrongestFrequencies` returns, (models, parameters)."""
+    return message.chunk(2, 1)[0]
+
+
+# It counts as one operation of torch, since the values that it reads decide no call of r.
+@wrap_torch_function(lambda received, *_, **__: (received,))
+def signs_of_mean(received: Tensor, layers: Layers, side: int) -> Tensor:
+    """Turn a mean of `StrongestFrequencies`, (models, 2 parameters), into the signs of a step."""
+    copies: Tensor | slice = slice(None)
+    if received.is_cpu:  # a CUDA graph needs fixed shapes
+        # All nodes of a run have received the same, which only has to be transformed once.
+        values = received.numpy()  # `torch.unique_consecutive` is several times slower
+        is_new = torch.from_numpy(np.append(True, (values[1:] != values[:-1]).any(1)))
+        received, copies = received[is_new], is_new.cumsum(0) - 1
+    mean, share_of_senders = received.chunk(2, 1)
+    q = torch.where(share_of_senders > 0, mean / share_of_senders, 0)
+    direction = from_frequencies(q, layers, side)
+    # sign turns NaN into 0, which would hide that a run has diverged
+    return torch.where(direction.isnan(), direction, direction.sign())[copies]
 
 
 def _strongest(strength: Tensor, k: int) -> Tensor:
@@ -109,7 +137,7 @@ class StrongestFrequencies(Compressor):
 
     def _counts(self) -> list[tuple[int, int]]:
         """List the number of chunks of each layer, with the number of entries in one."""
-        return [(a * b, h * w) for a, h, b, w in _tilings(self.layers, self.side)]
+        return [(a * b, h * w) for a, h, b, w in tilings(self.layers, self.side)]
 
     def _count_sent(self) -> tuple[int, int]:
         """Return the numbers of values and of indices in a message."""

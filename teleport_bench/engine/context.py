@@ -128,7 +128,11 @@ class Context:
                 f"shape {tuple(shape)}: use keepdim=True, [:, None] or .flatten(1)"
             )
         device = self.stack.device
-        dense = native.checked_dense(name, value, device).contiguous()
+        dense = native.checked_dense(name, value, device)
+        with torch._C.DisableTorchFunction():
+            needs_copy = not dense.is_contiguous()
+        if needs_copy:  # only a copy may count as an operation of torch, which ends the replay
+            dense = dense.contiguous()
         return native.checked_tensor(name, dense, tuple(shape), self.dtype, device)
 
     def like(self, name: str, value: object, other: Tensor) -> Tensor:

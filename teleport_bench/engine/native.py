@@ -7,7 +7,7 @@ recorded in a list, the *tape*, which the library then replays for later blocks.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
 import torch
@@ -25,6 +25,7 @@ from teleport_bench.engine.per_run import PerRun
 from teleport_bench.engine.round import TorchEngine, TorchRound
 from teleport_bench.native.operations import clip, copy_at_nodes
 from teleport_bench.native.reuse import Operation, in_fewer_buffers
+from teleport_bench.native.row_functions import RowCall, call_of_compressor, call_of_function
 from teleport_bench.native.tape import addresses, is_built_in
 from teleport_bench.optimizers.adamw import AdamW
 from teleport_bench.problems.base import FleetProblem, follows_gradient, node_weights
@@ -32,6 +33,7 @@ from teleport_bench.steps.torch_watch import unwatched
 from teleport_kernels import checks
 from teleport_kernels.backends import cpu
 from teleport_kernels.backends.reference import Step
+from teleport_kernels.tensors import is_plain
 
 MAX_TAPES = 64
 """The largest number of recorded sequences of C++ calls that are kept. A sequence covers 64 rounds,
@@ -88,6 +90,22 @@ class NativeRound(TorchRound):
         self._calls = calls
         self.operations: list[Operation] = []
         """The operations of the recorded calls."""
+
+    def by_row(
+        self, function: Callable[..., Tensor], tensors: Sequence[Tensor], options: Mapping[str, Any]
+    ) -> Tensor:
+        """Compute `algorithms.row_functions.by_row`: in C++, if the library has the function."""
+        with unwatched():
+            if all(map(is_plain, tensors)) and (
+                call := call_of_function(function, tensors, options)
+            ):
+                return self._compute_rows(call, *tensors)
+        return function(*tensors, **options)
+
+    def _compute_rows(self, call: RowCall, *inputs: Tensor) -> Tensor:
+        """Make a call whose result may have another width than the parameters."""
+        prepare = functools.partial(call.prepare, threads=self._engine.threads)
+        return self._compute(prepare, *inputs, width=call.width)
 
     def _gradient(self, x: Tensor, batch: int) -> Tensor:
         if self._engine.has_torch_gradients:
@@ -148,12 +166,12 @@ class NativeRound(TorchRound):
         )
 
     def _mix(self, x: Tensor, mixing: tk.Mixing, **step: Any) -> Tensor:
-        if not self._is_whole(x):
+        if not self._is_whole(x) and (step or self._pool_of(x) is None):
             return super()._mix(x, mixing, **step)
         with unwatched():
             gossip = functools.partial(_gossip, mixing, self._engine.threads)
             if not step:
-                return self._compute(gossip, x, n_overwritable=1)
+                return self._compute(gossip, x, n_overwritable=1, width=x.shape[1])
             inputs = [x, step.pop("grad")]
             if (momentum := step.pop("momentum", None)) is not None:
                 checks.check_apart("momentum", momentum, x=x, grad=inputs[1])
@@ -204,6 +222,9 @@ class NativeRound(TorchRound):
         return factor
 
     def _compress(self, compressor: Compressor, x: Tensor, key: Tensor, call: int) -> Tensor:
+        with unwatched():
+            if is_plain(x) and (of_method := call_of_compressor(compressor, x)):
+                return self._compute_rows(of_method, x)
         is_native = type(compressor) in native.COMPRESSORS and self._context.dtype == torch.float32
         if not is_native or not self._is_whole(x):
             return super()._compress(compressor, x, key, call)
@@ -235,10 +256,14 @@ class NativeRound(TorchRound):
         return super()._direction(grad, buffers)
 
     def _compute(
-        self, prepare: Callable[..., native.Call], *inputs: Tensor, n_overwritable: int = 0
+        self,
+        prepare: Callable[..., native.Call],
+        *inputs: Tensor,
+        n_overwritable: int = 0,
+        width: int | None = None,
     ) -> Tensor:
         """Make an `Operation` whose output is a free buffer, and return that."""
-        out = self._buffers.take()
+        out = (self._buffers if width is None else self._engine.buffers_of(width)).take()
         self._make(prepare, inputs, out, n_overwritable)
         return out
 
@@ -252,11 +277,22 @@ class NativeRound(TorchRound):
         """Make an `Operation`, and record it if the round is being recorded."""
         # A call gets aliases, so that it does not keep the algorithm's tensors alive: a buffer is
         # reused as soon as the algorithm has dropped its tensor.
-        inputs = tuple(map(self._buffers.alias, inputs))
-        out = None if out is None else self._buffers.alias(out)
+        inputs = tuple(map(self._alias, inputs))
+        out = None if out is None else self._alias(out)
         self._call(prepare(*inputs) if out is None else prepare(*inputs, out))
         if self._calls is not None:
             self.operations.append(Operation(prepare, inputs, out, n_overwritable))
+
+    def _alias(self, x: Tensor) -> Tensor:
+        """Return the `Buffers.alias` of a tensor of any width."""
+        pool = self._pool_of(x) if self._engine.other_buffers else None
+        return (self._buffers if pool is None else pool).alias(x)
+
+    def _pool_of(self, x: Tensor) -> native.Buffers | None:
+        """Return the pool of another width than the parameters that x is from, if any."""
+        with unwatched():
+            pool = self._engine.other_buffers.get(x.shape[-1])
+            return pool if pool is not None and pool.has(x) else None
 
     def _is_whole(self, x: Tensor) -> bool:
         """Whether x is as wide as the buffers. Torch computes others, which ends the replay."""
@@ -290,6 +326,8 @@ class NativeEngine(TorchEngine):
         super().__init__(context)
         self.threads = torch.get_num_threads()
         self.buffers = native.Buffers(*context.shape, context.dtype)
+        self.other_buffers: dict[int, native.Buffers] = {}
+        """Pools for results of other widths, by the width. No state may be in them."""
         self.rows = rows
         self.busy = rows.threads >= native.cores()
         self.tapes: dict[tuple[Any, ...], native.Tape] | None = {} if replay else None
@@ -312,6 +350,15 @@ class NativeEngine(TorchEngine):
 
     def round(self, t: int, i: int | Tensor) -> TorchRound:
         return NativeRound(self, t, int(i))
+
+    def buffers_of(self, width: int) -> native.Buffers:
+        """Return the pool of tensors (models, width)."""
+        n_rows, n_params = self.buffers.shape
+        if width == n_params:
+            return self.buffers
+        if width not in self.other_buffers:
+            self.other_buffers[width] = native.Buffers(n_rows, width, self.buffers.dtype)
+        return self.other_buffers[width]
 
     def step(self, state: State, round_: TorchRound) -> State:
         after = super().step(state | self._in_place, round_)

@@ -36,11 +36,12 @@ Words = NDArray[np.int64]
 MIRRORS = ROUNDS.structures(
     *("Rows", "Layer", "Dropout", "Network", "Tokens", "Images", "Gradient", "Score", "Quadratic"),
     *("Term", "Sum", "AdamW", "Compress", "Copy", "Call", "Batches", "Sliced", "Convex", "Clip"),
-    "AtNodes",
+    *("AtNodes", "Piece", "Joined", "Chunks", "Cosines"),
 )
 """ctypes versions of the library's structs, in the order in which `teleport_sizes` lists them."""
 ROWS, LAYER, DROPOUT, NETWORK, TOKENS, IMAGES, GRADIENT, SCORE, QUADRATIC, *_OTHERS = MIRRORS
-TERM, SUM, ADAMW, COMPRESS, COPY, CALL, BATCHES, SLICED, CONVEX, CLIP, AT_NODES = _OTHERS
+TERM, SUM, ADAMW, COMPRESS, COPY, CALL, BATCHES, SLICED, CONVEX, CLIP, AT_NODES, *_OF_ROWS = _OTHERS
+PIECE, JOINED, CHUNKS, COSINES = _OF_ROWS
 
 PHASES = ("data", "gradient", "mix", "metric")
 """The parts of a round that are timed separately; the index is their code in C++."""

@@ -71,10 +71,12 @@ def in_fewer_buffers(
         must_stay = read[operation.n_overwritable :]
         free += [moved.pop(at) for at in ended if at not in must_stay]
         freed_afterwards = [moved.pop(at) for at in ended if at in must_stay]
-        if out is not None:
+        if out in tensors:
             moved[out] = free.pop()
             used.add(moved[out])
             arguments[-1].append(tensors[moved[out]])
+        elif operation.out is not None:  # a result of another width keeps its memory
+            arguments[-1].append(operation.out)
         free += freed_afterwards
     if len(used) >= len(tensors):
         return None

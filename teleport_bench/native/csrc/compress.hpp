@@ -128,18 +128,27 @@ template <class Score> WHOLE Cut cut_of_row(const float* x, int64_t n, int64_t k
     }
 }
 
+// Scores by magnitude, in which NaN is the largest.
+struct Magnitudes {
+    Scores operator()(Vector values, int64_t) const { return (Scores)values & 0x7FFFFFFFu; }
+};
+
 // out <- x where the score is among the k largest, of equal ones the first; 0 elsewhere.
-// score(values, first) returns the Scores of a register.
+// score(values, first) returns the Scores of a register. marks, unless null, gets 1 in place of x.
 template <class Score>
 void keep_largest(const float* __restrict x, float* __restrict out, int64_t n, int64_t k,
-                  Score score) {
+                  Score score, float* __restrict marks = nullptr) {
     const Cut cut = cut_of_row(x, n, k, score);
     int64_t equal = cut.equal;
     in_registers(x, n, [&](Vector values, int64_t i, int64_t count) {
         const Scores scores = score(values, i);
         put(out + i, (Vector)((Words)values & (scores > cut.score)), count);
-        for (int64_t lane = 0; equal && lane < count; ++lane)
-            if (scores[lane] == cut.score) out[i + lane] = x[i + lane], --equal;
+        if (marks) put(marks + i, (Vector)((Words)splat(1) & (scores > cut.score)), count);
+        for (int64_t lane = 0; equal && lane < count; ++lane) {
+            if (scores[lane] != cut.score) continue;
+            out[i + lane] = x[i + lane], --equal;
+            if (marks) marks[i + lane] = 1;
+        }
     });
 }
 

@@ -354,7 +354,7 @@ static void compress_row(const Compress* a, int64_t row) {
     if (a->kind < 2 && a->kept == n) {
         std::memcpy(out, x, n * sizeof(float));
     } else if (a->kind == 0) {
-        keep_largest(x, out, n, a->kept, [](Vector v, int64_t) { return (Scores)v & 0x7FFFFFFFu; });
+        keep_largest(x, out, n, a->kept, Magnitudes{});
     } else if (a->kind == 1) {
         const auto random = [=](Vector, int64_t i) { return hashed(key, (Scores)lanes() + uint32_t(i)); };
         keep_largest(x, out, n, a->kept, random);

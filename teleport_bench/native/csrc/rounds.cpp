@@ -4,6 +4,7 @@
 #include "learning.hpp"
 #include "normals.hpp"
 #include "operations.hpp"
+#include "row_functions.hpp"
 #include "stages.hpp"
 #include "tiles.hpp"
 
@@ -102,7 +103,8 @@ const int64_t* teleport_sizes() {
         sizeof(Rows),    sizeof(Layer),    sizeof(Dropout),  sizeof(Network),   sizeof(Tokens),
         sizeof(Images),  sizeof(Gradient), sizeof(Score),    sizeof(Quadratic), sizeof(Term),
         sizeof(Sum),     sizeof(AdamW),    sizeof(Compress), sizeof(Copy),      sizeof(Call),
-        sizeof(Batches), sizeof(Sliced),   sizeof(Convex),   sizeof(Clip),      sizeof(AtNodes)};
+        sizeof(Batches), sizeof(Sliced),   sizeof(Convex),   sizeof(Clip),      sizeof(AtNodes),
+        sizeof(Piece),   sizeof(Joined),   sizeof(Chunks),   sizeof(Cosines)};
     return sizes;
 }
 }
