@@ -89,8 +89,9 @@ class DeMo(Algorithm):
         # The transform is linear, so the momentum is kept as frequencies and never turned back.
         grad = by_row(r, to_frequencies, buffer.direction(r.gradient(x)), **chunks)
         m = r.combine((self.beta, state["m"]), (r.lr, grad))
+        del grad  # frees its buffer
         message = r.compress(by_row(r, with_room_for_marks, m))
-        own = by_row(r, without_marks, message)
+        m = r.combine((1, m), (-1, by_row(r, without_marks, message)))
         direction = by_row(r, signs_of_mean, r.mix(message), **chunks)
         x = r.combine((1, x), (-r.lr, r.decayed(direction, x)))
-        return {"x": x, "m": r.combine((1, m), (-1, own))} | buffer.state
+        return {"x": x, "m": m} | buffer.state

@@ -28,7 +28,7 @@ PLAIN: dict[str, dict[str, Any]] = {
 SIGNED = ("demo",)
 """Methods that step along a sign, and so have none of the rates of SGD."""
 
-USE_TORCH = ("demo", "streaming_diloco")
+USE_TORCH = ("streaming_diloco",)
 """Methods that call torch between the operations of a round, so that C++ cannot replay them."""
 
 ADAPTS_LAST = ("dadam", "dcd", "overlap_sgp")

@@ -782,7 +782,7 @@ def test_engines_agree_and_rounds_are_replayed_and_captured(name: str) -> None:
     assert bool(fleet.round_engine.tapes) == (name not in USE_TORCH)
     assert [o.curves for o in Fleet([run], compiled=True, replay=False).advance()] == [replayed]
     (in_torch,) = curves(run)
-    if name in ("d2", "dsgd", "gradient_tracking", "motef", "teleportation", *USE_TORCH):
+    if name in ("d2", "dsgd", "gradient_tracking", "motef", "teleportation", "demo", *USE_TORCH):
         graphed = Fleet([run])
         graphed.round_engine = GraphEngine(graphed.context)
         assert [o.curves for o in graphed.advance()] == [in_torch]
