@@ -11,6 +11,7 @@ from teleport_bench.engine.fleet import has_cpp_precision
 from teleport_bench.execution.event_load import event_load
 from teleport_bench.models.layers import Chain, Flatten
 from teleport_bench.native.cost import time_of
+from teleport_bench.native.tape import is_built_in
 from teleport_bench.optimizers.muon import Muon
 from teleport_bench.problems.classification import Supervised
 from teleport_bench.problems.convex.linear import LinearProblem
@@ -48,6 +49,9 @@ PER_GOSSIP = 0.3e-9
 PER_TENSOR = 0.1e-9
 PER_COMPRESSION = 3e-9
 PER_TORCH_CALL = 1.5e-9
+
+PER_REPLAYED_CALL = 0.3e-9
+"""The same for such a place in a function of `by_row`, if C++ computes that instead."""
 
 PER_EVENT = 1.5e-9
 """The same for moving the rows of an asynchronous update."""
@@ -114,7 +118,8 @@ def core_seconds(specs: Sequence[RunSpec], *, compiled: bool = False) -> float:
         )
     # all models are computed, also those of nodes that are idle in the simulation
     gradients_per_round = n_rows * sum(run.step_facts.calls.of(STEADY_ROUND).gradients)
-    round_seconds = gradients_per_round * gradient_seconds + _step_seconds(run, n_rows)
+    round_seconds = gradients_per_round * gradient_seconds
+    round_seconds += _step_seconds(run, n_rows, in_cpp=in_cpp)
     if not in_cpp:
         round_seconds += TORCH_ROUND_SECONDS * (
             BATCHES if as_declared(run.algorithm).asynchronous else 1
@@ -127,19 +132,24 @@ def core_seconds(specs: Sequence[RunSpec], *, compiled: bool = False) -> float:
     return seconds
 
 
-def _step_seconds(run: Run, n_rows: int) -> float:
+def _step_seconds(run: Run, n_rows: int, *, in_cpp: bool) -> float:
     """Estimate what a round of so many models takes besides computing their gradients."""
     calls = run.step_facts.calls.of(STEADY_ROUND)
     seen = run.step_facts.calls.seen(STEADY_ROUND + 1)
     steps = sum(calls.gradients)
+    # A built-in step whose own lines call no torch only reaches it through `by_row`.
+    calls_torch = any(code.co_name == "step" for code, _ in seen.places)
+    is_replayed = in_cpp and is_built_in(run.algorithm) and not calls_torch
     of_parameter = (
         steps * (PER_GRADIENT + PER_MOMENT * run.optimizer.vectors)
         + sum(PER_GOSSIP + PER_COMPRESSION * gossip.compressed for gossip in calls.gossips)
         + PER_EVENT * bool(as_declared(run.algorithm).asynchronous)
         + PER_TENSOR * seen.n_tensors
-        + PER_TORCH_CALL * len(seen.places)
+        + (PER_REPLAYED_CALL if is_replayed else PER_TORCH_CALL) * len(seen.places)
     )
-    seconds = n_rows * run.problem.n_params * of_parameter + TORCH_CALL_SECONDS * len(seen.places)
+    seconds = n_rows * run.problem.n_params * of_parameter
+    if not is_replayed:
+        seconds += TORCH_CALL_SECONDS * len(seen.places)
     if isinstance(run.optimizer, Muon):
         seconds += steps * _muon_seconds(run, run.optimizer.iterations, n_rows)
     return seconds

@@ -15,7 +15,9 @@ def milliseconds(batch_size=16, **settings):
     return core_seconds([tb.RunSpec(problem=problem, **defaults | settings)], compiled=True)
 
 
-@pytest.mark.parametrize(("algorithm", "measured"), [("dsgd", 0.081), ("demo", 5.8)])
+@pytest.mark.parametrize(
+    ("algorithm", "measured"), [("dsgd", 0.081), ("demo", 0.37), ("streaming_diloco", 2.1)]
+)
 def test_a_round_is_estimated_within_a_factor_of_two(algorithm, measured):
     assert measured / 2 < milliseconds(algorithm=algorithm) < 2 * measured
 
