@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-import queue
 import subprocess
 import sys
 import threading
 from collections.abc import Mapping, Sequence
+from concurrent.futures import CancelledError, ThreadPoolExecutor
 
 from teleport_bench.core.machine import cores
 
@@ -23,39 +23,35 @@ def run_side_by_side(commands: Mapping[str, Sequence[str]]) -> dict[str, int]:
     Returns:
         The exit code of each command.
     """
-    waiting = [*commands]
-    n_processes = min(cores(), len(waiting))
-    running: dict[str, subprocess.Popen[str]] = {}
-    lines: queue.SimpleQueue[tuple[str, str | None]] = queue.SimpleQueue()
-    codes = {}
+    n_processes = max(1, min(cores(), len(commands)))
+    started: list[subprocess.Popen[str]] = []
+    stopped = threading.Event()
+    lock = threading.Lock()
 
-    def read(label: str, process: subprocess.Popen[str]) -> None:
-        """Queue each line of a process, and None once it has ended."""
+    def run(label: str) -> int:
+        """Run a command in this thread, where no interruption can lose a process that starts."""
+        with lock:
+            if stopped.is_set():
+                raise CancelledError
+            print(f"{len(started) + 1} of {len(commands)}: {label}", file=sys.stderr)
+            process = _start(commands[label], threads=cores() // n_processes)
+            started.append(process)
         with process:
-            for line in process.stderr or ():
-                lines.put((label, line))
-        lines.put((label, None))
+            for line in filter(None, map(str.strip, process.stderr or ())):
+                with lock:
+                    print(f"{label}: {line}", file=sys.stderr)
+        return process.returncode
 
-    try:
-        while waiting or running:
-            while waiting and len(running) < n_processes:
-                label = waiting.pop(0)
-                print(
-                    f"{len(commands) - len(waiting)} of {len(commands)}: {label}", file=sys.stderr
-                )
-                running[label] = _start(commands[label], threads=cores() // n_processes)
-                threading.Thread(target=read, args=(label, running[label]), daemon=True).start()
-            label, line = lines.get()
-            if line is None:
-                codes[label] = running.pop(label).returncode
-            elif line.strip():
-                print(f"{label}: {line.strip()}", file=sys.stderr)
-    finally:
-        for process in running.values():
-            process.terminate()
-        for process in running.values():
-            process.wait()
-    return codes
+    with ThreadPoolExecutor(n_processes) as pool:
+        try:
+            return dict(zip(commands, pool.map(run, commands), strict=True))
+        finally:
+            stopped.set()
+            with lock:
+                for process in started:
+                    process.terminate()  # which leaves those alone that have ended
+            for process in started:
+                process.wait()
 
 
 def _start(words: Sequence[str], threads: int) -> subprocess.Popen[str]:

@@ -2,8 +2,10 @@
 
 import os
 import re
+import signal
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -16,6 +18,7 @@ import teleport_bench as tb
 from teleport_bench.benchmark.contests import notes_on, plan_contests
 from teleport_bench.benchmark.entries import baselines
 from teleport_bench.benchmark.tasks import choose_tasks
+from teleport_bench.cli.execute import stoppable
 from teleport_bench.cli.parser import build_parser
 from teleport_bench.cli.side_by_side import run_side_by_side
 from teleport_bench.core import plugins
@@ -147,6 +150,24 @@ def test_naming_the_default_executor_is_told_from_naming_none():
     given, default = (build_parser().parse_args(["rank", *w]) for w in (["--executor=local"], []))
     assert given.executor == default.executor == "local"
     assert (given.has_executor, default.has_executor) == (True, False)
+
+
+@pytest.mark.skipif(os.name != "posix", reason="needs signals for threads")
+def test_an_interruption_also_stops_a_command_that_is_just_starting(monkeypatch):
+    started = []
+
+    def start(*_, **__):
+        command = [sys.executable, "-c", "import time; time.sleep(20)"]
+        started.append(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+        time.sleep(0.5)
+        return started[-1]
+
+    monkeypatch.setattr("teleport_bench.cli.side_by_side.cores", lambda: 1)
+    monkeypatch.setattr("teleport_bench.cli.side_by_side._start", start)
+    with pytest.raises(KeyboardInterrupt), stoppable():
+        run_side_by_side({"first": [], "second": []})
+    assert [process.returncode for process in started] == [-signal.SIGTERM]
 
 
 def test_commands_side_by_side_pass_on_their_errors_and_exit_codes(capsys):
