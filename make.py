@@ -153,10 +153,10 @@ def prepare(extra: str, *, pinned_only: bool) -> None:
     subprocess.call([str(PYTHON), "kernels/hatch_build.py"])
 
 
-def run_module(*arguments: str, folder: Path = ROOT) -> None:
+def run_module(*arguments: str, folder: Path = ROOT, env: dict[str, str] | None = None) -> None:
     """Run a module in .venv. Raises CalledProcessError if it fails."""
     print(*arguments, flush=True)
-    with subprocess.Popen([str(PYTHON), "-m", *arguments], cwd=folder) as process:
+    with subprocess.Popen([str(PYTHON), "-m", *arguments], cwd=folder, env=env) as process:
         while process.returncode is None:
             # Ctrl-C reaches the process, too, which saves its work: `subprocess.run` would kill it
             with contextlib.suppress(KeyboardInterrupt):
@@ -172,13 +172,14 @@ def run_bench(*arguments: str) -> None:
 
 def run_tests(*arguments: str, seconds: int = 600) -> None:
     """Run pytest. A test that hangs for these seconds, or LIMIT, fails, and the others go on."""
+    env = os.environ.copy()  # a change of the original could break another thread's `Popen`
     # processes that tests start load the bytecode that the first one has compiled
-    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    env.pop("PYTHONDONTWRITEBYTECODE", None)
     if os.name == "nt":
-        os.environ["PYTHONUTF8"] = "1"  # tests read the files of the checkout without an encoding
+        env["PYTHONUTF8"] = "1"  # tests read the files of the checkout without an encoding
     limit = f"faulthandler_timeout={os.environ.get('LIMIT') or seconds}"
     options = ("-o", limit, "-o", "faulthandler_exit_on_timeout=true")
-    run_module("pytest", "-n", "2", "--dist", "worksteal", "-q", *options, *arguments)
+    run_module("pytest", "-n", "2", "--dist", "worksteal", "-q", *options, *arguments, env=env)
 
 
 def check_style() -> None:
