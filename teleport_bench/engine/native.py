@@ -223,7 +223,7 @@ class NativeRound(TorchRound):
 
     def _compress(self, compressor: Compressor, x: Tensor, key: Tensor, call: int) -> Tensor:
         with unwatched():
-            if is_plain(x) and (of_method := call_of_compressor(compressor, x)):
+            if (of_method := call_of_compressor(compressor, x)) and is_plain(x):
                 return self._compute_rows(of_method, x)
         is_native = type(compressor) in native.COMPRESSORS and self._context.dtype == torch.float32
         if not is_native or not self._is_whole(x):
