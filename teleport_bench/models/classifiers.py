@@ -55,6 +55,22 @@ def mlp(
     return Chain([*layers, Linear(widths[-1], n_classes)])
 
 
+@MODELS.register("small_cnn")
+def small_cnn(input_shape: tuple[int, ...], n_classes: int) -> Chain:
+    """A CNN for shrunken images: 2,970 parameters for 3x8x8 and 10 classes.
+
+    Conv(16,3)-ReLU-Pool2-GroupNorm(2)-FC16-ReLU-FC. It is cheap enough for a thousand nodes.
+    """
+    channels, height, width = input_shape
+    if height < 4 or width < 4:
+        raise UserError(
+            f"small_cnn needs images of at least 4x4, got {height}x{width}: use logistic or mlp"
+        )
+    flat = 16 * ((height - 2) // 2) * ((width - 2) // 2)
+    layers: list[Layer] = [Conv2d(channels, 16, 3), ReLU(), MaxPool2d(2), GroupNorm(2, 16)]
+    return Chain([*layers, Flatten(), Linear(flat, 16), ReLU(), Linear(16, n_classes)])
+
+
 @MODELS.register("lenet")
 def lenet(input_shape: tuple[int, ...], n_classes: int) -> Chain:
     """LeNet-5 with ReLU, max pooling and GroupNorm: 44,470 parameters for 1x28x28 and 10 classes.
