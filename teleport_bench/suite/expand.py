@@ -456,13 +456,13 @@ class _MethodRuns:
     def _plan(self, cell: dict[str, Any]) -> PlannedRun:
         """Validate and label a run, with placeholders for the settings that tuning chooses."""
         search = self.method.search
-        grid = self.tuning_grid
+        grid = self.tuning_grid.on_nodes(self._nodes_at(cell))
         placeholders: dict[str, Any] = {"lr": grid.lr[0]} if grid.lr else {}
         if search:
             placeholders["active"] = 1
         planned = {
             positions: self.spec_at(cell | grid.values_at(positions), **placeholders)
-            for positions in self._combinations_to_plan(cell, placeholders)
+            for positions in self._combinations_to_plan(grid, cell, placeholders)
         }
         variants = {positions: spec for positions, (spec, _) in planned.items()}
         first_positions, (spec, converted) = next(iter(planned.items()))
@@ -496,11 +496,15 @@ class _MethodRuns:
             network=with_files(network, self.suite),
         )
 
+    def _nodes_at(self, cell: Mapping[str, Any]) -> Any:
+        """Return the number of nodes at a grid point, as it is written."""
+        tables = (self.suite.set, cell, cell.get(TABLES), self.base)
+        return next((t["nodes"] for t in tables if isinstance(t, Mapping) and "nodes" in t), None)
+
     def _combinations_to_plan(
-        self, cell: dict[str, Any], placeholders: Mapping[str, Any]
+        self, grid: TuningGrid, cell: dict[str, Any], placeholders: Mapping[str, Any]
     ) -> Iterable[Positions]:
         """Return all combinations of a grid, or one trial of a search that its budget pays for."""
-        grid = self.tuning_grid
         if not grid.trials:
             return grid.combinations()
         if grid.climbs and self.suite.tune:

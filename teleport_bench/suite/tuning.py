@@ -220,6 +220,21 @@ class TuningGrid(FillsNewFields):
         """The number of all combinations of values."""
         return max(1, len(self.lr)) * math.prod(map(len, self.others.values()))
 
+    def on_nodes(self, n_nodes: Any) -> TuningGrid:
+        """Leave out the listed values of k above n, so that one list serves networks of all sizes.
+
+        Invalid values stay, and so does a list without any that fits: their runs are refused.
+        """
+        if self.trials or type(n_nodes) is not int:
+            return self
+        fitting = {
+            key: [k for k in self.others[key] if type(k) is not int or k <= n_nodes]
+            for key in KEYS_OF_K
+            if key in self.others
+        }
+        lists = {key: fitting.get(key) or values for key, values in self.others.items()}
+        return replace(self, others=lists)
+
     def combinations(self) -> Iterator[Positions]:
         """Yield the combinations of the values in `others`, as indices."""
         if self.trials:
