@@ -26,7 +26,7 @@ from typing import Annotated, Any, Generic, NoReturn, ParamSpec, TypeVar, get_ar
 
 from pydantic import ConfigDict, PlainValidator, create_model
 
-from teleport_bench.core import digests, plugins, references
+from teleport_bench.core import base_graph_names, digests, plugins, references
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import (
     DISK_FULL,
@@ -119,6 +119,8 @@ class Registry(Generic[C]):
         gives: The name of a class in `package` of which every built component must be an instance;
             None for no check.
         reserved: The built-in names that users cannot take, since the engines rely on them.
+        spell_out: For names that stand for a built-in component with some options: returns that
+            choice, given one whose name is not registered, or else None.
 
     Example:
         >>> "ring" in tb.TOPOLOGIES
@@ -128,9 +130,15 @@ class Registry(Generic[C]):
     """
 
     def __init__(
-        self, kind: str, package: str, gives: str | None = None, reserved: Iterable[str] = ()
+        self,
+        kind: str,
+        package: str,
+        gives: str | None = None,
+        reserved: Iterable[str] = (),
+        spell_out: Callable[[Mapping[str, Any]], dict[str, Any] | None] | None = None,
     ) -> None:
         self.kind = kind
+        self._spell_out = spell_out
         self._reserved = {references.NAME, *reserved}
         self._replaced: set[str] = set()
         self._package: str | None = package
@@ -327,6 +335,7 @@ class Registry(Generic[C]):
             raise UserError(
                 f"expected {article} {self.kind} name, or a table with a name, got {choice!r}"
             )
+        choice = self._spelled_out(choice)
         if isinstance(choice["name"], BuiltIn) and self[choice["name"]].replaces:
             choice = choice | {BUILT_IN: True}
         entry = self.entry_of(choice)
@@ -347,6 +356,14 @@ class Registry(Generic[C]):
                 f"{self.kind} '{entry.name}' has an option that is not a string, number, "
                 f"boolean, or a list or dict of them ({error}): change its type and default"
             ) from error
+
+    def _spelled_out(self, choice: dict[str, Any]) -> dict[str, Any]:
+        """Replace a name such as "base-2", unless a user's component has it."""
+        if self._spell_out is None or choice["name"] in self._entries:
+            return choice
+        self._discover()
+        full = None if choice["name"] in self._entries else self._spell_out(choice)
+        return full | {"name": BuiltIn(full["name"])} if full else choice
 
     def shortest_form(self, choice: Choice) -> str | dict[str, Any]:
         """Shorten a choice by removing the options that have their default values.
@@ -570,7 +587,9 @@ def _with_remedies(remedies: Mapping[str, str]) -> type[StrictModel]:
 
 ALGORITHMS: Registry[Any] = Registry("algorithm", "teleport_bench.algorithms", "Algorithm")
 """The registry of algorithms. Each builds an `Algorithm`."""
-TOPOLOGIES: Registry[Any] = Registry("topology", "teleport_bench.topologies")
+TOPOLOGIES: Registry[Any] = Registry(
+    "topology", "teleport_bench.topologies", spell_out=base_graph_names.spell_out
+)
 """The registry of communication graphs."""
 PROBLEMS: Registry[Any] = Registry("problem", "teleport_bench.problems", "Problem")
 """The registry of optimisation problems. Each builds a `Problem`."""

@@ -32,7 +32,7 @@ from teleport_bench.core.metrics import (
 )
 from teleport_bench.core.registry import PROBLEMS
 from teleport_bench.core.strict_model import StrictModel, error_at
-from teleport_bench.suite.settings import Scalar, matches, value_of, varying
+from teleport_bench.suite.settings import Scalar, matches, value_of, varying, with_full_graph_names
 from teleport_bench.suite.styles import Limits, StyleSpec
 
 T = TypeVar("T")
@@ -92,7 +92,10 @@ class Item(StrictModel):
 
     name: Name
     """The name of the item's files in the report."""
-    where: dict[str, Annotated[Scalar | list[Scalar], BeforeValidator(_check_scalars)]] = {}
+    where: Annotated[
+        dict[str, Annotated[Scalar | list[Scalar], BeforeValidator(_check_scalars)]],
+        AfterValidator(with_full_graph_names),
+    ] = {}
     """A filter: settings by dotted key, each with a value or a list of allowed values. Only runs
     that match all of them are used."""
     network: dict[str, Any] = {}

@@ -8,8 +8,10 @@ from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
+from teleport_bench.core import base_graph_names
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief
+from teleport_bench.core.registry import TOPOLOGIES
 from teleport_bench.spec.run import RunSpec, flatten
 
 Scalar = str | bool | int | float
@@ -60,6 +62,20 @@ def value_of(settings: Mapping[str, Scalar], key: str) -> Scalar | None:
     name = options.pop("name")
     listed_options = ", ".join(f"{k.removesuffix('.name')} {v}" for k, v in options.items())
     return f"{name} ({listed_options})" if listed_options else name
+
+
+def with_full_graph_names(where: Mapping[str, Any]) -> dict[str, Any]:
+    """Write the names such as "base-2" in a filter as `value_of` returns these graphs."""
+
+    def in_full(key: str, value: Any) -> Any:
+        if isinstance(value, list):
+            return [in_full(key, each) for each in value]
+        is_graph = key.rpartition(".")[2] in ("topology", "links", "graph", "preferred")
+        if is_graph and isinstance(value, str) and base_graph_names.NAME.fullmatch(value):
+            return value_of(flatten({key: TOPOLOGIES.resolve(value)}), key)
+        return value
+
+    return {key: in_full(key, value) for key, value in where.items()}
 
 
 def keys_of(settings: Mapping[str, Scalar]) -> list[str]:

@@ -81,6 +81,8 @@ def base(n_nodes: int, *, degree: PositiveInt = 1) -> Topology:
     groups of Q nodes runs a simple base graph, and then hyper-hypercubes average across the groups.
     If the simple base graph on all n nodes has a shorter period, it is used instead.
 
+    The names "base-2", "base-3" and so on choose the Base-N graph of papers, with `degree` N - 1.
+
     Source: Takezawa et al. 2023, Algorithm 3.
 
     Args:

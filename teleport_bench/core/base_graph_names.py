@@ -1,0 +1,36 @@
+"""The names "base-2", "base-3" and so on, by which papers call the topology `base`.
+
+The number is not the option `degree`: the Base-N graph has degree N - 1.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from teleport_bench.core.errors import UserError, brief
+
+NAME = re.compile(r"base-([1-9][0-9]{0,8})")
+ATTEMPT = re.compile(r"base-.*|base[_ ]?[0-9]+", re.IGNORECASE)
+"""What was probably meant as such a name, and so gets its own error message."""
+
+
+def spell_out(choice: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Turn a choice of "base-N" into that of `base` with its degree; None for any other name."""
+    name = choice["name"]
+    if not ATTEMPT.fullmatch(name):
+        return None
+    match = NAME.fullmatch(name)
+    if not match or int(match[1]) < 2:
+        raise UserError(
+            f"unknown topology {brief(name)}: a base graph is named base-N with an integer N of at "
+            'least 2, as in "base-2", and has degree N - 1'
+        )
+    degree = int(match[1]) - 1
+    if choice.get("degree", degree) != degree:
+        raise UserError(
+            f"the topology '{name}' has degree {degree}, got degree {brief(choice['degree'])}: "
+            "remove the degree, or use the name 'base'"
+        )
+    return {"degree": degree, **choice, "name": "base"}
