@@ -1,35 +1,42 @@
 """Pins the installed code as one more release that test_released.py compares with.
 
-Run `python tests/released/pin.py NAME` on the commit of a release. It writes `stored/NAME`.
+Run `python tests/released/pin.py NAME` on the commit of a release. It writes `stored/NAME`, with
+the names and runs that no earlier release has, and with all uses of pinned_uses.py. To store less,
+name the uses to pin after NAME.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import pickle
+import re
 import shutil
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import pinned_pickles as pickles
 import torch
-from pinned_benchmark import rank
+from pinned_benchmark import rank, rank_on_own_task
 from pinned_interface import interface
-from pinned_pickles import store_pickles
 from pinned_results import (
     DATA,
+    MORE_NODES,
     NODES,
-    PLUGIN,
+    PLUGINS,
     RUNS,
+    SOME_RESULTS,
     STORED,
     command,
     final_values,
     keep_frozen_models,
+    read_expected,
     train_nodes,
     write_suites,
 )
@@ -37,30 +44,70 @@ from pinned_uses import USES
 
 import teleport_bench as tb
 import teleport_kernels as tk
+from teleport_bench.cli import WAITING
 from teleport_bench.record import checkpoint
 
 INTERRUPTED = 130  # the exit code after Ctrl-C
 
 
-def store_folders(release: Path) -> None:
-    """Store finished suites, a ranking, and a suite that was interrupted in its second fleet."""
-    command("run", "short.toml", "--out", "made", "--device", "cpu")
-    command("run", "convex.toml", "--out", "made", "--device", "cpu", "--keep", "mean")
-    command("run", "budgets.toml", "--out", "made", "--device", "cpu")
-    rank(Path("made/ranking"))
+def keep(release: Path, *folders: str) -> None:
+    """Copy subfolders of `made` into a release, without the largest files of their reports."""
+    unneeded = shutil.ignore_patterns(".*", "*.html", "figures", "*.md", "*.tex")
+    for folder in folders:
+        shutil.copytree(Path("made", folder), release / folder, ignore=unneeded)
+
+
+@contextlib.contextmanager
+def interrupted(is_time: Callable[[], bool]) -> Iterator[None]:
+    """Save a checkpoint whenever possible, and press Ctrl-C after one if it is time."""
     save = checkpoint.Checkpoint.save
 
     def save_and_stop(*arguments: Any) -> None:
         save(*arguments)
-        if any(Path("made/long/runs").glob("*.jsonl")):
+        if is_time():
             raise KeyboardInterrupt
 
     with (
         mock.patch.object(checkpoint, "EVERY", 0),
         mock.patch.object(checkpoint.Checkpoint, "save", save_and_stop),
     ):
+        yield
+
+
+def store_folders(release: Path) -> None:
+    """Store finished suites, a ranking, a suite interrupted in its second fleet, and pickles."""
+    command("run", "short.toml", "--out", "made", "--device", "cpu")
+    command("run", "convex.toml", "--out", "made", "--device", "cpu", "--keep", "mean")
+    command("run", "budgets.toml", "--out", "made", "--device", "cpu")
+    rank(Path("made/ranking"))
+    with interrupted(lambda: any(Path("made/long/runs").glob("*.jsonl"))):
         command("run", "long.toml", "--out", "made", "--device", "cpu", code=INTERRUPTED)
-    shutil.copytree("made", release, ignore=shutil.ignore_patterns(".*", "*.html", "figures"))
+    keep(release, "short", "convex", "budgets", "ranking", "long")
+    pickles.store_pickles(release / pickles.FILE, pickles.public_objects(release))
+    pickles.store_pickles(release / pickles.BUDGET_FILE, pickles.budget_objects())
+
+
+def store_climbs(release: Path) -> None:
+    """Store a finished climb, one that has begun, a ranking on a user's task, and pickles."""
+    climb = ("run", "climb.toml", "--device", "cpu")
+    command(*climb, "--out", "made")
+    command(*climb, "--out", "made/begun", "--shard", "1/2", code=WAITING)
+    rank_on_own_task(Path("made/own-ranking"))
+    keep(release, "climb", "begun", "own-ranking")
+    pickles.store_pickles(release / pickles.CLIMB_FILE, pickles.climb_objects())
+
+
+def store_real_nodes(release: Path) -> None:
+    """Store a `launch` that was interrupted after seven checkpoints, and what `measure` writes."""
+    n_saved = itertools.count(1)
+    with interrupted(lambda: next(n_saved) == 7):
+        command("launch", "real.toml", "--out", "made", "--processes", 2, code=INTERRUPTED)
+    keep(release, "real")
+    command("measure", "ours.toml", "--processes", 4, "--seconds", 6)
+    (release / "measured").mkdir()
+    for path in Path().glob("ours-measured*"):
+        without_host = re.sub(r"[^,\n]+(?=/\d+\b)", "host", path.read_text("utf-8"))
+        (release / "measured" / path.name).write_text(without_host, "utf-8", newline="\n")
 
 
 def store_mixings(release: Path) -> None:
@@ -72,19 +119,48 @@ def store_mixings(release: Path) -> None:
 
 
 def store_models(release: Path) -> None:
-    """Store kept models with frozen parameters, and checkpoints of nodes."""
+    """Store kept models with frozen parameters, and checkpoints of the NODES."""
     keep_frozen_models(release / "models")
     for name in NODES:
         train_nodes(name, release / "nodes", 5)
 
 
-def store_expected(release: Path) -> None:
+def store_more_nodes(release: Path) -> None:
+    """Store checkpoints of the MORE_NODES."""
+    for name in MORE_NODES:
+        train_nodes(name, release / "nodes", 5)
+
+
+READERS = {
+    store_folders: {
+        *("finished", "half_finished", "convex_folder", "budgets_folder"),
+        *("ranking_folder", "budget_pickles"),
+    },
+    store_climbs: {"climb_folder", "own_task_folder", "climb_pickles"},
+    store_real_nodes: {"launch_checkpoint", "measured_files"},
+    store_mixings: {"mixings"},
+    store_models: {"kept_models", "node_checkpoints"},
+    store_more_nodes: {"more_node_checkpoints"},
+}
+"""For each function that stores files, the uses that read them."""
+
+
+def store_expected(release: Path, uses: Sequence[str]) -> None:
     """Store the interface and the results, with a line for each name so that diffs are short."""
-    promises = interface(tb.load_results(release / "short"))
-    values = {f"run {name}": final_values(settings) for name, settings in RUNS.items()}
-    for name, use in USES.items():
+    earlier = read_expected().values()
+    promises = {
+        name: promise
+        for name, promise in interface(tb.load_results(SOME_RESULTS)).items()
+        if all(expected.get(name) != promise for expected in earlier)
+    }
+    values = {
+        f"run {name}": final_values(settings)
+        for name, settings in RUNS.items()
+        if all(f"run {name}" not in expected["values"] for expected in earlier)
+    }
+    for name in uses:
         with new_folder():
-            values[name] = use(release)
+            values[name] = USES[name](release)
     entries = [*sorted(promises.items()), ("values", values)]
     lines = "".join(f"{json.dumps(entry)}\n" for entry in entries)
     (release / "expected.jsonl").write_text(lines, newline="\n")
@@ -99,11 +175,23 @@ def new_folder() -> Iterator[None]:
         yield
 
 
-if __name__ == "__main__":
-    if len(sys.argv) != 2 or (STORED / sys.argv[1]).exists():
-        sys.exit("usage: python tests/released/pin.py NAME, with a name that is not yet pinned")
+def pin(release: Path, uses: Sequence[str]) -> None:
+    """Store the files that some uses read, and then what is expected of later code."""
     os.environ["TELEPORT_BENCH_DATA"] = str(DATA)
-    tb.load_plugin(PLUGIN)
+    for plugin in PLUGINS:
+        tb.load_plugin(plugin)
+    release.mkdir()
     with new_folder():
-        for store in (store_folders, store_mixings, store_models, store_pickles, store_expected):
-            store(STORED / sys.argv[1])
+        for store, readers in READERS.items():
+            if readers.intersection(uses):
+                store(release)
+        store_expected(release, uses)
+
+
+if __name__ == "__main__":
+    if len(sys.argv) < 2 or (STORED / sys.argv[1]).exists() or set(sys.argv[2:]) - USES.keys():
+        sys.exit(
+            "usage: python tests/released/pin.py NAME [USE ...], with a name that is not yet "
+            f"pinned, and any of the uses {', '.join(USES)}"
+        )
+    pin(STORED / sys.argv[1], sys.argv[2:] or [*USES])

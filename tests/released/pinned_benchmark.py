@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import json
 import shutil
+import statistics
 import tomllib
 from pathlib import Path
 
 from pinned_results import Values, command
 
 import teleport_bench as tb
+from teleport_bench.benchmark.entries import baselines_file
 from teleport_bench.benchmark.ranking import Ranking
 from teleport_bench.suite.catalog import suite_files
+
+CONTESTANTS = ("own_lazy", "diloco:outer_lr=1,momentum=0")
 
 
 def search_spaces(_: Path) -> Values:
@@ -56,4 +61,46 @@ def ranking_folder(release: Path) -> Values:
     values["runs"] = len(results.records)
     values["anew"] = standings(rank(Path("again")))
     paths = Path("again").rglob("[!.]*.*")
+    return values | {"files": {path.relative_to("again").as_posix(): True for path in paths}}
+
+
+def shipped_scores(_: Path) -> Values:
+    """Return the baselines of version 2, with which `rank` compares, and where climbs start."""
+    values: Values = {}
+    for entry in json.loads(baselines_file().read_text("utf-8"))["entries"]:
+        if entry["task"].endswith("-v2"):
+            scores = [score for score in entry["scores"] if score is not None]
+            mean = float(f"{statistics.fmean(scores):.6g}") if scores else None
+            values.setdefault(entry["task"], {})[entry["label"]] = {"score": mean} | entry[
+                "settings"
+            ]
+    return values
+
+
+def rank_on_own_task(folder: Path) -> Ranking:
+    """Rank the CONTESTANTS on a user's task."""
+    return tb.rank(CONTESTANTS, "my-task.toml", folder, device="cpu", progress=False)
+
+
+def places(ranking: Ranking) -> Values:
+    """Return the scores, settings and places on a user's task, whose baselines never change."""
+    frame = ranking.to_frame().set_index("label")
+    ranks = frame[["rank", "best_rank", "worst_rank"]].fillna(0)  # a reference has none
+    entries = frame[["score", "settings", "rounds", "is_baseline"]].join(ranks)
+    names = [*frame, *ranking.tables, *(f"curves {task}" for task in ranking.curves)]
+    return entries.to_dict("index") | {"columns and tables": dict.fromkeys(names, True)}
+
+
+def own_task_folder(release: Path) -> Values:
+    """Rank again on a user's task in a stored folder, which needs no run, and in a new one."""
+    folder = shutil.copytree(release / "own-ranking", Path("ranking"))
+    before = {path: path.read_bytes() for path in folder.rglob("records.*")}
+    values: Values = {"stored": places(rank_on_own_task(folder))}
+    values["records are kept"] = before == {path: path.read_bytes() for path in before}
+    methods = [word for method in CONTESTANTS for word in ("--method", method)]
+    command("rank", "my-task.toml", *methods, "--out", "again", "--device", "cpu")
+    for path in sorted(Path("again").rglob("suite.json")):
+        runs = tb.load_results(path.parent).runs
+        values[path.parent.as_posix()] = runs["objective_gap"].to_dict()
+    paths = (*Path("again").glob("*/[!.]*.*"), *Path("again").glob("*.html"))
     return values | {"files": {path.relative_to("again").as_posix(): True for path in paths}}

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import lzma
 import pickle
 from pathlib import Path
 from typing import Any
 
-from pinned_benchmark import rank, standings
-from pinned_results import BASE, STRAGGLING, Values, by_position, numbers_of
+from pinned_benchmark import places, rank, rank_on_own_task, standings
+from pinned_results import BASE, CLOCKS, STRAGGLING, STREAMING, Values, by_position, numbers_of
 
 import teleport_bench as tb
 
 FILE = "objects.pickle.xz"
 BUDGET_FILE = "budgets.pickle.xz"
+CLIMB_FILE = "climbs.pickle.xz"
 
 
 def public_objects(release: Path) -> dict[str, Any]:
@@ -62,11 +64,22 @@ def budget_objects() -> dict[str, Any]:
     }
 
 
-def store_pickles(release: Path) -> None:
+def climb_objects() -> dict[str, Any]:
+    """Make objects with links, a climb and a user's task, from the folder `made`."""
+    ranking = rank_on_own_task(Path("made/own-ranking"))
+    return {
+        "spec": tb.RunSpec(**BASE | STREAMING | {"nodes": 4, "accumulate": 2}),
+        "network": tb.Network(**CLOCKS["file of links"]),
+        "range": tb.Range(0.999, 0.9999, off=0.999),
+        "suite": tb.Suite.load("short_trials.toml"),
+        "ranking": dataclasses.replace(ranking),  # without its figures, which take 150 kB
+    }
+
+
+def store_pickles(path: Path, objects: dict[str, Any]) -> None:
     """Pickle each object by itself, so that one that cannot be loaded does not hide the others."""
-    for file, objects in {FILE: public_objects(release), BUDGET_FILE: budget_objects()}.items():
-        pickles = {name: pickle.dumps(value) for name, value in objects.items()}
-        (release / file).write_bytes(lzma.compress(pickle.dumps(pickles)))
+    pickles = {name: pickle.dumps(value) for name, value in objects.items()}
+    path.write_bytes(lzma.compress(pickle.dumps(pickles)))
 
 
 def stored_pickles(release: Path, file: str = FILE) -> dict[str, bytes]:
@@ -86,4 +99,17 @@ def budget_pickles(release: Path) -> Values:
         "range": interval.at(0.5),
         "results": by_position(results.table("gap").to_frame()["time_mean"].tolist()),
         "ranking": standings(ranking)["own_damped"] | {"files": "index.html" in ranking.files()},
+    }
+
+
+def climb_pickles(release: Path) -> Values:
+    """Use each of the pickled `climb_objects`."""
+    pickles = stored_pickles(release, CLIMB_FILE).values()
+    spec, network, interval, suite, ranking = map(pickle.loads, pickles)
+    return {
+        "spec": tb.run(spec, "cpu").final("objective_gap"),
+        "network": tb.simulate(spec, network).time[-1],
+        "range": {"at": interval.at(0.3), "off": interval.off},
+        "suite": {run.spec.id: True for run in suite.tuning},
+        "ranking": places(ranking),
     }

@@ -27,11 +27,13 @@ from teleport_bench.distributed.threads import Mailboxes, ThreadWire
 
 STORED = Path(__file__).resolve().with_name("stored")
 """A folder for each release, with what it wrote. Its file expected.jsonl has the promise of each
-public name, and under "values" what the functions below returned."""
+public name that is new or has grown, and under "values" what the functions below returned."""
 DATA = STORED / "data"
 """24 random samples in the formats of LIBSVM, NumPy and LEAF."""
-PLUGIN = STORED / "own_methods.py"
-"""Registers the algorithms whose names begin with "own_"."""
+SOME_RESULTS = STORED / "a7cd79ad" / "short"
+"""A folder of results with the table "gap", for describing the interface of both."""
+PLUGINS = (STORED / "own_methods.py", STORED / "own_methods_2.py")
+"""They register the algorithms whose names begin with "own_"."""
 
 SHORT = """title = "Kept"
 run = { rounds = 10, problem = { name = "quadratic", dim = 4 } }
@@ -106,6 +108,84 @@ lr = { low = 0.02, high = 0.5, log = true }
 active = [2, 4]
 """
 MACHINES = "node,compute (ms),upload (kbit/s)\na,20,100\nb,35,12.5\nc,11,80\nd,47,50\n"
+EDGES = "a,b\nb,c\nc,d\nb,d\n"  # the names are those of MACHINES
+CLIMB = """title = "Climb"
+network = { name = "home-v2", compute = "machines.csv", links = "edges.csv" }
+grid = { seed = [0, 1] }
+table = [{ name = "gap", values = ["objective_gap", "rounds", "time", "bytes_per_node"] }]
+method = [{ algorithm = "dsgd" }, { algorithm = "teleportation" }, { algorithm = "own_lazy" }]
+[run]
+nodes = 4
+rounds = "1 s"
+ending = "average"
+precision = "float64"
+schedule = "trapezoid"
+problem = { name = "quadratic", family = "regression", dim = 4 }
+[tune]
+strategy = "climb"
+trials = 4
+studies = 2
+free_studies = 1
+sweeps = 1
+pair_sweeps = 1
+max_rise = 100
+seeds = [100, 101, 102]
+metric = "objective_gap"
+lr = { low = 0.02, high = 1.0, log = true }
+momentum = [0.0, 0.5]
+active = [2, 4]
+topology = ["network", "complete"]
+"""
+SHORT_TRIALS = """title = "Short trials"
+network = { name = "home-v2", compute = "11 ms" }
+method = [{ algorithm = "diloco" }]
+[run]
+nodes = 4
+rounds = "3 s"
+precision = "float64"
+problem = { name = "quadratic", dim = 4 }
+[tune]
+strategy = "climb"
+trials = 4
+short_trials = 0.25
+whole_runs = ["accumulate", "lr"]
+start.allreduce = { lr = 0.2, momentum = 0.5 }
+seeds = [100, 101, 102]
+metric = "objective_gap"
+lr = { low = 0.02, high = 1.0, log = true }
+momentum = [0.0, 0.5]
+"""
+OWN_TASK = """title = "An own task"
+network = { name = "home-v2", compute = "21 ms" }
+grid = { seed = [0, 1, 2] }
+method = [{ algorithm = "dsgd" }, { algorithm = "allreduce" }, { algorithm = "fedavg" }]
+[run]
+nodes = 4
+rounds = "1 s"
+ending = "average"
+precision = "float64"
+metrics = ["objective_gap_rows"]
+problem = { name = "quadratic", dim = 4 }
+[tune]
+strategy = "climb"
+trials = 4
+seeds = [100, 101, 102]
+metric = "objective_gap_rows"
+lr = { low = 0.02, high = 1.0, log = true }
+active = [2, 4]
+"""
+OURS = """title = "To be measured"
+equal = "time"
+run = { nodes = 4, rounds = 20, problem = { name = "quadratic", dim = 4 } }
+tune = { lr = [0.05, 0.2], seeds = [100], metric = "objective_gap" }
+table = [{ name = "gap", values = ["objective_gap", "rounds", "time"] }]
+method = [{ algorithm = "dsgd" }, { algorithm = "allreduce" }]
+"""
+REAL = """title = "Real"
+run = { nodes = 4, lr = 0.05, rounds = 20, problem = { name = "quadratic", dim = 4 } }
+table = [{ name = "gap", values = ["objective_gap", "bytes_per_node"] }]
+method = [{ algorithm = "teleportation", active = 2, momentum = 0.5, ending = "average" }]
+"""
 
 Values = dict[str, Any]
 
@@ -125,6 +205,7 @@ WITH_DEFAULTS = (
     *("epidemic", "exact_diffusion", "gossip_pga", "gradient_tracking", "local_sgd", "noloco"),
     *("slowmo", "client_sampling", "extra", "momentum_tracking", "nids", "proxskip", "scaffold"),
     *("accelerated_gossip", "moshpit", "motef", "streaming_diloco", "own_silent", "own_peers"),
+    *("dsgd_compressed", "eager_diloco", "overlap_sgp", "own_lazy", "own_ramp", "own_sparse"),
 )
 GRAPHS = ("double_binary_trees", "dynamic_regular", "hypercube", "od_equi_dyn", "u_equi_static")
 LIBSVM = {"name": "libsvm", "source": "tiny"}
@@ -203,6 +284,49 @@ RUNS |= {
 }
 """The settings in which each run differs from BASE."""
 
+AWAY = {"away": {"share": 0.3, "spell": 2}}
+BACKGROUND = {"algorithm": {"name": "ad_psgd_async", "exchange": "background"}}
+STREAMING = {"algorithm": {"name": "streaming_diloco", "delay": 0.5, "compressor": "top_k"}}
+TWO_TREES = {"algorithm": {"name": "relaysgd", "trees": 2}}
+WITH_MOMENTUM = (
+    *("ad_psgd", "choco_sgd", "dcd", "deep_squeeze", "demo", "extra", "gradient_tracking"),
+    *("motef", "nids", "noloco", "proxskip", "scaffold"),
+)
+RUNS |= {f"{name}, momentum": {"algorithm": name, "momentum": 0.5} for name in WITH_MOMENTUM}
+RUNS |= {
+    f"{name}, momentum": {"algorithm": name, "momentum": 0.5, "active": 3}
+    for name in ("fedavg", "teleportation_ahead")
+}
+RUNS |= {
+    f"{name}, server": {"algorithm": {"name": name, "mean_by": "server"}}
+    for name in ("allreduce", "diloco", "slowmo")
+}
+RUNS |= {
+    "dadam": {"algorithm": "dadam", "optimizer": "adamw"},
+    "accumulate": {"accumulate": 3, "problem": DIGITS, "clip": 0.5},
+    "accumulate, tokens": TOKENS | {"accumulate": 2, "rounds": "60 gradients"},
+    "accumulate, losses": {"algorithm": "own_peers", "accumulate": 2},
+    "background": BACKGROUND | {"network": STRAGGLING},
+    "diloco, compressed": {
+        "algorithm": {"name": "diloco", "compressor": "qsgd", "error_decay": 0.9}
+    },
+    "diloco, away": AWAY | {"algorithm": "diloco"},
+    "streaming, compressed": STREAMING,
+    "streaming, away": AWAY | {"algorithm": "streaming_diloco"},
+    "scaffold, all_reduce": {"algorithm": {"name": "scaffold", "mean_by": "all_reduce"}},
+    "two trees on a ring": TWO_TREES,
+    "hidden_only": {
+        "optimizer": {"name": "muon", "hidden_only": True},
+        "problem": BY_SIZE,
+        "lr": 0.01,
+    },
+    "trapezoid": {"schedule": {"name": "trapezoid", "decay": 0.5, "warmup": 2}},
+    "no decay": {"schedule": {"name": "trapezoid", "decay": 0.0}},
+    "float64 regression": FLOAT64
+    | {"problem": {"name": "quadratic", "family": "regression", "dim": 4}},
+    "float64 rotate": FLOAT64 | {"problem": LOGISTIC | {"rotate": True}, "optimizer": "adamw"},
+}
+
 NETWORKS: dict[str, Values] = {
     "table": {"latencies": "ping.csv", "latencies_unit": "ms", "compute": 0.001},
     "delays": {
@@ -227,22 +351,72 @@ MACHINE_NETWORKS = {
     "free": STRAGGLING | {"mode": "barrier_free", "all_reduce": "halving", "forward": 0.3},
 }
 ON_MACHINES = ("dsgd", "teleportation", "allreduce", "fedavg", "motef", "swift", "own_peers")
+CLOCKS: dict[str, Values] = {
+    f"{name}-v2": {"name": f"{name}-v2", "compute": SLOW}
+    for name in ("datacenter", "wide_area", "regions", "home", "phones")
+}
+CLOCKS |= {
+    "overlap": UNEQUAL | {"overlap": True},
+    "overhead": UNEQUAL | {"overhead": "1.3 ms", "latency": "3 ms"},
+    "direct": UNEQUAL | {"all_reduce": "direct", "regions": [[0.001, 0.017], [0.019, 0.002]]},
+    "free": STRAGGLING
+    | {"overlap": True, "all_reduce": "fastest", "mode": "barrier_free", "form": "fused"},
+    "ring of links": UNEQUAL | {"links": "ring"},
+    "file of links": {
+        "name": "home-v2",
+        "compute": "machines.csv",
+        "links": "edges.csv",
+        "form": "fused",
+    },
+}
+ON_CLOCKS: dict[str, Values] = {
+    name: {"algorithm": name} for name in ("dsgd", "allreduce", "gradient_tracking", "own_sparse")
+}
+ON_CLOCKS |= {
+    "overlap_sgp": {"algorithm": "overlap_sgp", "accumulate": 2},
+    "teleportation": TOKENS | {"active": 2, "momentum": 0.5, "ending": "average"},
+    "ahead": {"algorithm": "teleportation_ahead", "active": 2},
+    "server": {"algorithm": {"name": "allreduce", "mean_by": "server"}},
+    "streaming": STREAMING,
+    "background": BACKGROUND,
+}
+ON_LINKS = {"walk": {"algorithm": "teleportation_walk", "active": 2}, "two trees": TWO_TREES}
 NODES: dict[str, Values] = {
     "adam": {},
     "choco_sgd": {"algorithm": "choco_sgd", "lr": 0.05, "momentum": 0.5},
     "float64 d2": {"algorithm": "d2", "lr": 0.05, "topology": "complete"},
 }
 """The settings of each `tb.Node` with checkpoints. Without any, it has Adam and a scheduler."""
+MORE_NODES: dict[str, Values] = {
+    "fused": TOKENS | {"active": 2, "lr": 0.05, "momentum": 0.5, "form": "fused"},
+    "streaming": STREAMING | {"lr": 0.02, "accumulate": 2},
+    "ending": {"algorithm": "overlap_sgp", "lr": 0.05, "rounds": 9, "ending": "average"},
+}
+"""The same for the settings that nodes have had since 0.4.0."""
+
+
+def read_expected() -> dict[str, Values]:
+    """Return the content of each release's expected.jsonl."""
+    return {
+        path.parent.name: dict(map(json.loads, path.read_text("utf-8").splitlines()))
+        for path in sorted(STORED.glob("*/expected.jsonl"))
+    }
 
 
 def write_suites() -> None:
-    """Write the suites, and the tables of latencies and machines."""
+    """Write the suites, and the tables of latencies, machines and links."""
     Path("budgets.toml").write_text(BUDGETS)
     Path("machines.csv").write_text(MACHINES)
     Path("short.toml").write_text(SHORT)
     Path("long.toml").write_text(LONG)
     Path("convex.toml").write_text(CONVEX)
     Path("ping.csv").write_text(PING)
+    Path("edges.csv").write_text(EDGES)
+    Path("climb.toml").write_text(CLIMB)
+    Path("short_trials.toml").write_text(SHORT_TRIALS)
+    Path("my-task.toml").write_text(OWN_TASK)
+    Path("ours.toml").write_text(OURS)
+    Path("real.toml").write_text(REAL)
 
 
 def command(*words: object, code: int = 0) -> str:
@@ -385,7 +559,7 @@ def train_nodes(name: str, folder: Path | None, rounds: int) -> Values:
     def train(wire: ThreadWire) -> Values:
         module = frozen_module().double() if "float64" in name else frozen_module()
         x = torch.arange(24.0).reshape(8, 3).sin().to(next(module.parameters())) + wire.rank
-        settings = NODES[name]
+        settings = (NODES | MORE_NODES)[name]
         if not settings:
             adam = torch.optim.Adam(module[2].parameters(), 0.05)
             scheduler = torch.optim.lr_scheduler.StepLR(adam, 3, 0.5)
@@ -412,6 +586,12 @@ def node_checkpoints(release: Path) -> Values:
     return {name: train_nodes(name, folder, 9) for name in NODES}
 
 
+def more_node_checkpoints(release: Path) -> Values:
+    """Resume each of the MORE_NODES from its checkpoint."""
+    folder = shutil.copytree(release / "nodes", Path("nodes"))
+    return {name: train_nodes(name, folder, 9) for name in MORE_NODES}
+
+
 def budgets_folder(release: Path) -> Values:
     """Use a folder with a search, budgets, unequal machines, a map, and a user's methods."""
     return finished(release, "budgets")
@@ -435,6 +615,26 @@ def machines(_: Path) -> Values:
             spec = tb.with_budget(spec, network, "3 s")
             costs = tb.simulate(tb.run(spec, "cpu") if spec.budget else spec, network)
             ends = {axis: float(getattr(costs, axis)[-1]) for axis in axes}
+            values[f"{name}, {method}"] = ends | {"id": spec.id}
+    return values
+
+
+def clocks(_: Path) -> Values:
+    """Return the rounds that two seconds pay for on each of the CLOCKS, and their costs."""
+    values = {}
+    for name, keys in CLOCKS.items():
+        network = tb.Network(**keys)
+        graph = {"topology": "network"} if "links" in keys else {}
+        for method, settings in (ON_CLOCKS | (ON_LINKS if graph else {})).items():
+            spec = tb.RunSpec(**BASE | settings | {"nodes": 4})
+            spec = tb.with_budget(spec, network, "2 s", **graph)
+            costs = tb.simulate(spec, network)
+            ends: Values = {
+                axis: float(f"{getattr(costs, axis)[-1]:.8g}")
+                for axis in ("rounds", "time", "total_bytes")
+            }
+            if graph:
+                ends["gap"] = tb.run(spec, "cpu").final("objective_gap")
             values[f"{name}, {method}"] = ends | {"id": spec.id}
     return values
 

@@ -6,7 +6,6 @@ keys, choices, optional arguments, metrics, columns and files.
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +13,17 @@ from typing import Any
 
 import pytest
 from pinned_interface import Promise, broken, interface
-from pinned_results import DATA, PLUGIN, RUNS, STORED, Values, final_values, write_suites
+from pinned_results import (
+    DATA,
+    PLUGINS,
+    RUNS,
+    SOME_RESULTS,
+    STORED,
+    Values,
+    final_values,
+    read_expected,
+    write_suites,
+)
 from pinned_uses import USES
 from systems import needs_posix
 
@@ -56,10 +65,7 @@ teleport_bench/record/corrections.py, so that stored runs are marked."""
 TOLERANCE = 2e-4  # relative: for other processors, and for torch in place of C++
 TOLERANCE_64 = 1e-9  # for values with "float64" in their place; float32 would not meet it
 
-PROMISES = {
-    path.parent.name: dict(map(json.loads, path.read_text("utf-8").splitlines()))
-    for path in sorted(STORED.glob("*/expected.jsonl"))
-}
+PROMISES = read_expected()
 VALUES = {release: promises.pop("values") for release, promises in PROMISES.items()}
 PINNED = [(release, name) for release, values in VALUES.items() for name in values]
 MARKS = {
@@ -67,6 +73,14 @@ MARKS = {
     "budgets_anew": pytest.mark.extended,
     "ranking_folder": pytest.mark.extended,
     "budget_pickles": (pytest.mark.extended, needs_posix),  # they have a PosixPath
+    "climb_pickles": (pytest.mark.extended, needs_posix),
+    "clocks": pytest.mark.extended,
+    "climb_folder": pytest.mark.extended,
+    "short_trials": pytest.mark.extended,
+    "own_task_folder": pytest.mark.extended,
+    "more_node_checkpoints": pytest.mark.extended,
+    "measured_files": pytest.mark.extended,
+    "launch_checkpoint": pytest.mark.extended,
 }
 
 
@@ -79,10 +93,11 @@ def _in_a_new_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(autouse=True)
-def _with_the_plugin(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+def _with_the_plugins(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     request.getfixturevalue("restored")
     monkeypatch.setattr(plugins, "LOADED", {})
-    tb.load_plugin(PLUGIN)
+    for plugin in PLUGINS:
+        tb.load_plugin(plugin)
 
 
 def differences(released: Any, today: Any, place: str) -> Iterator[tuple[str, str]]:
@@ -121,7 +136,7 @@ def assert_as_released(release: str, name: str, today: Values) -> None:
 
 @pytest.mark.parametrize("release", PROMISES)
 def test_the_interface_only_grows(release: str) -> None:
-    today = interface(tb.load_results(STORED / release / "short"))
+    today = interface(tb.load_results(SOME_RESULTS))
     promises = PROMISES[release]
     reasons = {name: broken(promise, today.get(name)) for name, promise in promises.items()}
     assert {name: reason for name, reason in reasons.items() if reason} == {}
