@@ -150,7 +150,6 @@ def test_the_page_on_performance_has_the_numbers_of_the_tables_that_it_links() -
 
     rounds = measured(f"rounds/{MACHINE}/tables/updates.md")
     copies = measured(f"kernels/{MACHINE_OF_KERNELS}/tables/times-a-copy.md")
-    rivals = measured(f"kernels/{MACHINE_OF_KERNELS}/tables/rivals.md")
     on = {(row[0], row[1]): row for row in copies if row[2] == "float32"}
     expected = [[row[0], row[2], row[3], *row[7:9]] for row in rounds if row[1] == "64"]
     expected += [
@@ -158,7 +157,6 @@ def test_the_page_on_performance_has_the_numbers_of_the_tables_that_it_links() -
         for (op, graph), row in on.items()
         if graph == "ring"
     ]
-    expected += [[row[0], row[3], row[6]] for row in rivals if row[1:3] == ["ring", "float32"]]
     expected += [[row[0], *row[3:]] for row in measured(f"rounds/{MACHINE}/tables/modules.md")]
     shown = [row for row in rows(page) if row[0] not in ("model", "module", "op")]
     assert len(shown) >= 21

@@ -107,8 +107,10 @@ def _baselines(data: pd.DataFrame) -> Table:
     times = (others["times_copy"] / others["ours"]).map("{:.1f}".format, na_action="ignore")
     case = [*KINDS, "other code"]
     notes = [
+        "Not a fair comparison: only teleport_kernels is given the memory of its output. For large "
+        "shapes, most of the other code's time goes into new memory.",
         "Each is divided by the copies timed next to it. Results were compared before they were "
-        "timed."
+        "timed.",
     ]
     if "new_memory" in others:
         most = others.groupby(case)["new_memory"].transform("max")
