@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from teleport_bench.analysis.outdated import how_made
 from teleport_bench.benchmark.entries import Entry
+from teleport_bench.benchmark.flaws import flaws_of
 from teleport_bench.benchmark.ranks import Standings, advantage, mean_ranks, note_on_mean_ranks
 from teleport_bench.benchmark.tasks import Task
 from teleport_bench.core.errors import first_few
@@ -155,7 +156,8 @@ def _notes_on_places(standings: Sequence[Standings]) -> Iterator[str]:
 
 
 def warnings_of(standings: Sequence[Standings]) -> Iterator[str]:
-    """Yield a sentence for each correction or edit that affects any of the entries."""
+    """Yield the flaws of the tasks, and each correction or edit that affects any of the entries."""
+    yield from flaws_of(each.task for each in standings)
     affected: dict[str, list[str]] = {}
     for each in standings:
         for entry in each.entries:

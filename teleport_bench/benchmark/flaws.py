@@ -1,0 +1,28 @@
+"""Known flaws of tasks, of which every table of their results warns."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from teleport_bench.benchmark.tasks import Task
+from teleport_bench.core.registry import PROBLEMS
+from teleport_bench.problems.quadratic import Quadratic
+
+
+def flaws_of(tasks: Iterable[Task]) -> Iterator[str]:
+    """Yield a warning for each flaw that any of the tasks has."""
+    if names := [task.name for task in tasks if _has_minimum_at_origin(task)]:
+        yield (
+            f"Warning: the minimum of {', '.join(names)} lies at the origin. A method that shrinks "
+            "its models, as weight decay does, can win there without being a better optimiser."
+        )
+
+
+def _has_minimum_at_origin(task: Task) -> bool:
+    written = task.source["run"]["problem"]
+    choice = {"name": written} if isinstance(written, str) else written
+    # Other problems are not built, since their data or plugins may be missing.
+    if PROBLEMS.built_in_name(choice) != "quadratic":
+        return False
+    problem: Quadratic = PROBLEMS.build(PROBLEMS.resolve(choice))
+    return problem.has_spectrum
