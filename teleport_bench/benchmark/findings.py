@@ -10,7 +10,7 @@ from markupsafe import Markup, escape
 from teleport_bench.benchmark.entries import Entry
 from teleport_bench.benchmark.ranks import Standings, advantage
 from teleport_bench.benchmark.tables import REFERENCE
-from teleport_bench.benchmark.tasks import ANY_LINK, FIXED_GRAPH
+from teleport_bench.benchmark.tasks import ANY_LINK, FIXED_GRAPH, Task
 from teleport_bench.core.errors import counted
 from teleport_bench.report.items.claim_tables import format_advantage
 from teleport_bench.report.ranks import is_ahead
@@ -23,8 +23,13 @@ MAX_NAMED = 3
 
 TRACKS = {
     ANY_LINK: "Every node reaches every other, as TELEPORTATION assumes.",
-    FIXED_GRAPH: "Only the links of a sparse graph exist, and messages are passed on along them.",
+    FIXED_GRAPH: (
+        "Only the links of a sparse graph exist, and messages are passed on along them. "
+        "TELEPORTATION's paper excludes such networks."
+    ),
 }
+
+SAME = "both are minibatch SGD, and differ only in their messages, tuning and random draws"
 
 
 def findings(standings: Standings) -> str:
@@ -53,6 +58,28 @@ def as_html(text: str) -> Markup:
     return Markup(re.sub(r"`(.+?)`", r"<code>\1</code>", text))
 
 
+def are_same_algorithm(task: Task, a: Entry, b: Entry) -> bool:
+    """Tell whether the settings of two entries have made both of them minibatch SGD."""
+    return _is_minibatch_sgd(task, a) and _is_minibatch_sgd(task, b)
+
+
+def _is_minibatch_sgd(task: Task, entry: Entry) -> bool:
+    """Tell whether every round of an entry is one step along the mean of all nodes' gradients."""
+    run = task.source["run"] | entry.as_method(task)
+    # With these, the mean of the nodes' steps is not the step of their mean gradient.
+    if run.get("clip") or run.get("optimizer", "sgd") not in ("sgd", {"name": "sgd"}):
+        return False
+    if entry.method == "allreduce":
+        return True
+    return (
+        entry.method in (REFERENCE, SUBJECT)
+        and run.get("topology") in ("complete", {"name": "complete"})
+        and run.get("active", run["nodes"]) == run["nodes"]
+        and run["algorithm"].get("local_steps", 1) == 1
+        and run["algorithm"].get("momentum_buffer") != "reset"
+    )
+
+
 def _on_winners(standings: Standings, placed: list[Entry]) -> Iterator[str]:
     """Name the methods that could be first, and the references that are ahead of the best."""
     best = placed[0]
@@ -67,6 +94,8 @@ def _on_winners(standings: Standings, placed: list[Entry]) -> Iterator[str]:
     if reference and is_ahead(advantage(standings.task, reference, best)):
         comparison = _compared(standings, reference, best)
         yield f"The best reference, {reference.label}, is {comparison}."
+        if are_same_algorithm(standings.task, reference, best):
+            yield f"They are the same algorithm: {SAME}."
 
 
 def _on_subject(standings: Standings, placed: list[Entry]) -> Iterator[str]:
@@ -79,8 +108,10 @@ def _on_subject(standings: Standings, placed: list[Entry]) -> Iterator[str]:
     text = f"{subject.label} has place {standings.describe(subject.label)} of {len(placed)}"
     if "active" in subject.settings:
         text += f", with k = {subject.settings['active']} of {nodes} nodes"
-    if REFERENCE in by_key:
-        text += f", and is {_compared(standings, subject, by_key[REFERENCE])}"
+    if (dsgd := by_key.get(REFERENCE)) and are_same_algorithm(standings.task, subject, dsgd):
+        text += f", and on the complete graph it is the same algorithm as {dsgd.label}: {SAME}"
+    elif dsgd:
+        text += f", and is {_compared(standings, subject, dsgd)}"
     yield f"{text}."
     variant = next(entry for entry in placed if entry.method.startswith(SUBJECT))
     if is_ahead(advantage(standings.task, variant, subject)):

@@ -166,6 +166,44 @@ def test_on_a_task_with_adamw_and_clipping_other_options_of_them_make_a_referenc
     assert [each.is_reference for each in entries] == [False, True, True]
 
 
+@pytest.mark.parametrize(
+    ("ours", "theirs", "is_same"),
+    [
+        ({}, {}, True),
+        ({"lr": 0.5, "algorithm.local_steps": 1}, {"topology": {"name": "complete"}}, True),
+        ({"active": 2}, {}, False),
+        ({"algorithm.local_steps": 2}, {}, False),
+        ({"algorithm.momentum_buffer": "reset"}, {}, False),
+        ({"optimizer": "adamw"}, {"optimizer": "adamw"}, False),
+        ({"topology": "ring"}, {"topology": "ring"}, False),
+        ({}, {"topology": "ring"}, False),
+    ],
+)
+def test_findings_do_not_put_an_algorithm_behind_itself(ours, theirs, is_same):
+    task = tasks.Task("tiny-v2", tomllib.loads(TASK))
+    complete = {"topology": "complete"}
+    subject = entry("teleportation", 4, settings=complete | {"active": 4} | ours)
+    text = findings(Standings.of(task, [entry("dsgd", 2, settings=complete | theirs), subject]))
+    assert ("is the same algorithm as DSGD" in text) == is_same
+    assert ("behind" in text) != is_same
+
+
+def test_findings_say_if_a_reference_is_ahead_of_its_own_algorithm():
+    task = tasks.Task("tiny-v2", tomllib.loads(TASK))
+    dsgd = entry("dsgd", 2, settings={"topology": "complete"})
+    text = findings(Standings.of(task, [dsgd, entry("allreduce", 1, is_reference=True)]))
+    assert "is ahead of DSGD by ×2 [2, 2]. They are the same algorithm" in text
+
+
+def test_what_findings_call_the_same_algorithm_has_the_same_iterates():
+    problem = {"name": "quadratic", "dim": 3, "sigma2": 0.0}
+    run = {"nodes": 4, "problem": problem, "lr": 0.1, "momentum": 0.5, "rounds": 6}
+    names = ("dsgd", "teleportation", "allreduce")
+    specs = [tb.RunSpec(**run, algorithm=name, active=4, topology="complete") for name in names]
+    first, *others = (tb.run(spec, "cpu").curves["objective_gap"] for spec in specs)
+    assert others == [pytest.approx(first, rel=1e-4)] * 2
+
+
 def test_findings_only_claim_what_the_intervals_show():
     task = tasks.Task("tiny-v2", tomllib.loads(TASK))
     noisy = (0.8, 1.3, 1.0)
