@@ -35,11 +35,11 @@ from teleport_bench.report.folders import place_of
 from teleport_bench.report.loaded_results import LoadedResults, load_results
 from teleport_bench.report.table_checks import check_tables
 from teleport_bench.suite.keys import Scale
-from teleport_bench.suite.suite import Suite
+from teleport_bench.suite.suite import Suite, suite_of_dict
 
 
 def run_suite(
-    suite: str | Path | Suite,
+    suite: str | Path | Mapping[str, Any] | Suite,
     out: str | Path = "results",
     *,
     scale: Scale = "full",
@@ -58,7 +58,8 @@ def run_suite(
     returned without a new report, and the same call resumes.
 
     Args:
-        suite: The name of a built-in suite, the path of a suite file, or a `Suite`.
+        suite: The name of a built-in suite, the path of a suite file, a `Suite`, or a dict with the
+            keys of a suite file. The dict may also have a `name`, which is "suite" by default.
         out: The results are stored in `out/NAME`, where NAME is the name of the suite.
         scale: "full", or "small" for the suite's quick variant. Ignored for a `Suite`.
         device: "cpu", "cuda", "cuda:N", or "auto" for CUDA if it is available.
@@ -83,12 +84,14 @@ def run_suite(
     Example:
         >>> run = {"nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": 10}
         >>> methods = [{"algorithm": "dsgd"}, {"algorithm": "teleportation", "active": 2}]
-        >>> suite = tb.Suite.from_source("two", {"title": "Two", "run": run, "method": methods})
+        >>> suite = {"name": "two", "title": "Two", "run": run, "method": methods}
         >>> tb.run_suite(suite, compile="off", progress=False)
         <Results of two: 2 runs, 2 finished>
     """
     check_keep(keep)
-    if not isinstance(suite, Suite):
+    if isinstance(suite, Mapping):
+        suite = suite_of_dict(suite, scale, check=check_tables)
+    elif not isinstance(suite, Suite):
         name = str(suite)
         finished = None if rerun or update else folders.load_finished(name, (), scale, Path(out))
         suite = finished or Suite.load(name, (), scale, check=check_tables)

@@ -385,6 +385,8 @@ class Record(StrictModel):
         for key, value in settings.items():
             if key.removesuffix(".name") not in components:
                 columns[key] = value
+        # The column "algorithm" includes the options, so it does not suit a filter by name.
+        columns["algorithm.name"] = settings["algorithm.name"]
         return {k: v for k, v in columns.items() if v is not None and k not in self.curves}
 
     @property
@@ -461,7 +463,8 @@ def to_frame(records: Record | Iterable[Record]) -> pd.DataFrame:
 
     Returns:
         A row for each evaluation of each run, and a column for each axis, metric and setting. The
-        column "method" suits `hue`. A run without curves, such as a failed one, has no row.
+        column "method" suits `hue`, and "algorithm.name" has the algorithm without its options. A
+        run without curves, such as a failed one, has no row.
 
     Example:
         >>> spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem="quadratic", lr=0.1, rounds=5)

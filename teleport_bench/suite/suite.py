@@ -61,6 +61,9 @@ from teleport_bench.suite.toml import SourceMap, check_plain, read
 from teleport_bench.suite.tuning import EARLIER_RULES, RULES
 from teleport_bench.suite.tuning_notes import warnings_on_tuning
 
+UNNAMED = "suite"
+"""The name of a suite that is given as a dict without one."""
+
 
 def is_built_in(name: str) -> bool:
     """Whether this is the present or an earlier name of a built-in suite."""
@@ -694,15 +697,46 @@ def read_source(
     Raises:
         UserError: If the file cannot be read, or the scale or an override is invalid.
     """
-    if scale not in get_args(Scale):
-        raise UserError(f"unknown scale '{scale}'{suggest_name(str(scale), get_args(Scale))}")
+    _check_scale(scale)
     path = find(name)
     source, where = read(path)
+    source = _completed(source, where, path.parent, overrides, scale)
+    return with_search_spaces(source, where, is_built_in=is_built_in(name)), where
+
+
+def suite_of_dict(
+    keys: Mapping[str, Any], scale: Scale, check: Callable[[Suite, Mistakes], None]
+) -> Suite:
+    """Load a dict as if it were a suite file in the working directory, named by its "name"."""
+    _check_scale(scale)
+    name = keys.get("name", UNNAMED)
+    if not isinstance(name, str) or {"/", "\\"} & set(name):
+        raise UserError(
+            f"the name of a suite is that of its folder of results, got {brief(name)}: choose a "
+            "string without slashes"
+        )
+    where = SourceMap(check_name(name), "")
+    source = python_values({key: keys[key] for key in keys if key != "name"})
+    check_plain(source, where)
+    source = _completed(source, where, Path(), (), scale)
+    folder_name = name if scale == "full" else f"{name}-{scale}"
+    return Suite.from_source(folder_name, source, where, check=check)
+
+
+def _check_scale(scale: Scale) -> None:
+    if scale not in get_args(Scale):
+        raise UserError(f"unknown scale '{scale}'{suggest_name(str(scale), get_args(Scale))}")
+
+
+def _completed(
+    source: dict[str, Any], where: SourceMap, folder: Path, overrides: Sequence[str], scale: Scale
+) -> dict[str, Any]:
+    """Read the files that a parsed suite names, and apply the scale and the overrides."""
     files: list[FileFacts] = []
-    source = written_out(source, path.parent, where, files)
+    source = written_out(source, folder, where, files)
     other = source.get("runs_from")
     if isinstance(other, str):
-        source = _with_runs_of(other, source, path.parent, where, files)
+        source = _with_runs_of(other, source, folder, where, files)
     if scale == "small":
         source = at_small_scale(source, where)
     for text in overrides:
@@ -711,8 +745,7 @@ def read_source(
         if was_tuned and "tune" not in source:
             key = text.partition("=")[0].strip()
             where.notes.append(f"--set {key} leaves [tune] nothing to choose")
-    source = with_latency_rule(with_facts(source, files), is_stored=False)
-    return with_search_spaces(source, where, is_built_in=is_built_in(name)), where
+    return with_latency_rule(with_facts(source, files), is_stored=False)
 
 
 def _with_runs_of(

@@ -97,6 +97,8 @@ def test_records_are_one_frame_with_their_settings() -> None:
     pd.testing.assert_frame_equal(tb.to_frame(records[1]), records[1].to_frame())
     last = frame.groupby("method", sort=False).last()
     assert last.index.tolist() == ["D-SGD", "TELEPORTATION, k=2"]
+    assert last["algorithm.name"].tolist() == ["dsgd", "teleportation"]
+    assert last["algorithm"].tolist() == ["dsgd", "teleportation (holders uniform)"]
     assert last[["seed", "nodes", "active", "lr"]].to_numpy().tolist() == [
         [0, 4, 4, 0.1],
         [3, 4, 2, 0.1],
