@@ -13,6 +13,7 @@ from pathlib import Path
 import torch
 from tqdm import tqdm
 
+from teleport_bench.analysis.other_suites import output_folder
 from teleport_bench.analysis.outdated import note_changed_data, outdated_runs, without_outdated
 from teleport_bench.analysis.successors import describe_successors
 from teleport_bench.analysis.tune import choose, tuned_runs, tuning_runs, tuning_stages
@@ -31,7 +32,7 @@ from teleport_bench.execution.preflight import mistakes_with_data
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.shards import Shard
 from teleport_bench.execution.status import phase_counts
-from teleport_bench.execution.suites import output_folder, run_shard
+from teleport_bench.execution.suites import run_shard
 from teleport_bench.execution.work_units import Setup, Unit, group_into_units
 from teleport_bench.record import Records, Store
 from teleport_bench.record.store import SUITE_FILE

@@ -6,10 +6,10 @@ import dataclasses
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 import torch
 
+from teleport_bench.analysis.other_suites import records_to_borrow
 from teleport_bench.analysis.outdated import note_changed_data, without_outdated
 from teleport_bench.analysis.tune import tuned_runs, tuning_runs, tuning_stages
 from teleport_bench.core.errors import UserError, counted
@@ -36,7 +36,7 @@ from teleport_bench.record.schema import Status
 from teleport_bench.record.store import Store
 from teleport_bench.spec.run import RunSpec, warn_of_users_code
 from teleport_bench.suite.expand import PlannedRun
-from teleport_bench.suite.suite import Suite, suite_name, to_json
+from teleport_bench.suite.suite import Suite, to_json
 
 
 @default_settings()
@@ -177,21 +177,6 @@ def run_shard(
     return {}
 
 
-def output_folder(suite: Suite, folder: Path) -> Path:
-    """Find the output folder, as given by `--out`, in which a suite has its results.
-
-    Args:
-        suite: The suite. Its name, such as "paper/figure2", is the path of its results within the
-            output folder.
-        folder: Its results folder, or the folder of one of the reports in it.
-
-    Returns:
-        The output folder, as an absolute path.
-    """
-    results = Store(folder.absolute()).folder
-    return results.parents[suite.name.count("/")]
-
-
 def _refuse_namesakes(suite: Suite, store: Store, records: Records) -> None:
     """Raise UserError if stored runs have the ids of the suite's, but had other components."""
     if not (replaces_built_ins() or records.mentions("plugins") or records.mentions("own")):
@@ -207,10 +192,7 @@ def _refuse_namesakes(suite: Suite, store: Store, records: Records) -> None:
 
 def _borrow_records(suite: Suite, store: Store, records: Records) -> None:
     """Copy missing records from the suite that `runs_from` names, in the same output folder."""
-    assert suite.spec.runs_from
-    source_name = suite_name(suite.spec.runs_from, "small" if suite.scale_note else "full")
-    out = output_folder(suite, store.folder)
-    source = Store(out / source_name).read()
+    source = records_to_borrow(suite, store.folder)
     note_changed_data(suite, source)
     note_changed_data(suite, records)
     source = without_outdated(source, suite)

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from teleport_bench.analysis.other_suites import records_to_borrow
 from teleport_bench.analysis.tune import tuned_runs, tuning_runs
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief, first_few
@@ -86,6 +87,10 @@ def open_report(folder: Path, loaded: Suite | None = None) -> tuple[Suite, Recor
 def load_records(suite: Suite, store: Store) -> Records:
     """Load the records of the suite's runs, by run id; runs without a record are omitted."""
     stored = store.read()
+    # A checkout has the records that two suites share only once.
+    if suite.spec.runs_from and not _is_finished(suite, stored):
+        source = records_to_borrow(suite, store.folder)
+        stored.take(source.of(run_id for run_id in source if run_id not in stored))
     records = stored.of(
         run.spec.id for run in (*tuning_runs(suite, stored), *tuned_runs(suite, stored))
     )
@@ -289,7 +294,8 @@ def _earlier_runs(suite: Suite, folder: Path) -> Mapping[str, RunSpec | None]:
     """
     try:
         text = (folder / SUITE_FILE).read_text("utf-8")
-        if json.loads(text)["suite"] == suite.source or Store(folder).is_empty:
+        source = json.loads(text)["suite"]
+        if source == suite.source or (Store(folder).is_empty and "runs_from" not in source):
             return {}
         return {run.spec.id: run.spec for run in from_json(text).all_runs()}
     except UserError:

@@ -80,6 +80,22 @@ def test_runs_from_takes_the_runs_and_records_of_another_suite(bench, tmp_path, 
         assert [cell.summary.mean for cell in errors[2:]] == of_row["distance_rows"].tolist()
 
 
+@pytest.mark.usefixtures("undrawn")
+def test_a_report_reads_the_records_that_only_the_other_suite_has(bench, tmp_path):
+    out, second = ("--out", tmp_path / "out"), tmp_path / "second.toml"
+    for name, text in {"first.toml": FIRST, "second.toml": SECOND}.items():
+        (tmp_path / name).write_text(text)
+        bench("run", tmp_path / name, *out, "--device", "cpu")
+    folder = tmp_path / "out" / "second"
+    runs = tb.load_results(folder).runs
+    (folder / "records.jsonl.xz").unlink()
+    assert tb.load_results(folder).runs.equals(runs)
+    assert "follow from 28 records byte for byte" in bench("report", second, *out, "--check").out
+    bench("run", second, *out, "--device", "cpu", "--set", "rounds=2")
+    assert tb.load_results(folder).runs.equals(runs)
+    assert "28 runs, 0 of them new" in bench("run", second, *out, "--device", "cpu").err
+
+
 @pytest.mark.parametrize(
     ("text", "message"),
     [
