@@ -70,7 +70,9 @@ def with_full_graph_names(where: Mapping[str, Any]) -> dict[str, Any]:
     def in_full(key: str, value: Any) -> Any:
         if isinstance(value, list):
             return [in_full(key, each) for each in value]
-        is_graph = key.rpartition(".")[2] in ("topology", "links", "graph", "preferred")
+        # The settings of a network stay as the grid writes them.
+        is_graph = key.rpartition(".")[2] in ("topology", "links", "graph")
+        is_graph = is_graph and not key.startswith("network.")
         if is_graph and isinstance(value, str) and base_graph_names.NAME.fullmatch(value):
             return value_of(flatten({key: TOPOLOGIES.resolve(value)}), key)
         return value

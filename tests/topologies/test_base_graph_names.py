@@ -69,6 +69,13 @@ def test_where_takes_the_name(condition, degrees):
     assert [run.spec.topology.get("degree") for run in shown] == degrees
 
 
+def test_where_takes_the_name_of_links():
+    table = {"name": "time", "values": ["time"], "where": {"network.links": "base-6"}}
+    filtered = suite(grid={"network.links": ["ring", "base-6"]}, table=[table])
+    (item,) = filtered.spec.table
+    assert [item.shows(run.label, run.settings) for run in filtered.planned()] == [False, True]
+
+
 @pytest.mark.parametrize(
     "name", ["base-1", "base-0", "base-x", "base-", "base-2.5", "Base-2", "base2"]
 )
