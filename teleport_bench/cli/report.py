@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path, PurePath
 
 from teleport_bench.analysis.outdated import Outdated, outdated_runs
+from teleport_bench.analysis.tune import choose
 from teleport_bench.benchmark.tasks import BASELINES, GROUP
 from teleport_bench.cli import OK, SOME_FAILED, run_command, warn
 from teleport_bench.cli.parser import suites_of
@@ -248,6 +249,7 @@ def write_and_summarise(
         The exit code: `SOME_FAILED` if a run has failed.
     """
     from teleport_bench.report.build import build, terminal_summary  # load matplotlib, unlike a run
+    from teleport_bench.report.edges import notes_on_edges
 
     to = to or folder
     with Meter() as meter:
@@ -269,6 +271,8 @@ def write_and_summarise(
         print(suite.spec.title)
         show([table for table in tables if shown is None or table.name in shown])
         print()
+    for note in notes_on_edges(suite.planned(), choose(suite, records)):
+        warn(note.removeprefix("Careful: "))
     print(f"The page: {to / 'index.html'}")
     failed = [records[key] for key in records if key in records.failed]
     if failed:

@@ -21,6 +21,7 @@ from teleport_bench.record import Record
 from teleport_bench.report.csv_files import with_columns
 from teleport_bench.report.drawing import Drawing, Part
 from teleport_bench.report.folders import PAGE
+from teleport_bench.report.headline import best_row_sentence
 from teleport_bench.report.items import (
     claim_tables,
     figures,
@@ -32,6 +33,8 @@ from teleport_bench.report.items import (
     timeline,
 )
 from teleport_bench.report.items.claims import Verdict, judge_all
+from teleport_bench.report.items.panels import arrange, lines_of
+from teleport_bench.report.layout import Titles
 from teleport_bench.report.origins import Provenance, problems, to_json
 from teleport_bench.report.results import (
     OUTDATED,
@@ -41,7 +44,7 @@ from teleport_bench.report.results import (
     csv_of,
     grouped,
 )
-from teleport_bench.report.table import Stat, Table, clip, identifying
+from teleport_bench.report.table import Table, clip
 from teleport_bench.suite.items import FigureSpec, Item
 from teleport_bench.suite.settings import order, show
 from teleport_bench.suite.suite import Suite
@@ -79,7 +82,7 @@ def build(
     for table in (*main_tables, *case_tables):
         if suite.note:
             table.notes.append(suite.note)
-        files |= table.files(points=suite.style(table.item).points)
+        files |= table.files(points=suite.table_width(table.item))
     if warnings := _warning_columns(suite):
         csv_names = [name for name in files if name.endswith(".csv") and name != RUNS_FILE]
         files |= {name: with_columns(files[name], warnings) for name in csv_names}
@@ -200,12 +203,10 @@ def _dump_page_data(
 def _dump_figure(results: Results, drawing: Drawing) -> dict[str, Any]:
     """Return the lines of each panel of a figure, their methods, and its axes."""
     spec: Any = drawing.item
-    lines = figures.lines_of(results, spec)
+    layout = arrange(results, spec)
+    lines = lines_of(layout.view, spec)
     line_index = {label: i for i, (_, labels) in enumerate(lines.values()) for label in labels}
-    keys = [key for key in (spec.rows, spec.columns) if key]
-
-    def title(point: Mapping[str, Any]) -> str:
-        return ", ".join(figures.panel_title(spec, key, point[key]) for key in keys)
+    titles = Titles(layout.view.runs)
 
     def label_axis(name: str) -> str:
         if name == spec.x and spec.xlabel:
@@ -215,10 +216,12 @@ def _dump_figure(results: Results, drawing: Drawing) -> dict[str, Any]:
         return setting(name).label
 
     panels = []
-    for name, points in grouped(drawing.points, title).items():
+    for index, points in grouped(drawing.points, lambda point: point["panel"]).items():
         by_line = grouped(points, lambda point: line_index[point["method"]])
-        panel_lines = [{"method": i} | _dump_line(by_line[i], spec.x) for i in sorted(by_line)]
-        panels.append({"title": name, "lines": panel_lines})
+        dumped = [{"method": i} | _dump_line(by_line[i], spec.x, titles) for i in sorted(by_line)]
+        panel = layout.panels[index]
+        title = ", ".join(filter(None, [panel.row_title, panel.column_title]))
+        panels.append({"title": title, "y_axis": panel.y_axis, "lines": dumped})
     axes = drawing.points[0]["axes"] if drawing.points else ()
     return {
         "methods": [
@@ -234,14 +237,19 @@ def _dump_figure(results: Results, drawing: Drawing) -> dict[str, Any]:
     }
 
 
-def _dump_line(points: Sequence[Mapping[str, Any]], x: str) -> dict[str, Any]:
+def _dump_line(points: Sequence[Mapping[str, Any]], x: str, titles: Titles) -> dict[str, Any]:
     """Convert one curve of a figure to JSON lists, for the report's interactive plots.
 
     They are x on each available axis, y, and the range of y (null if y is only a bound).
     """
     points = sorted(points, key=lambda point: order(point[x]))
+
+    def positions(axis: str) -> list[Any]:
+        values = (point["axes"][axis] for point in points)
+        return [titles.of(axis, v) if isinstance(v, str) else _shorten(v) for v in values]
+
     return {
-        "x": {name: [_shorten(p["axes"][name]) for p in points] for name in points[0]["axes"]},
+        "x": {axis: positions(axis) for axis in points[0]["axes"]},
         "y": [_shorten(figures.height(point)) for point in points],
         "low": [_shorten(point["min"]) for point in points],
         "high": [_shorten(point["max"]) for point in points],
@@ -276,7 +284,7 @@ def result_sentence(tables: Sequence[Table]) -> str:
     if any(CHANGE_OF_DATA in note for note in tables[0].notes):
         return "Some runs were made on data that have changed: update them before you compare."
     if tables[-1].name != CLAIMS:
-        return _best_row_sentence(tables[0])
+        return best_row_sentence(tables[0])
     return _claim_sentence(tables[-1].rows[0])
 
 
@@ -287,30 +295,6 @@ def _claim_sentence(row: Sequence[object]) -> str:
     if " in " not in state and cases != "1" and not deciding.startswith(claim_tables.BEST_CASE):
         state += " in both cases" if cases == "2" else f" in all {cases} cases"
     return f"{'; '.join([state.capitalize(), *caveats])}: {claim}"
-
-
-def _best_row_sentence(table: Table) -> str:
-    """Name the best row of a table, by the last column of its first metric."""
-    stats = [(i, c) for row in table.rows for i, c in enumerate(row) if isinstance(c, Stat)]
-    if not stats:
-        return ""
-    _, first_stat = stats[0]
-    metric = METRICS[first_stat.metric]
-    # The last column of a metric is usually the hardest setting, such as the most nodes.
-    column = max(i for i, cell in stats if METRICS[cell.metric] == metric)
-    scored = []
-    for row in table.rows:
-        cell = row[column]
-        if isinstance(cell, Stat) and cell.summary.mean is not None:
-            scored.append((metric.sign * cell.summary.mean, row))
-    if not scored:
-        return ""
-
-    _, best = max(scored, key=lambda pair: pair[0])
-    key_columns = identifying([[str(cell) for cell in row] for row in table.rows])
-    names = [str(best[0]), *(f"{table.columns[i]} = {best[i]}" for i in key_columns[1:])]
-    where = f", {table.short[column]}" if table.short else ""
-    return f"Best {metric.label}{where}: {', '.join(names)}, {best[column]}."
 
 
 def terminal_summary(title: str, tables: Sequence[Table], width: int, most: int = 23) -> list[str]:

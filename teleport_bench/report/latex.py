@@ -179,10 +179,17 @@ class Formula(str):
 FONT = 8  # the size of a table's font, in points
 LINE = 9.5  # the distance between its lines, in points
 SPACE = 4  # half the space between its columns, in points
+TITLE = 14.5  # the height of the title of a block of rows with the rule above it, in points
 PAGE = 520  # height of a table on a page, in points; a longer one continues on the next page
 
 
-def tabular(table: Any, rows: Sequence[Sequence[str]], stub: int, points: float) -> str:
+def tabular(
+    table: Any,
+    rows: Sequence[Sequence[str]],
+    stub: int,
+    points: float,
+    titles: Mapping[int, str] = {},
+) -> str:
     """Typeset a table for documents that load booktabs.
 
     LaTeX wraps the cells of columns that are too wide. Columns that still do not fit continue in
@@ -193,6 +200,8 @@ def tabular(table: Any, rows: Sequence[Sequence[str]], stub: int, points: float)
         rows: Its cells as strings.
         stub: The number of leading columns that identify a row, which each continuation repeats.
         points: The largest width.
+        titles: The title of each block of rows, by its first row. It takes the place of the
+            columns that make the blocks.
 
     Returns:
         The LaTeX source.
@@ -205,13 +214,16 @@ def tabular(table: Any, rows: Sequence[Sequence[str]], stub: int, points: float)
         for least, (_, *cells) in zip(narrowest, columns, strict=True)
     ]
     padded = [least + 2 * SPACE for least in narrowest]
-    while stub > 1 and sum(padded[:stub]) > points / 2:
+    padded[: table.blocks] = [0.0] * table.blocks
+    stub = max(stub, table.blocks + 1)
+    while stub > table.blocks + 1 and sum(padded[:stub]) > points / 2:
         # repeat fewer leading columns in each part of a split table, to leave room for the rest
         stub -= 1
     parts = []
-    for block in split(padded, stub, points):
-        room = points - 2 * SPACE * len(block)
-        parts += _pages(table, rows, _shrink_columns(block, narrowest, unwrapped, room))
+    for indices in split(padded, stub, points, table.groups):
+        shown = indices[table.blocks :]
+        room = points - 2 * SPACE * len(shown)
+        parts += _pages(table, rows, _shrink_columns(shown, narrowest, unwrapped, room), titles)
     setup = rf"{{\fontsize{{{FONT}}}{{{LINE}}}\selectfont\setlength{{\tabcolsep}}{{{SPACE}pt}}"
     setup += r"\relpenalty10000\binoppenalty10000%"  # no line ends inside of `k = 4` or `1 ± 2`
     return "\n".join([setup, "\n\\par\\medskip\n".join(parts) + "}"])
@@ -230,26 +242,41 @@ def _shrink_columns(
     return {i: narrowest[i] for i in block}
 
 
-def split(widths: Sequence[float], stub: int, room: float) -> list[list[int]]:
+def split(
+    widths: Sequence[float], stub: int, room: float, groups: Sequence[str] = ()
+) -> list[list[int]]:
     """Divide the columns of a wide table among several narrower ones.
 
     Args:
         widths: The width of each column.
         stub: The number of leading columns that every table repeats.
         room: The largest width of a table. Each gets one further column even if that exceeds it.
+        groups: The heading above each column. Those below one heading stay together if they fit.
 
     Returns:
         The indices of the columns of each table.
     """
+
+    def fits(*columns: int) -> bool:
+        return sum(widths[i] for i in columns) <= room
+
     tables = [[*range(stub)]]
-    for i in range(stub, len(widths)):
-        if len(tables[-1]) > stub and sum(widths[j] for j in (*tables[-1], i)) > room:
-            tables.append([*range(stub)])
-        tables[-1].append(i)
+    further = range(stub, len(widths))
+    for _, members in itertools.groupby(further, lambda i: (groups and groups[i]) or i):
+        group = [*members]
+        for columns in [group] if fits(*range(stub), *group) else [[i] for i in group]:
+            if len(tables[-1]) > stub and not fits(*tables[-1], *columns):
+                tables.append([*range(stub)])
+            tables[-1] += columns
     return tables
 
 
-def _pages(table: Any, rows: Sequence[Sequence[str]], widths: Mapping[int, float]) -> list[str]:
+def _pages(
+    table: Any,
+    rows: Sequence[Sequence[str]],
+    widths: Mapping[int, float],
+    titles: Mapping[int, str],
+) -> list[str]:
     """Split a long table into one `tabular` for each page, with the given column widths."""
     side = {i: "left" if i in table.texts else "right" for i in widths}
     heads = table.short or table.columns
@@ -268,13 +295,25 @@ def _pages(table: Any, rows: Sequence[Sequence[str]], widths: Mapping[int, float
         above = [_row(groups), rules, *above]
     pages: list[list[str]] = []
     room = 0.0
+    # LaTeX may need a little more than the width of the text
+    heights = [
+        LINE * max(math.ceil(1.1 * _width(row[i]) / w) if w else 1 for i, w in widths.items())
+        for row in rows
+    ]
+    page_height = PAGE - 2 * len(above) * LINE
     for r, row in enumerate(rows):
-        # LaTeX may need a little more than the width of the text
-        lines = max(math.ceil(1.1 * _width(row[i]) / w) if w else 1 for i, w in widths.items())
-        room -= lines * LINE
-        if room < 0:
+        needed = heights[r]
+        if r in titles:  # a block begins on the next page if it does not fit on this one
+            after = min((first for first in titles if first > r), default=len(rows))
+            needed = min(page_height, TITLE + sum(heights[r:after]))
+        if needed > room:
             pages.append([])
-            room = PAGE - (lines + 2 * len(above)) * LINE
+            room = page_height
+        room -= heights[r]
+        if r in titles:
+            room -= TITLE
+            title = rf"\multicolumn{{{len(widths)}}}{{@{{}}l}}{{\emph{{{latex(titles[r])}}}}}"
+            pages[-1].append(("\\midrule\n" if pages[-1] else "") + _row([title]))
         cells = {i: _cell(row[i], w, f"t{side[i]}") for i, w in widths.items()}
         cells |= {i: rf"\textbf{{\boldmath {cells[i]}}}" for i in widths if (r, i) in table.bold}
         pages[-1].append(_row(cells.values()))

@@ -129,7 +129,7 @@ function makeFigure(name, figure) {
   }
   function draw() {
     const shown = figure.panels.map((panel) => ({
-      title: panel.title,
+      title: panel.title, axis: panel.y_axis,
       lines: panel.lines.filter((line) => !chosen.off.has(line.method))
         .map((line) => ({ ...line, method: figure.methods[line.method], x: line.x[chosen.x] })),
     }));
@@ -137,12 +137,12 @@ function makeFigure(name, figure) {
     const ends = shown.flatMap((panel) => panel.lines.map((line) => line.x.at(-1)));
     const far = figure.curve ? Math.max(...ends) > 5 * Math.min(...ends) : Math.max(...xs) > 10 * Math.min(...xs);
     const positive = xs.length > 0 && (figure.curve || Math.min(...xs) > 0);
-    const ys = shown.flatMap((panel) => panel.lines.flatMap((line) => [...line.y, ...line.low, ...line.high]));
-    const above = ![...ys, ...(figure.ylim ?? [])].some((v) => v < 0);
+    const ys = (some) => some.flatMap((panel) => panel.lines.flatMap((line) => [...line.y, ...line.low, ...line.high]));
+    const above = ![...ys(shown), ...(figure.ylim ?? [])].some((v) => v < 0);
     const log = { x: positive && (chosen.logx ?? far), y: above && chosen.logy };
     logx.checked = log.x; logx.disabled = !positive; logy.checked = log.y; logy.disabled = !above; whole.checked = chosen.whole;
-    const range = figure.ylim && !chosen.whole ? figure.ylim : extent(ys, log.y);
-    panels.replaceChildren(...shown.map((panel) => drawPanel(panel, range, log, figure.axes[chosen.x], metric.label, figure.curve)));
+    const range = ({ axis }) => figure.ylim && !chosen.whole ? figure.ylim : extent(ys(shown.filter((panel) => panel.axis === axis)), log.y);
+    panels.replaceChildren(...shown.map((panel) => drawPanel(panel, range(panel), log, figure.axes[chosen.x], metric.label, figure.curve)));
   }
   const controls = element("div", { class: "controls" });
   if (axes.length > 1) controls.append(element("label", {}, "x axis ", select));
@@ -242,7 +242,7 @@ function hover(panel, svg, lines, x, xLabel) {
 
 // ---- tables
 function value(cell) {
-  const number = cell.textContent.replace(/[×,]/g, "").match(/^\s*>?\s*([-+]?[\d.]+(e[-+]?\d+)?)/);
+  const number = cell.textContent.replace(/[×,]/g, "").replace("−", "-").match(/^\s*>?\s*([-+]?[\d.]+(e[-+]?\d+)?)/);
   return number ? +number[1] : null;
 }
 function makeSortable(table, key) {

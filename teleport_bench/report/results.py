@@ -101,6 +101,11 @@ class ReportedRun:
         )
 
     @property
+    def method(self) -> str:
+        """The label in the suite, to which a table or figure may have appended some settings."""
+        return self.planned.label if self.planned else self.label
+
+    @property
     def tuned(self) -> Sequence[str]:
         """The dotted keys of the settings that tuning chooses for this run."""
         return self.planned.tuned if self.planned else ()

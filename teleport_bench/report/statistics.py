@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -222,6 +222,14 @@ def compare(a: Sequence[Result], b: Sequence[Result], better: str, log: bool = F
         second with a confidence interval.
     """
     return compare_choices([(1.0, a, b)], better, log)
+
+
+def compare_on_common_seeds(
+    a: Mapping[int, Result], b: Mapping[int, Result], better: str, log: bool = False
+) -> Comparison:
+    """Compare two methods like `compare`, given their results by seed."""
+    seeds = sorted(a.keys() & b.keys())
+    return compare([a[seed] for seed in seeds], [b[seed] for seed in seeds], better, log)
 
 
 def compare_choices(

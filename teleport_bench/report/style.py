@@ -248,6 +248,8 @@ def styles_of(results: Results, look: StyleSpec | None = None) -> dict[str, Styl
         The style of each method that has reported runs, by label, in the order of the legend.
     """
     runs = {run.label: run for run in results.suite.planned()}
+    graphs = {(run.label, run.spec.topology["name"]) for run in results.suite.planned()}
+    n_graphs = Counter(label for label, _ in graphs)
     users_labels = _users_methods({label: run.spec for label, run in runs.items()})
     styles: dict[str, Style] = {}
     used_lines: set[tuple[str, tuple[float, ...]]] = set()  # colour and dashes
@@ -255,7 +257,9 @@ def styles_of(results: Results, look: StyleSpec | None = None) -> dict[str, Styl
     for label in sorted(runs, key=lambda label: label in users_labels):  # built-in ones first
         spec = runs[label].spec
         active = runs[label].search or spec.n_active
-        preferred = style_of(spec.algorithm["name"], active, spec.topology["name"])
+        # Dashes name a graph, so a method on several has the solid line of the ring.
+        graph = spec.topology["name"] if n_graphs[label] == 1 else "ring"
+        preferred = style_of(spec.algorithm["name"], active, graph)
         if label in users_labels:
             colour = USERS_COLOURS[users_labels.index(label) % len(USERS_COLOURS)]
             uses = Counter(style.marker for style in styles.values())
@@ -270,7 +274,7 @@ def styles_of(results: Results, look: StyleSpec | None = None) -> dict[str, Styl
         used_lines.add((style.colour, style.dashes))
         marker_uses[style.colour, marker] += 1
 
-    reported = {run.label for run in results.reported}
+    reported = {run.method for run in results.reported}
     look = look or results.suite.style()
     labels = [label for label in look.sorted(runs) if label in reported]
     return {label: apply_overrides(styles[label], label, look) for label in labels}

@@ -20,16 +20,21 @@ from teleport_bench.core.metrics import AXES, METRICS, TO_TARGET, setting
 from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.report.csv_files import to_csv
 from teleport_bench.report.latex import latex, split, tabular
-from teleport_bench.report.statistics import Summary
+from teleport_bench.report.statistics import Result, Summary
 from teleport_bench.suite.items import Item
 from teleport_bench.suite.settings import Scalar, show
 
 NARROW = 10  # characters to which a heading may be wrapped, even if its column is narrower
 SENTENCE = 40  # a cell longer than this counts as a sentence, and may get lines of its own
+BLOCK_ROW = '<tr class="block">'  # in HTML, the first row of a block
 
 
 def fit(
-    columns: Sequence[str], rows: Sequence[Sequence[str]], align: Sequence[str], width: int
+    columns: Sequence[str],
+    rows: Sequence[Sequence[str]],
+    align: Sequence[str],
+    width: int,
+    blocks: int = 0,
 ) -> str:
     """Lay out a table as plain text within a width, as far as its columns allow.
 
@@ -41,11 +46,13 @@ def fit(
         rows: The cells.
         align: "left" or "right" for each column.
         width: The number of characters in a line.
+        blocks: As in `Table`.
 
     Returns:
         The lines of the table.
     """
-    whole = _tabulate("simple", columns, rows, align)
+    shown = _without_repeats(rows, blocks)
+    whole = _tabulate("simple", columns, shown, align)
     if max(map(len, whole.splitlines())) <= width:
         return whole
 
@@ -58,7 +65,7 @@ def fit(
     ]
 
     def render_part(indices: Sequence[int]) -> str:
-        cells = [[row[i] for i in indices] for row in rows]
+        cells = [[row[i] for i in indices] for row in shown]
         return _tabulate("simple", [heads[i] for i in indices], cells, [align[i] for i in indices])
 
     # tabulate puts two spaces between columns, and two more before a heading
@@ -83,6 +90,16 @@ def identifying(rows: Sequence[Sequence[str]]) -> range:
     return range(1)
 
 
+def _without_repeats(rows: Sequence[Sequence[str]], blocks: int) -> list[list[str]]:
+    """Empty those of the first `blocks` cells of each row that continue the row above."""
+    shown = [[*row] for row in rows]
+    for r in range(1, len(rows)):
+        for i in range(blocks):
+            if rows[r][: i + 1] == rows[r - 1][: i + 1]:
+                shown[r][i] = ""
+    return shown
+
+
 def _list_row(columns: Sequence[str], row: Sequence[str], width: int) -> str:
     """Write a row as its first cell, followed by a line `heading: cell` for each other cell."""
     indents: Any = {"initial_indent": "  ", "subsequent_indent": "    "}
@@ -99,7 +116,7 @@ def _tabulate(
 
 
 @dataclass(frozen=True)
-class Stat:
+class Stat(FillsNewFields):
     """A table cell that shows a metric's mean and standard deviation over seeds."""
 
     summary: Summary
@@ -110,15 +127,27 @@ class Stat:
     """The factor by which values are multiplied when they are shown, such as 100 for percent."""
     form: str | None = None
     """The format of values; None for the metric's, with fewer decimals for scaled values."""
+    by_seed: Mapping[int, Result] = field(default_factory=dict, compare=False, repr=False)
+    """The result of each seed, by which two cells are compared."""
+    problem: str = field(default="", compare=False, repr=False)
+    """A key that is equal for the cells of one problem."""
 
     def __str__(self) -> str:
+        return self.summary.text(self._number_format, self.scale)
+
+    def format(self, value: float) -> str:
+        """Write a value of the metric with the cell's scale and digits."""
+        return self._number_format.format(self.scale * value)
+
+    @property
+    def _number_format(self) -> str:
         form = self.form or METRICS[self.metric].format
         if self.scale >= 10 and not self.form:
             fixed_point = re.fullmatch(r"\{:\.(\d)f\}", form)
             if fixed_point:  # keep the significant digits: 0.912 becomes 91.2
                 decimals = max(0, int(fixed_point[1]) - round(math.log10(self.scale)))
                 form = f"{{:.{decimals}f}}"
-        return self.summary.text(form, self.scale)
+        return form
 
     def columns(self) -> dict[str, float | int | None]:
         """Return the columns that stand for this cell in a CSV file.
@@ -135,7 +164,42 @@ class Stat:
         return numbers
 
 
-Cell = str | int | float | Stat
+@dataclass(frozen=True)
+class Difference:
+    """A table cell that compares two methods on their common seeds."""
+
+    text: str
+    """What the cell shows."""
+    mean: float
+    """The mean difference, or the geometric mean of the ratio."""
+    low: float
+    """The lower end of its 95 % interval."""
+    high: float
+    """The upper end."""
+    n: int
+    """The number of common seeds."""
+
+    def __str__(self) -> str:
+        return self.text
+
+    def columns(self) -> dict[str, float | int | None]:
+        """Return the columns that stand for this cell in a CSV file."""
+        return {"mean": self.mean, "finished": self.n, "low": self.low, "high": self.high}
+
+
+class Titled(str):
+    """A table cell with the value of a setting, which all forms but CSV show by its title."""
+
+    shown: str
+
+    def __new__(cls, value: str, shown: str = "") -> Titled:
+        """Return the value, to be `shown` as "Base-2", for example."""
+        cell = super().__new__(cls, value)
+        cell.shown = shown or value
+        return cell
+
+
+Cell = str | int | float | Stat | Difference
 
 
 @dataclass(frozen=True)
@@ -166,6 +230,8 @@ class Table(FillsNewFields):
     """The (row, column) of each cell that is printed in bold, as the best of its column."""
     csv_only: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """Further columns by their key, which only the CSV file has."""
+    blocks: int = 0
+    """The number of leading columns whose equal cells join neighbouring rows to a block."""
 
     @classmethod
     def of(
@@ -201,6 +267,18 @@ class Table(FillsNewFields):
     def _several_groups(self) -> bool:
         """Whether the columns fall into at least two groups with a shared heading."""
         return len({*self.groups}) > 2
+
+    @property
+    def _block_titles(self) -> dict[int, str]:
+        """The title of each block, such as "MNIST, n = 8", by the index of its first row."""
+        titles = {}
+        for r, row in enumerate(self.rows if self.blocks else ()):
+            if r == 0 or row[: self.blocks] != self.rows[r - 1][: self.blocks]:
+                titles[r] = ", ".join(
+                    cell.shown if isinstance(cell, Titled) else f"{head} = {cell}"
+                    for head, cell in zip(self.columns, row[: self.blocks], strict=False)
+                )
+        return titles
 
     @property
     def remarks(self) -> list[str]:
@@ -242,7 +320,8 @@ class Table(FillsNewFields):
         """Return the caption, the table and its notes as Markdown."""
         caption = markdown(self.caption, bold=True) or markdown(self.name, bold=True)
         heads = [markdown(head) for head in self.columns]
-        grid = _tabulate("pipe", heads, self._mark_up(markdown, "**{}**"), self._align)
+        rows = _without_repeats(self._mark_up(markdown, "**{}**"), self.blocks)
+        grid = _tabulate("pipe", heads, rows, self._align)
         # escape characters that would start a heading, a list or a quote in a line
         notes = [_BLOCK.sub(r"\1\\", markdown(note)) + "  " for note in self.remarks]
         return "\n".join([f"**{caption}**", "", grid, "", *notes]).rstrip() + "\n"
@@ -256,9 +335,9 @@ class Table(FillsNewFields):
         def render(heads: Sequence[str], columns: Sequence[int]) -> str:
             lines = [
                 [escape_controls(line[i]) for i in columns]
-                for line in (heads, *self._format_cells())
+                for line in (heads, *self.format_cells())
             ]
-            return fit(lines[0], lines[1:], [self._align[i] for i in columns], width)
+            return fit(lines[0], lines[1:], [self._align[i] for i in columns], width, self.blocks)
 
         columns = range(len(self.columns))
         whole = render(self.columns, columns)
@@ -285,6 +364,10 @@ class Table(FillsNewFields):
 
         rows = self._mark_up(escaped, "<b>{}</b>")
         table = _tabulate("unsafehtml", [html.escape(head) for head in heads], rows, self._align)
+        # Every row keeps all of its cells, since the page can sort them.
+        starts = self._block_titles
+        numbers = itertools.count(-1)  # the first <tr> is that of the headings
+        table = re.sub("<tr>", lambda _: BLOCK_ROW if next(numbers) in starts else "<tr>", table)
         if not self._several_groups:
             return table
         # While the page scrolls, only the row of headings below this one sticks to the top.
@@ -297,36 +380,41 @@ class Table(FillsNewFields):
 
     def latex(self, points: float = 397) -> str:
         """Return the table for LaTeX with booktabs, at most `points` wide."""
-        rows = self._format_cells()
+        rows = self.format_cells()
 
         def comments(*texts: str) -> list[str]:
             lines = [line for text in texts for line in text.splitlines()]
             return [f"% {line if line.isascii() else latex(line)}" for line in lines]
 
-        body = tabular(self, rows, len(identifying(rows)), points)
+        body = tabular(self, rows, len(identifying(rows)), points, self._block_titles)
         return "\n".join([*comments(self.caption), body, *comments(*self.remarks)]) + "\n"
 
     def csv(self) -> str:
         """Return the table as CSV with all digits; a `Stat` becomes several columns."""
         header: list[str] = []
-        widths = []
+        parts_by_column = []  # such as "mean" and "std"; none for a plain column
         for i, key in enumerate(self.keys):
-            stats = [cell for row in self.rows if isinstance(cell := row[i], Stat)]
-            names = [f"{key}_{name}" for name in stats[0].columns()] if stats else [key]
-            header += names
-            widths.append(len(names))
+            stats = [cell for row in self.rows if isinstance(cell := row[i], Stat | Difference)]
+            parts = [*dict.fromkeys(part for stat in stats for part in stat.columns())]
+            header += [f"{key}_{part}" for part in parts] or [key]
+            parts_by_column.append(parts)
         lines = []
         for number, row in enumerate(self.rows):
             line: list[str | int | float | None] = []
-            for cell, width in zip(row, widths, strict=True):
-                # A plain cell in a column of statistics, such as "missing", fills all of its CSV
-                # columns.
-                line += cell.columns().values() if isinstance(cell, Stat) else [cell] * width
+            for cell, parts in zip(row, parts_by_column, strict=True):
+                if isinstance(cell, Stat | Difference):
+                    line += map(cell.columns().get, parts)
+                else:  # in a column of statistics, such as "missing", it fills all parts
+                    line += [cell] * max(1, len(parts))
             lines.append([*line, *(cells[number] for cells in self.csv_only.values())])
         return to_csv([*header, *self.csv_only], lines).decode()
 
-    def _format_cells(self) -> list[list[str]]:
+    def format_cells(self) -> list[list[str]]:
+        """Return the cells as they are shown, row by row."""
+
         def text(cell: Cell) -> str:
+            if isinstance(cell, Titled):
+                return cell.shown
             if isinstance(cell, str):
                 return cell  # the cell may be a `Formula`
             return f"{cell:g}" if isinstance(cell, float) else str(cell)
@@ -340,7 +428,7 @@ class Table(FillsNewFields):
                 bold.format(escaped(cell)) if (r, i) in self.bold else escaped(cell)
                 for i, cell in enumerate(row)
             ]
-            for r, row in enumerate(self._format_cells())
+            for r, row in enumerate(self.format_cells())
         ]
 
 

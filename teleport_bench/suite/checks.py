@@ -31,7 +31,15 @@ from teleport_bench.spec.components import build_problem
 from teleport_bench.spec.run import RunSpec, canonical, family_of, flatten
 from teleport_bench.steps.rehearsal import SHORT
 from teleport_bench.suite.expand import Plan, PlannedRun
-from teleport_bench.suite.items import ClaimSpec, FigureSpec, Item, MapSpec, TableSpec, TimelineSpec
+from teleport_bench.suite.items import (
+    ClaimSpec,
+    FigureSpec,
+    Item,
+    MapSpec,
+    TableSpec,
+    TimelineSpec,
+    as_list,
+)
 from teleport_bench.suite.keys import ITEMS, SuiteSpec, depends_on_network, has_nested, merge
 from teleport_bench.suite.method_notes import notes_on_methods
 from teleport_bench.suite.mistakes import Mistakes
@@ -219,9 +227,13 @@ class _Checker:
         if groups is not None:
             with self.collecting():
                 self._check_average(f"{kind} '{item.name}'", groups, selected, place)
+        if isinstance(item, TableSpec) and self.mistakes.has_all_labels:
+            with self.collecting():
+                for label in item.difference:
+                    self._check_label(label, "table", selected, (*place, "difference"))
         if isinstance(item, MapSpec) and self.mistakes.has_all_labels:
             with self.collecting():
-                self._check_map(item, place)
+                self._check_map(item, selected, place)
         if isinstance(item, ClaimSpec) and self.mistakes.has_all_labels:
             with self.collecting():
                 self._check_sides(item, groups or [], selected, place)
@@ -377,17 +389,24 @@ class _Checker:
             except UserError as error:
                 raise UserError(self.where.best(places, str(error))) from None
 
-    def _check_map(self, item: MapSpec, place: Loc) -> None:
+    def _check_label(
+        self, label: str, kind: str, selected: Sequence[PlannedRun], place: Loc
+    ) -> None:
+        """Refuse a label that no method of a table or map (`kind`) has."""
+        labels = dict.fromkeys(run.label for run in selected)
+        if label not in labels:
+            listed = ", ".join(map(repr, labels))
+            message = f"no method of the {kind} has the label {label!r}: use one of {listed}"
+            raise UserError(self.where.at(place, message))
+
+    def _check_map(self, item: MapSpec, selected: Sequence[PlannedRun], place: Loc) -> None:
         """Refuse a map that names a method which it lacks, or whose methods have other seeds."""
-        seeds: dict[str, set[int]] = {}
-        for run in self.runs:
-            if item.shows(run.label, run.settings):
-                seeds.setdefault(run.label, set()).add(run.spec.seed)
         for key, label in (("focus", item.focus), ("against", item.against)):
-            if label is not None and label not in seeds:
-                listed = ", ".join(map(repr, seeds))
-                message = f"no method of the map has the label {label!r}: use one of {listed}"
-                raise UserError(self.where.at((*place, key), message))
+            if label is not None:
+                self._check_label(label, "map", selected, (*place, key))
+        seeds: dict[str, set[int]] = {}
+        for run in selected:
+            seeds.setdefault(run.label, set()).add(run.spec.seed)
         if len({frozenset(of_method) for of_method in seeds.values()}) > 1:
             message = "a map compares methods seed by seed: give all of them the same seeds"
             raise UserError(self.where.at(place, message))
@@ -396,11 +415,11 @@ class _Checker:
         self, figure: FigureSpec, selected: Sequence[PlannedRun], place: Loc
     ) -> None:
         """Add a note on each title that no panel has, unless an override may have removed it."""
-        key = figure.columns
-        if key in self.suite.set or self.suite.scale_note is not None:
+        keys = as_list(figure.columns)
+        if self.suite.set.keys() & keys or self.suite.scale_note is not None:
             return
-        values = sorted({show(value_of(run.settings, key)) for run in selected}) if key else []
-        remedy = f"use one of {', '.join(map(repr, values))}" if key else "set columns"
+        values = sorted({show(value_of(run.settings, key)) for run in selected for key in keys})
+        remedy = f"use one of {', '.join(map(repr, values))}" if keys else "set columns"
         for value in figure.panel_titles:
             if value not in values:
                 message = f"no panel has the value {value!r}, so its title has no effect: {remedy}"
@@ -419,7 +438,7 @@ class _Checker:
     def _check_average(
         self, what: str, groups: Sequence[str], selected: Sequence[PlannedRun], place: Loc
     ) -> None:
-        """Refuse a table or figure that would average runs which differ in more than their seed."""
+        """Refuse a claim or profile that would average over more than seeds."""
         first_of_group: dict[tuple[Any, ...], Mapping[str, Scalar]] = {}
         for run in selected:
             label = run.label
@@ -434,8 +453,7 @@ class _Checker:
                 hint = "{" + top + "".join(f"[{part}]" for part in inner) + "}"
                 message = (
                     f"{what} would average over {', '.join(differing)} for {label}: separate them "
-                    "by pivot, columns, rows, x, by or where, or by a label such as "
-                    f"'{label}, {hint}'"
+                    f"with by or where, or by a label such as '{label}, {hint}'"
                 )
                 raise UserError(self.where.at(place, message))
 

@@ -82,6 +82,19 @@ def _check_patterns(value: Any) -> Any:
     return value
 
 
+def _check_keys(value: Any) -> Any:
+    keys = value if isinstance(value, list) else [value]
+    if not all(isinstance(key, str) for key in keys):
+        raise UserError(f'expected a setting such as "nodes" or a list of them, got {brief(value)}')
+    return value
+
+
+def as_list(keys: str | Sequence[str] | None) -> list[str]:
+    """Return the names of a key that takes none, one or a list of them."""
+    return [keys] if isinstance(keys, str) and keys else [*(keys or ())]
+
+
+Settings = Annotated[str | list[str], BeforeValidator(_check_keys)]
 MetricName = Annotated[str, AfterValidator(_check_metric)]
 Patterns = Annotated[str | list[str], BeforeValidator(_check_patterns)]
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$", max_length=64)]
@@ -127,9 +140,7 @@ class Item(StrictModel):
         """List the metrics, settings or label patterns that the item names, as (key, name)."""
         pairs: list[tuple[str, str]] = []
         for key in self.refers.get(what, ()):
-            value = getattr(self, key) or []
-            names = [value] if isinstance(value, str) else value
-            pairs += [(key, name) for name in names]
+            pairs += [(key, name) for name in as_list(getattr(self, key))]
         return pairs
 
     @property
@@ -162,8 +173,8 @@ class Item(StrictModel):
             settings: The settings of each of those runs.
 
         Returns:
-            Dotted keys; runs with equal values for all of them are averaged. None if only runs that
-            differ in nothing but the seed are averaged.
+            Dotted keys; runs with equal values for all of them are averaged. None if the item
+            itself separates all runs that differ in more than their seed.
         """
         return None
 
@@ -226,15 +237,22 @@ def of_metric(choice: Any, metric: str, default: Any) -> Any:
 
 
 class TableSpec(_Captioned):
-    """A table of final results, averaged over seeds."""
+    """A table of final results, averaged over seeds.
+
+    Every other setting that varies gets rows of its own.
+    """
 
     values: Annotated[list[MetricName], AfterValidator(distinct)] = []
     """The metrics to show, one column each."""
-    pivot: str | None = None
-    """A setting by dotted key, such as "problem.partition.alpha". The table then has a row for each
-    method and a column for each value of the setting."""
-    rows: str | None = None
-    """A second setting, used with `pivot`: each method gets a row for each of its values."""
+    pivot: Settings | None = None
+    """A setting by dotted key, such as "problem.partition.alpha", or a list of them. The table then
+    has a row for each method, and a column for each value or combination of values."""
+    rows: Settings | None = None
+    """A list of settings. Each combination of their values gets a block of rows, with all methods.
+    One setting without a list gives each method a row for each value, one method after another."""
+    difference: Annotated[list[str], AfterValidator(distinct)] = []
+    """The labels of two methods. Each block gets a row with the first minus the second, paired by
+    seed, with its 95 % interval. For a metric on a logarithmic scale, it is their ratio."""
     chosen: str | None = None
     """Shows the value that tuning chose for a setting, such as "lr", "active" or "momentum". It
     needs `pivot`, and takes the place of `values`."""
@@ -256,15 +274,16 @@ class TableSpec(_Captioned):
             raise error_at(("values", 'is missing: list metrics, as in values = ["train_loss"]'))
         if self.values and self.chosen:
             raise error_at(("chosen", "a table has either values or chosen: remove one of them"))
-        for key in ("rows", "chosen"):
-            if getattr(self, key) and not self.pivot:
-                raise error_at((key, f"{key} needs the setting of the columns: set pivot"))
-        if self.rows and self.rows == self.pivot:
-            raise error_at(("rows", "rows and pivot must differ: remove rows"))
+        if self.chosen and not self.pivot:
+            raise error_at(("chosen", "chosen needs the setting of the columns: set pivot"))
+        keys = [name for _, name in self.named("setting")]
+        if repeated := [key for key in keys if keys.count(key) > 1]:
+            place = "rows" if repeated[0] in as_list(self.rows) else "pivot"
+            raise error_at((place, f"rows and pivot name {repeated[0]} twice: remove one"))
+        if self.difference and (len(self.difference) != 2 or self.chosen):
+            message = 'difference needs values, and the labels of two methods, as in ["A", "B"]'
+            raise error_at(("difference", message))
         return self
-
-    def groups(self, labels: Sequence[str], settings: Runs) -> list[str] | None:
-        return [name for _, name in self.named("setting")] or None
 
 
 def _check_formulas(label: str) -> str:
@@ -300,16 +319,20 @@ AxisLabel = Annotated[
 
 
 class FigureSpec(_Captioned):
-    """A plot of a metric: training curves if `x` is an axis, final values if `x` is a setting."""
+    """A plot of a metric: training curves if `x` is an axis, final values if `x` is a setting.
+
+    Every other setting that varies gets panels of its own if it is the number of nodes or belongs
+    to the problem, and otherwise lines of its own.
+    """
 
     y: MetricName
     """The metric on the y axis."""
     x: str = "rounds"
     """An axis of training curves, such as "rounds" or "epochs", or a setting by dotted key."""
-    columns: str | None = None
-    """A setting; the figure has a column of panels for each of its values."""
-    rows: str | None = None
-    """A setting; the figure has a row of panels for each of its values."""
+    columns: Settings | None = None
+    """A setting, or a list of them; the figure has a column of panels for each value."""
+    rows: Settings | None = None
+    """The same for the rows of panels."""
     panel_titles: dict[str, AxisLabel] = {}
     """Titles of panels, by the value of the setting `columns`, as in `{ "500" = "Equal rounds" }`.
     """
@@ -376,9 +399,6 @@ class FigureSpec(_Captioned):
     @property
     def costs(self) -> list[str]:
         return [self.y, self.x]
-
-    def groups(self, labels: Sequence[str], settings: Runs) -> list[str] | None:
-        return self.keys
 
 
 class ClaimSpec(Item):
@@ -585,7 +605,7 @@ class MapSpec(_Captioned):
     columns: list[str] = Field(min_length=1)
     """The settings, by dotted key, whose values make the columns, in the order of the grid."""
     rows: list[str] = []
-    """The same for the rows."""
+    """The same for the rows. Every other setting that varies gets rows too."""
     focus: str | None = None
     """The label of a method. Each cell shows its rank and its advantage over the best other one."""
     against: str | None = None
@@ -604,10 +624,6 @@ class MapSpec(_Captioned):
         if self.against and self.focus in (None, self.against):
             raise error_at(("against", "against needs another method to compare with: set focus"))
         return self
-
-    def groups(self, labels: Sequence[str], settings: Runs) -> list[str]:
-        """Return the settings that define the cells."""
-        return [*self.rows, *self.columns]
 
 
 MAX_TIMELINE_NODES = 32

@@ -58,10 +58,18 @@ def value_of(settings: Mapping[str, Scalar], key: str) -> Scalar | None:
     """
     if key in settings or f"{key}.name" not in settings:
         return settings.get(RECORDED.get(key, key), ABSENT.get(key))
-    options = {k.removeprefix(f"{key}."): v for k, v in settings.items() if k.startswith(f"{key}.")}
-    name = options.pop("name")
-    listed_options = ", ".join(f"{k.removesuffix('.name')} {v}" for k, v in options.items())
-    return f"{name} ({listed_options})" if listed_options else name
+    return component_text(options_of(settings, key))
+
+
+def options_of(settings: Mapping[str, Scalar], key: str) -> dict[str, Scalar]:
+    """Return the options of a component of a run, such as "topology", with its "name"."""
+    return {k.removeprefix(f"{key}."): v for k, v in settings.items() if k.startswith(f"{key}.")}
+
+
+def component_text(options: Mapping[str, Scalar]) -> str:
+    """Write a component with its options, as in "random_regular (degree 3)"."""
+    listed = ", ".join(f"{k.removesuffix('.name')} {v}" for k, v in options.items() if k != "name")
+    return f"{options['name']} ({listed})" if listed else str(options["name"])
 
 
 def with_full_graph_names(where: Mapping[str, Any]) -> dict[str, Any]:

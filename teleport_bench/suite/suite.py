@@ -41,7 +41,7 @@ from teleport_bench.suite.checks import (
 )
 from teleport_bench.suite.expand import NO_LENGTHS, Plan, PlannedRun, expand
 from teleport_bench.suite.inputs import with_facts, written_out
-from teleport_bench.suite.items import Item
+from teleport_bench.suite.items import Item, TableSpec
 from teleport_bench.suite.keys import (
     ITEMS,
     OF_RUNS,
@@ -472,6 +472,20 @@ class Suite(FillsNewFields):
                 style.pop("width", None)
             style |= layer
         return StyleSpec.model_validate(style)
+
+    def table_width(self, item: Item | None) -> float:
+        """Return the largest width of an item's table in LaTeX, in points.
+
+        Args:
+            item: The table's entry in the suite, or None if the report adds the table itself.
+
+        Returns:
+            The `width` in a table's own `style`, unless `--style` overrides it, or else that of
+            the `column`. Any other `width` is for figures.
+        """
+        look = self.style(item)
+        has_own_width = isinstance(item, TableSpec) and "width" in item.own_style
+        return round(72.27 * look.width) if has_own_width and look.width else look.points
 
     @property
     def tuning(self) -> list[PlannedRun]:

@@ -253,7 +253,8 @@ class TuningGrid(FillsNewFields):
         counts_of_nodes = {*KEYS_OF_K, *(f"algorithm.{option}" for option in options)}
         edges = {}
         drawn = self.as_drawn(chosen)
-        for key, values in self.space.items():
+        space: Space = self.space or {"lr": [*self.lr], **self.others}
+        for key, values in space.items():
             edge = edge_of(values, drawn[key]) if key in drawn else None
             if edge is None:
                 continue

@@ -74,6 +74,11 @@ def _unfair_settings(run: PlannedRun, metric: str, equal: Equal) -> Iterator[tup
             yield tuned, f"changes the budget, since {unpaid}, or list it in [grid]"
 
 
+def changes_problem(key: str) -> bool:
+    """Tell whether a setting changes what is minimised, unlike the batch size, for example."""
+    return is_part(key, "problem") and _effect_of(key) is not None
+
+
 def _effect_of(key: str) -> str | None:
     return next((text for whole, text in EFFECTS.items() if is_part(key, whole)), None)
 

@@ -153,7 +153,6 @@ def test_methods_that_the_seeds_cannot_tell_apart_share_a_rank():
     [
         ({"map": [MAP | {"focus": "DSGD"}]}, "no method of the map has the label 'DSGD'"),
         ({"map": [MAP | {"against": "All-reduce SGD"}]}, "needs another method"),
-        ({"map": [MAP | {"rows": []}]}, "would average over network.compute"),
         ({"map": [MAP | {"rows": ["network.latency"]}]}, "each setting once"),
         ({"map": [MAP | {"rows": ["network.computer"]}]}, "did you mean 'network.compute'"),
         ({"method": [{"algorithm": "dsgd", "seed": 0}, {"algorithm": "allreduce"}]}, "same seeds"),

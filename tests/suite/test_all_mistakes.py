@@ -215,7 +215,6 @@ MIXED = {
     "'alpha' is not a setting": ('pivot = "problem.partition.', 'pivot = "'),
     "unknown key 'figures'": ("[[figure]]", "[[figures]]"),
     "unknown metric 'loss'": ('"objective"', '"loss"'),
-    "would average over": ('columns = "problem.partition.alpha"', ""),
 }
 """Mistakes as a new user makes them, by a part of their message."""
 
@@ -229,7 +228,6 @@ WAITS_FOR = {
     },
     "does not report 'objective_gap'": {"unknown problem"},
     "'alpha' is not a setting": {"unknown problem"},
-    "would average over": {"unknown problem"},
     "rename: 'DSGD'": {  # the label is not known yet
         *("unknown algorithm 'dgsd'", "unknown topology", "momentum: input should"),
         *("unknown problem", "unknown model", "unknown key 'batchsize'"),

@@ -13,6 +13,7 @@ from typing import Any
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.metrics import TO_TARGET, Metric, setting
 from teleport_bench.report.drawing import Part
+from teleport_bench.report.edges import notes_on_edges
 from teleport_bench.report.folders import CLAIMS_FILE
 from teleport_bench.report.items.claims import MIN_SEEDS, STATES, Case, Verdict, describe_states
 from teleport_bench.report.results import Results, grouped, mixed_origins
@@ -43,6 +44,8 @@ def content(results: Results, verdicts: Sequence[Verdict]) -> list[Part]:
         return []
     verdict_table = claims_table(verdicts)
     verdict_table.notes.extend(mixed_origins(results))
+    compared = [run for verdict in verdicts for run in results.view(verdict.claim).runs]
+    verdict_table.notes.extend(notes_on_edges(compared, results.choices))
     files = {CLAIMS_FILE: to_json(results, verdicts).encode()}
     network_tables = [table for table in map(network_table, verdicts) if table]
     return [files, *network_tables, verdict_table]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -18,9 +17,11 @@ from teleport_bench.conditions.network import is_in_seconds
 from teleport_bench.core.metrics import AXIS_LABELS, METRICS, TO_TARGET, setting
 from teleport_bench.report.csv_files import to_csv
 from teleport_bench.report.drawing import Drawing, Part, fixed_ticks, panels, render
+from teleport_bench.report.items.panels import Layout, arrange, lines_of, runs_at
+from teleport_bench.report.layout import Titles
 from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.statistics import Result, summarise, t_interval
-from teleport_bench.report.style import BLUE, Style, apply_overrides, styles_of
+from teleport_bench.report.style import Style
 from teleport_bench.report.table import equation
 from teleport_bench.suite.items import FigureSpec
 from teleport_bench.suite.settings import order, show
@@ -31,6 +32,7 @@ FAR = 5  # an axis of costs is logarithmic if the curves' ends differ by more th
 MAX_NOTES = 12  # lines of text that fit into a panel
 TARGET: dict[str, Any] = {"color": "#666666", "linewidth": 0.8, "linestyle": ":"}
 Point = dict[str, Any]  # the point of a method at one x, as a row of the figure's CSV file
+NOT_IN_CSV = ("axes", "panel")  # the parts of a point that only the page needs
 Line = tuple[Style, list[Point]]
 
 
@@ -47,49 +49,41 @@ def draw(results: Results, spec: FigureSpec) -> Drawing:
         spec: The figure's entry in the suite.
 
     Returns:
-        A figure with a panel for each value of the settings `spec.columns` and `spec.rows`, and a
-        line for each method.
+        A figure with the panels and lines that `arrange` gives it.
     """
     look = results.suite.style(spec)
-    axis_names = [*AXIS_LABELS] if spec.curve else [spec.x]
-    view = results.view(spec, [*axis_names, spec.y])
-    column_values = _panel_values(view, spec.columns)
-    row_values = _panel_values(view, spec.rows)
-    places = [(row, column) for row in row_values for column in column_values]
+    layout = arrange(results, spec)
+    view = layout.view
     # Only the panels of a column share their x axis: other numbers of nodes send other bytes.
-    layout: dict[str, Any] = {"columns": len(column_values), "sharex": "col"} if spec.rows else {}
+    options: dict[str, Any] = {"columns": layout.n_columns, "sharex": "col"}
+    options = (options if layout.n_columns else {}) | {"sharey": False}
     points: list[Point] = []
-    with panels(spec.name, len(places), look, **layout) as (figure, grid, n_columns):
-        for i, (ax, (row, column)) in enumerate(zip(grid, places, strict=True)):
-            panel_settings = ((spec.rows, row), (spec.columns, column))
-            at = {str(key): value for key, value in panel_settings if value is not None}
-            points += [at | point for point in draw_panel(ax, view, spec, look, at)]
+    with panels(spec.name, len(layout.panels), look, **options) as (figure, grid, n_columns):
+        _share_y_axes(grid, layout, n_columns)
+        for i, (ax, panel) in enumerate(zip(grid, layout.panels, strict=True)):
+            runs = {run.label: run for run in runs_at(view.runs, panel.at)}
+            for point in draw_panel(ax, view, spec, look, panel.at):
+                settings = {key: runs[point["method"]].value(key) for key in layout.keys}
+                points.append(settings | point | {"panel": i})
             # In a grid, only the top row has titles, and only the last column names the rows.
-            if look.titles and column is not None and (i < n_columns or not spec.rows):
-                ax.set_title(panel_title(spec, str(spec.columns), column))
-            if look.titles and row is not None and i % n_columns == n_columns - 1:
-                ax.text(1.02, 0.5, panel_name(str(spec.rows), row), rotation=270, va="center")
+            if look.titles and (i < n_columns or not layout.n_columns):
+                ax.set_title(panel.column_title)
+            if look.titles and panel.row_title and i % n_columns == n_columns - 1:
+                ax.text(1.02, 0.5, panel.row_title, rotation=270, va="center")
                 ax.texts[-1].set(transform=ax.transAxes, parse_math=False)
         handles, title = _legend(view, spec, look)
         forms = render(figure, results.suite.note, look, handles, title) | {"csv": _csv(points)}
         return Drawing(spec.name, spec.caption or spec.name, forms, spec, points)
 
 
-def _panel_values(results: Results, key: str | None) -> list[Any]:
-    """Return the values of a setting, with one panel each; [None] for a single panel."""
-    values = {run.value(key) for run in results.runs} if key else {None}
-    return sorted((v for v in values if v is not None and v == v), key=order) or [None]
-
-
-def panel_name(key: str, value: Any) -> str:
-    """Return the name of a panel: `nodes n = 8` for a number, or only `ring` for a string."""
-    return value if isinstance(value, str) else f"{setting(key).label} = {show(value)}"
-
-
-def panel_title(spec: FigureSpec, key: str, value: Any) -> str:
-    """Return the title that a figure gives to a column of panels, or else `panel_name`."""
-    titles = spec.panel_titles if key == spec.columns else {}
-    return titles.get(show(value), panel_name(key, value))
+def _share_y_axes(grid: Sequence[Axes], layout: Layout, n_columns: int) -> None:
+    """Give the panels of one problem one y axis, whose numbers neighbours do not repeat."""
+    for i, (ax, panel) in enumerate(zip(grid, layout.panels, strict=True)):
+        if panel.y_axis != i:
+            ax.sharey(grid[panel.y_axis])
+        if i % n_columns and panel.y_axis == layout.panels[i - 1].y_axis:
+            ax.tick_params(axis="y", which="both", labelleft=False)
+            ax.yaxis.get_offset_text().set_visible(False)
 
 
 def draw_panel(
@@ -107,7 +101,7 @@ def draw_panel(
     Returns:
         The points that were drawn.
     """
-    runs = [run for run in results.runs if all(run.value(k) == v for k, v in at.items())]
+    runs = runs_at(results.runs, at)
     panel_points = points(runs, spec, look.spread)
     by_method = grouped(panel_points, lambda point: str(point["method"]))
     lines: list[Line] = [
@@ -123,7 +117,7 @@ def draw_panel(
         ax.set_yscale("log")
 
     if not spec.curve:
-        _draw_against_setting(ax, spec, lines)
+        _draw_against_setting(ax, spec, lines, Titles(results.runs))
     elif max(map(len, by_method.values()), default=0) < MIN_CURVE:
         _draw_final_values(ax, spec, lines)
     else:
@@ -316,36 +310,9 @@ def _draw_error_bar(ax: Axes, x: float, point: Point, style: Style) -> list[Any]
     return list(bar.get_children())
 
 
-def lines_of(results: Results, spec: FigureSpec) -> dict[str, tuple[Style, list[str]]]:
-    """Assign the methods of a figure to its lines.
-
-    Each method has its own line, except in a figure against k, where one line joins all methods
-    whose labels differ only in k.
-
-    Args:
-        results: The results of the suite.
-        spec: The figure's entry in the suite.
-
-    Returns:
-        By the name of each line: its style, and the labels of its methods.
-    """
-    lines: dict[str, tuple[Style, list[str]]] = {}
-    look = results.suite.style(spec)
-    for label, style in styles_of(results, look).items():
-        # Against k, "TELEPORTATION, k=2" and "TELEPORTATION, k=4" are points of one line.
-        name = re.sub(r",? *k ?= ?\d+$", "", label) if spec.x == "active" else label
-        if name in lines and style.is_users:
-            lines[name][1].append(label)
-        elif name in lines:
-            first_style, labels = lines[name]
-            joined = first_style._replace(colour=BLUE, marker="o")
-            lines[name] = (apply_overrides(joined, labels[0], look), [*labels, label])
-        else:
-            lines[name] = (style, [label])
-    return lines
-
-
-def _draw_against_setting(ax: Axes, spec: FigureSpec, lines: Sequence[Line]) -> None:
+def _draw_against_setting(
+    ax: Axes, spec: FigureSpec, lines: Sequence[Line], titles: Titles
+) -> None:
     """Draw final values against a setting, with a line for each method and bars for the spread.
 
     Where runs missed their target, the bound is drawn as a hollow marker with an arrow up.
@@ -378,7 +345,7 @@ def _draw_against_setting(ax: Axes, spec: FigureSpec, lines: Sequence[Line]) -> 
             ax.update_datalim([(0, 1.8 * y)], updatex=False)  # room for the arrow
         for artist in artists:
             artist.set_transform(shifted)  # only now, as the axes take their limits from data
-    _scale_setting_axis(ax, spec, values)
+    _scale_setting_axis(ax, spec, values, titles)
 
 
 def targets(runs: Sequence[ReportedRun], spec: FigureSpec) -> list[float]:
@@ -402,11 +369,11 @@ def scale_cost_axis(ax: Axes, spec: FigureSpec, look: StyleSpec, ends: Sequence[
         ax.xaxis.set_major_formatter(ticker.EngFormatter(unit))
 
 
-def _scale_setting_axis(ax: Axes, spec: FigureSpec, values: Sequence[Any]) -> None:
+def _scale_setting_axis(ax: Axes, spec: FigureSpec, values: Sequence[Any], titles: Titles) -> None:
     """Label and scale the x axis of a setting with these values, ascending."""
     ax.set_xlabel(setting(spec.x).label)
     if values and isinstance(values[0], str):
-        ax.set_xticks(range(len(values)), values)
+        ax.set_xticks(range(len(values)), [titles.of(spec.x, value) for value in values])
         ax.margins(x=0.2)
     numbers = [v for v in values if not isinstance(v, str)]
     is_count = spec.x in ("nodes", "active")
@@ -426,8 +393,10 @@ def _scale_setting_axis(ax: Axes, spec: FigureSpec, values: Sequence[Any]) -> No
 
 
 def _csv(points: Sequence[Point]) -> bytes:
-    names = list(dict.fromkeys(name for point in points for name in point if name != "axes"))
-    return to_csv(names, ([point.get(name) for name in names] for point in points))
+    """Write the points of a figure; those of a reference line in several panels only once."""
+    names = [*dict.fromkeys(name for point in points for name in point if name not in NOT_IN_CSV)]
+    rows = dict.fromkeys(tuple(point.get(name) for name in names) for point in points)
+    return to_csv(names, rows)
 
 
 def _explain_gaps(runs: Sequence[ReportedRun], spec: FigureSpec) -> list[str]:

@@ -14,16 +14,15 @@ from matplotlib.patches import Patch, Rectangle
 
 from teleport_bench.core.metrics import METRICS, Metric, after_ending
 from teleport_bench.report.drawing import Drawing, Part, canvas, render
+from teleport_bench.report.edges import notes_on_edges
 from teleport_bench.report.items.claim_tables import format_advantage
+from teleport_bench.report.layout import Titles, Values, further_settings, problem_of
 from teleport_bench.report.ranks import is_ahead, shared_ranks
 from teleport_bench.report.results import ReportedRun, Results, grouped, mixed_origins
 from teleport_bench.report.statistics import Comparison, Result, Summary, compare, summarise
-from teleport_bench.report.table import Cell, Stat, Table, equation
+from teleport_bench.report.table import Cell, Stat, Table, Titled
 from teleport_bench.suite.items import MapSpec
-from teleport_bench.suite.settings import Scalar, show, value_of
-
-Values = tuple[Scalar | None, ...]
-"""The values of the settings of a map's rows, or of its columns."""
+from teleport_bench.suite.settings import show, value_of
 
 WIDTH, LINE, LABELS, HEADINGS = 2.35, 0.17, 1.25, 0.5
 """In inches: the width of a cell, the height of a line in it, and the room for their names."""
@@ -48,6 +47,8 @@ class Contest:
     """The same over the seeds."""
     ranks: Mapping[str, int]
     """Each method's rank, from the best to the worst; empty while runs are missing."""
+    problem: str = ""
+    """A key that is equal for the cells of one problem."""
 
     @classmethod
     def of(cls, runs: Sequence[ReportedRun], name: str) -> Contest:
@@ -63,7 +64,7 @@ class Contest:
         }
         is_complete = all(run.status != "missing" for run in runs)
         ranks = shared_ranks(results, METRICS[name]) if is_complete else {}
-        return cls(METRICS[name], results, summaries, ranks)
+        return cls(METRICS[name], results, summaries, ranks, problem_of(runs[0]))
 
     @property
     def winners(self) -> list[str]:
@@ -84,8 +85,15 @@ def content(results: Results) -> list[Part]:
     return [part for spec in specs for part in (table(results, spec), draw(results, spec))]
 
 
+def _with_all_rows(results: Results, spec: MapSpec) -> MapSpec:
+    """Add the settings that vary, but that a map does not name, to its rows."""
+    further = further_settings(results.view(spec), [*spec.rows, *spec.columns])
+    return spec.model_copy(update={"rows": [*further, *spec.rows]})
+
+
 def contests(results: Results, spec: MapSpec) -> dict[tuple[Values, Values], Contest]:
     """Return the contest in each cell by its row and column, in the order of the suite's grid."""
+    spec = _with_all_rows(results, spec)
 
     def place(run: ReportedRun) -> tuple[Values, Values]:
         row = tuple(value_of(run.planned_settings, key) for key in spec.rows)
@@ -105,16 +113,24 @@ def _rows_and_columns(cells: Collection[tuple[Values, Values]]) -> Iterator[list
 
 def table(results: Results, spec: MapSpec) -> Table:
     """Tabulate each method's rank and score in each cell, and its distance from the focus."""
+    spec = _with_all_rows(results, spec)
+    view = results.view(spec)
+    titles = Titles(view.runs)
     name, what = _scored_metric(results, spec)
     rows: list[dict[str, Cell]] = []
     by_place = contests(results, spec)
     for (row, column), contest in by_place.items():
         values = zip((*spec.rows, *spec.columns), (*row, *column), strict=True)
-        place = {key: spec.rename.get(show(value), show(value)) for key, value in values}
+        place = {
+            key: spec.rename.get(show(value), Titled(show(value), titles.of(key, value)))
+            for key, value in values
+        }
         for label in contest.ranks or contest.results:
             cells: dict[str, Cell] = {"method": label, **place}
             cells["rank"] = contest.ranks.get(label, "")
-            cells["score"] = Stat(contest.summaries[label], name)
+            summary = contest.summaries[label]
+            by_seed = dict(enumerate(contest.results[label]))  # all methods have the same seeds
+            cells["score"] = Stat(summary, name, by_seed=by_seed, problem=contest.problem)
             if spec.focus:
                 advantage = contest.advantage(spec.focus, label)
                 cells["advantage"] = (
@@ -127,7 +143,8 @@ def table(results: Results, spec: MapSpec) -> Table:
         "their group, until one is worse than that one by the paired 95 % interval. An advantage "
         "is a mean difference or a factor, with that interval.",
         *_notes_on_seeds(by_place.values()),
-        *mixed_origins(results.view(spec)),
+        *mixed_origins(view),
+        *notes_on_edges(view.runs, view.choices),
     ]
     texts = range(1 + len(spec.rows) + len(spec.columns))
     caption = spec.caption or f"Methods by {what}"
@@ -136,6 +153,8 @@ def table(results: Results, spec: MapSpec) -> Table:
 
 def draw(results: Results, spec: MapSpec) -> Drawing:
     """Draw each cell with its winners, coloured by how the method in focus stands."""
+    spec = _with_all_rows(results, spec)
+    titles = Titles(results.view(spec).runs)
     cells = contests(results, spec)
     rows, columns = _rows_and_columns(cells)
     n_upper = max(len(_winner_lines(contest)) for contest in cells.values())
@@ -152,9 +171,9 @@ def draw(results: Results, spec: MapSpec) -> Drawing:
             _write(ax, corner, 2, ties)
             _write(ax, corner, n_upper + 1.3, [*_focus_lines(contest, spec)])
         ax.set(xlim=(0, len(columns)), ylim=(len(rows) * n_lines, 0))
-        headings = [_heading(spec, spec.columns, column) for column in columns]
+        headings = [_heading(spec, spec.columns, column, titles) for column in columns]
         ax.set_xticks([x + 0.5 for x in range(len(columns))], headings, parse_math=False)
-        names = [_heading(spec, spec.rows, row) for row in rows]
+        names = [_heading(spec, spec.rows, row, titles) for row in rows]
         ax.set_yticks([(y + 0.5) * n_lines for y in range(len(rows))], names, parse_math=False)
         ax.xaxis.tick_top()
         ax.tick_params(length=0)
@@ -247,7 +266,7 @@ def _legend(spec: MapSpec) -> list[Patch]:
     return [Patch(fc=colour, label=label) for colour, label in labels.items()]
 
 
-def _heading(spec: MapSpec, keys: Sequence[str], values: Values) -> str:
+def _heading(spec: MapSpec, keys: Sequence[str], values: Values, titles: Titles) -> str:
     """Name a row or a column, with a line for each of its settings."""
     pairs = zip(keys, values, strict=True)
-    return "\n".join(spec.rename.get(show(value), equation(key, value)) for key, value in pairs)
+    return "\n".join(spec.rename.get(show(v), titles.equation(key, v)) for key, v in pairs)

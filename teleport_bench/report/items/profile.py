@@ -15,6 +15,7 @@ from matplotlib.ticker import LogLocator, NullLocator, PercentFormatter
 
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.report.drawing import Drawing, Part, panels, render
+from teleport_bench.report.edges import notes_on_edges
 from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.style import styles_of
 from teleport_bench.report.table import Cell, Table
@@ -50,8 +51,13 @@ class Profile:
 
 def content(results: Results) -> list[Part]:
     """Return the table and the figure of every profile of a suite."""
-    profiles = [profile(results, spec) for spec in results.suite.spec.profile]
-    return [part for each in profiles for part in (table(each), drawing(results, each))]
+    parts: list[Part] = []
+    for spec in results.suite.spec.profile:
+        performance = profile(results, spec)
+        ranks = table(performance)
+        ranks.notes.extend(notes_on_edges(results.view(spec).runs, results.choices))
+        parts += [ranks, drawing(results, performance)]
+    return parts
 
 
 def profile(results: Results, spec: ProfileSpec) -> Profile:

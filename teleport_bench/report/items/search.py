@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -19,7 +19,7 @@ from teleport_bench.core.seeds import BLOCK
 from teleport_bench.report.drawing import Drawing, Part, fixed_ticks, panels, render
 from teleport_bench.report.folders import SEARCH_FILE
 from teleport_bench.report.results import Results, grouped
-from teleport_bench.report.style import BLACK, BLUE, DASHES, MARKERS, Style, alternatives
+from teleport_bench.report.style import BLACK, Style, styles_of
 from teleport_bench.report.table import Cell, Table, equation
 from teleport_bench.spec.run import RunSpec, flatten
 from teleport_bench.suite.suite import Suite
@@ -73,7 +73,7 @@ def content(results: Results) -> list[Part]:
         return []
     text = json.dumps([asdict(search) for search in searches], indent=1) + "\n"
     files = {SEARCH_FILE: text.encode()}
-    return [table(results.suite, searches), drawing(results.suite, searches), files]
+    return [table(results.suite, searches), drawing(results, searches), files]
 
 
 def find(results: Results) -> list[SearchResult]:
@@ -215,12 +215,14 @@ def own_settings(search: SearchResult, searches: Sequence[SearchResult]) -> list
     ]
 
 
-def drawing(suite: Suite, searches: Sequence[SearchResult]) -> Drawing:
+def drawing(results: Results, searches: Sequence[SearchResult]) -> Drawing:
     """Draw the metric against k, with a panel for each n and setting."""
     places = grouped(
         searches, lambda search: ", ".join([f"n = {search.nodes}", *own_settings(search, searches)])
     )
-    styles = _styles([search for in_panel in places.values() for search in in_panel])
+    suite = results.suite
+    methods = {search.method for search in searches}
+    styles = {label: style for label, style in styles_of(results).items() if label in methods}
     metric = _metric(suite)
     look = suite.style()
     alone = any(search.alone for search in searches)
@@ -234,7 +236,7 @@ def drawing(suite: Suite, searches: Sequence[SearchResult]) -> Drawing:
             ax.set(title=place, xlabel="active nodes k", ylabel=metric.label)
             if metric.log and all(score > 0 for score in scores):
                 ax.set_yscale("log")
-        handles = [Line2D([], [], label=m, color=BLUE, **line) for m, line in styles.items()]
+        handles = [Line2D([], [], label=label, **style.line) for label, style in styles.items()]
         star: dict[str, Any] = {"linestyle": "", "marker": "*", "markersize": 9}
         handles.append(Line2D([], [], label="chosen k", color=BLACK, **star))
         if alone:
@@ -247,29 +249,16 @@ def drawing(suite: Suite, searches: Sequence[SearchResult]) -> Drawing:
     return Drawing("search", caption, forms)
 
 
-def _styles(searches: Sequence[SearchResult]) -> dict[str, dict[str, Any]]:
-    """Return a distinct marker and dashes for each method, as arguments of `Axes.plot`."""
-    styles: dict[str, dict[str, Any]] = {}
-    for search in searches:
-        if search.method not in styles:
-            marker = MARKERS[len(styles) % len(MARKERS)]
-            first = Style(BLUE, marker, DASHES.get(search.setting["topology"]["name"], ()))
-            taken = [look["linestyle"] for look in styles.values()]
-            line = next(s.linestyle for s in alternatives(first) if s.linestyle not in taken)
-            styles[search.method] = {"linestyle": line, "marker": marker, "markersize": 4}
-    return styles
-
-
-def _draw(ax: Axes, search: SearchResult, style: Mapping[str, Any]) -> list[float]:
+def _draw(ax: Axes, search: SearchResult, style: Style) -> list[float]:
     """Plot the score of each k in a search and in separate runs, and mark the chosen k."""
     drawn: list[float] = []
     for scores, face, colour, order in (
-        (search.scores, BLUE, BLUE, 2),
+        (search.scores, style.colour, style.colour, 2),
         (search.alone or {}, "white", ALONE, 1),
     ):
         points = {k: s for k, s in scores.items() if s is not None}
-        line: dict[str, Any] = {"color": colour, "markerfacecolor": face, "zorder": order}
-        ax.plot([*points], [*points.values()], **style, **line)
+        own = {"color": colour, "markerfacecolor": face, "markeredgecolor": colour, "zorder": order}
+        ax.plot([*points], [*points.values()], markersize=4, **(style.line | own))
         drawn += points.values()
     chosen: Any = search.scores[search.active]
     ax.plot(search.active, chosen, "*", color=BLACK, markersize=11, zorder=3)

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -16,6 +17,8 @@ from teleport_bench.analysis.tune import RUNNER_UP, Tuned, costs
 from teleport_bench.core.errors import UserError, counted, suggest_name
 from teleport_bench.core.metrics import METRICS, ROUND_TIME, is_simulated, setting
 from teleport_bench.report.drawing import Part
+from teleport_bench.report.edges import edges_of, notes_on_edges
+from teleport_bench.report.items.pivots import build_pivot, note_on_differences, stat_of
 from teleport_bench.report.items.trials import chosen_trials, notes_on_scores, score_label
 from teleport_bench.report.results import (
     ReportedRun,
@@ -30,7 +33,7 @@ from teleport_bench.suite.checks import TUNED_SETTINGS
 from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.items import TableSpec, of_metric
 from teleport_bench.suite.keys import Tune, format_value
-from teleport_bench.suite.settings import Scalar, order, show, varying
+from teleport_bench.suite.settings import Scalar, show, varying
 from teleport_bench.suite.tuning import Candidate
 
 CENSORED = (
@@ -40,7 +43,6 @@ CENSORED = (
 
 T = TypeVar("T")
 
-USUAL = ("nodes", "active", "lr", "seed")  # settings whose columns have no _ before the value
 MAX_COLUMNS = 4  # settings that get a column each; more of them share one
 
 
@@ -70,20 +72,22 @@ def build_table(results: Results, spec: TableSpec) -> Table:
     notes = [f"Mean ± sample standard deviation over {n} seeds." if n != "1" else "One seed."]
     if spec.chosen:
         notes = [f"The choice of tuning: {setting(spec.chosen).label}."]
+    if spec.difference:
+        notes.append(note_on_differences(spec))
     if any(isinstance(cell, Stat) and cell.summary.censored for row in table.rows for cell in row):
         notes.append(CENSORED)
     if table.csv_only:
         notes.append(f"The CSV file and the table {TUNED_SETTINGS} have the other tuned settings.")
     notes += mixed_origins(view)
+    notes += notes_on_edges(view.runs, view.choices)
     if scaled := [m for m in spec.values if of_metric(spec.scale, m, 1.0) != 1]:
         names = ", ".join(METRICS[m].label for m in scaled)
         names = names if len(scaled) < len(spec.values) else "Values"
         notes.append(f"{names} times {of_metric(spec.scale, scaled[0], 1.0):g}.")
     if spec.best:
         notes.append("Bold: the best of its column, among rows with equal settings.")
-        table = replace(
-            table, bold=_find_best_cells(table, [] if spec.pivot else other_tuned_keys(view.runs))
-        )
+        tuned = other_tuned_keys(view.runs) if _lists_details(spec) else []
+        table = replace(table, bold=_find_best_cells(table, tuned))
     return _select_and_rename(replace(table, notes=notes, item=spec), spec)
 
 
@@ -102,7 +106,7 @@ def unknown_names(results: Results, spec: TableSpec) -> Iterator[tuple[str, str,
 
 def _unknown_names(table: Table, spec: TableSpec) -> Iterator[tuple[str, str, str]]:
     """Yield what `unknown_names` does, for a table that still has all of its columns."""
-    labels = dict.fromkeys(str(row[0]) for row in table.rows)
+    labels = dict.fromkeys(str(row[table.keys.index("method")]) for row in table.rows)
     valid = {"columns": table.keys, "rename": [*table.keys, *labels]}
     for key, names in (("columns", spec.columns), ("rename", spec.rename)):
         for name in names:
@@ -113,7 +117,12 @@ def _unknown_names(table: Table, spec: TableSpec) -> Iterator[tuple[str, str, st
 
 def _build_whole(view: Results, spec: TableSpec) -> Table:
     """Return a table with all of its columns, under their own names."""
-    return _build_pivot(view, spec) if spec.pivot else _build_details(view, spec)
+    return _build_details(view, spec) if _lists_details(spec) else build_pivot(view, spec)
+
+
+def _lists_details(spec: TableSpec) -> bool:
+    """Tell whether a table has no layout of its own, and so lists settings and costs."""
+    return not (spec.pivot or spec.rows or spec.difference)
 
 
 def _find_best_cells(table: Table, tuned: Sequence[str]) -> frozenset[tuple[int, int]]:
@@ -128,6 +137,8 @@ def _find_best_cells(table: Table, tuned: Sequence[str]) -> frozenset[tuple[int,
     ranked: dict[Any, list[tuple[float, int]]] = {}
     for r, row in enumerate(table.rows):
         row_settings = tuple(row[i] for i in settings if not isinstance(row[i], Stat))
+        if table.blocks:  # its other cells without a result are gaps, not settings
+            row_settings = tuple(row[: table.blocks])
         for i, cell in enumerate(row):
             if isinstance(cell, Stat) and cell.summary.mean is not None:
                 score = METRICS[cell.metric].sign * cell.summary.mean
@@ -155,8 +166,12 @@ def _select_and_rename(table: Table, spec: TableSpec) -> Table:
     def rename(heads: Sequence[str]) -> list[str]:
         return [spec.rename.get(key, head) for key, head in zip(keys, pick(heads), strict=False)]
 
-    # `rename` applies to the method labels in the first column as well as to the headings.
-    rows = ([spec.rename.get(str(row[0]), str(row[0])), *row[1:]] for row in table.rows)
+    # `rename` applies to the labels of methods as well as to the headings.
+    method = table.keys.index("method")
+    rows = [[*row] for row in table.rows]
+    for row in rows:
+        row[method] = spec.rename.get(str(row[method]), row[method])
+    leading = itertools.takewhile(lambda i: i < table.blocks, chosen[:-1])
     return replace(
         table,
         columns=rename(table.columns),
@@ -164,71 +179,10 @@ def _select_and_rename(table: Table, spec: TableSpec) -> Table:
         keys=keys,
         groups=pick(table.groups),
         rows=[*map(pick, rows)],
+        blocks=len([*leading]),
         texts=[j for j, i in enumerate(chosen) if i in table.texts],
         bold=frozenset((r, chosen.index(i)) for r, i in table.bold if i in chosen),
     )
-
-
-def _stat(runs: Sequence[ReportedRun], metric: str, spec: TableSpec) -> Stat:
-    """Summarise a metric over runs."""
-    summary = summarise([run.result(metric) for run in runs], [run.status for run in runs])
-    scale = of_metric(spec.scale, metric, 1.0)
-    form = of_metric(spec.format, metric, None)
-    return Stat(summary, metric, scale, form)
-
-
-def _build_pivot(results: Results, spec: TableSpec) -> Table:
-    """Tabulate methods (and values of `spec.rows`) against metrics and values of `spec.pivot`."""
-    pivot = str(spec.pivot)
-    columns = [spec.chosen] if spec.chosen else spec.values
-    labels = {m: setting(m).label if spec.chosen else METRICS[m].label for m in columns}
-    # The table has a column for each pair of a metric and a value of the pivot.
-    pairs = [(m, v) for m in columns for v in _values_of(results.runs, pivot)]
-    short = [equation(pivot, v) for _, v in pairs]
-    groups = [labels[m] for m, _ in pairs]
-    heads = short
-    if len(columns) > 1:
-        heads = [f"{group}, {head}" for group, head in zip(groups, short, strict=True)]
-
-    def cells(runs: Sequence[ReportedRun]) -> Iterator[Cell]:
-        by_value = grouped(runs, lambda run: run.value(pivot))
-        for name, value in pairs:
-            if value not in by_value:
-                yield ""
-            elif spec.chosen:
-                first = by_value[value][0]
-                chosen = None if first.untuned else first.value(name)
-                yield "none" if chosen is None else chosen
-            else:
-                yield _stat(by_value[value], name, spec)
-
-    rows: list[list[Cell]] = []
-    by_label = grouped(results.runs, lambda run: run.label)
-    for label in results.suite.style(spec).sorted(by_label):
-        if not spec.rows:
-            rows.append([label, *cells(by_label[label])])
-            continue
-        for value in _values_of(by_label[label], spec.rows):
-            runs = [run for run in by_label[label] if run.value(spec.rows) == value]
-            rows.append([label, show(value), *cells(runs)])
-    first = {"method": "method"} | ({spec.rows: setting(spec.rows).short} if spec.rows else {})
-    # The part of the CSV column names that names the pivot: "alpha_" for "problem.partition.alpha".
-    stem = pivot if pivot in USUAL else f"{pivot.removesuffix('.name').rpartition('.')[2]}_"
-    return Table(
-        spec.name,
-        spec.caption or spec.name,
-        [*first.values(), *heads],
-        [*first, *(f"{m}_{stem}{v}" for m, v in pairs)],
-        rows,
-        short=[*first.values(), *short],
-        groups=[*[""] * len(first), *groups],
-    )
-
-
-def _values_of(runs: Sequence[ReportedRun], key: str) -> list[Any]:
-    """Return the known values of a setting, ascending."""
-    values = {run.value(key) for run in runs}
-    return sorted((v for v in values if v is not None and v == v), key=order)
 
 
 def _build_details(results: Results, spec: TableSpec) -> Table:
@@ -244,7 +198,7 @@ def _build_details(results: Results, spec: TableSpec) -> Table:
             row = {"budget" if key == "rounds" else key: cell for key, cell in row.items()}
         for key in ("lr", *tuned_keys):
             row[key] = "none" if runs[0].lacks_choice_of(key) else show(runs[0].value(key))
-        row |= {metric: _stat(runs, metric, spec) for metric in spec.values}
+        row |= {metric: stat_of(runs, metric, spec) for metric in spec.values}
         row |= {"gradients": "", "megabytes_per_node": ""}
         if finals := [run.final for run in runs if run.status == "finished"]:
             row["gradients"] = round(np.mean([final["gradients"] for final in finals]))
@@ -362,8 +316,7 @@ def tuned_settings(results: Results, tune: Tune) -> Table:
             row["resamples"] = _format_shares(choice)
             if best is not None:
                 row["lr"] = f"{choice.lr:g}"
-                are_numbers = all(type(value) in (int, float) for value in values)
-                n_at_edge += are_numbers and values[best] in (min(values), max(values))
+                n_at_edge += key in edges_of(run, results.choices)
     notes = [
         f"Mean {score_label(results, tune)} after the last round over "
         f"{counted(len(tune.deciding_seeds), 'tuning seed')}, for each value at the best other "

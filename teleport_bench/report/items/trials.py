@@ -7,6 +7,7 @@ from typing import Any
 
 from teleport_bench.core.errors import counted, first_few
 from teleport_bench.core.metrics import METRICS
+from teleport_bench.report.edges import edges_of
 from teleport_bench.report.results import Results
 from teleport_bench.report.table import Cell, Table
 from teleport_bench.suite.checks import TUNED_SETTINGS
@@ -31,7 +32,7 @@ def chosen_trials(
         if choice.refused:
             row["finished"] = f"{row['finished']}; {len(choice.refused)} skipped"
         if choice.lr is not None and (score := choice.scores[choice.lr]) is not None:
-            edges = run.tuning_grid.edges(choice.chosen, run.spec.nodes, run.spec.algorithm)
+            edges = edges_of(run, results.choices)
             n_at_edge += bool(edges)
             row["chosen"] = format_settings(choice.chosen)
             row["score"] = choice.format_score(score, tune.metric)

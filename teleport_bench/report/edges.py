@@ -1,0 +1,40 @@
+"""Warns of tuned values at an end of their list or range, beyond which better ones may lie."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from teleport_bench.analysis.tune import Tuned
+from teleport_bench.core.errors import counted, first_few
+from teleport_bench.report.results import AnyRun
+
+ENDS = {"low": "smallest", "high": "largest"}
+
+
+def edges_of(run: AnyRun, choices: Mapping[str, Tuned]) -> dict[str, str]:
+    """Return "low" or "high" for each tuned setting of a run that lies at an end of its values."""
+    choice = choices.get(run.cell)
+    if choice is None or choice.best is None:
+        return {}
+    return choice.grid.edges(choice.chosen, run.spec.nodes, run.spec.algorithm)
+
+
+def notes_on_edges(runs: Iterable[AnyRun], choices: Mapping[str, Tuned]) -> list[str]:
+    """Return a warning if tuning chose a value at an end of its grid for some of these runs."""
+    tuned = {run.cell: run for run in runs if run.cell in choices}.values()
+    at_edge = [(run.label, edges) for run in tuned if (edges := edges_of(run, choices))]
+    if not at_edge:
+        return []
+    labels: dict[tuple[str, str], dict[str, None]] = {}  # the inner dicts serve as ordered sets
+    for label, edges in at_edge:
+        for key_and_edge in edges.items():
+            labels.setdefault(key_and_edge, {})[label] = None
+    findings = [
+        f"the {ENDS[edge]} {key} ({first_few([*labels[key, edge]])})"
+        for key, edge in sorted(labels, key=lambda pair: (pair[0] != "lr", pair))
+    ]
+    return [
+        f"Careful: in {len(at_edge)} of {counted(len(tuned), 'configuration')}, tuning chose a "
+        f"value at an end of its grid: {first_few(findings)}. A better value may lie beyond, so "
+        "extend the values in [tune]."
+    ]

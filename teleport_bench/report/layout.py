@@ -1,0 +1,188 @@
+"""Gives each setting that varies among the runs of a table or figure its place, and its titles."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from teleport_bench.core.metrics import setting
+from teleport_bench.report.results import ReportedRun, Results, grouped
+from teleport_bench.report.table import equation
+from teleport_bench.spec.run import canonical, flatten
+from teleport_bench.suite.expand import TABLES
+from teleport_bench.suite.settings import (
+    NOT_COMPARED,
+    Scalar,
+    component_text,
+    options_of,
+    order,
+    show,
+    value_of,
+)
+from teleport_bench.suite.tuning import is_part
+from teleport_bench.suite.tuning_notes import changes_problem
+
+Values = tuple[Any, ...]
+"""The values of several settings, which together make a row, a column or a panel."""
+
+DATA_SETS = {
+    "cifar10": "CIFAR-10",
+    "digits": "Digits",
+    "fashion_mnist": "Fashion-MNIST",
+    "mnist": "MNIST",
+    "mnist5k": "MNIST-5k",
+}
+"""The titles of the built-in data sets that have a name of their own."""
+
+
+def further_settings(view: Results, named: Sequence[str]) -> list[str]:
+    """Find the settings that an item must show besides its own, so that it only averages seeds.
+
+    Args:
+        view: The runs of the item.
+        named: The settings that the item names itself, as in `pivot` or `x`.
+
+    Returns:
+        Dotted keys, those of the problem first. A setting that only follows from others, such as
+        the model that goes with a data set, is left out.
+    """
+    # One seed stands for a configuration, since a budget may pay for other rounds with each seed.
+    cells = grouped(view.runs, lambda run: run.cell).values()
+    runs = [run for cell in cells for run in cell if run.spec.seed == cell[0].spec.seed]
+
+    def count_groups(keys: Sequence[str]) -> int:
+        return len({(run.label, *_planned_values(run, keys)) for run in runs})
+
+    further: list[str] = []
+    n_groups = count_groups(named)
+    for key in _candidates(view, runs):
+        if n_groups == len(runs):
+            break
+        if (n_with_key := count_groups([*named, *further, key])) > n_groups:
+            further.append(key)
+            n_groups = n_with_key
+    return sorted(further, key=lambda key: (not is_part(key, "problem"), key))
+
+
+def _candidates(view: Results, runs: Sequence[ReportedRun]) -> list[str]:
+    """List the settings of runs, beginning with those of the grids, from which others follow."""
+    spec = view.suite.spec
+    grids = [spec.grid, *(method.get("grid", {}) for method in spec.method)]
+    listed = {key for grid in grids for key in grid}
+    in_tables = {key for grid in grids for table in grid.get(TABLES, ()) for key in flatten(table)}
+    others = {key for run in runs for key in run.planned_settings}
+
+    def in_order(keys: Iterable[str]) -> list[str]:
+        # Sorted, since a suite that is loaded from its results has its keys sorted.
+        names = {key.removesuffix(".name") for key in keys} - {"seed", TABLES}
+        return sorted(names, key=lambda key: (key in NOT_COMPARED, key))
+
+    return [*dict.fromkeys([*in_order(listed), *in_order(in_tables), *in_order(others)])]
+
+
+def _planned_values(run: ReportedRun, keys: Sequence[str]) -> Values:
+    return tuple(value_of(run.planned_settings, key) for key in keys)
+
+
+def methods_that_vary(runs: Sequence[ReportedRun], key: str) -> list[str]:
+    """Return the labels of the methods whose runs differ in a setting that is not tuned."""
+    by_label = grouped(runs, lambda run: run.label)
+    values = {label: {_planned_values(run, [key]) for run in of} for label, of in by_label.items()}
+    return [label for label in by_label if len(values[label]) > 1]
+
+
+def with_settings_in_labels(view: Results, keys: Sequence[str]) -> Results:
+    """Split each method by these settings, into methods with labels such as "D-SGD, ring"."""
+    if not keys:
+        return view
+    titles = Titles(view.runs)
+    varied_by = {key: methods_that_vary(view.runs, key) for key in keys}
+
+    def relabel(run: ReportedRun) -> ReportedRun:
+        own = [key for key in keys if run.label in varied_by[key]]
+        names = map(titles.phrase, own, _planned_values(run, own))
+        return replace(run, label=", ".join([run.label, *names]))
+
+    return replace(view, runs=[*map(relabel, view.runs)])
+
+
+def values_of(run: ReportedRun, keys: Sequence[str]) -> Values:
+    """Return a run's values of some settings; NaN for one that tuning has not chosen yet."""
+    return tuple(map(run.value, keys))
+
+
+def in_order(combinations: Iterable[Values], *, alphabetical: bool = False) -> list[Values]:
+    """Sort the distinct combinations of values, with the first setting changing most slowly.
+
+    Numbers ascend. Names are `alphabetical`, or else in the order of the suite. Combinations with a
+    value that tuning has not chosen yet are left out.
+    """
+    known = [values for values in dict.fromkeys(combinations) if all(v == v for v in values)]
+    first_seen = [[*dict.fromkeys(column)] for column in zip(*known, strict=True)]
+
+    def rank(value: Any, seen: Sequence[Any]) -> tuple[Any, ...]:
+        is_in_suites_order = isinstance(value, str) and not alphabetical
+        return (False, True, seen.index(value)) if is_in_suites_order else order(value)
+
+    return sorted(known, key=lambda values: [*map(rank, values, first_seen)])
+
+
+def problem_of(run: ReportedRun) -> str:
+    """Return a key that is equal for runs on one problem, whose scores can be compared."""
+    settings = run.planned_settings
+    return canonical({key: settings[key] for key in settings if changes_problem(key)})
+
+
+class Titles:
+    """Names the values of the settings of some runs as a paper would: "CIFAR-10", "Base-2"."""
+
+    def __init__(self, runs: Sequence[ReportedRun]) -> None:
+        self._runs = runs
+        self._by_key: dict[str, dict[Any, str]] = {}
+
+    def of(self, key: str, value: Scalar | None) -> str:
+        """Return the title of a value."""
+        if key not in self._by_key:
+            self._by_key[key] = self._find(key)
+        return self._by_key[key].get(value, show(value))
+
+    def equation(self, key: str, value: Scalar | None) -> str:
+        """Return a setting with the title of its value, as in `graph = Base-2`."""
+        return equation(key, self.of(key, value))
+
+    def phrase(self, key: str, value: Scalar | None, *, long: bool = False) -> str:
+        """Return `Base-2` for a name, and `n = 8` for a number, or `nodes n = 8` if `long`."""
+        if isinstance(value, str):
+            return self.of(key, value)
+        return f"{setting(key).label} = {show(value)}" if long else equation(key, value)
+
+    def _find(self, key: str) -> dict[Any, str]:
+        """Return the titles of a setting's values, where they are not the values themselves."""
+        if key == "problem.data.name":
+            return dict(DATA_SETS)
+        components = {
+            value_of(run.settings, key): options_of(run.settings, key)
+            for run in self._runs
+            if f"{key}.name" in run.settings
+        }
+        return {
+            value: _title(key, options, [*components.values()])
+            for value, options in components.items()
+        }
+
+
+def _title(key: str, options: Mapping[str, Scalar], shown: Sequence[Mapping[str, Scalar]]) -> str:
+    """Name a component by its options, which include "name", beside all that are `shown`."""
+    name = str(options["name"])
+    if key == "topology" and name == "base" and options.keys() == {"name", "degree"}:
+        return f"Base-{int(options['degree']) + 1}"
+    if key == "problem" or (key == "problem.data" and name in DATA_SETS):
+        namesakes = [other for other in shown if other["name"] == name]
+        differing = {
+            option: value
+            for option, value in options.items()
+            if any(other.get(option) != value for other in namesakes)
+        }
+        return component_text(differing | {"name": DATA_SETS.get(name, name)})
+    return component_text(options)
