@@ -210,7 +210,7 @@ def test(arguments: Sequence[str]) -> None:
 
 def check_reports() -> None:
     """Rebuild the committed reports, and compare them."""
-    for suite in ("demo", "paper", "published"):
+    for suite in ("versus", "demo", "paper", "published"):
         run_bench("report", suite, "--check")
     subprocess.run([str(PYTHON), "docs/published.py", "--check"], check=True)
 
@@ -235,9 +235,9 @@ ON_CPU = ("--device", "cpu", "--out", "out")
 
 COMMANDS = {
     "bench": Command(
-        "run the demo suite on the CPU: a table, figures and a page under out/demo",
+        "compare TELEPORTATION with D-SGD on the CPU: tables and figures in out/versus/quick",
         "run",
-        lambda more: run_bench("run", "demo", *ON_CPU, *more),
+        lambda more: run_bench("run", "versus/quick", *ON_CPU, *more),
     ),
     "paper": Command(
         "every table and figure of the paper, at a small scale",

@@ -30,9 +30,9 @@ jobs:
       - uses: astral-sh/setup-uv@v9.0.0
       - if: matrix.torch != 'pinned'
         run: sed -i "s/^torch==.*/torch==${{ matrix.torch }}/" constraints.txt
-      # the demo in short, which fails if the C++ was not compiled
+      # the first comparison in short, which fails if the C++ was not compiled
       - run: >-
-          python make.py --pinned bench --compile on --set rounds=20 --set lr=0.1 --set nodes=8
+          python make.py --pinned bench --compile on --set lr=0.1
           --set "grid.seed=[0]" --set "grid.nodes=[8]"
       - run: python make.py --pinned test
 

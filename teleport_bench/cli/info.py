@@ -30,7 +30,7 @@ from teleport_bench.core.shell import install_extra
 from teleport_bench.suite.suite import built_in
 
 FIRST_STEPS = """\
-teleport-bench run demo            a first table, figure and page, in two minutes
+teleport-bench run versus/quick    a first table, figure and page, in two minutes
 teleport-bench run my-suite.toml   your own comparison: docs/start.md writes one
 teleport-bench rank --plugin FILE  your own method, among tuned baselines
 teleport-bench list                the suites that are built in

@@ -35,6 +35,7 @@ from teleport_bench.spec.run import build_algorithm
 from teleport_bench.suite.settings import Scalar, order, value_of, varying
 
 SUBJECTS = {
+    "versus": "TELEPORTATION against D-SGD",
     "paper": "The paper's experiments",
     "when": "When to use TELEPORTATION",
     "beyond": "Beyond the paper",
