@@ -257,7 +257,8 @@ class Round(Protocol):
             y: The models after them.
 
         Returns:
-            x + w_i (y - x). With a server, w_i is divided by its mean over the active nodes.
+            x + w_i (y - x). With a server, w_i is divided by its mean over the active nodes, and
+            for DiLoCo with `away` by that over the present ones.
 
         Example:
             >>> def step(state, r):

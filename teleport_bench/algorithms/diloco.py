@@ -41,8 +41,9 @@ class DiLoCo(WithErrorFeedback):
     (https://github.com/facebookresearch/MuLoCo), and with `"top_k"`, mu = 0 and rho < 1 that of
     SparseLoCo. The compressors are ours: `top_k` has no chunks, and does not round its values.
 
-    With `away`, the mean is over the present nodes. One that returns first fetches x, u and the
-    optimiser's state from another, as in torchft (https://github.com/pytorch/torchft).
+    With `away`, the mean is over the present nodes, whose weights sum to 1. One that returns first
+    fetches x, u and the optimiser's state from another, as in torchft
+    (https://github.com/pytorch/torchft).
 
     Source: Douillard et al. 2023, "DiLoCo: Distributed low-communication training of language
     models", https://arxiv.org/abs/2311.08105.

@@ -160,8 +160,8 @@ class Draws:
     """
     step_weight: Tensor
     """The factor that multiplies each model's movement in its local steps, (rounds, models). It is
-    the node's weight w_i, divided by the mean weight of the active nodes if there is a server. It
-    only exists if `weighs_steps` is True.
+    the node's weight w_i, divided by the mean weight of the nodes whose mean is taken, if these are
+    only some. It only exists if `weighs_steps` is True.
     """
     indptr: Tensor
     """Row pointers of each round's mixing matrix in CSR form. It only exists for random graphs."""
@@ -383,7 +383,7 @@ class Draws:
         if not self._lr_is_constant or block == self._first_block:
             arrays["lr"] = self._step_sizes(block)
         if self.weighs_steps:
-            arrays |= self._weights_of(nodes)
+            arrays |= self._weights_of(block, nodes)
         if compressor := self._runs[0].algorithm.compressor:
             arrays["key"] = self._draw_keys(block, random=compressor.random)
         if self._diagonal:
@@ -413,10 +413,11 @@ class Draws:
             keys.append(stream.integers(limit, size=(BLOCK, m.active)))
         return np.concatenate(keys, axis=1)
 
-    def _weights_of(self, nodes: list[NDArray[np.int64]]) -> dict[str, NDArray[Any]]:
+    def _weights_of(self, block: int, nodes: list[NDArray[np.int64]]) -> dict[str, NDArray[Any]]:
         """Look up how much each active node counts in the objective, for 64 rounds.
 
         Args:
+            block: The number of the block of rounds.
             nodes: The active nodes, (rounds, k), for each distinct seed and network size.
 
         Returns:
@@ -429,7 +430,14 @@ class Draws:
 
         holder_weights = [self._node_weights[holders] for holders in nodes]
         step_weights = holder_weights
-        if self._has_server:
+        if self._runs[0].fetched_on_return:
+            # The mean is over the present nodes. A round without any keeps its weights.
+            step_weights = []
+            for w, placement in zip(holder_weights, self._placements, strict=True):
+                is_absent = placement.absent(block)
+                counted = ~is_absent | is_absent.all(1, keepdims=True)
+                step_weights.append(w / w.mean(1, dtype=np.float64, keepdims=True, where=counted))
+        elif self._has_server:
             # A server takes the weighted mean over the active nodes, so their weights in the
             # objective are scaled to a mean of 1.
             step_weights = [w / w.mean(1, dtype=np.float64, keepdims=True) for w in holder_weights]

@@ -431,7 +431,9 @@ class Run(OfRun):
     @property
     def weighs_movements(self) -> bool:
         """Whether nodes of unequal weights would make `Round.uneven` true."""
-        return self.algorithm.local_steps > 1 or self.algorithm.communication == "server"
+        method = self.algorithm
+        averages_some = method.communication == "server" or bool(self.fetched_on_return)
+        return method.local_steps > 1 or averages_some
 
     def _message_sizes(self, n_params: int, layers: DeferredLayers) -> MessageSizes:
         """Return the bytes of what the algorithm sends for a model of this size."""

@@ -256,3 +256,39 @@ def test_no_compressor_is_the_earlier_run():
 def test_settings_that_cannot_work_are_refused(algorithm, settings, message):
     with pytest.raises(tb.UserError, match=message):
         spec(algorithm, **settings)
+
+
+def on_unequal_shards(algorithm, **settings):
+    """Client i has SIZES[i] samples of the value i, and one step takes it to that value."""
+    owners = np.repeat(range(4), SIZES)
+    data = (torch.ones(len(owners), 1), torch.tensor(owners[:, None]).float())
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.constant_(model.weight, -1.0)
+    shards = {"columns": {"i": owners}, "partition_by": {"name": "by_column", "column": "i"}}
+    problem = tb.from_module(model, data, data, validation=0, loss="mse", batch_size=1, **shards)
+    algorithm = {"outer_lr": 1, "outer_momentum": 0} | algorithm
+    return spec(algorithm, problem=problem, lr=0.5, away={"share": 0.6, "spell": 2}, **settings)
+
+
+SIZES = np.array([1, 2, 3, 20])
+
+
+@pytest.mark.parametrize(
+    "algorithm",
+    [
+        {"name": "diloco", "local_steps": 1},
+        {"name": "diloco", "local_steps": 3},
+        {"name": "diloco", "compressor": {"name": "top_k", "share": 1.0}},
+        {"name": "streaming_diloco", "fragments": 1, "delay": 0, "local_share": 0},
+    ],
+)
+def test_the_present_nodes_take_their_weighted_mean(algorithm, compiled):
+    run = on_unequal_shards(algorithm)
+    is_present = ~run.resolve().placement.absent(0)[: run.rounds]
+    assert {0, 1, 2} <= {*is_present.sum(1).tolist()}
+    sizes = (run.resolve().problem.shards(run.seed, run.nodes) >= 0).sum(1)
+    for x, present in zip(iterates(run, compiled)[1:], is_present, strict=True):
+        assert x.isfinite().all()
+        if present.any():
+            mean = np.average(np.searchsorted(SIZES, sizes[present]), weights=sizes[present])
+            np.testing.assert_allclose(x[present], mean, atol=1e-5)
