@@ -438,6 +438,9 @@ class TorchRound:
         step: dict[str, Any] = {"weight_decay": spec.weight_decay, **options}
         if spec.optimizer["name"] != "sgd":
             grad = self._optimizer_direction(name, grad, momentum)
+            if spec.weight_decay and (decayed := context.run.optimizer.tb_decayed(x)) is not x:
+                grad = self._combine([(1, grad), (spec.weight_decay, decayed)])
+                step["weight_decay"] = 0.0
         elif momentum is not None:
             momentum = context.rows(f"the momentum of r.{name}", momentum)
             step |= {"momentum": momentum, "beta": context.beta, "nesterov": spec.nesterov}

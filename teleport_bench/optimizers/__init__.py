@@ -62,3 +62,20 @@ class Optimizer(ABC):
             >>> adamw.direction(torch.tensor([[3.0, -4.0]]), moments, torch.ones(1, 1)).round()
             tensor([[ 1., -1.]])
         """
+
+    def tb_decayed(self, x: Tensor) -> Tensor:
+        """Return what the weight decay lambda multiplies, for layers with their own step sizes.
+
+        Args:
+            x: The parameters, (models, parameters).
+
+        Returns:
+            x itself by default; otherwise a new tensor with each layer scaled like its step size.
+
+        Example:
+            >>> muon = tb.OPTIMIZERS["muon"].component(adamw_factor=0.5)
+            >>> muon.layers = tb.Layers.of({"weight": (1, 2), "bias": (1,)})
+            >>> muon.tb_decayed(torch.ones(1, 3)).tolist()
+            [[1.0, 1.0, 0.5]]
+        """
+        return x

@@ -1,8 +1,10 @@
 """Muon: momentum that is orthogonalised, matrix by matrix."""
 
+import json
 import math
+import re
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Annotated, Literal
 
 import torch
@@ -22,6 +24,12 @@ QUINTIC = (3.4445, -4.7750, 2.0315)
 LEAST_NORM = 1e-7
 """A matrix with a smaller norm is divided by this instead."""
 
+HEAD = re.compile(r"(?i)(.*[._])?(head|classifier)\.weight")
+"""The usual names of a model's last layer."""
+
+TABLE = re.compile(r"(?i)(.*\.)?(?!weight)[^.]*(pos|emb|token|wpe)[^.]*")
+"""The usual names of a table of positions or tokens that is a plain `torch.nn.Parameter`."""
+
 
 @OPTIMIZERS.register("muon")
 class Muon(Optimizer):
@@ -38,7 +46,8 @@ class Muon(Optimizer):
     counts as one vector. As for AdamW, the state has the size of two models.
 
     Muon's authors also give embeddings and the last layer to AdamW: set `hidden_only = true` for
-    that. Otherwise these count as matrices, and an embedding gives a warning.
+    that. Otherwise these count as matrices, and an embedding gives a warning. With `hidden_only`,
+    so does a matrix that looks like the head or a table of positions: add it to `adamw_layers`.
 
     Source: Jordan et al. 2024, https://kellerjordan.github.io/posts/muon/, and
     https://github.com/KellerJordan/Muon.
@@ -49,7 +58,7 @@ class Muon(Optimizer):
         iterations: The number of Newton-Schulz iterations.
         scale: The factor s for a matrix of A rows and B columns: sqrt(max(1, A / B)) if "original",
             or 0.2 sqrt(max(A, B)) if "match_rms_adamw", which suits the step sizes of AdamW.
-        adamw_factor: The step size of AdamW, as a multiple of eta.
+        adamw_factor: The step size of AdamW, as a multiple of eta. It also scales AdamW's decay.
         hidden_only: Whether AdamW gets the weights of `torch.nn.Embedding`, and the last matrix
             that the model defines.
         adamw_layers: Further tensors for AdamW, by their names in the model's `state_dict`, such as
@@ -90,8 +99,16 @@ class Muon(Optimizer):
                 directions.append(self.adamw_factor * direction)
         return layers.join(directions)
 
+    def tb_decayed(self, x: Tensor) -> Tensor:
+        if self.adamw_factor == 1:
+            return x
+        layers = self.layers
+        matrices = self._choose_matrices(layers)
+        parts = zip(layers.names, layers.split(x), strict=True)
+        return layers.join([p if name in matrices else self.adamw_factor * p for name, p in parts])
+
     def _choose_matrices(self, layers: Layers) -> set[str]:
-        """Name the tensors that are orthogonalised, and warn if one is an embedding."""
+        """Name the tensors that are orthogonalised, and warn of any that seems not to be hidden."""
         for name in self.adamw_layers:
             if name not in layers.names:
                 guess = suggest_name(name, layers.names)
@@ -100,6 +117,15 @@ class Muon(Optimizer):
         chosen = set(matrices) - set(self.adamw_layers)
         if self.hidden_only:
             chosen -= {*layers.embeddings, *(layers.last_matrix or matrices[-1:])}
+            if outer := sorted(chosen.intersection(_outer_matrices(layers, matrices))):
+                warnings.warn(
+                    f"teleport_bench: muon orthogonalises '{outer[0]}', which looks like the "
+                    "model's head or a table of positions, but hidden_only only knows "
+                    "torch.nn.Embedding and the last matrix that a model defines: set adamw_layers "
+                    f"= {json.dumps([*self.adamw_layers, *outer])}",
+                    TeleportRuntimeWarning,
+                    stacklevel=1,
+                )
         if embeddings := chosen.intersection(layers.embeddings):
             warnings.warn(
                 f"teleport_bench: muon orthogonalises the embedding '{min(embeddings)}', which its "
@@ -119,6 +145,23 @@ class Muon(Optimizer):
         else:
             factor = 0.2 * math.sqrt(max(rows, columns))
         return factor * _orthogonalised(u, self.iterations).reshape(g.shape)
+
+
+def _outer_matrices(layers: Layers, matrices: list[str]) -> Iterator[str]:
+    """Yield the matrices that seem to be tables or the head, by their names, shapes and order."""
+    shapes = dict(zip(layers.names, layers.shapes, strict=True))
+    tables = {*layers.embeddings, *filter(TABLE.fullmatch, matrices)}
+    yield from tables
+    last = layers.last_matrix or matrices[-1:]
+    if any(map(HEAD.fullmatch, last)):
+        return
+    others = [name for name in matrices if name not in tables]
+    heads = [*filter(HEAD.fullmatch, others)]
+    if not heads and tables.issuperset(last):
+        # The head of a language model has a row for each token.
+        heads = [name for name in others if shapes[name] in {shapes[table] for table in tables}]
+        heads = heads[-1:] or others[-1:]
+    yield from heads
 
 
 def _orthogonalised(u: Tensor, iterations: int) -> Tensor:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import numpy as np
@@ -11,6 +12,7 @@ from torch import Tensor
 from watched import WatchedFleet
 
 import teleport_bench as tb
+from teleport_bench.core.layers import with_roles
 from teleport_bench.gradients.module import ModuleRows
 
 DIGITS = {"name": "classification", "model": {"name": "mlp", "hidden": [96]}, "data": "digits"}
@@ -61,7 +63,7 @@ def test_a_run_takes_the_steps_of_torch(
     if ours.get("hidden_only"):
         vectors.append(matrices.pop())
     muon = torch.optim.Muon(matrices, lr=0.02, weight_decay=0.1, **theirs)
-    adamw = torch.optim.AdamW(vectors, lr=0.01, weight_decay=0.2)
+    adamw = torch.optim.AdamW(vectors, lr=0.01, weight_decay=0.1)
     for _, gradients in rounds:
         for parameter, gradient in zip(parameters, gradients, strict=True):
             parameter.grad = gradient
@@ -127,3 +129,43 @@ def test_layers_can_be_named_for_adamw():
     assert orthogonalised(adamw_layers=["0.weight", "1.weight"]) == ["2.weight"]
     with pytest.raises(tb.UserError, match=r"has '0\.weigth'.*0\.weight"):
         orthogonalised(adamw_layers=["0.weigth"])
+
+
+PARTS = {
+    "tokens": lambda: torch.nn.Embedding(7, 4),
+    "pos_embed": lambda: torch.nn.Parameter(torch.zeros(1, 5, 4)),
+    "attention": lambda: torch.nn.MultiheadAttention(4, 1),
+    "body": lambda: torch.nn.Linear(4, 4),
+    "head": lambda: torch.nn.Linear(4, 3),
+    "decoder": lambda: torch.nn.Linear(4, 7),
+}
+
+
+@pytest.mark.parametrize(
+    ("order", "missed"),
+    [
+        ("body decoder tokens", ["decoder.weight"]),
+        ("decoder body tokens", ["decoder.weight"]),
+        ("head body", ["head.weight"]),
+        ("pos_embed tokens attention decoder", ["pos_embed"]),
+        ("pos_embed body head tokens", ["head.weight", "pos_embed"]),
+        ("tokens attention body head", []),
+    ],
+)
+def test_hidden_only_names_the_heads_and_tables_that_it_misses(order, missed):
+    model = torch.nn.Module()
+    for name in order.split():
+        setattr(model, name, PARTS[name]())
+    layers = with_roles(tb.Layers.of({k: p.shape for k, p in model.named_parameters()}), model)
+
+    def step(**options):
+        muon = tb.OPTIMIZERS["muon"].component(hidden_only=True, **options)
+        muon.layers = layers
+        grad = torch.ones(1, layers.n_params)
+        muon.direction(grad, [0 * grad, 0 * grad], torch.ones(1, 1))
+
+    if missed:
+        with pytest.warns(RuntimeWarning) as caught:
+            step()
+        assert json.loads(str(caught[0].message).partition("adamw_layers = ")[2]) == missed
+    step(adamw_layers=missed)  # any warning is an error
