@@ -42,6 +42,8 @@ class Count:
     """If the targets consist of several tensors, the index of the one that has the padding."""
     summed: bool = False
     """True for a sum over the samples instead of a mean."""
+    also: tuple[int, ...] = ()
+    """Further targets that are left out, besides `padding`."""
 
     def of(self, targets: Any) -> Tensor:
         """Return the weight of each sample in the mean: 1, or its number of non-padding targets.
@@ -55,8 +57,10 @@ class Count:
         leaf = tree_leaves(targets)[self.leaf]
         if self.padding is None or (self.padding == losses.IGNORED and leaf.is_floating_point()):
             return torch.ones(len(leaf), dtype=torch.float64, device=leaf.device)
-        counts: Tensor = (leaf != self.padding).reshape(len(leaf), -1).sum(1)
-        return counts.double()
+        is_counted: Tensor = leaf != self.padding
+        for padding in self.also:
+            is_counted &= leaf != padding
+        return is_counted.reshape(len(leaf), -1).sum(1).double()
 
     def combine(self, values: Iterable[Tensor], weights: Sequence[float]) -> Tensor:
         """Combine the values of a function on several batches into its value on all of them.

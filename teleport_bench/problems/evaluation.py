@@ -220,13 +220,14 @@ class EvaluatedModels(FleetProblem):
     def _class_proportions(self, split: str) -> list[Tensor]:
         """Return each node's class proportions, (n, C), for each seed and network size.
 
-        Classes without samples in the split are left out.
+        Classes without samples in the split are left out, and so are those that the loss ignores.
         """
         if split in self._proportions_by_split:
             return self._proportions_by_split[split]
         proportions = self._proportions_by_split.setdefault(split, [])
         n_classes = int(self.problem.dataset.n_classes or 0)
         is_tested = torch.bincount(self.sets.pairs[split][1], minlength=n_classes) > 0
+        is_tested[[*self.problem.padding]] = False
         for shards in self._shards:
             counts = label_histogram(self.problem.labels, shards, n_classes)
             tested_counts = torch.from_numpy(counts).to(is_tested.device).double() * is_tested
@@ -246,7 +247,8 @@ class EvaluatedModels(FleetProblem):
         name = f"{split} {label}"
         if name not in self.sets.pairs:
             labels = self.sets.pairs[split][1]
-            self.scorer.add_subset(name, split, (labels == label).nonzero()[:, 0])
+            is_counted = (labels == label) & (label not in self.problem.padding)
+            self.scorer.add_subset(name, split, is_counted.nonzero()[:, 0])
         return name
 
     def _accuracy(self, x: Tensor, name: str) -> Tensor:

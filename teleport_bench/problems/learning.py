@@ -63,7 +63,8 @@ from teleport_bench.problems.built_model import BuiltModel
 from teleport_bench.problems.chunks import samples_per_chunk
 from teleport_bench.problems.fit import FitCheck, check_outputs
 from teleport_bench.problems.input_forms import InputForms
-from teleport_bench.problems.losses import Measure, measure
+from teleport_bench.problems.losses import Measure, accuracy, measure, next_token
+from teleport_bench.problems.padding import WithoutPadding, find_padding
 
 DEFAULT_METRICS = {"cross_entropy": ("accuracy",), "next_token": ("loss", "accuracy")}
 """Default metrics by loss; other losses are their own metric."""
@@ -99,6 +100,11 @@ class Learning(Problem):
     dtype: torch.dtype = torch.float32
     """The type in which the model computes. Runs in float64 have a problem of their own, on which
     this is set before any other use.
+    """
+
+    padding: tuple[int, ...] = ()
+    """The targets besides -100 that a user's loss ignores, and so accuracy and perplexity do too.
+    They are found when the model is checked, which precedes any evaluation.
     """
 
     def __init__(
@@ -288,6 +294,8 @@ class Learning(Problem):
         return shape if len(shape) == 3 else (*shape, 1, 1)
 
     def _check_fit(self, outputs: Any, targets: Any) -> None:
+        if LOSSES.built_in_name(self.loss) in (None, NAME):
+            self.padding = find_padding(self.loss_of, outputs, targets, self.dataset)
         metrics = {name: self.measure(name).function for name in self.measures if name != "loss"}
         check = FitCheck(
             self.dataset,
@@ -313,6 +321,9 @@ class Learning(Problem):
             user_metrics = referenced_object("metric", name, self._own_metrics)
         is_default = name not in self._chosen_measures
         chosen = user_metrics.get(name) or measure(BuiltIn(name) if is_default else name)
+        if self.padding and chosen.function in (accuracy, next_token):
+            function = WithoutPadding(chosen.function, self.padding)
+            return dataclasses.replace(chosen, function=function)
         if of_this_package(chosen.function):
             return chosen
         return dataclasses.replace(chosen, function=adapted(chosen.function, self.dtype))

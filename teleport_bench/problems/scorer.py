@@ -20,6 +20,8 @@ from teleport_bench.problems.counts import (
     Count,
     consistent_count,
 )
+from teleport_bench.problems.losses import IGNORED
+from teleport_bench.problems.padding import WithoutPadding
 from teleport_bench.problems.passes import Passes
 from teleport_bench.problems.whole_sets import FEWEST_PARTS, WholeSets
 
@@ -154,7 +156,10 @@ class Scorer(Passes):
         """Return how a built-in loss or metric averages over samples; None for a user's."""
         if measure == "loss":
             return BUILT_IN.get(LOSSES.entry_of(self.problem.loss).component)
-        return BUILT_IN.get(self.problem.measure(measure).function)
+        function = self.problem.measure(measure).function
+        if isinstance(function, WithoutPadding):
+            return Count(IGNORED, also=function.padding)
+        return BUILT_IN.get(function)
 
     def _known_count(self, measure: str, name: str) -> Count | None:
         """Return how a metric averages over the samples of a data split, if that is known."""

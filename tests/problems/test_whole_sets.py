@@ -155,6 +155,58 @@ def test_large_logits_are_not_kept_for_a_mean_over_tokens(padding, monkeypatch):
         assert record.final(name) == pytest.approx(float(loss(mean, targets)), rel=1e-5)
 
 
+def masked(outputs, targets, padding):
+    losses = F.cross_entropy(outputs.transpose(1, 2), targets.clamp(min=0), reduction="none")
+    return (losses * (targets != padding)).sum() / (targets != padding).sum().clamp(min=1)
+
+
+def ignoring(outputs, targets, padding):
+    return F.cross_entropy(outputs.flatten(0, 1), targets.flatten(), ignore_index=padding)
+
+
+@pytest.mark.parametrize(
+    ("function", "padding", "is_padding"),
+    [
+        (ignoring, 0, PADDING),
+        (ignoring, -1, PADDING),
+        (ignoring, 4, PADDING.flip(1)),
+        (masked, 9, torch.arange(5).expand(600, 5) > 2),
+    ],
+)
+def test_accuracy_and_perplexity_ignore_what_the_loss_ignores(
+    function, padding, is_padding, monkeypatch
+):
+    monkeypatch.setattr(chunks, "CHUNK", 40 * 5 * 10)
+    targets = TOKENS.masked_fill(is_padding, padding)
+    record, (mean, *rows) = trained(
+        lambda: nn.Embedding(10, 10),
+        (TOKENS, targets),
+        loss=lambda outputs, targets: function(outputs, targets, padding),
+        metrics=["accuracy", "perplexity"],
+    )
+    kept = targets != padding
+    accuracies = [sk.accuracy_score(targets[kept], y[kept].argmax(1)) for y in (mean, *rows)]
+    assert record.final("test_accuracy") == pytest.approx(accuracies[0])
+    assert record.final("test_accuracy_rows") == pytest.approx(sum(accuracies[1:]) / 4)
+    perplexity = float(F.cross_entropy(mean[kept], targets[kept]).exp())
+    assert record.final("validation_perplexity") == pytest.approx(perplexity, rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("loss", "counted"),
+    [
+        (nn.CrossEntropyLoss(ignore_index=1), LABELS != 1),
+        (nn.CrossEntropyLoss(weight=torch.tensor([1.0, 1e-3])), LABELS >= 0),
+        (nn.MultiMarginLoss(margin=0.01), LABELS >= 0),
+    ],
+)
+def test_a_class_only_counts_as_padding_if_the_loss_ignores_it(loss, counted):
+    options = {"loss": loss, "metrics": ["accuracy"], "batch_size": 64}
+    record, (mean, *_) = trained(lambda: nn.Linear(3, 2), (INPUTS, LABELS), **options)
+    expected = sk.accuracy_score(LABELS[counted], mean[counted].argmax(1))
+    assert record.final("test_accuracy") == pytest.approx(expected)
+
+
 def test_only_the_objective_decides_whether_a_run_has_diverged():
     @tb.metric(better="higher")
     def precision(outputs, targets):
