@@ -75,6 +75,12 @@ added a named network's latency to measured ones, and their runs are only found 
 """
 
 
+def lost_settings(written: Mapping[str, Any]) -> list[str]:
+    """List what the name would replace in the settings of a network, written without defaults."""
+    named = settings_of_named(written)
+    return [key for key in named if key not in written and named[key] is not None]
+
+
 def settings_of_named(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return what the `name` among a network's settings fills in; nothing if there is none."""
     name = settings.get("name")

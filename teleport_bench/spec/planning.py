@@ -9,6 +9,7 @@ from collections.abc import Callable, Hashable, Mapping
 from typing import Any, NamedTuple
 
 from teleport_bench.algorithms import Algorithm
+from teleport_bench.conditions.named_networks import lost_settings
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import BuiltIn, component_cache
@@ -161,21 +162,20 @@ class Planner:
         if not depends_on_seed:
             settings = {key: value for key, value in settings.items() if key != "seed"}
         network = self._network_for(unit)
-        machines = None
-        if network:
-            machines = network.model_dump(mode="json", exclude_defaults=True)
-            machines["compute"] = network.compute
-            if unit == "time" and not network.in_seconds and not isinstance(budget, list):
-                raise UserError(
-                    "the network counts time in messages, not in seconds: give it a latency, a "
-                    "bandwidth or a name"
-                )
+        if network and unit == "time" and not network.in_seconds and not isinstance(budget, list):
+            raise UserError(
+                "the network counts time in messages, not in seconds: give it a latency, a "
+                "bandwidth or a name"
+            )
         key = None
         answer = None
-        if self._stored is not None:
+        for machines in _as_written(network):
+            if self._stored is None:
+                continue
             question = json.dumps([settings, unit, budget, machines], sort_keys=True, default=repr)
             key = hashlib.sha256(question.encode()).hexdigest()[:16]
-            answer = self._stored.get(key)
+            if (answer := self._stored.get(key)) is not None:
+                break
         if answer is None:
             answer = self._compute(settings, unit, amount, network)
             if answer is None:
@@ -232,6 +232,18 @@ class Planner:
             if not is_certain or not math.isclose(*spent):
                 raise UserError(f"the step of '{spec.algorithm['name']}' {UNKNOWN_TOTAL}")
         return [rounds, amount, is_certain]
+
+
+def _as_written(network: Network | None) -> list[dict[str, Any] | None]:
+    """List the settings by which a suite may have stored a network's budgets; today's are last.
+
+    Earlier releases left out a default that overrides a name, and the ids of their runs show that.
+    """
+    if network is None:
+        return [None]
+    short = network.model_dump(mode="json", exclude_defaults=True) | {"compute": network.compute}
+    overrides = {key: getattr(network, key) for key in lost_settings(short)}
+    return [short, short | overrides] if overrides else [short]
 
 
 @component_cache(maxsize=4096)
