@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from teleport_bench.conditions.network import Network
+from teleport_bench.conditions.network import Network, node_order_of
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.pickles import FillsNewFields
@@ -19,7 +19,7 @@ from teleport_bench.costs.clock import whole_bytes
 from teleport_bench.costs.spans import Span, SpanLog
 from teleport_bench.record import Record
 from teleport_bench.spec.asynchronous import is_asynchronous
-from teleport_bench.spec.cautions import warn_of_waiting
+from teleport_bench.spec.cautions import warn_of_network
 from teleport_bench.spec.lengths import Converter, has_units
 from teleport_bench.spec.on_links import on_links
 from teleport_bench.spec.run import Run, RunSpec
@@ -98,7 +98,7 @@ def simulate(
     if rounds.size and rounds.min() < 0:
         raise ValueError(f"rounds must be at least 0, got {rounds.min()}")
     clock = clock_of(_account(run, record, int(rounds.max(initial=0)), n_params), network)
-    warn_of_waiting(run.spec, network)
+    warn_of_network(run.spec, network)
     time, computing, staleness = np.zeros((3, len(rounds)))
     total, busiest = np.zeros((2, len(rounds)), np.int64)
     for i in np.argsort(rounds):
@@ -172,7 +172,8 @@ def with_budget(spec: RunSpec, network: Network | None, budget: str, **settings:
         budget: Simulated time such as "900 s", the bytes that the average node sends such as
             "50 MB", or "100000 gradients" or "10 epochs" of all nodes.
         **settings: Other settings to change, whose lengths may have units too.
-            `topology="network"` is the graph of the network's `links`.
+            `topology="network"` is the graph of the network's `links`. A graph from a file or of
+            networkx is joined to the network's files by the names of its nodes.
 
     Returns:
         A copy of the run with the most rounds that stay within the budget. For epochs, it is the
@@ -199,10 +200,12 @@ def with_budget(spec: RunSpec, network: Network | None, budget: str, **settings:
     if network is not None and is_asynchronous(present | settings):
         present["network"] = network
     converter = Converter(RunSpec.model_validate, network=lambda: network)
-    converted = converter.in_rounds(on_links(present | {"rounds": budget} | settings, network))
+    order = node_order_of(network) if network else None
+    given = on_links(present | {"rounds": budget} | settings, network, order)
+    converted = converter.in_rounds(given)
     planned = RunSpec.model_validate(converted.settings)
     if network is not None:
-        warn_of_waiting(planned, network)
+        warn_of_network(planned, network)
     return planned
 
 

@@ -43,15 +43,20 @@ def read_latencies(path: Path) -> list[list[float]]:
     return read_matrix(path).values
 
 
-def read_matrix(path: Path) -> Measurements:
-    """Return `read_latencies` with the names of the nodes, and the unit that the file mentions."""
+def read_matrix(path: Path, *, has_links: bool = False) -> Measurements:
+    """Return `read_latencies` with the names of the nodes, and the unit that the file mentions.
+
+    If the network `has_links`, it checks their cells itself, and any cell may be left out: None.
+    """
     table = read_table(path)
     if not table.rows:
         raise UserError(f"{path} is empty: {EXPECTED}")
     rows = _without_labels(table.rows, path)
     matrix = [
         [
-            _latency(cell, f"{path}, line {row.line}", diagonal=i == j)
+            None
+            if has_links and i != j and _is_left_out(cell)
+            else _latency(cell, f"{path}, line {row.line}", diagonal=i == j)
             for j, cell in enumerate(row.cells)
         ]
         for i, row in enumerate(rows)
@@ -59,7 +64,7 @@ def read_matrix(path: Path) -> Measurements:
     free = [
         row.line for row, times in zip(rows, matrix, strict=True) for _ in range(times.count(0) - 1)
     ]
-    if free:
+    if free and not has_links:
         warn(
             f"{path} gives {counted(len(free), 'link')} between different nodes a "
             f"latency of 0, first in line {free[0]}. Such links count as free: if 0 means that a "
@@ -189,6 +194,11 @@ def _number(cell: str) -> float:
         return float(cell)
     except ValueError:
         return math.nan
+
+
+def _is_left_out(cell: str) -> bool:
+    """Whether a cell is empty, or has a filler that is no time, such as NA, -1 or inf."""
+    return is_missing(cell) or _number(cell) < 0 or _number(cell) == math.inf
 
 
 def _latency(cell: str, place: str, *, diagonal: bool) -> float:

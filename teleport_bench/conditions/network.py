@@ -9,20 +9,21 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field, NonNegativeFloat, model_serializer, model_validator
 
+from teleport_bench.conditions.links import (
+    linked_pairs,
+    only_on_links,
+    warn_of_free_links,
+    warn_of_full_mesh,
+    without_fillers,
+)
 from teleport_bench.conditions.named_networks import (
     ADDS_LATENCY,
     SECOND_VERSIONS,
     NetworkName,
     settings_of_named,
 )
-from teleport_bench.conditions.network_files import (
-    FILES,
-    FileFacts,
-    facts_in,
-    in_one_order,
-    is_file,
-    read_file,
-)
+from teleport_bench.conditions.network_files import FILES, FileFacts, is_file
+from teleport_bench.conditions.node_order import NodeOrder
 from teleport_bench.conditions.node_values import (
     COMPUTE,
     NODE_SETTINGS,
@@ -46,6 +47,8 @@ TIMES = ("latency", "delay", "transmission", "overhead")
 
 IN_SECONDS = ("name", "latency", "delay", "latencies", "regions", "overhead", *BANDWIDTHS)
 """If one of these settings is given, the unit of time is the second."""
+
+_ORDER = "_node_order"
 
 
 def is_in_seconds(settings: Mapping[str, Any]) -> bool:
@@ -184,9 +187,9 @@ class Network(StrictModel):
     )
     """The only links that exist, in both directions: a static, connected topology such as "torus".
 
-    It may also be the path of a file of edges. Any other message follows a shortest path, and pays
-    for the bytes and the time of each hop. A server keeps a link to every node. A method gossips on
-    these links with `topology = "network"`. By default all nodes are linked.
+    It may also be the path of a file of edges. A message between other nodes follows the fastest
+    path, and pays for the bytes and the time of each hop. A server keeps a link to every node. A
+    method gossips on these links with `topology = "network"`. By default all nodes are linked.
     """
 
     stragglers: Stragglers | None = None
@@ -227,12 +230,13 @@ class Network(StrictModel):
     Section 5.3 of the TELEPORTATION paper.
     """
 
-    latencies: list[list[NonNegativeFloat]] | None = None
+    latencies: list[list[NonNegativeFloat | None]] | None = None
     """Measured one-way times from the node of each row to the node of each column.
 
     Give a list of rows, or the path of a text file with the matrix. A run on n nodes uses the first
     n rows and columns. They replace the latency of a `name`. Files that name their nodes are joined
-    by these names, in the order of this one.
+    by these names, in the order of this one. With `links`, only the pairs that have a link count:
+    the others may be empty, or have any filler.
     """
 
     latencies_unit: Literal["s", "ms", "us"] | None = None
@@ -255,31 +259,39 @@ class Network(StrictModel):
         overrides = {key: getattr(self, key) for key in named if getattr(self, key) != named[key]}
         return settings | {key: overrides[key] for key in overrides if key not in settings}
 
-    @model_validator(mode="before")
+    @model_validator(mode="wrap")
     @classmethod
-    def _read_machines(cls, settings: Any) -> Any:
+    def _read_machines(cls, written: Any, validate: Callable[[Any], Self]) -> Self:
         """Fill in the settings of a named network, and turn texts and files into numbers."""
-        if not isinstance(settings, dict):
-            return settings
-        given = settings_of_named(settings) | python_values(settings)
-        files = facts_in(given)
+        if not isinstance(written, dict):
+            return validate(written)
+        given = settings_of_named(written) | python_values(written)
+        order = NodeOrder(given)
         settings = {key: given[key] for key in given if key not in (FILES, ADDS_LATENCY)}
         readers: dict[str, Callable[[Any], Any]] = {s.name: s.read for s in NODE_SETTINGS}
         readers["server_bandwidth"] = UPLOAD.read_value
         readers |= {key: COMPUTE.read_value for key in TIMES if isinstance(given.get(key), str)}
-        mistakes = []
+        readers["preferred"] = order.with_graphs
+        if given.get("links") is not None:
+            readers["latencies"] = without_fillers
+        mistakes = list(order.mistakes)
         for key, value in given.items():
             try:
-                if is_file(key, value):
-                    settings[key], files[key] = read_file(key, value)
-                elif key in readers and value is not None:
+                if key in readers and value is not None and not is_file(key, value):
                     settings[key] = readers[key](value)
             except UserError as error:
                 mistakes.append((key, str(error)))
         if mistakes:
             raise error_at(*mistakes)
-        _warn_of_units(given, files)
-        return in_one_order(settings, files)
+        _warn_of_units(given, order.files)
+        network = validate(settings | order.settings())
+        if network.links and "all_reduce" in written:
+            warn(
+                "all_reduce has no effect with links, on which an all-reduce takes a tree or a "
+                "ring of them, whichever is faster: remove it"
+            )
+        vars(network)[_ORDER] = order  # no field, since names are no part of what a network is
+        return network
 
     @model_validator(mode="after")
     def _check_combination(self) -> Self:
@@ -312,6 +324,9 @@ class Network(StrictModel):
                 if len(row) != len(rows):
                     shape = f"{len(rows)} rows and one of length {len(row)}"
                     raise error_at((key, f"expected a square matrix, got {shape}"))
+                if not self.links and None in row:
+                    message = "leaves out some pairs of nodes, which needs links: fill them in"
+                    raise error_at((key, message))
         return self
 
     @property
@@ -367,6 +382,10 @@ class Network(StrictModel):
         """
         for _, message in find_short_lists(self, n_nodes):
             raise UserError(message)
+        if graph := self.graph(n_nodes):
+            warn_of_full_mesh(graph)
+            if self.latencies and (matrix := node_order_of(self).files.get("latencies")):
+                warn_of_free_links(self.latencies, graph, matrix.file)
         for setting in NODE_SETTINGS:
             for share in shares_without_a_node(getattr(self, setting.name), n_nodes):
                 warn(
@@ -376,10 +395,17 @@ class Network(StrictModel):
                 )
 
 
+def node_order_of(network: Network) -> NodeOrder:
+    """Return what a network remembers of the names in its files; earlier pickles have none."""
+    return vars(network).get(_ORDER) or NodeOrder({})
+
+
 def find_short_lists(network: Network, n_nodes: int) -> Iterator[tuple[str, str]]:
     """Yield the key and a message for each setting of a network that does not fit so many nodes."""
     try:
-        network.graph(n_nodes)
+        graph = network.graph(n_nodes)
+        if graph and network.latencies and len(network.latencies) >= n_nodes:
+            only_on_links(network.latencies, graph)
     except UserError as error:
         yield "links", f"network.links: {error}"
     counts = {s.name: count_listed(getattr(network, s.name)) for s in NODE_SETTINGS}
@@ -397,20 +423,25 @@ class LinkTimes:
     Args:
         network: The settings of the network.
         n_nodes: The run's number of nodes.
+        seed: Its seed, from which random `links` are drawn.
 
     Raises:
-        UserError: If the network's `latencies` cover fewer nodes.
+        UserError: If the network's `latencies` cover fewer nodes, or leave out a link.
     """
 
-    def __init__(self, network: Network, n_nodes: int) -> None:
+    def __init__(self, network: Network, n_nodes: int, seed: int = 0) -> None:
         network.check(n_nodes)
         self._network = network
         self._n_nodes = n_nodes
         self._regions = np.array(network.regions) if network.regions else None
         self._region_of = np.arange(n_nodes) * len(network.regions or ()) // n_nodes
         self._measured = None
+        self._links = network.graph(n_nodes, seed)
         if network.latencies is not None and network.latencies_unit is not None:
-            matrix = np.array(network.latencies)[:n_nodes, :n_nodes]
+            if self._links:
+                matrix = only_on_links(network.latencies, self._links)
+            else:
+                matrix = np.array(network.latencies)[:n_nodes, :n_nodes]
             self._measured = SECONDS[network.latencies_unit] * matrix
 
     def between(
@@ -432,8 +463,10 @@ class LinkTimes:
         return np.where(senders == receivers, 0.0, seconds)
 
     def slowest(self) -> float:
-        """Return the seconds of the slowest link."""
+        """Return the seconds of the slowest link. Of `latencies`, only those on `links` count."""
         nodes = np.arange(self._n_nodes)
+        if self._measured is not None and self._links:
+            return float(self.between(*linked_pairs(self._links)).max(initial=0))
         if self._measured is not None:
             return float(self.between(nodes[:, None], nodes).max())
         # Any other link can be shifted until it touches the first node of a region.

@@ -9,12 +9,11 @@ from typing import Any
 
 from teleport_bench.conditions.latencies import read_matrix
 from teleport_bench.conditions.machine_files import read_machines
-from teleport_bench.conditions.node_names import join_by_names
 from teleport_bench.conditions.node_values import NODE_SETTINGS
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import TOPOLOGIES
 from teleport_bench.core.strict_model import StrictModel
-from teleport_bench.topologies.graph import read_graph
+from teleport_bench.topologies.graph import has_names, read_graph
 
 FILES = "files"
 """The key of `[network]` under which a loaded suite lists a `FileFacts` for each of its files."""
@@ -23,6 +22,9 @@ _BY_NAME = {setting.name: setting for setting in NODE_SETTINGS}
 
 FROM_FILES = ("latencies", *_BY_NAME, "links")
 """The settings that may be files. The first that names its nodes decides their order."""
+
+GRAPH = "edges"
+"""The key by which the file of any other graph is read, such as that of a run's topology."""
 
 
 class FileFacts(StrictModel):
@@ -36,32 +38,53 @@ class FileFacts(StrictModel):
     """The columns that may name its nodes."""
     unit: float | None
     """The factor that turns the numbers into seconds or bytes per second, if the file tells."""
+    times: str | None = None
+    """The attribute of a graph's links that may be their latency, which is not read."""
+    is_other_graph: bool = False
+    """Whether it has been read as a `GRAPH`."""
+
+
+def is_graph(value: Any) -> bool:
+    """Whether a value chooses the topology `graph`, with nothing but its edges."""
+    is_table = isinstance(value, dict) and value.keys() == {"name", "edges"}
+    return is_table and value["name"] == "graph"
 
 
 def is_file(key: str, value: Any) -> bool:
-    """Whether the value of a network's setting is the path of a file."""
+    """Whether the value of a network's setting is the path of a file, or a graph of networkx."""
     if key == "latencies":
         return isinstance(value, str | Path)
     if key == "links":
         if isinstance(value, dict):
-            is_graph = value.keys() == {"name", "edges"} and value["name"] == "graph"
-            return is_graph and isinstance(value["edges"], str | Path)
+            return is_graph(value) and has_names(value["edges"])
         if isinstance(value, str):
             return value not in TOPOLOGIES and any(mark in value for mark in "./\\")
         return isinstance(value, Path)
     return key in _BY_NAME and _BY_NAME[key].is_file(value)
 
 
-def read_file(key: str, value: Any, folder: Path = Path()) -> tuple[Any, FileFacts]:
+def read_file(
+    key: str, value: Any, folder: Path = Path(), *, has_links: bool = False
+) -> tuple[Any, FileFacts]:
     """Read the numbers of a setting from a file, whose path begins at a folder."""
     file = value["edges"] if isinstance(value, dict) else value
+    if key in ("links", GRAPH):
+        edges, names, times = read_graph(file, folder)
+        graph = as_graph(edges)
+        return graph, FileFacts(
+            file=str(file) if isinstance(file, str | Path) else "the graph of networkx",
+            digest=digest_of(key, graph),
+            names=names,
+            unit=None,
+            times=times,
+            is_other_graph=key == GRAPH,
+        )
     path = folder / Path(file).expanduser()
-    if key == "links":
-        nodes, edges = read_graph(path)
-        graph, names = as_graph(edges), [[str(node) for node in nodes]]
-        return graph, FileFacts(file=str(file), digest=_digest(key, graph), names=names, unit=None)
-    read = read_matrix(path) if key == "latencies" else read_machines(_BY_NAME[key], path)
-    digest = _digest(key, read.values)
+    if key == "latencies":
+        read = read_matrix(path, has_links=has_links)
+    else:
+        read = read_machines(_BY_NAME[key], path)
+    digest = digest_of(key, read.values)
     return read.values, FileFacts(file=str(file), digest=digest, names=read.names, unit=read.unit)
 
 
@@ -71,36 +94,34 @@ def as_graph(edges: Iterable[Sequence[int]]) -> dict[str, Any]:
     return {"edges": [[i, j] for i, j in sorted(pairs)], "name": "graph"}
 
 
-def facts_in(settings: Mapping[str, Any]) -> dict[str, FileFacts]:
-    """Return the facts of each setting whose numbers a suite has read from a file."""
-    if FILES not in settings:
-        return {}
+def renumbered(graph: Mapping[str, Any], rows: Sequence[int]) -> dict[str, Any]:
+    """Return a graph in which node i is the one that had the number rows[i]."""
+    node = {row: i for i, row in enumerate(rows)}
+    return as_graph((node[i], node[j]) for i, j in graph["edges"])
+
+
+def listed_facts(settings: Mapping[str, Any]) -> dict[str, FileFacts]:
+    """Return the facts of all files that the suite of a network has read, by their digests."""
     try:
-        listed = {facts.digest: facts for facts in map(FileFacts.model_validate, settings[FILES])}
+        listed = map(FileFacts.model_validate, settings.get(FILES, ()))
+        return {facts.digest: facts for facts in listed}
     except (TypeError, ValueError):
         raise UserError(
             f'{FILES} is no setting: name a file as in compute = "machines.csv"'
         ) from None
-    digests = {key: _digest(key, settings.get(key)) for key in FROM_FILES}
+
+
+def facts_in(settings: Mapping[str, Any]) -> dict[str, FileFacts]:
+    """Return the facts of each setting whose numbers a suite has read from a file."""
+    if FILES not in settings:
+        return {}
+    listed = listed_facts(settings)
+    digests = {key: digest_of(key, settings.get(key)) for key in FROM_FILES}
     return {key: listed[digest] for key, digest in digests.items() if digest in listed}
 
 
-def in_one_order(settings: Mapping[str, Any], files: Mapping[str, FileFacts]) -> dict[str, Any]:
-    """Return the settings with the numbers of all files in one order of the nodes."""
-    names = {files[key].file: files[key].names for key in FROM_FILES if key in files}
-    rows_by_file = join_by_names(names)
-    ordered = dict(settings)
-    for key, facts in files.items():
-        rows = rows_by_file.get(facts.file)
-        if rows and key == "links":
-            node = {row: i for i, row in enumerate(rows)}
-            ordered[key] = as_graph((node[i], node[j]) for i, j in settings[key]["edges"])
-        elif rows:
-            ordered[key] = [settings[key][row] for row in rows]
-            if key == "latencies":
-                ordered[key] = [[times[column] for column in rows] for times in ordered[key]]
-    return ordered
-
-
-def _digest(key: str, values: Any) -> str:
+def digest_of(key: str, values: Any) -> str:
+    """Hash a setting's key and numbers, for `FileFacts.digest`."""
+    if is_graph(values):  # a stored suite has its keys sorted
+        values = dict(sorted(values.items()))
     return hashlib.sha256(repr((key, values)).encode()).hexdigest()[:16]

@@ -4,11 +4,21 @@ from __future__ import annotations
 
 import unicodedata
 from collections.abc import Mapping
+from typing import NamedTuple
 
-from teleport_bench.conditions.table_files import counts_up, is_word, warn
+from teleport_bench.conditions.table_files import counts_up, is_word
 from teleport_bench.core.errors import brief
 
 Names = list[str]
+
+
+class Join(NamedTuple):
+    """How the nodes of some files correspond."""
+
+    rows: dict[str, list[int]]
+    """By file, the row of each node. A file that is not listed keeps its order."""
+    doubts: list[str]
+    """A warning for each file that keeps its order, although its names contradict that."""
 
 
 def folded(name: str) -> str:
@@ -16,11 +26,10 @@ def folded(name: str) -> str:
     return unicodedata.normalize("NFKC", name).casefold()
 
 
-def join_by_names(columns_by_file: Mapping[str, list[Names]]) -> dict[str, list[int]]:
+def join_by_names(columns_by_file: Mapping[str, list[Names]]) -> Join:
     """Return the row of each node in each file, given the columns that may name its nodes.
 
-    The nodes that all files have come first, in the order of the first file. Files without a
-    result keep their order, with a warning if their names contradict that.
+    The nodes that all files have come first, in the order of the first file.
     """
     files = _related(columns_by_file)
     named = {file: [c for c in columns if not _is_index(c)] for file, columns in files.items()}
@@ -28,7 +37,7 @@ def join_by_names(columns_by_file: Mapping[str, list[Names]]) -> dict[str, list[
     # Indices such as 0, 1, 2 always agree, and so must not hide names that do not.
     files = named or files
     if not files:
-        return {}
+        return Join({}, [])
     first, *_ = files
     matches = [
         {file: _most_alike(names, columns) for file, columns in files.items()}
@@ -36,19 +45,25 @@ def join_by_names(columns_by_file: Mapping[str, list[Names]]) -> dict[str, list[
     ]
     for match in matches:
         if rows := _rows_of_nodes(match):
-            return rows
+            return Join(rows, [])
     match = max(matches, key=lambda match: len(_shared(match)))
+    doubts = []
     for file, names in match.items():
         differing = [(a, b) for a, b in zip(match[first], names, strict=False) if a != b]
         if differing and named:
             unmatched = sorted(set(match[first]) ^ set(names))
             cause = f"only one of them has {brief(unmatched)}" if unmatched else "names repeat"
-            warn(
+            doubts.append(
                 f"{first} and {file} are joined row by row, so "
                 f"{' is '.join(map(brief, differing[0]))}, since {cause}: name each node once, "
                 "and alike in all files"
             )
-    return {}
+    return Join({}, doubts)
+
+
+def names_in(columns: list[Names]) -> set[str]:
+    """Return the names that a file's columns have, folded, without indices such as 0, 1, 2."""
+    return {folded(name) for names in columns if not _is_index(names) for name in names}
 
 
 def _related(files: Mapping[str, list[Names]]) -> dict[str, list[Names]]:

@@ -17,6 +17,7 @@ from teleport_bench.conditions.network import Network
 from teleport_bench.conditions.recovery import recovery_of
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.costs.all_reduce import halving_steps, ring_steps
+from teleport_bench.costs.machines import routes_on
 from teleport_bench.costs.messages import (
     AllReduce,
     AllToAll,
@@ -148,8 +149,8 @@ class Account:
 
     def on(self, network: Network) -> Account:
         """Return the account on the `links` of a network, which replace a `physical_graph`."""
-        graph = network.graph(self.run.member.nodes, self.run.member.seed)
-        return self if graph is None else replace(self, links=routes_of(graph))
+        links = routes_on(network, self.run.member, self.vector)
+        return self if links is None else replace(self, links=links)
 
     def round(self, t: int, *, fused: bool = False) -> RoundCosts:
         """List the gradients and messages of a round.

@@ -11,6 +11,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from teleport_bench.conditions.links import linked_pairs
 from teleport_bench.conditions.network import LinkTimes, Network
 from teleport_bench.conditions.node_values import of_nodes
 from teleport_bench.core.registry import Choice, component_cache
@@ -19,9 +20,9 @@ from teleport_bench.costs.all_reduce import FORMS
 from teleport_bench.costs.batches import Batch, batches_of
 from teleport_bench.costs.messages import AllReduce, AllToAll, Ints, Phase, Steps, links_of, listed
 from teleport_bench.costs.routed_all_reduce import routed_forms
-from teleport_bench.costs.routes import Routes
+from teleport_bench.costs.routes import Routes, routes_of
 from teleport_bench.problems import Member
-from teleport_bench.topologies import topology
+from teleport_bench.topologies import AnyTopology, topology
 
 Floats = NDArray[np.float64]
 
@@ -90,7 +91,7 @@ class Machines:
         """Whether a message takes longer on its link the larger it is, and needs no port."""
         self._member = member
         self._vector = vector
-        self._link_times = LinkTimes(network, n) if network.in_seconds else None
+        self._link_times = LinkTimes(network, n, member.seed) if network.in_seconds else None
         self._preferred = _preferred_links(network.preferred, n) if network.tau > 1 else None
         self.compute = of_nodes(network.compute, n, member.seed)
         """The time of one gradient at each node, (n,)."""
@@ -195,6 +196,23 @@ class Machines:
         if reduce not in self._all_reduces:
             self._all_reduces[reduce] = self._choose_all_reduce(reduce)
         return self._all_reduces[reduce]
+
+    def hop_times(self, graph: AnyTopology) -> Floats | None:
+        """Return how long a lone vector takes on each of a graph's `linked_pairs`.
+
+        It is None if all of them have one latency.
+        """
+        if self._link_times is None or self._has_equal_links:
+            return None
+        senders, receivers = linked_pairs(graph)
+        latencies = self._link_times.between(senders, receivers)
+        if len(np.unique(latencies)) < 2:
+            return None
+        per_byte = np.zeros(len(senders))
+        for ports, nodes in ((self.upload, senders), (self.download, receivers)):
+            if ports is not None:
+                per_byte = np.maximum(per_byte, ports[nodes])
+        return latencies + self.overhead + self._vector * per_byte
 
     def _seconds_per_byte(self) -> tuple[Floats | None, Floats | None]:
         """Return the inverse bandwidths for sending and for receiving, with the server's last."""
@@ -335,6 +353,15 @@ class Machines:
             forms = routed_forms(reduce, self.routes)
         timed = ((steps, sum(n * self.duration(step) for step, n in steps)) for steps in forms)
         return min(timed, key=lambda choice: choice[1])
+
+
+def routes_on(network: Network, member: Member, vector: int) -> Routes | None:
+    """Return the paths of a run's messages on a network's `links`; None if it has none."""
+    graph = network.graph(member.nodes, member.seed)
+    if graph is None:
+        return None
+    times = Machines(network, member, vector).hop_times(graph)
+    return routes_of(graph) if times is None else routes_of(graph, times.tobytes())
 
 
 def _summary_of(up: Load, down: Load) -> tuple[Loads, float]:

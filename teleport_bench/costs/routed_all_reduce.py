@@ -5,6 +5,7 @@ The groups of an all-reduce make their steps together, since their messages can 
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -21,20 +22,20 @@ Messages = tuple[Ints, Ints, NDArray[Any]]
 
 def routed_forms(reduce: AllReduce, routes: Routes) -> Iterator[Steps]:
     """Yield the steps of each way to make an all-reduce, in which a message passes one link."""
-    trees = (_tree_levels(group, routes) for group in reduce.parts)
-    yield [(_joined(filter(None, level), reduce), 1) for level in itertools.zip_longest(*trees)]
+    for roots in zip(*(routes.central_nodes(group.nodes) for group in reduce.parts), strict=True):
+        trees = map(functools.partial(_tree_levels, routes), reduce.parts, roots)
+        yield [(_joined(filter(None, level), reduce), 1) for level in itertools.zip_longest(*trees)]
     yield _ring_steps(reduce, routes, passes_on=False)
     if reduce.compressed:
         yield _ring_steps(reduce, routes, passes_on=True)
 
 
-def _tree_levels(group: AllReduce, routes: Routes) -> list[Messages]:
-    """Return the levels by which sums rise to the most central node, and the mean comes down.
+def _tree_levels(routes: Routes, group: AllReduce, root: int) -> list[Messages]:
+    """Return the levels by which sums rise to a root, and the mean comes down.
 
     The tree consists of the shortest paths from the group's nodes, and may pass other nodes.
     """
-    root = int(routes.distance[group.nodes].max(0).argmin())
-    depth = routes.distance[root]
+    depth = routes.depth[root]
     n_below = np.bincount(group.nodes, minlength=len(depth))
     up: list[Messages] = []
     for level in range(depth[group.nodes].max(), 0, -1):

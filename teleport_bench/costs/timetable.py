@@ -20,9 +20,8 @@ from teleport_bench.core.registry import component_cache
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.costs.background import Background
 from teleport_bench.costs.events import Broadcasts, Events, Pairs, Pushes, Updates
-from teleport_bench.costs.machines import Machines
+from teleport_bench.costs.machines import Machines, routes_on
 from teleport_bench.costs.messages import Ints
-from teleport_bench.costs.routes import routes_of
 from teleport_bench.costs.spans import SpanLog
 from teleport_bench.steps.calls import RoundCalls
 
@@ -187,7 +186,7 @@ def timetable_of(run: Any, calls: RoundCalls, vector: int) -> Timetable:
     )
     timetable = _IN_USE.get(key)
     if timetable is None:
-        machines = Machines(network, run.member, vector, routes_of(links) if links else None)
+        machines = Machines(network, run.member, vector, routes_on(network, run.member, vector))
         arguments = machines, graphs.mixing(0), run.member.seed, *passes, size, n_gossips
         timetable = _IN_USE[key] = Timetable(functools.partial(EVENTS[kind], *arguments), size)
     _keep_alive(timetable)

@@ -16,7 +16,7 @@ ROTATIONS = 100
 def find_ring(neighbours: Sequence[Ints]) -> Ints | None:
     """Return the nodes in an order in which each is linked to the next, and the last to the first.
 
-    A path grows by the lowest new neighbour of its end. If there is none, the end is linked to an
+    A path grows by the first new neighbour of its end. If there is none, the end is linked to an
     earlier node, and the rest of the path is reversed. The result is None if that finds no ring.
     """
     n = len(neighbours)

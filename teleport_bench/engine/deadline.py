@@ -33,7 +33,10 @@ class Deadline:
         assert spec.budget is not None
         assert tally.counted is not None
         (account,) = tally.accounts
-        network = Network.model_validate(spec.budget.network) if spec.budget.network else None
+        machines = dict(spec.budget.network or {})
+        if "links" in machines:  # a name has filled it in, and the user is not to be warned of it
+            machines.pop("all_reduce", None)
+        network = Network.model_validate(machines) if machines else None
         self._spending = Spending(account, spec.budget.unit, network)
         self._amount = spec.budget.amount
         self._rounds = spec.rounds

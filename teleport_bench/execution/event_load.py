@@ -66,7 +66,7 @@ def _rounds_under_way(run: Run) -> int:
     if network.in_seconds:
         W = run.graphs_before_faults.mixing(0)
         receivers = W.rows[W.indices == 0].numpy()
-        times = LinkTimes(network, n).between(np.zeros_like(receivers), receivers)
+        times = LinkTimes(network, n, run.spec.seed).between(np.zeros_like(receivers), receivers)
         latency = float(times.max(initial=0))
     update_times = run.batches_per_round * of_nodes(network.compute, n, run.spec.seed)
     return int(min(float(np.mean(latency / update_times)), run.spec.rounds + BLOCK))

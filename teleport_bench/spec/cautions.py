@@ -7,7 +7,8 @@ from collections.abc import Iterable, Mapping
 
 import numpy as np
 
-from teleport_bench.conditions.network import Network
+from teleport_bench.conditions.network import Network, node_order_of
+from teleport_bench.conditions.network_files import as_graph
 from teleport_bench.conditions.node_values import of_nodes
 from teleport_bench.core.errors import TeleportRuntimeWarning
 from teleport_bench.core.registry import ALGORITHMS
@@ -120,7 +121,31 @@ def describe_waiting(spec: Settings, network: Network) -> str | None:
     )
 
 
-def warn_of_waiting(spec: Settings, network: Network) -> None:
-    """Warn the caller of a public function if `describe_waiting` applies."""
-    if message := describe_waiting(spec, network):
-        warnings.warn(f"teleport_bench: {message}", TeleportRuntimeWarning, stacklevel=3)
+def describe_other_order(spec: Settings, network: Network) -> str | None:
+    """Say that a run has a network's file of links as its topology, but in the file's own order.
+
+    Args:
+        spec: The validated settings of a run, which no longer has the names of the nodes.
+        network: The network on which its time is simulated.
+
+    Returns:
+        The message, or None if the network has kept that order, or if the graph is another.
+    """
+    order = node_order_of(network)
+    if "links" not in order.files or spec.topology["name"] != "graph" or not network.links:
+        return None
+    edges = as_graph(spec.topology.get("edges", ()))
+    if edges != order.as_read["links"] or edges == as_graph(network.links["edges"]):
+        return None
+    return (
+        f"the topology has the nodes of {order.files['links'].file} in that file's order, but the "
+        "network has joined them to its tables by name, so that gossip passes between nodes "
+        'without a link: use topology="network" in tb.with_budget, or topology=dict(network.links)'
+    )
+
+
+def warn_of_network(spec: Settings, network: Network) -> None:
+    """Warn the caller of a public function if a run does not go with a network."""
+    for describe in (describe_waiting, describe_other_order):
+        if message := describe(spec, network):
+            warnings.warn(f"teleport_bench: {message}", TeleportRuntimeWarning, stacklevel=3)

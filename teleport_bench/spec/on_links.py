@@ -1,4 +1,4 @@
-"""Puts the graph of a network's `links` into the settings of a run."""
+"""Puts the graphs of a run onto a network: its `links`, and the order of its nodes."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from teleport_bench.conditions.network import Network
-from teleport_bench.conditions.network_files import as_graph
+from teleport_bench.conditions.network_files import as_graph, is_graph
+from teleport_bench.conditions.node_order import NodeOrder
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS, TOPOLOGIES, BuiltIn
+from teleport_bench.core.strict_model import walk_nested
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.topologies import is_symmetric, topology, with_run_seed
 
@@ -16,9 +18,18 @@ NETWORK = "network"
 """The topology that stands for the network's own graph, unless a plugin has that name."""
 
 
-def on_links(settings: Mapping[str, Any], network: Network | None) -> dict[str, Any]:
-    """Return a run's settings, not yet validated, with `NETWORK` and a walk's links replaced."""
+def on_links(
+    settings: Mapping[str, Any], network: Network | None, order: NodeOrder | None
+) -> dict[str, Any]:
+    """Return a run's settings, not yet validated, with `NETWORK` and a walk's links replaced.
+
+    Graphs that name their nodes get the `order` of the network's, unless they link tokens.
+    """
     settings = dict(settings)
+    for key in ("algorithm", "topology"):
+        has_graph = any(is_graph(value) for _, value in walk_nested(settings.get(key)))
+        if order and has_graph and (key == "algorithm" or not _has_tokens(settings)):
+            settings[key] = order.with_graphs(settings[key])
     algorithm = settings.get("algorithm")
     if network and network.links and is_walk(algorithm):
         options = algorithm if isinstance(algorithm, dict) else {"name": algorithm}

@@ -35,7 +35,7 @@ from teleport_bench.suite.items import ClaimSpec, FigureSpec, Item, MapSpec, Tab
 from teleport_bench.suite.keys import ITEMS, SuiteSpec, depends_on_network, has_nested, merge
 from teleport_bench.suite.method_notes import notes_on_methods
 from teleport_bench.suite.mistakes import Mistakes
-from teleport_bench.suite.networks import networks_of
+from teleport_bench.suite.networks import networks_of, notes_on_orders
 from teleport_bench.suite.settings import Scalar, is_device, keys_of, matches, show, value_of
 from teleport_bench.suite.toml import SourceMap
 from teleport_bench.suite.tuning import is_part
@@ -515,6 +515,7 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
     networks = networks_of(suite, varied, decides_runs=depends_on_network(source))
     variants = [spec for run in plan.reported for spec in run.variants.values()]
     yield from notes_on_methods(suite, variants, networks)
+    yield from dict.fromkeys(notes_on_orders(suite, (run.network for run in plan.reported)))
     # The notes depend only on these settings, so one run of each combination is enough.
     representatives = {}
     for run in plan.reported:

@@ -19,6 +19,7 @@ from types import MappingProxyType
 from typing import Any, get_args
 
 from teleport_bench.conditions.network import Network
+from teleport_bench.conditions.node_order import NodeOrder
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.metrics import TO_TARGET, after_ending, of_test_set
@@ -376,6 +377,7 @@ class _MethodRuns:
         self._epoch_lengths = plan.epoch_lengths
         self._lengths = dataclasses.replace(plan, reported=[], tuning=[])
         self._networks: dict[str, Network | None] = {}  # by the settings that the grid varies
+        self._orders: dict[str, NodeOrder] = {}
         self._points: list[dict[str, Any]] = []  # the grid point of each run
         self._placeholder = 0  # the index of the trial that stands for a search in `runs`
         self._first: dict[str, PlannedRun] = {}  # the first run of each cell
@@ -735,7 +737,7 @@ class _MethodRuns:
             self._add_machines(merged, cell)
             network = self._network_with_links(cell, merged.get("nodes"))
             key = "topology"
-            settings = on_links(merged | trial, network)
+            settings = on_links(merged | trial, network, self._node_order(cell))
             key = "rounds"
             converted = self._in_rounds(shortened(settings, length) if length else settings, cell)
         except UserError as error:
@@ -777,9 +779,10 @@ class _MethodRuns:
             stored={} if stored is None else stored,
         )
         nodes = settings.get("nodes")
-        graph = graph_for(
-            self._topology_of_suite(cell), self._network_with_links(cell, nodes), nodes
-        )
+        graph = self._topology_of_suite(cell)
+        if self.suite.equal in ("time", "bytes") and (order := self._node_order(cell)):
+            graph = order.with_graphs(graph)
+        graph = graph_for(graph, self._network_with_links(cell, nodes), nodes)
         return converter.in_rounds(settings, self.suite.equal, graph)
 
     def _topology_of_suite(self, cell: dict[str, Any]) -> Any:
@@ -829,6 +832,15 @@ class _MethodRuns:
                 raise ReportedError
             self._networks[key] = network
         return self._networks[key]
+
+    def _node_order(self, cell: Mapping[str, Any]) -> NodeOrder | None:
+        """Return the order of the nodes in the network at a grid point, if the suite has one."""
+        varied = self._varied_network(cell)
+        if not (varied or self.suite.network):
+            return None
+        if (key := canonical(varied)) not in self._orders:
+            self._orders[key] = NodeOrder(self.suite.network | varied)
+        return self._orders[key]
 
     def _network_with_links(self, cell: Mapping[str, Any], n_nodes: Any) -> Network | None:
         """Return the network at a grid point if it has `links`, which must suit so many nodes."""

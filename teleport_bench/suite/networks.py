@@ -7,9 +7,11 @@ import itertools
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from teleport_bench.conditions.links import linked_pairs
 from teleport_bench.conditions.named_networks import ADDS_LATENCY, NAMED_NETWORKS
 from teleport_bench.conditions.network import BANDWIDTHS, TIMES, Network
 from teleport_bench.conditions.network_files import FILES, facts_in, is_file
+from teleport_bench.conditions.node_order import NodeOrder
 from teleport_bench.conditions.node_values import as_number, each_value
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.quantities import SECONDS, format_bandwidth, format_seconds
@@ -18,6 +20,7 @@ from teleport_bench.spec.on_links import is_walk
 from teleport_bench.spec.run import RunSpec, canonical
 from teleport_bench.suite.keys import ITEMS, SuiteSpec, format_value
 from teleport_bench.suite.settings import Scalar, settings_of
+from teleport_bench.topologies import AnyTopology
 
 
 def with_latency_rule(source: dict[str, Any], *, is_stored: bool) -> dict[str, Any]:
@@ -53,6 +56,26 @@ def networks_of(
     return list({canonical(settings): settings for settings in merged if settings}.values())
 
 
+def notes_on_orders(suite: SuiteSpec, varied: Iterable[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield a note for each item whose own files put the nodes of a graph into another order."""
+    if FILES not in suite.network:
+        return
+    items = [item for kind in ITEMS for item in getattr(suite, kind) if item.simulated]
+    for of_grid in {canonical(settings): settings for settings in varied}.values():
+        of_runs = {**suite.network, **of_grid}
+        rows = NodeOrder(of_runs).rows_of_graphs()
+        for item in items:
+            orders = (NodeOrder({**of_runs, **own}).rows_of_graphs() for own in item.on_networks)
+            if any(
+                order.get(graph, rows[graph]) != rows[graph] for order in orders for graph in rows
+            ):
+                yield (
+                    f"the network of '{item.name}' lists the nodes in another order than the "
+                    "graphs of the runs have, so that their gossip is timed between other nodes: "
+                    'vary its files in [grid] instead, as in "network.latencies" = [..]'
+                )
+
+
 def describe_ranges(networks: Iterable[Mapping[str, Any]], sizes: set[int]) -> list[str]:
     """Return a line for each time and bandwidth of some networks, with its ranges as read.
 
@@ -64,12 +87,14 @@ def describe_ranges(networks: Iterable[Mapping[str, Any]], sizes: set[int]) -> l
             network = Network.model_validate(settings)
         except UserError:  # nothing uses it, or the suite would have been refused
             continue
+        graph = None
         for n_nodes in sorted(sizes):
             with contextlib.suppress(UserError):  # runs that are too large do not use it either
                 network.check(n_nodes)
+                graph = network.graph(n_nodes)
         files = {key: str(value) for key, value in settings.items() if is_file(key, value)}
         files |= {key: facts.file for key, facts in facts_in(settings).items()}
-        for key, text in _ranges(network):
+        for key, text in _ranges(network, graph):
             n_listed = len(getattr(network, key)) if key in files else 0
             origin = f" ({counted(n_listed, 'node')} in {files[key]})" if n_listed else ""
             ranges.setdefault(key, []).append(text + origin)
@@ -81,17 +106,19 @@ def describe_ranges(networks: Iterable[Mapping[str, Any]], sizes: set[int]) -> l
     return [f"{key}: {'; '.join(dict.fromkeys(texts))}" for key, texts in ranges.items()]
 
 
-def _ranges(network: Network) -> Iterator[tuple[str, str]]:
-    """Yield the key of each time and bandwidth that is set, and its range with a unit."""
+def _ranges(network: Network, graph: AnyTopology | None) -> Iterator[tuple[str, str]]:
+    """Yield the key of each time and bandwidth that is set, and its range on a graph's links."""
     numbers = {
         key: [as_number(value) for value in each_value(getattr(network, key))]
         for key in ("compute", *BANDWIDTHS, *TIMES)
         if getattr(network, key) is not None
     }
     if network.latencies and network.latencies_unit:
-        links = itertools.permutations(range(len(network.latencies)), 2)
+        all_pairs = itertools.permutations(range(len(network.latencies)), 2)
+        links = zip(*linked_pairs(graph), strict=True) if graph else all_pairs
+        times = (network.latencies[i][j] for i, j in links)
         unit = SECONDS[network.latencies_unit]
-        numbers["latencies"] = [unit * network.latencies[i][j] for i, j in links] or [0.0]
+        numbers["latencies"] = [unit * time for time in times if time is not None] or [0.0]
     if network.regions:
         numbers["regions"] = [*itertools.chain(*network.regions)]
     if network.tau != 1:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import csv
+import html
 import io
 import re
 import unicodedata
 import warnings
 from collections import Counter
-from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from decimal import Decimal
 from itertools import chain, dropwhile, islice
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple, TypeVar
@@ -21,6 +23,14 @@ from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.registry import TOPOLOGIES
 from teleport_bench.core.texts import MAX_SYMBOL, UNSEEN, encoding_of, in_utf8, unpacked
+from teleport_bench.topologies.graph_attributes import (
+    LABELS,
+    WEIGHT,
+    Attributes,
+    find_times,
+    label_columns,
+    xml_attributes,
+)
 from teleport_bench.topologies.rounds import Topology, metropolis_hastings, static
 
 MAX_LINKS = 100_000
@@ -32,14 +42,37 @@ MAX_BYTES = 2**27  # limit on a file: with long attributes, such a graph needs h
 
 Link = TypeVar("Link", bound=Sequence[Hashable])
 
-ParsedGraph = tuple[Collection[Hashable], Iterable[Sequence[Hashable]]]
-"""A parsed graph: its nodes (empty if the format does not list them) and its links, each of which
-begins with two nodes. A link from a node to itself only adds the node."""
+SAMPLED_LINES = 1000
+"""So many lines of an edge list decide whether commas separate its cells."""
 
 _SEVERAL_GRAPHS = (
     "it has more than one graph, or links of more than two nodes: save a single plain graph"
 )
 _INCOMPLETE_GRAPH = "it has no complete graph: save or download it again"
+
+
+class ParsedGraph(NamedTuple):
+    """A graph as its file has it."""
+
+    nodes: Collection[Hashable]
+    """The ids of its nodes; empty if the format does not list them."""
+    links: Iterable[Sequence[Hashable]]
+    """Each begins with two nodes. A link from a node to itself only adds the node."""
+    of_nodes: Mapping[Any, Attributes] = {}
+    """The attributes of the nodes, by their ids."""
+    of_links: Iterable[Attributes] = ()
+    """The attributes of the links."""
+
+
+class NamedGraph(NamedTuple):
+    """A user's graph with its nodes numbered from 0, and what else is known about it."""
+
+    edges: list[tuple[int, int]]
+    """The sorted pairs (i, j) with i < j."""
+    names: list[list[str]]
+    """For each kind of label, and at last for the ids: the name of each node."""
+    times: str | None
+    """The attribute of its links that may be their latency, if there is one."""
 
 
 class Line(NamedTuple):
@@ -69,15 +102,22 @@ def links_of(graph: Any) -> Any:
     Raises:
         UserError: If the file cannot be read, or the graph is too large or has an isolated node.
     """
-    if hasattr(graph, "adjacency"):
-        return numbered(list(graph.nodes), graph.edges())
-    return read_graph(Path(graph).expanduser())[1] if isinstance(graph, str | Path) else graph
+    return read_graph(graph).edges if has_names(graph) else graph
 
 
-def read_graph(path: Path) -> tuple[list[Hashable], list[tuple[int, int]]]:
-    """Return the names of the nodes in a file, and its links by their positions."""
+def has_names(graph: Any) -> bool:
+    """Whether the option `edges` is a file or a graph of networkx, and not pairs of numbers."""
+    return isinstance(graph, str | Path) or hasattr(graph, "adjacency")
+
+
+def read_graph(source: Any, folder: Path = Path()) -> NamedGraph:
+    """Read a graph of networkx, or a file whose path begins at a folder."""
+    if hasattr(source, "adjacency"):
+        of_links = (attributes for *_, attributes in source.edges(data=True))
+        return _named(ParsedGraph(list(source.nodes), source.edges(), source.nodes, of_links))
+    path = folder / Path(source).expanduser()
     try:
-        return _names_and_links(*_read(path))
+        return _named(_read(path))
     except OSError as error:
         raise UserError(
             f"cannot read the graph {path}: {error.strerror or error}; in a suite, paths begin "
@@ -87,6 +127,14 @@ def read_graph(path: Path) -> tuple[list[Hashable], list[tuple[int, int]]]:
         raise UserError(f"{path} is not complete XML ({error}): save the graph again") from None
     except UserError as error:
         raise UserError(f"{path}: {error}") from None
+
+
+def _named(graph: ParsedGraph) -> NamedGraph:
+    """Number the nodes of a graph by their ids, and keep their names."""
+    nodes, edges = _names_and_links(graph.nodes, graph.links)
+    ids = [str(node) for node in nodes]
+    labels = label_columns(ids, [graph.of_nodes.get(node, {}) for node in nodes])
+    return NamedGraph(edges, [*labels, ids], find_times(graph.of_links))
 
 
 def _too_many_links_error() -> UserError:
@@ -192,9 +240,9 @@ def _read(path: Path) -> ParsedGraph:
         return _parse_matrix_market(content)
     if re.match(r"(?i)\*(vertices|network)\b", first):
         return _parse_pajek(lines)
-    links = _parse_adjacency_list(lines) if ending == ".adjlist" else _parse_edge_list(lines)
-    _check_spelling(node for link in links for node in link[:2])
-    return (), links
+    graph = _parse_adjacency_list(lines) if ending == ".adjlist" else _parse_edge_list(lines)
+    _check_spelling(str(node) for link in graph.links for node in link[:2])
+    return graph
 
 
 def _content_lines(content: bytes) -> Iterator[Line]:
@@ -210,9 +258,7 @@ def _check_spelling(names: Iterable[str]) -> None:
     first_spellings: dict[str, str] = {}
     for name in dict.fromkeys(names):
         plain = name
-        if _INTEGER.fullmatch(name):
-            plain = name.partition(".")[0]
-        elif len(name) > MAX_SYMBOL:
+        if len(name) > MAX_SYMBOL:
             plain = re.sub(UNSEEN, "", unicodedata.normalize("NFKC", name).casefold())
         first = first_spellings.setdefault(plain, name)
         if first != name:
@@ -245,7 +291,11 @@ def _parse_xml(document: bytes | str) -> ParsedGraph:
     if len([part for part in root if part in parts["graph"]]) > 1 or parts["hyperedge"]:
         raise UserError(_SEVERAL_GRAPHS)
     links = [(part.get("source"), part.get("target")) for part in parts["edge"]]
-    return [part.get("id") for part in parts["node"]], links
+    declared = parts.get("key", []) + parts.get("attribute", [])
+    titles = {part.get("id"): part.get("attr.name") or part.get("title") or "" for part in declared}
+    of_nodes = {part.get("id"): xml_attributes(part, titles) for part in parts["node"]}
+    of_links = (xml_attributes(part, titles) for part in parts["edge"])
+    return ParsedGraph([part.get("id") for part in parts["node"]], links, of_nodes, of_links)
 
 
 def _parse_gml(text: str) -> ParsedGraph:
@@ -261,8 +311,11 @@ def _parse_gml(text: str) -> ParsedGraph:
     if len(graphs) != 1 or next(rest, None):
         raise UserError(_SEVERAL_GRAPHS if len(graphs) > 1 else _INCOMPLETE_GRAPH)
     parts = [(kind, dict(part)) for kind, part in graphs[0] if isinstance(part, list)]
-    links = [(part.get("source"), part.get("target")) for kind, part in parts if kind == "edge"]
-    return [part.get("id") for kind, part in parts if kind == "node"], links
+    nodes = [part for kind, part in parts if kind == "node"]
+    edges = [part for kind, part in parts if kind == "edge"]
+    links = [(part.get("source"), part.get("target")) for part in edges]
+    of_nodes = {part.get("id"): part for part in nodes}
+    return ParsedGraph([part.get("id") for part in nodes], links, of_nodes, edges)
 
 
 _GML_NODES = {"node": ("id",), "edge": ("source", "target")}
@@ -275,7 +328,8 @@ def _parse_gml_list(tokens: Iterator[str], limit: _Limit) -> list[tuple[str, Any
     while (key := next(tokens).lower()) != "]":
         value = next(tokens)
         if value != "[":
-            entries.append((key, value.strip('"')))
+            text = value.strip('"')
+            entries.append((key, html.unescape(text) if key in LABELS else text))
             continue
         inner = _parse_gml_list(tokens, limit)
         limit.count(*(str(node) for name, node in inner if name in _GML_NODES.get(key, ())))
@@ -288,6 +342,8 @@ def _parse_pajek(lines: Iterable[Line]) -> ParsedGraph:
     section = ""
     nodes = range(0)
     links = list[tuple[str, str]]()
+    of_nodes: dict[str, Attributes] = {}
+    weights: set[str] = set()
     limit = _Limit()
     for line in lines:
         if line.text.startswith("*"):
@@ -298,15 +354,20 @@ def _parse_pajek(lines: Iterable[Line]) -> ParsedGraph:
                 nodes = range(1, int(rest[0]) + 1)
             elif section not in ("*network", "*edges", "*arcs", "*edgeslist", "*arcslist"):
                 raise line.wrong("a list of links", "save the graph with *Edges")
-        elif section not in ("*vertices", "*network") and not line.text.startswith("%"):
+        elif section == "*vertices":
+            if vertex := re.match(r'(\d+)\s+(?:"([^"]*)"|(\S+))', line.text):
+                of_nodes[vertex[1]] = {"label": vertex[2] or vertex[3]}
+        elif section != "*network" and not line.text.startswith("%"):
             node, *others = line.text.split()
             if not others:
                 raise line.wrong("a link of two nodes", "correct or remove the line")
             neighbours = others if "list" in section else others[:1]  # the rest is a weight
+            weights.update(others[len(neighbours) :][:1])
             for other in neighbours:
                 limit.count(node, other)
                 links.append((node, other))
-    return [str(node) for node in nodes[: MAX_LINKS + 2]], links
+    ids = [str(node) for node in nodes[: MAX_LINKS + 2]]
+    return ParsedGraph(ids, links, of_nodes, ({WEIGHT: weight} for weight in weights))
 
 
 def _parse_matrix_market(content: bytes) -> ParsedGraph:
@@ -322,13 +383,15 @@ def _parse_matrix_market(content: bytes) -> ParsedGraph:
     if not hasattr(matrix, "row") or matrix.shape[0] != matrix.shape[1]:
         raise UserError("it has no sparse, square matrix: save the matrix of links of a graph")
     nodes = range(min(matrix.shape[0], MAX_LINKS + 2))
-    return nodes, zip(map(int, matrix.row), map(int, matrix.col), strict=True)
+    links = zip(map(int, matrix.row), map(int, matrix.col), strict=True)
+    return ParsedGraph(nodes, links, of_links=({WEIGHT: entry} for entry in matrix.data))
 
 
-def _parse_adjacency_list(lines: Iterable[Line]) -> list[list[str]]:
+def _parse_adjacency_list(lines: Iterable[Line]) -> ParsedGraph:
     """Return the links of an adjacency list: a line for each node, followed by its neighbours."""
     rows = (re.split(r"[\s,;:]+", re.sub(r"#.*", "", line.text).strip(" ,;:")) for line in lines)
-    return [*_with_size_limit([row[0], other] for row in rows if row[0] for other in row)]
+    links = ([_as_integer(row[0]), _as_integer(other)] for row in rows if row[0] for other in row)
+    return ParsedGraph((), [*_with_size_limit(links)])
 
 
 _LEFT_OUT = re.compile(r"^(%|//).*|(^|\s)#.*|(?<=\S)\s+\{(['\"].*)?\}$")
@@ -339,7 +402,11 @@ networkx writes them.
 _ARROW = re.compile(
     r"\s+(<?[-=]+>|<?[-=]+|[→←↔])\s+|(?<=[\w\"])(<?[-=]+>|<[-=]+|--+|[→←↔])(?=[\w\"])"
 )
-_INTEGER = re.compile(r"[+-]?\d+(\.0*)?")
+_INTEGER = re.compile(r"[+-]?\d+")
+_FLOAT = re.compile(r"[+-]?\d+\.\d*([eE][+-]?\d{1,2})?")
+_ATTRIBUTE = re.compile(r"""['"]([^'"]+)['"]: *([^,}]+)""")
+"""A regex for the name and the value of a link's attribute, as networkx writes them."""
+
 _NODE_COUNT = re.compile(r"(\d{1,18})[\s,;]*(#.*)?")
 _DIMACS = re.compile(r"p\s+[a-z]+\s+\d+\s+\d+$")
 """A regex for the header line of the DIMACS format, in which each link's line begins with a letter.
@@ -361,7 +428,7 @@ _ROW_NUMBERS = {"", "index", "edge", "link", "key", "nr", "no"}
 """
 
 
-def _parse_edge_list(lines: Iterator[Line]) -> list[list[str]]:
+def _parse_edge_list(lines: Iterator[Line]) -> ParsedGraph:
     """Parse an edge list, whose lines may have more after the two nodes, such as a weight.
 
     The number of nodes may stand above the links, as in the files of decentralizepy.
@@ -369,9 +436,11 @@ def _parse_edge_list(lines: Iterator[Line]) -> list[list[str]]:
     Raises UserError if a line is not a link, or if the list may be something else.
     """
     # The first line may be the number of nodes. If it is not, it is put back before the others.
-    top = [*islice(lines, 1)]
+    top = [*islice(lines, SAMPLED_LINES)]
     count = _NODE_COUNT.fullmatch(top[0].text) if top else None
-    rows = [*_with_size_limit(_split_lines(lines if count else chain(top, lines)))]
+    sample = top[1:] if count else top
+    marks = ";\t" if _has_commas_in_names(sample) else ";\t,"
+    rows = [*_with_size_limit(_split_lines(chain(sample, lines), marks))]
     heading = rows.pop(0) if rows and _is_heading(rows) else []
     nodes = {node for row in rows for node in row[:2]}
     if count and int(count[1]) != len(nodes):
@@ -384,11 +453,34 @@ def _parse_edge_list(lines: Iterator[Line]) -> list[list[str]]:
             f"{brief(' '.join(heading))} does not say which columns are the two nodes: name them "
             "source and target"
         )
-    return rows
+    in_columns = (dict(zip(heading[2:] or [WEIGHT], row[2:], strict=False)) for row in rows)
+    in_braces = (dict(_ATTRIBUTE.findall(line.text)) for line in sample)
+    return ParsedGraph((), rows, of_links=chain(in_columns, in_braces))
 
 
-def _split_lines(lines: Iterable[Line]) -> Iterator[list[str]]:
-    """Yield the cells of each line, the two nodes first; refuse a line without two nodes."""
+def _has_commas_in_names(lines: Sequence[Line]) -> bool:
+    """Whether blanks separate names such as `Bonn,+Germany11`, which Rocketfuel's maps have.
+
+    With the right separator, some node ends one link and begins another.
+    """
+    texts = [_ARROW.sub(" ", _LEFT_OUT.sub("", line.text)).strip() for line in lines]
+    texts = [text for text in texts if text]
+    if not any("," in text for text in texts) or any(len(text.split()) < 2 for text in texts):
+        return False
+
+    def links_meet(separator: str) -> bool:
+        rows = [_split_cells(text, separator) for text in texts]
+        return not {row[0] for row in rows}.isdisjoint(cell for row in rows for cell in row[1:2])
+
+    # A star has no such node, but a plus is how those maps write the blank after a comma.
+    return not links_meet(",") and (links_meet(" ") or bool(re.search(r"\w,\+[^\W\d]", texts[0])))
+
+
+def _split_lines(lines: Iterable[Line], marks: str) -> Iterator[list[str]]:
+    """Yield the cells of each line, the two nodes first; refuse a line without two nodes.
+
+    The separator is the first of the marks that the first line has, or else the blank.
+    """
     separator = ""
     columns = list[int]()
     for line in lines:
@@ -404,17 +496,19 @@ def _split_lines(lines: Iterable[Line]) -> Iterator[list[str]]:
             continue
         # The first line decides the separator, and which columns have the two nodes.
         is_first = not separator
-        separator = separator or next((mark for mark in ";\t," if mark in text), " ")
+        separator = separator or next((mark for mark in marks if mark in text), " ")
         cells = _split_cells(text, separator)
         if is_first:
             columns = _find_node_columns(cells)
+        others = []
         if columns:
+            others = [cell for i, cell in enumerate(cells) if i not in columns]
             cells = [cells[i] for i in columns if i < len(cells)]
         if len(cells) < 2 or any(map(_NO_NODE.fullmatch, cells[:2])) or _DIMACS.match(line.text):
             raise line.wrong("two nodes, as in `0 1`", "correct or remove the line")
         if separator == " " and not _are_numbers(cells[:2]) and any(map(_WORD.match, cells[2:])):
             raise line.wrong("a link of two nodes", "put commas between names that contain blanks")
-        yield cells
+        yield cells + others
 
 
 def _find_node_columns(cells: Sequence[str]) -> list[int]:
@@ -451,7 +545,16 @@ def _split_cells(text: str, separator: str) -> list[str]:
         (cells,) = csv.reader([text], delimiter=separator, skipinitialspace=True)
     except csv.Error:
         return [text]
-    return [unicodedata.normalize("NFC", cell.strip()) for cell in cells]
+    return [_as_integer(unicodedata.normalize("NFC", cell.strip())) for cell in cells]
+
+
+def _as_integer(cell: str) -> str:
+    """Write a whole number such as 5.000e+00, which `numpy.savetxt` makes of an id, as 5."""
+    if "." not in cell or not _FLOAT.fullmatch(cell):
+        return cell
+    number = Decimal(cell)
+    whole = number.to_integral_value()
+    return f"{whole if number == whole else number:f}"
 
 
 def _normalise_heading(heading: str) -> str:
@@ -513,7 +616,9 @@ GivenLinks = Annotated[
 def graph(n_nodes: int, *, edges: GivenLinks) -> Topology:
     """Your own graph, such as a real network; undirected, with Metropolis-Hastings weights.
 
-    Directions and weights are ignored. A file is read once, and its links become the setting.
+    Directions and weights are ignored. A file is read once, and its links become the setting. Nodes
+    are numbered by their ids if these are integers, and otherwise in the order of the file. If the
+    files of a suite's network name the same nodes, by ids or labels, these decide the order.
 
     Args:
         n_nodes: The number of nodes that mix, which must be that of the graph.

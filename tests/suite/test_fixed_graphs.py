@@ -139,6 +139,7 @@ def test_tokens_walk_along_the_links():
     assert {frozenset((i, j)) for i, j in moves if i != j} == {*map(frozenset, EDGES)}
 
 
+@pytest.mark.filterwarnings("ignore:.*links joins all 7 nodes")
 def test_directed_links_work_in_both_directions():
     W = on_graph("extra", links="exponential")[0].resolve().graphs_before_faults.matrix()
     directed = tb.topology("exponential", 7).matrix()

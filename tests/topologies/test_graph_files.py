@@ -98,7 +98,6 @@ REFUSED = {
     "both 'Bonn' and 'BONN': write them alike": "Berlin,Bonn\nBONN,Kiel\nKiel,Berlin\n",
     "both 'Kiel' and 'KIEL'": "Kiel,Bonn\nBONN1,KIEL\n",
     "both 'St Paul' and 'St  Paul'": "Rome,St Paul\nSt  Paul,Rome\n",
-    "both '1' and '1.0'": "0 1\n1.0 2\n2 0\n",
     "line 1: expected a link, or the number of nodes that have links, 4, got '5'": "5\n" + PLAIN,
     "'id city neighbour' does not say which columns": "id,city,neighbour\n1,A,B\n2,B,C\n",
     "has no links": "\n# nothing\n",
