@@ -68,6 +68,8 @@ def write(files: MeasuredFiles, source: Mapping[str, Any], measured: Measurement
         "overhead": format_seconds(measured.overhead),
         **source["network"],
     }
+    if "links" in network:  # they decide the form of an all-reduce
+        del network["all_reduce"]
     heading = "# Written by `teleport-bench measure`: a suite with the network that it found.\n"
     _create(files.suite, heading + to_toml({**source, "network": network}))
     return Network.model_validate(written_out({"network": network}, files.suite.parent)["network"])
