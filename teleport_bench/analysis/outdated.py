@@ -88,17 +88,17 @@ def how_made(fault: str) -> str:
     return f"by earlier rules, by which {fault}"
 
 
-def _planned_on(suite: Suite, run: PlannedRun) -> dict[str, Any] | None:
-    """Return the network whose clock has decided some of a run's lengths, if any."""
-    lengths = map(read_length, run.given_lengths.values())
-    if suite.spec.equal != "time" and not any(each and each.unit == "time" for each in lengths):
-        return None
-    return {**suite.spec.network, **run.network}
+def _networks_of(suite: Suite, run: PlannedRun) -> tuple[dict[str, Any] | None, dict[str, Any]]:
+    """Return the network that has decided some of a run's lengths, if any, and its suite's."""
+    network = {**suite.spec.network, **run.network}
+    units = {each.unit for each in map(read_length, run.given_lengths.values()) if each}
+    deciding = {"time", "bytes"} if network.get("links") else {"time"}  # bytes count on each hop
+    return network if deciding & {suite.spec.equal, *units} else None, network
 
 
-def _faults_of_code(record: Record, run_id: str, planned_on: Mapping[str, Any] | None) -> list[str]:
+def _faults_of_code(record: Record, run_id: str, *networks: Mapping[str, Any] | None) -> list[str]:
     """Find the corrections that a record lacks, and the edits of its plugins since it was made."""
-    faults = faults_of(record, run_id, planned_on)
+    faults = faults_of(record, run_id, *networks)
     code = record.made.code
     # An empty "own" means that a string in the settings only happens to be a plugin's name.
     if not code.get("plugins") or code.get("own") == [] or record.status == "failed":
@@ -163,7 +163,7 @@ def _find_outdated(suite: Suite, records: Mapping[str, Record]) -> Outdated | No
         record = records.get(run.spec.id)
         if record is None:
             continue
-        run_faults = _faults_of_code(record, run.spec.id, _planned_on(suite, run))
+        run_faults = _faults_of_code(record, run.spec.id, *_networks_of(suite, run))
         if run.cell in earlier_search:
             run_faults.append(EARLIER_SEARCH)
         if run.cell in of_tuning:
@@ -183,14 +183,14 @@ def without_outdated(records: Records, suite: Suite | None = None) -> Records:
     networks = {}
     if suite:
         runs = (*tuned_runs(suite, records), *tuning_runs(suite, records))
-        networks = {run.spec.id: _planned_on(suite, run) for run in runs}
+        networks = {run.spec.id: _networks_of(suite, run) for run in runs}
     current_ids = {stored: current for current, stored in records.renamed().items()}
     on_earlier_data = _on_earlier_data(records)
     outdated = [
         key
         for key, record in records.items()
         if record.id in on_earlier_data
-        or _faults_of_code(record, current_ids.get(key, record.id), networks.get(key))
+        or _faults_of_code(record, current_ids.get(key, record.id), *networks.get(key, ()))
     ]
     return records.without(outdated)
 

@@ -1,7 +1,8 @@
 """Corrections of this package that change results, and the stored records that each affects.
 
 A record has the number of the last correction that its code contained (`made.code.corrections`).
-To add a correction, append it to `CORRECTIONS` or `CLOCK_CORRECTIONS` with the next number.
+To add a correction, append it to `CORRECTIONS`, `CLOCK_CORRECTIONS` or `FILE_CORRECTIONS` with the
+next number.
 """
 
 from __future__ import annotations
@@ -17,12 +18,13 @@ import numpy as np
 from teleport_bench.algorithms import Algorithm
 from teleport_bench.algorithms.client_sampling import Samples
 from teleport_bench.conditions.faults import Away, draw_absence
-from teleport_bench.conditions.named_networks import NAMED_NETWORKS
 from teleport_bench.conditions.outages import Law
+from teleport_bench.conditions.recovery import can_recover
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS, component_cache, used_versions
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.native.tape import is_built_in
+from teleport_bench.record import network_faults
 from teleport_bench.record.checkpoint import EVERY
 from teleport_bench.record.own_components import NAMESAKE, namesakes_in
 from teleport_bench.record.records import has_one_scale
@@ -469,10 +471,47 @@ def _averages_compressed(record: Record, _network: Mapping[str, Any]) -> bool:
     return any(g.compressed and (g.is_mean or method.communication != "gossip") for g in gossips)
 
 
-def _adds_named_latency(record: Record) -> bool:
-    network = _deciding_network(record)
-    of_names = {named["latency"] for named in NAMED_NETWORKS.values()}
-    return bool(network.get("latencies")) and network.get("latency") in of_names
+def _routes_by_hops(record: Record, network: Mapping[str, Any]) -> bool:
+    """Whether a run on links of unequal latencies may send messages beyond its neighbours."""
+    if not network_faults.has_unequal_links(network):
+        return False
+    method = _algorithm_of(record)
+    if method is None or method.communication != "gossip":
+        return method is None or method.communication != "server"
+    stays = method.activation == "all" and not method.graph and not record.spec.get("ending")
+    if not (stays and network_faults.gossips_on_links(record, network)):
+        return True
+    return any(g.is_mean or g.along for kind in _kinds_of_rounds(record) for g in kind.gossips)
+
+
+def _gives_server_a_filler(record: Record, network: Mapping[str, Any]) -> bool:
+    if not (network.get("links") and network.get("latencies")):
+        return False
+    method = _algorithm_of(record)
+    return method is None or method.communication == "server"
+
+
+def _may_count_padding(record: Record) -> bool:
+    """Whether a user's loss had accuracy or perplexity. A record does not say what it ignored."""
+    problem = record.spec["problem"]
+    if problem["name"] != "supervised":
+        return False
+    is_users = problem["loss"]["name"] not in ("cross_entropy", "next_token", "mse")
+    return is_users and not {"accuracy", "perplexity"}.isdisjoint(problem.get("metrics", ()))
+
+
+def _decays_at_muons_rate(record: Record) -> bool:
+    optimizer = record.spec.get("optimizer", {})
+    has_two_rates = optimizer.get("name") == "muon" and optimizer.get("adamw_factor", 1) != 1
+    return bool(has_two_rates and record.spec["weight_decay"])
+
+
+def _weights_absent_nodes(record: Record) -> bool:
+    """Whether a mean over the present nodes had the weights of all. Subclasses of DiLoCo count."""
+    if not (record.spec.get("away") and _has_unequal_weights(record)):
+        return False
+    method = _algorithm_of(record)
+    return method is not None and can_recover(method)
 
 
 CORRECTIONS = (
@@ -573,28 +612,65 @@ CORRECTIONS = (
         "real nodes left a part of a model's state behind",
         lambda record: bool(record.made.network) and _flaws_of(record).varies_moving_state,
     ),
-    Correction(4, "the latency of a named network was added to measured ones", _adds_named_latency),
+    Correction(
+        5, "accuracy and perplexity counted padding that the loss ignores", _may_count_padding
+    ),
+    Correction(5, "Muon's AdamW decayed at Muon's step size", _decays_at_muons_rate),
+    Correction(5, "the weights of the present nodes did not sum to 1", _weights_absent_nodes),
+    Correction(
+        5,
+        "the budget of a counted step lost a setting that overrides a named network",
+        network_faults.loses_override,
+    ),
 )
 
 CLOCK_CORRECTIONS = (
     ClockCorrection(4, "stragglers slowed all gradients of a round together", _slows_whole_rounds),
     ClockCorrection(4, "a fused teleport sent a model ahead before it existed", _fuses_ahead),
     ClockCorrection(4, "a mean of compressed vectors took the time of one", _averages_compressed),
+    ClockCorrection(
+        4,
+        "the latency of a named network was added to measured ones",
+        network_faults.adds_named_latency,
+    ),
+    ClockCorrection(5, "messages took the fewest hops, and not the fastest path", _routes_by_hops),
+    ClockCorrection(5, "a server had the latency of a pair without a link", _gives_server_a_filler),
 )
 
-LATEST = max(each.number for table in (CORRECTIONS, CLOCK_CORRECTIONS) for each in table)
+FILE_CORRECTIONS = (
+    ClockCorrection(
+        4,
+        "a file of machines could lose the unit of its heading, or be read by its index",
+        network_faults.may_lack_unit,
+    ),
+    ClockCorrection(
+        4,
+        "files that name their nodes were joined by position",
+        network_faults.may_join_by_position,
+    ),
+    ClockCorrection(
+        5, "a graph lost the labels or the ids of its nodes", network_faults.loses_names_of_graph
+    ),
+)
+"""Corrections of how a suite reads its network. They also affect runs that only have a graph."""
+
+LATEST = max(each.number for each in CORRECTIONS + CLOCK_CORRECTIONS + FILE_CORRECTIONS)
 """The number that new records get."""
 
 
 def faults_of(
-    record: Record, run_id: str, planned_on: Mapping[str, Any] | None = None
+    record: Record,
+    run_id: str,
+    planned_on: Mapping[str, Any] | None = None,
+    of_suite: Mapping[str, Any] | None = None,
 ) -> list[str]:
     """Find the corrections that a stored record lacks.
 
     Args:
         record: The record.
         run_id: The id of its run today. Some corrections changed the ids of the runs they affect.
-        planned_on: The network on which a suite has turned the run's seconds into rounds, if any.
+        planned_on: The network on which a suite has turned the run's budget into rounds, if any.
+        of_suite: The network that the run's suite gives it, whether or not it has a budget.
 
     Returns:
         The `fault` of each correction that affects the record; empty if it is up to date.
@@ -606,6 +682,9 @@ def faults_of(
     if network := _deciding_network(record) or planned_on:
         lacking = (c for c in CLOCK_CORRECTIONS if c.number > contained)
         faults += [c.fault for c in lacking if c.affects(record, network)]
+    if of_suite and (network or network_faults.has_own_graph(record)):
+        lacking = (c for c in FILE_CORRECTIONS if c.number > contained)
+        faults += [c.fault for c in lacking if c.affects(record, of_suite)]
     faults += [f"{NAMESAKE}: {namesake}" for namesake in namesakes_in(record)]
     # Two early corrections changed the ids of the affected runs, and so have no number.
     if record.id != run_id and has_one_scale(record.spec):
