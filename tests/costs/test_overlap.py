@@ -175,6 +175,7 @@ def test_overlap_and_faster_links_cost_no_time_and_no_bytes(settings):
 
 
 @pytest.mark.parametrize("settings", [*every_method("teleportation", "gradient_tracking")])
+@pytest.mark.filterwarnings("ignore:.*all_reduce has no effect with links")
 def test_shortcuts_have_the_times_of_a_clock_that_plays_every_round(settings, monkeypatch):
     def plain_clock(account, network):
         return (OverlapClock if network.overlap else Clock)(account, network, SpanLog([]))

@@ -153,7 +153,7 @@ SETTINGS = {
     "links": {"links": "torus"},
     "overlap": {"overlap": True},
     "all but links": {"all_reduce": "fastest", "overhead": 0.1, "overlap": True},
-    "all": {"all_reduce": "fastest", "overhead": 0.1, "overlap": True, "links": "torus"},
+    "all": {"overhead": 0.1, "overlap": True, "links": "torus"},
 }
 
 CASES = [
