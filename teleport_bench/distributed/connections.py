@@ -252,6 +252,11 @@ def _destroy(group: Any) -> None:
         dist.destroy_process_group(group)
 
 
+def message_of(*tensors: Tensor) -> Tensor:
+    """Copy some tensors into one message, which `Wire.send` may send to several processes."""
+    return torch.cat([tensor.contiguous().view(-1).view(torch.uint8) for tensor in tensors])
+
+
 def send(wire: Wire, to: int, tag: int, *tensors: Tensor) -> int:
     """Send copies of some tensors as one message, without waiting. An empty message is skipped.
 
@@ -264,7 +269,7 @@ def send(wire: Wire, to: int, tag: int, *tensors: Tensor) -> int:
     Returns:
         The size of the message in bytes.
     """
-    message = torch.cat([tensor.contiguous().view(-1).view(torch.uint8) for tensor in tensors])
+    message = message_of(*tensors)
     if message.nbytes:
         wire.send(to, tag, message)
     return message.nbytes

@@ -16,7 +16,7 @@ from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.costs.messages import Phase, links_of
 from teleport_bench.distributed.all_reduce import AllReduce, GroupAllReduces
-from teleport_bench.distributed.connections import Receive, expect, send
+from teleport_bench.distributed.connections import Receive, expect, message_of, send
 from teleport_bench.distributed.pending import Snapshot, complete, pending
 from teleport_bench.distributed.plan import Ints, Plan
 from teleport_bench.distributed.server import HOST, Encoding, ServerMean, whole
@@ -29,6 +29,9 @@ from teleport_bench.topologies.groups import groups_of
 
 SENDS = torch.empty(1, dtype=torch.bool)
 """The form of the message that tells whether a model is one of a gossip's `senders`."""
+
+MIXED_AT_ONCE = 2**18
+"""Wider vectors are mixed in parts, since that needs two copies of all that have arrived."""
 
 
 def start_exchange(
@@ -134,6 +137,7 @@ class PostedGossip:
     def _send(self, x: Tensor, senders: Mask | None = None) -> None:
         """Send the vectors of the models here to the processes that need them."""
         wire = self._plan.wire
+        messages: dict[int, Tensor] = {}  # the wire keeps them for some rounds, so they are shared
         for token, process in self._outgoing:
             row = int(np.searchsorted(self._tokens, token))
             tag = self._tag(token)
@@ -142,7 +146,10 @@ class PostedGossip:
                 if not senders[row]:
                     continue
                 tag = self._tag(token, "announced")
-            send(wire, process, tag, self._encoding.pack(x[row], token))
+            if token not in messages:
+                messages[token] = message_of(self._encoding.pack(x[row], token))
+            if len(messages[token]):
+                wire.send(process, tag, messages[token])
 
     def _receive(self, sent: Tensor, receives: dict[int, Receive]) -> dict[int, Tensor]:
         """Wait for some messages, and return their vectors with those of the models here."""
@@ -283,6 +290,14 @@ def mix_rows(
         One row for each of `tokens`.
     """
     available = sorted(rows)
+    like = rows[available[0]]
+    if exchange is None and like.shape[1] > MIXED_AT_ONCE:
+        mixed = like.new_empty(len(tokens), like.shape[1])
+        for first in range(0, like.shape[1], MIXED_AT_ONCE):
+            columns = slice(first, first + MIXED_AT_ONCE)
+            parts = {token: row[:, columns] for token, row in rows.items()}
+            mixed[:, columns] = mix_rows(parts, tokens, mixing, differences=differences)
+        return mixed
     sent = torch.cat([rows[token] for token in available])
     if isinstance(mixing, means.Factored) and exchange is None and len(sent) == mixing.n_rows:
         return means.gossip(sent, mixing, differences=differences)[tokens]

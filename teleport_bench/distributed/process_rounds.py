@@ -176,6 +176,7 @@ class Nodes:
             initial = self._start(self.tokens(0))
             self._counted.first_names = list(initial)
             state = initial if state is None else state
+            del initial  # this generator would keep it for the whole run
         elif state is None:
             state = self._start(tokens)
         kinds = self._calls.indices(0, begin + 1)[:begin]

@@ -288,3 +288,14 @@ def test_accumulation_and_means_are_the_simulator_s(settings: Any, together: Tog
     sent = sent_as_simulated(together, spec, 5, "simple")
     if spec.resolve().algorithm.communication != "server":  # which shares a process with a node
         assert sent == simulate(spec, Network(), [spec.rounds]).total_bytes[0]
+
+
+@pytest.mark.parametrize("algorithm", ["dsgd", "choco_sgd", "gossip_pga", "allreduce"])
+def test_wide_vectors_keep_their_bits_when_they_are_mixed_in_parts(
+    algorithm, together, monkeypatch
+):
+    monkeypatch.setattr("teleport_bench.distributed.gossips.MIXED_AT_ONCE", 4)
+    problem = {"name": "quadratic", "dim": 9}
+    spec = tb.RunSpec(algorithm=algorithm, nodes=5, problem=problem, lr=0.05, rounds=4)
+    (_, outcome), *_ = together(lambda wire: execute(spec, wire), 2)[0].outcomes
+    assert outcome.curves == tb.run(spec, "cpu", compile="off").curves
