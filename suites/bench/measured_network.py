@@ -7,6 +7,7 @@ limits what each one sends with a token bucket. The relay of network.py limits w
 delays the packets of each pair of nodes. Queues are long enough to drop no packet. In place of a
 gradient a node pauses, so that all fit on few cores. Nothing leaves the machine.
 
+In the namespaces net.ipv4.tcp_slow_start_after_idle is 0, or with --slow-start Linux's default.
 Further arguments go to `measure`, as in `--set network.mode=synchronous`.
 """
 
@@ -57,6 +58,7 @@ SIZES = {"latency": 100, "bandwidth": 25_000}
 SUITE = """\
 title = "A known network"
 run = {{ nodes = {nodes}, rounds = "60 s", lr = 0.1, problem = {{ name = "pause", dim = {dim} }} }}
+network = {{ form = "simple" }}
 method = [
   {{ algorithm = "dsgd" }},
   {{ algorithm = "gradient_tracking" }},
@@ -138,14 +140,14 @@ def live(rank: int, arguments: list[str]) -> None:
     sys.exit(cli.main(["measure", *arguments]))
 
 
-def measure(arguments: list[str]) -> float:
+def measure(arguments: list[str], *, slow_start: bool) -> float:
     """Build the network, run the command on it, and return its seconds."""
     context: Any = multiprocessing.get_context("fork")
     with contextlib.ExitStack() as cleanup:
         devices = []
         for node, rate in enumerate(UPLOAD):
             add_namespace(f"tb{node}", cleanup)
-            devices.append(device(node, cleanup))
+            devices.append(device(node, cleanup, slow_start=slow_start))
             with inside(f"tb{node}"):
                 bucket = f"rate {8 * rate:.0f}bit burst 9500 limit {10**7}"
                 call(f"tc qdisc add dev tb{node} root tbf {bucket}")
@@ -189,6 +191,7 @@ def main() -> None:
     """Measure with a small and a large model, and print the comparisons."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n\n")[0])
     parser.add_argument("--only", choices=SIZES, help="only the model for which this decides")
+    parser.add_argument("--slow-start", action="store_true", help="keep Linux's default for TCP")
     options, further = parser.parse_known_args()
     if os.geteuid():
         sys.exit("network namespaces need root: use sudo")
@@ -198,7 +201,7 @@ def main() -> None:
             suite = Path(folder, "known.toml")
             suite.write_text(SUITE.format(nodes=NODES, dim=SIZES[name]))
             print(f"\n## {SIZES[name]:,} parameters, so that {name} decides\n", flush=True)
-            seconds = measure([str(suite), *further])
+            seconds = measure([str(suite), *further], slow_start=options.slow_start)
             print(f"\nThe command took {seconds:.0f} s.")
             print(compare(suite.with_stem("known-measured")), flush=True)
 

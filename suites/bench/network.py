@@ -4,6 +4,7 @@
     sudo python suites/bench/network.py --namespaces  # TCP between network namespaces: four minutes
     sudo python suites/bench/network.py --unequal     # TCP over unequal links: three minutes
     sudo python suites/bench/network.py --overlap     # TCP, methods that overlap: six minutes
+    sudo python suites/bench/network.py --idle        # TCP with and without slow start after pauses
     python suites/bench/network.py --report           # the stored measurements, with today's clock
 
 Every node is a thread or a process, and makes the rounds of `teleport-bench launch`. In place of a
@@ -14,7 +15,11 @@ their way: the nodes hang on a bridge, and the kernel limits each direction of t
 token bucket. --overlap uses the first for its latencies, and the second for its bandwidths. Nothing
 leaves the machine.
 
-Writes OUT/held.json, namespaces.json, unequal.json or overlap.json, and tables and figures of all.
+In its namespaces TCP uses reno, and net.ipv4.tcp_slow_start_after_idle is 0. --idle also measures
+with Linux's default of 1. The settings of the machine itself are not changed.
+
+Writes OUT/held.json, namespaces.json, unequal.json, overlap.json or idle.json, and tables and
+figures of all.
 """
 
 from __future__ import annotations
@@ -82,6 +87,8 @@ class Case:
     network: dict[str, Any] = field(default_factory=dict)
     parameters: int = PARAMETERS
     label: str = ""
+    slow_start: bool = False
+    """Whether TCP starts slowly after each pause, as it does by default."""
 
     @property
     def name(self) -> str:
@@ -166,6 +173,20 @@ def overlap_cases() -> list[Case]:
     return [
         Case(group, run | {"rounds": 12}, clock | link | {"form": form}, parameters, label)
         for (group, link, parameters), (label, run, form) in itertools.product(links, runs)
+    ]
+
+
+def idle_cases() -> list[Case]:
+    """Return cases with and without slow start. A vector of 100 kB exceeds TCP's first window."""
+    runs = [
+        ("D-SGD", DSGD, "simple"),
+        ("TELEPORTATION", teleportation(4), "simple"),
+        ("TELEPORTATION", teleportation(4), "fused"),
+    ]
+    clock = {"compute": COMPUTE, "overlap": True, "latency": LATENCY}
+    return [
+        Case(str(setting), run | {"rounds": 12}, clock | {"form": form}, 25_000, label, setting > 0)
+        for setting, (label, run, form) in itertools.product((0, 1), runs)
     ]
 
 
@@ -273,24 +294,24 @@ def add_namespace(name: str, cleanup: contextlib.ExitStack) -> None:
     cleanup.callback(call, f"ip netns del {name}")
 
 
-def configure(node: int, mtu: int) -> None:
+def configure(node: int, mtu: int, *, slow_start: bool) -> None:
     """Give a node's device its address, and set up TCP. The thread must be in its namespace."""
     name = f"tb{node}"
     call(f"ip addr add {HOST}{node + 1}/24 dev {name}", f"ip link set {name} mtu {mtu} up")
     call("ip link set lo up")
     settings = Path("/proc/sys/net/ipv4")
     (settings / "tcp_congestion_control").write_text("reno")  # bbr measures, and paces
-    (settings / "tcp_slow_start_after_idle").write_text("0")
+    (settings / "tcp_slow_start_after_idle").write_text(str(int(slow_start)))
 
 
-def device(node: int, cleanup: contextlib.ExitStack) -> int:
+def device(node: int, cleanup: contextlib.ExitStack, *, slow_start: bool) -> int:
     """Give a node's namespace a TUN device, and return the file of the device."""
     name = f"tb{node}"
     with inside(name):
         tun = os.open("/dev/net/tun", os.O_RDWR)
         cleanup.callback(os.close, tun)
         fcntl.ioctl(tun, TUNSETIFF, struct.pack("16sH22s", name.encode(), IFF_TUN_NO_PI, b""))
-        configure(node, mtu=9000)
+        configure(node, mtu=9000, slow_start=slow_start)
     return tun
 
 
@@ -312,7 +333,7 @@ def connect_to_bridge(cleanup: contextlib.ExitStack, case: Case) -> None:
             call(f"ip link set {port} master switch up")
             limit(port, download[node])
         with inside(name):
-            configure(node, mtu=1500)
+            configure(node, mtu=1500, slow_start=case.slow_start)
             limit(name, upload[node])
 
 
@@ -375,7 +396,9 @@ def in_namespaces(chosen: list[Case], unit: float) -> Generator[float]:
         if is_bridged:
             connect_to_bridge(cleanup, chosen[0])
         else:
-            start(relay, [device(node, cleanup) for node in range(NODES)], theirs, unit)
+            slow_start = chosen[0].slow_start
+            devices = [device(node, cleanup, slow_start=slow_start) for node in range(NODES)]
+            start(relay, devices, theirs, unit)
         nodes, everybody = context.Barrier(NODES), context.Barrier(NODES + 1)
         results = context.Queue()
         for rank in range(NODES):
@@ -427,17 +450,21 @@ def undisturbed() -> None:
         os.sched_setscheduler(0, os.SCHED_RR, os.sched_param(5))
 
 
+IN_SECONDS = {"unequal": unequal_cases, "overlap": overlap_cases, "idle": idle_cases}
+"""The kinds of measurements that have cases of their own, whose times are seconds."""
+
+
 def cases_of(kind: str) -> list[Case]:
-    """Return the cases that are measured as "held", "namespaces", "unequal" or "overlap"."""
-    return {"unequal": unequal_cases, "overlap": overlap_cases}.get(kind, cases)()
+    """Return the cases that are measured as "held", "namespaces", or one of `IN_SECONDS`."""
+    return IN_SECONDS.get(kind, cases)()
 
 
 def measure(chosen: list[Case], unit: float, kind: str) -> list[dict[str, Any]]:
     """Measure cases one after the other, and return a row for each."""
     undisturbed()
-    repeats = REPEATS if kind == "overlap" else 1
+    repeats = REPEATS if kind in ("overlap", "idle") else 1
     rows = []
-    for _, group in itertools.groupby(chosen, lambda case: "upload" in case.network):
+    for _, group in itertools.groupby(chosen, lambda c: ("upload" in c.network, c.slow_start)):
         on_same_links = list(group)
         # the first case of a process takes longer
         again = [on_same_links[0], *(case for case in on_same_links for _ in range(repeats))]
@@ -465,19 +492,23 @@ def save(out: Path, kind: str, made: dict[str, Any]) -> None:
 def report(out: Path) -> None:
     """Simulate the stored cases with today's clock, and write README.md and the figure."""
     stored = {}
-    for kind in (*KINDS, "unequal", "overlap"):
+    for kind in (*KINDS, *IN_SECONDS):
         if (path := out / f"{kind}.json").exists():
             made = stored[kind] = json.loads(path.read_text())
             pairs = zip(made["rows"], cases_of(kind), strict=True)
             made["rows"] = [describe(case) | {"measured": row["measured"]} for row, case in pairs]
             save(out, kind, made)
-    unequal, overlap = stored.pop("unequal", None), stored.pop("overlap", None)
+    unequal, overlap, idle = (stored.pop(kind, None) for kind in IN_SECONDS)
     parts = [
         "# Simulated time, measured\n",
         "`suites/bench/network.py` makes this page, and describes the method.\n",
+        "Unless a table says otherwise, TCP uses reno and `tcp_slow_start_after_idle = 0`.",
+        "Linux's default is 1, with which methods that change their peers can take longer.\n",
     ]
     if overlap:
         parts.append(section_of_overlap(overlap))
+    if idle:
+        parts.append(section_of_slow_start(idle))
     if stored:
         parts.append(section_of_equal_links(stored, out))
     if unequal:
@@ -506,6 +537,26 @@ and uses each of its 2 fragments 3 steps after it was sent.
 "model" is what `tb.simulate` computes with `overlap = true` and `all_reduce = "fastest"`. TCP and
 the processes add time to every method, so the last column divides by the ratio of D-SGD. It is at
 most {relative.max():.2f}.
+
+{table.round(2).to_markdown(index=False)}
+"""
+
+
+def section_of_slow_start(made: dict[str, Any]) -> str:
+    """Return the section of the cases with and without slow start as Markdown."""
+    import pandas as pd
+
+    setting = "tcp_slow_start_after_idle"
+    names = {"group": setting, "predicted": "model", "measured": "TCP"}
+    table = pd.DataFrame(made["rows"]).rename(columns=names)
+    table = table[[setting, "run", "form", "model", "TCP"]]
+    table["TCP / model"] = table["TCP"] / table["model"]
+    return f"""## Slow start after a pause
+
+The seconds of {made["rounds"]} rounds of {NODES} nodes, as the median of {REPEATS} runs, with and
+without Linux's default `{setting} = 1`. A gradient takes {COMPUTE * 1000:g} ms, a
+link has a latency of {LATENCY * 1000:g} ms and packets of 9 kB, and a vector has 100 kB.
+Graphs are rings, and TELEPORTATION has k = 4.
 
 {table.round(2).to_markdown(index=False)}
 """
@@ -594,6 +645,7 @@ def main() -> None:
         ("namespaces", "TCP instead of held messages"),
         ("unequal", "only the cases on links of unequal bandwidth, with TCP"),
         ("overlap", "only the methods that overlap, with TCP"),
+        ("idle", "only D-SGD and TELEPORTATION, with and without TCP's slow start after pauses"),
         ("report", "measure nothing; write the page from the stored measurements"),
     ):
         kinds.add_argument(f"--{kind}", dest="kind", action="store_const", const=kind, help=text)
@@ -606,7 +658,7 @@ def main() -> None:
         sys.exit(f"--{kind} needs root to make network namespaces: use sudo")
     if kind != "report":
         every = cases_of(kind)
-        unit = 1.0 if kind in ("unequal", "overlap") else options.unit
+        unit = 1.0 if kind in IN_SECONDS else options.unit
         rows = measure([every[i] for i in options.cases or range(len(every))], unit, kind)
         if options.cases:
             return
