@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import hashlib
 import json
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import cast
 
 from teleport_bench.analysis.tune import choose, step_sizes
@@ -18,8 +18,8 @@ from teleport_bench.core.errors import UserError, counted
 from teleport_bench.distributed.executor import NodesExecutor
 from teleport_bench.distributed.job import serve
 from teleport_bench.distributed.plan import Form
-from teleport_bench.distributed.refusals import check_synchronous
-from teleport_bench.distributed.rendezvous import Rendezvous
+from teleport_bench.distributed.refusals import check_in_advance
+from teleport_bench.distributed.rendezvous import Rendezvous, Terms
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.work_units import Setup
 from teleport_bench.record import Store
@@ -45,9 +45,11 @@ def launch(options: argparse.Namespace) -> int:
 
     Raises:
         UserError: If the options name several suites, an unusable number of processes, or a method
-            that the suite lacks or has yet to tune.
+            that the suite lacks, that it has yet to tune, or that real nodes cannot execute.
     """
     name, scale = single_suite(options, "launch")
+    options.keep = None if options.keep == "none" else options.keep or "mean"
+    setup_of(options).apply()  # a budget is planned from the data
     suite = None
     if options.methods:
         from teleport_bench.benchmark.entries import load_as_ranked  # loads pandas
@@ -68,11 +70,12 @@ def launch(options: argparse.Namespace) -> int:
     would_be_fused = forms == {"fused"} and isinstance(options.form, Default)
     # A whole suite keeps the simple form, in which earlier releases have saved its checkpoints.
     form = cast(Form, "fused" if would_be_fused and labels else str(options.form))
-    settings = digest_of(suite, form)
+    _check_methods(runs, form)  # in all processes, so that none waits for the others
+    settings = terms_of(suite, f"launch --form {form}")
     limits = options.patience, options.silence
     if world.rank:
-        setup_of(options).apply()
-        serve(world, settings, *limits)
+        with stoppable():
+            serve(world, settings, *limits)
         return OK
 
     if any(network.get("links") for network in networks):
@@ -83,19 +86,37 @@ def launch(options: argparse.Namespace) -> int:
     def build(meter: Meter, setup: Setup) -> NodesExecutor:
         return NodesExecutor(meter, world, setup, settings, form, *limits)
 
-    return _launch_methods(options, name, suite, labels, build) if labels else run(options, build)
+    if labels:
+        return _launch_methods(options, name, suite, labels, form, build)
+    return run(options, build)
+
+
+def _check_methods(runs: Iterable[PlannedRun], form: Form) -> None:
+    """Raise UserError if real nodes cannot execute one of these runs."""
+    distinct = {each.spec.varied(lr=1.0, seed=0).id: each for each in runs}
+    for each in distinct.values():
+        try:
+            check_in_advance(each.spec.resolve(), form)
+        except UserError as error:
+            raise UserError(
+                f"{each.label} cannot be launched: {error}. To leave it out, choose the others "
+                "with --method"
+            ) from None
 
 
 def _launch_methods(
-    options: argparse.Namespace, name: str, suite: Suite, labels: Collection[str], build: Build
+    options: argparse.Namespace,
+    name: str,
+    suite: Suite,
+    labels: Collection[str],
+    form: Form,
+    build: Build,
 ) -> int:
     """Execute the reported runs of some methods in a folder of their own, and print their times."""
     options.tuning_only = False
     setup = checked_setup(options)
-    setup.apply()
     runs = _tuned_runs(options, name, suite, labels)
-    for planned in runs:
-        check_synchronous(planned.spec.resolve())
+    _check_methods(runs, form)
     chosen = suite_of_runs(suite, runs, f"{suite.name}-real")
     with stoppable():
         code = execute_suite(options, setup, name, chosen, build, is_derived=True)
@@ -107,7 +128,7 @@ def _launch_methods(
         if is_in_seconds(network) and record.made.network:
             times.append(RealTime.of(single.label, record, Network.model_validate(network)))
     if times:
-        print(f"\n{format_times(times)}")
+        print(f"\n{format_times(times, with_totals=True)}")
     return code
 
 
@@ -148,10 +169,21 @@ def single_suite(options: argparse.Namespace, command: str) -> tuple[str, Scale]
     return chosen[0]
 
 
-def digest_of(suite: Suite, purpose: str) -> str:
+def terms_of(suite: Suite, command: str) -> Terms:
     """Return what the processes compare, to be sure that they run the same suite and code."""
-    common = json.dumps([purpose, to_json(suite), present_code().get("sources")])
-    return hashlib.sha256(common.encode()).hexdigest()
+    content = json.loads(to_json(suite))
+    plugins = content.pop("plugins", {})
+    lengths = [content.pop(key, None) for key in ("lengths", "epoch_lengths")]
+    parts = {
+        "the suite or --set": content,
+        "the rounds that its budgets allow, which also depend on data and model": lengths,
+        "the names of the plugins": sorted(plugins),
+    }
+    terms = {"the command": command, "the code of teleport-bench": present_code()["sources"]}
+    terms |= {f"the plugin {name}": version for name, version in plugins.items()}
+    for description, part in parts.items():
+        terms[description] = hashlib.sha256(json.dumps(part).encode()).hexdigest()
+    return terms
 
 
 def find_world(options: argparse.Namespace, command: str) -> Rendezvous:

@@ -16,7 +16,7 @@ from teleport_bench import native
 from teleport_bench.algorithms.declarations import as_declared
 from teleport_bench.cli import OK, measured_files, run_command, warn
 from teleport_bench.cli.execute import setup_of, stoppable
-from teleport_bench.cli.launch import STRAIGHT, digest_of, find_world, single_suite
+from teleport_bench.cli.launch import STRAIGHT, find_world, single_suite, terms_of
 from teleport_bench.cli.parser import Default
 from teleport_bench.cli.real_times import RealTime, format_table, format_times
 from teleport_bench.conditions.network import Network
@@ -26,7 +26,9 @@ from teleport_bench.core.quantities import format_bandwidth, format_seconds
 from teleport_bench.core.registry import BuiltIn
 from teleport_bench.costs.choice import clock_of
 from teleport_bench.distributed.job import Job, serve
+from teleport_bench.distributed.plan import Form
 from teleport_bench.distributed.probes import Measurement
+from teleport_bench.distributed.refusals import check_in_advance
 from teleport_bench.execution.device import pick_engine
 from teleport_bench.execution.fleets import records_of
 from teleport_bench.spec.run import RunSpec
@@ -76,7 +78,7 @@ def measure(options: argparse.Namespace) -> int:
         source["network"]["form"] = options.form
     suite = Suite.from_source(suite_name(name, scale), without_time(source), where)
     _check_nodes(suite, world.size)
-    settings = digest_of(suite, "measure")
+    settings = terms_of(suite, "measure")
     if world.rank:
         serve(world, settings, options.patience, options.silence)
         return OK
@@ -84,11 +86,15 @@ def measure(options: argparse.Namespace) -> int:
     files = measured_files.free_paths(name)
     samples = _choose_samples(suite, world.size)
     first = next(iter(samples.values()))
+    if "form" not in source["network"]:
+        source["network"]["form"] = _best_form(suite)
     job = Job(world, setup, settings, options.patience, options.silence, warn)
     with stoppable(), contextlib.closing(job), default_settings():
         for spec in samples.values():
             spec.check()  # which reads the data
         compiled = pick_engine(options.compile, torch.device("cpu"))
+        for spec in samples.values():
+            job.compare(spec, compiled=compiled)
         began = time.monotonic()
         measured = job.probe(first, compiled=compiled, seconds=PROBE_SHARE * options.seconds)
         network = measured_files.write(files, source, measured)
@@ -124,6 +130,23 @@ def _check_nodes(suite: Suite, n_processes: int) -> None:
             f"{counted(n_nodes, 'node')} and there are {n_processes} processes: start {n_nodes}, "
             f"or add --set nodes={n_processes}"
         )
+
+
+def _best_form(suite: Suite) -> Form:
+    """Return "fused", which saves a latency, unless real nodes would refuse it for some method."""
+
+    def is_refused(spec: RunSpec, form: Form) -> bool:
+        try:
+            check_in_advance(spec.resolve(), form)
+        except UserError:
+            return True
+        return False
+
+    for run in suite.planned():
+        if is_refused(run.spec, "fused") and not is_refused(run.spec, "simple"):
+            warn(f'the copy has form = "simple", since {run.label} has no fused form')
+            return "simple"
+    return "fused"
 
 
 def _choose_samples(suite: Suite, n_nodes: int) -> dict[str, RunSpec]:
@@ -185,7 +208,7 @@ def _time_methods(
         (record,) = records_of([short], result, torch.device("cpu"), 0.0)
         shown = f"{label} (k = {spec.n_active})" if _hides_k(label, spec) else label
         row = RealTime.of(shown, record, network)
-        setting_up = time.monotonic() - began - elapsed - row.real
+        setting_up = time.monotonic() - began - elapsed - row.network.seconds
         yield row
 
 

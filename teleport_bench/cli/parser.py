@@ -152,7 +152,8 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
         "default": Default("simple"),
         "choices": ("simple", "fused"),
         "help": "how tokens move: after the gossip, or together with it in one phase of messages "
-        "(default: as in the suite's network, but simple for launch without --method)",
+        "(default: as in the suite's network, or else fused for measure; simple for launch without "
+        "--method)",
     },
     "--patience": {
         "metavar": "SECONDS",
@@ -320,6 +321,16 @@ RUN_OPTIONS = [
 ]
 """The options of all commands that execute runs."""
 
+LAUNCH_KEEP: Option = (
+    "--keep",
+    {
+        "choices": ("mean", "rows", "none"),
+        "help": "the trained models of the reported runs to save in SUITE/models: the mean model "
+        "(default), the models of all rows too, or none",
+    },
+)
+"""A training on real nodes is too dear to lose its model for want of a flag."""
+
 SIMULATION_OPTIONS = [
     *_named("--dry-run", "--watch", "--device"),
     *RUN_OPTIONS,
@@ -417,7 +428,7 @@ COMMANDS = {
                     "repeatable",
                 },
             ),
-            *RUN_OPTIONS,
+            *(LAUNCH_KEEP if option[0] == "--keep" else option for option in RUN_OPTIONS),
             *SUITE_OPTIONS,
         ],
     ),

@@ -11,8 +11,8 @@ from tabulate import tabulate
 from teleport_bench.analysis.simulate import simulate
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.errors import TeleportRuntimeWarning
-from teleport_bench.core.quantities import format_seconds
-from teleport_bench.record.schema import Record
+from teleport_bench.core.quantities import format_bytes, format_seconds
+from teleport_bench.record.schema import RealNetwork, Record
 
 
 class RealTime(NamedTuple):
@@ -22,8 +22,8 @@ class RealTime(NamedTuple):
     """What the table calls the run."""
     rounds: int
     """The rounds that it has made."""
-    real: float
-    """Their measured time, without evaluations."""
+    network: RealNetwork
+    """Their measured time and bytes."""
     predicted: float
     """Their simulated time."""
 
@@ -35,22 +35,28 @@ class RealTime(NamedTuple):
         with warnings.catch_warnings():  # its advice is about simulated runs
             warnings.simplefilter("ignore", TeleportRuntimeWarning)
             costs = simulate(record, network.model_copy(update={"form": real.form}))
-        return cls(label, int(costs.rounds[-1]), real.seconds, float(costs.time[-1]))
+        return cls(label, int(costs.rounds[-1]), real, float(costs.time[-1]))
 
 
-def format_times(times: Iterable[RealTime]) -> str:
-    """Return a table with a row for each run."""
-    rows = [
-        [
+def format_times(times: Iterable[RealTime], *, with_totals: bool = False) -> str:
+    """Return a table with a row for each run; `with_totals` adds evaluations and checkpoints."""
+    headings = ["method", "rounds", "real", "predicted", "real / predicted"]
+    if with_totals:
+        headings += ["whole time", "bytes of rounds", "all bytes"]
+    rows = []
+    for label, rounds, real, predicted in times:
+        row = [
             label,
             str(rounds),
-            format_seconds(real),
+            format_seconds(real.seconds),
             format_seconds(predicted),
-            f"{real / predicted:.2f}" if predicted else "",
+            f"{real.seconds / predicted:.2f}" if predicted else "",
+            "" if real.total_seconds is None else format_seconds(real.total_seconds),
+            format_bytes(real.bytes_sent),
+            "" if real.total_bytes is None else format_bytes(real.total_bytes),
         ]
-        for label, rounds, real, predicted in times
-    ]
-    return format_table(["method", "rounds", "real", "predicted", "real / predicted"], rows)
+        rows.append(row[: len(headings)])
+    return format_table(headings, rows)
 
 
 def format_table(headings: list[str], rows: list[list[str]]) -> str:

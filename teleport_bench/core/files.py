@@ -112,6 +112,11 @@ def replacing(
             _link(unfinished, path)
         else:
             rename(unfinished, path)
+    except RuntimeError as error:
+        # After a failed write, `torch.save` fails again as it closes its archive.
+        if isinstance(error.__context__, OSError):
+            raise error.__context__ from None
+        raise
     finally:
         # the file is in use; `remove_abandoned` deletes it later
         with contextlib.suppress(PermissionError):

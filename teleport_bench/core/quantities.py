@@ -65,6 +65,11 @@ def format_seconds(seconds: float) -> str:
     return _format(seconds, SECONDS, ("us", "ms", "s")) if seconds else "0 s"
 
 
+def format_bytes(size: float) -> str:
+    """Write a size with a unit that suits it, as in "2.4 MB"."""
+    return _format(size, BYTES, ("B", "kB", "MB", "GB"))
+
+
 def format_bandwidth(bytes_per_second: float) -> str:
     """Write a bandwidth with a unit that suits it, as in "100 Mbit/s"."""
     if bytes_per_second == math.inf:

@@ -13,6 +13,7 @@ from torch import Tensor
 
 import teleport_kernels as tk
 from teleport_bench.distributed.connections import TorchWire, Wire, expect, send
+from teleport_bench.distributed.in_flight import CountingWire
 from teleport_bench.topologies import means
 
 UP = 0
@@ -76,13 +77,15 @@ def all_gather(wire: Wire, x: Tensor) -> Tensor:
 
 def delivering(wire: Wire) -> contextlib.AbstractContextManager[None]:
     """Wait after a block until its messages have arrived, which an exit would otherwise lose."""
+    if isinstance(wire, CountingWire):
+        wire = wire.inner
     return wire.delivering() if isinstance(wire, TorchWire) else contextlib.nullcontext()
 
 
-def barrier(wire: Wire) -> None:
-    """Wait until all processes have called this."""
+def barrier(wire: Wire, flag: bool = False) -> bool:
+    """Wait until all processes have called this, and tell whether any has set the flag."""
     with delivering(wire):
-        all_gather(wire, torch.zeros(1, dtype=torch.uint8))
+        return bool(all_gather(wire, torch.tensor([flag], dtype=torch.uint8)).any())
 
 
 def gather_objects(wire: Wire, value: Any) -> list[Any]:
@@ -105,7 +108,7 @@ def scatter_objects(wire: Wire, values: Sequence[Any]) -> Any:
 def _send_object(wire: Wire, to: int, tag: int, value: Any) -> None:
     file = io.BytesIO()
     torch.save(value, file)
-    message = torch.frombuffer(bytearray(file.getvalue()), dtype=torch.uint8)
+    message = torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
     with delivering(wire):
         send(wire, to, tag, torch.tensor([len(message)]))
         wire.send(to, tag, message)
@@ -113,8 +116,8 @@ def _send_object(wire: Wire, to: int, tag: int, value: Any) -> None:
 
 def _receive_object(wire: Wire, source: int, tag: int) -> Any:
     size = int(receive(wire, source, tag, torch.tensor([0])))
-    message = receive(wire, source, tag, torch.empty(size, dtype=torch.uint8))
-    return torch.load(io.BytesIO(message.numpy().tobytes()), weights_only=True)
+    file = io.BytesIO(receive(wire, source, tag, torch.empty(size, dtype=torch.uint8)).numpy().data)
+    return torch.load(file, weights_only=True)
 
 
 def mean_over(

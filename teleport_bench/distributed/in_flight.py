@@ -32,7 +32,7 @@ class CountingWire:
         self.rank = wire.rank
         self.size = wire.size
         self.sent = 0
-        self._wire = wire
+        self.inner = wire
         self._lock = threading.Lock()
 
     def add(self, size: int) -> None:
@@ -41,14 +41,22 @@ class CountingWire:
             self.sent += size
 
     def send(self, to: int, tag: int, message: Tensor) -> None:
-        self._wire.send(to, tag, message)
+        self.inner.send(to, tag, message)
         self.add(message.nbytes)
 
     def receive(self, source: int, tag: int, out: Tensor) -> Wait:
-        return self._wire.receive(source, tag, out)
+        return self.inner.receive(source, tag, out)
 
     def renew(self) -> None:
-        self._wire.renew()
+        self.inner.renew()
+
+
+class TwoWayCountingWire(CountingWire):
+    """A wire whose `sent` also has the bytes that other processes send to this one."""
+
+    def receive(self, source: int, tag: int, out: Tensor) -> Wait:
+        self.add(out.nbytes)
+        return super().receive(source, tag, out)
 
 
 class Later(Generic[T]):

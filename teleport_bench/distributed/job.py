@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import signal
+import socket
 import sys
 import time
 from collections.abc import Callable
@@ -15,21 +16,24 @@ import torch
 import torch.distributed as dist
 
 from teleport_bench import native
+from teleport_bench.core import sigterm
 from teleport_bench.core.errors import UserError
+from teleport_bench.distributed.agreement import advise_on_tcp
 from teleport_bench.distributed.collectives import broadcast
 from teleport_bench.distributed.connections import SILENCE, PeerError, TorchWire, checked_seconds
 from teleport_bench.distributed.probes import Measurement, probe
-from teleport_bench.distributed.rendezvous import PATIENCE, Rendezvous
-from teleport_bench.distributed.runs import execute
+from teleport_bench.distributed.rendezvous import PATIENCE, Rendezvous, Terms
+from teleport_bench.distributed.runs import compare_machines, execute
 from teleport_bench.execution.executors.processes import follow_parent, process_context
 from teleport_bench.execution.fleets import FleetResult, with_place
 from teleport_bench.execution.work_units import Setup
+from teleport_bench.record.own_components import own_components
 from teleport_bench.spec.run import RunSpec
 
 LOST = 3
 """The exit code of a process that stops because another process has died."""
 
-TASKS: dict[str, Callable[..., Any]] = {"run": execute, "probe": probe}
+TASKS: dict[str, Callable[..., Any]] = {"run": execute, "probe": probe, "compare": compare_machines}
 """What all processes can do together. Each function takes a run, the wire and options."""
 
 
@@ -39,17 +43,17 @@ class Job:
     Args:
         world: The processes.
         setup: The plugins and options that a process which is started here must apply.
-        settings: A digest of everything that the processes must agree on.
+        settings: Everything that the processes must agree on.
         patience: Seconds to wait for missing processes.
         silence: Seconds to wait for each message.
-        note: Called with a line for the user once all are connected.
+        note: Called with lines for the user about the processes and their machines.
     """
 
     def __init__(
         self,
         world: Rendezvous,
         setup: Setup,
-        settings: str,
+        settings: Terms,
         patience: float,
         silence: float,
         note: Callable[[str], None],
@@ -60,6 +64,8 @@ class Job:
         self._note = note
         self._workers: list[Any] = []
         self._running = False
+        self._compared: set[str] = set()
+        self._said: set[str] = set()
         self._wire: TorchWire | None = None
         self._world, self._store = world.open(patience)
         if Rendezvous.of_environment() is not None:  # the processes are already waiting
@@ -78,8 +84,21 @@ class Job:
                 self._workers.append(worker)
                 worker.start()
         self._wire, _ = self._world.join(self._store, *self._terms)
-        self._note(f"{self._world.size} processes hold the nodes")
+        host = socket.gethostname()
+        self._note(
+            f"{self._world.size} processes hold the nodes; process 0 writes the files, on {host}"
+        )
+        if advice := advise_on_tcp(self._wire):
+            self._note(advice)
         return self._wire
+
+    def compare(self, spec: RunSpec, *, compiled: bool) -> None:
+        """Raise UserError unless all processes have the same data, weights and code for a run."""
+        settings = spec.model_dump(mode="json")
+        files = json.dumps([settings["problem"], own_components(settings)], sort_keys=True)
+        if files not in self._compared:
+            self._perform("compare", spec, {"compiled": compiled}, {"note": self._note_once})
+            self._compared.add(files)
 
     def run(self, spec: RunSpec, options: dict[str, Any], **local: Any) -> FleetResult:
         """Execute a run with options of `execute`. Only process 0 gets the `local` ones."""
@@ -108,6 +127,11 @@ class Job:
         if dist.is_initialized():
             dist.destroy_process_group()
 
+    def _note_once(self, text: str) -> None:
+        if text not in self._said:
+            self._said.add(text)
+            self._note(text)
+
     def _perform(
         self, task: str, spec: RunSpec, options: dict[str, Any], local: dict[str, Any]
     ) -> Any:
@@ -134,13 +158,13 @@ class Job:
 
 
 def serve(
-    world: Rendezvous, settings: str, patience: float = PATIENCE, silence: float = SILENCE
+    world: Rendezvous, settings: Terms, patience: float = PATIENCE, silence: float = SILENCE
 ) -> None:
     """Take part in the tasks that process 0 announces, until it announces the end.
 
     Args:
         world: This process, whose rank is not 0.
-        settings: A digest of everything that the processes must agree on.
+        settings: Everything that the processes must agree on.
         patience: Seconds to wait for missing processes.
         silence: Seconds to wait for each message.
 
@@ -151,9 +175,11 @@ def serve(
     patience = checked_seconds("patience", patience)
     world, store = world.open(patience)
     wire, _ = world.join(store, settings, patience, silence)
+    advise_on_tcp(wire)
     while command := _await_command(wire):
         task, spec, options = command
-        _perform_checked(wire, task, RunSpec.model_validate(spec), options)
+        with sigterm.holdable():
+            _perform_checked(wire, task, RunSpec.model_validate(spec), options)
     wire.disconnect()
     dist.destroy_process_group()
 
@@ -193,7 +219,7 @@ def _perform_checked(wire: TorchWire, task: str, spec: RunSpec, options: dict[st
 
 
 def _run_worker(
-    world: Rendezvous, setup: Setup, settings: str, patience: float, silence: float
+    world: Rendezvous, setup: Setup, settings: Terms, patience: float, silence: float
 ) -> None:
     """The main function of a worker process that process 0 has started on the same machine."""
     follow_parent()
@@ -201,7 +227,7 @@ def _run_worker(
     try:
         setup.apply()
         serve(world, settings, patience, silence)
-    except PeerError:  # process 0 reports it
+    except (PeerError, KeyboardInterrupt):  # process 0 reports it
         sys.exit(LOST)
     except UserError as error:
         print(f"teleport-bench: process {world.rank}: {error}", file=sys.stderr)

@@ -15,13 +15,25 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from teleport_bench.algorithms import State
-from teleport_bench.core.errors import TeleportUserWarning, UserError, counted
+from teleport_bench.core.errors import (
+    TeleportRuntimeWarning,
+    TeleportUserWarning,
+    UserError,
+    counted,
+)
 from teleport_bench.core.layers import Layers, with_roles
 from teleport_bench.core.registry import BuiltIn
+from teleport_bench.distributed.agreement import check_agreement
 from teleport_bench.distributed.collectives import all_gather, delivering, mean_over
 from teleport_bench.distributed.connections import SILENCE, TorchWire, Wire
 from teleport_bench.distributed.earlier import upgrade_state
 from teleport_bench.distributed.node_checkpoints import NodeCheckpoints
+from teleport_bench.distributed.node_code import fingerprint_of_components
+from teleport_bench.distributed.node_states import (
+    read_generators,
+    restore_generators,
+    with_python_numbers,
+)
 from teleport_bench.distributed.pending import complete
 from teleport_bench.distributed.process_rounds import Form, Nodes
 from teleport_bench.distributed.rendezvous import PATIENCE, connect_node
@@ -80,7 +92,8 @@ class Node:
             gossip, which saves a latency. Between rounds a module then has its parameters before
             that gossip, except after the last of `rounds`.
         checkpoints: A folder in which each process saves its state. A restarted script resumes
-            from the last round that all have saved (`torchrun --max-restarts`).
+            from the last round that all have saved (`torchrun --max-restarts`). That also restores
+            the global random generators of torch, NumPy and Python.
         every: The number of rounds between two checkpoints, at which all processes wait for each
             other.
         patience: Seconds to wait for missing processes.
@@ -92,8 +105,8 @@ class Node:
             a schedule that depends on the length of the run, and by an `ending`.
 
     Raises:
-        UserError: If a setting is invalid, the modules of the processes do not match, or a process
-            has lost its checkpoints.
+        UserError: If a setting is invalid, the modules or plugins of the processes do not match, or
+            a process has lost its checkpoints.
         PeerError: As soon as a neighbour is gone.
 
     Example:
@@ -152,6 +165,8 @@ class Node:
         self._run = _resolve(self.wire.size, self._replica, settings)
         self._replica.accumulate = self._run.spec.accumulate
 
+        dumped = self._run.spec.model_dump(mode="json")
+        check_agreement(self.wire, fingerprint_of_components(dumped), _warn)
         copy_from_first(module, self.wire, dict(module.named_parameters()))
         warn_if_buffers_differ(module, self.wire)
         self.start = self.flat()
@@ -159,15 +174,18 @@ class Node:
 
         self._every = every
         self._is_checkpoint_due = False
+        self._generators: dict[str, Any] | None = None
+        """The states of the global random generators after the last round with a checkpoint."""
         self._checkpoints = None
         if checkpoints:
-            dumped = self._run.spec.model_dump(mode="json")
             self._checkpoints = NodeCheckpoints(
                 Path(checkpoints), self.wire, id_of(dumped | of_form), own_components(dumped)
             )
             # only a round that all processes save can be resumed
             self._every = math.lcm(*all_gather(self.wire, torch.tensor(every)).tolist())
         self._begin(self._restore())
+        if self._generators:
+            restore_generators(self._generators)
 
     @property
     def rank(self) -> int:
@@ -229,6 +247,8 @@ class Node:
             self._replica.load(self._state["x"][0])
         self._nodes.hand_over()
         self._is_checkpoint_due = self.round % self._every == 0
+        if self._is_checkpoint_due and self._checkpoints:
+            self._generators = read_generators()  # now, before the loop draws its next batch
         if not self._schedulers:  # a scheduler has yet to take its step of this round
             self._save_if_due()
         return len(self._tokens) > 0
@@ -430,12 +450,13 @@ class Node:
             "state": self._state,
             "layout": self._replica.layout,
             "module": self.module.state_dict(),
-            "optimizer": self.optimizer.state_dict() if self.optimizer else None,
-            "schedulers": [scheduler.state_dict() for scheduler in self._schedulers],
+            "optimizer": with_python_numbers(self.optimizer and self.optimizer.state_dict()),
+            "schedulers": with_python_numbers([each.state_dict() for each in self._schedulers]),
+            "generators": self._generators,
         }
         self._checkpoints.save(self.round, content)
         if not is_last:  # the others may end without closing their nodes
-            self._checkpoints.remove_earlier()
+            self._checkpoints.remove_earlier(self.round)
 
     def _restore(self) -> State | None:
         """Restore the last round that all processes have saved, if any, and return its state."""
@@ -457,6 +478,7 @@ class Node:
             self._warn_of_unsaved_scheduler()
         for scheduler, scheduler_state in zip(self._schedulers, saved, strict=False):
             scheduler.load_state_dict(scheduler_state)
+        self._generators = checkpoint.get("generators")
         state: State = checkpoint["state"]
         if "format" not in checkpoint:
             return upgrade_state(self._run.spec.algorithm["name"], state, self.wire)
@@ -473,6 +495,10 @@ class Node:
                 TeleportUserWarning,
                 stacklevel=4,
             )
+
+
+def _warn(text: str) -> None:
+    warnings.warn(f"teleport_bench: {text}", TeleportRuntimeWarning, stacklevel=4)
 
 
 def _change_vector_layout(vectors: Tensor, earlier: Layout, layout: Layout, fill: Tensor) -> Tensor:

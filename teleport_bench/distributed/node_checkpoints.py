@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import pickle
+import re
 import warnings
 import zipfile
 from collections import Counter
@@ -13,17 +14,18 @@ from typing import Any, NamedTuple
 
 import torch
 
-from teleport_bench.core.errors import TeleportRuntimeWarning, UserError, first_few
+from teleport_bench.core.errors import TeleportRuntimeWarning, UserError, first_few, first_line
 from teleport_bench.core.files import PART, remove, remove_abandoned, write_atomically
 from teleport_bench.distributed.collectives import barrier, gather_objects, scatter_objects
 from teleport_bench.distributed.connections import Wire
+from teleport_bench.distributed.node_states import load_with_numpy
 
 KEPT = 2
 """The number of rounds that are kept of those that all have saved, in case a file is damaged."""
 
 FORMAT = 2
 """The version of the checkpoint format. Checkpoints of release 0.2 have no version. The keys
-"layout", "schedulers" and "own" are optional.
+"layout", "schedulers", "generators" and "own" are optional.
 """
 
 
@@ -58,19 +60,39 @@ class NodeCheckpoints:
         self._own = own
         self._mark = folder / f"node{wire.rank}.started"
         """Exists until the first checkpoint, to tell one that is not yet saved from a lost one."""
+        self._was_read_back = False
+        self._has_failed = False
+        """Whether the last checkpoint could not be written."""
 
     def save(self, round_number: int, content: dict[str, Any]) -> None:
         """Write the checkpoint after so many rounds, with the content that `resume` returns."""
         header = {"format": FORMAT, "settings": self._settings, "own": self._own}
         file = io.BytesIO()
         torch.save(header | content, file)
-        write_atomically(_path_of(self._folder, self._wire.rank, round_number), file.getvalue())
+        path = _path_of(self._folder, self._wire.rank, round_number)
+        try:
+            write_atomically(path, file.getvalue())
+        except OSError as error:
+            if not self._has_failed:
+                _warn(
+                    f"cannot write the checkpoint {path}: {error.strerror or error}. The training "
+                    "goes on without new checkpoints: free some space, or make the folder writable"
+                )
+            self._has_failed = True
+            return
+        self._has_failed = False
         remove(self._mark)
+        if not self._was_read_back:
+            self._was_read_back = True
+            _warn_unless_loadable(path)
 
-    def remove_earlier(self) -> None:
+    def remove_earlier(self, round_number: int) -> None:
         """Wait until all processes have saved this round, and then remove old checkpoints."""
         # without waiting, a node that is seldom active could be any number of checkpoints ahead
-        barrier(self._wire)
+        if barrier(self._wire, self._has_failed):
+            # Nobody can resume from this round, so it must not push out the last common one.
+            remove(_path_of(self._folder, self._wire.rank, round_number))
+            return
         for old in list(self._paths().values())[KEPT:]:
             with contextlib.suppress(OSError):
                 old.unlink()
@@ -99,7 +121,7 @@ class NodeCheckpoints:
         barrier(wire)
         if not round_number:
             return None
-        return round_number, torch.load(self._paths()[round_number], weights_only=True)
+        return round_number, load_with_numpy(self._paths()[round_number])
 
     def _examine(self) -> _Disk:
         """Read the checkpoints of this process, and warn of those that are damaged."""
@@ -108,10 +130,9 @@ class NodeCheckpoints:
         for round_number, path in self._paths().items():
             try:
                 if not _is_intact(path):
-                    message = f"teleport_bench: {path} is damaged, and is not used"
-                    warnings.warn(message, TeleportRuntimeWarning, stacklevel=5)
+                    _warn(f"{path} is damaged, and is not used")
                     continue
-                saved = torch.load(path, weights_only=True)
+                saved = load_with_numpy(path)
             except (OSError, RuntimeError, pickle.UnpicklingError) as cause:
                 error = f"{path} cannot be loaded: {cause}"
                 continue
@@ -141,11 +162,9 @@ class NodeCheckpoints:
             return 0
         if len(set.union(*rounds)) > 1 or not any(disk.never_saved for disk in disks):
             raise UserError(_describe_loss(disks))
-        warnings.warn(
-            "teleport_bench: the training begins at round 0, since it was stopped before all "
-            f"nodes had saved their first checkpoint in {self._folder}",
-            TeleportRuntimeWarning,
-            stacklevel=5,
+        _warn(
+            "the training begins at round 0, since it was stopped before all nodes had saved "
+            f"their first checkpoint in {self._folder}"
         )
         return 0
 
@@ -161,6 +180,24 @@ class NodeCheckpoints:
 
 def _path_of(folder: str | Path, rank: int, round_number: int) -> Path:
     return Path(folder, f"node{rank}-{round_number}.pt")
+
+
+def _warn(text: str) -> None:
+    warnings.warn(f"teleport_bench: {text}", TeleportRuntimeWarning, stacklevel=6)
+
+
+def _warn_unless_loadable(path: Path) -> None:
+    """Read a checkpoint back, so that the user need not learn at a restart that this fails."""
+    try:
+        load_with_numpy(path)
+    except (OSError, RuntimeError, pickle.UnpicklingError) as error:
+        refused = re.search(r"GLOBAL (\S+)", str(error))
+        reason = f"it has an object of {refused[1]}" if refused else first_line(error)
+        _warn(
+            f"a restart could not load {path}, since {reason}. Keep only tensors and plain values "
+            "in the states of module, optimiser and schedulers, or call "
+            "torch.serialization.add_safe_globals with that class before tb.Node"
+        )
 
 
 def _is_intact(path: Path) -> bool:

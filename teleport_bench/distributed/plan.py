@@ -27,6 +27,7 @@ from teleport_bench.distributed.connections import Wire
 from teleport_bench.distributed.in_flight import MAX_ROUNDS, CountingWire, InFlight
 from teleport_bench.engine.context import Context
 from teleport_bench.native.tape import is_built_in
+from teleport_bench.spec.run import Run
 from teleport_bench.steps.calls import Gossip
 from teleport_bench.steps.facts import StepFacts
 from teleport_bench.steps.rehearsal import StateTensor
@@ -41,7 +42,7 @@ In the fused form the next node collects the neighbours' models and averages the
 server, it gets the server's answer in place of the node before.
 """
 
-OTHER_TAGS = 2
+OTHER_TAGS = 3
 """The number of message tags that are reserved for messages between rounds, such as evaluations."""
 
 TAGGED_ROUNDS = 2 * MAX_ROUNDS
@@ -51,34 +52,75 @@ CHANNELS = ("exchange", "announced", "carried")
 """The kinds of messages: of an exchange, those that it announces, and of a tensor that moves."""
 
 
-class Plan:
-    """The places of a run's models and the form of its messages, as one process sees them."""
+def form_of(run: Run, form: Form) -> Form:
+    """Return the form in which `launch` executes a run, if it is asked for this one."""
+    # The server answers the next clients. A user's step may still need the answer itself.
+    has_server = run.algorithm.communication == "server"
+    return "fused" if has_server and is_built_in(run.algorithm) else form
 
-    def __init__(self, context: Context, wire: Wire, facts: StepFacts, form: Form) -> None:
-        self.context = context
-        self.run = context.run
-        self.spec = spec = context.run.spec
+
+class Moves:
+    """Whether and how the models of a run move between its nodes. It needs no data or process."""
+
+    def __init__(self, run: Run, facts: StepFacts, form: Form) -> None:
+        self.run = run
+        self.spec = run.spec
         self.facts = facts
-        algorithm = self.run.algorithm
+        algorithm = run.algorithm
         self.is_built_in = is_built_in(algorithm)
-        self.uncounted_wire = wire
-        self.wire = CountingWire(wire)
-        self.flight = InFlight(wire, is_built_in=self.is_built_in)
-        self.process = np.arange(spec.nodes) * wire.size // spec.nodes
-        """The process that hosts each node, (n,)."""
         self.moves = algorithm.activation != "all"
         self.has_server = algorithm.communication == "server"
-        self.row = torch.empty(1, self.run.problem.n_params, dtype=spec.dtype)
-        """A template with the shape and dtype of one model's parameters."""
-        self._holders = functools.lru_cache(maxsize=4)(self.run.holders)
-        self._attempts = functools.lru_cache(maxsize=4)(self.run.attempts)
         self._templates = functools.lru_cache(maxsize=4)(self._templates_of)
         ends_with_gossip = algorithm.supports_outages or (
             self.is_built_in and algorithm.sends_ahead
         )
         self.fused = form == "fused" and self.moves and ends_with_gossip
         if self.fused and self.has_server:  # its answer cannot bring the rest of the state
-            self.fused = not any(map(self._templates, facts.states(spec.rounds)))
+            self.fused = not any(map(self._templates, facts.states(self.spec.rounds)))
+
+    def carried(self, t: int) -> State:
+        """Return a row like each tensor that moves with a model's parameters before round t."""
+        templates: State = self._templates(self.facts.state(t - 1))
+        return templates
+
+    def moving(self, state: Sequence[StateTensor]) -> Iterator[StateTensor]:
+        """Yield the tensors of a state that move with the parameters, in their real shapes."""
+        for tensor in state:
+            if tensor.name not in ("x", "momentum"):
+                yield tensor
+            elif tensor.name == "momentum" and self.run.algorithm.momentum_buffer == "travels":
+                shape = self.run.buffer(1, 1)
+                yield tensor._replace(row=shape[1:]) if shape else tensor
+
+    def _templates_of(self, state: Sequence[StateTensor]) -> State:
+        """Return an empty row for each tensor of a state that moves with the parameters."""
+        templates = {}
+        for name, row, dtype in self.moving(state):
+            if row is None:
+                raise UserError(
+                    f'state["{name}"] cannot move with a model between real nodes: give it a row '
+                    "for each model"
+                )
+            templates[name] = torch.empty((1, *row), dtype=dtype)
+        return templates
+
+
+class Plan(Moves):
+    """The places of a run's models and the form of its messages, as one process sees them."""
+
+    def __init__(self, context: Context, wire: Wire, facts: StepFacts, form: Form) -> None:
+        super().__init__(context.run, facts, form)
+        self.context = context
+        spec = self.spec
+        self.uncounted_wire = wire
+        self.wire = CountingWire(wire)
+        self.flight = InFlight(wire, is_built_in=self.is_built_in)
+        self.process = np.arange(spec.nodes) * wire.size // spec.nodes
+        """The process that hosts each node, (n,)."""
+        self.row = torch.empty(1, self.run.problem.n_params, dtype=spec.dtype)
+        """A template with the shape and dtype of one model's parameters."""
+        self._holders = functools.lru_cache(maxsize=4)(self.run.holders)
+        self._attempts = functools.lru_cache(maxsize=4)(self.run.attempts)
 
     @functools.cached_property
     def links(self) -> GraphLinks:
@@ -142,29 +184,3 @@ class Plan:
         incoming = dict(zip(tokens[comes].tolist(), source[comes].tolist(), strict=True))
         outgoing = set(zip(tokens[leaves].tolist(), target[leaves].tolist(), strict=True))
         return incoming, sorted(outgoing)
-
-    def carried(self, t: int) -> State:
-        """Return a row like each tensor that moves with a model's parameters before round t."""
-        templates: State = self._templates(self.facts.state(t - 1))
-        return templates
-
-    def moving(self, state: Sequence[StateTensor]) -> Iterator[StateTensor]:
-        """Yield the tensors of a state that move with the parameters, in their real shapes."""
-        for tensor in state:
-            if tensor.name not in ("x", "momentum"):
-                yield tensor
-            elif tensor.name == "momentum" and self.run.algorithm.momentum_buffer == "travels":
-                shape = self.run.buffer(1, 1)
-                yield tensor._replace(row=shape[1:]) if shape else tensor
-
-    def _templates_of(self, state: Sequence[StateTensor]) -> State:
-        """Return an empty row for each tensor of a state that moves with the parameters."""
-        templates = {}
-        for name, row, dtype in self.moving(state):
-            if row is None:
-                raise UserError(
-                    f'state["{name}"] cannot move with a model between real nodes: give it a row '
-                    "for each model"
-                )
-            templates[name] = torch.empty((1, *row), dtype=dtype)
-        return templates

@@ -5,14 +5,36 @@ from __future__ import annotations
 from teleport_bench.algorithms import State
 from teleport_bench.algorithms.declarations import as_declared
 from teleport_bench.core.errors import UserError
-from teleport_bench.distributed.plan import Plan
+from teleport_bench.distributed.plan import Form, Moves, Plan, form_of
 from teleport_bench.distributed.tokens import GossipCall
+from teleport_bench.engine.exchange import Exchange
 from teleport_bench.spec.checks import warn_if_undeclared
 from teleport_bench.spec.run import Run
-from teleport_bench.steps.rehearsal import Doubt, layout_of
+from teleport_bench.steps.calls import Gossip
+from teleport_bench.steps.rehearsal import PROBED_ROUNDS, Doubt, layout_of
+
+OTHER_GOSSIP = "another gossip than that of all models"
 
 
-def check_synchronous(run: Run) -> None:
+def check_in_advance(run: Run, form: Form) -> None:
+    """Raise UserError for all that real nodes would refuse and the rehearsal of a run shows."""
+    _check_synchronous(run)
+    plan = Moves(run, run.step_facts, form_of(run, form))
+    check_run(plan, has_own_step=False)
+    if plan.is_built_in:
+        return
+    for t in range(min(run.spec.rounds, PROBED_ROUNDS)):
+        if plan.facts.calls.seen(t + 1).error:
+            raise _failing_rehearsal(plan, t)
+        if plan.moves and t + 1 < run.spec.rounds:
+            plan.carried(t + 1)  # raises for a tensor that cannot move
+            _check_use_of_last_gossip(plan, t)
+        gossips = plan.facts.calls.of(t).gossips
+        if plan.fused and gossips and not _is_plain(gossips[-1]):
+            raise _unfusable(plan, OTHER_GOSSIP)
+
+
+def _check_synchronous(run: Run) -> None:
     """Raise UserError if a run's algorithm is asynchronous."""
     if as_declared(run.algorithm).asynchronous:
         raise UserError(
@@ -21,16 +43,16 @@ def check_synchronous(run: Run) -> None:
         )
 
 
-def check_run(plan: Plan, *, has_own_step: bool) -> None:
+def check_run(plan: Moves, *, has_own_step: bool) -> None:
     """Raise UserError unless real nodes can execute a run."""
     spec, algorithm = plan.spec, plan.run.algorithm
-    if plan.fused and plan.context.exchange:
+    if plan.fused and Exchange.is_needed(spec):
         raise UserError(
             'noise, Byzantine nodes and mixing rules need form = "simple", got "fused": set it'
         )
     if plan.fused:
         warn_if_undeclared(spec.algorithm["name"], algorithm, "supports_outages", 'form = "fused"')
-    check_synchronous(plan.run)
+    _check_synchronous(plan.run)
     if has_own_step and plan.run.fetched_on_return:
         raise UserError(
             "a node that returns from an outage fetches the optimiser's state, which a torch "
@@ -54,6 +76,12 @@ def check_state(plan: Plan, t: int, state: State) -> None:
             "not as in its rehearsal, but real nodes must know in advance what moves with a "
             "model: create it in start, and keep its shape"
         )
+    _check_use_of_last_gossip(plan, t)
+
+
+def _check_use_of_last_gossip(plan: Moves, t: int) -> None:
+    """Raise UserError if round t needs a result that the fused form defers."""
+    name = plan.spec.algorithm["name"]
     calls = plan.facts.calls.of(t)
     if plan.fused and calls.flow and calls.flow.tensors_after(len(calls.gossips) - 1) - {"x"}:
         raise UserError(
@@ -64,11 +92,8 @@ def check_state(plan: Plan, t: int, state: State) -> None:
 
 def unforeseen_calls(plan: Plan, t: int) -> UserError:
     """Return the error for a step that makes other gossips in round t than its rehearsal."""
-    if error := plan.facts.calls.seen(t + 1).error:
-        return UserError(
-            f"algorithm '{plan.spec.algorithm['name']}' {Doubt.FAILS.value} ({error}), but "
-            "real nodes must know its messages in advance: make it work for any values"
-        )
+    if plan.facts.calls.seen(t + 1).error:
+        return _failing_rehearsal(plan, t)
     return UserError(
         f"algorithm '{plan.spec.algorithm['name']}' mixes more or less often than "
         f"{len(plan.gossips(t))} times in round {t}: the mixes of a round must not depend on "
@@ -88,10 +113,25 @@ def check_call(plan: Plan, t: int, number: int, call: GossipCall) -> None:
             "than in its rehearsal, but real nodes must know both in advance: select a fixed "
             "number of entries, as topk does"
         )
-    is_plain = expected.width is None and expected.senders is None and not expected.is_mean
+    is_plain = _is_plain(expected)
     if plan.fused and number == len(gossips) and not (is_plain and call.result == "mix"):
-        what = f"r.{call.result}" if is_plain else "another gossip than that of all models"
-        raise UserError(
-            f"a step of '{name}' ends with {what}, which the next holders cannot compute: set "
-            'supports_outages = False, or form = "simple"'
-        )
+        raise _unfusable(plan, f"r.{call.result}" if is_plain else OTHER_GOSSIP)
+
+
+def _is_plain(gossip: Gossip) -> bool:
+    return gossip.width is None and gossip.senders is None and not gossip.is_mean
+
+
+def _unfusable(plan: Moves, last_call: str) -> UserError:
+    return UserError(
+        f"a step of '{plan.spec.algorithm['name']}' ends with {last_call}, which the next holders "
+        'cannot compute: set supports_outages = False, or form = "simple"'
+    )
+
+
+def _failing_rehearsal(plan: Moves, t: int) -> UserError:
+    return UserError(
+        f"algorithm '{plan.spec.algorithm['name']}' {Doubt.FAILS.value} "
+        f"({plan.facts.calls.seen(t + 1).error}), but real nodes must know its messages in "
+        "advance: make it work for any values"
+    )

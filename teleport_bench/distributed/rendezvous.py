@@ -20,6 +20,7 @@ from teleport_bench.core.errors import UserError
 from teleport_bench.distributed.connections import SILENCE as SILENCE
 from teleport_bench.distributed.connections import PeerError, TorchWire, checked_seconds
 from teleport_bench.distributed.meeting import meet
+from teleport_bench.record.fingerprint import differences
 
 CONNECTING = 20.0
 """Seconds to wait for the connections to be set up, once all processes have shown up."""
@@ -31,6 +32,9 @@ c10d: Any = dist
 
 PATIENCE = 60.0
 """Seconds to wait for missing processes."""
+
+Terms = str | dict[str, str]
+"""What processes must agree on before they connect: a text, or several by their description."""
 
 
 @dataclass(frozen=True)
@@ -138,13 +142,13 @@ class Rendezvous:
             return
 
     def join(
-        self, store: Any, settings: str, patience: float = PATIENCE, silence: float = SILENCE
+        self, store: Any, settings: Terms, patience: float = PATIENCE, silence: float = SILENCE
     ) -> tuple[TorchWire, Any]:
         """Wait for all processes, and connect each pair of them.
 
         Args:
             store: The key-value store of torch.distributed that all processes share, from `open`.
-            settings: A digest of everything that the processes must agree on.
+            settings: Everything that the processes must agree on.
             patience: Seconds to wait for missing processes.
             silence: Seconds to wait for each message.
 
@@ -157,7 +161,8 @@ class Rendezvous:
             UserError: If a process has different settings.
         """
         try:
-            greeting = {"settings": settings, "ends": self._connection_addresses()}
+            greeting: dict[str, Any] = {"settings": settings, "ends": self._connection_addresses()}
+            greeting["host"] = socket.gethostname()
         except OSError:
             raise PeerError(
                 f"process 0 has ended before process {self.rank} started: see its last output"
@@ -165,9 +170,13 @@ class Rendezvous:
         shared, greetings = meet(store, self.rank, self.size, greeting, patience)
         for i, other in enumerate(greetings):
             if other["settings"] != settings:
+                detail = ""
+                if isinstance(settings, dict) and isinstance(other["settings"], dict):
+                    what = differences(other["settings"], settings, ("there", "here"))
+                    detail = f" (process {i} on {other['host']} differs in {what})"
                 raise UserError(
                     f"processes {self.rank} and {i} have different suites, options, plugins or "
-                    "versions of this package: start all with the same ones"
+                    f"versions of this package{detail}: start all with the same ones"
                 )
         address = _address(self.rank, [other["ends"] for other in greetings])
         # by itself, gloo takes the address of this machine's name, which is a loopback on Debian

@@ -15,7 +15,7 @@ from teleport_bench.engine.draws import Draws
 from teleport_bench.engine.stack import Stack
 from teleport_bench.mixing import MixingRule, mix_with_rule
 from teleport_bench.problems.base import worlds_of
-from teleport_bench.spec.run import Run
+from teleport_bench.spec.run import Run, RunSpec
 from teleport_kernels import Mixing
 
 
@@ -34,6 +34,13 @@ class Exchange:
     other.
     """
 
+    @staticmethod
+    def is_needed(spec: RunSpec) -> bool:
+        """Tell whether a run's gossip is anything else than W x."""
+        # Flipped labels only change gradients, so such runs can use the plain gossip.
+        forges_messages = spec.byzantine is not None and spec.byzantine.attack != "label_flip"
+        return bool(spec.noise or forges_messages or spec.mixing["name"] != "average")
+
     @classmethod
     def of(cls, runs: Sequence[Run], stack: Stack) -> Exchange | None:
         """Build the gossip for runs with noise, Byzantine nodes or a mixing rule.
@@ -47,9 +54,7 @@ class Exchange:
         """
         spec = runs[0].spec
         byzantine = spec.byzantine
-        # Flipped labels only change gradients, so such runs can use the plain gossip.
-        forges_messages = byzantine is not None and byzantine.attack != "label_flip"
-        if not (spec.noise or forges_messages or spec.mixing["name"] != "average"):
+        if not cls.is_needed(spec):
             return None
         masks = [
             byzantine.nodes(seed, nodes) if byzantine else np.zeros(nodes, bool)

@@ -15,6 +15,7 @@ from torch import Tensor
 from teleport_bench import native
 from teleport_bench.algorithms import State
 from teleport_bench.algorithms.declarations import as_declared
+from teleport_bench.core import sigterm
 from teleport_bench.core.earlier_names import OfFleet, keep_earlier_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.global_settings import default_settings, matmul_precision, on_device
@@ -212,6 +213,8 @@ class Fleet(OfFleet):
             if self.engine == "compiled":  # the C++ library has its own threads
                 contexts.enter_context(native.pool_alone())
             begin, state = self._start_or_resume(on_tick, checkpoint)
+            if checkpoint:
+                sigterm.hold()
             self._review_calls(begin)
             deadline = Deadline(self.context, recorder.tally) if self.spec.budget else None
             first_block = begin // BLOCK
@@ -361,6 +364,7 @@ class Fleet(OfFleet):
             checkpoint.save(self.progress(t) | {"state": state})
         else:
             checkpoint.postpone()
+        sigterm.deliver()
 
     def watch_variables(self) -> None:
         """Note the Python variables of the user's code before its first step."""

@@ -13,6 +13,11 @@ with the time between checkpoints, and long compared with the cost of a pause.
 """
 
 
+def rounds_in(seconds: float, seconds_per_round: float) -> int:
+    """Return how many rounds fit into some time: at least one, and at most a block."""
+    return max(1, min(BLOCK, int(seconds / max(seconds_per_round, 1e-9))))
+
+
 class Pacer:
     """Chooses how many rounds to compute before the next pause, from the speed so far."""
 
@@ -34,6 +39,5 @@ class Pacer:
             began = time.perf_counter()
             yield first, end
             seconds_per_round = (time.perf_counter() - began) / (end - first)
-            fitting = STRETCH_SECONDS / max(seconds_per_round, STRETCH_SECONDS / BLOCK)
-            self._length = max(1, int(fitting))
+            self._length = rounds_in(STRETCH_SECONDS, seconds_per_round)
             first = end

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import gc
+import json
 import time
 import traceback
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -26,6 +27,7 @@ from teleport_bench.engine.recorder import RunOutcome
 from teleport_bench.execution import memory
 from teleport_bench.problems.base import checked_description
 from teleport_bench.record.checkpoint import Checkpoint
+from teleport_bench.record.fingerprint import Fingerprint
 from teleport_bench.record.own_components import own_components
 from teleport_bench.record.provenance import code, environment, loaded
 from teleport_bench.record.schema import Keep, Made, Models, RealNetwork, Record
@@ -51,7 +53,7 @@ def execute_fleet(
         on_tick: Called with the progress after each block of rounds and each evaluation.
         compiled: Whether to use C++ on the CPU, or graphs on CUDA, where possible.
         checkpoints: The folder in which checkpoints are saved and looked for, or None for none.
-        note: Called with the reason if an existing checkpoint cannot be used.
+        note: Called with a line for the user if a checkpoint cannot be used or written.
         keep: The trained models that the records keep: "mean", "rows" or None.
 
     Returns:
@@ -129,14 +131,18 @@ def _advance(
         fleet = Fleet(runs, device, compiled=compiled)
         result.engine = fleet.engine
         if checkpoints:
-            checkpoint = Checkpoint(checkpoints, specs, describe_origin(fleet, device), note)
+            checkpoint = Checkpoint(checkpoints, specs, fingerprint_of(fleet), note)
         outcomes = fleet.advance(on_tick, checkpoint)
         result.gradients = fleet.describe_gradients()
         if keep:
             result.models = fleet.models(rows=keep == "rows")
         result.outcomes = list(zip(runs, outcomes, strict=True))
+        if checkpoint:
+            checkpoint.mark_used()
     except SharedFleetError:
         assert fleet is not None
+        if checkpoint:  # no fleet could resume from it
+            checkpoint.mark_used()
         on_tick(Tick(-fleet.made * fleet.stack.n_rows, 0))  # its runs start over
         raise
     except Exception as error:  # an outside component, or its data, may raise anything
@@ -258,23 +264,44 @@ def _node_data_of(run: Run) -> dict[str, Any] | None:
     return dict(run.node_data.read) if run.node_data and run.node_data.read else None
 
 
-def describe_origin(fleet: Fleet, device: torch.device) -> dict[str, Any]:
-    """Describe the code, machine and data behind a fleet. A checkpoint must match this."""
+def fingerprint_of(fleet: Fleet) -> Fingerprint:
+    """Describe the code, data and machine with which this process computes a fleet."""
     spec = fleet.spec
-    machine = environment(device)
-    if fleet.engine == "compiled":  # its results have the same bits with any number of threads
-        irrelevant = ("id", "cores", "threads")
-        machine = {key: value for key, value in machine.items() if key not in irrelevant}
-    return {
-        "code": code(),
-        "loaded": loaded(),
-        "plugins": [used_versions(run.spec.model_dump(mode="json")) for run in fleet.runs],
-        "model": fleet.runs[0].problem.model_origin(),
-        "environment": machine,
-        "engine": fleet.engine,
-        "libraries": native.identity() if fleet.engine == "compiled" else None,
-        "data": checked_description(fleet.runs[0].problem, spec.seed, spec.nodes).get("data"),
+    problem = fleet.runs[0].problem
+    description = checked_description(problem, spec.seed, spec.nodes)
+    data = description.get("data", {})
+    model = problem.model_origin()
+    modules = loaded()
+    plugins = {
+        version
+        for run in fleet.runs
+        for version in used_versions(run.spec.model_dump(mode="json")).values()
     }
+    run = {
+        "the command": "run",
+        "the code of teleport-bench": code()["sources"],
+        # the checksum alone, since the same data may have been read from another place
+        "the data": data.get("sha256") or json.dumps(data, sort_keys=True),
+        "the number of parameters": problem.n_params,
+        "the model's frozen or pretrained weights": model.get("weights"),
+        "the versions of the plugins": " ".join(sorted(plugins)) or None,
+    }
+    machine = environment(fleet.stack.device)
+    is_compiled = fleet.engine == "compiled"
+    platform = {
+        "the system": f"{machine['system']} {machine['machine']}",
+        "the processor": machine["processor"],
+        "the device": machine["device"],
+        "the version of Python": machine["python"],
+        "the use of --deterministic": machine.get("deterministic", False),
+        "the engine": fleet.engine,
+    }
+    platform |= {f"the version of {name}": v for name, v in model.get("libraries", {}).items()}
+    if is_compiled:  # its results have the same bits with any number of threads
+        platform["the compiled C++"] = native.identity()
+    else:
+        platform |= {"the cores": machine["cores"], "the threads": machine["threads"]}
+    return Fingerprint({**modules.run, **run}, {**modules.platform, **platform})
 
 
 keep_earlier_names(__name__)

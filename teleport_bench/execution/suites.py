@@ -83,8 +83,6 @@ def run_suite(
     records = store.pack()
     if not rerun and not update:
         _refuse_namesakes(suite, store, records)
-    if rerun:
-        store.clear_checkpoints(of_all=True)
     store.keep(to_json(suite))
     if suite.spec.runs_from and not rerun:
         _borrow_records(suite, store, records)
@@ -93,7 +91,7 @@ def run_suite(
     if update:
         records = without_outdated(records, suite)
 
-    sweep = _Sweep(suite, store, executor, meter, setup, Records() if rerun else records)
+    sweep = _Sweep(suite, store, executor, meter, setup, Records() if rerun else records, rerun)
     trials: list[PlannedRun] = []
     extra = suite.exhaustive.tuning if exhaustive and suite.exhaustive else []
     planned = [] if tuning_only else [run.spec for run in suite.planned()]
@@ -108,7 +106,11 @@ def run_suite(
     store.keep(to_json(suite))  # with the lengths of the runs that a search has added
     if not tuning_only:
         sweep.run("reported", sweep.pending_of(reported))
-        store.clear_checkpoints()  # the remaining ones belong to other settings
+        if unused := store.clear_checkpoints():
+            meter.note(
+                f"{store.checkpoints} keeps {counted(len(unused), 'checkpoint')} from which no "
+                "run has finished: remove that folder unless you want to resume"
+            )
     stored = store.pack()
     if stored.changed_data:  # some of those runs may have been repeated
         note_changed_data(suite, stored)
@@ -258,6 +260,8 @@ class _Sweep:
     """The options of the fleets."""
     records: Records
     """The records so far, which grow as fleets finish."""
+    starts_again: bool = False
+    """Whether runs start at round 0 even if they have a checkpoint."""
 
     def stages(self, extra: Sequence[PlannedRun] = ()) -> Iterator[tuple[list[PlannedRun], int]]:
         """Yield the runs of each stage of tuning, and the number of later stages.
@@ -320,6 +324,8 @@ class _Sweep:
                 f"{sum(sizes)} runs in {len(sizes)} fleets of {size_range}, at most "
                 f"{max_mib:.4g} MiB of parameters each"
             )
+        if self.starts_again:
+            self.store.discard_checkpoints({spec.id for spec in self.left(units)})
         self.executor.map(units, self.store.folder, self._load_records)
 
     def _load_records(self, unit: Unit, statuses: Mapping[str, Status]) -> None:

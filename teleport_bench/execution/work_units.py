@@ -15,6 +15,7 @@ from typing import Literal, Protocol
 import torch
 
 from teleport_bench.analysis.tune import tuned_runs, tuning_runs
+from teleport_bench.core import sigterm
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import load_plugin, replaced
@@ -26,6 +27,7 @@ from teleport_bench.execution.duration import core_seconds
 from teleport_bench.execution.fleets import execute_fleet, failure_records
 from teleport_bench.execution.kept import save_models
 from teleport_bench.record import Record
+from teleport_bench.record.checkpoint import USED
 from teleport_bench.record.schema import Keep, Status
 from teleport_bench.record.store import Store, refuse_link
 from teleport_bench.spec.run import RunSpec
@@ -98,6 +100,8 @@ class Unit:
     """The ids of the runs that already have records, and are not executed again."""
     models: str | None = None
     """The folder for the trained models, relative to the results folder; None to save none."""
+    may_give_up: bool = True
+    """Whether its runs are recorded as failed after `MAX_KILLS`, so that the others can go on."""
 
     @functools.cached_property
     def id(self) -> str:
@@ -183,7 +187,8 @@ def perform(
     """Execute the unfinished runs of a fleet, and save their records.
 
     If an earlier process ended during the fleet, this one resumes from its checkpoint. After
-    `MAX_KILLS` processes in a row were killed, the runs are recorded as failed instead.
+    `MAX_KILLS` processes in a row were killed, the runs are recorded as failed instead, and the
+    checkpoint stays for the next attempt. SIGTERM takes effect once the rounds so far are saved.
 
     Args:
         unit: The fleet.
@@ -197,7 +202,8 @@ def perform(
         The status of each run that was executed, by run id.
     """
     store = Store(folder)
-    with store.unit(unit.id, runs=len(unit.specs) - len(unit.done)) as (checkpoints, kills):
+    n_runs = len(unit.specs) - len(unit.done)
+    with sigterm.holdable(), store.unit(unit.id, runs=n_runs) as (checkpoints, kills):
         saved = store.saved(unit.id)  # also those of a killed process
         finished_ids = unit.done | (saved.keys() - saved.failed)
         remaining = [spec for spec in unit.specs if spec.id not in finished_ids]
@@ -205,7 +211,7 @@ def perform(
             return {}
         begin(remaining)
         device = torch.device(unit.setup.device)
-        if kills >= MAX_KILLS:
+        if kills >= MAX_KILLS and unit.may_give_up:
             error = (
                 f"{kills} processes in a row were killed while they executed it: it may need more "
                 "memory than there is"
@@ -218,9 +224,15 @@ def perform(
         # Models are saved first: a run that has a record is not repeated to get its model.
         if unit.models:
             refuse_link(folder / unit.models)
-            for record in records:
-                if record.models:
-                    save_models(record, folder / unit.models, share_frozen=unit.setup.share_frozen)
+            try:
+                for record in records:
+                    if record.models:
+                        share_frozen = unit.setup.share_frozen
+                        save_models(record, folder / unit.models, share_frozen=share_frozen)
+            except UserError:
+                if not any(checkpoints.glob(f"*{USED}")):  # the curves would be lost as well
+                    store.save(*records, unit=unit.id)
+                raise
         store.save(*records, unit=unit.id)
     return {record.id: record.status for record in records}
 

@@ -22,6 +22,7 @@ from teleport_bench.core import registry
 from teleport_bench.core.digests import is_own
 from teleport_bench.core.version import installed_version
 from teleport_bench.record.corrections import LATEST
+from teleport_bench.record.fingerprint import Fingerprint
 
 GIT_TIMEOUT = 60  # seconds to wait for git, which reads every file, even on a slow disk
 
@@ -29,6 +30,10 @@ CHANGES = ("--porcelain", "--untracked-files=all", "--", "teleport_bench", "kern
 """The arguments of `git status` that list uncommitted changes of the code."""
 
 SOURCES = (".py", ".cpp", ".hpp")  # suffixes of the files in these packages that are code
+
+OF_PROCESS = ("__main__", "__mp_main__", "sitecustomize", "usercustomize")
+"""The modules that only tell how a process was started. The components of a script have versions
+of their own."""
 
 PACKAGES = (  # packages whose versions are in records
     *("torch", "numpy", "triton", "scikit-learn", "mlxtend"),
@@ -88,29 +93,43 @@ def code() -> dict[str, Any]:
     return facts | {"sources": _digest(_source_files())[:12], "corrections": LATEST}
 
 
-def loaded() -> str:
-    """Hash the loaded code that has no version: plugins, and modules that are not installed."""
+def loaded() -> Fingerprint:
+    """Identify the imported code: plugins and the user's modules by content, others by version."""
     plugin_packages = {
         component.component.__module__.partition(".")[0]
         for kind in registry.KINDS
         for component in kind.entries().values()
     } - {__name__.partition(".")[0]}
     modules = tuple(item for item in sys.modules.copy().items() if isinstance(item[1], ModuleType))
-    return _digest_of_modules(modules, frozenset(plugin_packages))
+    return _identify_modules(modules, frozenset(plugin_packages))
 
 
 @functools.lru_cache(maxsize=1)  # every fleet asks, and there are thousands of modules
-def _digest_of_modules(
+def _identify_modules(
     modules: tuple[tuple[str, ModuleType], ...], plugin_packages: frozenset[str]
-) -> str:
-    """Hash the files of those named modules that are the user's, or belong to these packages."""
-    files = set()
+) -> Fingerprint:
+    """Hash the named modules that are the user's or in these packages; list others' versions."""
+    sources = {}
+    libraries = {}
     for name, module in modules:
-        file = str(getattr(module, "__file__", None))
-        is_code = file.endswith((".py", ".so", ".pyd"))
-        if is_code and (name.partition(".")[0] in plugin_packages or is_own(module)):
-            files.add(Path(file))
-    return _digest(files)
+        top = name.partition(".")[0]
+        if top in OF_PROCESS or top in sys.stdlib_module_names:
+            continue
+        file = str(vars(module).get("__file__"))
+        is_users = top in plugin_packages or is_own(module)
+        version = vars(module).get("__version__")
+        if is_users and file.endswith(".py"):
+            sources[describe_module(name)] = _content(Path(file))
+        elif is_users and file.endswith((".so", ".pyd")):  # each machine may compile its own
+            libraries[describe_module(name)] = _content(Path(file))
+        elif name == top and isinstance(version, str):
+            libraries[f"the version of {name}"] = str(version)
+    return Fingerprint(sources, libraries)
+
+
+def describe_module(name: str) -> str:
+    """Name an entry of `sys.modules` as `loaded` does: "the plugin my.py", "the module utils"."""
+    return f"the {name}" if name.startswith("plugin ") else f"the module {name}"
 
 
 def _source_files() -> Iterator[Path]:

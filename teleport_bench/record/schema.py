@@ -137,6 +137,12 @@ class RealNetwork(StrictModel):
     """The time of the rounds without evaluations, in the slowest process."""
     bytes_sent: int
     """The bytes that the rounds sent between processes. Nodes of one process share memory."""
+    total_seconds: float | None = Field(default=None, exclude_if=lambda value: value is None)
+    """The time from the first evaluation to the last, with all evaluations and checkpoints.
+    Records of earlier releases lack it."""
+    total_bytes: int | None = Field(default=None, exclude_if=lambda value: value is None)
+    """The bytes of all messages, with the models and states that process 0 gets for evaluations
+    and checkpoints, but without headers. Records of earlier releases lack it."""
 
 
 class Made(StrictModel):

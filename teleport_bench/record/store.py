@@ -9,7 +9,7 @@ import os
 import shutil
 import tempfile
 import weakref
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,7 @@ from teleport_bench.core import files, heartbeats, locks, references
 from teleport_bench.core.errors import DISK_FULL, UserError, first_few
 from teleport_bench.core.files import PART, write_atomically, write_once
 from teleport_bench.core.heartbeats import Heartbeat, Worker, live_worker
+from teleport_bench.record.checkpoint import USED, runs_in
 from teleport_bench.record.records import EDITED, Fault, Faults, Records
 from teleport_bench.record.schema import Record, digest_of
 from teleport_bench.spec.run import RunSpec
@@ -172,17 +173,30 @@ class Store:
         yield self.folder
         yield from sorted(path.parent for path in self.folder.glob(f"*=*/**/{SUITE_FILE}"))
 
-    def clear_checkpoints(self, *, of_all: bool = False) -> None:
-        """Remove the checkpoints. This requires exclusive access.
+    def clear_checkpoints(self) -> list[Path]:
+        """Remove what finished fleets have left behind. This requires exclusive access.
 
-        Args:
-            of_all: Whether to do so even if the folder has other configurations, whose runs may
-                still resume from them.
+        Returns:
+            The checkpoints that stay, since no run has finished from them.
         """
-        if of_all or [*self.reports()] == [self.folder]:
-            shutil.rmtree(self.checkpoints, ignore_errors=True)
+        if used := [*self.checkpoints.glob(f"*/*{USED}")]:  # their processes were killed
+            records = Store(self.folder).read()
+            for path in used:
+                refuse_link(path.parent)
+                if all(map(records.has_result, runs_in(path))):
+                    files.remove(path)
+        for folder in self.checkpoints.glob("*"):
+            _remove_unless_resumable(folder)
         with contextlib.suppress(OSError):  # the folder is missing, or not empty
             self.checkpoints.rmdir()
+        return sorted(self.checkpoints.glob("*/*.pt"))
+
+    def discard_checkpoints(self, run_ids: Collection[str]) -> None:
+        """Remove the checkpoints of runs that the user wants to start again."""
+        for path in [*self.checkpoints.glob("*/*.pt")]:
+            refuse_link(path.parent)
+            if (saved := runs_in(path)) and saved.issubset(run_ids):
+                files.remove(path)
 
     @contextlib.contextmanager
     def unit(self, key: str, **facts: Any) -> Iterator[tuple[Path, int]]:
@@ -193,13 +207,14 @@ class Store:
             **facts: JSON values that other processes can read with `live_worker`.
 
         Yields:
-            A folder for checkpoints, which is removed if the context ends without an error, and the
-            number of processes in a row that were killed before they saved a new checkpoint.
+            A folder for checkpoints, and the number of processes in a row that were killed before
+            they saved a new one. If the context ends without an error, the used ones are removed.
         """
         folder = self.checkpoints / key
         refuse_link(folder)
         with writing(self.folder):
             folder.mkdir(parents=True, exist_ok=True)
+        files.remove_abandoned(folder.glob(f".*.pt.*{PART}"), age=0)  # each may have gigabytes
         predecessor = heartbeats.read_worker(folder / OWNER_FILE)
         checkpoint_time = max((path.stat().st_mtime_ns for path in folder.glob("*.pt")), default=0)
         kills = 0
@@ -209,7 +224,10 @@ class Store:
             kills = predecessor.facts.get("kills", 0) + 1
         with Heartbeat(folder / OWNER_FILE, kills=kills, kept=checkpoint_time, **facts):
             yield folder, kills
-        shutil.rmtree(folder, ignore_errors=True)
+        for path in [*folder.glob(f"*{USED}")]:
+            with contextlib.suppress(OSError):
+                files.remove(path)
+        _remove_unless_resumable(folder)
 
     def keep(self, suite: str) -> None:
         """Write the suite as JSON next to its report."""
@@ -420,6 +438,12 @@ def records_folder(report: Path) -> Path:
     while "=" in report.name and (report.parent / SUITE_FILE).is_file():
         report = report.parent
     return report
+
+
+def _remove_unless_resumable(folder: Path) -> None:
+    """Remove the folder of a fleet, unless it has a checkpoint."""
+    if not any(folder.glob("*.pt")):
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 def _file_number(path: Path) -> int:

@@ -121,7 +121,9 @@ def test_only_the_rounds_since_the_last_checkpoint_are_lost(method, train, tmp_p
     for victim, first, then in ((0, signal.SIGKILL, None), (2, signal.SIGSTOP, signal.SIGKILL)):
         codes = run(train, METHODS[method], tmp_path / first.name, {victim: first}, then)
         assert codes == [-signal.SIGKILL if rank == victim else LOST for rank in range(SIZE)]
-        assert result(first.name) == (EVERY, whole)
+        began, resumed = result(first.name)
+        assert began == (EVERY if train is with_node else FAILS_IN)  # launch saves by the clock
+        assert resumed == whole
 
 
 def end_without_closing(settings, *_):

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from systems import needs_linux, needs_posix
 
@@ -211,8 +212,49 @@ def test_launch_says_how_it_differs_from_the_suites_network(bench, write, tmp_pa
     assert "add --form fused" not in bench(*options, "--form", "simple").err
 
 
-def test_a_chosen_method_must_be_synchronous(bench, write, tmp_path):
-    suite = write(SUITE + "[network]\ncompute = 0.01\nlatency = 0.01\n" + method("swift"))
-    done = bench("launch", suite, "--method", "swift", "--processes", 2, "--out", tmp_path)
+@pytest.mark.parametrize(
+    ("refused", "options", "reason"),
+    [
+        (method("swift"), ("--method", "swift"), "'swift' is asynchronous"),
+        (method("swift"), (), "'swift' is asynchronous"),
+        (method("teleportation") + "noise = 0.1\n", ("--form", "fused"), 'need form = "simple"'),
+    ],
+)
+def test_a_method_is_refused_before_the_others_run(
+    refused, options, reason, bench, write, tmp_path
+):
+    suite = write(SUITE + "[network]\ncompute = 0.01\nlatency = 0.01\n" + method("dsgd") + refused)
+    done = bench("launch", suite, *options, "--processes", 2, "--out", tmp_path / "out")
     assert done.code == 2
-    assert "'swift' is asynchronous" in done.err
+    assert reason in done.err
+    assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.parametrize(("options", "n_models"), [((), 1), (("--keep", "none"), 0)])
+def test_launch_keeps_the_mean_model_unless_that_is_declined(
+    options, n_models, bench, write, tmp_path
+):
+    suite = write(SUITE + method("dsgd"))
+    done = bench("launch", suite, *options, "--processes", 1, "--out", tmp_path)
+    assert done.code == 0, done.err
+    assert len([*tmp_path.glob("tiny/models/*.pt")]) == n_models
+    assert "; with evaluations and checkpoints, " in done.err
+
+
+def test_a_budget_is_planned_with_the_given_data(bench, write, tmp_path, monkeypatch):
+    for name, size in (("given", 200), ("default", 800)):
+        (tmp_path / name).mkdir()
+        x = np.random.default_rng(0).normal(size=(size, 4)).astype("f")
+        np.savez(tmp_path / name / "d.npz", x=x, y=x[:, :2].argmax(1))
+    suite = write(
+        'title = "Epochs"\nmethod = [{ algorithm = "dsgd" }]\n'
+        '[run]\nnodes = 2\nlr = 0.1\nrounds = "2 epochs"\n'
+        '[run.problem]\nname = "classification"\nmodel = "logistic"\n'
+        'data = { name = "npz", source = "d" }\n'
+    )
+    for command in (("launch", "--processes", 1), ("run",)):
+        monkeypatch.setenv("TELEPORT_BENCH_DATA", str(tmp_path / "default"))
+        done = bench(*command, suite, "--data", tmp_path / "given", "--out", tmp_path / command[0])
+        assert done.code == 0, done.err
+    launched, simulated = (Store(tmp_path / out / "tiny").read() for out in ("launch", "run"))
+    assert [*launched] == [*simulated]

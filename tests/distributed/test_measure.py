@@ -150,6 +150,13 @@ def test_mistakes_are_refused_before_anything_starts(
     assert [path.name for path in tmp_path.iterdir()] == ["tiny.toml"]
 
 
+@pytest.mark.parametrize(("noise", "form"), [(0.0, "fused"), (0.1, "simple")])
+def test_the_copy_has_the_fused_form_if_all_methods_do(noise, form):
+    source = {"title": "Forms", "method": [{"algorithm": "teleportation", "active": 2}]}
+    source["run"] = {"nodes": 3, "rounds": 5, "lr": 0.1, "problem": "quadratic", "noise": noise}
+    assert measure._best_form(tb.Suite.from_source("forms", source)) == form
+
+
 def test_chosen_runs_keep_their_ids(write):
     network = 'network = { compute = [0.01, 0.02, 0.03], latency = 0, links = "ring" }'
     suite = tb.Suite.load(str(write(SUITE + network)))
@@ -174,6 +181,7 @@ def test_measure_then_compare_then_launch_the_winner(bench, write, tmp_path, mon
         assert re.search(rf"^{label} +20 .*s .*s +\d+\.\d\d$", done.out, re.MULTILINE), done.out
     assert done.out.endswith(f"teleport-bench run {suite.with_stem('tiny-measured')}\n")
 
+    assert 'form = "fused"' in Path("tiny-measured.toml").read_text()
     assert 'mode = "barrier_free"' in Path("tiny-measured.toml").read_text()
     assert bench("run", "tiny-measured.toml").code == 0
     simulated = Store(Path("results/tiny-measured")).read()
@@ -181,7 +189,7 @@ def test_measure_then_compare_then_launch_the_winner(bench, write, tmp_path, mon
     assert done.code == 0, done.err
     options = "--method", "D-SGD", "--processes", 2, "--set", "grid.seed=[1]"
     assert "1 run, 1 of them new" in bench("launch", "tiny-measured.toml", *options).err
-    assert "real / predicted" in done.out
+    assert re.search("real / predicted +whole time +bytes of rounds +all bytes", done.out)
     real = tb.load_results("results/tiny-measured-real")
     assert len(real.runs) == 2
     for run_id, record in Store(Path("results/tiny-measured-real")).read().items():

@@ -2,17 +2,26 @@
 
 import contextlib
 import itertools
+import random
 import re
 import shutil
+import signal
+import threading
 import warnings
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from killed import KilledError
 
 import teleport_bench as tb
-from teleport_bench.distributed import node_checkpoints
+from teleport_bench.cli.execute import stoppable
+from teleport_bench.core import sigterm
+from teleport_bench.distributed import node_checkpoints, polls
 from teleport_bench.distributed.runs import execute
+from teleport_bench.distributed.threads import Mailboxes
 from teleport_bench.record import checkpoint
 
 TOKENS = {"algorithm": "teleportation", "active": 1}
@@ -124,6 +133,84 @@ def test_nodes_may_be_killed_before_any_operation_on_checkpoints(train, tmp_path
         assert resumed == mean
 
 
+def test_a_full_disk_of_one_node_keeps_the_last_common_round(train, monkeypatch):
+    train(4)
+    write = node_checkpoints.write_atomically
+
+    def write_unless_full(path, content):
+        if path.name.startswith("node1"):
+            raise OSError(28, "No space left on device")
+        write(path, content)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(node_checkpoints, "write_atomically", write_unless_full)
+        with pytest.warns(tb.TeleportWarning, match="cannot write the checkpoint") as warned:
+            _, mean = train(11)
+    assert len(warned) == 1
+    assert train(11) == (4, mean)
+
+
+def train_alone(folder, rounds, factor=None):
+    """Train a module with dropout on batches from all global generators; return its parameters."""
+    torch.manual_seed(0)
+    np.random.seed(0)  # noqa: NPY002
+    random.seed(0)
+    module = torch.nn.Sequential(torch.nn.Dropout(0.5), torch.nn.Linear(8, 1))
+    optimizer = torch.optim.AdamW(module.parameters(), lr=0.01)
+    schedulers = [torch.optim.lr_scheduler.LambdaLR(optimizer, factor)] if factor else []
+    wire = Mailboxes(1).wire(0)
+    node = tb.Node(module, optimizer, scheduler=schedulers, checkpoints=folder, every=3, wire=wire)
+    began = node.round
+    while node.round < rounds:
+        x = torch.randn(4, 8) + np.random.randn() + random.gauss(0, 1)  # noqa: NPY002
+        node.step(lambda x=x: module(x).square().mean())
+        for scheduler in schedulers:
+            scheduler.step()
+    node.close()
+    return began, node.flat().tolist()
+
+
+class Table:
+    """A schedule whose state has an array."""
+
+    def __init__(self):
+        self.factors = np.linspace(1, 0, 10)
+
+    def __call__(self, t):
+        return self.factors[t]
+
+
+@pytest.mark.parametrize(
+    "factor", [None, lambda t: np.cos(t / 9), lambda t: np.cos(np.float32(t / 9)), Table()]
+)
+def test_a_node_resumes_to_the_bit_with_dropout_and_numpy(factor, tmp_path):
+    _, whole = train_alone(None, 8, factor)
+    train_alone(tmp_path, 5, factor)
+    assert train_alone(tmp_path, 8, factor) == (3, whole)
+
+
+def test_an_earlier_checkpoint_with_floats_of_numpy_loads(tmp_path):
+    train_alone(tmp_path, 3, np.cos)
+    saved = torch.load(tmp_path / "node0-3.pt")  # new ones need nothing else
+    del saved["generators"]
+    (group,) = saved["optimizer"]["param_groups"]
+    group["lr"] = np.float64(group["lr"])
+    torch.save(saved, tmp_path / "node0-3.pt")
+    allowed = set(torch.serialization.get_safe_globals())
+    assert train_alone(tmp_path, 3, np.cos)[0] == 3
+    assert set(torch.serialization.get_safe_globals()) == allowed
+
+
+@pytest.mark.parametrize("value", [SimpleNamespace(), np.array([None])])
+def test_other_objects_are_reported_at_the_first_checkpoint_and_never_loaded(value, tmp_path):
+    table = Table()
+    table.other = value
+    with pytest.warns(tb.TeleportWarning, match=r"a restart could not load .*node0-3\.pt"):
+        train_alone(tmp_path, 4, table)
+    with pytest.raises(tb.UserError, match="cannot be loaded"):
+        train_alone(tmp_path, 4, table)
+
+
 # The runs of `launch`
 
 RUN = {"algorithm": "dsgd", "nodes": 4, "lr": 0.02, "rounds": 70, "eval_every": 16}
@@ -174,18 +261,100 @@ def launch(together, tmp_path, monkeypatch):
 )
 def test_a_launched_run_resumes_to_the_bit(launch, settings, form):
     _, whole = launch(settings, checkpoints=None, form=form)
-    for dies_after in (16, 64):  # within a block of rounds, and at its end
+    for dies_after in (16, 21, 64):  # at an evaluation, between two, and at the end of a block
         with pytest.raises(KilledError):
             launch(settings, dies_after, form=form)
     assert launch(settings, form=form) == (64, whole)
 
 
-def test_other_processes_say_that_they_start_again(launch):
+@pytest.mark.parametrize(
+    ("change", "named"),
+    [
+        ({"size": 1}, "the number of processes (2 then, 1 now)"),
+        ({"form": "fused"}, "--form (simple then, fused now)"),
+    ],
+)
+def test_another_launch_says_what_differs_and_leaves_the_checkpoint(launch, change, named):
+    settings = TWO | {"rounds": 8}
     with pytest.raises(KilledError):
-        launch({"rounds": 20}, 16)
+        launch(settings, 5)
     notes = []
-    assert launch({"rounds": 20}, size=1, note=notes.append)[0] == 0
-    assert "start again" in notes[0]
+    assert launch(settings, note=notes.append, **change)[0] == 0
+    assert named in notes[0]
+    assert launch(settings)[0] == 5
+
+
+@pytest.mark.parametrize("seconds_per_round", [0.1, 7.0, 100.0])
+def test_a_launch_saves_by_the_clock(seconds_per_round, launch, monkeypatch):
+    now = 0.0
+    saved_at = [0.0]
+    poll = polls.LeadingPolls.poll
+
+    def poll_later(self):
+        nonlocal now
+        now = self.next_round * seconds_per_round
+        return poll(self)
+
+    def save(self, _):
+        saved_at.append(now)
+        self.postpone()
+
+    for module in (checkpoint, polls):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(polls.LeadingPolls, "poll", poll_later)
+    monkeypatch.setattr(checkpoint.Checkpoint, "save", save)
+    monkeypatch.setattr(checkpoint, "EVERY", 10.0)
+    rounds = 250 if seconds_per_round < 1 else 8
+    launch({"rounds": rounds, "eval_every": rounds})
+    # the first round is not timed yet
+    gaps = np.diff(saved_at[seconds_per_round > 10 :])
+    assert len(gaps) >= 2
+    assert 10 - 1e-6 <= gaps.min() <= gaps.max() <= 10 + max(1, seconds_per_round) + 1e-6
+
+
+@pytest.mark.parametrize("signalled", [0, 1])
+def test_sigterm_in_any_process_saves_the_run_and_ends_all(
+    signalled, launch, tmp_path, monkeypatch
+):
+    settings = TWO | {"rounds": 30, "eval_every": 30}
+    _, whole = launch(settings, checkpoints=None)
+    monkeypatch.setattr(checkpoint, "EVERY", 1e9)
+    hold = sigterm.hold
+    post, notes = Mailboxes(2, patience=300), []
+
+    def take_part(rank):
+        spec = tb.RunSpec(**RUN | settings)
+        with pytest.raises(KeyboardInterrupt), sigterm.holdable():
+            execute(spec, post.wire(rank), checkpoints=tmp_path, note=notes.append)
+
+    def hold_and_signal():
+        hold()
+        if threading.current_thread() is threading.main_thread():
+            signal.raise_signal(signal.SIGTERM)
+
+    with monkeypatch.context() as patch, stoppable(), ThreadPoolExecutor(1) as pool:
+        patch.setattr(sigterm, "hold", hold_and_signal)
+        other = pool.submit(take_part, 1 - signalled)
+        take_part(signalled)  # only the main thread gets signals
+        other.result()
+    began, resumed = launch(settings)
+    assert notes == [f"process {signalled} has got SIGTERM: all stop after round {began}"]
+    assert 0 < began <= 4
+    assert resumed == whole
+
+
+def test_the_record_has_all_bytes_that_cross_the_wire(together, tmp_path, monkeypatch):
+    monkeypatch.setattr(checkpoint, "EVERY", 0)
+    sizes = []
+
+    def count(_source, _to, size, now):
+        sizes.append(size)
+        return now
+
+    spec = tb.RunSpec(**RUN | {"rounds": 4, "eval_every": 2})
+    network = together(lambda w: execute(spec, w, checkpoints=tmp_path), 3, delay=count)[0].network
+    assert network.bytes_sent < network.total_bytes == sum(sizes)
+    assert network.total_seconds > 0
 
 
 @pytest.mark.extended

@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
+import contextlib
 import pickle
+import shutil
+import signal
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from killed import KilledError, advance
+from systems import needs_posix
 
-from teleport_bench import RunSpec
+from teleport_bench import RunSpec, UserError
+from teleport_bench.cli.execute import stoppable
 from teleport_bench.engine import pacing
 from teleport_bench.engine.fleet import Fleet, Tick
 from teleport_bench.execution import fleets
 from teleport_bench.execution.fleets import execute_fleet
-from teleport_bench.record import checkpoint
+from teleport_bench.execution.work_units import Setup, Unit, perform
+from teleport_bench.record import Store, checkpoint
 from teleport_bench.record.checkpoint import Checkpoint
+from teleport_bench.record.fingerprint import Fingerprint
+from teleport_bench.record.store import OWNER_FILE
 
 SETTINGS: dict[str, Any] = {"nodes": 5, "lr": 0.1, "rounds": 150, "momentum": 0.9}
 SPECS = [
@@ -137,22 +145,49 @@ def test_a_checkpoint_executes_nothing(kept: Path, monkeypatch: pytest.MonkeyPat
             return Path.touch, (Path("executed"),)
 
     monkeypatch.chdir(kept.parent)
+    kept.unlink()
     Checkpoint(kept.parent, SPECS).save({"x": Hostile()})
     with pytest.raises(pickle.UnpicklingError):
         Checkpoint(kept.parent, SPECS).load()
     assert not Path("executed").exists()
 
 
-def test_a_full_disk_does_not_stop_a_run(kept: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def full(*_: object) -> None:
-        raise OSError(28, "No space left on device")
+@contextlib.contextmanager
+def largest_file(size):
+    """Let writes fail as on a full disk, in the middle of a file."""
+    import resource
 
-    specs = SPECS
-    before = kept.read_bytes()
-    monkeypatch.setattr(checkpoint, "write_atomically", full)
-    found = advance(specs, False, kept.parent)[0]
-    assert [o.curves for o in found] == [o.curves for o in advance(specs, False)[0]]
-    assert kept.read_bytes() == before
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size, limits[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+
+
+@needs_posix
+def test_a_full_disk_is_reported_once_and_leaves_the_earlier_checkpoint(tmp_path):
+    said = []
+    saved = Checkpoint(tmp_path, SPECS, note=said.append)
+    saved.save({"round": 1})
+    with largest_file(10**7):
+        for _ in range(2):
+            saved.save({"round": 2, "x": torch.zeros(3 * 10**6)})
+    (warning,) = said
+    assert warning.startswith("cannot write the checkpoint")
+    assert len([*tmp_path.iterdir()]) == 1
+    assert Checkpoint(tmp_path, SPECS).load() == {"round": 1}
+    saved.save({"round": 3})
+    assert said[1].endswith("is written again")
+
+
+@needs_posix
+def test_a_model_that_cannot_be_written_is_an_error_that_keeps_the_record(tmp_path):
+    problem = {"name": "quadratic", "family": "curvature", "dim": 300_000}
+    spec = RunSpec(algorithm="dsgd", nodes=2, problem=problem, lr=0.1, rounds=1)
+    with largest_file(10**6), pytest.raises(UserError, match="free some space"):
+        perform(Unit((spec,), Setup(keep="mean"), models="models"), tmp_path)
+    assert Store(tmp_path).read()[spec.id].status == "finished"
 
 
 @pytest.mark.usefixtures("always")
@@ -206,14 +241,108 @@ def test_a_checkpoint_of_other_code_is_ignored(
     assert first_round(code=dict(code)) == 64
     assert not said
     assert first_round(code=code | {"sources": "0" * 12}) == 0
-    assert first_round(loaded="0") == 0
-    assert len(said) == 2
-    assert "belongs to other code, data or software" in said[0]
+    (note,) = said
+    assert "it differs in the code of teleport-bench" in note
 
 
 def test_a_checkpoint_depends_on_data_and_libraries(compiled: bool) -> None:
     digits = {"name": "classification", "model": "logistic", "data": "digits"}
     specs = [RunSpec(algorithm="dsgd", problem=digits, **SETTINGS)]
-    made_by = fleets.describe_origin(Fleet(specs, compiled=compiled), torch.device("cpu"))
-    assert len(made_by["data"]["sha256"]) == 64
-    assert (made_by["libraries"] is not None) == compiled
+    fingerprint = fleets.fingerprint_of(Fleet(specs, compiled=compiled))
+    assert len(fingerprint.run["the data"]) == 64
+    assert ("the compiled C++" in fingerprint.platform) == compiled
+
+
+UNIT = Unit(tuple(SPECS), Setup())
+
+
+def first_round_of(folder, unit=UNIT, said=None, stopped_after=None):
+    """Execute a fleet of a suite, or a part of it, and return the first round that it reports."""
+    rounds = []
+
+    def on_tick(tick):
+        rounds.append(tick.round)
+        if stopped_after and tick.round > stopped_after:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt) if stopped_after else contextlib.nullcontext():
+        perform(unit, folder, on_tick=on_tick, note=[].append if said is None else said.append)
+    return rounds[0] if rounds else None
+
+
+def curves_in(folder):
+    return {record.id: record.curves for record in Store(folder).every()}
+
+
+@pytest.mark.usefixtures("always")
+def test_other_hardware_resumes_with_a_note(compiled, tmp_path, monkeypatch):
+    first_round_of(tmp_path / "whole")
+    first_round_of(tmp_path, Unit(UNIT.specs, Setup(compiled=compiled)), stopped_after=66)
+    machine = fleets.environment(torch.device("cpu")) | {"processor": "another"}
+    monkeypatch.setattr(fleets, "environment", lambda _: machine)
+    said = []
+    assert first_round_of(tmp_path, said=said) == 64
+    (note,) = said
+    assert "the bits may differ" in note
+    assert "the processor" in note
+    for run_id, curves in curves_in(tmp_path / "whole").items():
+        gaps = curves_in(tmp_path)[run_id]["objective_gap"]
+        assert gaps == pytest.approx(curves["objective_gap"], rel=1e-3)
+    assert Store(tmp_path).clear_checkpoints() == []
+
+
+@pytest.mark.usefixtures("always")
+def test_the_checkpoint_of_another_run_outlives_this_one(tmp_path, monkeypatch):
+    def with_plugin(version):
+        loaded = Fingerprint({"the plugin mine.py": version * 64})
+        monkeypatch.setattr(fleets, "loaded", lambda: loaded)
+
+    store, said = Store(tmp_path), []
+    with_plugin("a")
+    first_round_of(tmp_path, stopped_after=66)
+    (path,) = store.checkpoints.glob("*/*.pt")
+    content = path.read_bytes()
+    with_plugin("b")
+    assert first_round_of(tmp_path, said=said, stopped_after=130) == 0
+    assert "it differs in the plugin mine.py, and is kept" in said[0]
+    assert first_round_of(tmp_path) == 128
+    assert store.clear_checkpoints() == [path]
+    assert path.read_bytes() == content
+
+    with_plugin("a")
+    shutil.rmtree(store.runs)
+    store.discard_checkpoints({SPECS[0].id})  # the other run still needs it
+    assert first_round_of(tmp_path, stopped_after=66) == 64
+    store.discard_checkpoints({spec.id for spec in SPECS})
+    assert store.clear_checkpoints() == []
+
+
+@pytest.mark.usefixtures("always")
+@pytest.mark.parametrize("may_give_up", [True, False])
+def test_three_kills_leave_the_checkpoint(may_give_up, tmp_path):
+    unit = Unit(UNIT.specs, Setup(), may_give_up=may_give_up)
+    first_round_of(tmp_path, unit, stopped_after=66)
+    for _ in range(3):
+        with Store(tmp_path).unit(unit.id) as (folder, _):
+            left = (folder / OWNER_FILE).read_bytes()
+        (folder / OWNER_FILE).write_bytes(left)
+    if may_give_up:
+        assert first_round_of(tmp_path, unit) is None
+        assert len(Store(tmp_path).clear_checkpoints()) == 1
+    assert first_round_of(tmp_path, unit) == 64
+
+
+@pytest.mark.parametrize("signalled_at", [64, 150])
+def test_sigterm_takes_effect_once_the_rounds_are_saved(signalled_at, tmp_path):
+    def on_tick(tick):
+        if tick.round == signalled_at:
+            for _ in range(2):  # from Slurm, and again from torchrun
+                signal.raise_signal(signal.SIGTERM)
+
+    with stoppable():
+        with pytest.raises(KeyboardInterrupt):
+            perform(UNIT, tmp_path, on_tick=on_tick)
+        assert signal.getsignal(signal.SIGTERM) is signal.default_int_handler
+    assert first_round_of(tmp_path) == (64 if signalled_at == 64 else None)
+    first_round_of(tmp_path / "whole")
+    assert curves_in(tmp_path) == curves_in(tmp_path / "whole")

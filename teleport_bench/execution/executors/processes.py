@@ -19,6 +19,7 @@ from typing import Any
 import torch
 
 from teleport_bench import native
+from teleport_bench.core import sigterm
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.engine.fleet import Tick
@@ -74,8 +75,9 @@ class ProcessesExecutor:
         """End the processes, and their children."""
         for worker in self._workers:
             worker.process.terminate()
+        deadline = time.monotonic() + PATIENCE  # they save their fleets at the same time
         for worker in self._workers:
-            worker.end()
+            worker.end(max(0.0, deadline - time.monotonic()))
         self._workers.clear()
 
     def _receive(self, worker: _Worker, queue: deque[Unit], done: Done) -> None:
@@ -147,7 +149,7 @@ class _Worker:
 
     def replace(self) -> str:
         """Replace a process that died, and return how it died."""
-        self.end()
+        self.end(PATIENCE)
         pid = self.process.pid
         code = self.process.exitcode
         self._deaths_without_progress = 0 if self.moved else self._deaths_without_progress + 1
@@ -159,9 +161,9 @@ class _Worker:
         cause = signal.Signals(-code).name if code and code < 0 else f"exit code {code}"
         return f"process {pid} ended by {cause}"
 
-    def end(self) -> None:
+    def end(self, patience: float) -> None:
         """Wait for the process to end, and kill it if that takes too long."""
-        self.process.join(PATIENCE)
+        self.process.join(patience)
         if self.process.is_alive():
             self.process.kill()
             self.process.join()
@@ -233,7 +235,7 @@ def follow_parent() -> None:
         parent = multiprocessing.parent_process()
         assert parent is not None
         parent.join()
-        os.kill(os.getpid(), signal.SIGTERM)
+        sigterm.send_urgently()  # a new command may want the folder at once
 
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     threading.Thread(target=wait, daemon=True).start()
