@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import argparse
+import functools
 import hashlib
 import json
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import cast
 
 from teleport_bench.analysis.tune import choose, step_sizes
 from teleport_bench.cli import OK, run_command, warn
-from teleport_bench.cli.execute import Build, checked_setup, execute_suite, run, setup_of, stoppable
+from teleport_bench.cli.execute import checked_setup, execute_suite, run, setup_of, stoppable
 from teleport_bench.cli.parser import Default, suites_of
 from teleport_bench.cli.real_times import RealTime, format_times
 from teleport_bench.conditions.network import Network, is_in_seconds
@@ -70,7 +71,6 @@ def launch(options: argparse.Namespace) -> int:
     would_be_fused = forms == {"fused"} and isinstance(options.form, Default)
     # A whole suite keeps the simple form, in which earlier releases have saved its checkpoints.
     form = cast(Form, "fused" if would_be_fused and labels else str(options.form))
-    _check_methods(runs, form)  # in all processes, so that none waits for the others
     settings = terms_of(suite, f"launch --form {form}")
     limits = options.patience, options.silence
     if world.rank:
@@ -83,20 +83,29 @@ def launch(options: argparse.Namespace) -> int:
     if would_be_fused and not labels:
         warn("the suite's network has the fused form: add --form fused to send as it does")
 
-    def build(meter: Meter, setup: Setup) -> NodesExecutor:
-        return NodesExecutor(meter, world, setup, settings, form, *limits)
+    def build_for(runs: Iterable[PlannedRun], meter: Meter, setup: Setup) -> NodesExecutor:
+        # It connects first, since the check may read data for longer than the others would wait.
+        executor = NodesExecutor(meter, world, setup, settings, form, *limits)
+        try:
+            _check_methods(runs, form)
+        except BaseException:
+            executor.close()
+            raise
+        return executor
 
     if labels:
-        return _launch_methods(options, name, suite, labels, form, build)
-    return run(options, build)
+        return _launch_methods(options, name, suite, labels, build_for)
+    return run(options, functools.partial(build_for, runs))
 
 
 def _check_methods(runs: Iterable[PlannedRun], form: Form) -> None:
     """Raise UserError if real nodes cannot execute one of these runs."""
     distinct = {each.spec.varied(lr=1.0, seed=0).id: each for each in runs}
     for each in distinct.values():
+        resolved = each.spec.resolve()
+        _ = resolved.step_facts  # a mistake in its data or model is no reason to leave it out
         try:
-            check_in_advance(each.spec.resolve(), form)
+            check_in_advance(resolved, form)
         except UserError as error:
             raise UserError(
                 f"{each.label} cannot be launched: {error}. To leave it out, choose the others "
@@ -109,14 +118,13 @@ def _launch_methods(
     name: str,
     suite: Suite,
     labels: Collection[str],
-    form: Form,
-    build: Build,
+    build_for: Callable[[Iterable[PlannedRun], Meter, Setup], NodesExecutor],
 ) -> int:
     """Execute the reported runs of some methods in a folder of their own, and print their times."""
     options.tuning_only = False
     setup = checked_setup(options)
     runs = _tuned_runs(options, name, suite, labels)
-    _check_methods(runs, form)
+    build = functools.partial(build_for, runs)
     chosen = suite_of_runs(suite, runs, f"{suite.name}-real")
     with stoppable():
         code = execute_suite(options, setup, name, chosen, build, is_derived=True)

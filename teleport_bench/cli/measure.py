@@ -86,12 +86,12 @@ def measure(options: argparse.Namespace) -> int:
     files = measured_files.free_paths(name)
     samples = _choose_samples(suite, world.size)
     first = next(iter(samples.values()))
-    if "form" not in source["network"]:
-        source["network"]["form"] = _best_form(suite)
     job = Job(world, setup, settings, options.patience, options.silence, warn)
     with stoppable(), contextlib.closing(job), default_settings():
         for spec in samples.values():
             spec.check()  # which reads the data
+        if "form" not in source["network"]:
+            source["network"]["form"] = _best_form(suite)
         compiled = pick_engine(options.compile, torch.device("cpu"))
         for spec in samples.values():
             job.compare(spec, compiled=compiled)

@@ -67,7 +67,7 @@ def advise_on_tcp(wire: Wire) -> str | None:
     if wire.size == 1 or not slow_hosts:
         return None
     return (
-        f"on {first_few(slow_hosts)}, TCP starts slowly after each pause, so methods that change "
+        f"on {', '.join(slow_hosts)}, TCP starts slowly after each pause, so methods that change "
         "their peers can take longer than predicted between machines. To change that, run there: "
         f"sudo sysctl -w net.ipv4.{SLOW_START.name}=0"
     )

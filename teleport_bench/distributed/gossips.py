@@ -30,7 +30,7 @@ from teleport_bench.topologies.groups import groups_of
 SENDS = torch.empty(1, dtype=torch.bool)
 """The form of the message that tells whether a model is one of a gossip's `senders`."""
 
-MIXED_AT_ONCE = 2**18
+MIXED_AT_ONCE = 2**20
 """Wider vectors are mixed in parts, since that needs two copies of all that have arrived."""
 
 
