@@ -91,6 +91,27 @@ jobs:
       # warnings of old versions about each other are no errors
       - run: .venv/bin/pytest -q -o filterwarnings=default tests/data tests/execution/test_loggers.py tests/report/test_figures.py tests/suite
 
+  newest:
+    name: the newest versions of all libraries
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
+        with: { python-version: "3.13" }
+      - uses: astral-sh/setup-uv@v9.0.0
+      # torch as pip installs it on Linux: the build for CUDA, which decides the version of Triton
+      - run: |
+          uv venv --seed
+          uv pip install --no-cache -e '.[test]'
+          .venv/bin/python -m pip check
+          .venv/bin/python -m pip list
+          .venv/bin/teleport-bench run demo --device cpu --compile on --out out
+      - run: .venv/bin/pytest -q -n 2 --dist worksteal
+      # the machine code of the kernels depends on Triton's version
+      - if: ${{ !cancelled() }}
+        run: .venv/bin/pytest -q -m "extended and not slow" tests/kernels/test_lanes.py
+
   build:
     name: packages and site
     runs-on: ubuntu-latest

@@ -128,6 +128,9 @@ def check(row: dict[str, Any]) -> None:
             most *= 1.6
         if row["graph"] == "1 complete 1" and row["dtype"] in ("bf16", "fp16"):
             most += 1  # a single node bears the whole cost of the loop
+        kernel = (row["op"], row["dtype"], row["graph"])
+        if TRITON < (3, 9) and kernel == ("gossip_mix", "bf16", "complete 1024"):
+            most = 6.2  # Triton 3.8, of torch 2.14, needs 6.2 on A100 and 6.0 on H100
         assert row["each"] <= most, f"too much is computed: {row}"
     if row["op"] != "consensus" or row["target"] != "gfx942":  # AMD divides by multiply-adds
         assert row["fused"] == 0, f"a multiply-add rounds once: {row}"
