@@ -275,9 +275,14 @@ def result_sentence(tables: Sequence[Table]) -> str:
         return ""
     if any(CHANGE_OF_DATA in note for note in tables[0].notes):
         return "Some runs were made on data that have changed: update them before you compare."
-    if tables[-1].name != CLAIMS:
+    if not _has_claims(tables):
         return _best_row_sentence(tables[0])
     return _claim_sentence(tables[-1].rows[0])
+
+
+def _has_claims(tables: Sequence[Table]) -> bool:
+    """Tell whether the last table lists claims. A suite without any may give its own that name."""
+    return tables[-1].name == CLAIMS and tables[-1].item is None
 
 
 def _claim_sentence(row: Sequence[object]) -> str:
@@ -334,7 +339,7 @@ def terminal_summary(title: str, tables: Sequence[Table], width: int, most: int 
         return wrapped(title)
     above = wrapped(title)
     claims = []
-    if tables[-1].name == CLAIMS:
+    if _has_claims(tables):
         claims = [line for row in tables[-1].rows for line in wrapped(_claim_sentence(row), "  ")]
     else:
         above += wrapped(result_sentence(tables))

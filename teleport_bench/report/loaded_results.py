@@ -131,8 +131,9 @@ class LoadedResults:
         of_maps = [maps.table(plain, item) for item in self.suite.spec.map]
         parts = [*of_maps, *parts_of(plain, claims.judge_all(plain))]
         tables = {part.name: part for part in parts if isinstance(part, Table)}
-        for table in tables.values():
-            table.notes.extend(filter(None, [plain.suite.warning, plain.suite.test_set_warning]))
+        if note := plain.suite.note:
+            for table in tables.values():
+                table.notes.append(note)
         return tables
 
     def table(self, name: str) -> Table:

@@ -90,15 +90,15 @@ def with_free_names(
         UserError: If two items of the same kind have the same name.
     """
     collected = mistakes or Mistakes(where)
-    added_files = [files for key, files in OWN_FILES.items() if getattr(suite, key)]
-    # The (kind of file, name) pairs that the report uses for the tables and figures that it adds
-    # itself.
-    taken = {
-        (file, name) for files in added_files for file, names in files.items() for name in names
-    }
-    taken |= {("table", f"claim-{name}".lower()) for claim in suite.claim for name in claim.names}
-    if suite.tune and (suite.tune.others or any("tune" in raw for raw in suite.method)):
-        taken.add(("table", TUNED_SETTINGS))
+    taken = {(file, name.lower()) for file, name in _added_files(suite)}
+    # A claim's table of cases is among these, and could be another one's table of networks.
+    of_networks = {name.lower() for name in _names_for_networks(suite)}
+
+    def is_taken(kind: str, name: str) -> bool:
+        if kind == "claim":
+            return name.lower() in of_networks
+        return is_device(name) or any((file, name.lower()) in taken for file in FILES[kind])
+
     renamed: dict[str, list[Item]] = {}
     for kind in ITEMS:
         names: set[str] = set()
@@ -110,7 +110,7 @@ def with_free_names(
                 collected.add(where.at((kind, i, "name"), message))
             names |= item_names
             name = item.name
-            while any((file, name.lower()) in taken or is_device(name) for file in FILES[kind]):
+            while is_taken(kind, name):
                 name = f"{name}-{kind}"
             if name != item.name:
                 consequence = f"the files of this {kind} are named '{name}'"
@@ -121,6 +121,23 @@ def with_free_names(
     if mistakes is None:
         collected.raise_if_any()
     return suite.model_copy(update=renamed)
+
+
+def _added_files(suite: SuiteSpec) -> Iterator[tuple[str, str]]:
+    """Yield the kind and the name of each table and figure that a report may add by itself."""
+    for key, files in OWN_FILES.items():
+        if getattr(suite, key):
+            yield from ((file, name) for file, names in files.items() for name in names)
+    of_claims = [name for claim in suite.claim for name in claim.names]
+    yield from (("table", f"claim-{name}") for name in (*of_claims, *_names_for_networks(suite)))
+    tune = suite.tune
+    if tune and (tune.others or tune.trials or any("tune" in raw for raw in suite.method)):
+        yield "table", TUNED_SETTINGS
+
+
+def _names_for_networks(suite: SuiteSpec) -> list[str]:
+    """Return what follows "claim-" in the names of the tables that show a claim by network."""
+    return [f"{name}-networks" for claim in suite.claim if claim.networks for name in claim.names]
 
 
 def check_report(

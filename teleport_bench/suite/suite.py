@@ -565,7 +565,7 @@ class Suite(FillsNewFields):
             return None
         searching = [raw for raw in self.spec.method if raw.get("active") == "search"]
         source = self.source | {"method": [raw | {"active": "best"} for raw in searching]}
-        source |= {"table": [], "figure": [], "claim": [], "timeline": [], "map": []}
+        source |= {kind: [] for kind in ITEMS}
         return Suite.from_source(self.name, source, candidates=self.candidates)
 
 

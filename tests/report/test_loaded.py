@@ -142,3 +142,15 @@ def test_a_suite_is_run_from_python(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     beside = tb.run_suite(other, tmp_path, progress=False)
     assert beside.folder == tmp_path / "small" / "rounds=5"
     pd.testing.assert_frame_equal(tb.load_results(tmp_path / "small").runs, results.runs)
+
+
+@pytest.mark.parametrize(("overrides", "scale"), [((), "small"), (("lr=0.2",), "full")])
+def test_a_table_has_the_notes_of_its_file(
+    overrides: Any, scale: Any, write: Any, texts: Any, tmp_path: Path
+) -> None:
+    path = write(texts["tiny"] + "[small.run]\nrounds = 4\n")
+    results = tb.run_suite(tb.Suite.load(str(path), overrides, scale), tmp_path, progress=False)
+    for name, table in results.tables.items():
+        assert table.notes[-1] == results.suite.note
+        assert table.markdown() == (results.folder / "tables" / f"{name}.md").read_text("utf-8")
+    assert results.tables
