@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from teleport_bench.analysis.outdated import outdated_runs
 from teleport_bench.analysis.tune import tuned_runs, tuning_runs
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief, first_few
@@ -22,6 +23,7 @@ from teleport_bench.record.store import SUITE_FILE, refuse_link, writing
 from teleport_bench.report.table_checks import check_tables
 from teleport_bench.spec.run import RunSpec, flatten
 from teleport_bench.suite.keys import Scale, depends_on_network
+from teleport_bench.suite.networks import without_notes
 from teleport_bench.suite.settings import settings_of, show
 from teleport_bench.suite.suite import (
     Suite,
@@ -52,6 +54,10 @@ NOT_COMMITTED = (".html", ".pdf", ".pgf", ".png", ".tex")
 """The suffixes of report files that may be missing, as in a git checkout, since `report` recreates
 them.
 """
+
+
+UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError)
+"""The errors of looking into a stored suite that is missing or damaged."""
 
 
 def open_report(folder: Path, loaded: Suite | None = None) -> tuple[Suite, Records]:
@@ -95,6 +101,11 @@ def load_records(suite: Suite, store: Store) -> Records:
     return records
 
 
+def is_same_suite(stored: Mapping[str, Any], source: Mapping[str, Any]) -> bool:
+    """Compare two suites as the user wrote them, with the numbers of the files that they name."""
+    return without_notes(stored) == without_notes(source)
+
+
 NOT_OF_RUNS = (
     *("title", "about", "duration", "small", "scale_note"),
     *("table", "figure", "claim", "profile", "timeline", "map", "style", "network", "theory"),
@@ -135,9 +146,11 @@ def with_current_items(stored: Suite, name: str, scale: Scale) -> tuple[Suite, s
     stored_ids = {run.spec.id for run in stored.all_runs()}
     current_ids = {run.spec.id for run in current.all_runs()}
     if stored_ids != current_ids:
+        change = f"has changed since it was run: {differences(stored.source, current.source)}"
+        if is_same_suite(stored.source, current.source):
+            change = "gives other runs than it did, since its network is now read differently"
         return stored, (
-            f"{path} has changed since it was run: {differences(stored.source, current.source)}; "
-            "the report shows the existing runs: use `run` to make the others"
+            f"{path} {change}; the report shows the existing runs: use `run` to make the others"
         )
     # The round trip puts the keys into the order that they have when the suite is loaded again.
     return from_json(to_json(current)), None
@@ -158,6 +171,7 @@ def differences(was: Any, now: Any) -> str:
 
 def _flatten_run_keys(source: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the keys of a suite file that affect its runs, with names such as `method.0.lr`."""
+    source = without_notes(source)
     ignored = {*NOT_OF_RUNS} - ({"network"} if depends_on_network(source) else set())
     return flatten(_lists_to_dicts({key: source[key] for key in source if key not in ignored}))
 
@@ -217,31 +231,40 @@ def load_finished(name: str, overrides: Sequence[str], scale: Scale, out: Path) 
 
     Returns:
         The suite. None if it has no budgets, if it differs from the stored one, or if a run is
-        missing or has failed.
+        missing or has failed. Outdated results keep the network as their release has read it.
     """
     # a mistake is reported by whoever then loads the suite, or reads the folder
     with contextlib.suppress(UserError, OSError):
         for path in sorted((out / suite_name(name, scale)).rglob(SUITE_FILE)):
-            if lengths := _stored_lengths(path, read_source(name, overrides, scale)[0]):
-                suite = Suite.load(
-                    name, overrides, scale, lengths=lengths, check=check_tables, sort_keys=True
-                )
-                suite = with_stored_candidates(suite, path.parent)
-                return suite if _is_finished(suite, Store(path.parent).read()) else None
+            source, _ = read_source(name, overrides, scale)
+            stored = _stored_with_lengths(path, source)
+            if stored is None:
+                continue
+            if stored["suite"] != source:
+                # Either another release has read the same files, or their names of nodes or units
+                # were edited, which must be planned anew.
+                suite, records = open_report(path.parent)
+                is_kept = _is_finished(suite, records) and outdated_runs(suite, records)
+                return suite if is_kept else None
+            lengths = stored["lengths"]
+            suite = Suite.load(
+                name, overrides, scale, lengths=lengths, check=check_tables, sort_keys=True
+            )
+            suite = with_stored_candidates(suite, path.parent)
+            return suite if _is_finished(suite, Store(path.parent).read()) else None
     return None
 
 
-def _stored_lengths(path: Path, source: Mapping[str, Any]) -> dict[str, list[Any]]:
-    """Return the rounds of the budgets in a stored suite, if it has this source and its plugins."""
-    with contextlib.suppress(ValueError, LookupError, TypeError, AttributeError, RecursionError):
-        stored = json.loads(path.read_text("utf-8"))
-        if stored["suite"] == source and stored.get("plugins", {}) == used_versions(source):
-            lengths: dict[str, list[Any]] = stored["lengths"]
-            if all(
-                0 <= rounds < math.inf and amount >= 0 for rounds, amount, _ in lengths.values()
-            ):
-                return lengths
-    return {}
+def _stored_with_lengths(path: Path, source: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Parse a stored suite if it has this source, its plugins, and valid rounds for budgets."""
+    with contextlib.suppress(*UNREADABLE):
+        stored: dict[str, Any] = json.loads(path.read_text("utf-8"))
+        has_plugins = stored.get("plugins", {}) == used_versions(source)
+        lengths = stored["lengths"].values()
+        are_valid = all(0 <= rounds < math.inf and amount >= 0 for rounds, amount, _ in lengths)
+        if is_same_suite(stored["suite"], source) and has_plugins and lengths and are_valid:
+            return stored
+    return None
 
 
 def _is_finished(suite: Suite, records: Records) -> bool:
@@ -272,9 +295,9 @@ def with_stored_candidates(suite: Suite, folder: Path) -> Suite:
         return suite
     try:
         stored = json.loads((folder / SUITE_FILE).read_text("utf-8"))
-        if stored["suite"] != suite.source:
+        if not is_same_suite(stored["suite"], suite.source):
             return suite
-    except (OSError, ValueError, LookupError, TypeError, RecursionError):  # nothing is stored
+    except UNREADABLE:  # nothing is stored
         return suite
     if "tuning_rules" not in stored:
         suite = with_tuning_rules(suite, EARLIER_RULES)
@@ -289,12 +312,12 @@ def _earlier_runs(suite: Suite, folder: Path) -> Mapping[str, RunSpec | None]:
     """
     try:
         text = (folder / SUITE_FILE).read_text("utf-8")
-        if json.loads(text)["suite"] == suite.source or Store(folder).is_empty:
+        if is_same_suite(json.loads(text)["suite"], suite.source) or Store(folder).is_empty:
             return {}
         return {run.spec.id: run.spec for run in from_json(text).all_runs()}
     except UserError:
         return {"": None}
-    except (OSError, ValueError, LookupError, TypeError, RecursionError):  # nobody can read it
+    except UNREADABLE:  # nobody can read it
         return {}
 
 

@@ -31,6 +31,15 @@ def with_latency_rule(source: dict[str, Any], *, is_stored: bool) -> dict[str, A
     return source | {"network": {ADDS_LATENCY: is_stored} | source.get("network", {})}
 
 
+def without_notes(source: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a suite without the keys that loading adds to `[network]`, which differ by release."""
+    network = source.get("network", {})
+    if not isinstance(network, dict):
+        return dict(source)
+    written = {key: network[key] for key in network if key not in (FILES, ADDS_LATENCY)}
+    return {**source, "network": written}
+
+
 def with_files(varied: Mapping[str, Any], suite: SuiteSpec) -> Mapping[str, Any]:
     """Add the suite's list of files to the settings that its grid varies, for `as_settings`."""
     has_files = FILES in suite.network and any(isinstance(v, list | dict) for v in varied.values())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -10,8 +11,8 @@ import pytest
 
 import teleport_bench as tb
 from teleport_bench.record.store import RECORDS_FILE, SUITE_FILE, Store, records_folder
-from teleport_bench.report.folders import place_of
-from teleport_bench.suite.suite import Suite, to_json
+from teleport_bench.report.folders import is_same_suite, place_of
+from teleport_bench.suite.suite import Suite, from_json, to_json
 
 CHANGES = [
     ("topology=star", 'topology = "ring"', 'topology = "star"', "topology=star"),
@@ -135,3 +136,47 @@ def test_merged_folders_keep_the_reports_of_both(
         assert {record.id for record in Store(here).every()} == ids
         assert (here / "tables" / "gap.md").read_bytes() == before
         assert (here / "topology=star" / "tables" / "gap.md").read_bytes() == table
+
+
+WITH_FILE = """
+title = "Machines"
+run = { nodes = 2, rounds = "1 s", lr = 0.05, problem = { name = "quadratic", dim = 2 } }
+network = { compute = "machines.csv", latency = 0.01, stragglers = { share = 0.2, factor = 5 } }
+method = [{ algorithm = "local_sgd" }]
+"""
+
+
+def test_what_loading_notes_in_a_network_does_not_make_another_suite() -> None:
+    written = {"title": "T", "network": {"compute": [1, 2]}}
+    notes = {"files": [{"file": "a.csv"}], "adds_named_latency": False}
+    assert is_same_suite(written, written | {"network": written["network"] | notes})
+    assert is_same_suite({"title": "T"}, {"title": "T", "network": notes})
+    assert not is_same_suite(written, written | {"network": {"compute": [1, 3]} | notes})
+
+
+def test_outdated_results_of_a_suite_with_a_file_stay_until_an_update_replaces_them(
+    bench: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("s.toml").write_text(WITH_FILE)
+    Path("machines.csv").write_text("node,compute (ms)\na,20\nb,35\n")
+    # An earlier release, which noted no files and whose clock paid for other rounds.
+    stored = json.loads(to_json(Suite.load("s.toml")))
+    del stored["suite"]["network"]["files"]
+    lengths = Suite.from_source("s", stored["suite"]).plan.lengths
+    assert lengths
+    stored["lengths"] = {key: [1.0, *rest] for key, (_, *rest) in lengths.items()}
+    earlier = from_json(json.dumps(stored))
+    tb.run_suite(earlier, progress=False)
+
+    def faults_of(record: tb.Record, *_: object) -> list[str]:
+        return ["the clock was wrong"] if record.spec["rounds"] == 1 else []
+
+    def run(*words: str) -> tuple[int, bool]:
+        outcome = bench("run", "s.toml", "--device", "cpu", *words)
+        assert [*Path("results").rglob(SUITE_FILE)] == [Path("results/s", SUITE_FILE)]
+        return tb.load_results("results/s").runs["rounds"].item(), "outdated" in outcome.err
+
+    monkeypatch.setattr("teleport_bench.analysis.outdated.faults_of", faults_of)
+    assert run() == (1, True)
+    assert run("--update") == (Suite.load("s.toml").planned()[0].spec.rounds, False)
