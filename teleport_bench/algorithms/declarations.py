@@ -63,7 +63,7 @@ class _Declared:
 def _is_declaration(name: str, value: Any, *, in_class: bool) -> bool:
     """Whether a value can be meant for this package. A class's wrong one gets an error later."""
     if name in HOOKS:
-        return _takes_arguments_of(getattr(Algorithm, name), value)
+        return takes_arguments_of(getattr(Algorithm, name), value)
     if name in FOR_SEARCHES:
         return in_class or isinstance(value, FOR_SEARCHES[name])
     return value is None or (
@@ -71,8 +71,8 @@ def _is_declaration(name: str, value: Any, *, in_class: bool) -> bool:
     )
 
 
-def _takes_arguments_of(method: Any, function: Any) -> bool:
-    """Whether a function can be called as a method of `Algorithm` is."""
+def takes_arguments_of(method: Any, function: Any) -> bool:
+    """Whether a function can be called as a method of a base class is."""
     code = method.__code__
     keywords = code.co_varnames[code.co_argcount :][: code.co_kwonlyargcount]
     try:

@@ -10,7 +10,7 @@ from teleport_bench.core.registry import DATA
 from teleport_bench.core.strict_model import Loc
 from teleport_bench.data import load
 from teleport_bench.problems.learning import Learning
-from teleport_bench.spec.checks import check_declared_values
+from teleport_bench.spec.checks import check_declared_values, check_signatures
 from teleport_bench.spec.components import problem_of
 from teleport_bench.spec.run import RunSpec, check_attack, check_graph, check_minimum
 from teleport_bench.suite.mistakes import FaultyRun, SuiteError
@@ -79,6 +79,8 @@ class _Preflight:
             return self._passes(key, check, faulty)
 
         passes(("declared", spec.algorithm), lambda: check_declared_values(spec), ("algorithm",))
+        parts = ("signatures", spec.algorithm, spec.optimizer, spec.mixing)
+        passes(parts, lambda: check_signatures(spec), ("algorithm",))
         graph = ("graph", spec.algorithm, spec.topology, spec.nodes, spec.active)
         passes(graph, lambda: check_graph(spec), ("algorithm",), ("topology",), NODES, ("active",))
         problem = problem_of(spec)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import warnings
 from collections.abc import Callable, Iterator
 from typing import get_args
@@ -17,15 +18,18 @@ from teleport_bench.algorithms.base import (
     Communication,
     MomentumBuffer,
 )
-from teleport_bench.algorithms.declarations import as_declared
+from teleport_bench.algorithms.declarations import as_declared, takes_arguments_of
 from teleport_bench.algorithms.node_momentum import is_buffered
+from teleport_bench.compressors import Compressor
 from teleport_bench.conditions.itinerary import chooses_holders
 from teleport_bench.conditions.recovery import can_recover
 from teleport_bench.core.errors import TeleportRuntimeWarning, UserError, suggest_name
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.metrics import AXES
-from teleport_bench.core.registry import MIXINGS, PROBLEMS, of_this_package
+from teleport_bench.core.registry import MIXINGS, OPTIMIZERS, PROBLEMS, of_this_package
 from teleport_bench.core.seeds import BLOCK
+from teleport_bench.mixing import MixingRule
+from teleport_bench.optimizers import Optimizer
 from teleport_bench.problems.base import usual_metrics
 from teleport_bench.spec.asynchronous import check_asynchronous
 from teleport_bench.spec.components import build_algorithm, build_problem, graphs_of, schedule_of
@@ -63,6 +67,15 @@ DECLARED_VALUES = {
 """The attributes of an algorithm that choose among a few names, with these names."""
 
 
+ALWAYS_CALLED: dict[type, tuple[str, ...]] = {
+    Algorithm: ("start", "step"),
+    Compressor: ("size", "compress"),
+    Optimizer: ("direction",),
+    MixingRule: ("combine",),
+}
+"""For each base class of the parts of a step, the methods without which no run is possible."""
+
+
 def check_declared_values(spec: Settings) -> None:
     """Raise UserError if an attribute of a run's algorithm is none of its `DECLARED_VALUES`.
 
@@ -78,6 +91,32 @@ def check_declared_values(spec: Settings) -> None:
                 f"algorithm '{spec.algorithm['name']}' has {attribute} = {value!r:.80}: set it to "
                 f"{' or '.join(map(repr, names))}{remedy}"
             )
+
+
+def check_signatures(spec: Settings) -> None:
+    """Raise UserError if a user's component cannot take the arguments that every run passes."""
+    method = build_algorithm(spec.algorithm)
+    parts: dict[type, object] = {
+        Algorithm: method,
+        Compressor: method.compressor,
+        Optimizer: OPTIMIZERS.build(spec.optimizer),
+        MixingRule: MIXINGS.build(spec.mixing),
+    }
+    for base, part in parts.items():
+        if part is None or of_this_package(type(part)):
+            continue
+        for name in ALWAYS_CALLED[base]:
+            if not takes_arguments_of(getattr(base, name), getattr(part, name)):
+                raise UserError(
+                    f"{type(part).__name__}.{name} does not take the arguments that it gets: "
+                    f"write def {name}{_plain_signature(getattr(base, name))}"
+                )
+
+
+def _plain_signature(function: Callable[..., object]) -> str:
+    """Return a signature without its types, as in "(self, x, *, momentum)"."""
+    parameters = inspect.signature(function).parameters.values()
+    return str(inspect.Signature([each.replace(annotation=each.empty) for each in parameters]))
 
 
 def _check_nodes(spec: Settings, method: Algorithm) -> Mistakes:

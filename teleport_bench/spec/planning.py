@@ -15,6 +15,7 @@ from teleport_bench.core.registry import BuiltIn, component_cache
 from teleport_bench.core.strict_model import SettingsError
 from teleport_bench.costs.account import Account
 from teleport_bench.costs.budgets import SAMPLED, Spending, Unit
+from teleport_bench.spec.checks import check_signatures
 from teleport_bench.spec.settings import MAX_COUNT
 from teleport_bench.steps.calls import CallsByRound
 from teleport_bench.steps.facts import FIRST_ROUNDS, StepFacts
@@ -224,6 +225,8 @@ class Planner:
                 answer.append(Spending(account, unit, network).rounds_for(amount))
             return answer[0]
 
+        if run.has_users_code:  # which says more than the error of the rehearsal
+            check_signatures(run.spec)
         rounds, is_certain = _rounds_for(facts, unit, rounds_of)
         total = min(max(int(rounds), 1), MAX_COUNT)
         if "n_rounds" in (facts.calls.seen(total) if is_certain else facts.first).used:

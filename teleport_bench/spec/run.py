@@ -51,7 +51,7 @@ from teleport_bench.problems.base import node_weights, usual_metrics
 from teleport_bench.problems.convex.linear import LinearProblem
 from teleport_bench.spec.asynchronous import check_step
 from teleport_bench.spec.cautions import warn_of_surprises
-from teleport_bench.spec.checks import CHECKS, check_declared_values
+from teleport_bench.spec.checks import CHECKS, check_declared_values, check_signatures
 from teleport_bench.spec.components import build_algorithm as build_algorithm  # also found here
 from teleport_bench.spec.components import build_problem as build_problem
 from teleport_bench.spec.components import graphs_of, problem_of, relays_of, schedule_of
@@ -260,6 +260,7 @@ class RunSpec(Settings, OfRunSpec):
             >>> spec.check()
         """
         check_declared_values(self)
+        check_signatures(self)
         check_graph(self)
         problem_of(self).check(self.nodes)
         check_attack(self)
