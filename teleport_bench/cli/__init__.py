@@ -14,6 +14,7 @@ import io
 import os
 import signal
 import sys
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TextIO, cast
@@ -21,7 +22,7 @@ from typing import Any, TextIO, cast
 from teleport_bench.cli.parser import build_parser
 from teleport_bench.core import shell
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.errors import DISK_FULL, UserError
+from teleport_bench.core.errors import DISK_FULL, UserError, show_warnings_as_messages
 
 OK = 0
 """Exit code: the command has succeeded."""
@@ -163,6 +164,17 @@ def safe_streams() -> Iterator[SafeStream]:
             sys.stderr = original_err
 
 
+@contextlib.contextmanager
+def _plain_warnings() -> Iterator[None]:
+    """Print warnings as messages in this context; a caller in Python then gets its form back."""
+    original = warnings.formatwarning
+    show_warnings_as_messages()
+    try:
+        yield
+    finally:
+        warnings.formatwarning = original
+
+
 FORBIDDEN = errno.EACCES, errno.EPERM, errno.EROFS
 """The errors which mean that this user may not read or write a file or folder."""
 
@@ -178,7 +190,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """
     if arguments is None:  # a caller in Python keeps its own setting
         gc.set_threshold(COLLECT_AFTER)
-    with safe_streams() as output:
+    with safe_streams() as output, _plain_warnings():
         try:
             code = _main(arguments)
         except SystemExit as exit_request:  # argparse: --help, and mistakes

@@ -7,6 +7,7 @@ import re
 import warnings
 from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
+from pathlib import Path
 
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_kernels.warning import TeleportRuntimeWarning as TeleportRuntimeWarning
@@ -53,6 +54,32 @@ def warn_of_namesake(description: str, remedy: str) -> None:
     )
 
 
+def show_warnings_as_messages() -> None:
+    """Make this process print warnings as the command line prints its messages, each only once.
+
+    Only their form changes: filters, and whoever records warnings, work as before.
+    """
+    shown: set[str] = set()
+
+    def format_warning(
+        message: Warning | str,
+        category: type[Warning],
+        filename: str,
+        lineno: int,
+        line: str | None = None,  # noqa: ARG001
+    ) -> str:
+        if issubclass(category, TeleportWarning):
+            text = re.sub("^teleport_(bench|kernels): ", "", str(message))
+        else:  # of a plugin or a library, which only its place tells
+            text = f"{category.__name__}: {message} ({Path(filename).name}:{lineno})"
+        if text in shown:
+            return ""
+        shown.add(text)
+        return f"teleport-bench: {escape_controls(text)}\n"
+
+    warnings.formatwarning = format_warning
+
+
 MAX_KNOWN = 42
 """The most valid names that an error lists; of more, it lists those most like the wrong one."""
 
@@ -71,7 +98,7 @@ def suggest_name(name: str, known: Iterable[str]) -> str:
     valid_names = sorted(known)
     if not valid_names:
         return ", and none exists"
-    similar = get_close_matches(name.lower(), valid_names, n=1, cutoff=0.5)
+    similar = get_close_matches(name.lower(), valid_names, n=1)
     suggestion = f"; did you mean '{similar[0]}'?" if similar else "."
     listed = valid_names
     if len(valid_names) > MAX_KNOWN:

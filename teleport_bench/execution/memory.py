@@ -211,9 +211,14 @@ def explain_shortage(runs: Sequence[Run], device: torch.device, *, compiled: boo
         The end of a sentence that begins "the run", with the needed and free memory and a remedy.
     """
     need = needed_bytes(runs, device, compiled=compiled)
+    spec = runs[0].spec
+    remedies = ["fewer nodes"] if spec.nodes > 1 else []
+    if 1 < spec.n_active < spec.nodes:
+        remedies.append("fewer active ones")
+    remedies.append("a smaller model or a smaller batch")
     return (
         f"needs about {need / 2**20:.4g} MiB, but {free(device) / 2**20:.4g} MiB are free on "
-        f"{device}; use fewer active nodes, a smaller model or a smaller batch"
+        f"{device}; use {', '.join(remedies)}"
     )
 
 

@@ -18,6 +18,7 @@ from pydantic import (
 from teleport_bench.conditions.faults import Away, Bursts, Byzantine, Losses
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.earlier_names import keep_earlier_names
+from teleport_bench.core.errors import first_few
 from teleport_bench.core.global_settings import Precision
 from teleport_bench.core.registry import (
     ALGORITHMS,
@@ -58,6 +59,10 @@ NAMES_ELSEWHERE = {
     "clients": "nodes",
     "workers": "nodes",
     "graph": "topology",
+    "n": "nodes",
+    "k": "active",
+    "T": "rounds",
+    "eta": "lr",
 }
 """What papers and other packages call some settings. Errors suggest our name for these."""
 
@@ -120,6 +125,45 @@ CHOSEN_FROM: dict[str, Registry[Any]] = {
 """For each setting that names a component, such as `algorithm`, the registry of its valid values.
 """
 
+
+def explain_key(key: str, settings: Mapping[str, Any] | None = None) -> str:
+    """Write the end of the error message for a key that is no setting of a run, but no typo.
+
+    Args:
+        key: The unknown key.
+        settings: The settings beside it. Without them, an option is given as a dotted key, as
+            `[tune]` and `--set` take it.
+
+    Returns:
+        Our name for the setting, or the component whose option it is; "" if it is neither.
+    """
+    if key == "epochs":
+        return "; did you mean 'rounds'? It takes epochs too, as in rounds = \"300 epochs\""
+    if key in NAMES_ELSEWHERE:
+        return f"; did you mean '{NAMES_ELSEWHERE[key]}'?"
+    owners = [
+        (setting, name)
+        for setting, registry in CHOSEN_FROM.items()
+        for name in registry.names()
+        if key in registry[name].options.model_fields
+    ]
+    if not owners:
+        return ""
+    if settings is None:
+        dotted = dict.fromkeys(f"{setting}.{key}" for setting, _ in owners)
+        return f", which is an option of a component: write {' or '.join(dotted)}"
+
+    def is_chosen(owner: tuple[str, str]) -> bool:
+        chosen = settings.get(owner[0])
+        return bool(owner[1] == (chosen.get("name") if isinstance(chosen, Mapping) else chosen))
+
+    setting, name = next(filter(is_chosen, owners), owners[0])
+    table = f'{setting} = {{ name = "{name}", {key} = .. }}'
+    if is_chosen((setting, name)):
+        return f", which is an option of {name}: write {table}"
+    return f", which is an option of {first_few([name for _, name in owners])}, as in {table}"
+
+
 NO_CONDITIONS: dict[str, Any] = {
     "loss": 0.0,
     "away": {"share": 0.0},
@@ -157,18 +201,8 @@ class Settings(StrictModel):
 
     @classmethod
     def _suggest_key(cls, key: str, data: Mapping[str, Any]) -> str:
-        """Point out if an unknown key is an option of one of the chosen components."""
-        if key == "epochs":
-            return "; did you mean 'rounds'? It takes epochs too, as in rounds = \"300 epochs\""
-        if key in NAMES_ELSEWHERE:
-            return f"; did you mean '{NAMES_ELSEWHERE[key]}'?"
-        for setting, registry in CHOSEN_FROM.items():
-            chosen = data.get(setting)
-            name = chosen.get("name") if isinstance(chosen, Mapping) else chosen
-            if name in registry.names() and key in registry[name].options.model_fields:
-                table = f'{setting} = {{ name = "{name}", {key} = .. }}'
-                return f", which is an option of {name}: write {table}"
-        return super()._suggest_key(key, data)
+        """Point out if an unknown key is another name of a setting, or an option of one."""
+        return explain_key(key, data) or super()._suggest_key(key, data)
 
     algorithm: ALGORITHMS.field()  # type: ignore[valid-type]
     """The decentralized algorithm, such as "dsgd" or "teleportation"."""

@@ -20,7 +20,7 @@ from typing import Any, get_args
 
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.errors import UserError, brief
+from teleport_bench.core.errors import UserError, brief, first_few
 from teleport_bench.core.metrics import TO_TARGET, after_ending, of_test_set
 from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.core.registry import ALGORITHMS, Choice
@@ -301,6 +301,7 @@ def expand(
             raise UserError(f"{where.name}: more than {MAX_RUNS} runs: make the grid smaller")
     for message in _find_repetitions([m for m in methods if not m.has_own_mistakes], where):
         collected.add(message)
+    _check_short_trials(methods, plan, collected)
     _check_tuning(suite, plan, collected)
     if mistakes is None:
         collected.raise_if_any()
@@ -342,6 +343,22 @@ def _find_repetitions(methods: Sequence[_MethodRuns], where: SourceMap) -> Itera
                 break
 
 
+def _check_short_trials(methods: Sequence[_MethodRuns], plan: Plan, mistakes: Mistakes) -> None:
+    """Warn of methods whose short trials pay for no round, or refuse them if no other is tuned."""
+    labels = [method.runs[0].label for method in methods if method.lacks_short_trials]
+    if not labels:
+        return
+    place = ("tune", "short_trials")
+    message = (
+        f"short_trials leaves too little of the budget for one round of {first_few(labels)}: "
+        "raise short_trials or the budget, or remove short_trials"
+    )
+    if plan.tuning:
+        mistakes.where.warn(place, message)
+    else:
+        mistakes.add(mistakes.where.at(place, message))
+
+
 def _check_tuning(suite: SuiteSpec, plan: Plan, mistakes: Mistakes) -> None:
     """Refuse a [tune] that has nothing to choose, or that uses a reported seed."""
     if suite.tune is None:
@@ -364,6 +381,7 @@ class _MethodRuns:
         tuning_grid: The values that tuning tries for each of its runs.
         runs: Its reported runs, once `plan_all` has been called.
         removed: The paths of its invalid settings, which its runs lack.
+        lacks_short_trials: Whether, at some point of the grid, none of them pays for a round.
     """
 
     def __init__(self, suite: SuiteSpec, index: int, mistakes: Mistakes, plan: Plan) -> None:
@@ -373,6 +391,7 @@ class _MethodRuns:
         self.place: Loc = ("method", index)
         self.runs: list[PlannedRun] = []
         self.removed: set[Loc] = set()
+        self.lacks_short_trials = False
         self._epoch_lengths = plan.epoch_lengths
         self._lengths = dataclasses.replace(plan, reported=[], tuning=[])
         self._networks: dict[str, Network | None] = {}  # by the settings that the grid varies
@@ -567,9 +586,13 @@ class _MethodRuns:
         if not tune.climbs:
             yield from self.trials(run, cell, candidates, combinations, tune.seeds)
             return
+        paid: list[PlannedRun] = []
         for positions in combinations:
             with contextlib.suppress(SmallBudgetError):
-                yield from self.trials(run, cell, candidates, [positions], tune.seeds[:1])
+                paid += self.trials(run, cell, candidates, [positions], tune.seeds[:1])
+        if not paid and tune.short_trials:
+            self.lacks_short_trials = True
+        yield from paid
 
     def trials(
         self,

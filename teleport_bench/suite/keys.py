@@ -17,6 +17,7 @@ from teleport_bench.core.spaces import is_number, is_range_table
 from teleport_bench.core.strict_model import Loc, StrictModel, error_at, walk_nested
 from teleport_bench.spec.lengths import Equal, read_length
 from teleport_bench.spec.run import RunSpec, canonical
+from teleport_bench.spec.settings import explain_key
 from teleport_bench.spec.theory import TheorySpec
 from teleport_bench.suite.items import (
     ClaimSpec,
@@ -123,7 +124,7 @@ class TunedValues(StrictModel):
         if key in Tune.model_fields.keys() - cls.model_fields.keys():
             return ", which is the same for all methods: set it in [tune]"
         keys = {*cls.model_fields, *RunSpec.model_fields} - {"others", *NOT_TUNED}
-        return suggest_name(key, keys)
+        return explain_key(key) or suggest_name(key, keys)
 
 
 class MethodTune(TunedValues):
@@ -443,7 +444,8 @@ def override(source: dict[str, Any], text: str) -> Loc:
         return tuple(path)
     if path[0] not in RunSpec.model_fields and path[0] not in RunSpec.earlier_names:
         valid_keys = [*RunSpec.model_fields, *RunSpec.earlier_names, *SuiteSpec.model_fields]
-        raise UserError(f"--set {key}: unknown key '{path[0]}'{suggest_name(path[0], valid_keys)}")
+        remedy = explain_key(path[0]) or suggest_name(path[0], valid_keys)
+        raise UserError(f"--set {key}: unknown key '{path[0]}'{remedy}")
     stop_tuning(source, key)
     source.setdefault("set", {})[key] = value
     return ("set", key)

@@ -551,6 +551,26 @@ def test_whole_lists_find_a_graph_beyond_a_worse_neighbour(make_record, whole_li
     assert chosen.spec.topology["name"] == best
 
 
+def test_short_trials_that_pay_for_no_round_are_named():
+    run = {"nodes": 4, "rounds": "2 s", "problem": "quadratic"}
+    tune = {"strategy": "climb", "trials": 8, "seeds": [100, 101, 102], "metric": "objective_gap"}
+    source = {"title": "Short", "run": run, "network": {"name": "datacenter-v2", "compute": 0.02}}
+    source["method"] = [
+        {"algorithm": "dsgd"},
+        {"algorithm": {"name": "local_sgd", "local_steps": 20}},
+    ]
+
+    def load(share):
+        short = {"lr": [0.1, 0.2], "short_trials": share}
+        return tb.Suite.from_source("short", source | {"tune": tune | short})
+
+    assert not load(0.5).search_warnings
+    (warning,) = load(0.1).search_warnings
+    assert "short_trials leaves too little of the budget for one round of Local SGD" in warning
+    with pytest.raises(tb.UserError, match="one round of D-SGD; Local SGD"):
+        load(0.001)
+
+
 def test_short_trials_are_reported_and_resumed(write, bench, tmp_path):
     path = write(FILE.replace("trials = 6", "trials = 6\nshort_trials = 0.25"))
     assert bench("run", path, "--out", tmp_path).code == 0

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import ast
+import re
+import subprocess
+import sys
 import warnings
 from pathlib import Path
 from typing import Any
@@ -46,3 +49,39 @@ def test_filters_select_warnings(ignored: dict[str, Any], shown: list[str]) -> N
         tb.Node(torch.nn.Linear(1, 1), lr=0.1, schedule="cosine", wire=Mailboxes(1).wire(0))
     assert len(caught) == len(shown)
     assert all(words in str(warning.message) for words, warning in zip(shown, caught, strict=True))
+
+
+PLUGIN = """
+import warnings
+import teleport_bench as tb
+
+@tb.SCHEDULES.register("mine")
+def mine(rounds):
+    warnings.warn("of the plugin", FutureWarning)
+    warnings.warn("teleport_bench: of ours", tb.TeleportWarning)
+    return lambda t: 1.0
+"""
+
+SUITE = """
+title = "Warns"
+run = { nodes = 4, problem = "quadratic", lr = 0.1, rounds = 2, schedule = "mine" }
+method = [{ algorithm = "dsgd" }]
+"""
+
+
+@pytest.mark.extended
+def test_the_command_line_prints_warnings_as_messages(tmp_path: Path) -> None:
+    (tmp_path / "mine.py").write_text(PLUGIN)
+    (tmp_path / "s.toml").write_text(SUITE)
+    words = "-m teleport_bench run s.toml --plugin mine.py --device cpu --executor processes:1"
+    command = [sys.executable, *words.split()]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert "teleport-bench: of ours\n" in done.stderr
+    assert "teleport-bench: FutureWarning: of the plugin (mine.py:7)" in done.stderr
+    assert not re.search(r"\.py:\d+: |warnings\.warn", done.stderr)
+
+
+def test_a_command_leaves_the_form_of_warnings_to_its_caller(bench: Any) -> None:
+    before = warnings.formatwarning
+    assert bench("--version").code == 0
+    assert warnings.formatwarning is before

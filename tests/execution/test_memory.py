@@ -325,3 +325,18 @@ def test_under_a_memory_limit_fleets_are_split_and_large_runs_refused(tmp_path: 
     assert [record.status for record in found] == ["finished"] * 8 + ["failed"]
     assert all(record.made.fleet["runs"] < 8 for record in found)
     assert re.search(r"needs about [\d.]+ MiB, but [\d.]+ MiB", found[-1].error or "")
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "active", "remedy"),
+    [
+        ("teleportation", 1, "use fewer nodes, a smaller"),
+        ("teleportation", 4, "use fewer nodes, fewer active ones, a smaller"),
+        ("dsgd", 8, "use fewer nodes, a smaller"),
+    ],
+)
+def test_the_advice_only_names_what_can_be_lowered(
+    algorithm: str, active: int, remedy: str
+) -> None:
+    spec = RunSpec(algorithm=algorithm, nodes=8, active=active, problem="quadratic", lr=1, rounds=1)
+    assert remedy in memory.explain_shortage([spec.resolve()], memory.CPU, compiled=False)

@@ -32,6 +32,11 @@ def spec(**settings: Any) -> RunSpec:
 
 PYTHON: dict[str, tuple[Callable[[], object], str]] = {
     "a setting as papers call it": (lambda: spec(learning_rate=1), "did you mean 'lr'?"),
+    "a symbol of the paper": (lambda: spec(k=2), "did you mean 'active'?"),
+    "an option of the problem": (lambda: spec(dim=2), 'write problem = { name = "quadratic", dim'),
+    "an option of another problem": (lambda: spec(batch_size=2), "an option of classification"),
+    "an option of another algorithm": (lambda: spec(outer_lr=2), 'as in algorithm = { name = "'),
+    "an option in --set": (lambda: Suite.load("demo", ["batch_size=2"]), "problem.batch_size"),
     "a setting misspelt": (lambda: spec(round=3), "unknown key 'round'; did you mean 'rounds'?"),
     "a truth value of numpy": (
         lambda: spec(nodes=np.bool_(True)),
@@ -133,3 +138,24 @@ def test_errors_can_be_caught_as_those_of_pydantic() -> None:
             "rounds: input should be greater than 0, got 0"
         )
     )
+
+
+@pytest.mark.usefixtures("restored")
+@pytest.mark.parametrize("rounds", [3, "1 s"])
+@pytest.mark.parametrize(
+    ("members", "right"),
+    [
+        ({"start": lambda _, x: {"x": x}}, "start(self, x, *, momentum)"),
+        ({"step": lambda _, state: state}, "step(self, state, r)"),
+    ],
+)
+def test_a_wrong_signature_is_answered_with_the_right_one(
+    members: dict[str, Any], right: str, rounds: int | str, tmp_path: Any
+) -> None:
+    usual = {"step": lambda _, state, r: {"x": r.mix(state["x"])}, "__module__": __name__}
+    tb.ALGORITHMS.register("mine")(type("Mine", (tb.Algorithm,), usual | members))
+    source = {"title": "T", "run": DSGD | {"rounds": rounds}, "method": [{"algorithm": "mine"}]}
+    source["network"] = {"name": "home-v2", "compute": "20 ms"}
+    with pytest.raises(tb.UserError) as error:
+        tb.run_suite(Suite.from_source("s", source), tmp_path, progress=False)
+    assert f"write def {right}" in str(error.value)

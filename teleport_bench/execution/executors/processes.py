@@ -20,7 +20,7 @@ import torch
 
 from teleport_bench import native
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.errors import UserError, counted
+from teleport_bench.core.errors import UserError, counted, show_warnings_as_messages
 from teleport_bench.engine.fleet import Tick
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.work_units import MAX_KILLS, Done, Unit, perform
@@ -227,7 +227,7 @@ def _work(connection: Connection, folder: Path, gpu: str | None) -> None:
 
 
 def follow_parent() -> None:
-    """Ignore Ctrl-C, which the parent handles, and end as soon as the parent has ended."""
+    """Leave Ctrl-C to the parent, print warnings as it does, and end as soon as it has ended."""
 
     def wait() -> None:
         parent = multiprocessing.parent_process()
@@ -236,6 +236,7 @@ def follow_parent() -> None:
         os.kill(os.getpid(), signal.SIGTERM)
 
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    show_warnings_as_messages()
     threading.Thread(target=wait, daemon=True).start()
 
 
