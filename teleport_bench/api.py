@@ -14,6 +14,7 @@ from teleport_bench.benchmark.contests import (
     Outcome,
     are_up_to_date,
     notes_on,
+    notes_on_versions,
     plan_contests,
     rank_contests,
     users_methods,
@@ -26,6 +27,7 @@ from teleport_bench.execution.device import pick_device
 from teleport_bench.execution.executors.local import LocalExecutor
 from teleport_bench.execution.kept import MODELS_FOLDER, count_unkept
 from teleport_bench.execution.progress import Meter
+from teleport_bench.execution.suites import forget_changes
 from teleport_bench.execution.suites import run_suite as execute
 from teleport_bench.execution.work_units import Setup
 from teleport_bench.record import Store
@@ -141,7 +143,7 @@ def rank(
 ) -> Ranking:
     """Tune and run methods as the baselines were, and rank them, like `teleport-bench rank`.
 
-    Runs that have a record are not repeated, unless their algorithm has been edited since.
+    Runs that have a record are not repeated, unless their algorithm or data have changed since.
 
     Args:
         methods: The names of registered algorithms. By default all that are not built in. One may
@@ -168,7 +170,9 @@ def rank(
     """
     if isinstance(tasks, Suite):
         raise UserError("a task is not a Suite: pass the path of its file, or the dict of its keys")
-    chosen = read_tasks([tasks] if isinstance(tasks, str | Path | Mapping) else tasks)
+    forget_changes()
+    written = [tasks] if isinstance(tasks, str | Path | Mapping) else [*tasks]
+    chosen = read_tasks(written)
     names = [methods] if isinstance(methods, str | Mapping) else [*(methods or users_methods())]
     lacks_methods = not names and not all(isinstance(task, OwnTask) for task in chosen)
     if lacks_methods or not all(isinstance(name, str | Mapping) for name in names):
@@ -177,7 +181,7 @@ def rank(
             'tb.load_plugin, or name a built-in one, as in tb.rank("dsgd")'
         )
     contests = plan_contests(names, chosen, Path(out))
-    for note in notes_on(contests, chosen):
+    for note in (*notes_on_versions(written, chosen, Path(out)), *notes_on(contests, chosen)):
         warnings.warn(f"teleport_bench: {note}", TeleportRuntimeWarning, stacklevel=2)
     results: list[Outcome] = []
     for planned in contests:

@@ -8,24 +8,29 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from teleport_bench.algorithms.declarations import as_declared
+from teleport_bench.analysis.changed_weights import changed_weights
+from teleport_bench.analysis.outdated import note_changed_data
 from teleport_bench.benchmark.contestants import Contestant, assignments
-from teleport_bench.benchmark.entries import Entry, baselines, entries_of
+from teleport_bench.benchmark.entries import Entry, baselines, entries_of, is_tuned_less
 from teleport_bench.benchmark.own_tasks import OwnTask
 from teleport_bench.benchmark.ranking import Ranking
 from teleport_bench.benchmark.ranks import Standings
 from teleport_bench.benchmark.rules import check_rules
-from teleport_bench.benchmark.tasks import Task
+from teleport_bench.benchmark.tables import SPACE_REMEDY
+from teleport_bench.benchmark.tasks import GROUP, Task, all_tasks
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS
+from teleport_bench.execution.suites import check_runs
 from teleport_bench.record.store import SUITE_FILE
 from teleport_bench.report import folders
 from teleport_bench.report.drawing import PLAIN
 from teleport_bench.report.results import Results, grouped
-from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import canonical
 from teleport_bench.suite.styles import StyleSpec
 from teleport_bench.suite.suite import Suite
+
+METHODS = "methods"
+"""The subfolder of a ranking that has a folder for the records of each method."""
 
 
 @dataclass(frozen=True)
@@ -49,13 +54,23 @@ class Contest:
         return self.contestant.name if self.contestant else "the baselines"
 
     def entries(self) -> list[Entry] | None:
-        """Read the results; None unless all runs have records."""
+        """Read the results; None unless all runs have records.
+
+        Runs on data that have changed since are outdated. For runs with other pretrained weights,
+        which `--update` does not repeat, it raises UserError.
+        """
         folder, _ = folders.place_of(self.suite, self.out / self.suite.name)
         if not (folder / SUITE_FILE).is_file():
             return None
         stored, records = folders.open_report(folder, self.suite)
         if canonical(stored.source) != canonical(self.suite.source):
             return None
+        for text in changed_weights(records.values()):
+            raise UserError(
+                f"{text} in {folder}, so they cannot be ranked with today's: use --rerun, or "
+                "choose another folder with --out"
+            )
+        note_changed_data(self.suite, records)
         entries = entries_of(self.task, Results.of(stored, records))
         return entries if all(entry.is_complete for entry in entries) else None
 
@@ -83,12 +98,12 @@ def users_methods() -> list[str]:
 
 
 def plan_contests(
-    methods: Iterable[str | Mapping[str, Any]], tasks: Sequence[Task], out: Path
+    methods: Iterable[str | Mapping[str, Any] | Contestant], tasks: Sequence[Task], out: Path
 ) -> list[Contest]:
     """Plan every method on every task, and check the rules, before anything is executed.
 
     Args:
-        methods: The algorithms, as `Contestant.read` takes them.
+        methods: The contestants, or what `Contestant.read` takes.
         tasks: The tasks.
         out: The folder of the ranking. Each method has its records below `methods/NAME`, and the
             baselines of own tasks below `baselines`.
@@ -98,14 +113,21 @@ def plan_contests(
         works with SGD skips the tasks that have another optimiser.
 
     Raises:
-        UserError: If a method is unknown, cannot run a task, or breaks a rule.
+        UserError: If a method is unknown, cannot run a task, or breaks a rule, or if the data of a
+            task cannot be read.
     """
-    contestants = {each.name: each for each in map(Contestant.read, methods)}
-    of_baselines: dict[Task, Contest] = {
-        task: _checked(Contest(task, None, task.load(), out / "baselines"))
-        for task in tasks
-        if isinstance(task, OwnTask)
-    }
+    read = (each if isinstance(each, Contestant) else Contestant.read(each) for each in methods)
+    contestants = {each.name: each for each in read}
+    for task in tasks:
+        if task.name in [f"settings-{name}" for name in contestants]:
+            raise UserError(f"the name '{task.name}' is taken by a table: rename the task")
+    of_baselines: dict[Task, Contest] = {}
+    for task in tasks:
+        if isinstance(task, OwnTask):
+            suite = task.load()
+            check_runs(suite)
+            check_rules(task, suite)
+            of_baselines[task] = Contest(task, None, suite, out / "baselines")
     contests = [*of_baselines.values()]
     for name, contestant in contestants.items():
         has_optimizers = getattr(ALGORITHMS[contestant.algorithm].component, "optimizers", True)
@@ -113,21 +135,15 @@ def plan_contests(
         for task in possible or tasks:
             try:
                 suite = suite_of(contestant, task, [] if task in of_baselines else baselines(task))
-                suite.planned()[0].spec.check()  # the data set may be missing
+                check_runs(suite)
             except UserError as error:
                 raise UserError(
                     f"'{contestant.algorithm}' cannot run the task {task.name}: {error}"
                 ) from None
-            folder = out / "methods" / name
-            contests.append(
-                _checked(Contest(task, contestant, suite, folder, of_baselines.get(task)))
-            )
+            check_rules(task, suite)
+            folder = out / METHODS / name
+            contests.append(Contest(task, contestant, suite, folder, of_baselines.get(task)))
     return contests
-
-
-def _checked(contest: Contest) -> Contest:
-    check_rules(contest.task, contest.suite)
-    return contest
 
 
 def _climbs(task: Task) -> bool:
@@ -151,12 +167,31 @@ def notes_on(contests: Sequence[Contest], tasks: Sequence[Task]) -> Iterator[str
         for task in tasks:
             if task not in [contest.task for contest in own]:
                 yield f"'{method}' skips {task.name}, since it does not declare optimizers = True"
-        algorithm = build_algorithm(own[0].suite.planned()[0].spec.algorithm)
-        if as_declared(algorithm).search_space is None:
+    tuned_less = {
+        run.spec.algorithm["name"]: None
+        for contest in contests
+        for run in contest.suite.planned()
+        if is_tuned_less(contest.task, contest.suite, run)
+    }
+    for name in tuned_less:
+        yield (
+            f"'{name}' declares no search_space, so its momentum, local steps and graph are not "
+            f"searched. {SPACE_REMEDY}"
+        )
+
+
+def notes_on_versions(written: Sequence[object], tasks: Sequence[Task], out: Path) -> Iterator[str]:
+    """Yield a note for each task, named without a version, of which the folder only has another."""
+    named = {str(name).removeprefix(f"{GROUP}/") for name in written}
+    stored = {path.parent.name for path in out.glob(f"{METHODS}/*/{GROUP}/*/{SUITE_FILE}")}
+    for task in tasks:
+        if isinstance(task, OwnTask) or task.name in named | stored:
+            continue
+        versions = [each.name for each in all_tasks().values() if each.family == task.family]
+        if earlier := [name for name in versions if name in stored - named]:
             yield (
-                f"'{method}' declares no search_space, so its momentum, local steps and graph are "
-                "not searched. Set search_space = {} in its class to search them as the baselines "
-                "do, and add its own options there"
+                f"{out} has results on {earlier[-1]}, but {task.family} now means {task.name}, "
+                f"which is another task: to stay with your results, name {earlier[-1]}"
             )
 
 

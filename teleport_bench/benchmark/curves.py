@@ -41,7 +41,7 @@ def curve_picture(standings: Standings, look: StyleSpec = PLAIN) -> Drawing | No
     is_log = METRICS[task.score].log and 0 < 10 * min(values) < max(values)
     with panels(name, len(CURVE_AXES), look) as (figure, axes, _):
         for ax, x in zip(axes, CURVE_AXES, strict=True):
-            spec = FigureSpec(name=name, x=x, y=task.score)
+            spec = FigureSpec(name="curves", x=x, y=task.score)
             draw_curves(ax, spec, [(s, e.curve) for s, e in zip(styles, entries, strict=True)])
             for style, entry in zip(styles, entries, strict=True):
                 score = entry.summary().mean

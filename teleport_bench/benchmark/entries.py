@@ -14,6 +14,7 @@ from importlib import resources
 from pathlib import Path
 from typing import Any
 
+from teleport_bench.algorithms.declarations import as_declared
 from teleport_bench.benchmark.contestants import fixed_by, suffix_of
 from teleport_bench.benchmark.tasks import BASELINES, GROUP, Task, all_tasks
 from teleport_bench.core.errors import UserError
@@ -27,6 +28,7 @@ from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.statistics import Result, Summary, summarise
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import RunSpec
+from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.items import FigureSpec
 from teleport_bench.suite.keys import Scale, set_nested
 from teleport_bench.suite.suite import Suite, read_source
@@ -66,6 +68,8 @@ class Entry(FillsNewFields):
     curve: list[dict[str, float]] = field(default_factory=list)
     """For each evaluation: the `CURVE_AXES`, and the "mean", "min" and "max" over the seeds of the
     local models' score. Empty on the tasks of version 1, and if a run has not finished."""
+    is_tuned_less: bool = False
+    """Whether it searches fewer settings than the baselines, since it has no `search_space`."""
 
     @property
     def key(self) -> str:
@@ -130,7 +134,8 @@ def entries_of(task: Task, results: Results) -> list[Entry]:
         costs = ("rounds", "gradients", "bytes_per_node") if finals else ()
         scores = [_final(run, after_ending(task.score, run.spec.ending)) for run in runs]
         algorithm = build_algorithm(spec.algorithm)
-        origin = runs[0].planned and runs[0].planned.origin
+        planned = runs[0].planned
+        origin = planned and planned.origin
         written = results.suite.spec.method[origin.index] if origin else {}
         fixed = fixed_by(written)
         label = getattr(algorithm, "label", method)
@@ -151,9 +156,17 @@ def entries_of(task: Task, results: Results) -> list[Entry]:
             fixed=fixed,
             is_reference=has_server or has_other_update,
             curve=curves.get(runs[0].label, []),
+            is_tuned_less=bool(planned and is_tuned_less(task, results.suite, planned)),
         )
         entries.append(entry)
     return entries
+
+
+def is_tuned_less(task: Task, suite: Suite, run: PlannedRun) -> bool:
+    """Tell whether a run's method lacks a `search_space`, and so searches less than baselines."""
+    if as_declared(build_algorithm(run.spec.algorithm)).search_space is not None:
+        return False
+    return task.searches_more_than(suite.spec.method[run.origin.index] if run.origin else {})
 
 
 def _curves(task: Task, results: Results) -> dict[str, list[dict[str, float]]]:
@@ -193,7 +206,7 @@ def to_json(entries: Mapping[Task, Sequence[Entry]]) -> bytes:
     def line(task: Task, entry: Entry) -> str:
         fields = dataclasses.asdict(entry)
         del fields["is_baseline"]
-        for key in ("fixed", "is_reference", "curve"):
+        for key in ("fixed", "is_reference", "curve", "is_tuned_less"):
             if not fields[key]:
                 del fields[key]
         return json.dumps({"task": task.name} | fields, ensure_ascii=False, allow_nan=False)

@@ -2,23 +2,31 @@
 
 from __future__ import annotations
 
+import dataclasses
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from teleport_bench.benchmark.contestants import assignments
 from teleport_bench.benchmark.tasks import Task, choose_tasks
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.metrics import TO_TARGET, of_test_set
+from teleport_bench.problems.base import usual_metrics
 from teleport_bench.report.table_checks import check_tables
 from teleport_bench.spec.components import build_problem
 from teleport_bench.spec.lengths import read_length
 from teleport_bench.suite.keys import ITEMS, override
+from teleport_bench.suite.settings import check_name
 from teleport_bench.suite.suite import Suite
 
 UNNAMED = "task"
 """The name of a task that is given as a dict without a `name`."""
+
+NAME = re.compile(r"[\w. +-]{1,64}")
+"""The names of tasks. They are also those of files, and parts of links and of labels in LaTeX."""
 
 RESERVED = ("places", "scores", "tasks")
 """The names of other tables of a ranking."""
@@ -38,6 +46,8 @@ class OwnTask(Task):
 
     written: str | Mapping[str, Any]
     """The path of its file, or its keys."""
+    adjustments: Sequence[str] = ()
+    """Overrides as for `--set`, by which it scores the models of the nodes and not their mean."""
 
     @classmethod
     def read(cls, written: Written) -> OwnTask:
@@ -49,7 +59,11 @@ class OwnTask(Task):
         else:
             written = str(written)
         suite = _load(name, written, ())
+        _check_name(suite.name)
         task = cls(suite.name, suite.source, written)
+        if adjustments := _scoring_local_models(task, suite):
+            suite = _load(name, written, adjustments)
+            task = dataclasses.replace(task, source=suite.source, adjustments=adjustments)
         if mistakes := [*_mistakes(task, suite)]:
             raise UserError("\n".join(f"{suite.name}: {text}" for text in mistakes))
         return task
@@ -79,10 +93,15 @@ class OwnTask(Task):
         """False: it brings its data."""
         return False
 
+    def searches_more_than(self, method: Mapping[str, Any]) -> bool:
+        """Tell whether a baseline searches a setting that a loaded `[[method]]` leaves alone."""
+        chosen = {*_searched_by(method), *method}
+        return any(_searched_by(baseline) - chosen for baseline in self.source["method"])
+
     def load(self, overrides: Sequence[str] = ()) -> Suite:
         """Return its suite; for another method, without what only concerns the baselines."""
         dropped = [f"{key}=[]" for key in ITEMS if overrides and key in self.source]
-        suite = _load(self.name, self.written, [*overrides, *dropped])
+        suite = _load(self.name, self.written, [*self.adjustments, *overrides, *dropped])
         suite.search_warnings = [
             text for text in suite.search_warnings if not any(each in text for each in EXPECTED)
         ]
@@ -112,7 +131,43 @@ def _load(name: str, written: str | Mapping[str, Any], overrides: Sequence[str])
     source = _copy_of_tables(written)
     for text in overrides:
         override(source, text)
-    return Suite.from_source(name, source, check=check_tables)
+    # its module may have changed since `tb.from_module` has hashed it
+    return Suite.from_source(name, source, check=check_tables).renewed()
+
+
+def _check_name(name: object) -> None:
+    """Raise UserError unless all files of a ranking can be named after a task."""
+    if not (isinstance(name, str) and NAME.fullmatch(name)):
+        raise UserError(
+            f"the name of a task is also that of its table and figure, got {brief(name)}: use at "
+            "most 64 letters, digits, spaces and the signs . _ + -"
+        )
+    check_name(name)
+
+
+def _searched_by(method: Mapping[str, Any]) -> set[str]:
+    """Return the settings of which a loaded `[[method]]` tries several, apart from its k."""
+    space = method.get("tune", {})
+    varied = {key for key in space if isinstance(space[key], list | dict) and len(space[key]) > 1}
+    return varied - {"usual", "active", "ending"}
+
+
+def _scoring_local_models(task: Task, suite: Suite) -> list[str]:
+    """Return overrides that replace a score of the mean model by its form for the local models.
+
+    Both agree after the final average. But if a method declines that, no node has the mean model.
+    """
+    if suite.spec.tune is None or not suite.planned():
+        return []
+    problem = build_problem(suite.planned()[0].spec.problem)
+    metric, score = f"{suite.spec.tune.metric}_rows", f"{task.score}_rows"
+    if not {metric, score} <= {*usual_metrics(problem), *problem.on_request}:
+        return []
+    changes: dict[str, Any] = {"tune.metric": metric}
+    requested = suite.spec.run.get("metrics", ())
+    if score in problem.on_request and score not in requested:
+        changes["run.metrics"] = [*requested, score]
+    return [*assignments(changes)]
 
 
 def _copy_of_tables(table: Mapping[str, Any]) -> dict[str, Any]:
@@ -123,6 +178,8 @@ def _copy_of_tables(table: Mapping[str, Any]) -> dict[str, Any]:
 def _mistakes(task: Task, suite: Suite) -> Iterator[str]:
     """Yield what keeps a suite from comparing methods as the benchmark does, with remedies."""
     spec = suite.spec
+    if not spec.method:
+        yield "its methods are the baselines: add a [[method]]"
     budget = read_length(spec.run.get("rounds"))
     if not budget or budget.unit != "time":
         yield 'methods are ranked at equal time: set a budget in [run], as in rounds = "60 s"'
@@ -145,9 +202,10 @@ def _mistakes(task: Task, suite: Suite) -> Iterator[str]:
             f"[tune] cannot choose by {spec.tune.metric}: use a final score that is not of the "
             "test set, such as validation_accuracy_rows"
         )
-    elif any(
-        task.score in build_problem(run.spec.problem).on_request
-        for run in suite.planned()
-        if task.score not in run.spec.metrics
-    ):
-        yield f'the score is not recorded: add metrics = ["{task.score}"] to [run]'
+    elif runs := [
+        run for run in suite.planned() if task.score not in run.spec.resolve().known_metrics()
+    ]:
+        remedy = f"the problem has no {task.score}, so choose by another metric in [tune]"
+        if task.score in build_problem(runs[0].spec.problem).on_request:
+            remedy = f'add metrics = ["{task.score}"] to [run]'
+        yield f"the score is not recorded: {remedy}"

@@ -12,7 +12,7 @@ from matplotlib import colormaps
 from matplotlib.axes import Axes
 from matplotlib.patches import Rectangle
 
-from teleport_bench.benchmark.ranks import Standings, mean_ranks, note_on_mean_ranks
+from teleport_bench.benchmark.ranks import Standings, mean_ranks, note_on_mean_ranks, tuned_less
 from teleport_bench.report.drawing import PLAIN, Drawing, canvas, render
 from teleport_bench.suite.styles import StyleSpec
 
@@ -43,6 +43,8 @@ def rank_picture(
         ax.set(xlim=(0, width), ylim=(len(means), 0))
         ax.set_xticks(np.arange(width) + 0.5, [*map(_heading, standings)], size="small")
         names = [f"{m}  ({rank:.1f})" if math.isfinite(rank) else m for m, rank in means.items()]
+        less = tuned_less(standings)
+        names = [f"{text}*" if m in less else text for m, text in zip(means, names, strict=True)]
         ax.set_yticks(np.arange(len(means)) + 0.5, names, parse_math=False)
         for y, (label, text) in enumerate(zip(means, ax.get_yticklabels(), strict=True)):
             if label in new:
@@ -61,6 +63,8 @@ def rank_picture(
             f"better. {ties} An empty cell was not run. In brackets: the mean rank."
             f"{note_on_mean_ranks(standings)}"
         )
+        if less:
+            caption += " *: tuned less than the baselines, since it declares no search_space."
         return Drawing(name, caption, render(figure, None, look))
 
 

@@ -70,9 +70,10 @@ class Ranking:
 
         Returns:
             A row for each task and method, with its `rank`, its mean `score`, the `scores` of its
-            seeds, its tuned `settings`, what it has spent, and whether it `is_baseline`. Except
-            on version 1, `best_rank` and `worst_rank` are the places that the intervals allow, and
-            a reference, such as a method with a server, has no rank.
+            seeds, its tuned `settings`, what it has spent, whether it `is_baseline`, and whether
+            it `is_tuned_less` than the baselines for lack of a `search_space`. Except on
+            version 1, `best_rank` and `worst_rank` are the places that the intervals allow, and a
+            reference, such as a method with a server, has no rank.
 
         Example:
             >>> frame = tb.rank("allreduce", "quadratic-v1", progress=False).to_frame()
@@ -83,7 +84,7 @@ class Ranking:
             {"task": each.task.name, "method": entry.method, "label": entry.label}
             | {"rank": each.ranks.get(entry.label), "score": entry.summary().mean}
             | {"scores": entry.scores, "settings": entry.settings, **entry.spent}
-            | {"is_baseline": entry.is_baseline}
+            | {"is_baseline": entry.is_baseline, "is_tuned_less": entry.is_tuned_less}
             | _range_of(each.places.get(entry.label))
             for each in self.standings
             for entry in each.entries
@@ -111,6 +112,7 @@ class Ranking:
         with_findings = [s for s in self.standings if is_leaderboard and not s.task.shares_ranks]
         page = template("ranking.html.j2").render(
             title=f"The benchmark: {', '.join(labels)}",
+            on_tuning=[*tables.warnings_on_tuning(self.standings)],
             tracks=grouped(with_findings, lambda each: each.task.track),
             premises=TRACKS,
             findings=findings,

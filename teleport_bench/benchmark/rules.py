@@ -15,11 +15,14 @@ from teleport_bench.compressors import Compressor
 from teleport_bench.compressors.packing import pack_sample
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.layers import give_layers
+from teleport_bench.core.metrics import of_local_models
 from teleport_bench.core.registry import KINDS, of_this_package
+from teleport_bench.core.spaces import wide_space
 from teleport_bench.core.strict_model import walk_nested
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.spec.run import Run, RunSpec, canonical
 from teleport_bench.steps.row_probe import RowFinding
+from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.suite import Suite
 
 CHECKED_ROUNDS = 8
@@ -59,8 +62,31 @@ def check_rules(task: Task, suite: Suite) -> None:
         for run in sorted(suite.all_runs(), key=lambda run: run.spec.n_active)
     }
     for spec in specs.values():
-        for violation in _violations(spec.resolve()):
-            raise UserError(f"'{spec.algorithm['name']}' cannot be ranked, since {violation}")
+        check_run(spec)
+    for run in () if of_local_models(task.score) else suite.planned():
+        if _may_end_apart(run):
+            name = run.spec.algorithm["name"]
+            raise UserError(
+                f"'{name}' cannot be ranked on {task.name}, since it may decline the final "
+                f"average, and {task.score} is of the mean model, which no node then has: set "
+                f'ending = "average" in its [[method]], or use --method {name}:ending=average'
+            )
+
+
+def check_run(spec: RunSpec) -> None:
+    """Raise UserError if a run would get something for free, on any task."""
+    for violation in _violations(spec.resolve()):
+        raise UserError(f"'{spec.algorithm['name']}' cannot be ranked, since {violation}")
+
+
+def _may_end_apart(planned: PlannedRun) -> bool:
+    """Tell whether some settings of a method leave the nodes with different models."""
+    if "none" not in planned.tuning_grid.space.get("ending", [planned.spec.ending]):
+        return False
+    # A built-in method that never takes the final average ends each round with an all-reduce.
+    run = planned.spec.resolve()
+    space = wide_space(as_declared(run.algorithm).search_space or {})
+    return not of_this_package(type(run.algorithm)) or space.get("ending") != ["none"]
 
 
 def _violations(run: Run) -> Iterator[str]:

@@ -7,7 +7,13 @@ from collections.abc import Iterator, Sequence
 
 from teleport_bench.analysis.outdated import how_made
 from teleport_bench.benchmark.entries import Entry
-from teleport_bench.benchmark.ranks import Standings, advantage, mean_ranks, note_on_mean_ranks
+from teleport_bench.benchmark.ranks import (
+    Standings,
+    advantage,
+    mean_ranks,
+    note_on_mean_ranks,
+    tuned_less,
+)
 from teleport_bench.benchmark.tasks import Task
 from teleport_bench.core.errors import first_few
 from teleport_bench.report.items.claim_tables import format_advantage
@@ -40,6 +46,12 @@ FIRST_VERSION = (
 )
 
 
+SPACE_REMEDY = (
+    "Set search_space = {} in its class to search them as the baselines do, and add its own "
+    "options there."
+)
+
+
 def task_table(tasks: Sequence[Task]) -> Table:
     """Describe each task in a row."""
     rows = [{"task": task.name} | task.facts() for task in tasks]
@@ -50,6 +62,7 @@ def score_table(standings: Sequence[Standings]) -> Table:
     """Tabulate the score of every method on every task, with the first rank in bold."""
     rows: list[list[Cell]] = []
     bold = set()
+    less = tuned_less(standings)
     for label, mean_rank in mean_ranks(standings).items():
         unranked = "" if any(label in each.ranks for each in standings) else "reference"
         row: list[Cell] = [label, f"{mean_rank:.1f}" if math.isfinite(mean_rank) else unranked]
@@ -59,12 +72,13 @@ def score_table(standings: Sequence[Standings]) -> Table:
                 bold.add((len(rows), len(row)))
             entry = each.entry(label)
             row.append(_stat(each.task, entry) if entry else "")
-        rows.append(row)
+        rows.append([*row, *_tuning_cell(standings, label in less).values()])
     names = [each.task.name for each in standings]
+    names += ["tuning"] if less else []
     first = "could be first" if any(each.places for each in standings) else "share the first rank"
     return Table(
         "scores",
-        "Scores at equal time, after equal tuning",
+        f"Scores at equal time, after {'unequal' if less else 'equal'} tuning",
         ["method", "mean rank", *names],
         ["method", "mean_rank", *names],
         rows,
@@ -89,7 +103,7 @@ def standings_table(standings: Standings) -> Table:
         for i, other in enumerate(references):
             row[f"advantage_{i}"] = "" if other is entry else _advantage(task, other, entry)
         row["local"] = _stat(task, entry, local=True)
-        rows.append(row | _costs(entry))
+        rows.append(row | _costs(entry) | _tuning_cell([standings], entry.is_tuned_less))
     heads = {f"advantage_{i}": f"advantage of {each.label}" for i, each in enumerate(references)}
     heads |= {"score": task.score_name, "local": "before the ending", "rounds": "rounds"}
     heads |= {"gradients": "gradients", "megabytes": "MB per node"}
@@ -121,7 +135,7 @@ def place_table(standings: Sequence[Standings]) -> Table:
             row["over_dsgd"] = _advantage(task, entry, reference) if reference else ""
             row["over_best"] = _advantage(task, entry, best) if best else ""
             row["best"] = best.label if best else ""
-            rows.append(row)
+            rows.append(row | _tuning_cell(standings, entry.is_tuned_less))
     heads = {"over_dsgd": "advantage over D-SGD", "over_best": "over the best baseline"}
     notes = [ADVANTAGE, *_notes_on_places(standings), *warnings_of(standings)]
     caption = "Your place among the baselines"
@@ -155,7 +169,8 @@ def _notes_on_places(standings: Sequence[Standings]) -> Iterator[str]:
 
 
 def warnings_of(standings: Sequence[Standings]) -> Iterator[str]:
-    """Yield a sentence for each correction or edit that affects any of the entries."""
+    """Yield a note on unequal tuning, and on each correction or edit that affects an entry."""
+    yield from warnings_on_tuning(standings)
     affected: dict[str, list[str]] = {}
     for each in standings:
         for entry in each.entries:
@@ -163,6 +178,20 @@ def warnings_of(standings: Sequence[Standings]) -> Iterator[str]:
                 affected.setdefault(fault, []).append(f"{entry.label} on {each.task.name}")
     for fault, names in affected.items():
         yield f"Outdated: {first_few(names)} may be wrong. Their runs were made {how_made(fault)}."
+
+
+def warnings_on_tuning(standings: Sequence[Standings]) -> Iterator[str]:
+    """Yield a warning with its remedy for each method that is tuned less than the baselines."""
+    for label in tuned_less(standings):
+        yield (
+            f"Unequal tuning: {label} declares no search_space, so its momentum, local steps and "
+            f"graph were not searched, and its score may be too poor. {SPACE_REMEDY}"
+        )
+
+
+def _tuning_cell(standings: Sequence[Standings], is_less: bool) -> dict[str, Cell]:
+    """Return a row's cell in the column "tuning", which only exists if that is unequal."""
+    return {"tuning": "less" if is_less else "full"} if tuned_less(standings) else {}
 
 
 def _stat(task: Task, entry: Entry, *, local: bool = False) -> Stat:

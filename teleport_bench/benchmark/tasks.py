@@ -65,6 +65,10 @@ class Task:
         """`FIXED_GRAPH` or `ANY_LINK`."""
         return FIXED_GRAPH if has_links(self.source) else ANY_LINK
 
+    def searches_more_than(self, method: Mapping[str, Any]) -> bool:
+        """True: the baselines of every built-in task search the settings that all methods share."""
+        return True
+
     def load(self, overrides: Sequence[str] = ()) -> Suite:
         """Return its suite, with overrides as for `--set`."""
         # With sorted keys it is the suite that its results store, which need not be planned again.

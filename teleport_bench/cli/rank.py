@@ -12,6 +12,7 @@ from teleport_bench.benchmark.contests import (
     Outcome,
     are_up_to_date,
     notes_on,
+    notes_on_versions,
     plan_contests,
     rank_contests,
     users_methods,
@@ -30,6 +31,7 @@ from teleport_bench.core import plugins
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.machine import cores
 from teleport_bench.execution.executors.choice import ExecutorChoice
+from teleport_bench.execution.suites import forget_changes
 from teleport_bench.execution.work_units import Setup
 from teleport_bench.report.folders import PAGE
 from teleport_bench.suite.styles import StyleSpec, given_style, users_style
@@ -51,9 +53,12 @@ def rank(options: argparse.Namespace) -> int:
     may_spread = options.is_program and not options.has_executor
     setup = execute.checked_setup(options)
     setup.apply()
+    forget_changes()
     tasks = read_tasks(options.tasks)
     has_own_baselines = all(isinstance(task, OwnTask) for task in tasks)
     methods = chosen_methods(options, "rank", may_be_empty=has_own_baselines)
+    for note in notes_on_versions(options.tasks, tasks, options.out):
+        warn(note)
     contests = plan_contests(methods, tasks, options.out)
     for note in notes_on(contests, tasks):
         warn(note)

@@ -165,6 +165,11 @@ def of_test_set(name: str) -> bool:
     return name.startswith("test_")
 
 
+def of_local_models(name: str) -> bool:
+    """Tell whether a metric is measured on the models that nodes hold, and not on their mean."""
+    return name.endswith(("_rows", "_worst", "_local")) or name in ("relative_error", "consensus")
+
+
 def after_ending(name: str, ending: str) -> str:
     """Return the metric that scores what nodes hold at the end: after an average, the mean's."""
     return name.removesuffix("_rows") if ending == "average" else name

@@ -76,8 +76,7 @@ def run_suite(
     Raises:
         UserError: If a run is invalid, or if the results folder cannot be used.
     """
-    refresh_versions()
-    forget_changed_data()
+    forget_changes()
     setup = _prepare_setup(suite, meter, setup, compile)
     store.prepare()
     records = store.pack()
@@ -224,18 +223,29 @@ def _borrow_records(suite: Suite, store: Store, records: Records) -> None:
         store.write(records)
 
 
-def _prepare_setup(suite: Suite, meter: Meter, setup: Setup, mode: str) -> Setup:
-    """Check the runs, which reads their data, and return the setup with the chosen engine."""
+def forget_changes() -> None:
+    """Drop what this process has cached of data files and of scripts that have changed since."""
+    refresh_versions()
+    forget_changed_data()
+
+
+def check_runs(suite: Suite) -> None:
+    """Make the checks of a suite's runs that need their data or graphs, or raise UserError."""
     # Only these settings decide whether a problem exists and a method supports its graph.
     keys = ("problem", "nodes", "algorithm", "topology", "active", "weight_decay")
     distinct = {tuple(getattr(run.spec, key) for key in keys): run for run in suite.all_runs()}
-    if any("data" in run.spec.problem for run in distinct.values()):
-        meter.stage("reading data")
     for run in distinct.values():
         try:
             run.spec.check()
         except UserError as error:
             raise UserError(f"{suite.name}, {run.label}, nodes {run.spec.nodes}: {error}") from None
+
+
+def _prepare_setup(suite: Suite, meter: Meter, setup: Setup, mode: str) -> Setup:
+    """Check the runs, which reads their data, and return the setup with the chosen engine."""
+    if any("data" in run.spec.problem for run in suite.all_runs()):
+        meter.stage("reading data")
+    check_runs(suite)
     warn_of_users_code(run.spec for run in suite.all_runs())
     code()  # hashes the files as they are now: runs may take hours, in which somebody edits them
     compiled = pick_engine(mode, torch.device(setup.device))
