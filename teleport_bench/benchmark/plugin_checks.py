@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import tempfile
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -13,10 +13,15 @@ from torch import Tensor
 
 from teleport_bench import native
 from teleport_bench.algorithms.declarations import as_declared
+from teleport_bench.algorithms.node_momentum import is_buffered
+from teleport_bench.benchmark.contestants import Contestant
 from teleport_bench.benchmark.contests import plan_contests
+from teleport_bench.benchmark.rules import check_run
 from teleport_bench.benchmark.tasks import choose_tasks
 from teleport_bench.core.errors import TeleportWarning, UserError
 from teleport_bench.core.registry import ALGORITHMS, BuiltIn
+from teleport_bench.core.spaces import ends_of
+from teleport_bench.core.strict_model import SettingsError
 from teleport_bench.distributed.process_rounds import Form
 from teleport_bench.distributed.runs import execute
 from teleport_bench.distributed.threads import Mailboxes
@@ -25,11 +30,16 @@ from teleport_bench.engine.groups import group
 from teleport_bench.engine.recorder import RunOutcome
 from teleport_bench.execution.fleets import with_place
 from teleport_bench.record.checkpoint import Checkpoint
+from teleport_bench.report.items.trials import format_settings
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import RunSpec, warn_of_users_code
 from teleport_bench.steps.description import describe_rounds
 from teleport_bench.steps.rehearsal import Doubt
 from teleport_bench.steps.row_probe import RowFinding
+from teleport_bench.suite.keys import set_nested
+from teleport_bench.suite.search_spaces import own_space, with_required_options
+from teleport_bench.suite.settings import settings_of
+from teleport_bench.suite.tuning import is_part, is_sgd
 
 NODES = 8
 PARAMETERS = 50
@@ -74,20 +84,26 @@ class _NotApplicableError(Exception):
     """A check does not apply to the algorithm."""
 
 
-def check_algorithm(name: str) -> PluginReport:
+class _DivergedError(UserError):
+    """A run alone has diverged."""
+
+
+def check_algorithm(method: Contestant) -> PluginReport:
     """Describe an algorithm's rounds, apply the rules of `rank`, and compare all ways to run it.
 
     Args:
-        name: The registered name of the algorithm. Its options have their defaults.
+        method: The algorithm. Options that it does not fix have their defaults, or else the middle
+            of their values in its `search_space`.
 
     Returns:
-        The description, a verdict for each check, and warnings.
+        The description, a verdict for each check, and warnings. If all checks pass, there is
+        another verdict for each end of the `search_space`.
     """
     description: list[str] = []
     alone: list[tuple[RunSpec, _Result]] = []
 
     def run_alone() -> None:
-        specs = _specs_of(name)
+        specs = _specs_of(method.algorithm, method.fixed)
         description.extend(_describe(specs[0]))
         warn_of_users_code(specs)
         alone.extend((spec, _alone(spec)) for spec in specs)
@@ -97,8 +113,12 @@ def check_algorithm(name: str) -> PluginReport:
         verdicts = [_verdict("alone", run_alone)]
         if verdicts[0].status == "ok":
             task = choose_tasks(["quadratic-v1"])  # whose trials are planned fastest
-            verdicts.append(_verdict("rules of rank", plan_contests, [name], task, Path()))
+            verdicts.append(_verdict("rules of rank", plan_contests, [method], task, Path()))
             verdicts += [_verdict(check, _compare, alone, way) for check, way in WAYS.items()]
+        if all(verdict.status != "FAILED" for verdict in verdicts):
+            for end in _ends(alone[0][0], method.fixed):
+                check = f"with {format_settings(end)}"
+                verdicts.append(_verdict(check, _check_end, method, end))
     notes = (str(each.message).removeprefix("teleport_bench: ") for each in caught)
     # a warning whose remedy a verdict has already given is left out
     explained = " ".join(verdict.explanation for verdict in verdicts)
@@ -106,11 +126,52 @@ def check_algorithm(name: str) -> PluginReport:
     return PluginReport(description, verdicts, list(dict.fromkeys(new)))
 
 
-def _specs_of(name: str) -> list[RunSpec]:
-    """Return a plain run, and one for each kind of optimiser that the algorithm accepts."""
-    method = build_algorithm(ALGORITHMS.resolve(name))
+def _ends(spec: RunSpec, fixed: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield each end of each entry of an algorithm's `search_space` that a run does not have."""
+    settings = settings_of(spec)
+    counts = as_declared(build_algorithm(spec.algorithm)).counts_of_nodes
+    for key, values in own_space(spec.algorithm).items():
+        if any(is_part(key, other) or is_part(other, key) for other in fixed):
+            continue
+        ends = ends_of(values)
+        if key.removeprefix("algorithm.") in counts:
+            ends = [*dict.fromkeys(min(end, NODES) if end else end for end in ends)]
+        yield from ({key: end} for end in ends if end != settings.get(key))
+
+
+def _check_end(method: Contestant, end: Mapping[str, Any]) -> None:
+    """Make all checks with one setting at an end of its space; raise the first one's error."""
+    try:
+        # the run with momentum and weight decay, which takes most paths of a step
+        _, spec, *_ = _specs_of(method.algorithm, {**method.fixed, **end})
+    except SettingsError as error:
+        if any(mistake["loc"][:1] == ("algorithm",) for mistake in error.errors()):
+            raise
+        raise _NotApplicableError(f"it does not suit these runs ({error})") from None
+    warn_of_users_code([spec])
+    try:
+        alone = [(spec, _alone(spec))]
+    except _DivergedError as error:  # tuning passes over such trials
+        raise _NotApplicableError(str(error)) from None
+    # as on a task, which has the final average unless the method declines it
+    check_run(spec if "ending" in {*method.fixed, *end} else spec.varied(ending="average"))
+    for check, way in WAYS.items():
+        verdict = _verdict(check, _compare, alone, way)
+        if verdict.status == "FAILED":
+            raise UserError(f"{check}: {verdict.explanation}")
+
+
+def _specs_of(name: str, fixed: Mapping[str, Any]) -> list[RunSpec]:
+    """Return a plain run, and one for each kind of optimiser that the algorithm accepts.
+
+    All of them have the `fixed` settings, which are given by dotted key.
+    """
+    given: dict[str, Any] = {"algorithm": {"name": name}}
+    for key, value in fixed.items():
+        set_nested(given, key.split("."), value)
+    given["algorithm"] = with_required_options(given["algorithm"])
+    method = build_algorithm(ALGORITHMS.resolve(given["algorithm"]))
     plain: dict[str, Any] = {
-        "algorithm": name,
         "nodes": NODES,
         "active": NODES // 2 if method.partial_participation else NODES,
         "problem": {"name": BuiltIn("quadratic"), "dim": PARAMETERS},
@@ -118,11 +179,15 @@ def _specs_of(name: str) -> list[RunSpec]:
         "rounds": ROUNDS,
         "eval_every": RESUMED_AT,
     }
-    with_momentum = {"momentum": 0.5, "nesterov": bool(method.nesterov)} if method.momentum else {}
+    if given.get("nesterov") or (method.momentum_buffer != "travels" and not is_buffered(method)):
+        plain |= {} if "optimizer" in given else {"momentum": 0.5}  # which these need
+    with_momentum = {}
+    if method.momentum and is_sgd(given.get("optimizer", "sgd")) and "momentum" not in given:
+        with_momentum = {"momentum": 0.5, "nesterov": bool(method.nesterov)}
     variants: list[dict[str, Any]] = [{}, with_momentum | {"weight_decay": 0.01}]
-    if method.optimizers:
-        variants.append({"optimizer": BuiltIn("adamw")})
-    specs = [RunSpec(**plain | variant) for variant in variants]
+    if method.optimizers and not given.keys() & {"optimizer", "momentum", "nesterov"}:
+        variants.append({"optimizer": BuiltIn("adamw"), "momentum": 0.0})
+    specs = [RunSpec(**plain | variant | given) for variant in variants]
     specs[0].check()
     return specs
 
@@ -166,7 +231,7 @@ def _compare(alone: Sequence[tuple[RunSpec, _Result]], way: Callable[[RunSpec], 
 
 def _condition(spec: RunSpec) -> str:
     """Name the variant of `_specs_of`, as the beginning of a sentence."""
-    if spec.optimizer["name"] != "sgd":
+    if spec.optimizer["name"] == "adamw" and not spec.weight_decay:
         return "with AdamW, "
     return f"with {'momentum and ' * bool(spec.momentum)}weight decay, " * bool(spec.weight_decay)
 
@@ -200,7 +265,7 @@ def _simulated(specs: Sequence[RunSpec], **options: Any) -> _Result:
 def _alone(spec: RunSpec) -> _Result:
     result = _simulated([spec])
     if result.outcome.diverged_at is not None:
-        raise UserError(
+        raise _DivergedError(
             f"{_condition(spec)}it diverges at the step size {spec.lr:g}: check its signs and "
             "divisions, or declare a smaller lr_scale"
         )

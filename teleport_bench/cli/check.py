@@ -5,10 +5,10 @@ from __future__ import annotations
 import argparse
 import textwrap
 
+from teleport_bench.benchmark.contestants import Contestant
 from teleport_bench.benchmark.plugin_checks import NODES, PARAMETERS, check_algorithm
 from teleport_bench.cli import OK, SOME_FAILED
 from teleport_bench.cli.rank import chosen_methods
-from teleport_bench.core.registry import ALGORITHMS
 
 
 def check(options: argparse.Namespace) -> int:
@@ -21,13 +21,13 @@ def check(options: argparse.Namespace) -> int:
         The exit code: `SOME_FAILED` if a check has failed.
 
     Raises:
-        UserError: If there is no algorithm to check, or a name is unknown.
+        UserError: If there is no algorithm to check, or a name or an option is unknown.
     """
-    names = [ALGORITHMS[name].name for name in chosen_methods(options, "check")]
+    methods = {name: Contestant.read(name) for name in chosen_methods(options, "check")}
     failed = []
-    for name in names:
+    for name, method in methods.items():
         print(f"{name}, on {NODES} nodes with {PARAMETERS} parameters", flush=True)
-        report = check_algorithm(name)
+        report = check_algorithm(method)
         for line in report.description:
             print(f"  {line}")
         for subject, status, explanation in report.verdicts:

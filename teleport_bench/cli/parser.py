@@ -213,8 +213,8 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
         "default": [],
         "dest": "methods",
         "metavar": "NAME",
-        "help": "take this algorithm, in place of all those of the plugins; repeatable. rank also "
-        "takes options that are then not searched, as in diloco:outer_lr=1,momentum=0",
+        "help": "take this algorithm, in place of all those of the plugins; repeatable. It may "
+        "fix options, which are then not searched, as in diloco:outer_lr=1,momentum=0",
     },
     "folders": {
         "metavar": "FOLDER",

@@ -242,6 +242,13 @@ def contains(values: Values, value: Any) -> bool:
     return value in values
 
 
+def ends_of(values: Values) -> list[Any]:
+    """Return the smallest and the largest number of a range or list; of other values, all."""
+    if isinstance(values, Range):
+        return [nearest(values, end) for end in (values.low, values.high)]
+    return sorted({min(values), max(values)}) if has_order(values) else list(values)
+
+
 def edge_of(values: Values, value: Any) -> str | None:
     """Return "low" or "high" if a number lies at that end of its range or list of numbers."""
     if isinstance(values, Range):

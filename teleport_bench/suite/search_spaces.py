@@ -17,9 +17,11 @@ from teleport_bench.core.errors import UserError, brief, suggest_name
 from teleport_bench.core.registry import ALGORITHMS, BuiltIn, Choice
 from teleport_bench.core.spaces import (
     Range,
+    Space,
     as_written,
     is_number,
     is_range_table,
+    read_range,
     value_at,
     wide_space,
 )
@@ -209,7 +211,7 @@ def _with_space(
             "[[method]], instead of listing them in a grid"
         )
     try:
-        choice = ALGORITHMS.resolve(_with_required_options(given.get("algorithm", "")))
+        choice = ALGORITHMS.resolve(with_required_options(given.get("algorithm", "")))
         algorithm = build_algorithm(choice)
     except ValueError:  # its runs are refused, with the reason
         return method | {"tune": dict(shared) | by_dotted_key(own_tune)}
@@ -281,7 +283,7 @@ def _may_use_sgd(space: Mapping[str, Any], given: Mapping[str, Any]) -> bool:
     return not isinstance(listed, list) or any(map(is_sgd, listed))
 
 
-def _with_required_options(algorithm: Any) -> Any:
+def with_required_options(algorithm: Any) -> Any:
     """Give an algorithm, as it is written, a value for each required option that it searches."""
     table = algorithm if isinstance(algorithm, dict) else {"name": algorithm}
     if table.get("name") not in ALGORITHMS or table.get("built_in"):
@@ -354,6 +356,12 @@ def _scaled(step_sizes: Any, factor: float) -> Any:
     if is_range_table(step_sizes):
         return {key: times(value) for key, value in step_sizes.items()}
     return [*map(times, step_sizes)] if isinstance(step_sizes, list) else step_sizes
+
+
+def own_space(choice: Choice) -> Space:
+    """Return the wide form of an algorithm's `search_space`, by the dotted keys of a suite."""
+    space = _declared_space(choice, build_algorithm(choice), wide=True, with_off=False)
+    return {key: read_range(v) if is_range_table(v) else v for key, v in space.items()}
 
 
 def _declared_space(

@@ -32,10 +32,10 @@ class Mine(tb.Algorithm):
 def check(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(plugins, "LOADED", {})
 
-    def run(line="", member=""):
+    def run(line="", member="", *words):
         path = tmp_path / "mine.py"
         path.write_text(PLUGIN.format(line=line, member=member))
-        return main(["check", "--plugin", str(path)]), capsys.readouterr().out
+        return main(["check", "--plugin", str(path), *words]), capsys.readouterr().out
 
     return run
 
@@ -55,6 +55,7 @@ MISTAKES = {
     "costs": ("", "message = lambda self, n: 1", ["rules of rank"], "declares its own costs"),
     "fused": ("", MOVING, ["fused teleports"], "supports_outages = False"),
     "key": ('g = g + state["y"]', "", ["alone"], "KeyError: 'y' (mine.py:14)"),
+    "start": ("", "start = lambda self, x: x", ["alone"], "def start(self, x, *, momentum)"),
     "sign": ("g = -1e4 * g", "", ["alone"], "it diverges"),
 }
 
@@ -68,6 +69,46 @@ def test_a_planted_mistake_fails_its_checks_with_a_remedy(check, name):
     failed = [line[11:].partition(":")[0] for line in output.splitlines() if "FAILED" in line]
     assert (code, failed) == (1, checks)
     assert remedy in " ".join(output.split())
+
+
+WITH_OPTION = """search_space = {"gamma": tb.Range(0, 1)}
+    def __init__(self, *, gamma: float):
+        self.gamma = gamma"""
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("line", "verdicts"),
+    [
+        ("g = self.gamma * g", ["ok with gamma = 0.0", "ok with gamma = 1.0"]),
+        ("g = g / len(x) if self.gamma == 1 else g", ["FAILED with gamma = 1.0: in a fleet"]),
+        ("g = g * (1 / self.gamma)", ["FAILED with gamma = 0.0: ZeroDivisionError"]),
+        ("g = g / self.gamma", ["skipped with gamma = 0.0: with", "it diverges"]),
+    ],
+)
+def test_the_ends_of_the_search_space_are_tried(check, line, verdicts):
+    code, output = check(line, WITH_OPTION)
+    assert code == verdicts[0].startswith("FAILED")
+    assert all(verdict in " ".join(output.split()) for verdict in verdicts)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("gamma", "expected"), [(0.5, 0), (0.25, 1)])
+def test_an_option_that_the_command_fixes_is_checked_and_not_varied(check, gamma, expected):
+    line = "g = g if self.gamma == 0.5 else g / len(x)"
+    code, output = check(line, WITH_OPTION, "--method", f"mine:gamma={gamma},momentum=0.9")
+    assert code == expected
+    assert "with gamma" not in output
+
+
+@pytest.mark.extended
+def test_a_method_with_a_server_has_the_final_average_at_the_ends_too():
+    assert main(["check", "--method", "scaffold"]) == 0
+
+
+def test_an_unknown_option_is_refused(capsys):
+    assert main(["check", "--method", "diloco:outer_rl=1"]) == 2
+    assert "did you mean 'outer_lr'" in capsys.readouterr().err
 
 
 @pytest.mark.slow
