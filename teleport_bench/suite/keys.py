@@ -124,7 +124,8 @@ class TunedValues(StrictModel):
         if key in Tune.model_fields.keys() - cls.model_fields.keys():
             return ", which is the same for all methods: set it in [tune]"
         keys = {*cls.model_fields, *RunSpec.model_fields} - {"others", *NOT_TUNED}
-        return explain_key(key) or suggest_name(key, keys)
+        explanation = "" if key in NOT_TUNED else explain_key(key)
+        return explanation or suggest_name(key, keys)
 
 
 class MethodTune(TunedValues):
