@@ -17,7 +17,7 @@ from teleport_bench.core.errors import UserError
 from teleport_bench.core.layers import give_layers
 from teleport_bench.core.metrics import of_local_models
 from teleport_bench.core.registry import KINDS, of_this_package
-from teleport_bench.core.spaces import wide_space
+from teleport_bench.core.spaces import contains, wide_space
 from teleport_bench.core.strict_model import walk_nested
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.spec.run import Run, RunSpec, canonical
@@ -81,7 +81,7 @@ def check_run(spec: RunSpec) -> None:
 
 def _may_end_apart(planned: PlannedRun) -> bool:
     """Tell whether some settings of a method leave the nodes with different models."""
-    if "none" not in planned.tuning_grid.space.get("ending", [planned.spec.ending]):
+    if not contains(planned.tuning_grid.space.get("ending", [planned.spec.ending]), "none"):
         return False
     # A built-in method that never takes the final average ends each round with an all-reduce.
     run = planned.spec.resolve()
