@@ -21,7 +21,7 @@ import torch
 from teleport_bench import native
 from teleport_bench.core import sigterm
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.errors import UserError, counted
+from teleport_bench.core.errors import UserError, counted, show_warnings_as_messages
 from teleport_bench.engine.fleet import Tick
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.work_units import MAX_KILLS, Done, Unit, perform
@@ -229,7 +229,7 @@ def _work(connection: Connection, folder: Path, gpu: str | None) -> None:
 
 
 def follow_parent() -> None:
-    """Ignore Ctrl-C, which the parent handles, and end as soon as the parent has ended."""
+    """Leave Ctrl-C to the parent, print warnings as it does, and end as soon as it has ended."""
 
     def wait() -> None:
         parent = multiprocessing.parent_process()
@@ -238,6 +238,7 @@ def follow_parent() -> None:
         sigterm.send_urgently()  # a new command may want the folder at once
 
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    show_warnings_as_messages()
     threading.Thread(target=wait, daemon=True).start()
 
 
