@@ -35,6 +35,13 @@ def plain_lenet():
     )
 
 
+def plain_small_cnn():
+    return nn.Sequential(
+        *(nn.Conv2d(3, 16, 3), nn.ReLU(), nn.MaxPool2d(2), nn.GroupNorm(2, 16)),
+        *(nn.Flatten(), nn.Linear(144, 16), nn.ReLU(), nn.Linear(16, 10)),
+    )
+
+
 def plain_mlp(*widths):
     pairs = [(nn.ReLU(), nn.Linear(a, b)) for a, b in pairwise((784, *widths, 10))]
     return nn.Sequential(nn.Flatten(), *[layer for pair in pairs for layer in pair][1:])
@@ -85,6 +92,7 @@ PLAIN = {
     "logistic": ({"name": "logistic"}, MNIST, plain_mlp),
     "mlp": ({"name": "mlp"}, MNIST, lambda: plain_mlp(64)),
     "lenet": ({"name": "lenet"}, MNIST, plain_lenet),
+    "small_cnn": ({"name": "small_cnn"}, (3, 8, 8), plain_small_cnn),
     "vgg11": ({"name": "vgg11", "width": 8}, CIFAR, lambda: plain_vgg11(8)),
     "resnet20": ({"name": "resnet20"}, CIFAR, plain_resnet20),
     "resnet20 in grey": ({"name": "resnet20"}, MNIST, lambda: plain_resnet20(1)),
