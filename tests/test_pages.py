@@ -72,7 +72,9 @@ def test_the_commands_and_programs_of_a_page_work(
             for line in block.splitlines():
                 if line.startswith("teleport-bench"):
                     line = re.sub(
-                        r"--only \S+", "--only gap", re.sub(" (demo|versus/quick) ", " demo.toml ", line)
+                        r"--only \S+",
+                        "--only gap",
+                        re.sub(" (demo|versus/quick) ", " demo.toml ", line),
                     )
                     words = shlex.split(line, comments=True)[1:]
                     outcome = bench(*words)
