@@ -19,7 +19,7 @@ from teleport_bench.core.errors import UserError, counted
 from teleport_bench.distributed.executor import NodesExecutor
 from teleport_bench.distributed.job import serve
 from teleport_bench.distributed.plan import Form
-from teleport_bench.distributed.refusals import check_in_advance
+from teleport_bench.distributed.refusals import check_in_advance, check_synchronous
 from teleport_bench.distributed.rendezvous import Rendezvous, Terms
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.work_units import Setup
@@ -124,6 +124,8 @@ def _launch_methods(
     options.tuning_only = False
     setup = checked_setup(options)
     runs = _tuned_runs(options, name, suite, labels)
+    for planned in runs:  # a suite without the network could not even plan such a run
+        check_synchronous(planned.spec.resolve())
     build = functools.partial(build_for, runs)
     chosen = suite_of_runs(suite, runs, f"{suite.name}-real")
     with stoppable():

@@ -18,7 +18,7 @@ OTHER_GOSSIP = "another gossip than that of all models"
 
 def check_in_advance(run: Run, form: Form) -> None:
     """Raise UserError for all that real nodes would refuse and the rehearsal of a run shows."""
-    _check_synchronous(run)
+    check_synchronous(run)
     plan = Moves(run, run.step_facts, form_of(run, form))
     check_run(plan, has_own_step=False)
     if plan.is_built_in:
@@ -34,7 +34,7 @@ def check_in_advance(run: Run, form: Form) -> None:
             raise _unfusable(plan, OTHER_GOSSIP)
 
 
-def _check_synchronous(run: Run) -> None:
+def check_synchronous(run: Run) -> None:
     """Raise UserError if a run's algorithm is asynchronous."""
     if as_declared(run.algorithm).asynchronous:
         raise UserError(
@@ -52,7 +52,7 @@ def check_run(plan: Moves, *, has_own_step: bool) -> None:
         )
     if plan.fused:
         warn_if_undeclared(spec.algorithm["name"], algorithm, "supports_outages", 'form = "fused"')
-    _check_synchronous(plan.run)
+    check_synchronous(plan.run)
     if has_own_step and plan.run.fetched_on_return:
         raise UserError(
             "a node that returns from an outage fetches the optimiser's state, which a torch "

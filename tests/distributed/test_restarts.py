@@ -360,7 +360,7 @@ def test_the_record_has_all_bytes_that_cross_the_wire(together, tmp_path, monkey
 @pytest.mark.extended
 @pytest.mark.usefixtures("restored")
 @pytest.mark.filterwarnings("ignore:teleport_bench. (real nodes may end|runs of .* start over)")
-@pytest.mark.parametrize(("decay", "began"), [(1.0, 16), (0.9, 0)])
+@pytest.mark.parametrize(("decay", "began"), [(1.0, 19), (0.9, 0)])
 def test_a_users_step_resumes_unless_it_changes_a_variable(launch, decay, began):
     @tb.ALGORITHMS.register("quiet")
     class Quiet(tb.Algorithm):
@@ -380,5 +380,5 @@ def test_a_users_step_resumes_unless_it_changes_a_variable(launch, decay, began)
     settings = {"algorithm": "quiet", "rounds": 24}
     _, whole = launch(settings, checkpoints=None)
     with pytest.raises(KilledError):
-        launch(settings, 16)
+        launch(settings, 19)
     assert launch(settings) == (began, whole)
