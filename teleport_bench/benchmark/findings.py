@@ -12,8 +12,8 @@ from teleport_bench.benchmark.ranks import Standings, advantage
 from teleport_bench.benchmark.tables import REFERENCE
 from teleport_bench.benchmark.tasks import ANY_LINK, FIXED_GRAPH, Task
 from teleport_bench.core.errors import counted
-from teleport_bench.report.items.claim_tables import format_advantage
 from teleport_bench.report.ranks import is_ahead
+from teleport_bench.report.statistics import format_advantage
 
 SUBJECT = "teleportation"
 """The method whose place is named. The names of its variants begin with this one."""

@@ -17,8 +17,8 @@ from teleport_bench.benchmark.ranks import (
 )
 from teleport_bench.benchmark.tasks import Task
 from teleport_bench.core.errors import first_few
-from teleport_bench.report.items.claim_tables import format_advantage
 from teleport_bench.report.items.trials import format_edges, format_settings
+from teleport_bench.report.statistics import format_advantage
 from teleport_bench.report.table import Cell, Stat, Table
 
 REFERENCE = "dsgd"

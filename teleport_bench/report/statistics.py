@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from teleport_bench.core.earlier_names import keep_earlier_names
+from teleport_bench.core.metrics import Metric
 
 CONFIDENCE = 0.95
 """The confidence level of all intervals. Tests are significant below 1 - CONFIDENCE."""
@@ -278,6 +279,33 @@ def compare_choices(
     if by_ratio:
         return replace(counts_only, effect=_exp(effect), low=_exp(low), high=_exp(high))
     return replace(counts_only, effect=float(effect), low=float(low), high=float(high))
+
+
+def format_advantage(metric: Metric, comparison: Comparison) -> str:
+    """Format an effect as `+0.012 [0.008, 0.016]` or `×3.1 [2.2, 4.4]`; "" if it is unknown."""
+    if comparison.effect is None or comparison.low is None or comparison.high is None:
+        return ""
+    if comparison.ratio:
+        form = "{:.3g}"
+        symbol = "×"
+        has_low = comparison.low != 0.0
+    else:
+        form = metric.format
+        symbol = "+" if comparison.effect > 0 else ""
+        has_low = comparison.low != -math.inf
+    has_high = comparison.high != math.inf
+
+    low = form.format(comparison.low)
+    high = form.format(comparison.high)
+    if has_low and has_high:
+        interval = f"{low}, {high}"
+    elif has_low:
+        interval = f"≥ {low}"
+    elif has_high:
+        interval = f"≤ {high}"
+    else:
+        interval = "no bounds"
+    return f"{symbol}{form.format(comparison.effect)} [{interval}]"
 
 
 def outlasts(

@@ -129,7 +129,7 @@ def noisy(run):
 def test_a_ratio_has_the_interval_of_a_paired_t_test(results):
     table = table_of(results, noisy, TABLE | {"difference": ["T", "D-SGD"]})
     frame = table.to_frame()
-    assert frame["method"].tolist() == ["D-SGD", "T", "difference"] * 6
+    assert frame["method"].tolist() == ["D-SGD", "T", "ratio"] * 6
     at = {"problem.dim": 2, "nodes": 4, "topology.name": "ring"}
     runs = [run for run in results(noisy).runs if at.items() <= run.settings.items()]
     logs = {m: [math.log(noisy(run)) for run in runs if run.label == m] for m in ("T", "D-SGD")}

@@ -17,7 +17,7 @@ from teleport_bench.report.edges import notes_on_edges
 from teleport_bench.report.folders import CLAIMS_FILE
 from teleport_bench.report.items.claims import MIN_SEEDS, STATES, Case, Verdict, describe_states
 from teleport_bench.report.results import Results, grouped, mixed_origins
-from teleport_bench.report.statistics import Comparison, Result, summarise
+from teleport_bench.report.statistics import Result, format_advantage, summarise
 from teleport_bench.report.table import Cell, Table, percent
 from teleport_bench.suite.settings import show
 from teleport_bench.suite.toml import SourceMap, check_plain
@@ -432,30 +432,3 @@ def _format_effect(metric: Metric, case: Case) -> str:
         qualifier = ""
 
     return qualifier + effect
-
-
-def format_advantage(metric: Metric, comparison: Comparison) -> str:
-    """Format an effect as `+0.012 [0.008, 0.016]` or `×3.1 [2.2, 4.4]`; "" if it is unknown."""
-    if comparison.effect is None or comparison.low is None or comparison.high is None:
-        return ""
-    if comparison.ratio:
-        form = "{:.3g}"
-        symbol = "×"
-        has_low = comparison.low != 0.0
-    else:
-        form = metric.format
-        symbol = "+" if comparison.effect > 0 else ""
-        has_low = comparison.low != -math.inf
-    has_high = comparison.high != math.inf
-
-    low = form.format(comparison.low)
-    high = form.format(comparison.high)
-    if has_low and has_high:
-        interval = f"{low}, {high}"
-    elif has_low:
-        interval = f"≥ {low}"
-    elif has_high:
-        interval = f"≤ {high}"
-    else:
-        interval = "no bounds"
-    return f"{symbol}{form.format(comparison.effect)} [{interval}]"

@@ -15,11 +15,17 @@ from matplotlib.patches import Patch, Rectangle
 from teleport_bench.core.metrics import METRICS, Metric, after_ending
 from teleport_bench.report.drawing import Drawing, Part, canvas, render
 from teleport_bench.report.edges import notes_on_edges
-from teleport_bench.report.items.claim_tables import format_advantage
 from teleport_bench.report.layout import Titles, Values, further_settings, problem_of
 from teleport_bench.report.ranks import is_ahead, shared_ranks
 from teleport_bench.report.results import ReportedRun, Results, grouped, mixed_origins
-from teleport_bench.report.statistics import Comparison, Result, Summary, compare, summarise
+from teleport_bench.report.statistics import (
+    Comparison,
+    Result,
+    Summary,
+    compare,
+    format_advantage,
+    summarise,
+)
 from teleport_bench.report.table import Cell, Stat, Table, Titled
 from teleport_bench.suite.items import MapSpec
 from teleport_bench.suite.settings import show, value_of

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from teleport_bench.core.metrics import METRICS, setting
-from teleport_bench.report.items.claim_tables import format_advantage
 from teleport_bench.report.layout import (
     Titles,
     Values,
@@ -20,15 +19,12 @@ from teleport_bench.report.layout import (
     with_settings_in_labels,
 )
 from teleport_bench.report.results import ReportedRun, Results, grouped
-from teleport_bench.report.statistics import compare_on_common_seeds, summarise
+from teleport_bench.report.statistics import compare_on_common_seeds, format_advantage, summarise
 from teleport_bench.report.table import Cell, Difference, Stat, Table, Titled
 from teleport_bench.suite.items import TableSpec, as_list, of_metric
 from teleport_bench.suite.settings import show
 
 USUAL = ("nodes", "active", "lr", "seed")  # settings whose columns have no _ before the value
-
-DIFFERENCE = "difference"
-"""The label of the rows that compare two methods."""
 
 
 class _Column(NamedTuple):
@@ -199,7 +195,7 @@ def _difference_rows(
     sides = ([label for label in cells if methods[label] == method] for method in (first, second))
     rows: list[list[Cell]] = []
     for a, b in itertools.product(*sides):
-        label = DIFFERENCE + a.removeprefix(first) + b.removeprefix(second)
+        label = _name_of_difference(spec) + a.removeprefix(first) + b.removeprefix(second)
         rows.append([label, *map(_difference, cells[a], cells[b])])
     return rows
 
@@ -222,11 +218,17 @@ def _difference(a: Cell, b: Cell) -> Cell:
     return Difference(text, paired.effect, paired.low, paired.high, paired.n)
 
 
+def _name_of_difference(spec: TableSpec) -> str:
+    """Return the label of the rows that compare two methods."""
+    return "ratio" if all(METRICS[name].log for name in spec.values) else "difference"
+
+
 def note_on_differences(spec: TableSpec) -> str:
     """Explain the rows that compare two methods."""
     first, second = spec.difference
-    is_ratio = [METRICS[name].log for name in spec.values]
-    forms = [] if all(is_ratio) else [f"{first} minus {second}, ± half of the 95 % interval"]
-    if any(is_ratio):
-        forms.append(f"× is {first} divided by {second}, with the 95 % interval in brackets")
-    return f"{DIFFERENCE}: {'; '.join(forms)}. Runs are paired by their seed."
+    forms = {
+        False: f"{first} minus {second}, ± half of the 95 % interval",
+        True: f"{first} divided by {second} (×), with the 95 % interval in brackets",
+    }
+    used = dict.fromkeys(forms[METRICS[name].log] for name in spec.values)
+    return f"{_name_of_difference(spec)}: {'; or '.join(used)}. Runs are paired by their seed."
