@@ -29,9 +29,9 @@ from teleport_bench.algorithms import Round, State
 from teleport_bench.benchmark.entries import Entry, baselines
 from teleport_bench.benchmark.ranks import Standings, advantage
 from teleport_bench.benchmark.tasks import Task, choose_tasks
-from teleport_bench.report.items.claim_tables import format_advantage
 from teleport_bench.report.items.trials import format_settings
 from teleport_bench.report.ranks import is_ahead
+from teleport_bench.report.statistics import format_advantage
 
 SCORED_SEEDS = {"seed": list(range(200, 205))}
 

@@ -33,9 +33,9 @@ from teleport_bench.benchmark.entries import Entry, baselines, entries_of
 from teleport_bench.benchmark.ranks import Standings, advantage
 from teleport_bench.benchmark.tasks import Task, choose_tasks
 from teleport_bench.report.folders import open_report, place_of
-from teleport_bench.report.items.claim_tables import format_advantage
 from teleport_bench.report.ranks import is_ahead
 from teleport_bench.report.results import Results
+from teleport_bench.report.statistics import format_advantage
 from teleport_bench.spec.lengths import read_length
 
 FACTOR = 4

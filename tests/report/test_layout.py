@@ -229,6 +229,13 @@ def test_a_method_with_its_own_graph_is_a_reference_in_every_panel(results, draw
     assert drawing.forms["csv"].count(b"All-reduce") == 1
 
 
+def test_equal_points_of_two_panels_are_both_in_the_csv_file(results):
+    figure = {"name": "f", "y": "objective_gap", "x": "rounds", "rows": "rounds"}
+    data = results(grid={"nodes": [4], "problem.dim": [2], "rounds": [4, 8]}, figure=[figure])
+    drawing = figures.draw(data, data.suite.spec.figure[0])
+    assert len(drawing.forms["csv"].splitlines()) == 1 + len(drawing.points)
+
+
 def test_a_map_gets_rows_for_what_it_does_not_name(results):
     data = results(map=[{"name": "m", "metric": "objective_gap", "columns": ["nodes"]}])
     contests = maps.contests(data, data.suite.spec.map[0])

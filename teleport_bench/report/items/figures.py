@@ -58,13 +58,18 @@ def draw(results: Results, spec: FigureSpec) -> Drawing:
     options: dict[str, Any] = {"columns": layout.n_columns, "sharex": "col"}
     options = (options if layout.n_columns else {}) | {"sharey": False}
     points: list[Point] = []
+    in_csv: list[Point] = []  # which has a reference line of several panels only once
+    drawn: set[ReportedRun] = set()
     with panels(spec.name, len(layout.panels), look, **options) as (figure, grid, n_columns):
         _share_y_axes(grid, layout, n_columns)
         for i, (ax, panel) in enumerate(zip(grid, layout.panels, strict=True)):
             runs = {run.label: run for run in runs_at(view.runs, panel.at)}
             for point in draw_panel(ax, view, spec, look, panel.at):
-                settings = {key: runs[point["method"]].value(key) for key in layout.keys}
-                points.append(settings | point | {"panel": i})
+                run = runs[point["method"]]
+                points.append({key: run.value(key) for key in layout.keys} | point | {"panel": i})
+                if run not in drawn:
+                    in_csv.append(points[-1])
+            drawn.update(runs.values())
             # In a grid, only the top row has titles, and only the last column names the rows.
             if look.titles and (i < n_columns or not layout.n_columns):
                 ax.set_title(panel.column_title)
@@ -72,7 +77,7 @@ def draw(results: Results, spec: FigureSpec) -> Drawing:
                 ax.text(1.02, 0.5, panel.row_title, rotation=270, va="center")
                 ax.texts[-1].set(transform=ax.transAxes, parse_math=False)
         handles, title = _legend(view, spec, look)
-        forms = render(figure, results.suite.note, look, handles, title) | {"csv": _csv(points)}
+        forms = render(figure, results.suite.note, look, handles, title) | {"csv": _csv(in_csv)}
         return Drawing(spec.name, spec.caption or spec.name, forms, spec, points)
 
 
@@ -393,10 +398,8 @@ def _scale_setting_axis(ax: Axes, spec: FigureSpec, values: Sequence[Any], title
 
 
 def _csv(points: Sequence[Point]) -> bytes:
-    """Write the points of a figure; those of a reference line in several panels only once."""
     names = [*dict.fromkeys(name for point in points for name in point if name not in NOT_IN_CSV)]
-    rows = dict.fromkeys(tuple(point.get(name) for name in names) for point in points)
-    return to_csv(names, rows)
+    return to_csv(names, ([point.get(name) for name in names] for point in points))
 
 
 def _explain_gaps(runs: Sequence[ReportedRun], spec: FigureSpec) -> list[str]:
