@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -47,8 +47,6 @@ TIMES = ("latency", "delay", "transmission", "overhead")
 
 IN_SECONDS = ("name", "latency", "delay", "latencies", "regions", "overhead", *BANDWIDTHS)
 """If one of these settings is given, the unit of time is the second."""
-
-_ORDER = "_node_order"
 
 
 def is_in_seconds(settings: Mapping[str, Any]) -> bool:
@@ -251,6 +249,9 @@ class Network(StrictModel):
     two nodes of one region. They replace the latency of a `name`.
     """
 
+    # Not a field, since names are no part of what a network is. Earlier pickles get this default.
+    _node_order: ClassVar[NodeOrder] = NodeOrder({})
+
     @model_serializer(mode="wrap")
     def _keep_overrides(self, dump: Callable[[Self], dict[str, Any]]) -> dict[str, Any]:
         """Write out the defaults that a name would replace when the settings are read again."""
@@ -290,7 +291,7 @@ class Network(StrictModel):
                 "all_reduce has no effect with links, on which an all-reduce takes a tree or a "
                 "ring of them, whichever is faster: remove it"
             )
-        vars(network)[_ORDER] = order  # no field, since names are no part of what a network is
+        vars(network)["_node_order"] = order
         return network
 
     @model_validator(mode="after")
@@ -396,8 +397,8 @@ class Network(StrictModel):
 
 
 def node_order_of(network: Network) -> NodeOrder:
-    """Return what a network remembers of the names in its files; earlier pickles have none."""
-    return vars(network).get(_ORDER) or NodeOrder({})
+    """Return what a network remembers of the names in its files."""
+    return network._node_order
 
 
 def find_short_lists(network: Network, n_nodes: int) -> Iterator[tuple[str, str]]:

@@ -11,6 +11,7 @@ import hashlib
 import importlib.util
 import inspect
 import sys
+import threading
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,9 @@ from teleport_bench.core.digests import digest_of
 from teleport_bench.record.fingerprint import Fingerprint
 from teleport_bench.record.own_components import own_components
 from teleport_bench.record.provenance import describe_module, loaded
+
+_PARSING = threading.Lock()
+"""Nodes may be threads, and in Python 3.11 `ast.parse` can fail if two threads are in it."""
 
 
 def fingerprint_of_components(settings: Mapping[str, Any]) -> Fingerprint:
@@ -37,7 +41,7 @@ def fingerprint_of_components(settings: Mapping[str, Any]) -> Fingerprint:
         # A component of the script may read variables that are meant to differ, such as the rank.
         digest = digest_of(component)
         uncertain[f"the variables or functions that the {description} uses"] = digest
-        with contextlib.suppress(OSError, TypeError):  # Python has no source of a `-c` script
+        with _PARSING, contextlib.suppress(OSError, TypeError):  # a `-c` script has no source
             digest = hashlib.sha256(inspect.getsource(component).encode()).hexdigest()
         run[f"the code of the {description}"] = digest
     return Fingerprint(run, uncertain)
@@ -65,7 +69,9 @@ def _imports_of(name: str) -> Iterator[str]:
     module = sys.modules[name]
     # its file may have been changed or removed since
     with contextlib.suppress(OSError, SyntaxError, ValueError, ImportError):
-        for node in ast.walk(ast.parse(Path(str(module.__file__)).read_bytes())):
+        with _PARSING:
+            tree = ast.parse(Path(str(module.__file__)).read_bytes())
+        for node in ast.walk(tree):
             if isinstance(node, ast.Import):
                 for alias in node.names:
                     yield from (alias.name.partition(".")[0], alias.name)
