@@ -86,6 +86,7 @@ def test_a_last_place_among_few_methods_counts_for_the_mean_rank():
 
 def test_a_baseline_that_a_correction_affects_is_named():
     standings = Standings.of(GAP, [entry("a", [1.0, 2.0], ["sums were rounded"])])
-    (warning,) = warnings_of([standings])
+    flaw, warning = warnings_of([standings])
+    assert "lies at the origin" in flaw
     assert "a on quadratic-v1 may be wrong" in warning
     assert "by which sums were rounded" in warning

@@ -69,6 +69,7 @@ def test_where_takes_the_name(condition, degrees):
     assert [run.spec.topology.get("degree") for run in shown] == degrees
 
 
+@pytest.mark.filterwarnings("ignore:.*links joins all 6 nodes")  # only then is Base-k static
 def test_where_takes_the_name_of_links():
     table = {"name": "time", "values": ["time"], "where": {"network.links": "base-6"}}
     filtered = suite(grid={"network.links": ["ring", "base-6"]}, table=[table])
