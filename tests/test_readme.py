@@ -1,19 +1,21 @@
-"""The README's code and commands work, and its tables have the numbers of the results."""
+"""The README's code and commands work, and the pages on results have their numbers."""
 
 from __future__ import annotations
 
-import json
 import re
 import runpy
+import tomllib
 from pathlib import Path
 
 import pandas as pd
 import pytest
+import torch
 
 import teleport_bench as tb
 
 ROOT = Path(__file__).parents[1]
-README = (ROOT / "README.md").read_text()
+README = (ROOT / "README.md").read_text("utf-8")
+PAPER = " ".join((ROOT / "results/paper/README.md").read_text("utf-8").split())
 
 # the machines that docs/performance.md is about
 MACHINE = "amd-epyc-2-threads"
@@ -25,7 +27,7 @@ def blocks(language: str) -> list[str]:
 
 
 def test_the_python_example_prints_what_the_readme_says(capsys: pytest.CaptureFixture[str]) -> None:
-    (example,) = blocks("python")
+    example, _ = blocks("python")
     exec(compile(example, "README.md", "exec"), {})
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines] == ["dsgd", "teleportation"]
@@ -36,31 +38,41 @@ def test_the_python_example_prints_what_the_readme_says(capsys: pytest.CaptureFi
         assert abs(float(line.split()[1]) - float(number)) < 0.015
 
 
+def test_the_example_of_the_kernels_is_a_round_of_teleportation() -> None:
+    _, example = blocks("python")
+    names: dict = {}
+    exec(compile(example, "README.md", "exec"), names)
+    x, source, target = names["x"], names["source"], names["target"]
+    stepped = x[source] - 0.1 * names["grad"]
+    expected = (stepped + stepped.roll(1, 0) + stepped.roll(-1, 0)) / 3
+    torch.testing.assert_close(x[target], expected)
+
+
+def test_the_suite_runs_and_its_step_sizes_are_enough(tmp_path: Path) -> None:
+    (suite,) = blocks("toml")
+    source = tomllib.loads(suite)
+    runs = tb.run_suite(source, out=tmp_path).runs
+    assert len(runs) == 2 * 2 * 2 * 2 * 3
+    assert runs["lr"].between(*source["tune"]["lr"][::5], inclusive="neither").all()
+    assert any(tmp_path.rglob("*.tex"))
+    assert any(tmp_path.rglob("*.svg"))
+
+
 def test_make_has_the_commands_in_the_readme() -> None:
     commands = re.findall(r"^python make\.py ([a-z-]+)", README, re.MULTILINE)
     assert commands == ["bench", "test"]
     assert set(commands) <= runpy.run_path(str(ROOT / "make.py"))["COMMANDS"].keys()
 
 
-def test_the_verdicts_follow_from_the_records() -> None:
-    """Each verdict is a link to the suite's table of claims; the link's title is the name of the
-    claim."""
-    verdicts = re.findall(r'\[([a-z0-9, ]+)\]\((\S+)/tables/claims\.md "(\S+)"\)', README)
-    assert len(verdicts) >= 4
-    for verdict, folder, name in verdicts:
-        claims = json.loads((ROOT / folder / "claims.json").read_text())["claims"]
-        (claim,) = (claim for claim in claims if claim["name"] == name)
-        assert verdict == claim["verdict"].partition(";")[0], (folder, name)
-
-
 def test_the_number_of_methods_is_that_of_the_registry() -> None:
     assert f"and {len(tb.ALGORITHMS.names()) - 2} related methods" in README
 
 
-def test_the_numbers_are_the_measured_ones() -> None:
-    updates = (ROOT / f"results/rounds/{MACHINE}/tables/updates.md").read_text()
-    rows = [cells for cells in map(_cells, updates.splitlines()) if cells[2:4] == ["64", "D-SGD"]]
-    assert _range_of_factors([row[8] for row in rows]) in " ".join(README.split())
+def test_the_speed_of_gossip_is_the_measured_one() -> None:
+    copies = (ROOT / f"results/kernels/{MACHINE_OF_KERNELS}/tables/times-a-copy.md").read_text()
+    rows = map(_cells, copies.splitlines())
+    (row,) = (cells for cells in rows if cells[1:4] == ["gossip_mix", "ring", "float32"])
+    assert f"gossip on a ring takes {row[6]} times as long as a copy" in README
 
 
 def test_the_largest_factors_compare_methods_on_the_same_graph() -> None:
@@ -69,24 +81,20 @@ def test_the_largest_factors_compare_methods_on_the_same_graph() -> None:
         max(map(float, re.findall(rf"\| D-SGD, {graph} .*?×([\d.]+)", table)))
         for graph in ("ring", "Base-2")
     )
-    assert f"up to {ring:.2g} times fewer iterations than D-SGD on the ring" in README
-    assert f"up to {base:.2g} times fewer on Base-2" in README
+    assert f"to {ring:.2g} times as fast on the ring, and 1.2 to {base:.2g} times on" in PAPER
 
 
-def test_the_tables_on_the_demo_follow_from_its_records() -> None:
+def test_the_table_on_the_demo_follows_from_its_records() -> None:
     results = tb.load_results(ROOT / "results/demo")
     page = (ROOT / "results/demo/README.md").read_text()
     methods = results.runs.query("nodes == 128").groupby("method")
     assert len(methods) == 5
     for method, runs in methods:
         name = f"{method}, ring" if method == "TELEPORTATION, k=8" else method
-        of_rounds, of_time = (runs[runs["budget"] == budget] for budget in (500, "66 s"))
-        first, second = (
-            f"{accuracy.mean():.3f} ± {accuracy.std():.3f}"
-            for accuracy in (of_rounds["test_accuracy_rows"], of_time["test_accuracy_rows"])
-        )
-        assert f"| {name} | {first} | {second} |" in README
-        assert re.search(rf"\| {name} \| [^|]+ \| {of_time['rounds'].mean():.0f} \| {second}", page)
+        of_time = runs[runs["budget"] == "66 s"]
+        accuracy = of_time["test_accuracy_rows"]
+        cell = f"{accuracy.mean():.3f} ± {accuracy.std():.3f}"
+        assert re.search(rf"\| {name} \| [^|]+ \| {of_time['rounds'].mean():.0f} \| {cell}", page)
 
 
 def test_the_accuracies_at_planned_times_follow_from_the_records() -> None:
@@ -96,11 +104,8 @@ def test_the_accuracies_at_planned_times_follow_from_the_records() -> None:
     means = accuracy.mean().map("{:.3f}".format)
     cells = (means + accuracy.std().map(" ± {:.3f}".format)).unstack()
     assert cells.shape == (3, 3)
-    page = (ROOT / "results/paper/README.md").read_text()
     for method, row in cells.iterrows():
-        assert f"| {method} | {' | '.join(row)} |" in page
-    base, ring, teleportation = means.unstack()["0.65 s"]
-    assert f"it has {teleportation}, and D-SGD {ring} on the ring and {base} on Base-2" in README
+        assert f"| {method} | {' | '.join(row)} |" in PAPER
 
 
 def _fewest_iterations(suite: str) -> pd.DataFrame:
@@ -113,18 +118,15 @@ def _fewest_iterations(suite: str) -> pd.DataFrame:
 
 @pytest.mark.extended
 def test_the_factors_of_runs_that_are_tuned_on_themselves() -> None:
-    page = " ".join((ROOT / "results/paper/README.md").read_text().split())
     fewest = _fewest_iterations("fig2")
     factors = fewest["D-SGD, Base-2"] / fewest["TELEPORTATION, Base-2"]
     for row in (fewest["D-SGD, Base-2"], fewest["TELEPORTATION, Base-2"], factors):
-        assert " | ".join(f"{value:.2g}" for value in row.loc[0, 0]) in page
-    first, second = factors[factors >= 10]
-    assert f"{first:.0f} and {second:.0f} in two of five seeds" in README
+        assert " | ".join(f"{value:.2g}" for value in row.loc[0, 0]) in PAPER
 
     fewest = _fewest_iterations("fig2_other_settings")
     assert fewest.notna().to_numpy().sum() == 24 * 3 * 2
     largest = (fewest["D-SGD, ring"] / fewest["TELEPORTATION, ring"]).max()
-    assert f"{largest:.0f} if each run is tuned on itself" in page
+    assert f"{largest:.0f} if each run is tuned on itself" in PAPER
 
 
 def test_the_speed_of_each_kind_of_module_is_the_measured_one() -> None:
@@ -132,10 +134,8 @@ def test_the_speed_of_each_kind_of_module_is_the_measured_one() -> None:
     factors: dict[str, list[str]] = {"C++": [], "torch": []}
     for cells in map(_cells, lines):
         factors["C++" if cells[5] == "C++" else "torch"].append(cells[7])
-    for engine, of_kind in factors.items():
-        assert (
-            f"| {engine} | {min(of_kind, key=float)} to {max(of_kind, key=float)} times |" in README
-        )
+    for of_kind in factors.values():
+        assert f" {min(of_kind, key=float)} to {max(of_kind, key=float)} times " in README
 
 
 def test_the_page_on_performance_has_the_numbers_of_the_tables_that_it_links() -> None:
@@ -179,9 +179,3 @@ def _two_digits(cell: str) -> str:
     if rounded == number and number < 10:
         return cell
     return f"{rounded:,.10g}"
-
-
-def _range_of_factors(cells: list[str]) -> str:
-    """Return the range of a table's speed-ups in the README's words, such as "2 to 30 times"."""
-    factors = sorted((cell.lstrip("~") for cell in cells), key=float)
-    return f"{_two_digits(factors[0])} to {_two_digits(factors[-1])} times"

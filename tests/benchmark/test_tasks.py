@@ -2,7 +2,6 @@
 
 import dataclasses
 import json
-from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -247,33 +246,3 @@ def test_the_page_sets_the_code_in_the_text_of_a_task():
     task = all_tasks()["language-v2"]
     page = Ranking([Standings.of(task, baselines(task))]).files()["index.html"].decode()
     assert "the extra <code>text</code>" in page
-
-
-def test_the_readme_says_what_the_shipped_scores_show():
-    readme = " ".join((RESULTS.parents[1] / "README.md").read_text("utf-8").split())
-    could_be_first, n_all_active, n_behind, n_large = Counter(), 0, 0, 0
-    for task in newest(all_tasks().values()):
-        standings = Standings.of(task, baselines(task))
-        if task.data == "cifar10":
-            assert len(standings.places) == 8
-            assert "eight on CIFAR-10" in readme
-        n_large += task.is_gap and len(standings.places) > 30
-        subject, dsgd = standings.entry("TELEPORTATION"), standings.entry("D-SGD")
-        n_all_active += subject.settings["active"] == task.source["run"]["nodes"]
-        assert not advantage(task, subject, dsgd).exceeds()
-        n_behind += bool(advantage(task, dsgd, subject).exceeds())
-        could_be_first.update(key for key, place in standings.places.items() if place.best == 1)
-    for label in ("Momentum Tracking", "Overlap SGP"):
-        assert could_be_first.pop(label) == 4
-    assert max(could_be_first.values()) == 3
-    assert (
-        "Momentum Tracking and Overlap SGP could each be first on four tasks, "
-        "and no other on more than three"
-    ) in readme
-    assert n_large == 4
-    assert "over thirty methods on four convex tasks" in readme
-    assert (n_all_active, n_behind) == (9, 5)
-    assert (
-        "all nodes active on nine tasks, is significantly behind D-SGD on five, "
-        "and is ahead of it on none"
-    ) in readme

@@ -1,0 +1,112 @@
+"""The tables of results/versus follow from the raw records, and its pages quote them correctly."""
+
+import functools
+import json
+import lzma
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+from scipy import stats
+
+from teleport_bench import Suite
+
+ROOT = Path(__file__).parents[1]
+RESULTS = ROOT / "results" / "versus"
+BUDGETS = ("equal-rounds", "equal-gradients", "equal-time")
+NODES = (16, 64, 256, 1024)
+GRAPHS = {"ring": "ring", "exponential": "exponential", "Base-2": "base (degree 1)"}
+
+
+@functools.cache
+def table(suite, name):
+    return pd.read_csv(RESULTS / suite / "tables" / f"{name}.csv")
+
+
+def differences(suite, name, graph, metric):
+    rows = table(suite, name)
+    rows = rows[
+        (rows["method"].isin(["difference", "ratio"])) & (rows["topology"] == GRAPHS[graph])
+    ]
+    return rows[[f"{metric}_nodes{n}_mean" for n in NODES]].to_numpy()
+
+
+def span_in_points(name, graph, metric):
+    points = 100 * differences("images", name, graph, metric)
+    return f"{points.min():+.1f} to {points.max():+.1f}".replace("-", "−")
+
+
+def span_of_factors(name, graph):
+    factors = differences("quadratics", name, graph, "distance_rows")
+    ends = (float(f"{end:.2g}") for end in (factors.min(), factors.max()))
+    return " to ".join(f"{end:g}" for end in ends)
+
+
+@pytest.mark.parametrize("name", ["images", "quadratics"])
+def test_both_methods_get_the_same_graphs_and_budgets(name):
+    suite = Suite.load(f"versus/{name}", ["grid.nodes=[16]", "grid.seed=[0]"])
+    cells = {"dsgd": set(), "teleportation": set(), "allreduce": set()}
+    for run in suite.planned():
+        spec = run.spec
+        cells[spec.algorithm["name"]].add((str(spec.problem), str(spec.topology)))
+    assert cells["dsgd"] == cells["teleportation"]
+    assert len(cells["dsgd"]) == 3 * 3
+    assert len(cells["allreduce"]) == 3
+
+
+@pytest.mark.parametrize("suite", ["images", "quadratics"])
+def test_no_tuned_step_size_lies_at_an_end_of_its_list(suite):
+    steps = json.loads((RESULTS / suite / "suite.json").read_text())["suite"]["tune"]["lr"]
+    chosen = pd.read_csv(RESULTS / suite / "runs.csv")["lr"]
+    assert min(steps) < chosen.min() <= chosen.max() < max(steps)
+
+
+def test_the_cells_at_equal_rounds_follow_from_the_raw_records():
+    """Choose each winner of the tuning again, and pair its five seeds, without the package."""
+    trials, scores = {}, {}
+    with lzma.open(RESULTS / "images" / "records.jsonl.xz", "rt") as lines:
+        for record in (json.loads(line) for line in lines if '"rounds":200,' in line):
+            spec, curves = record["spec"], record["curves"]
+            data, graph = spec["problem"]["data"]["name"], spec["topology"]["name"]
+            cell = (data, graph, spec["nodes"], spec["algorithm"]["name"])
+            choice = (spec["lr"], spec["active"])
+            if spec["seed"] < 100:
+                score = curves["test_accuracy_rows"][-1]
+                scores.setdefault((cell, choice), {})[spec["seed"]] = score
+            elif record["status"] == "finished":
+                trials.setdefault(cell, {})[choice] = curves["validation_accuracy_rows"][-1]
+
+    def reported(*cell):
+        best = max(trials[cell].values())
+        winners = [choice for choice, score in trials[cell].items() if score == best]
+        (by_seed,) = (scores[cell, choice] for choice in winners if (cell, choice) in scores)
+        return np.array([by_seed[seed] for seed in range(5)])
+
+    blocks = table("images", "equal-rounds").query("topology != 'complete'")
+    blocks = blocks.groupby(["problem.data", "topology"])
+    assert len(blocks) == 9
+    for (data, graph), block in blocks:
+        for n in NODES:
+            cells = block.set_index("method").filter(like=f"test_accuracy_rows_nodes{n}_")
+            cells.columns = [column.rpartition("_")[2] for column in cells]
+            where = (data.split()[0], graph.split()[0], n)
+            dsgd, teleportation = reported(*where, "dsgd"), reported(*where, "teleportation")
+            for method, values in (("D-SGD", dsgd), ("TELEPORTATION", teleportation)):
+                expected = [values.mean(), values.std(ddof=1)]
+                assert list(cells.loc[method, ["mean", "std"]]) == pytest.approx(expected)
+            interval = stats.ttest_rel(teleportation, dsgd).confidence_interval()
+            assert list(cells.loc["difference", ["low", "high"]]) == pytest.approx(list(interval))
+
+
+@pytest.mark.parametrize("name", BUDGETS)
+def test_the_pages_have_the_ranges_of_the_differences(name):
+    readme, page = ((folder / "README.md").read_text("utf-8") for folder in (ROOT, RESULTS))
+    local, mean = (
+        " | ".join(span_in_points(name, graph, metric) for graph in GRAPHS)
+        for metric in ("test_accuracy_rows", "test_accuracy")
+    )
+    assert f"| {local} |" in readme
+    assert f"| local | {local} |" in page
+    assert f"| mean | {mean} |" in page
+    assert f"| {' | '.join(span_of_factors(name, graph) for graph in GRAPHS)} |" in page
