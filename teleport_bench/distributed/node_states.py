@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.utils._pytree import tree_map_only
 
 from teleport_bench.models.seeding import GLOBAL_GENERATORS
 
@@ -47,7 +48,7 @@ def read_generators() -> dict[str, Any]:
         of_numpy = np.random.get_state(legacy=False)  # noqa: NPY002 - the user's loop may draw
         return {
             "torch": torch.get_rng_state(),
-            "numpy": _with_lists(of_numpy),
+            "numpy": tree_map_only(np.ndarray, np.ndarray.tolist, of_numpy),
             "python": random.getstate(),
         }
 
@@ -58,9 +59,3 @@ def restore_generators(states: dict[str, Any]) -> None:
         torch.set_rng_state(states["torch"])
         np.random.set_state(states["numpy"])  # noqa: NPY002
         random.setstate(states["python"])
-
-
-def _with_lists(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {key: _with_lists(inner) for key, inner in value.items()}
-    return value.tolist() if isinstance(value, np.ndarray) else value

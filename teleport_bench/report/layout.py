@@ -73,12 +73,12 @@ def _candidates(view: Results, runs: Sequence[ReportedRun]) -> list[str]:
     in_tables = {key for grid in grids for table in grid.get(TABLES, ()) for key in flatten(table)}
     others = {key for run in runs for key in run.planned_settings}
 
-    def in_order(keys: Iterable[str]) -> list[str]:
+    def by_name(keys: Iterable[str]) -> list[str]:
         # Sorted, since a suite that is loaded from its results has its keys sorted.
         names = {key.removesuffix(".name") for key in keys} - {"seed", TABLES}
         return sorted(names, key=lambda key: (key in NOT_COMPARED, key))
 
-    return [*dict.fromkeys([*in_order(listed), *in_order(in_tables), *in_order(others)])]
+    return [*dict.fromkeys([*by_name(listed), *by_name(in_tables), *by_name(others)])]
 
 
 def _planned_values(run: ReportedRun, keys: Sequence[str]) -> Values:

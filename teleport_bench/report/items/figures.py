@@ -54,9 +54,10 @@ def draw(results: Results, spec: FigureSpec) -> Drawing:
     look = results.suite.style(spec)
     layout = arrange(results, spec)
     view = layout.view
-    # Only the panels of a column share their x axis: other numbers of nodes send other bytes.
-    options: dict[str, Any] = {"columns": layout.n_columns, "sharex": "col"}
-    options = (options if layout.n_columns else {}) | {"sharey": False}
+    options: dict[str, Any] = {"sharey": False}
+    if layout.n_columns:
+        # Only the panels of a column share their x axis: other numbers of nodes send other bytes.
+        options |= {"columns": layout.n_columns, "sharex": "col"}
     points: list[Point] = []
     in_csv: list[Point] = []  # which has a reference line of several panels only once
     drawn: set[ReportedRun] = set()
