@@ -1,13 +1,12 @@
-"""Writes docs/methods.md from the registered algorithms; run it after changing or adding one.
+"""Writes docs/reference/methods.md from the registered algorithms; run it after changing one.
 
-Update rules and sources come from the docstrings. The messages come from a dry run of each step,
-the supported settings from trying them on a `RunSpec`, and the reasons for a refusal from the
-comment on the attribute that causes it. With `--check`, an outdated page is named but not written.
+Update rules, sources and options come from the docstrings. The messages come from a dry run of each
+step, and the supported settings from trying them on a `RunSpec`. With `--check`, an outdated page
+is named but not written.
 """
 
 from __future__ import annotations
 
-import inspect
 import re
 import sys
 from collections.abc import Mapping
@@ -15,20 +14,19 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from pydantic import ValidationError
-from reference import paragraphs, prose, table  # in this folder
+from reference import Words, description, options, table  # in this folder
 
 from teleport_bench.algorithms.base import BYTES_PER_PARAMETER
 from teleport_bench.algorithms.node_momentum import is_buffered
 from teleport_bench.analysis.simulate import simulate
 from teleport_bench.conditions.network import Network
-from teleport_bench.core.docstrings import Docstring
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.registry import ALGORITHMS, OPTIMIZERS, Entry, of_this_package
 from teleport_bench.costs.messages import entries_between
 from teleport_bench.spec.run import RunSpec
 from teleport_bench.steps.calls import STEADY_ROUND
 
-PAGE = Path(__file__).with_suffix(".md")
+PAGE = Path(__file__).parent / "reference" / "methods.md"
 
 # The run on which settings are tried and messages are counted.
 NODES = 16
@@ -60,49 +58,36 @@ GRAPHS: dict[str, Settings] = {
     "random in each round": {"topology": "random_pairs"},
     "only row-stochastic": {"topology": "random_digraph"},
 }
-OVERVIEW: dict[str, Settings] = {
-    "lost messages": CONDITIONS["`message_loss`"],
-    "Byzantine messages": CONDITIONS["`byzantine` messages"],
-}
-"""The settings that have a column in the overview."""
 
-INTRODUCTION = f"""\
+INTRODUCTION = """\
 # Methods
 
-These are the algorithms that a suite can name, as in `algorithm = "dsgd"`.
-[Components](reference/components.md#algorithms) has the defaults of their options, and you can
-[add your own](extend.md). `python docs/methods.py` generates this page from the code.
+These are the algorithms that a suite can name, as in `algorithm = "dsgd"`, or with options, as in
+`algorithm = { name = "local_sgd", local_steps = 4 }`. You can also
+[add your own](../guides/new-method.md). `python docs/methods.py` generates this page from the code.
 
-*Vectors* is the mean number of parameter vectors that all nodes together send in a round, after
-compression. It is counted over {ROUNDS} rounds, for an MLP with {N_PARAMS:,} parameters on {NODES}
-nodes, with default options and without momentum. The graph is a ring unless the method has its own,
-and methods that take `active` have {ACTIVE} active nodes.
-
-A tick means that a run accepts the setting, not that the method's theory covers it.
-[Conditions](conditions.md) explains the settings. Every synchronous method accepts the Byzantine
-attack `label_flip`, which changes no message.
+A tick means that a run accepts the setting, and not that the method's theory covers it.
 """
 
-AIDS = """\
-## Aids
+COLUMNS = f"""\
+- **Vectors** is the mean number of parameter vectors that all nodes together send in a round, after
+  compression. It is counted with default options and without momentum, for an MLP with {N_PARAMS:,}
+  parameters on a ring of {NODES} nodes, of which {ACTIVE} are active if the method takes `active`.
+- **Momentum** is a *buffer* if the method's own rule has none. Each node then keeps
+  `m <- beta m + g`, and uses m in place of its gradient. A node that computes no gradient keeps its
+  m. The minimum remains a fixed point of methods such as EXTRA, but their proofs and limits on the
+  learning rate no longer apply, and they may oscillate or diverge. D² and exact diffusion go beyond
+  their rule in the same way.
+- **AdamW** is missing where a method has an optimiser of its own, or is only derived or implemented
+  for SGD.
+- **Overlap** has a tick if long gradients hide all of the method's messages on a
+  [network with `overlap`](time-model.md#from-costs-to-time). That is impossible if a message needs
+  the last gradient, and the next gradient needs that message.
+- **Lost messages** and **dropout** are the [faults](../guides/network.md#faults) `message_loss` and
+  `away`. A tick with * only holds without momentum and AdamW. Most methods that keep more than a
+  model have no rule for a node that has missed rounds.
 
-These aids are not specific to one method. A number in the table refers to the reason for a gap.
-
-- **Momentum.** *Buffer* goes beyond the method's update rule: each node keeps `m <- beta m + g`,
-  and uses m in place of its gradient g, or `g + beta m` with `nesterov`. A node that computes no
-  gradient keeps its m, so with few sampled nodes it is stale. D² and exact diffusion go beyond
-  their rule in the same way. DeMo and MoTEF have the buffer besides a momentum of their own.
-- **Exactness with a buffer.** The minimum remains a fixed point of the exact methods, but their
-  proofs and limits on the step size no longer apply. They may oscillate for long, and MoTEF can
-  diverge where it converged without. In float32, the error at which they stall grows with beta.
-  Methods with a bias on heterogeneous data get about that of the step size `eta / (1 - beta)`.
-- **More gradients for a message.** With `accumulate = 4`, each gradient of any method is the mean
-  over four batches, and costs four. Some methods also have the option `local_steps`.
-- **Overlap.** Every method runs on a [network with `overlap`](costs.md#the-clock). A tick means
-  that long gradients then hide all of its messages.
-- **Absent nodes** are the setting `away`. A tick with * only holds without momentum and AdamW,
-  whose state would change at an absent node. Most gaps are methods that keep more than a model, or
-  do more than a step and a gossip, and have no rule for a node that has missed rounds.
+Every method takes `accumulate`, and every synchronous one takes the attack `label_flip`.
 """
 
 LONG_GRADIENT = 1000.0
@@ -118,10 +103,10 @@ The update rules use these symbols. `<-` updates a value that is kept between ro
 | `n`, `k` | the numbers of nodes and of active nodes |
 | `x_i` | the parameters of node i; without an index, those of all nodes, one in each row |
 | `x_a` | the parameters of token a, a model that moves among the nodes |
-| `eta` | the step size, `lr` |
+| `eta` | the learning rate (step size), `lr` |
 | `grad F_i`, `g_i` | a stochastic gradient on the data of node i |
 | `W` | the mixing matrix of the [topology](topologies.md): i receives from j with weight `W_ij` |
-| `C` | a [compressor](reference/components.md#compressors) |
+| `C` | a [compressor](components.md#compressors) |
 """
 
 LINKS = {
@@ -191,7 +176,8 @@ def describe_messages(method: Entry[Any]) -> str:
             if algorithm.asynchronous == "pairs"
             else "to each neighbour"
         )
-        return f"{vectors} {whom} in each of n [asynchronous](asynchronous.md) updates."
+        updates = "[asynchronous](time-model.md#asynchronous-methods) updates"
+        return f"{vectors} {whom} in each of n {updates}."
     if algorithm.communication == "all_reduce":
         if any(gossip.width for gossip in gossips):
             return f"{counted(len(gossips), 'all-reduce')}, each of a part of 1 vector."
@@ -230,32 +216,6 @@ def describe_graphs(method: Entry[Any]) -> str:
     return str(try_settings(method, GRAPHS))
 
 
-def overview(methods: list[Entry[Any]]) -> str:
-    """Return the table of all methods."""
-    rows = []
-    for method in methods:
-        ticks = ["✓" if accepts(method, settings) else "" for settings in OVERVIEW.values()]
-        link = f"[{method.component.label}](#{method.name})"
-        rows.append([link, f"{count_vectors(method):.1f}", *ticks])
-    return table(["method", "vectors", *OVERVIEW], rows)
-
-
-class Aid(NamedTuple):
-    """A cell in the table of aids."""
-
-    text: str
-    gap: str | None = None
-    """Why the method lacks the aid, or a part of it."""
-
-
-def commented_reason(method: Entry[Any], attribute: str) -> str:
-    """Return the comment beside or above the line that turns an attribute of a method off."""
-    owner = next(kind for kind in method.component.__mro__ if attribute in vars(kind))
-    pattern = rf"^    (?:# (.*)\n    {attribute} = False$|{attribute} = False  # (.*))"
-    match = re.search(pattern, inspect.getsource(owner), re.MULTILINE)
-    return (match[1] or match[2]) if match else "it is not implemented for this method"
-
-
 def waiting_time(run: RunSpec, *, overlap: bool) -> float:
     """Return by how much some rounds take longer than their gradients."""
     rounds = range(8, 40)
@@ -265,98 +225,68 @@ def waiting_time(run: RunSpec, *, overlap: bool) -> float:
     return round(end - start - LONG_GRADIENT * sum(sum(calls.of(t).gradients) for t in rounds), 6)
 
 
-def overlap_of(method: Entry[Any]) -> Aid:
-    """Ask the clock whether a method's gradients hide its messages."""
+def describe_overlap(method: Entry[Any]) -> str:
+    """Ask the time model whether a method's gradients hide its messages."""
     run = example_run(method)
     # asynchronous nodes compute their next gradient while messages travel
     if run.resolve().algorithm.asynchronous or (waits := waiting_time(run, overlap=True)) <= 0:
-        return Aid("✓")
+        return "✓"
     if "delay" in method.options.model_fields:
         delayed = example_run(method, {"algorithm": {"name": method.name, "delay": 1}})
         if waiting_time(delayed, overlap=True) <= 0:
-            return Aid("with `delay`")
-    text = "partly" if waits < waiting_time(run, overlap=False) else "no"
-    return Aid(text, "a message needs the last gradient, and the next gradient needs that message")
+            return "with `delay`"
+    return "partly" if waits < waiting_time(run, overlap=False) else ""
 
 
-def absence_of(method: Entry[Any]) -> Aid:
-    """Say whether a method runs while nodes are away."""
-    away = CONDITIONS["`away`"]
-    if accepts(method, away):
-        return Aid("✓" if accepts(method, {**away, **MOMENTUM["`momentum`"]}) else "✓*")
-    algorithm = example_run(method).resolve().algorithm
-    if not algorithm.supports_outages:
-        return Aid("no", commented_reason(method, "supports_outages"))
-    if algorithm.activation != "all":
-        return Aid("no", "it chooses its active nodes itself")
-    return Aid("no", "its all-reduce needs all nodes")
+def overview_row(method: Entry[Any]) -> dict[str, str]:
+    """Return a method's cells in the table of all methods, by their heading."""
 
+    def tick(settings: Settings, text: str = "✓") -> str:
+        return text if accepts(method, settings) else ""
 
-def aids_of(method: Entry[Any]) -> dict[str, Aid]:
-    """Return a method's cells in the table of aids, by their heading."""
-
-    def tried(settings: Settings, attribute: str, text: str = "✓") -> Aid:
-        if accepts(method, settings):
-            return Aid(text)
-        return Aid("no", commented_reason(method, attribute))
-
-    momentum = "buffer" if is_buffered(method.component) else "✓"
-    more_gradients = {
-        "`accumulate`": {"accumulate": 4},
-        "`local_steps`": {"algorithm": {"name": method.name, "local_steps": 4}},
-    }
+    momentum, away = MOMENTUM["`momentum`"], CONDITIONS["`away`"]
     return {
-        "momentum": tried(MOMENTUM["`momentum`"], "momentum", momentum),
-        "more gradients": Aid(", ".join(try_settings(method, more_gradients).accepted)),
-        "overlap": overlap_of(method),
-        "AdamW": tried({"optimizer": "adamw"}, "optimizers"),
-        "absent nodes": absence_of(method),
+        "method": f"[{method.component.label}](#{method.name})",
+        "vectors": f"{count_vectors(method):.1f}",
+        "momentum": tick(momentum, "buffer" if is_buffered(method.component) else "✓"),
+        "local steps": tick({"algorithm": {"name": method.name, "local_steps": 4}}),
+        "AdamW": tick({"optimizer": "adamw"}),
+        "overlap": describe_overlap(method),
+        "lost messages": tick(CONDITIONS["`message_loss`"]),
+        "dropout": tick({**away, **momentum}) or tick(away, "✓*"),
     }
-
-
-def table_of_aids(methods: list[Entry[Any]]) -> str:
-    """Return the table of all methods against the aids, and the numbered reasons for its gaps."""
-    aids = [aids_of(method) for method in methods]
-    gaps = [*dict.fromkeys(gap for column in aids[0] for row in aids if (gap := row[column].gap))]
-
-    def cell(aid: Aid) -> str:
-        return f"{aid.text} ({gaps.index(aid.gap) + 1})" if aid.gap else aid.text
-
-    rows = [[f"`{m.name}`", *map(cell, row.values())] for m, row in zip(methods, aids, strict=True)]
-    reasons = "".join(f"{i}. {gap}\n" for i, gap in enumerate(gaps, 1))
-    return f"{table(['method', *aids[0]], rows)}\n{reasons}"
 
 
 def section(method: Entry[Any]) -> str:
     """Return the description of one method."""
-    docstring = Docstring.parse(inspect.getdoc(method.component) or "")
-    text = "\n\n".join([prose(docstring.summary), *paragraphs(docstring.details)])
+    text = description(method.component)
     for address, link in LINKS.items():
         text = re.sub(address, link, text)
+    if method.options.model_fields:
+        text += f"\n{options(method, Words())}"
     optimizers = {
         f"`{entry.name}`": {"optimizer": entry.name}
         for entry in OPTIMIZERS
         if of_this_package(entry.component)
     }
     file = method.component.__module__.replace(".", "/") + ".py"
-    options = {f"Option `{name}`": prose(meaning) for name, meaning in docstring.arguments.items()}
     facts = {
-        **options,
         "Sends in a round": describe_messages(method),
         "Optimisers and momentum": try_settings(method, optimizers | MOMENTUM),
-        "Conditions": try_settings(method, CONDITIONS),
+        "Faults": try_settings(method, CONDITIONS),
         "Graphs": describe_graphs(method),
-        "Code": f"[{Path(file).name}](../{file})",
+        "Code": f"[{Path(file).name}](../../{file})",
     }
     listing = "".join(f"- **{name}:** {fact}\n" for name, fact in facts.items())
-    return f"## `{method.name}`\n\n{text}\n\n{listing}"
+    return f"## `{method.name}`\n\n{text}\n{listing}"
 
 
 def methods_page() -> str:
     """Return the whole page."""
     methods = [entry for entry in ALGORITHMS if of_this_package(entry.component)]
-    tables = overview(methods), AIDS, table_of_aids(methods)
-    return "\n".join([INTRODUCTION, *tables, NOTATION, *map(section, methods)])
+    rows = [overview_row(method) for method in methods]
+    overview = table(rows[0], (row.values() for row in rows))
+    return "\n".join([INTRODUCTION, overview, COLUMNS, NOTATION, *map(section, methods)])
 
 
 def update_page(path: Path, text: str, program: str | None = None) -> int:

@@ -15,9 +15,8 @@ import json
 import re
 import sys
 import textwrap
-import tomllib
 import types
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from enum import Enum
 from importlib import metadata
 from pathlib import Path
@@ -31,11 +30,10 @@ from teleport_bench.cli.parser import build_parser
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.docstrings import Docstring, describe_arguments
 from teleport_bench.core.metrics import AXIS_LABELS, METRICS
-from teleport_bench.core.registry import KINDS, Entry, Registry
+from teleport_bench.core.registry import ALGORITHMS, KINDS, Entry, Registry
 from teleport_bench.core.strict_model import ROUNDS
 from teleport_bench.spec.run import RunSpec
-from teleport_bench.suite.keys import Method, SuiteSpec
-from teleport_bench.suite.suite import built_in
+from teleport_bench.suite.keys import ITEMS, Method, SuiteSpec
 
 TABLES: dict[str, tuple[type[BaseModel], str]] = {
     "A suite": (SuiteSpec, "The top level of the file."),
@@ -49,6 +47,10 @@ LIMITS = {"ge": "≥", "gt": ">", "le": "≤", "lt": "<"}
 TYPE_NAMES = {int: "integer", float: "number", str: "string", bool: "boolean", Any: "any value"}
 DERIVED_FIELDS = {"losses", "scale_note", "search", "run", "others"}
 """Fields that are not keys of a file, since they follow from others."""
+INTERNAL_SETTINGS = {"share", "budget", "storage"}
+"""The settings of a run that nobody has to write. docs/reference/earlier.md describes them."""
+ITEM_KEYS = "name where network paper derived assumed caption methods style".split()  # noqa: SIM905
+"""The keys that tables, figures and the other items of a report share, and that are listed once."""
 
 
 class PythonPage(NamedTuple):
@@ -70,14 +72,14 @@ PACKAGES = {"tb": "teleport_bench", "tk": "teleport_kernels"}
 PYTHON_PAGES = {
     "running.md": PythonPage(
         "Running",
-        "Describe runs and execute them. [From Python](../python.md) is the introduction.",
+        "Describe runs and execute them. [The guide](../guides/run.md#from-python) has examples.",
         {
             "Runs": "tb.run tb.run_fleet tb.RunSpec tb.from_module tb.topology",
             "Suites": "tb.run_suite tb.Suite",
             "The benchmark": "tb.rank tb.Ranking",
             "Costs and budgets": "tb.with_budget tb.simulate tb.Network",
             "Live curves": "tb.Callback tb.TensorBoard tb.MLflow tb.WandB",
-            "Real nodes": "tb.Node",
+            "Distributed mode": "tb.Node",
             "Errors and warnings": "tb.UserError tb.TeleportWarning",
         },
     ),
@@ -92,7 +94,7 @@ PYTHON_PAGES = {
     ),
     "plugins.md": PythonPage(
         "Plugins",
-        "Base classes and registries for [your own components](../extend.md).",
+        "Base classes and registries for [your own components](extending.md).",
         {
             "Algorithms": "tb.Algorithm tb.Round tb.Layers tb.Range",
             "Parts of a round": "tb.Optimizer tb.Compressor tb.MixingRule tb.Topology",
@@ -220,7 +222,8 @@ class Words:
         for annotation in metadata:
             registry = getattr(getattr(annotation, "func", None), "__self__", None)
             if isinstance(registry, Registry):
-                words = f"[{registry.kind}](components.md#{anchor(_plural(registry.kind))})"
+                section = f"components.md#{anchor(_plural(registry.kind))}"
+                words = f"[{registry.kind}]({'methods.md' if registry is ALGORITHMS else section})"
             if annotation is ROUNDS:
                 words = "rounds"
             parts = getattr(annotation, "metadata", [annotation])
@@ -255,12 +258,13 @@ def _default(field: FieldInfo) -> str:
     return f"default `{json.dumps(value, default=str)}`"
 
 
-def keys(model: type[BaseModel], words: Words) -> str:
+def keys(model: type[BaseModel], words: Words, without: Container[str] = ()) -> str:
     """Return the table of a model's keys, with the description, type and default of each."""
     rows = [
         _row(name, field.description or "", field, words)
         for name, field in model.model_fields.items()
-        if name not in DERIVED_FIELDS or (model is SuiteSpec and name == "run")
+        if name not in without
+        and (name not in DERIVED_FIELDS or (model is SuiteSpec and name == "run"))
     ]
     return table(("key", "description"), rows)
 
@@ -278,15 +282,23 @@ def suite_page() -> str:
     words = Words()
     page = [
         "# Keys of a suite\n",
-        "These are all keys that a suite file can have. An unknown key is refused, with its line "
-        "and the most similar valid key. Algorithms, topologies and the other "
-        "[components](components.md) have their own page.\n",
+        "These are the keys of a suite file, except for a few [internal ones]"
+        "(earlier.md#internal-keys). An unknown key is refused, with its line and the most similar "
+        "valid key. The [algorithms](methods.md) and the [other components](components.md) have "
+        "their own pages.\n",
     ]
     words.models = [model for model, _ in TABLES.values()]
     introductions = dict(TABLES.values())
+    items = [get_args(SuiteSpec.model_fields[name].annotation)[0] for name in ITEMS]
     for model in words.models:  # grows while the tables are made
         text = introductions.get(model) or description(model).rstrip()
-        page += [f"## {_heading(model)}\n", text + "\n", keys(model, words)]
+        without = INTERNAL_SETTINGS if model is RunSpec else set()
+        if model is items[0]:
+            page += _shared_keys(model, words)
+        if model in items:
+            without = set(ITEM_KEYS)
+            text += " It also has the [keys of every item](#keys-of-every-item)."
+        page += [f"## {_heading(model)}\n", text + "\n", keys(model, words, without)]
     page += ["## Metrics\n", "Possible values of `values`, `y` and `metric`.\n"]
     metrics = ((f"`{name}`", m.label, m.better) for name, m in METRICS.items())
     page += [table(("metric", "what it is", "better"), metrics)]
@@ -299,19 +311,27 @@ def suite_page() -> str:
     return "\n".join([*page, table(("axis", "what it is"), axes)])
 
 
+def _shared_keys(item: type[BaseModel], words: Words) -> list[str]:
+    """Return the section on the keys that all items of a report share."""
+    return [
+        "## Keys of every item\n",
+        "Tables, figures, profiles, timelines and maps have these keys. So do claims, except for "
+        "`caption`, `methods` and `style`.\n",
+        keys(item, words, without=item.model_fields.keys() - ITEM_KEYS),
+    ]
+
+
 def components_page() -> str:
-    """Return the page of all registered components with their options."""
+    """Return the page of all registered components but algorithms, with their options."""
     page = [
-        "# Components\n",
+        "# Other components\n",
         "Generated from the registries; `teleport-bench list WORD` finds them too. A suite names "
         'one, as in `topology = "ring"`, or gives options as well, as in '
         '`topology = { name = "base", degree = 2 }`. '
-        "You can [add your own](../extend.md).\n",
-        "## Suites\n",
-        table(("suite", "what it compares"), _suites()),
+        "You can [add your own](extending.md). Algorithms are on the page [Methods](methods.md).\n",
     ]
     words = Words()
-    for kind in KINDS:
+    for kind in (kind for kind in KINDS if kind is not ALGORITHMS):
         page.append(f"## {_plural(kind.kind).capitalize()}\n")
         for entry in kind:
             page += [f"### `{entry.name}`\n", description(entry.component)]
@@ -332,11 +352,6 @@ def options(entry: Entry[Any], words: Words) -> str:
         for name, field in entry.options.model_fields.items()
     ]
     return table(("option", "description"), rows)
-
-
-def _suites() -> Iterator[tuple[str, str]]:
-    for name, path in built_in().items():
-        yield f"`{name}`", prose(str(tomllib.loads(path.read_text("utf-8")).get("title", "")))
 
 
 def commands_page() -> str:
@@ -384,7 +399,7 @@ def api_page() -> str:
             "Public are the names above, with their arguments and their members that do not begin "
             "with an underscore, and `tb.__version__`. So are the [keys of a suite](suite.md), the "
             "[components](components.md) with their options, the [commands](commands.md), the "
-            "[fields of a record](../../results/README.md#a-record), and these names:\n",
+            "[fields of a record](files.md#a-record), and these names:\n",
             table(("module", "names"), modules),
             "What is public keeps working in later releases, also under its earlier name, and "
             "stored results keep opening. The [changelog](../../CHANGELOG.md) lists exceptions "

@@ -1,4 +1,4 @@
-"""Writes docs/topologies.md and its figure from the registered topologies.
+"""Writes docs/reference/topologies.md and its figure from the registered topologies.
 
 With `--check`, an outdated page is named and nothing is written. The figure is not compared, since
 its pixels depend on the fonts and the version of matplotlib.
@@ -26,8 +26,8 @@ from teleport_bench.topologies import AnyTopology, topology
 from teleport_bench.topologies.fixed import sides
 from teleport_kernels import Mixing
 
-PAGE = Path(__file__).with_suffix(".md")
-FIGURE = PAGE.parent / "images" / "topologies.png"
+PAGE = Path(__file__).parent / "reference" / "topologies.md"
+FIGURE = Path(__file__).parent / "images" / "topologies.png"
 
 NODES = 12
 """The size of the drawn graphs. It is no power of two, at which the base graphs would be equal."""
@@ -49,12 +49,14 @@ INTRODUCTION = f"""\
 
 A topology says who receives from whom in each round, and with which weights. A suite names one, as
 in `topology = "ring"` or `topology = {{ name = "random_regular", degree = 4 }}`. In TELEPORTATION
-it connects the k active nodes, not all n. You can also [add your own](extend.md#a-topology).
+it connects the k active nodes, not all n. You can also [add your own](extending.md#a-topology).
 
 The Base-2 graph is `"base-2"`, Base-3 is `"base-3"`, and so on, wherever a topology can be written.
 Base-N is `base` with `degree` N - 1: both forms give the same run, and records have the second.
+A random topology depends on the run's seed, unless you give it a `seed` of its own. The topology
+`graph` reads your own graph from a file with up to 100,000 links.
 
-![Every topology on {NODES} nodes](images/{FIGURE.name})
+![Every topology on {NODES} nodes](../images/{FIGURE.name})
 
 Grey lines carry messages in both directions, and orange arrows in one. All topologies have their
 default options and seed 0, except that `hyper_hypercube` has `degree = 2`, and `graph`, which takes
@@ -106,7 +108,7 @@ def table_row(choice: Choice) -> list[str]:
     sizes = (NODES, MANY_NODES)
     rates = consensus(choice, sizes) if getattr(graphs, "balanced", True) else {}
     return [
-        f"[`{choice['name']}`](reference/components.md#{choice['name']})",
+        f"[`{choice['name']}`](components.md#{choice['name']})",
         describe_period(graphs),
         "✓" if directed else "",
         str(senders),

@@ -23,7 +23,7 @@ def check_page(name: str) -> None:
 
 def cells_of(page: str, link_target: str) -> list[str]:
     """Return the other cells of the table row that begins with a link to this heading."""
-    text = (DOCS / f"{page}.md").read_text("utf-8")
+    text = (DOCS / "reference" / f"{page}.md").read_text("utf-8")
     (row,) = re.findall(rf"^\| \[.*#{link_target}\) \|(.*)\|$", text, re.MULTILINE)
     return [cell.strip() for cell in row.split("|")]
 
@@ -52,29 +52,23 @@ def test_methods_send_what_their_papers_say(name: str, vectors: float) -> None:
     assert float(cells_of("methods", name)[0]) == pytest.approx(vectors)
 
 
-def test_the_overview_tells_supported_settings_from_refused_ones() -> None:
-    assert cells_of("methods", "dsgd")[1:] == ["✓"] * 2
-    assert cells_of("methods", "dcd")[1:] == [""] * 2
-
-
 @pytest.mark.parametrize(
     ("name", "expected"),
-    [
-        ("dsgd", "✓ | `accumulate` | no | ✓ | ✓*"),  # it sends the result of its step
-        ("extra", "buffer | `accumulate` | ✓ | no | no"),  # it sends the model before its step
-        ("gradient_tracking", "buffer | `accumulate` | partly | no | no"),  # the tracker can wait
-        ("fedavg", "buffer | `accumulate`, `local_steps` | no | no | ✓"),
+    [  # momentum, local steps, AdamW, overlap, lost messages, dropout
+        ("dsgd", ["✓", "", "✓", "", "✓", "✓*"]),  # it sends the result of its step
+        ("extra", ["buffer", "", "", "✓", "", ""]),  # it sends the model before its step
+        ("gradient_tracking", ["buffer", "", "", "partly", "✓", ""]),  # the tracker can wait
+        ("fedavg", ["buffer", "✓", "", "", "", "✓"]),
     ],
 )
-def test_the_table_of_aids_gives_a_reason_for_each_gap(name: str, expected: str) -> None:
-    page = (DOCS / "methods.md").read_text("utf-8")
-    (row,) = re.findall(rf"^\| `{name}` \| (.*) \|$", page, re.MULTILINE)
-    assert re.sub(r" \(\d+\)", "", row) == expected
-    assert row.count("(") == row.count("no") + row.count("partly")
+def test_the_overview_tells_supported_settings_from_refused_ones(
+    name: str, expected: list[str]
+) -> None:
+    assert cells_of("methods", name)[1:] == expected
 
 
 def test_checks_that_need_the_graph_count_too() -> None:
-    page = (DOCS / "methods.md").read_text("utf-8")
+    page = (DOCS / "reference/methods.md").read_text("utf-8")
     graphs = dict(re.findall(r"^## `(\w+)`$.*?\*\*Graphs:\*\* (.*?)$", page, re.M | re.DOTALL))
     assert graphs["d2"].endswith("Refused: only row-stochastic.")
     assert "Refused" not in graphs["sgp"]

@@ -1,106 +1,196 @@
-"""The pages of docs/ work as described: files, commands and programs, in the order of each page."""
+"""The examples of the tutorial and the guides work, in the order in which a reader meets them."""
 
 from __future__ import annotations
 
 import re
 import shlex
 import shutil
+import subprocess
+import sys
+import tomllib
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
+import matplotlib as mpl
+import matplotlib.pyplot as plt
+import pandas as pd
 import pytest
+import torch
+from systems import needs_posix
 
+import teleport_bench as tb
 from teleport_bench.core import plugins
 from teleport_bench.suite.catalog import built_in
 
 DOCS = Path(__file__).parents[1] / "docs"
-PAGES = ["start", "run", "tables", "figures", "claims", "tune", "costs", "conditions", "convex"]
-PAGES += ["asynchronous", "measure"]
-"""Other pages have their own tests: extend, modules, python, data, cluster, nodes, recipes and
-benchmark.
-"""
-
-FIRST_SUITE = re.findall(
-    r"```toml\n(# my-suite.*?)```", (DOCS / "start.md").read_text(), re.DOTALL
-)[0]
-"""The suite that the reader of docs/start.md has written, and that other pages extend."""
-
-SUITE = """
-title = "Small"
-[run]
-nodes = 4
-rounds = 5
-lr = 0.1
-problem = { name = "quadratic", dim = 3 }
-[[method]]
-algorithm = "dsgd"
-[[table]]
-name = "gap"
-values = ["objective_gap"]
-"""
-"""A small suite in place of the demo."""
+BLOCK = re.compile(r"^```(\w+)\n(.*?)^```", re.DOTALL | re.MULTILINE)
+FILE = re.compile(r"# (more of )?([\w-]+\.(?:py|toml))\n")
+"""The first line of a block that the reader saves as a file, or appends to one."""
 
 
-@pytest.fixture(autouse=True)
-def _as_before(monkeypatch: pytest.MonkeyPatch, restored: None) -> None:  # noqa: ARG001
+@pytest.fixture
+def follow(tmp_path, monkeypatch, bench, restored):  # noqa: ARG001
+    """Return a function that follows a page in an empty folder, and returns its Python names."""
     monkeypatch.setattr(plugins, "LOADED", {})
-
-
-@pytest.mark.parametrize(
-    "name", [PAGES[0], *(pytest.param(page, marks=pytest.mark.extended) for page in PAGES[1:])]
-)
-def test_the_commands_and_programs_of_a_page_work(
-    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bench: Callable[..., Any]
-) -> None:
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "demo.toml").write_text(SUITE)
-    (tmp_path / "my-suite.toml").write_text(_quick(FIRST_SUITE))
-    shutil.copytree(DOCS.parent / "results/paper/fig4", tmp_path / "results/paper/fig4")
-    for folder in ("out", "results"):
-        assert bench("run", "demo.toml", "--out", folder).code == 0
-    done = 0
-    for language, block in re.findall(
-        r"^```(\w+)\n(.*?)^```", (DOCS / f"{name}.md").read_text(), re.DOTALL | re.MULTILINE
-    ):
-        if match := re.match(r"# (more of )?([\w-]+\.(?:py|toml))\n", block):
-            with (tmp_path / match[2]).open("a" if match[1] else "w") as file:
-                file.write(_quick(block))
-        elif language == "python":
-            exec(compile(block, f"{name}.md", "exec"), {})
-        elif language == "sh":
-            for line in block.splitlines():
-                if line.startswith("teleport-bench"):
-                    line = re.sub(
-                        r"--only \S+",
-                        "--only gap",
-                        re.sub(" (demo|versus/quick) ", " demo.toml ", line),
-                    )
-                    words = shlex.split(line, comments=True)[1:]
-                    outcome = bench(*words)
-                    assert outcome.code == 0, (line, outcome.err)
-                    done += 1
-    assert done
-    if name == "start":
-        figure = (tmp_path / "results/my-suite/figures/own-models.svg").read_text()
-        assert "Two gossips" in figure
+    mpl.use("agg")
+
+    def execute(line):
+        program, *words = shlex.split(line, comments=True)
+        if program == "teleport-bench":
+            outcome = bench(*words)
+            assert outcome.code == 0, (line, outcome.err)
+        elif "--standalone" in words:
+            command = [sys.executable, "-m", "torch.distributed.run", *words]
+            subprocess.run(command, check=True, timeout=300)
+        else:  # these need several machines
+            assert program == "export" or "--nnodes=2" in words, line
+
+    def follow_page(page: str, edit: Callable[[str], str] = str) -> dict:
+        names = {"__name__": "script"}
+        for language, block in BLOCK.findall(edit((DOCS / f"{page}.md").read_text("utf-8"))):
+            if file := FILE.match(block):
+                with Path(file[2]).open("a" if file[1] else "w", encoding="utf-8") as out:
+                    out.write(block)
+            elif language == "python":
+                exec(compile(block, f"{page}.md", "exec"), names)
+            elif language == "sh":
+                for line in block.replace("\\\n", "").splitlines():
+                    execute(line)
+            elif language == "latex":
+                Path("paper.tex").write_text(block)
+            else:
+                assert language == "math", f"nothing executes this example:\n{block}"
+        return names
+
+    with torch.random.fork_rng(devices=[]):
+        yield follow_page
+    plt.close("all")
 
 
-def test_the_start_page_links_to_all_other_pages() -> None:
-    index = (DOCS / "start.md").read_text().partition("## Where to go from here")[2]
-    linked = set(re.findall(r"\]\(([\w/]+\.md)\)", index))
-    pages = {path.relative_to(DOCS).as_posix() for path in DOCS.rglob("*.md")}
-    assert linked == pages - {"start.md"}
+def means(suite, metric, *by):
+    """Return the mean final metric of a page's suite, by method and further settings."""
+    runs = tb.load_results(f"results/{suite}").runs
+    assert set(runs["status"]) == {"finished"}
+    return runs.groupby(["method", *by])[metric].mean()
 
 
-def test_the_readme_of_the_suites_describes_all_built_in_suites() -> None:
-    readme = (DOCS.parent / "suites" / "README.md").read_text()
-    assert set(re.findall(r"^\| `([\w/-]+)` \|", readme, re.MULTILINE)) == set(built_in())
-    for program in re.findall(r"`(suites/\S+\.py)`", readme):
-        assert (DOCS.parent / program).is_file(), program
+def test_a_smaller_tutorial_ends_with_a_latex_table_and_a_pdf(follow):
+    smaller = "--set rounds=4 --set grid.nodes=[8] --set grid.seed=[0,1] --set tune.lr=[0.2]"
+    follow(
+        "tutorial", lambda page: page.replace("run my-suite.toml", f"run my-suite.toml {smaller}")
+    )
+    table, figure = re.findall(r"\{(results/\S+)\}", Path("paper.tex").read_text())
+    assert "TELEPORTATION" in Path(table).read_text()
+    assert Path(figure).read_bytes().startswith(b"%PDF")
 
 
-def _quick(suite: str) -> str:
-    """Return a suite with 10 rounds and one seed."""
-    quick = re.sub(r"^rounds = .*", "rounds = 10", suite, flags=re.MULTILINE)
-    return re.sub(r"^seed = .*", "seed = [0]", quick, flags=re.MULTILINE)
+@pytest.mark.extended
+def test_the_tutorial_shows_what_it_says(follow):
+    follow("tutorial")
+    accuracy = means("my-suite", "test_accuracy_rows", "topology", "nodes", "problem.data.name")
+    lead = accuracy["TELEPORTATION"] - accuracy["D-SGD"]
+    assert lead["ring", 128].min() > 0.1
+    assert lead.drop("ring").abs().max() < 0.03
+    if shutil.which("pdflatex"):
+        subprocess.run(["pdflatex", "-interaction=batchmode", "paper.tex"], check=True)
+        assert "Overfull" not in Path("paper.log").read_text(errors="replace")
+
+
+@pytest.mark.extended
+@needs_posix
+def test_the_guide_run(follow):
+    names = follow("guides/run")
+    assert len(names["results"].runs) == 2 * 5
+    assert Path("results/small/topology=torus/index.html").is_file()
+    assert len(list(Path("kept/small/models").glob("*.pt"))) == 2 * 3
+
+
+@pytest.mark.extended
+def test_the_guide_tune(follow):
+    follow("guides/tune")
+    for table in ("step-sizes", "tuned-settings", "tuning-cost"):
+        assert Path(f"results/tuned/tables/{table}.md").is_file()
+    assert means("tuned", "test_accuracy_rows").min() > 0.85
+    assert len(means("searched", "objective_gap")) == 3
+    tried = tb.load_results("results/active").tuning.query("nodes == 16")["active"]
+    assert set(tried) == {1, 2, 4, 8, 16}
+
+
+@pytest.mark.extended
+def test_the_guide_reports(follow):
+    follow("guides/reports")
+    assert Path("paper/report/figures/curves.pdf").is_file()
+    assert Path("curves.pdf").is_file()
+    assert pd.read_csv("results/report/tables/claims.csv")["holds"].item() == "2 of 2"
+
+
+@pytest.mark.extended
+def test_the_guide_network(follow):
+    follow("guides/network")
+    rounds = means("timed", "rounds")
+    assert rounds.nunique() == 2
+    assert rounds.max() <= 300
+    assert len(pd.read_csv("results/faults/tables/accuracy.csv")) == 2 * 4
+    gradients = means("stragglers", "gradients")
+    assert gradients["AD-PSGD"] > 2 * gradients["D-SGD"]
+
+
+@pytest.mark.extended
+def test_the_guide_models(follow):
+    names = follow("guides/models")
+    assert names["record"].final("test_rmse") < 0.6 * names["y"].std()
+    assert names["record"].made.gradients == "C++"
+    assert Path("sines.pt").is_file()
+    assert means("clinics", "test_loss_rows").max() < 0.5  # guessing the mean has 1
+    gap = means("convex", "objective_gap")
+    assert gap["NIDS"] < 1e-6 * gap["D-SGD"]
+
+
+def test_the_data_of_the_guide_models_are_valid_choices():
+    page = (DOCS / "guides/models.md").read_text("utf-8")
+    choices = re.findall(r"^\| [^|]+ \| `(\{.*\})` \|$", page, re.MULTILINE)
+    assert len(choices) == 5
+    for choice in choices:
+        assert tb.DATA.resolve(tomllib.loads(f"data = {choice}")["data"])
+
+
+@pytest.mark.extended
+def test_the_guide_new_method(follow):
+    follow("guides/new-method")
+    assert means("damping", "bytes_per_node").nunique() == 1
+    for table in ("ranking/tables/quadratic-v2.md", "my-ranking/tables/my-task.md"):
+        assert "Damped D-SGD" in Path(table).read_text("utf-8")
+    assert "damped" in set(tb.rank("damped", "quadratic").to_frame()["method"])
+
+
+@pytest.mark.extended
+@needs_posix
+def test_the_guide_distributed(follow, bench):
+    follow("guides/distributed")
+    assert len(means("ours-measured-real", "test_accuracy_rows")) == 1
+    assert bench("run", "ours.toml", "--device", "cpu", "--out", "simulated").code == 0
+    real, simulated = (tb.load_results(f"{out}/ours").runs for out in ("results", "simulated"))
+    assert real["train_loss"].equals(simulated["train_loss"])
+
+
+def test_the_guide_teleportation(follow):
+    names = follow("guides/teleportation")
+    assert names["teleportation"].final("consensus") < names["dsgd"].final("consensus")
+
+
+def test_every_guide_has_a_test():
+    for page in (DOCS / "guides").glob("*.md"):
+        assert f"test_the_guide_{page.stem.replace('-', '_')}" in globals()
+
+
+def test_every_page_is_in_the_menu_of_the_site():
+    menu = re.findall(r'= "(\S+\.md)"', (DOCS.parent / "zensical.toml").read_text("utf-8"))
+    assert {page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")} <= set(menu)
+
+
+def test_the_readme_of_the_suites_has_every_folder_and_program():
+    readme = (DOCS.parent / "suites" / "README.md").read_text("utf-8")
+    assert [name for name in built_in() if f"`{name.partition('/')[0]}`" not in readme] == []
+    for program in re.findall(r"`(\w+\.py)`", readme):
+        assert (DOCS.parent / "suites" / "bench" / program).is_file(), program

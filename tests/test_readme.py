@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text("utf-8")
 PAPER = " ".join((ROOT / "results/paper/README.md").read_text("utf-8").split())
 
-# the machines that docs/performance.md is about
+# the machines that docs/results/speed.md is about
 MACHINE = "amd-epyc-2-threads"
 MACHINE_OF_KERNELS = "amd-epyc-2-threads"
 
@@ -120,8 +120,7 @@ def _fewest_iterations(suite: str) -> pd.DataFrame:
 def test_the_factors_of_runs_that_are_tuned_on_themselves() -> None:
     fewest = _fewest_iterations("fig2")
     factors = fewest["D-SGD, Base-2"] / fewest["TELEPORTATION, Base-2"]
-    for row in (fewest["D-SGD, Base-2"], fewest["TELEPORTATION, Base-2"], factors):
-        assert " | ".join(f"{value:.2g}" for value in row.loc[0, 0]) in PAPER
+    assert f"where it is {' and '.join(f'{each:.2g}' for each in factors[factors > 10])}." in PAPER
 
     fewest = _fewest_iterations("fig2_other_settings")
     assert fewest.notna().to_numpy().sum() == 24 * 3 * 2
@@ -138,8 +137,8 @@ def test_the_speed_of_each_kind_of_module_is_the_measured_one() -> None:
         assert f" {min(of_kind, key=float)} to {max(of_kind, key=float)} times " in README
 
 
-def test_the_page_on_performance_has_the_numbers_of_the_tables_that_it_links() -> None:
-    page, results = (ROOT / "docs/performance.md").read_text(), ROOT / "results"
+def test_the_page_on_speed_has_the_numbers_of_the_tables_that_it_links() -> None:
+    page, results = (ROOT / "docs/results/speed.md").read_text(), ROOT / "results"
 
     def rows(text: str) -> list[list[str]]:
         table = re.sub(r"[`~]", "", text)
@@ -157,12 +156,11 @@ def test_the_page_on_performance_has_the_numbers_of_the_tables_that_it_links() -
         for (op, graph), row in on.items()
         if graph == "ring"
     ]
-    expected += [[row[0], *row[3:]] for row in measured(f"rounds/{MACHINE}/tables/modules.md")]
-    shown = [row for row in rows(page) if row[0] not in ("model", "module", "op")]
+    tables = page.partition("### Agreement")[0]
+    shown = [row for row in rows(tables) if row[0] not in ("model", "op")]
     assert len(shown) >= 21
     rounded = [[_two_digits(cell) for cell in row] for row in expected]
-    for name in ("field_models", "methods", "convolutions", "gpt"):
-        rounded += measured(f"rounds/{name}.md")
+    rounded += [row[::2] for row in measured("rounds/field_models.md")]
     assert [row for row in shown if row not in rounded] == []
 
 

@@ -1,4 +1,4 @@
-"""The steps of CONTRIBUTING.md and docs/recipes.md, followed in a copy of the project."""
+"""The steps of CONTRIBUTING.md and the recipes, followed in a copy of the project."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[1]
-PAGE = (ROOT / "CONTRIBUTING.md").read_text() + (ROOT / "docs" / "recipes.md").read_text()
+PAGE = (ROOT / "CONTRIBUTING.md").read_text() + (ROOT / "docs/project/recipes.md").read_text()
 FILES = {
     body.partition("\n")[0].removeprefix("# "): body.partition("\n")[2]
     for body in re.findall(r"```(?:python|toml)\n(# \S+\n.*?)```", PAGE, re.DOTALL)
@@ -115,4 +115,5 @@ PLACES = (
     "teleport_bench",
     "tests/kernels",
     "docs",
+    "docs/project",
 )

@@ -40,11 +40,24 @@ def test_every_key_of_a_suite_has_a_meaning() -> None:
         assert f"## {model}\n" in page
 
 
+def test_shared_keys_are_listed_once_and_internal_ones_on_their_own_page() -> None:
+    page = (REFERENCE / "suite.md").read_text("utf-8")
+    assert page.count("| `where` |") == page.count("| `caption` |") == 1
+    settings = page.partition("## [run]")[2].partition("\n## ")[0]
+    earlier = (REFERENCE / "earlier.md").read_text("utf-8")
+    for key in teleport_bench.RunSpec.model_fields:
+        assert (f"| `{key}` |" in settings) != (f"| `{key}` |" in earlier), key
+
+
 def test_components_and_commands_are_listed() -> None:
     components = (REFERENCE / "components.md").read_text()
+    methods = (REFERENCE / "methods.md").read_text("utf-8")
     for kind in KINDS:
         own = (e.name for e in kind if e.component.__module__.startswith("teleport_bench."))
-        assert all(f"### `{name}`" in components for name in own)
+        for name in own:
+            is_algorithm = kind is teleport_bench.ALGORITHMS
+            assert (f"## `{name}`\n" in methods) if is_algorithm else f"### `{name}`" in components
+    assert "### `dsgd`" not in components
     assert "`--shard I/N`" in (REFERENCE / "commands.md").read_text()
 
 
@@ -78,10 +91,24 @@ def test_sections_of_docstrings_are_rendered_and_not_copied() -> None:
         assert not re.search(r"^(Args|Returns|Raises|Attributes|Example):", page, re.MULTILINE)
 
 
+def without_code(page: Path) -> str:
+    return re.sub(r"^```.*?^```", "", page.read_text("utf-8"), flags=re.DOTALL | re.MULTILINE)
+
+
+def anchors(page: Path) -> set[str]:
+    """Return the addresses of a page's headings, and of the Python names that it documents."""
+    text = without_code(page)
+    headings = re.findall(r"^#+ (.*)", text, re.MULTILINE)
+    slugs = (re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings)
+    return {*slugs, *re.findall(r"^::: (\S+)", text, re.MULTILINE)}
+
+
 def test_links_between_files_are_valid() -> None:
-    """`make docs` also checks the links of the built site, including headings."""
-    pages = [*ROOT.glob("*.md"), ROOT / "kernels" / "README.md"]
-    for page in [*pages, *(ROOT / "docs").rglob("*.md"), *(ROOT / "results").glob("**/README.md")]:
-        text = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
-        for link in re.findall(r"\]\(([^)\s#:]+)(?=[)\s#])", text):
-            assert (page.parent / link).exists(), f"{page.relative_to(ROOT)} links to {link}"
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("[ks]*/README.md"), *ROOT.glob("results/**/README.md")]
+    broken = []
+    for page in [*pages, *(ROOT / "docs").rglob("*.md")]:
+        for path, anchor in re.findall(r"\]\(([^)\s#:]*)(?:#([^)\s]+))?\)", without_code(page)):
+            target = page.parent / path if path else page
+            if not target.exists() or (anchor and anchor not in anchors(target)):
+                broken.append(f"{page.relative_to(ROOT)} links to {path}#{anchor}")
+    assert broken == []

@@ -1,4 +1,4 @@
-"""The tables and counts of docs/when.md are those of the committed results."""
+"""The tables and counts of docs/results are those of the committed results."""
 
 import re
 from pathlib import Path
@@ -7,7 +7,9 @@ import pandas as pd
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "results" / "when"
-PAGE = (ROOT / "docs" / "when.md").read_text("utf-8")
+PAGE = "".join(
+    (ROOT / f"docs/results/{name}.md").read_text("utf-8") for name in ("findings", "experiments")
+)
 
 
 def rows_of(text):
@@ -24,7 +26,7 @@ def test_the_opening_counts_the_cells_of_both_maps():
     ranks = maps[maps["method"] == "TELEPORTATION"]["rank"]
     assert f"in {sum(ranks == 1)} of the {len(ranks)} conditions" in PAGE
     first = maps[maps["rank"] == 1]["method"].value_counts()
-    assert f"{first['DiLoCo']} cells, and all-reduce SGD in {first['All-reduce SGD']}." in PAGE
+    assert f"{first['DiLoCo']} conditions, and all-reduce SGD in {first['All-reduce SGD']}." in PAGE
 
 
 def test_the_iterations_are_those_of_the_suite():

@@ -337,13 +337,3 @@ def test_wrong_commands_are_refused_before_anything_is_written(bench, words, mes
     assert outcome.code == 2
     assert message in outcome.err
     assert not Path("ranking").exists()
-
-
-@pytest.mark.extended
-def test_the_page_of_the_manual_works(bench):
-    page = (Path(__file__).parents[2] / "docs" / "benchmark.md").read_text("utf-8")
-    plugin, program = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
-    Path("damped.py").write_text(plugin)
-    assert "teleport-bench rank --plugin damped.py quadratic " in page
-    assert "Damped D-SGD" in bench("rank", "--plugin", "damped.py", "quadratic").out
-    exec(program, {})

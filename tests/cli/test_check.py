@@ -1,7 +1,5 @@
 """`teleport-bench check` passes a right plugin, and names what is wrong with others."""
 
-from pathlib import Path
-
 import pytest
 
 import teleport_bench as tb
@@ -40,10 +38,10 @@ def check(tmp_path, capsys, monkeypatch):
     return run
 
 
-def test_a_right_plugin_passes_with_the_output_that_the_manual_shows(check):
+def test_a_right_plugin_passes_and_its_calls_are_shown(check):
     code, output = check()
     assert code == 0
-    assert output in (Path(__file__).parents[2] / "docs" / "extend.md").read_text("utf-8")
+    assert "200 bytes" in output  # 50 parameters in float32
 
 
 MOVING = 'partial_participation = True; activation = "uniform"'

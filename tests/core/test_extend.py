@@ -25,7 +25,7 @@ from teleport_bench.problems.base import checked_description
 from teleport_bench.problems.quadratic import Quadratic
 from teleport_bench.record import Record, Store
 
-PAGE = (Path(__file__).parents[2] / "docs" / "extend.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/reference/extending.md").read_text()
 FILES = {
     match[1]: block
     for block in re.findall(r"```\w+\n(.*?)```", PAGE, re.DOTALL)
@@ -86,7 +86,7 @@ def test_the_page_has_one_example_of_each_kind() -> None:
 
 
 def test_the_page_lists_every_operation_of_a_round() -> None:
-    table = PAGE.partition("## The operations of r")[2].partition("\n## ")[0]
+    table = PAGE.partition("## The operations of a round")[2].partition("\n## ")[0]
     operations = {name for name in vars(tb.Round) if not name.startswith("_")}
     assert operations == set(re.findall(r"`r\.(\w+)", table))
 
@@ -113,22 +113,6 @@ def test_every_command_of_the_page_works(folder: Path, bench: Bench, command: st
         mine = [record for record in records if file in record.made.code.get("plugins", {})]
         assert len(mine) == {"my_algorithm.py": 4, "my_compressed.py": 1}.get(file, 6)
         assert all(f'"{name}"' in json.dumps(record.spec) for record in mine for name in names)
-
-
-@pytest.mark.extended
-def test_the_scripts_of_the_page_on_modules_work(
-    capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    page = (Path(__file__).parents[2] / "docs" / "modules.md").read_text()
-    script = "\n".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL))
-    torch.manual_seed(0)
-    exec(compile(script, "script", "exec"), {"__name__": "script"})
-    first, *table = capsys.readouterr().out.splitlines()
-    rmse, close = map(float, first.split())
-    assert 0.05 < rmse < 0.5 < close
-    assert (tmp_path / "sines.pt").is_file()
-    assert any("TELEPORTATION, k=4" in line for line in table)
 
 
 @pytest.mark.usefixtures("folder")

@@ -137,7 +137,7 @@ def test_all_reduces_take_the_same_time(n: int) -> None:
 def test_without_barriers_the_clock_stays_within_bounds(
     algorithm: str, run: dict[str, Any], fused: bool, lowest: float
 ) -> None:
-    """docs/costs.md has the ratios of larger networks, from suites/bench/clock.py."""
+    """docs/results/simulated-time.md has the ratios of larger networks."""
     quotients = ratios(algorithm, run | {"rounds": 20}, {"fused": fused}, barriers=False)
     assert min(quotients) >= lowest
     assert max(quotients) <= 1.05

@@ -1,10 +1,6 @@
 """Data as users have them: tensors, torch's data sets, frames, and results of registered
 functions."""
 
-import re
-import tomllib
-from pathlib import Path
-
 import numpy as np
 import pandas as pd
 import pytest
@@ -14,7 +10,7 @@ from torch.utils.data import Dataset as TorchDataset
 from torch.utils.data import IterableDataset, TensorDataset
 
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.registry import DATA, PARTITIONS
+from teleport_bench.core.registry import DATA
 from teleport_bench.data import Dataset, Samples, Split, dataset_of, load, samples_of
 
 X = torch.arange(80.0).reshape(40, 2)
@@ -178,17 +174,3 @@ def test_registered_functions_can_return_all_supported_types(given):
     assert isinstance(data, Dataset)
     assert data.n_classes == 4
     assert data.train.inputs.shape[1:] == (2,)
-
-
-PAGE = (Path(__file__).parents[2] / "docs" / "data.md").read_text()
-
-
-def test_the_page_on_data_lists_the_accepted_types(capsys):
-    (example,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
-    exec(compile(example, "data.md", "exec"), {})
-    assert float(capsys.readouterr().out) < 1e-3
-    choices = "".join(re.findall(r"```toml\n(.*?)```", PAGE, re.DOTALL))
-    for line in filter(None, choices.splitlines()):
-        for kind, choice in tomllib.loads(line).items():
-            assert (DATA if kind == "data" else PARTITIONS).resolve(choice)
-    assert set(re.findall(r"^\| `(\w+)`", PAGE, re.MULTILINE)) <= set(PARTITIONS.names())

@@ -22,7 +22,7 @@ import teleport_bench as tb
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.record import Record, Store, checkpoint
 
-PAGE = Path(__file__).parents[2] / "docs" / "nodes.md"
+PAGE = Path(__file__).parents[2] / "docs/guides/distributed.md"
 
 SUITE = """\
 title = "Real nodes"
@@ -64,21 +64,17 @@ def test_the_command_in_the_docs_makes_the_records_of_the_simulator(
     bench: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    first = (PAGE.parent / "start.md").read_text()
-    (suite,) = re.findall(r"^```toml\n# my-suite.toml\n(.*?)^```", first, re.DOTALL | re.MULTILINE)
-    suite = suite.replace("nodes = [8, 32]", "nodes = [8]").replace(
-        "seed = [0, 1, 2]", "seed = [0]"
-    )
+    (suite,) = re.findall(r"^```toml\n(.*?)^```", PAGE.read_text(), re.DOTALL | re.MULTILINE)
     suite += '\n[[figure]]\nname = "accuracy"\ny = "test_accuracy"\nx = "seconds"\n'
-    Path("my-suite.toml").write_text(suite)
-    (command,) = re.findall(r"^teleport-bench (launch my.*)", PAGE.read_text(), re.MULTILINE)
+    Path("ours.toml").write_text(suite)
+    (command,) = re.findall(r"^teleport-bench (launch ours.toml.*)", PAGE.read_text(), re.MULTILINE)
     done = bench(*command.split(), "--set", "rounds=8")
     assert done.code == 0, done.err
-    assert "4 processes hold the nodes" in done.err
-    assert len(same_as_simulated(Path("results/my-suite"))) == 2
-    points = Path("results/my-suite/figures/accuracy.csv").read_text().splitlines()
+    assert "2 processes hold the nodes" in done.err
+    assert len(same_as_simulated(Path("results/ours"))) == 2
+    points = Path("results/ours/figures/accuracy.csv").read_text().splitlines()
     assert points[0].startswith("method,seconds,mean")
-    assert "2 runs on real nodes" in Path("results/my-suite/index.html").read_text()
+    assert "2 runs on real nodes" in Path("results/ours/index.html").read_text()
 
 
 @pytest.mark.slow
@@ -103,7 +99,7 @@ def test_torchrun_restarts_the_example_after_a_node_is_killed(tmp_path: Path) ->
         "--nproc-per-node=4",
         "--max-restarts=1",
     ]
-    example = PAGE.parents[1] / "examples" / "real_nodes.py"
+    example = PAGE.parents[2] / "examples" / "real_nodes.py"
     run = subprocess.Popen(
         [sys.executable, *command, example], cwd=tmp_path, stdout=subprocess.PIPE, text=True
     )

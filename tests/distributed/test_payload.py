@@ -1,6 +1,6 @@
 """What real nodes send, counted at the wire, equals the account of the run, node by node.
 
-Each exception of docs/nodes.md is an exact expectation here. Results are compared with the
+Each exception of docs/reference/distributed.md is expected here. Results are compared with the
 simulator's too, since sending the right number of wrong bytes would prove nothing.
 """
 

@@ -24,7 +24,6 @@ from test_faults import Sweep, before_fleet, die
 from teleport_bench import UserError
 from teleport_bench.execution.executors import processes
 from teleport_bench.execution.executors.choice import ExecutorChoice
-from teleport_bench.execution.executors.local import LocalExecutor
 from teleport_bench.execution.executors.processes import ProcessesExecutor
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.shards import Shard, assign
@@ -227,44 +226,31 @@ def test_the_loss_of_a_dask_scheduler_is_explained(suite, tmp_path) -> None:
     assert len(str(told.value).splitlines()) == 1
 
 
-PAGE = (Path(__file__).parents[2] / "docs" / "cluster.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/reference/execution.md").read_text("utf-8")
 CODES = {
-    "Many cores, or GPUs": [0, 0],
     "Machines that share a folder": [3, 0, 0, 0],
     "Machines that share nothing": [0, 0, 3, 0],
-    "Slurm": [0],
 }
 """The exit codes of the commands on the page, by section; Dask and Ray have their own tests."""
 
 
-@pytest.mark.parametrize(
-    "section",
-    [
-        # shards and merged folders have tests of their own
-        pytest.param(name, marks=[pytest.mark.extended] * name.startswith("Machines"))
-        for name in CODES
-    ],
-)
+@pytest.mark.extended  # shards and merged folders have tests of their own
+@pytest.mark.parametrize("section", CODES)
 @needs_posix
 def test_the_commands_of_the_page_on_clusters_work(
     section, bench, suite, tmp_path, serial, monkeypatch
 ) -> None:
     (tmp_path / "demo.toml").write_bytes(suite.read_bytes())
-    (tmp_path / "sbatch").write_text("#!/bin/sh\necho 1\n")
-    (tmp_path / "sbatch").chmod(0o755)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    monkeypatch.setattr(processes, "ProcessesExecutor", lambda meter, _: LocalExecutor(meter))
-    text = PAGE.partition(f"\n## {section}\n")[2].partition("\n## ")[0]
+    text = PAGE.partition(f"\n### {section}\n")[2].partition("\n##")[0]
     codes = []
     for line in re.findall(r"^teleport-bench (.*)$", text, re.MULTILINE):
         words = ["demo.toml" if word == "demo" else word for word in shlex.split(line, True)]
         options = [] if words[0] == "merge" else ["--device", "cpu", "--compile", "off"]
         codes.append(bench(*words, *options).code)
     assert codes == CODES[section]
-    if section != "Slurm":
-        assert bench("status", "results/demo").code == 0
-        assert results(tmp_path / "results" / "demo") == serial
+    assert bench("status", "results/demo").code == 0
+    assert results(tmp_path / "results" / "demo") == serial
 
 
 def test_ray_makes_the_results_of_one_process(go, tmp_path, serial) -> None:

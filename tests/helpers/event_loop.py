@@ -1,6 +1,6 @@
 """Asynchronous methods as a plain loop that handles one event after the other.
 
-It follows docs/asynchronous.md, and shares only the named random streams with the package.
+It follows docs/reference/time-model.md, and shares only the random streams with the package.
 Messages carry copies of models, and an average in pairs is made when its messages have arrived.
 """
 

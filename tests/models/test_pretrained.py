@@ -237,7 +237,7 @@ def test_distilgpt2_learns_and_its_adapter_loads_as_in_the_docs(
         transformers.AutoConfig.from_pretrained("distilbert/distilgpt2")
     except OSError as error:
         pytest.skip(f"the Hugging Face hub cannot be reached: {error}")
-    page = (ROOT / "docs" / "pretrained.md").read_text("utf-8")
+    page = (ROOT / "docs/reference/modules.md").read_text("utf-8")
     blocks = dict(reversed(re.findall(r"^```(\w+)\n(.*?)^```", page, re.DOTALL | re.MULTILINE)))
     monkeypatch.chdir(tmp_path)
     Path("my-lora.toml").write_text(blocks["toml"])
@@ -246,7 +246,7 @@ def test_distilgpt2_learns_and_its_adapter_loads_as_in_the_docs(
     done = bench("run", "my-lora.toml", "--keep", "mean", "--device", "cpu", *overrides)
     assert done.code == 0, done.err
     program = {}
-    exec(compile(blocks["python"], "pretrained.md", "exec"), program)
+    exec(compile(blocks["python"], "modules.md", "exec"), program)
     (record,) = program["results"].records.values()
     test = build_problem(tb.RunSpec.model_validate(record.spec).problem).dataset.test
     loss = next_token_loss(program["model"], test)

@@ -1,7 +1,7 @@
 """Models of transformers and peft train as in a plain loop, which uses their own losses.
 
 The quick tests build tiny models from configs, and the extended ones load them from the hub. With
-`-s`, they print the table of docs/modules.md.
+`-s`, they print their differences, of which docs/results/speed.md has the largest.
 """
 
 from __future__ import annotations

@@ -90,8 +90,8 @@ def test_a_result_is_the_record_without_made(record):
     assert set(record.result()) == set(Record.model_fields) - {"made"} - only_of_some_methods
 
 
-def test_the_example_of_the_results_readme_is_a_record(make_record):
-    page = (Path(__file__).parents[2] / "results" / "README.md").read_text()
+def test_the_example_in_the_reference_is_a_record(make_record):
+    page = (Path(__file__).parents[2] / "docs/reference/files.md").read_text()
     (example,) = re.findall(r"```json\n(.*?)```", page, re.DOTALL)
     content = json.loads(example)
     spec = RunSpec.model_validate(content["spec"])

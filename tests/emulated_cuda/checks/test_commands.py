@@ -18,7 +18,7 @@ from teleport_bench.record import Record, Store
 
 pytestmark = [pytest.mark.gpu, pytest.mark.extended]
 
-PAGE = (ROOT / "docs" / "extend.md").read_text()
+PAGE = (ROOT / "docs/reference/extending.md").read_text()
 RUNS = re.findall(r"^teleport-bench (run .*)$", PAGE, re.MULTILINE)
 
 
