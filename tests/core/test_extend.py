@@ -254,7 +254,7 @@ def test_runs_of_another_plugin_version_are_outdated_and_update_repeats_them(
 def test_the_error_for_an_unknown_name_explains_plugins(bench: Bench) -> None:
     done = bench("run", "clipping.toml")
     assert done.code == 2
-    assert "clipping.toml, line 23: algorithm: unknown algorithm 'clipped'" in done.err
+    assert "clipping.toml, line 21: algorithm: unknown algorithm 'clipped'" in done.err
     assert "in your own file, add --plugin FILE" in done.err
 
 
