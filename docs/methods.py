@@ -83,9 +83,9 @@ COLUMNS = f"""\
 - **Overlap** has a tick if long gradients hide all of the method's messages on a
   [network with `overlap`](time-model.md#from-costs-to-time). That is impossible if a message needs
   the last gradient, and the next gradient needs that message.
-- **Lost messages** and **dropout** are the [faults](../guides/network.md#faults) `message_loss` and
-  `away`. A tick with * only holds without momentum and AdamW. Most methods that keep more than a
-  model have no rule for a node that has missed rounds.
+- **Lost messages** and **node dropout** are the [faults](../guides/network.md#faults)
+  `message_loss` and `away`. A tick with * only holds without momentum and AdamW. Most methods that
+  keep more than a model have no rule for a node that has missed rounds.
 
 Every method takes `accumulate`, and every synchronous one takes the attack `label_flip`.
 """
@@ -253,7 +253,7 @@ def overview_row(method: Entry[Any]) -> dict[str, str]:
         "AdamW": tick({"optimizer": "adamw"}),
         "overlap": describe_overlap(method),
         "lost messages": tick(CONDITIONS["`message_loss`"]),
-        "dropout": tick({**away, **momentum}) or tick(away, "✓*"),
+        "node dropout": tick({**away, **momentum}) or tick(away, "✓*"),
     }
 
 

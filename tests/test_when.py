@@ -10,6 +10,7 @@ RESULTS = ROOT / "results" / "when"
 PAGE = "".join(
     (ROOT / f"docs/results/{name}.md").read_text("utf-8") for name in ("findings", "experiments")
 )
+SENTENCES = " ".join(PAGE.split())
 
 
 def rows_of(text):
@@ -24,9 +25,12 @@ def table(suite, name):
 def test_the_opening_counts_the_cells_of_both_maps():
     maps = pd.concat([table(name, "winners") for name in ("map_images", "map_quadratics")])
     ranks = maps[maps["method"] == "TELEPORTATION"]["rank"]
-    assert f"in {sum(ranks == 1)} of the {len(ranks)} conditions" in PAGE
+    assert f"in {sum(ranks == 1)} of the {len(ranks)} conditions" in SENTENCES
     first = maps[maps["rank"] == 1]["method"].value_counts()
-    assert f"{first['DiLoCo']} conditions, and all-reduce SGD in {first['All-reduce SGD']}." in PAGE
+    assert (
+        f"{first['DiLoCo']} conditions, and all-reduce SGD in {first['All-reduce SGD']}."
+        in SENTENCES
+    )
 
 
 def test_the_iterations_are_those_of_the_suite():
