@@ -270,8 +270,8 @@ COMMANDS = {
         lambda _: check_reports(),
     ),
     "kernels": Command(
-        "time the mixing kernels next to plain copies: results/kernels/MACHINE",
-        "test",
+        "time the mixing kernels against a copy and plain torch: results/kernels/MACHINE",
+        "run",
         lambda more: run_bench("kernels", *more),
     ),
     "rounds": Command(

@@ -112,7 +112,9 @@ def run_suite(
             print(f"{suite.name}: {note}", file=sys.stderr)
     if not (rerun or update):
         suite = folders.with_stored_candidates(suite, folder)
-    setup = Setup(device=str(pick_device(device)), keep=keep, share_frozen=share_frozen)
+    setup = Setup(
+        str(pick_device(device)), is_auto=device == "auto", keep=keep, share_frozen=share_frozen
+    )
     with Store(folder) as store, Meter(show=progress, callbacks=callbacks) as meter:
         executor = LocalExecutor(meter)
         try:

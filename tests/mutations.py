@@ -41,7 +41,7 @@ class Mutation(NamedTuple):
 
 
 KERNELS = "teleport_kernels"
-TRITON, CPU = f"{KERNELS}/backends/triton.py", f"{KERNELS}/csrc/pass.hpp"
+TRITON, CPU = f"{KERNELS}/backends/triton_kernels.py", f"{KERNELS}/csrc/pass.hpp"
 CSRC, REPORT = "teleport_bench/native/csrc", "teleport_bench/report"
 LEARNING, OPERATIONS, STAGES = (f"{CSRC}/{n}.hpp" for n in ("learning", "operations", "stages"))
 STATISTICS, CLAIMS = f"{REPORT}/statistics.py", f"{REPORT}/items/claims.py"
@@ -77,7 +77,7 @@ MUTATIONS = [
     Mutation(
         "all programs share one scratch",
         TRITON,
-        "scratch + program.to(tl.int64) * k * BLOCK + column",
+        "scratch + program.to(tl.int64) * part_size * BLOCK + column",
         "scratch + column",
         SCRATCH,
     ),
@@ -104,18 +104,30 @@ MUTATIONS = [
     ),
     Mutation(
         "rows are summed as they lie also where they are overwritten",
-        CPU,
-        "!target && apart() && narrowest",
-        "!target && narrowest",
+        f"{KERNELS}/csrc/cpu_mix.cpp",
+        "!p.grad && p.apart() && width",
+        "!p.grad && width",
     ),
     Mutation(
         "source and target swapped",
-        TRITON,
-        "mixing.indices if source is None else source,\n"
-        "            mixing.indices if target is None else target,",
-        "mixing.indices if target is None else target,\n"
-        "            mixing.indices if source is None else source,",
+        f"{KERNELS}/backends/triton.py",
+        "lr, source, target, out, scratch,",
+        "lr, target, source, out, scratch,",
         TELEPORT,
+    ),
+    Mutation(
+        "a run of rows without entries crosses the end of a part",
+        f"{KERNELS}/mixing.py",
+        "mixing.blocks[torch.isin(mixing.blocks, mixing.runs)]",
+        "mixing.blocks",
+        f"{EMULATED}test_a_fleet_is_divided_by_its_runs[step-True]",
+    ),
+    Mutation(
+        "a repeated call may write over what it reads",
+        f"{KERNELS}/plans.py",
+        "if -span_a < addresses[a] - addresses[b] < span_b:",
+        "if addresses[a] == addresses[b]:",
+        "kernels/test_repeated_calls.py",
     ),
     Mutation(
         "the step takes the momentum of the round before",
@@ -188,7 +200,7 @@ MUTATIONS = [
         "columns of two registers take the step twice",
         CPU,
         "store(y + n - V, last, V);",
-        "store(y + n - V, stepped(n - V, V, last_after), V);",
+        "store(y + n - V, step.stepped(n - V, V, last_after), V);",
     ),
     Mutation(
         "the rows of a part are counted from the matrix's first",

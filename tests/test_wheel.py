@@ -56,9 +56,26 @@ def test_the_wheel_only_has_the_package_and_the_suites(wheel: Path) -> None:
     assert tops == {"teleport_bench", "teleport_bench.pth"}
     suites = {p.relative_to(ROOT / "suites").as_posix() for p in (ROOT / "suites").rglob("*.toml")}
     shipped = {name.removeprefix("teleport_bench/suites/") for name in names if "/suites/" in name}
-    assert shipped == suites
+    assert {name for name in shipped if not name.startswith("bench/")} == suites
     assert "teleport_bench/benchmark/baselines.json" in names
     assert {"teleport_bench/report/page.html.j2", "teleport_bench/py.typed"} <= set(names)
+
+
+def test_the_installed_wheel_times_the_kernels(wheel: Path, tmp_path: Path) -> None:
+    site = tmp_path / "site"
+    zipfile.ZipFile(wheel).extractall(site)
+    (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = --an-option-of-another-project\n")
+    done = subprocess.run(
+        [sys.executable, "-m", "teleport_bench", "kernels", "--scale", "small", "--device", "cpu"],
+        cwd=tmp_path,
+        env={**os.environ, "PYTHONPATH": str(site), "TORCHDYNAMO_DISABLE": "1"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "Time of the best form of plain torch" in done.stdout
+    assert len([*tmp_path.glob("results/kernels/*/benchmark.json")]) == 1
 
 
 def test_the_installed_wheel_runs_a_built_in_suite(wheel: Path, tmp_path: Path) -> None:

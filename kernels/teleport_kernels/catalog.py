@@ -26,16 +26,16 @@ class Operands(NamedTuple):
     momentum: Tensor
     """The momentum buffer of each row, (k, P)."""
 
-    out: Tensor
+    out: Tensor | None
     """Receives the result, (k, P)."""
 
     mixing: tk.Mixing
     """The matrix W, (k, k)."""
 
-    source: Tensor
+    source: Tensor | None
     """The row of x that each row of W reads, (k,)."""
 
-    target: Tensor
+    target: Tensor | None
     """The row of out that each row of W writes, (k,)."""
 
     lr: float = 0.1

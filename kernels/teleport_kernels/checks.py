@@ -6,6 +6,7 @@ Each check raises a ValueError that has the wrong value, the expected one and a 
 from __future__ import annotations
 
 from itertools import pairwise
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -21,6 +22,43 @@ from teleport_kernels.tensors import (
 )
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
+
+
+def is_stacked(x: object) -> bool:
+    """Tell whether x has a row for each node, but rows of another shape than vectors."""
+    return isinstance(x, Tensor) and x.ndim not in (0, 2)
+
+
+def as_rows(x: Tensor, **others: Tensor | None) -> dict[str, Any]:
+    """View stacked tensors, such as those of `torch.func.stack_module_state`, as flat rows.
+
+    Args:
+        x: The rows, (n, ...).
+        **others: The other row tensors of the call by name, or None for those that it lacks.
+
+    Returns:
+        A view of each, (rows, P), by name and with "x" for x. Nothing is copied.
+
+    Raises:
+        ValueError: If a tensor is not contiguous, or its rows have another shape than those of x.
+    """
+    views: dict[str, Any] = {}
+    for name, tensor in {"x": x, **others}.items():
+        if tensor is None or (tensor is x and views):
+            views[name] = None if tensor is None else views["x"]
+            continue
+        check_dense(name, tensor)
+        if tensor.ndim != x.ndim or tensor.shape[1:] != x.shape[1:]:
+            raise ValueError(
+                f"the rows of {name} must have the shape {tuple(x.shape[1:])} of those of x, "
+                f"got a tensor of the shape {tuple(tensor.shape)}"
+            )
+        if tensor.ndim > 1:  # a vector's rows are single values, which may lie apart
+            check_contiguous(**{name: tensor})
+        if not torch.compiler.is_compiling() and has_memory(tensor):
+            check_memory(name, tensor)  # torch itself fails on a storage that has shrunk
+        views[name] = tensor.flatten(1) if tensor.ndim > 1 else tensor.unsqueeze(1)
+    return views
 
 
 def check_rows(name: str, x: Tensor) -> None:
@@ -162,12 +200,12 @@ def check_step(x: Tensor, grad: Tensor | None, lr: Tensor | None, k: int) -> Non
     check_contiguous(lr=lr)
 
 
-def check_contiguous(**vectors: Tensor | None) -> None:
-    """Refuse vectors that are not contiguous."""
-    for name, vector in vectors.items():
-        if vector is not None and not vector.is_contiguous():
+def check_contiguous(**tensors: Tensor | None) -> None:
+    """Refuse tensors that are not contiguous."""
+    for name, tensor in tensors.items():
+        if tensor is not None and not tensor.is_contiguous():
             raise ValueError(
-                f"{name} must be contiguous, got strides {tuple(vector.stride())}: use "
+                f"{name} must be contiguous, got strides {tuple(tensor.stride())}: use "
                 f"{name}.contiguous()"
             )
 

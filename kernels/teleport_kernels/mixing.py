@@ -295,7 +295,7 @@ class Mixing:
 
     @cached_property
     def plans(self) -> dict[Any, Any]:
-        """A cache of prepared CPU calls, by the dtype and shape of x and the number of threads."""
+        """A cache of the calls that were prepared for this matrix, by the form of their tensors."""
         return {}
 
     @cached_property
@@ -545,6 +545,10 @@ factor.
 """
 
 
+PART_ROWS = 64
+"""About how many rows a thread block of a GPU mixes, if it does not mix all of them."""
+
+
 class PaddedRows(NamedTuple):
     """The distinct rows of a matrix, padded with zeros to the same number of entries.
 
@@ -576,14 +580,22 @@ class PaddedRows(NamedTuple):
     full: bool
     """Whether there is no padding."""
 
+    parts: Tensor
+    """The first row and run of each part, and the ends of the last; (parts + 1, 2) of int32.
+
+    A part is one or more diagonal blocks, so it only reads its own rows.
+    """
+
+    part_rows: int
+    """The number of rows of the largest part."""
+
     def entries(self, dtype: torch.dtype) -> Tensor:
         """Return what the kernel reads: columns packed with weights, or for float64 columns."""
         return self.columns if dtype == torch.float64 else self.pairs
 
     def to(self, device: torch.device) -> PaddedRows:
         """Return the table on a device."""
-        columns, weights, pairs = (part.to(device) for part in self[:3])
-        return PaddedRows(columns, weights, pairs, self.unroll, self.closed, self.full)
+        return self._make(each.to(device) if isinstance(each, Tensor) else each for each in self)
 
 
 def _build_table(mixing: Mixing) -> PaddedRows | None:
@@ -607,7 +619,20 @@ def _build_table(mixing: Mixing) -> PaddedRows | None:
     weights = mixing.weights[entry].where(valid, -0.0)
     weights[degrees == 0, 0] = 0.0  # the sum of nothing is +0
     pairs = torch.stack([columns, weights.float().view(torch.int32)], -1).view(torch.int64)
-    return PaddedRows(columns, weights, pairs.squeeze(-1), unroll, closed, bool(valid.all()))
+    parts = _find_parts(mixing)
+    return PaddedRows(
+        *(columns, weights, pairs.squeeze(-1), unroll, closed, bool(valid.all())),
+        *(parts, int(parts[:, 0].diff().max())),
+    )
+
+
+def _find_parts(mixing: Mixing) -> Tensor:
+    """Join diagonal blocks to parts of about `PART_ROWS` rows, as in `PaddedRows.parts`."""
+    # rows without entries are equal, so a run of them may reach into the next block
+    bounds = mixing.blocks[torch.isin(mixing.blocks, mixing.runs)]
+    wanted = torch.arange(0, mixing.n_rows + PART_ROWS, PART_ROWS, device=mixing.device)
+    rows = bounds[torch.searchsorted(bounds, wanted.clamp(max=mixing.n_rows))].unique()
+    return torch.stack([rows, torch.searchsorted(mixing.runs, rows)], 1).int()
 
 
 def _is_closed(mixing: Mixing) -> bool:

@@ -1,7 +1,8 @@
 """The public ops: they check their arguments, then call the chosen backend.
 
-All row tensors are (rows, n_params) of one dtype and device, float32, bfloat16, float16 or float64,
-with a contiguous last dimension; there may be gaps between rows.
+All row tensors have one dtype and device: float32, bfloat16, float16 or float64. They are (rows, P)
+with a contiguous last dimension, and may have gaps between rows. A contiguous tensor of the shape
+(rows, ...) counts as its flattened rows, and results keep its shape.
 """
 
 from __future__ import annotations
@@ -9,9 +10,9 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from teleport_kernels import backends, torch_ops
+from teleport_kernels import backends, plans, torch_ops
 from teleport_kernels.backends.reference import NO_STEP, Step
-from teleport_kernels.checks import check_lr, check_rows, check_shapes
+from teleport_kernels.checks import as_rows, check_lr, check_rows, check_shapes, is_stacked
 from teleport_kernels.mixing import Mixing
 from teleport_kernels.tensors import (
     accumulation_dtype,
@@ -62,10 +63,6 @@ def gossip_mix(
     """
     if differences is not False and flag("differences", differences):
         return _mix_differences(x, mixing, out, backend)
-    if backend is None and not torch_ops.traced():
-        mixed = backends.gossip(x, mixing, out)
-        if mixed is not None:
-            return mixed
     return teleport_mix(x, mixing, out=out, backend=backend)
 
 
@@ -111,13 +108,25 @@ def teleport_mix(
         >>> tk.teleport_mix(x, W, torch.tensor([0, 1]), torch.tensor([2, 3]), out=x).tolist()
         [[1.0], [3.0], [2.0], [2.0]]
     """
+    call = x, out, None, None, None, source, target
+    if backend is None and (mixed := plans.repeat(mixing, call, validate=validate)) is not None:
+        return mixed
+    if is_stacked(x):
+        rows = as_rows(x, out=out)
+        mixed = teleport_mix(
+            mixing=mixing, source=source, target=target, validate=validate, backend=backend, **rows
+        )
+        return _shaped_like(x, mixed) if out is None else out
     check_shapes(x, mixing, source, target, out)
     _check_backend(backend)
     validate = bool(validate)
     if not torch_ops.needed(x, source, target, out):
-        return backends.mix(
+        mixed = backends.mix(
             x, mixing, out, None, source, target, validate=validate, backend=backend
         )
+        if backend is None:
+            plans.remember(mixing, call, mixed, validate=validate)
+        return mixed
     if out is None:
         return torch_ops.dispatched(
             torch_ops.differentiable, x, mixing.tensors(), source, validate, backend
@@ -183,11 +192,25 @@ def sgd_mix(
         >>> tk.sgd_mix(x, torch.ones(2, 1), W, lr=0.5).tolist()
         [[1.5], [1.5]]
     """
-    is_usual = source is None and target is None and out is None and backend is None
-    if is_usual and isinstance(lr, Tensor) and not torch_ops.traced():
-        mixed = backends.step(x, mixing, Step(grad, lr, momentum, beta, nesterov, weight_decay))
+    call = x, out, grad, momentum, lr, source, target
+    if backend is None and grad is not None:
+        mixed = plans.repeat(mixing, call, beta, nesterov, weight_decay, validate=validate)
         if mixed is not None:
             return mixed
+    if is_stacked(x):
+        mixed = sgd_mix(
+            mixing=mixing,
+            lr=lr,
+            beta=beta,
+            nesterov=nesterov,
+            weight_decay=weight_decay,
+            source=source,
+            target=target,
+            validate=validate,
+            backend=backend,
+            **as_rows(x, grad=grad, momentum=momentum, out=out),
+        )
+        return _shaped_like(x, mixed) if out is None else out
     check_tensor("grad", grad)
     check_shapes(x, mixing, source, target, out, grad, momentum)
     _check_backend(backend)
@@ -204,22 +227,26 @@ def sgd_mix(
         lr = (lr if lr.ndim else lr.expand(k)).to(dtype).contiguous()
     else:
         lr = number("lr", lr, dtype, "a number or a tensor")
-        lr = torch.full((k,), lr, dtype=dtype, device=x.device)
+        # With torch.full, torch.compile would compile again for each value.
+        lr = torch.ones(k, dtype=dtype, device=x.device) * lr
     beta = number("beta", beta, dtype)
     weight_decay = number("weight_decay", weight_decay, dtype)
     step = Step(grad, lr, momentum, beta, flag("nesterov", nesterov), weight_decay)
     tensors = x, grad, lr, momentum, source, target, out
     with torch.no_grad():
-        if not torch_ops.needed(*tensors):
-            return backends.mix(
-                x, mixing, out, step, source, target, validate=validate, backend=backend
-            )
-        remedy = "use gossip_mix(x - lr * grad, mixing)"
-        torch_ops.check_no_transform("sgd_mix", remedy, *tensors)
-        if out is None:
-            out = torch_ops.dispatched(Tensor.new_empty, x, (k, x.shape[1]))
-        _mix_into(x, mixing, out, step, source, target, validate, backend)
-    return out
+        if torch_ops.needed(*tensors):
+            remedy = "use gossip_mix(x - lr * grad, mixing)"
+            torch_ops.check_no_transform("sgd_mix", remedy, *tensors)
+            if out is None:
+                out = torch_ops.dispatched(Tensor.new_empty, x, (k, x.shape[1]))
+            _mix_into(x, mixing, out, step, source, target, validate, backend)
+            return out
+        mixed = backends.mix(
+            x, mixing, out, step, source, target, validate=validate, backend=backend
+        )
+    if backend is None:
+        plans.remember(mixing, call, mixed, step, validate=validate)
+    return mixed
 
 
 def consensus(
@@ -246,6 +273,9 @@ def consensus(
         >>> tk.consensus(torch.tensor([[0.0, 1.0], [2.0, 1.0]]))
         (tensor([1., 1.]), tensor(2.))
     """
+    if is_stacked(x):
+        mean, distance = consensus(as_rows(x)["x"], groups, backend=backend)
+        return mean.view((*mean.shape[:-1], *x.shape[1:])), distance
     check_rows("x", x)
     _check_backend(backend)
     if groups is None:
@@ -264,6 +294,9 @@ def consensus(
 
 def _mix_differences(x: Tensor, mixing: Mixing, out: Tensor | None, backend: str | None) -> Tensor:
     """Compute `gossip_mix` with differences=True."""
+    if is_stacked(x):
+        mixed = _mix_differences(mixing=mixing, backend=backend, **as_rows(x, out=out))
+        return _shaped_like(x, mixed) if out is None else out
     check_shapes(x, mixing, None, None, out)
     _check_backend(backend)
     if not torch_ops.needed(x, out):
@@ -272,6 +305,11 @@ def _mix_differences(x: Tensor, mixing: Mixing, out: Tensor | None, backend: str
         _check_untracked(x, out)
     result = torch_ops.dispatched(torch_ops.tracked_differences, x, mixing.tensors(), backend)
     return result if out is None else out.copy_(result)
+
+
+def _shaped_like(x: Tensor, rows: Tensor) -> Tensor:
+    """Give each of some flat rows the shape that a row of x has."""
+    return rows.view(rows.shape[0], *x.shape[1:])
 
 
 def _check_untracked(x: Tensor, out: Tensor, *indices: Tensor | None) -> None:
@@ -323,10 +361,14 @@ def _mix_into(
     backend: str | None,
 ) -> None:
     """Mix into out through torch's dispatcher, so that compilers and modes see the call."""
-    grad, _, momentum, *_ = step or NO_STEP
+    grad, lr, momentum, beta, nesterov, weight_decay = step or NO_STEP
     rows = {"x": x, "grad": grad, "momentum": momentum, "out": out}
     for name, tensor in rows.items():  # torch itself fails on a view whose sign is flipped
         if tensor is not None and not torch.compiler.is_compiling() and has_memory(tensor):
             check_memory(name, tensor)
-    arguments = x, mixing.tensors(), out, source, target, validate, backend, *(step or NO_STEP)
-    torch_ops.dispatched(torch_ops.mix_into, *arguments)
+    keep = decay = None
+    if step is not None:  # as floats, torch.compile would compile again for each value
+        one = torch.ones((), dtype=torch.float64, device="cpu")
+        keep, decay = one * beta, one * weight_decay
+    arguments = x, mixing.tensors(), out, source, target, validate, backend
+    torch_ops.dispatched(torch_ops.mix_into, *arguments, grad, lr, momentum, keep, nesterov, decay)

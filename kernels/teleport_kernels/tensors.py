@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import numbers
+from collections.abc import Mapping
 from typing import TypeGuard
 
 import numpy as np
@@ -41,8 +42,23 @@ def check_tensor(name: str, value: object) -> Tensor:
     """Return the value if it is a torch tensor, and refuse arrays and lists."""
     if not isinstance(value, Tensor):
         kind = type(value).__name__
-        raise ValueError(f"{name} must be a tensor, got {kind}: use torch.as_tensor({name})")
+        raise ValueError(f"{name} must be a tensor, got {kind}: {_way_to_tensor(name, value)}")
     return value
+
+
+def _way_to_tensor(name: str, value: object) -> str:
+    """Advise how to call an op on what people hold the models of their nodes in."""
+    each = "call the op on each"
+    first = value[0] if isinstance(value, list | tuple | torch.nn.ModuleList) and value else None
+    if isinstance(value, Mapping):
+        return f"{each} of {name}.values(), which must have a row for each node"
+    if isinstance(first, torch.nn.Module):
+        return f"{each} tensor that torch.func.stack_module_state(list({name})) returns"
+    if isinstance(first, Mapping):
+        return f"{each} torch.stack([node[key] for node in {name}]), for key in {name}[0]"
+    if isinstance(first, Tensor):
+        return f"use torch.stack({name}) if it has a tensor for each node, or else {each} of them"
+    return f"use torch.as_tensor({name})"
 
 
 def check_dense(name: str, value: object) -> None:
@@ -141,7 +157,7 @@ def number(name: str, value: object, dtype: torch.dtype, kind: str = "a number")
         ValueError: If it is not a real number, or is finite but too large for the dtype.
     """
     if type(value) is float and -FLOAT32_MAX <= value <= FLOAT32_MAX:
-        return value  # the usual case comes first, since the checks below slow a small mix down
+        return value  # torch.compile would compile the checks below again for each value
     if isinstance(value, bool) or not isinstance(value, (float, int, numbers.Real)):
         raise ValueError(f"{name} must be {kind}, got {shown(value)}")
     try:

@@ -268,7 +268,12 @@ def _(
     return mixed.unflatten(1, batched.shape[1:]), 1
 
 
-@torch.library.custom_op("teleport_kernels::mix_into", mutates_args=("out", "momentum"))
+@torch.library.custom_op(
+    "teleport_kernels::mix_into",
+    mutates_args=("out", "momentum"),
+    # a CUDA graph would keep the values that beta and weight_decay had when it was captured
+    tags=(torch.Tag.cudagraph_unsafe,),
+)
 def mix_into(
     x: Tensor,
     mixing: Sequence[Tensor],
@@ -280,9 +285,9 @@ def mix_into(
     grad: Tensor | None,
     lr: Tensor | None,
     momentum: Tensor | None,
-    beta: float,
+    beta: Tensor | None,
     nesterov: bool,
-    weight_decay: float,
+    weight_decay: Tensor | None,
 ) -> None:
     """Mix rows into `out`, after an SGD step if there is a gradient, as a custom op.
 
@@ -297,16 +302,17 @@ def mix_into(
         grad: The gradients, (k, P), or None for no step.
         lr: The step sizes, (k,) in the accumulation dtype; required with `grad`.
         momentum: The momentum buffer, (k, P), which is updated in place; or None.
-        beta: The momentum coefficient.
+        beta: The momentum coefficient, a scalar on the CPU; None for 0.
         nesterov: Whether to use Nesterov's momentum.
-        weight_decay: The factor with which x is added to the gradient.
+        weight_decay: The factor with which x is added to the gradient, in the form of beta.
     """
     W = _rebuild_mixing(mixing)
     check_shapes(x, W, source, target, out, grad, momentum)
     check_step(x, grad, lr, W.n_rows)
     step = None
     if grad is not None and lr is not None:
-        step = Step(grad, lr, momentum, beta, nesterov, weight_decay)
+        keep, decay = (0.0 if value is None else float(value) for value in (beta, weight_decay))
+        step = Step(grad, lr, momentum, keep, nesterov, decay)
     backends.mix(x, W, out, step, source, target, validate=validate, backend=backend)
 
 

@@ -17,7 +17,7 @@ def graph(name: str, n: int) -> Mixing:
     The degree, with the node itself, is 3 in "ring", log2 n + 1 in "exponential", 9 in "regular", a
     random graph, and n in "complete". "base" has components of four, three, two and one nodes in
     turn, like the phases of a base graph. "fleet" stacks rings of 25 nodes, or of 16 if 25 does not
-    divide n.
+    divide n. "dense" has random weights everywhere, and only its rows sum to 1.
     """
     i = torch.arange(n)
     if name == "fleet":
@@ -25,6 +25,9 @@ def graph(name: str, n: int) -> Mixing:
         return block_diag([graph("ring", nodes)] * (n // nodes))
     if name == "complete":
         return regular(i.expand(n, n))
+    if name == "dense":
+        W = torch.rand(n, n, generator=torch.Generator().manual_seed(0)) + 0.01
+        return Mixing.from_dense(W / W.sum(1, keepdim=True))
     if name == "regular":
         d = min(8, n - 2)
         neighbours = nx.random_regular_graph(d, n, seed=0).adj
@@ -39,7 +42,7 @@ def graph(name: str, n: int) -> Mixing:
             weight.append(torch.full((len(part) ** 2,), 1 / len(part)))
             first += len(part)
         return Mixing.from_edges(n, torch.cat(row), torch.cat(column), torch.cat(weight))
-    hops = {"ring": [0, 1, n - 1], "exponential": [0, *(2**b for b in range(n.bit_length() - 1))]}
+    hops = {"ring": [0, 1, n - 1], "exponential": [0, *(2**b for b in range((n - 1).bit_length()))]}
     return regular(torch.stack([(i + hop) % n for hop in hops[name]], 1))
 
 

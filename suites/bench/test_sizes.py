@@ -10,17 +10,16 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import itertools
 import statistics
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import torch
-from test_kernels import ROTATED, check, inputs
+from test_kernels import Case, check, inputs, kernel
 
 from teleport_kernels.backends import choose, sizes
-from teleport_kernels.catalog import OPS, Operands
+from teleport_kernels.catalog import Operands
 from teleport_kernels.roofline import seconds
 
 OTHERS: dict[str, tuple[Any, Any]] = {
@@ -53,37 +52,32 @@ def test_size(
 ) -> None:
     if choose(device) != "triton" or place >= len(SHAPES[scale]):
         pytest.skip("only the Triton kernels have sizes")
-    from teleport_kernels.backends import triton  # imported here, as it may be missing
-
     shape = SHAPES[scale][place]
-    rotated = ROTATED if scale == "full" else 1
-    sets = inputs(*shape, "ring", torch.float32, device, rotated)
-    mixing = copy.copy(sets[0].mixing)  # a matrix keeps the sizes of its first call
-    others = [each._replace(mixing=mixing) for each in sets]
+    case = Case(op, "ring", shape)
+    usual = inputs(case, device)
+    other = usual._replace(mixing=copy.copy(usual.mixing))  # it keeps the sizes of its first call
     repeat = 20 if scale == "full" else 1
 
     @contextlib.contextmanager
     def changed() -> Iterator[None]:
         with monkeypatch.context() as patch:
-            for module in (sizes, triton):
-                patch.setattr(module, name, value, raising=False)
+            patch.setattr(sizes, name, value)
             yield
 
-    def run(sets: Sequence[Operands]) -> float:
-        at = itertools.cycle(sets)
-        return seconds(lambda: OPS[op].call(next(at)), device, repeat)
+    def run(operands: Operands) -> float:
+        return seconds(kernel(case, operands), device, repeat)
 
     def compare() -> None:
         with changed():
-            taken = run(others)
-        ratios.append(taken / run(sets))
+            taken = run(other)
+        ratios.append(taken / run(usual))
 
     with changed():
-        check(op, "teleport_kernels", OPS[op].call, others[0])
+        check(case, lambda _: kernel(case, other)(), other, exact=True)
     if untimed:
         return
     ratios: list[float] = []
-    run(sets)
+    run(usual)
     benchmark.pedantic(compare, rounds=9 if repeat > 1 else 1)
     benchmark.extra_info |= {
         "size": name,

@@ -316,7 +316,8 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
         for runs in missing.values()
         for unit in group_into_units(runs, setup, alone=suite.spec.alone)
     ]
-    device = torch.device(setup.device)
+    on_cpu = [unit for unit in units if unit.setup.device != setup.device]
+    device = torch.device("cpu" if len(on_cpu) == len(units) else setup.device)
     in_cpp = compiled and device.type == "cpu"
     seconds = sum(core_seconds(unit.specs, compiled=in_cpp) for unit in units) / 2
     # Fleets of equal size, cost and settings need the same memory, so only one is estimated.
@@ -334,6 +335,11 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
         f"besides data sets; {free} are free on {device}.\nResults would go to {folder}."
     )
     label_by_id = {run.spec.id: run.label for runs in missing.values() for run in runs}
+    if on_cpu:
+        print(
+            f"The CPU, not the GPU, would execute {counted(len(on_cpu), 'fleet')}: their gradients "
+            "are computed on the CPU in any case. --device cuda overrides this."
+        )
     for way, methods in _ways_of_modules(units, label_by_id, device, compiled=compiled).items():
         print(f"Gradients of {first_few(methods)}: {way}.")
     if ExecutorChoice.parse(options.executor).name == "slurm":

@@ -161,12 +161,14 @@ def setup_of(options: argparse.Namespace) -> Setup:
                 "another one, or remove --data"
             )
         data = str(Path(data).absolute())  # workers may start in another folder
-    if ExecutorChoice.parse(options.executor).name in ("local", "processes"):
+    is_here = ExecutorChoice.parse(options.executor).name in ("local", "processes")
+    if is_here:
         device = str(pick_device(options.device))
     else:  # the devices of this machine say nothing about those of the workers
         device = "cpu" if options.device == "auto" else options.device
     return Setup(
         device=device,
+        is_auto=is_here and options.device == "auto",
         deterministic=options.deterministic,
         plugins=tuple(str(Path(path).absolute()) for path in options.plugins),
         data=data or None,

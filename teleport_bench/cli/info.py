@@ -17,7 +17,6 @@ import tempfile
 import textwrap
 import tomllib
 from collections.abc import Mapping, Sequence
-from importlib import util
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +25,7 @@ from teleport_bench.cli import OK, SOME_FAILED, warn
 from teleport_bench.core import registry
 from teleport_bench.core.docstrings import Docstring, describe_arguments
 from teleport_bench.core.errors import UserError, suggest_name
-from teleport_bench.core.shell import install_extra
+from teleport_bench.suite.catalog import suites_folder
 from teleport_bench.suite.suite import built_in
 
 FIRST_STEPS = """\
@@ -263,7 +262,7 @@ def _benchmark(name: str, options: argparse.Namespace) -> int:
 
 
 kernels = functools.partial(_benchmark, "kernels")
-"""The command that times the mixing kernels, and plain copies for comparison."""
+"""The command that times the mixing kernels, and a copy and plain torch for comparison."""
 
 rounds = functools.partial(_benchmark, "rounds")
 """The command that times whole rounds, and plain loops over modules for comparison."""
@@ -271,15 +270,17 @@ rounds = functools.partial(_benchmark, "rounds")
 
 def _measure(source: str, path: Path, device: str, scale: str) -> int:
     """Run the benchmarks in a new process, and return its exit code."""
-    file = Path(__file__).parents[2] / "suites" / "bench" / source
+    file = suites_folder() / "bench" / source
     if not file.is_file():
         raise UserError(
-            "the benchmarks are only in a checkout of the project: run this command there, or "
+            "this benchmark is only in a checkout of the project: run this command there, or "
             "pass a file that it wrote with --json"
         )
-    if not util.find_spec("pytest_benchmark"):
-        raise UserError(f"pytest-benchmark is missing: {install_extra('test')}")
-    options = ["-q", "-p", "no:cacheprovider", "--device", device, f"--benchmark-json={path}"]
+    settings = path.with_name("pytest.ini")  # or pytest takes those of a project around the package
+    settings.touch()
+    options = ["-c", str(settings), f"--rootdir={file.parent}", f"--confcutdir={file.parent}"]
+    options += ["-q", "-p", "no:cacheprovider", "--device", device]
+    options += [f"--benchmark-json={path}", "--benchmark-quiet"]
     command = [sys.executable, "-m", "pytest", str(file), *options, "--scale", scale]
     # a test run that started this process has set variables for its own pytest
     environment = {k: v for k, v in os.environ.items() if not k.startswith("PYTEST_")}
@@ -287,6 +288,6 @@ def _measure(source: str, path: Path, device: str, scale: str) -> int:
     if code:
         warn(f"the benchmarks ended with exit code {code}")
     with contextlib.suppress(OSError, ValueError):  # the report refuses a missing or broken file
-        # pytest-benchmark's indentation would be a third of what is committed
-        path.write_bytes(json.dumps(json.loads(path.read_bytes()), indent=1).encode())
+        # pytest-benchmark's indentation would be half of what is committed
+        path.write_bytes(json.dumps(json.loads(path.read_bytes()), indent=0).encode())
     return code

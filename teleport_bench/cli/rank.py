@@ -129,12 +129,15 @@ def _execute_side_by_side(
     they do. Nothing is executed unless that keeps several cores busy. It returns what `_execute`
     does, by index, for the contests that it has executed or found finished.
     """
-    if options.dry_run or options.shard or setup.device != "cpu" or cores() == 1:
+    if options.dry_run or options.shard or cores() == 1:
         return {}
     done: dict[int, tuple[int, list[Entry] | None]] = {}
     indices = {}
     for index, contest in enumerate(contests):
         if isinstance(contest.task, OwnTask) or contest.task.needs_download:
+            continue
+        runs = (run.spec for run in contest.suite.planned())
+        if setup.device != "cpu" and any(d.type != "cpu" for d in setup.runs_by_device(runs)):
             continue
         if not options.rerun and are_up_to_date(entries := contest.entries()):
             done[index] = OK, entries

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterable
 
 import torch
 
@@ -11,6 +12,8 @@ from teleport_bench import native
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, suggest_name
 from teleport_bench.core.machine import cores
+from teleport_bench.spec.components import build_problem
+from teleport_bench.spec.run import RunSpec
 
 COMPILE_MODES = ("auto", "on", "off")
 
@@ -48,6 +51,28 @@ def pick_device(device: str | torch.device) -> torch.device:
                 "CUDA devices; use --device cpu, or install a CUDA build of torch and its driver"
             )
     return torch.device(name)
+
+
+def runs_by_device(
+    specs: Iterable[RunSpec], device: str | torch.device
+) -> dict[torch.device, list[RunSpec]]:
+    """Choose the device of each run.
+
+    Args:
+        specs: The runs.
+        device: The device of all of them, or "auto". That is CUDA if it is available, except for
+            runs whose gradients are computed on the CPU anyway: a GPU could only slow them down.
+
+    Returns:
+        The runs of each device.
+    """
+    usual = pick_device(device) if device == "auto" else torch.device(device)
+    has_choice = device == "auto" and usual.type != "cpu"
+    runs: dict[torch.device, list[RunSpec]] = {}
+    for spec in specs:
+        stays = has_choice and build_problem(spec.problem).computes_on_cpu
+        runs.setdefault(torch.device("cpu") if stays else usual, []).append(spec)
+    return runs
 
 
 def limit_threads() -> None:

@@ -17,7 +17,13 @@ from teleport_bench.engine.fleet import Tick
 from teleport_bench.engine.groups import fleet_bytes, group
 from teleport_bench.engine.recorder import Evaluation
 from teleport_bench.execution.callbacks import Callback
-from teleport_bench.execution.device import COMPILE_MODES, limit_threads, pick_device, pick_engine
+from teleport_bench.execution.device import (
+    COMPILE_MODES,
+    limit_threads,
+    pick_device,
+    pick_engine,
+    runs_by_device,
+)
 from teleport_bench.execution.fleets import execute_fleet, failure_records
 from teleport_bench.execution.progress import Meter
 from teleport_bench.record.schema import Keep, Record, check_keep
@@ -114,9 +120,14 @@ def run_fleet(
     for spec in distinct:
         spec.check()
     warn_of_users_code(distinct)
-    torch_device = pick_device(device)
+    current = pick_device(device)  # of the running fleet
     limit_threads()
-    compiled = pick_engine(compile, torch_device)
+    pick_engine(compile, current)
+    fleets = [
+        (fleet, chosen)
+        for chosen, runs in runs_by_device(distinct, device).items()
+        for fleet in group(runs, fleet_bytes(chosen))
+    ]
     records: dict[str, Record] = {}
     evaluations: list[Evaluation] = []  # of the running fleet, in case it is interrupted
     with Meter(show=progress, callbacks=callbacks) as meter:
@@ -129,15 +140,16 @@ def run_fleet(
 
         meter.start(distinct)
         try:
-            for fleet in group(distinct, fleet_bytes(torch_device)):
+            for fleet, current in fleets:
+                compiled = pick_engine(compile, current)
                 meter.fleet(fleet)
-                for record in execute_fleet(fleet, torch_device, forward_tick, compiled, keep=keep):
+                for record in execute_fleet(fleet, current, forward_tick, compiled, keep=keep):
                     records[record.id] = record
                     meter.record(record)
                 evaluations.clear()
         except KeyboardInterrupt:
             unfinished = [spec for spec in distinct if spec.id not in records]
-            for record in _interrupted_records(unfinished, evaluations, torch_device):
+            for record in _interrupted_records(unfinished, evaluations, current):
                 records[record.id] = record
                 meter.record(record)
             n_finished = len(distinct) - len(unfinished)

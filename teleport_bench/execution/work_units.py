@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import hashlib
 import os
 import threading
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, Protocol
@@ -22,7 +23,7 @@ from teleport_bench.core.registry import load_plugin, replaced
 from teleport_bench.data.source import DATA_VARIABLE
 from teleport_bench.engine.fleet import Tick
 from teleport_bench.engine.groups import fleet_bytes, group
-from teleport_bench.execution.device import be_deterministic, limit_threads
+from teleport_bench.execution.device import be_deterministic, limit_threads, runs_by_device
 from teleport_bench.execution.duration import core_seconds
 from teleport_bench.execution.fleets import execute_fleet, failure_records
 from teleport_bench.execution.kept import save_models
@@ -49,6 +50,8 @@ class Setup:
 
     device: str = "cpu"
     """The device: "cpu", "cuda" or "cuda:N"."""
+    is_auto: bool = False
+    """Whether the device was chosen by "auto", so that some runs may stay on the CPU."""
     compiled: bool = False
     """Whether to use C++ on the CPU, or graphs on CUDA, where possible."""
     deterministic: bool = False
@@ -63,6 +66,10 @@ class Setup:
     """Whether saved models share one file of frozen parameters."""
     replaced: frozenset[str] = frozenset()
     """The built-in components whose names stand for the user's, as "algorithm 'nids'"."""
+
+    def runs_by_device(self, specs: Iterable[RunSpec]) -> dict[torch.device, list[RunSpec]]:
+        """Return the runs that each device executes."""
+        return runs_by_device(specs, "auto" if self.is_auto else self.device)
 
     def apply(self) -> None:
         """Configure this process, before it executes its first fleet.
@@ -170,10 +177,12 @@ def group_into_units(
         The units.
     """
     # a tuned k may equal another method's fixed k: both have the same run
-    specs = list({run.spec.id: run.spec for run in runs}.values())
-    max_bytes = fleet_bytes(torch.device(setup.device))
-    fleets = [[spec] for spec in specs] if alone else group(specs, max_bytes)
-    return [Unit(tuple(fleet), setup) for fleet in fleets]
+    distinct = {run.spec.id: run.spec for run in runs}.values()
+    return [
+        Unit(tuple(fleet), dataclasses.replace(setup, device=str(device), is_auto=False))
+        for device, specs in setup.runs_by_device(distinct).items()
+        for fleet in ([[spec] for spec in specs] if alone else group(specs, fleet_bytes(device)))
+    ]
 
 
 def perform(

@@ -288,6 +288,9 @@ class Problem(ABC):
     compiles_float64: bool = False
     """Whether `FleetProblem.compile` may be called in float64. If not, such runs use torch."""
 
+    computes_on_cpu: bool = False
+    """Whether the CPU computes the gradients on any device, so that "auto" chooses no GPU."""
+
     starts_apart: bool = False
     """Whether each node starts from its own model, from `FleetProblem.initial_of_nodes`."""
 

@@ -56,15 +56,17 @@ At full scale they only run if the command names them, so that a laptop can fini
 """
 
 
+def suites_folder() -> Path:
+    """Return the folder of the suites: inside an installed package, or next to it in a checkout."""
+    package = Path(str(resources.files("teleport_bench")))
+    return package / "suites" if (package / "suites").is_dir() else package.parent / "suites"
+
+
 def suite_files() -> dict[str, Path]:
     """Return the files of all built-in suites by their present name, including retired suites."""
-    package = Path(str(resources.files("teleport_bench")))
-    # the suites are inside an installed package, and next to it in a checkout
-    for root in (package / "suites", package.parent / "suites"):
-        if root.is_dir():
-            paths = sorted(root.rglob("*.toml"))
-            return {path.relative_to(root).with_suffix("").as_posix(): path for path in paths}
-    return {}
+    root = suites_folder()
+    paths = sorted(root.rglob("*.toml"))
+    return {path.relative_to(root).with_suffix("").as_posix(): path for path in paths}
 
 
 def built_in() -> dict[str, Path]:

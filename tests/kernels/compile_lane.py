@@ -26,7 +26,6 @@ from triton.runtime.jit import JITFunction
 
 from teleport_kernels import Mixing, backends, block_diag
 from teleport_kernels.backends import sizes
-from teleport_kernels.backends import triton as launchers
 from teleport_kernels.backends.sizes import REGISTERS, STEPPING
 from teleport_kernels.catalog import OPS, Operands
 
@@ -56,6 +55,8 @@ CASES = {
     "consensus": ["ring 8"],
 }
 """Graphs by op: together they use every branch of the kernels, and every number of threads."""
+TALL = [("200 ring", 100, 50), ("ring", 20_000, 50)]
+"""Graphs, nodes and columns whose rows are divided among the multiprocessors of an H100."""
 ROWS = (3, 8, 32, 64, 128, 256, 512, 1024, 2048)
 UNITS = (1, 4, 16)
 """Rows and multiprocessors whose launches have all sizes between them."""
@@ -76,21 +77,21 @@ def matrix(name: str, k: int) -> Mixing:
         count, name = name.split()
         return block_diag([matrix(name, k)] * int(count))
     i = torch.arange(k)
-    columns = {"identity": [i], "ring": [i, i - 1, i + 1], "complete": [i + j for j in range(k)]}
-    columns["exponential"] = [i, *(i + 2**b for b in range((k - 1).bit_length()))]
-    columns |= {f"circulant-{n}": [i + j for j in range(n)] for n in range(1, 17)}
+    hops = {"identity": [0], "ring": [0, -1, 1], "complete": range(k)}
+    hops["exponential"] = [0, *(2**b for b in range((k - 1).bit_length()))]
+    hops |= {f"circulant-{n}": range(n) for n in range(1, 17)}
     if name == "star":  # irregular, with two distinct rows that lie apart
         row, column = torch.cat([i * 0, i[1:]]), torch.cat([i, i[1:] * 0])
     else:
-        row, column = i.repeat(len(columns[name])), torch.cat(columns[name]) % k
+        row, column = i.repeat(len(hops[name])), torch.cat([i + hop for hop in hops[name]]) % k
     return Mixing.from_edges(k, row, column, torch.ones(len(row)))
 
 
-def launches(op: str, dtype: str, name: str, k: int, width: int = 64, **how: Any) -> list[Launch]:
+def launches(op: str, dtype: str, name: str, k: int, width: int = 2048, **how: Any) -> list[Launch]:
     """Record the launches of an op's example call on k rows of a graph, without making them."""
     mixing = matrix(name, k)
     k, i = mixing.n_rows, torch.arange(mixing.n_rows)
-    rows = (torch.zeros(k, width, dtype=DTYPES[dtype]) for _ in range(4))
+    rows = (torch.empty(k, width, dtype=DTYPES[dtype]) for _ in range(4))
     found: list[Launch] = []
 
     def run(kernel: Any, *arguments: Any, **named: Any) -> None:
@@ -99,7 +100,6 @@ def launches(op: str, dtype: str, name: str, k: int, width: int = 64, **how: Any
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(JITFunction, "run", run)
         patch.setattr(backends, "choose", lambda *_: "triton")
-        patch.setattr(backends, "gossip", lambda *_: None)  # the short way on the CPU
         OPS[op].call(Operands(*rows, mixing, i, i, weight_decay=1e-4), **how)
     return found
 
@@ -115,7 +115,7 @@ def compiled(launch: Launch, target: GPUTarget) -> Any:
         elif kernel.params[i].is_constexpr:
             signature[name], constants[(i,)] = "constexpr", value
         else:
-            signature[name] = "i32"
+            signature[name] = "fp64" if isinstance(value, float) else "i32"
     options = {name: arguments[name] for name in ("num_warps", "enable_fp_fusion")}
     if target.backend == "cuda":
         options["maxnreg"] = arguments["maxnreg"]
@@ -125,10 +125,12 @@ def compiled(launch: Launch, target: GPUTarget) -> Any:
 
 def access(launch: Launch) -> int:
     """Return the bytes of a widest access to rows: 16, or 8 where a warp reads one row at a time
-    and values have two bytes, so that there are as many programs as in float32."""
+    and values have two bytes, so that there are as many programs as in float32. It is less if
+    the rows are not a multiple of that apart."""
     a = launch.arguments
     alone = a.get("FUSED") and a["ROWS"] == 1
-    return 8 if alone and a["x"].element_size() == 2 else 16
+    widest = 8 if alone and a["x"].element_size() == 2 else 16
+    return min(widest, a["ALIGN"] * a["x"].element_size())
 
 
 def row_accesses(launch: Launch) -> int:
@@ -139,10 +141,13 @@ def row_accesses(launch: Launch) -> int:
         return -(-values * rows.element_size() // access(launch))
 
     if "squares" in a:  # x in both passes, mean and squares
-        each = a["BLOCK"] // (launchers.WARP * a["num_warps"])
+        each = a["BLOCK"] // (sizes.WARP * a["num_warps"])
         return 2 * a["UNROLL"] * accesses(each, a["x"]) + 2 * accesses(each, a["mean"])
+    if "STEP_ROWS" in a and "ROWS" not in a:  # steps alone: x, grad, momentum twice, and y
+        each = a["STEP_ROWS"] * a["BLOCK"] // (sizes.WARP * a["num_warps"])
+        return (2 + 3 * a["HAS_GRAD"]) * accesses(each, a["x"])
     if "ROWS" not in a:  # differences: the own row, its neighbours and the result
-        return (2 + a["UNROLL"]) * accesses(a["BLOCK"] // (launchers.WARP * a["num_warps"]), a["x"])
+        return (2 + a["UNROLL"]) * accesses(a["BLOCK"] // (sizes.WARP * a["num_warps"]), a["x"])
     step, each = (a[rows] * a["BLOCK"] // a["THREADS"] for rows in ("STEP_ROWS", "ROWS"))
     stepped = 1 + 3 * a["HAS_GRAD"]  # x, grad, momentum read and written
     if a["STAGED"]:
@@ -261,8 +266,7 @@ def facts(
     for name in names or TARGETS:
         target = TARGETS[name]
         with pytest.MonkeyPatch.context() as patch:
-            for module in (sizes, launchers):
-                patch.setattr(module, "WARP", target.warp_size)
+            patch.setattr(sizes, "WARP", target.warp_size)
             for op, dtype, graph, launch in cases():
                 kernel = compiled(launch, target)
                 found = (nvidia if target.backend == "cuda" else amd)(kernel, launch)
@@ -278,6 +282,12 @@ def usual() -> Iterator[tuple[str, str, str, Launch]]:
                 name, _, k = graph.rpartition(" ")
                 for launch in launches(op, dtype, name, int(k)):
                     yield op, dtype, graph, launch
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sizes, "multiprocessors", lambda _: 132)
+        for name, k, width in TALL:
+            for launch in launches("sgd_mix", "fp32", name, k, width):
+                kernel = launch.kernel.__name__.removesuffix("_kernel")
+                yield "sgd_mix", "fp32", f"{name} {k} x {width}, {kernel}", launch
     for dtype in DTYPES:
         for launch in launches("gossip_mix", dtype, "ring", 8, differences=True):
             yield "gossip_mix", dtype, "ring 8, differences", launch
@@ -317,10 +327,14 @@ def table() -> str:
 
 Registers a thread, by Triton {triton.__version__}, for devices that were not there; then, where the
 code can be read, the instructions for each neighbour's value, and the accesses that are on their
-way before the first is used. Everywhere: rows are read and written 16 bytes at a time (8 on
-complete graphs in bf16 and fp16), no register spills, no multiply-add in mixing. Made by
+way before the first is used. No register spills, and mixing has no multiply-add. Made by
 `python tests/kernels/compile_lane.py --table`; the tests assert what stands here, registers up to
 {REGISTERS}, or {STEPPING} where rows take their steps as they are read.
+
+Rows that are a multiple of 16 bytes apart are read and written 16 bytes at a time (8 on
+complete graphs in bf16 and fp16). Other rows get the largest power of two that divides their
+distance. A model with ten classes, such as the MLP with 25,450 parameters, usually gets two values
+at a time, which are 8 bytes in float32; a model with an odd number of parameters gets one.
 
 {tabulate(body, header, tablefmt="pipe")}
 """

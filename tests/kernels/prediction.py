@@ -10,10 +10,12 @@ up.
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+import itertools
+import math
+from typing import NamedTuple
 
 import pytest
-from compile_lane import DTYPES, TARGETS, Launch, compiled, launches, loops
+from compile_lane import TARGETS, Launch, compiled, launches, loops
 from tabulate import tabulate
 from triton import __version__
 
@@ -26,8 +28,19 @@ ISSUED, CACHED = 4, 128
 """Instructions of warps, and bytes from its cache, that a multiprocessor handles per cycle."""
 FAR, NEAR = 700, 40
 """Cycles until a value arrives, from memory and from the cache of the multiprocessor."""
-SHAPES = {8: 8_388_608, 64: 1_048_576, 1024: 65_536, 4096: 16_384}
-CASES = [*(("ring", k) for k in SHAPES), ("complete", 64), ("complete", 1024)]
+CASES = {
+    "ring, 8 x 8,388,608": ("ring", 8, 8_388_608),
+    "ring, 64 x 1,048,576": ("ring", 64, 1_048_576),
+    "ring, 1,024 x 65,536": ("ring", 1024, 65_536),
+    "ring, 4,096 x 16,384": ("ring", 4096, 16_384),
+    "complete, 64 x 1,048,576": ("complete", 64, 1_048_576),
+    "complete, 1,024 x 65,536": ("complete", 1024, 65_536),
+    "16 rings of 64, MLP: 1,024 x 25,450": ("16 ring", 64, 25_450),
+    "16 rings of 64, odd: 1,024 x 25,451": ("16 ring", 64, 25_451),
+    "200 rings of 100: 20,000 x 50": ("200 ring", 100, 50),
+    "ring, 1,000,000 x 50": ("ring", 1_000_000, 50),
+}
+"""The graph, its nodes and the columns of each case."""
 
 
 class Phase(NamedTuple):
@@ -44,47 +57,58 @@ def phase(code: list[str], times: float, programs: float, warps: float, latency:
     return Phase(times * len(code) * programs * warps, times * (latency + len(code)))
 
 
-def predicted(launch: Launch, op: str) -> tuple[float, float]:
-    """Return the share of a copy's bandwidth, at worst and at best."""
+def phases(launch: Launch) -> list[Phase]:
+    """Return the loops of a launch, as the program with the most work executes them."""
     a = launch.arguments
-    x, k, runs = a["x"], a["k"], a["n_runs"]
-    found = loops(compiled(launch, TARGETS["sm_90"]).asm["sass"], launch)
+    code = compiled(launch, TARGETS["sm_90"]).asm["sass"]
     programs, warps = a["grid"][0] / UNITS, a["num_warps"]
-    tiles = x.shape[1] / a["BLOCK"] / a["grid"][0]
-    blocks = -(-runs // a["ROWS"])
-    chunks = -(-(a["slots"] or 1) // a["UNROLL"])
-    phases = [
-        phase(found.mixing, tiles * blocks * chunks, programs, warps, NEAR if a["STAGED"] else FAR),
-        phase(found.writing, tiles * blocks, programs, warps, 0),
+    if "ROWS" not in a:  # the steps alone, without a loop: programs follow each other
+        waves = math.ceil(programs / sizes.PROGRAMS)
+        lines = code[: code.rindex("EXIT")].splitlines()
+        return [phase(lines, waves, programs / waves, warps, FAR)]
+    found = loops(code, launch)
+    ranges = math.ceil((a["end"] - a["begin"]) * a["ALIGN"] / a["BLOCK"])
+    tiles = math.ceil(ranges * a["n_parts"] / a["grid"][0])
+    programs = ranges * a["n_parts"] / tiles / UNITS
+    runs = math.ceil(a["n_runs"] / a["n_parts"])
+    blocks = tiles * math.ceil(runs / a["ROWS"])
+    chunks = math.ceil((a["slots"] or 1) / a["UNROLL"])
+    result = [
+        phase(found.mixing, blocks * chunks, programs, warps, NEAR if a["STAGED"] else FAR),
+        phase(found.writing, blocks, programs, warps, 0),
     ]
     if a["STAGED"]:
-        times = tiles * -(-k // a["STEP_ROWS"])
-        phases.append(phase(found.stepping, times, programs, warps, FAR))
-    moved = bytes_moved(op, *x.shape, x.element_size(), momentum=True)
-    read = a["scratch"].element_size() * runs * a["slots"] * x.shape[1]
-    memory = moved / COPY * CLOCK
-    others = (
-        sum(p.instructions for p in phases) / ISSUED,
+        times = tiles * math.ceil(a["part_size"] / a["STEP_ROWS"])
+        result.append(phase(found.stepping, times, programs, warps, FAR))
+    return result
+
+
+def predicted(launched: list[Launch], op: str) -> tuple[float, float]:
+    """Return the share of a copy's bandwidth that a call reaches, at worst and at best."""
+    x, last = launched[0].arguments["x"], launched[-1].arguments
+    needed = bytes_moved(op, *x.shape, x.element_size(), momentum=True)
+    # rows that take their steps in a launch of their own are written and read once more
+    again = 2 * last["x"].nbytes if len(launched) > 1 else 0
+    read = last["scratch"].element_size() * last["n_runs"] * last["slots"] * x.shape[1]
+    loops = [each for launch in launched for each in phases(launch)]
+    times = (
+        (needed + again) / COPY * CLOCK,
+        sum(loop.instructions for loop in loops) / ISSUED,
         read / UNITS / CACHED,
-        sum(p.waits for p in phases),
+        sum(loop.waits for loop in loops),
     )
-    return memory / (memory + sum(others)), memory / max(memory, *others)
+    return needed / COPY * CLOCK / sum(times), needed / COPY * CLOCK / max(times)
 
 
 def table() -> str:
-    rows: list[list[Any]] = []
+    columns = list(itertools.product(("gossip_mix", "sgd_mix"), ("fp32", "bf16")))
+    rows = []
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sizes, "multiprocessors", lambda _: UNITS)
-        for op in ("gossip_mix", "sgd_mix"):
-            for dtype in ("fp32", "bf16"):
-                assert dtype in DTYPES
-                cells = []
-                for name, k in CASES:
-                    (launch,) = launches(op, dtype, name, k, width=SHAPES[k])
-                    worst, best = predicted(launch, op)
-                    cells.append(f"{100 * worst:.0f} to {100 * best:.0f}")
-                rows.append([op, dtype, *cells])
-    return tabulate(rows, ["op", "dtype", *(f"{name} {k:,}" for name, k in CASES)], "pipe")
+        for label, case in CASES.items():
+            shares = (predicted(launches(op, dtype, *case), op) for op, dtype in columns)
+            rows.append([label, *(f"{100 * low:.0f} to {100 * high:.0f}" for low, high in shares)])
+    return tabulate(rows, ["graph and shape", *map(" ".join, columns)], "pipe")
 
 
 if __name__ == "__main__":
@@ -99,4 +123,8 @@ Memory, instructions, the cache of a multiprocessor and waiting for loads take t
 higher number is for all at once, the lower one for one after the other. Assumed are {UNITS}
 multiprocessors at {CLOCK / 1e9:g} GHz, a copy of {COPY / 1e12:g} TB/s (read and written), {ISSUED}
 instructions and {CACHED} bytes from its cache a cycle and multiprocessor, {FAR} cycles to memory
-and {NEAR} to that cache, which has what was just read or written.""")
+and {NEAR} to that cache, which has what was just read or written. Launching is not counted.
+
+Rows of 25,450 or 50 values are read two values at a time, and rows of 25,451 one at a time; the
+others 16 bytes at a time. A step on a ring of a million nodes takes two launches, which move
+7 values for each 5 that it must move in float32.""")

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import re
 import warnings
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -23,6 +25,7 @@ from teleport_kernels.backends.reference import Step
 
 needs_compiler = pytest.mark.skipif(not cpu.available(), reason="the C++ was not compiled")
 DTYPES = [torch.float32, torch.float64, torch.bfloat16, torch.float16]
+HUGE_PAGES = Path("/sys/kernel/mm/transparent_hugepage")
 
 
 @pytest.fixture
@@ -62,6 +65,10 @@ def scattered(n: int) -> tk.Mixing:
     return tk.Mixing.from_edges(n, row, column, torch.linspace(0.1, 0.9, len(row)))
 
 
+def dense(n: int) -> tk.Mixing:
+    return tk.Mixing.from_dense(torch.randn(n, n, generator=torch.Generator().manual_seed(n)))
+
+
 GRAPHS = {
     "one row": tk.Mixing.identity(1),
     "small": topology("exponential", 12).mixing(0),
@@ -71,6 +78,11 @@ GRAPHS = {
     "torus": topology("torus", 144).mixing(0),
     "scattered": scattered(150),
     "complete": topology("complete", 128).mixing(0),
+    "short ring": topology("ring", 9).mixing(0),
+    "pairs": topology("base-2", 16).mixing(2),
+    # with all entries of their blocks
+    "dense": dense(13),
+    "dense blocks": tk.block_diag([dense(n) for n in (16, 1, 11)]),
 }
 STEPS: dict[str, dict[str, Any]] = {
     "no step": {},
@@ -93,6 +105,33 @@ def test_a_mix_has_the_reference_s_bits_with_any_threads_tiles_and_strides(
     graph: str, width: int, dtype: torch.dtype, kind: str, data: st.DataObject
 ) -> None:
     check_a_mix(GRAPHS[graph], width, dtype, kind, data, past_cache=[0, 2**40])
+
+
+@needs_compiler
+@pytest.mark.parametrize("graph", ["long ring", "short ring", "pairs", "scattered", "dense blocks"])
+@settings(deadline=None, max_examples=20)
+@given(
+    st.sampled_from([512, 1100, 13_001]),
+    st.sampled_from(DTYPES),
+    st.sampled_from(["heavy ball", "nesterov"]),
+    st.data(),
+)
+def test_steps_between_sums_have_the_reference_s_bits(
+    graph: str, width: int, dtype: torch.dtype, kind: str, data: st.DataObject
+) -> None:
+    assume(GRAPHS[graph].n_rows * width < 400_000)
+    check_a_mix(GRAPHS[graph], width, dtype, kind, data, past_cache=[0, 0, 2**40])
+
+
+@needs_compiler
+@pytest.mark.skipif(not HUGE_PAGES.exists(), reason="only Linux has transparent huge pages")
+def test_a_large_new_result_asks_for_huge_pages() -> None:
+    result = tk.gossip_mix(torch.ones(2, 2**20), tk.Mixing.identity(2))
+    middle = result[1].data_ptr()
+    maps = Path("/proc/self/smaps").read_text()
+    areas = re.findall(r"^(\w+)-(\w+) .*?^VmFlags:([^\n]*)", maps, re.MULTILINE | re.DOTALL)
+    (flags,) = (flags for begin, end, flags in areas if int(begin, 16) <= middle < int(end, 16))
+    assert "hg" in flags.split()
 
 
 def expander(n: int) -> tk.Mixing:

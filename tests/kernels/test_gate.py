@@ -53,7 +53,7 @@ ROWS: dict[str, Callable[[Tensor], Any]] = {
     "a row less": lambda t: t[:-1].clone(),
     "a row more": lambda t: torch.cat([t, t[:1]]),
     "a column less": lambda t: t[:, :-1].clone(),
-    "a vector": lambda t: t[0].clone(),
+    "a scalar": lambda t: t[0, 0].clone(),
     "float64": lambda t: t.double(),
     "bfloat16": lambda t: t.bfloat16(),
     "int32": lambda t: t.int(),

@@ -9,6 +9,7 @@ import pytest
 import torch
 import torch.masked
 from torch import Tensor
+from torch._dynamo.testing import CompileCounterWithBackend
 from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
 from torch.autograd import forward_ad
 
@@ -46,9 +47,9 @@ def test_the_op_that_writes_passes_torch_s_checks() -> None:
     target = torch.tensor([8, 0, 2, 5, 1, 7])
     lr = torch.full((6,), 0.1, dtype=torch.float64)
     parts = graph().tensors()
-    step = (g, lr, m, 0.9, True, 0.1)
+    step = (g, lr, m, torch.tensor(0.9), True, torch.tensor(0.1))
     torch.library.opcheck(torch_ops.mix_into, (x, parts, out, SOURCE, target, True, None, *step))
-    none = (None, None, None, 0.0, False, 0.0)
+    none = (None, None, None, None, False, None)
     torch.library.opcheck(torch_ops.mix_into, (x, parts, out, SOURCE, target, True, None, *none))
 
 
@@ -204,7 +205,7 @@ def test_tensors_without_support_for_other_ops_are_refused() -> None:
 
 def test_the_registered_ops_check_their_arguments() -> None:
     ops, x, parts = torch.ops.teleport_kernels, normal(6, 5), graph().tensors()
-    none = (None, None, None, 0.0, False, 0.0)
+    none = (None, None, None, None, False, None)
     for call in (
         lambda: ops.teleport_mix(x, [part.int() for part in parts], None, True, None),
         lambda: ops.teleport_mix(x, parts[:3], None, True, None),
@@ -259,6 +260,23 @@ def test_inductor_has_the_bits_of_eager_calls() -> None:
     assert torch.equal(compiled(x), tk.gossip_mix(2 * x, mixing) + 1)
 
 
+def test_a_compiled_step_follows_schedules_without_compiling_again() -> None:
+    torch.compiler.reset()
+    counter, mixing = CompileCounterWithBackend("aot_eager"), graph()
+
+    def step(x, momentum, lr, beta, weight_decay):
+        numbers = {"lr": lr, "beta": beta, "weight_decay": weight_decay}
+        return tk.sgd_mix(x, 2 * x, mixing, momentum=momentum, **numbers)
+
+    compiled = torch.compile(step, backend=counter, fullgraph=True)
+    x = normal(6, 5, dtype=torch.float32).view(6, 5, 1)
+    momentum, twin = torch.zeros_like(x), torch.zeros_like(x)
+    for t in range(1, 13):
+        numbers = 0.1 / t, 1 - 0.3 / t, 0.01 * t
+        assert torch.equal(compiled(x, momentum, *numbers), step(x, twin, *numbers))
+    assert counter.frame_count <= 2
+
+
 def test_plain_eager_calls_avoid_torch_s_dispatcher() -> None:
     x = normal(6, 5)
     assert not torch_ops.needed(x, None, torch.nn.Parameter(x, requires_grad=False))
@@ -278,7 +296,6 @@ def used(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     names: list[str] = []
     for name, module in (("cpu", cpu), ("reference", reference)):
         monkeypatch.setattr(module, "mix", lambda *_, name=name, **__: names.append(name))
-    monkeypatch.setattr(cpu, "mix_plain", lambda *_: names.append("cpu") or True)
     return names
 
 

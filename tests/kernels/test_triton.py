@@ -16,7 +16,8 @@ import torch
 if importlib.util.find_spec("triton") is None:
     pytest.skip("the package triton is missing", allow_module_level=True)
 
-from teleport_kernels import Mixing
+from teleport_bench import topology
+from teleport_kernels import Mixing, block_diag
 from teleport_kernels.backends import sizes, triton
 from teleport_kernels.backends.reference import Step
 
@@ -62,6 +63,43 @@ def test_more_groups_than_the_second_dimension_of_a_grid_are_launched(
     assert grids == [(70_000,)]
 
 
+@pytest.fixture
+def launched(monkeypatch):
+    """Collect the thread blocks and the constants of each launch on an H100, and make none."""
+    launches = []
+
+    def record(*_, grid, **constants):
+        launches.append((grid[0], constants))
+
+    monkeypatch.setattr(sizes, "multiprocessors", lambda _: 132)
+    for kernel in (triton.mix_kernel, triton.step_kernel):
+        monkeypatch.setattr(kernel, "run", record)
+    return launches
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.parametrize("steps", [False, True])
+@pytest.mark.parametrize(
+    ("graph", "nodes", "runs"),
+    [("ring", 100, 200), ("ring", 20_000, 1), ("star", 100, 200), ("complete", 8, 2500)],
+)
+def test_tall_matrices_occupy_all_multiprocessors(graph, nodes, runs, steps, in_place, launched):
+    mixing = block_diag([topology(graph, nodes).mixing(0)] * runs)
+    x, grad, momentum, out = torch.empty(4, nodes * runs, 50)
+    step = Step(grad, torch.empty(len(x)), momentum, 0.9) if steps else None
+    triton.mix(x, mixing, x if in_place else out, step)
+    assert min(blocks for blocks, _ in launched) >= 132
+
+
+def test_momentum_and_weight_decay_are_not_compiled_in(launched):
+    mixing = topology("ring", 8).mixing(0)
+    x, grad, momentum, out = torch.empty(4, 8, 64)
+    for value in (0.1, 0.2, 1.0):
+        triton.mix(x, mixing, out, Step(grad, torch.empty(8), momentum, value, False, value))
+    assert len(mixing.plans) == 1
+    assert launched == 3 * launched[:1]
+
+
 def test_a_repeated_call_is_launched_like_the_first_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also with other mixes in between: each form of tensors has separate launches."""
     names = list(inspect.signature(triton.mix_kernel.fn).parameters)
@@ -92,7 +130,6 @@ def test_a_repeated_call_is_launched_like_the_first_one(monkeypatch: pytest.Monk
         for step in (None, Step(grad, rate), Step(grad, rate, momentum, 0.5))
         for source, target in ((None, None), (index, None), (None, index))
     ]
-    calls += [functools.partial(triton.mix_plain, x, mixing, out) for out in (x, other)]
     expected = []
     for call in calls:
         mixing.plans.clear()
@@ -116,11 +153,12 @@ def test_a_repeated_call_is_launched_like_the_first_one(monkeypatch: pytest.Monk
         (torch.float32, 63, 0, 63, [(1, 0, 63)]),
         (torch.float32, 64, 0, 3, [(1, 0, 3)]),
         (torch.bfloat16, 64, 0, 60, [(8, 0, 56), (1, 56, 60)]),
-        (torch.bfloat16, 68, 0, 60, [(1, 0, 60)]),
+        (torch.bfloat16, 68, 0, 60, [(4, 0, 60)]),
+        (torch.float32, 25_450, 0, 25_450, [(2, 0, 25_450)]),
         (torch.float64, 2, 0, 2, [(2, 0, 2)]),
     ],
 )
-def test_aligned_rows_are_read_sixteen_bytes_at_a_time(
+def test_rows_are_read_as_many_bytes_at_a_time_as_their_alignment_allows(
     dtype: torch.dtype, stride: int, begin: int, width: int, cuts: list[tuple[int, int, int]]
 ) -> None:
     x = torch.empty(3, stride, dtype=dtype)[:, begin : begin + width]

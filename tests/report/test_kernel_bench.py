@@ -22,6 +22,7 @@ from teleport_bench.cli import info as cli
 from teleport_bench.record.schema import digest_of
 from teleport_bench.report import benchmarks
 from teleport_bench.report.benchmarks import kernels, rounds
+from teleport_kernels.catalog import Operands
 from teleport_kernels.roofline import bytes_moved
 
 ROOT = Path(__file__).parents[2]
@@ -219,6 +220,32 @@ def test_the_graphs_of_the_benchmarks_are_doubly_stochastic(
     assert len(degrees) > 2 if name == "base" else len(degrees) == 1
 
 
+@pytest.mark.filterwarnings("ignore:Sparse")
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("name", ["ring", "complete", "dense"])
+def test_no_rival_allocates_memory_of_the_size_of_its_result(name, dtype, graph):
+    rivals = module(ROOT / "suites" / "bench" / "kernel_rivals.py")
+    rows, index = torch.randn(4, 16, 2000).to(dtype), torch.arange(16)
+    operands = Operands(*rows, graph(name, 16), index, index)
+    for rival, prepare in (rivals.step(operands) | rivals.teleport(operands)).items():
+        if "compiled" in rival or "embedding_bag" in rival:
+            continue
+        if dtype != torch.float32 and "in float32" not in rival:  # torch's own temporaries
+            continue
+        call = prepare()
+        with torch.autograd.profiler.profile(profile_memory=True) as profile:
+            call(operands.out)
+        events = [e for e in profile.kineto_results.events() if e.name() == "[memory]"]
+        assert max((e.nbytes() for e in events), default=0) < operands.out.nbytes / 2, rival
+
+
+def test_rivals_without_their_output_are_left_out_of_the_tables(tmp_path):
+    (tmp_path / "old.json").write_text(content({}, {"who": "sparse CSR"}))
+    tables, files, _ = benchmarks.report(kernels, [tmp_path / "old.json"])
+    assert [table.name for table in tables] == ["times-a-copy"]
+    assert b"sparse CSR" in files["benchmark.csv"]
+
+
 def test_bytes_that_must_move() -> None:
     assert bytes_moved("gossip_mix", 8, 10, 4) == bytes_moved("teleport_mix", 8, 10, 4) == 640
     assert bytes_moved("sgd_mix", 8, 10, 2) == 480
@@ -393,10 +420,8 @@ def test_failed_benchmarks_are_reported(
     assert "the benchmarks ended with exit code 3" in done.err
 
 
-def test_benchmarks_need_the_checkout_and_their_package(
+def test_the_benchmark_of_rounds_needs_the_checkout(
     monkeypatch: pytest.MonkeyPatch, bench: Callable[..., Any], tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("importlib.util.find_spec", lambda _: None)
-    assert "pytest-benchmark is missing" in bench("kernels", "--out", tmp_path).err
-    monkeypatch.setattr(cli, "__file__", str(tmp_path / "teleport_bench" / "cli.py"))
-    assert "run this command there, or pass a file" in bench("kernels", "--out", tmp_path).err
+    monkeypatch.setattr(cli, "suites_folder", lambda: tmp_path)
+    assert "run this command there, or pass a file" in bench("rounds", "--out", tmp_path).err

@@ -17,7 +17,7 @@ import functools
 import importlib.util
 import os
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any
 
@@ -28,7 +28,6 @@ from teleport_kernels import checks
 from teleport_kernels.backends import cpu, reference, trial
 from teleport_kernels.backends.reference import NO_STEP, Step
 from teleport_kernels.mixing import Mixing
-from teleport_kernels.tensors import is_plain
 from teleport_kernels.warning import TeleportRuntimeWarning
 
 NAMES = ("triton", "cpu", "reference")
@@ -73,6 +72,11 @@ def known(name: str, where: str) -> str:
     if not isinstance(name, str) or name not in NAMES:
         raise ValueError(f'unknown backend "{name}" in {where}, expected one of {", ".join(NAMES)}')
     return name
+
+
+def is_requested() -> bool:
+    """Tell whether the context or the environment variable names a backend."""
+    return _context.get() is not None or bool(_read_variable())
 
 
 def choose(device: torch.device, argument: str | None = None) -> str:
@@ -121,6 +125,11 @@ def function(name: str, device: torch.device, backend: str | None) -> Any:
         The backend's function of this name, or that of `reference` if it has none.
     """
     return getattr(_import_backend(choose(device, backend)), name, None) or getattr(reference, name)
+
+
+def repeater(device: torch.device) -> Any:
+    """Return the function `repeater` of a device's own backend, or None if it has none."""
+    return getattr(_import_backend(_default_backend(device)), "repeater", None)
 
 
 @functools.cache  # it is called for every mix
@@ -174,104 +183,11 @@ def mix(
             checks.check_target(target, out)
     checks.check_written("out", tensors, memory)
     checks.check_written("momentum", tensors, memory)
-    mixed = x.new_empty(mixing.n_rows, x.shape[1]) if out is None else out
+    mixed = cpu.new_rows(x, mixing.n_rows) if out is None else out
     run(x, mixing, mixed, step, source, target)
     outputs = [tensor for tensor in (out, momentum) if tensor is not None]
     if outputs:  # kernels write by address, so autograd must be told that these have changed
         torch.autograd.graph.increment_version(outputs)
-    return mixed
-
-
-def step(x: Tensor, mixing: Mixing, sgd: Step) -> Tensor | None:
-    """Try to compute `ops.sgd_mix` in float32 on the CPU with few checks, as `gossip` does.
-
-    Args:
-        x: The rows, (k, P).
-        mixing: The matrix W, (k, k).
-        sgd: The step before the mix, with unchecked values.
-
-    Returns:
-        A new tensor. None, with nothing written, if the arguments are unusual or may be invalid.
-    """
-    if _context.get() is not None or _read_variable() or type(mixing) is not Mixing:
-        return None
-    grad, lr, momentum, beta, nesterov, weight_decay = sgd
-    read = (x, grad, lr)
-    if not all(map(_is_plain_float32, read)) or mixing.device.type != "cpu":
-        return None
-    if x.ndim != 2 or grad.shape != x.shape or not lr.shape == x.shape[:1] == (mixing.n_rows,):
-        return None
-    are_fractions = all(type(value) is float and 0 <= value <= 1 for value in (beta, weight_decay))
-    if not are_fractions or type(nesterov) is not bool:
-        return None
-    if momentum is None and (beta or nesterov):
-        return None
-    if momentum is not None and not _is_separate_buffer(momentum, read):
-        return None
-    mixing.check_unchanged()
-    mixed = torch.empty_like(x)
-    cpu.mix(x, mixing, mixed, sgd)
-    if momentum is not None:
-        torch.autograd.graph.increment_version(momentum)
-    return mixed
-
-
-def _is_plain_float32(x: object) -> bool:
-    """Whether x is an ordinary tensor of float32 on the CPU, with aligned values."""
-    return is_plain(x) and x.dtype is torch.float32 and x.is_cpu and not x.data_ptr() % 4
-
-
-def _is_separate_buffer(momentum: Tensor, read: tuple[Tensor, ...]) -> bool:
-    """Whether a momentum is like the first of these contiguous tensors, and overlaps none."""
-    if not _is_plain_float32(momentum) or momentum.shape != read[0].shape:
-        return False
-    address = momentum.data_ptr()
-    overlaps = any(-momentum.nbytes < address - other.data_ptr() < other.nbytes for other in read)
-    return not overlaps and not momentum.is_inference()
-
-
-def gossip(x: Tensor, mixing: Mixing, out: Tensor | None) -> Tensor | None:
-    """The fast path of `gossip_mix`: skip the full checks, which take longer than a small mix.
-
-    Args:
-        x: The rows, (k, P).
-        mixing: The matrix W, (k, k).
-        out: Receives the result, (k, P), or None for a new tensor.
-
-    Returns:
-        The result. None, with nothing written, if the arguments are unusual or may be invalid.
-    """
-    # Every `return None` leaves the call to the general path, which explains what is wrong.
-    if _context.get() is not None or _read_variable():
-        return None
-    if type(mixing) is not Mixing or not is_plain(x):
-        return None
-    mix_plain = cpu.mix_plain if x.is_cpu else _find_mix_plain(x.device)
-    x_address = x.data_ptr()
-    if mix_plain is None or x_address % x.itemsize:
-        return None
-    if out is None:
-        mixed = torch.empty_like(x)
-    elif out.is_inference():
-        return None
-    else:
-        if out is not x:
-            if not is_plain(out) or out.dtype != x.dtype or out.shape != x.shape:
-                return None
-            # `out` may be x itself, but must not overlap it partly.
-            out_address = out.data_ptr()
-            if (
-                0 < abs(out_address - x_address) < x.nbytes
-                or out_address % x.itemsize
-                or out.device != x.device
-            ):
-                return None
-        mixed = out
-    mixing.check_unchanged()
-    if not mix_plain(x, mixing, mixed):
-        return None
-    if out is not None:
-        torch.autograd.graph.increment_version(out)
     return mixed
 
 
@@ -290,7 +206,7 @@ def differences(x: Tensor, mixing: Mixing, out: Tensor | None, backend: str | No
     run = function("differences", x.device, backend)
     tensors = {"x": x, "out": out}
     checks.check_written("out", tensors, checks.check_memories(**tensors))
-    result = x.new_empty(x.shape) if out is None else out
+    result = cpu.new_rows(x, len(x)) if out is None else out
     run(x, mixing, result)
     if out is not None:
         torch.autograd.graph.increment_version(out)
@@ -339,11 +255,6 @@ def _default_backend(device: torch.device) -> str:
             stacklevel=2,
         )
     return _defaults[device]
-
-
-def _find_mix_plain(device: torch.device) -> Callable[[Tensor, Mixing, Tensor], bool] | None:
-    """Return the backend's fast gossip for plain contiguous tensors, or None if it has none."""
-    return getattr(_import_backend(_default_backend(device)), "mix_plain", None)
 
 
 @functools.cache

@@ -10,6 +10,7 @@ import ctypes
 import functools
 import os
 import warnings
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -17,7 +18,7 @@ from torch import Tensor
 
 from teleport_kernels import build, checks
 from teleport_kernels.backends import reference
-from teleport_kernels.backends.reference import BLOCK, NO_STEP, Step
+from teleport_kernels.backends.reference import BLOCK, NO_STEP, Repeat, Step
 from teleport_kernels.mixing import Mixing
 from teleport_kernels.tensors import accumulation_dtype
 from teleport_kernels.warning import TeleportRuntimeWarning
@@ -42,6 +43,12 @@ PAST_CACHE = 16 * 2**20
 """Results of at least this many bytes are written with non-temporal stores.
 
 The cache could not hold them anyway, and this saves reading the memory that is overwritten.
+"""
+
+HUGE = 4 * 2**20
+"""New results of at least this many bytes get huge pages, as NumPy's arrays do.
+
+Linux clears each page at its first use, which takes several times as long as a mix in small pages.
 """
 
 EAGER_TILE = 2**18
@@ -73,7 +80,7 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_after_fork)
 
 
-(_Mix,) = MIX.structures("Mix")
+_Mix, _Plan = MIX.structures("Mix", "Plan")
 
 
 def available() -> bool:
@@ -300,29 +307,49 @@ def consensus(x: Tensor, starts: Tensor, *, pool: int = 0) -> tuple[Tensor, Tens
     return reference.consensus(x, starts)
 
 
-def mix_plain(x: Tensor, mixing: Mixing, out: Tensor) -> bool:
-    """Gossip by the fastest route, with C arguments that are cached in the matrix.
+def repeater(
+    x: Tensor,
+    mixing: Mixing,
+    out: Tensor,
+    step: Step | None,
+    source: Tensor | None,
+    target: Tensor | None,
+) -> Repeat | None:
+    """Prepare to repeat a mix on other tensors of the same shapes and strides.
 
-    Filling the arguments anew would take longer than a small mix.
+    Filling the arguments anew would take longer than a small mix. The C++ checks the indices.
 
     Args:
-        x: The rows, a plain contiguous tensor (`tensors.is_plain`).
-        mixing: The matrix W.
-        out: Receives the result: a plain tensor with the dtype, shape and device of x.
+        x: The rows, (n, P).
+        mixing: The matrix W, (k, k), which the caller keeps alive.
+        out: Receives the result, (m, P). It may be x.
+        step: The SGD step before the mix, if any.
+        source: The rows of x that are read, (k,), or None for all.
+        target: The rows of out that are written, (k,), or None for all.
 
     Returns:
-        Whether it has mixed. If not, the caller must check the arguments and call `mix`.
+        The function that repeats it, or None without the C++.
     """
-    key = x.dtype, x.shape, torch.get_num_threads()
-    plan = mixing.plans.get(key)
-    if plan is None:
-        supported = x.ndim == 2 and x.dtype in CODES and mixing.device.type == "cpu"
-        if not supported or len(x) != mixing.n_rows or not available():
-            return False
-        plan = functools.partial(function("gossip"), ctypes.byref(arguments(x, mixing, x)))
-        mixing.plans[key] = plan
-    # the C function returns 0 on success, and fails if it was not compiled for the dtype
-    return not _forked and not plan(x.data_ptr(), out.data_ptr())
+    if not available():
+        return None
+    plan = ctypes.byref(_Plan(arguments(x, mixing, out, step, source, target), len(x), len(out)))
+    call, was_forked = function("repeat"), _forked
+
+    def repeat(
+        _call: object, _out: Tensor, addresses: Sequence[int | None], numbers: Sequence[float]
+    ) -> bool:
+        # the C function also fails if it was not compiled for the dtype
+        return _forked == was_forked and not call(plan, *addresses, *numbers)
+
+    return repeat
+
+
+def new_rows(x: Tensor, rows: int) -> Tensor:
+    """Allocate a result of so many rows like those of x, in huge pages if it is large."""
+    result = x.new_empty(rows, x.shape[1])
+    if result.nbytes >= HUGE and result.is_cpu and available():
+        function("advise_huge_pages")(result.data_ptr(), result.nbytes)
+    return result
 
 
 def _tile(
@@ -365,13 +392,15 @@ def _library() -> ctypes.CDLL | None:
             stacklevel=2,
         )
         return None
-    build.check_sizes(library.teleport_kernels_sizes, _Mix)
+    build.check_sizes(library.teleport_kernels_sizes, _Mix, _Plan)
     library.teleport_kernels_mix.argtypes = (ctypes.POINTER(_Mix),)
     library.teleport_kernels_mix.restype = ctypes.c_int
-    library.teleport_kernels_gossip.argtypes = (ctypes.c_void_p,) * 3
-    library.teleport_kernels_gossip.restype = ctypes.c_int
     word = ctypes.c_int64
     pointer = ctypes.c_void_p
+    library.teleport_kernels_repeat.argtypes = (*[pointer] * 8, *[ctypes.c_double] * 3)
+    library.teleport_kernels_repeat.restype = ctypes.c_int
+    library.teleport_kernels_advise_huge_pages.argtypes = (pointer, word)
+    library.teleport_kernels_advise_huge_pages.restype = None
     library.teleport_kernels_consensus.argtypes = (
         *(word, word, word, pointer, pointer, word, pointer, pointer, word, word, word),
         word,

@@ -1,7 +1,8 @@
 """The launch sizes of the Triton kernels, which follow fixed rules instead of an autotuner.
 
 A *program* is Triton's name for a thread block. It works on one *range* of columns at a time, for
-all rows. Each constant can be changed on its own, to compare two values on a device.
+all rows, or for one *part* of them if the matrix is tall. Each constant can be changed on its own,
+to compare two values on a device.
 """
 
 from __future__ import annotations
@@ -58,6 +59,8 @@ whole cache lines.
 """
 WIDEST = 1024
 """The largest number of columns that a thread block mixes at a time."""
+TALL = 1024
+"""The rows from which a second launch pays off, if that lets all multiprocessors work."""
 ONCE = "evict_first"
 """Triton's cache policy for data that is read only once, so that it does not evict the scratch
 buffer.
@@ -91,12 +94,13 @@ def configuration(
     streamed: bool = False,
     stepping: bool = False,
     unroll: int = 4,
+    parts: int = 1,
 ) -> Configuration:
     """Choose the sizes of the mixing kernel.
 
     Args:
-        k: The number of rows that are mixed.
-        n_runs: The number of distinct rows of W (`Mixing.runs`).
+        k: The number of rows that a thread block mixes.
+        n_runs: The number of distinct ones among them (`Mixing.runs`).
         width: The number of columns.
         dtype: The dtype of the rows.
         device: The device, for its number of multiprocessors.
@@ -104,6 +108,7 @@ def configuration(
         streamed: Whether each row is read only once, so that no cache is needed.
         stepping: Whether rows take their SGD step as they are read.
         unroll: The number of neighbours that are read at once.
+        parts: The number of parts, each of at most k rows, into which the matrix is divided.
 
     Returns:
         The sizes to compile the kernel for.
@@ -118,12 +123,19 @@ def configuration(
     narrowest = NARROWEST // itemsize
     column_bytes = max(1, k) * itemsize
     block = min(WIDEST, max(narrowest, floor(CACHE_BYTES // PROGRAMS // column_bytes)))
-    while -(-width // block) < multiprocessors(device) and block > narrowest:
+    while block > narrowest and (
+        block >= 2 * width or parts * -(-width // block) < multiprocessors(device)
+    ):
         block //= 2
     ranges_in_cache = max(1, CACHE_BYTES // (column_bytes * block))
     threads = THREADS * PROGRAMS // floor(min(PROGRAMS, ranges_in_cache))
     values_per_thread = ACCESSES * VECTOR_BYTES // (itemsize if staged else dtype.itemsize)
-    if unroll == 1:  # otherwise too few loads would overlap
+    step_values = ACCESSES * VECTOR_BYTES // itemsize
+    # On short rows, threads would mostly wait. The registers suffice for twice as many values if
+    # there are few neighbours, and if values are loaded in pairs.
+    if parts > 1 and width <= block and unroll <= 3 and width % 2 == 0:
+        values_per_thread = step_values = 2 * step_values
+    elif unroll == 1:  # otherwise too few loads would overlap
         values_per_thread *= 2
     elif (
         unroll * itemsize > 28 and values_per_thread * itemsize > VECTOR_BYTES
@@ -132,28 +144,62 @@ def configuration(
     while threads > FEWEST and values_per_thread * threads > 2 * block * power_of_2(max(1, n_runs)):
         threads //= 2  # the tile is too small to keep so many threads busy
     rows = max(1, values_per_thread * threads // block)
-    step_rows = max(1, ACCESSES * VECTOR_BYTES // itemsize * threads // block)
+    step_rows = max(1, step_values * threads // block)
     return Configuration(
         block, rows, step_rows, threads, min(ranges_in_cache, PROGRAMS * THREADS // threads)
     )
 
 
-def programs(c: Configuration, width: int, device: torch.device) -> int:
+def programs(c: Configuration, width: int, device: torch.device, parts: int = 1) -> int:
     """Count the thread blocks (Triton's "programs") to launch.
 
     Args:
         c: The sizes of the kernel.
         width: The number of columns.
         device: The device, for its number of multiprocessors.
+        parts: The number of parts into which the rows are divided.
 
     Returns:
-        One for each range of columns, but no more than run at once.
+        One for each range of columns of each part, but no more than run at once.
     """
-    return min(c.programs * multiprocessors(device), -(-width // c.block))
+    return min(c.programs * multiprocessors(device), parts * -(-width // c.block))
+
+
+def wants_parts(c: Configuration, width: int, device: torch.device, *, staged: bool) -> bool:
+    """Tell whether to divide the rows, as well as the columns.
+
+    Args:
+        c: The sizes of the kernel if a thread block mixes all rows.
+        width: The number of columns.
+        device: The device, for its number of multiprocessors.
+        staged: Whether rows go through a scratch buffer before they are mixed.
+
+    Returns:
+        True if the columns are too few to occupy the device, or if the scratch buffer of all rows
+        leaves room for few thread blocks.
+    """
+    is_idle = programs(c, width, device) < c.programs * multiprocessors(device)
+    return is_idle or (staged and c.programs < PROGRAMS)
+
+
+def wants_two_launches(k: int, count: int, device: torch.device) -> bool:
+    """Tell whether rows that cannot be divided should take their steps in a launch of their own.
+
+    Each value is then written and read once more, but all multiprocessors work.
+
+    Args:
+        k: The number of rows that a thread block would mix.
+        count: The number of thread blocks that one launch would have.
+        device: The device, for its number of multiprocessors.
+
+    Returns:
+        True if the rows are many, and more than half of the device would be idle.
+    """
+    return k >= TALL and 2 * count < multiprocessors(device)
 
 
 def scratch_bytes(k: int, width: int, dtype: torch.dtype, device: torch.device) -> int:
-    """Bound the temporary memory of a mix.
+    """Estimate the temporary memory of a mix.
 
     Args:
         k: The number of rows that are mixed.

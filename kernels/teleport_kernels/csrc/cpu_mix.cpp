@@ -1,11 +1,13 @@
-// The library of mixing on a CPU: the choice among the ways of pass.hpp and narrow.hpp, and the
-// functions that Python calls.
+// The library of mixing on a CPU: the choice among the ways of pass.hpp, narrow.hpp and
+// dense.hpp, and the functions that Python calls.
 
 #ifndef _WIN32
 #include <dlfcn.h>
+#include <sys/mman.h>
 #endif
 
 #include "consensus.hpp"
+#include "dense.hpp"
 #include "differences.hpp"
 #include "mixing.hpp"
 #include "narrow.hpp"
@@ -66,39 +68,55 @@ template <class T, class A> Pass<T, A> pass(const Mix* a) {
 }
 
 constexpr int64_t NEAR = 8 * 1024 * 1024;  // most bytes of rows that are summed without tiles
-constexpr int64_t FEW = 32;                // most y that an order may keep
+constexpr int64_t SPARSE = 16;             // most neighbours of a row, on average, for that
+constexpr int64_t FAR = 256 * 1024;        // least bytes of rows that take their steps in an order
+constexpr int64_t FEW = 32;                // most y that an order may keep, of many rows
 constexpr int64_t TALL = 512;              // least rows of a part whose tiles are narrow
 constexpr int64_t WIDE = 512;              // least columns for an order, or for narrow tiles
+
+// Sum whole rows as they lie, without a step: each thread takes some of the results.
+template <class T, class A> void run_near(Pass<T, A> p, int threads, teleport::Run how) {
+    std::vector<int64_t> sources(p.source ? p.indptr[p.k] : 0);  // the row of x of each entry
+    for (size_t e = 0; e < sources.size(); ++e) sources[e] = p.source[p.indices[e]];
+    if (p.source) p.indices = sources.data();
+    teleport::in_pieces(how, threads, p.k, [&](int64_t, int64_t first, int64_t last) {
+        p.template sum<false>({p.out, p.out_stride, p.target, 0, p.width}, p.x, p.x_stride, first,
+                              last);
+    });
+}
 
 // Choose the way that suits the matrix and the size of the rows, and mix.
 template <class T, class A> void run(const Mix* a) {
     using P = Pass<T, A>;
     const P p = pass<T, A>(a);
-    const int64_t k = p.k, width = p.width;
+    const int64_t k = p.k, width = p.width, bytes = k * width * sizeof(T);
     const int threads = int(a->threads);
     const bool past = a->past != 0;
     const teleport::Run how = a->pool ? teleport::run_in_pool : run_in_openmp;
-    if (!width) return;
+    if (!width || !k) return;
     if (a->differences) return differences(p, a->tile, a->rows, threads, how);
     const bool equal = 2 * p.n_runs < k;  // of equal rows one is summed: that needs a tile
-    const bool near = width >= P::STRIP && k * width * int64_t(sizeof(T)) <= NEAR;
-    if (!equal && near && p.as_they_lie(width, past))
-        return teleport::in_pieces(how, threads, k, [&](int64_t, int64_t first, int64_t last) {
-            p.template sum<false>({p.out, p.out_stride, nullptr, 0, width}, p.x, p.x_stride, first,
-                                  last);
-        });
+    const bool sparse = p.indptr[k] <= SPARSE * k;
+    // Rows that teleport in place are only safe once all of them have been read.
+    const bool all_first = (p.source || p.target) && !p.apart();
+    if (!equal && (p.n_blocks == 1 || !all_first) && Dense<T, A>::suits(p))
+        return Dense<T, A>::run(p, a->rows, threads, how);
+    if (!equal && sparse && !p.grad && p.apart() && width >= P::STRIP && bytes <= NEAR)
+        return run_near(p, threads, how);
     if (k >= 128 && p.n_runs == 1 && past) return p.run_equal(threads, how);
     // Looking for an order takes as long as mixing some columns.
-    if (k >= 128 * p.n_blocks && p.indptr[k] <= 16 * k && width >= WIDE && p.apart()) {
+    if (sparse && width >= WIDE && !all_first) {
+        const bool tall = k >= 128 * p.n_blocks;
         if (p.as_they_lie(even(width, IN_ORDER), past)) {
-            const Order o = order(k, p.indptr, p.indices, k / 4);
+            const Order o = tall ? order(k, p.indptr, p.indices, k / 4) : Order{};
             const auto lying = past ? &P::template run_lying<true> : &P::template run_lying<false>;
             if (o.size) return (p.*lying)(o, threads, how);
-        } else if (past) {
-            const Order o = order(k, p.indptr, p.indices, FEW);
+        } else if (p.grad ? !equal && (past || bytes >= FAR) : tall && past) {
+            const Order o = order(k, p.indptr, p.indices, std::clamp<int64_t>(k / 2, 8, FEW));
             const auto in_order =
                 p.grad ? &P::template run_in_order<A> : &P::template run_in_order<T>;
-            if (o.size) return (p.*in_order)(o, threads, how);
+            // A line that has just been read is overwritten faster in the cache than past it.
+            if (o.size) return (p.*in_order)(o, threads, past && p.apart(), how);
         }
     }
     if (past && !equal && a->rows >= TALL && width >= WIDE)
@@ -107,13 +125,39 @@ template <class T, class A> void run(const Mix* a) {
     (p.*all)(a->tile, a->rows, threads, past, how);
 }
 
+// Tell whether k numbers are rows of a tensor that has so many. Null stands for its first k rows.
+inline bool are_rows(const int64_t* numbers, int64_t k, int64_t rows) {
+    const auto is_row = [rows](int64_t number) { return 0 <= number && number < rows; };
+    return !numbers || std::all_of(numbers, numbers + k, is_row);
+}
+
+inline bool are_distinct(const int64_t* numbers, int64_t k) {
+    if (!numbers) return true;
+    std::vector<int64_t> sorted(numbers, numbers + k);
+    std::sort(sorted.begin(), sorted.end());
+    return std::adjacent_find(sorted.begin(), sorted.end()) == sorted.end();
+}
+
+// Return this thread's memory with k copies of a step size.
+template <class A> const void* copies(double lr, int64_t k) {
+    A* const rates = (A*)teleport::scratch<struct Rates>(k * sizeof(A));
+    std::fill(rates, rates + k, A(lr));
+    return rates;
+}
+
 }  // namespace
+
+// A mix that Python has checked, to be repeated on other tensors of the same shapes and strides.
+struct Plan {
+    Mix mix;
+    int64_t x_rows, out_rows;
+};
 
 extern "C" {
 
 // The sizes of the structures that Python mirrors.
 const int64_t* teleport_kernels_sizes() {
-    static const int64_t sizes[] = {sizeof(Mix)};
+    static const int64_t sizes[] = {sizeof(Mix), sizeof(Plan)};
     return sizes;
 }
 
@@ -130,12 +174,28 @@ int teleport_kernels_mix(const Mix* a) {
     }
 }
 
-// The same with other x and out. Any number of threads may use one plan.
-int teleport_kernels_gossip(const Mix* plan, const void* x, void* out) {
-    Mix a = *plan;
-    a.x = x;
-    a.out = out;
+// The same for a plan with other tensors and numbers. Without lr, all rows have the step size `rate`.
+// Return 2, with nothing written, for an invalid source or target. Threads may share a plan.
+int teleport_kernels_repeat(const Plan* plan, const void* x, void* out, const void* grad,
+                            void* momentum, const void* lr, const int64_t* source,
+                            const int64_t* target, double rate, double beta, double decay) {
+    Mix a = plan->mix;
+    if (!are_rows(source, a.k, plan->x_rows) || !are_rows(target, a.k, plan->out_rows)) return 2;
+    if (!are_distinct(target, a.k)) return 2;
+    if (grad && !lr) lr = a.dtype == 1 ? copies<double>(rate, a.k) : copies<float>(rate, a.k);
+    a.x = x, a.out = out, a.grad = grad, a.momentum = momentum, a.lr = lr;
+    a.source = source, a.target = target, a.beta = beta, a.decay = decay;
     return teleport_kernels_mix(&a);
+}
+
+// Ask Linux for huge pages in memory that is about to be written for the first time.
+void teleport_kernels_advise_huge_pages(void* memory, int64_t bytes) {
+#ifdef MADV_HUGEPAGE
+    constexpr uintptr_t PAGE = 2 << 20;
+    const uintptr_t first = (uintptr_t(memory) + PAGE - 1) / PAGE * PAGE;
+    const uintptr_t last = (uintptr_t(memory) + bytes) / PAGE * PAGE;
+    if (first < last) madvise((void*)first, last - first, MADV_HUGEPAGE);
+#endif
 }
 
 const teleport::Mixer* teleport_kernels_mixer() {

@@ -35,15 +35,13 @@ template <class Y, class T, class A> class Narrow {
         return values;
     }
 
-    TK_INLINE T* result(int64_t i, const Tile& t) const {
-        return p.out + (p.target ? p.target[i] : i) * p.out_stride + t.from;
-    }
+    TK_INLINE T* result(int64_t i, const Tile& t) const { return p.result(i) + t.from; }
 
     // Get y of row b of a tile.
     TK_INLINE void read(Y* to, int64_t b, const Tile& t) const {
         if (b + AHEAD < t.end) p.fetch_inputs(b + AHEAD, t.from, t.n);
         to += (b - t.begin) * COLUMNS;
-        if (p.grad || t.n < COLUMNS) return p.get(to, b, t);
+        if (p.grad || t.n < COLUMNS) return p.get(to, b, t.from, t.n);
         const T* const from = p.input(b) + t.from;
         for (int64_t c = 0; c < COLUMNS; c += V) *(Words*)(to + c) = words(from + c);
     }

@@ -3,6 +3,7 @@
 
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
 #include <numeric>
 #include <utility>
@@ -10,38 +11,46 @@
 
 namespace {
 
-// Each row has a place from the first result that needs it to the last.
+// First `lead` rows are read, and then one more after each result. A row has a place from then until
+// the last result that needs it.
 struct Order {
     std::vector<int64_t> rows;    // as their results are summed
-    std::vector<int64_t> needed;  // as results need them
-    std::vector<int64_t> until;   // how many of these the first 1, 2, .. results need
+    std::vector<int64_t> needed;  // as results need them, and as they are read
     std::vector<int64_t> place;   // by row
     std::vector<int64_t> places;  // by entry of the matrix
-    int64_t size = 0;             // how many places there are; 0: more than are wanted
+    int64_t lead = 0;
+    int64_t size = 0;  // how many places there are; 0: more than are wanted
+
+    // Return the row that is read after the a-th result, or the last row if none is left.
+    int64_t next(int64_t a) const { return needed[std::min<int64_t>(a + lead, needed.size() - 1)]; }
 };
 
 // Give places to rows whose results are summed in a given order.
 inline Order placed(std::vector<int64_t> rows, const int64_t* indptr, const int64_t* indices,
                     int64_t most) {
     const int64_t k = int64_t(rows.size());
-    Order o{std::move(rows), {}, {}, std::vector<int64_t>(k, -1), std::vector<int64_t>(indptr[k])};
-    std::vector<int64_t> last(k), free;
+    Order o{std::move(rows), {}, std::vector<int64_t>(k), std::vector<int64_t>(indptr[k])};
+    std::vector<int64_t> last(k, -1), free;
     // A result needs its own row as well: its momentum changes even if nobody reads that.
     const auto each = [&](int64_t i, auto body) {
         body(i);
         for (int64_t e = indptr[i]; e < indptr[i + 1]; ++e) body(indices[e]);
     };
-    for (int64_t i : o.rows) each(i, [&](int64_t b) { last[b] = i; });
-    for (int64_t i : o.rows) {
-        each(i, [&](int64_t b) {
-            if (o.place[b] >= 0) return;
-            if (free.empty()) free.push_back(o.size++);
-            o.place[b] = free.back();
-            free.pop_back();
-            o.needed.push_back(b);
+    for (int64_t a = 0; a < k; ++a) {
+        each(o.rows[a], [&](int64_t b) {
+            if (std::exchange(last[b], o.rows[a]) < 0) o.needed.push_back(b);
         });
+        o.lead = std::max(o.lead, int64_t(o.needed.size()) - a);
+        if (o.lead > most) return {};
+    }
+    for (int64_t a = 0, read = 0; a < k; ++a) {
+        for (; read < std::min(a + o.lead, k); ++read) {
+            if (free.empty()) free.push_back(o.size++);
+            o.place[o.needed[read]] = free.back();
+            free.pop_back();
+        }
         if (o.size > most) return {};
-        o.until.push_back(int64_t(o.needed.size()));
+        const int64_t i = o.rows[a];
         for (int64_t e = indptr[i]; e < indptr[i + 1]; ++e) o.places[e] = o.place[indices[e]];
         each(i, [&](int64_t b) {
             if (last[b] == i) free.push_back(o.place[b]), last[b] = -1;

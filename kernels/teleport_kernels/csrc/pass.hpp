@@ -97,52 +97,67 @@ template <class T, class A> struct Pass {
 
     // Return the row of x that row b begins from.
     TK_INLINE const T* input(int64_t b) const { return x + (source ? source[b] : b) * x_stride; }
+    // Return the row of out that gets result i.
+    TK_INLINE T* result(int64_t i) const { return out + (target ? target[i] : i) * out_stride; }
 
-    // Compute y of row b, for the columns from .. from + n - 1.
-    void local_step(A* y, int64_t b, int64_t from, int64_t n) const {
-        const T* xr = input(b) + from;
-        if (!grad) return widen(y, xr, n);
-        const T* g = grad + b * grad_stride + from;
-        T* m = momentum ? momentum + b * momentum_stride + from : nullptr;
+    // The step of one row, from a column on.
+    struct Step {
         using Vector = typename Wide<A>::Vector;
-        constexpr int64_t V = Wide<A>::size;
-        const bool look_ahead = nesterov, shrinks = decay != 0, flushes = least_momentum != 0;
-        const A keep = betas ? A(betas[b]) : beta;
-        const A shrink = decay, eta = lr[b], least = least_momentum;
-        const auto stepped = [&](int64_t c, int64_t count, Vector& after)
-                                 __attribute__((always_inline)) -> Vector {
-            const Vector v = load<A>(xr + c, count);
-            Vector d = load<A>(g + c, count);
+        static constexpr int64_t V = Wide<A>::size;
+        const T *x, *grad;
+        T* momentum;
+        A eta, keep, shrink, least;
+        bool look_ahead, shrinks, flushes;
+
+        // Return y of at most a register of columns, and set their new momentum.
+        TK_INLINE Vector stepped(int64_t c, int64_t count, Vector& after) const {
+            const Vector v = load<A>(x + c, count);
+            Vector d = load<A>(grad + c, count);
             if (shrinks) d = d + shrink * v;
-            if (m) {
-                after = keep * load<A>(m + c, count) + d;
+            if (momentum) {
+                after = keep * load<A>(momentum + c, count) + d;
                 if (flushes) after = (after < least) & (after > -least) ? Vector{} : after;
                 d = look_ahead ? d + keep * after : after;
             }
             return v - eta * d;
-        };
-        Vector after{}, last_after{};
-        if (n < V) {
-            store(y, stepped(0, n, after), n);
-            if (m) store(m, after, n);
-            return;
         }
-        // The last register may overlap the one before, so it is computed first, while m is old.
-        const Vector last = stepped(n - V, V, last_after);
-        for (int64_t c = 0; c < n - V; c += V) {
-            store(y + c, stepped(c, V, after), V);
-            if (m) store(m + c, after, V);
+
+        // Write y and the momentum of these columns.
+        TK_INLINE void take(A* y, int64_t c, int64_t count = V) const {
+            Vector after{};
+            store(y + c, stepped(c, count, after), count);
+            if (momentum) store(momentum + c, after, count);
         }
-        store(y + n - V, last, V);
-        if (m) store(m + n - V, last_after, V);
+    };
+
+    TK_INLINE Step step_of(int64_t b, int64_t from) const {
+        return {input(b) + from, grad + b * grad_stride + from,
+                momentum ? momentum + b * momentum_stride + from : nullptr,
+                lr[b], betas ? A(betas[b]) : beta, decay, least_momentum,
+                nesterov, decay != 0, least_momentum != 0};
     }
 
-    // Get y of row b for the columns of a tile, as A after a step, and else as T.
-    template <class Y> void get(Y* y, int64_t b, const Tile& t) const {
+    // Compute y of row b, for the columns from .. from + n - 1.
+    void local_step(A* y, int64_t b, int64_t from, int64_t n) const {
+        if (!grad) return widen(y, input(b) + from, n);
+        const Step step = step_of(b, from);
+        constexpr int64_t V = Step::V;
+        if (n < V) return step.take(y, 0, n);
+        // The last register may overlap the one before, so it is computed first, while the momentum
+        // is old.
+        typename Step::Vector last_after{};
+        const auto last = step.stepped(n - V, V, last_after);
+        for (int64_t c = 0; c < n - V; c += V) step.take(y, c);
+        store(y + n - V, last, V);
+        if (step.momentum) store(step.momentum + n - V, last_after, V);
+    }
+
+    // Get y of row b for n columns, as A after a step, and else as T.
+    template <class Y> void get(Y* y, int64_t b, int64_t from, int64_t n) const {
         if constexpr (sizeof(Y) == sizeof(A))
-            local_step(y, b, t.from, t.n);
+            local_step(y, b, from, n);
         else
-            copy(y, input(b) + t.from, t.n);
+            copy(y, input(b) + from, n);
     }
 
     // V: values in a register; LINE: in a line of memory; STRIP: columns that are summed at a time,
@@ -305,7 +320,7 @@ template <class T, class A> struct Pass {
     void mix(Y* y, T* line, int64_t pitch, const Tile& t, const Tile& next) const {
         for (int64_t b = t.begin; y && b < t.end; ++b) {
             if (!t.fetched && b + AHEAD < t.end) fetch_inputs(b + AHEAD, t.from, t.n);
-            get(y + (b - t.begin) * pitch, b, t);
+            get(y + (b - t.begin) * pitch, b, t.from, t.n);
         }
         const Y* const first_y = y ? y - t.begin * pitch : (const Y*)(x + t.from);
         const int64_t apart = y ? pitch : x_stride;
@@ -362,22 +377,17 @@ template <class T, class A> struct Pass {
         }
     }
 
-    // Sum the results t.begin .. t.end - 1 of an order. y: null to sum rows as they lie.
-    template <bool past, class Y>
-    void mix_in_order(const Order& o, Y* y, int64_t pitch, const Tile& t) const {
-        Pass sums = *this;
-        if (y) sums.indices = o.places.data();
-        const Y* const rows = y ? y : (const Y*)(x + t.from);
-        Results to{out + t.from, out_stride, target, 0, t.n, past && !y && t.from,
-                   past && !y && t.from + t.n < width, {0, k, t.from, t.n, false, true}};
-        for (int64_t a = t.begin, b = 0, end; a < t.end; a = end) {
-            for (; y && b < o.until[a]; ++b) get(y + o.place[o.needed[b]] * pitch, o.needed[b], t);
-            // Sum rows that follow each other at once, if there is nothing to do between them.
-            for (end = a + 1; !y && end < t.end && o.rows[end] == o.rows[end - 1] + 1;) ++end;
+    // Sum the results t.begin .. t.end - 1 of an order from rows as they lie.
+    template <bool past> void sum_in_order(const Order& o, const Tile& t) const {
+        Results to{out + t.from, out_stride, target, 0, t.n, past && t.from,
+                   past && t.from + t.n < width, {0, k, t.from, t.n, false, true}};
+        for (int64_t a = t.begin, end; a < t.end; a = end) {
+            // Sum rows that follow each other at once.
+            for (end = a + 1; end < t.end && o.rows[end] == o.rows[end - 1] + 1;) ++end;
             const int64_t i = o.rows[a];
-            to.offset = o.needed[std::min(o.until[a], k - 1)] - i;
+            to.offset = o.next(a) - i;
             if (a + AHEAD < t.end) fetch<true>(to.row(o.rows[a + AHEAD]), past ? 1 : t.n);
-            sums.template sum<past>(to, rows, pitch, i, i + end - a);
+            sum<past>(to, x + t.from, x_stride, i, i + end - a);
         }
         if (past) TK_STREAMED();
     }
@@ -387,22 +397,69 @@ template <class T, class A> struct Pass {
         const int64_t n = even(width, IN_ORDER);
         teleport::in_pieces(how, threads, k, [&](int64_t, int64_t first, int64_t last) {
             for (int64_t from = 0; from < width; from += n)
-                mix_in_order<past, T>(o, nullptr, x_stride,
-                                      {first, last, from, std::min(n, width - from), false, true});
+                sum_in_order<past>(o, {first, last, from, std::min(n, width - from), false, true});
         });
     }
 
-    // Mix in an order, with y in its places: each thread takes some of the columns.
-    template <class Y> void run_in_order(const Order& o, int threads, teleport::Run how) const {
+    // Sum result i of a tile, and take the step of row b in the same loop, so that memory is read
+    // and written at the same time. The y of b goes to a place that the sum may still have to read,
+    // so each column is summed first.
+    template <bool past>
+    void sum_and_step(int64_t i, const A* y, int64_t pitch, int64_t b, A* place,
+                      const Tile& t) const {
+        // The two ends have a strip or more each, so that the loop writes whole lines.
+        const auto end = [&](int64_t from, int64_t to) {
+            sum<past>({out + t.from, out_stride, target, from, to}, y, pitch, i, i + 1);
+            local_step(place + from, b, t.from + from, to - from);
+        };
+        T* const row = result(i) + t.from;
+        int64_t c = line_of(row, STRIP + LINE);
+        if (c + STRIP > t.n) return end(0, t.n);
+        end(0, c);
+        const Neighbours of{indptr[i], indptr[i + 1], indices, weights, pitch};
+        const Step step = step_of(b, t.from);
+        for (; c + 2 * STRIP <= t.n; c += STRIP) {
+            sum_strip<past, N>(row + c, of, y + c, STRIP);
+            for (int64_t v = 0; v < STRIP; v += Step::V) step.take(place, c + v);
+        }
+        end(c, t.n);
+    }
+
+    // Mix a tile in an order, with y in its places.
+    template <bool past, class Y>
+    void mix_in_order(const Order& o, Y* y, int64_t pitch, const Tile& t) const {
+        Pass sums = *this;
+        sums.indices = o.places.data();
+        const auto place = [&](int64_t b) { return y + o.place[b] * pitch; };
+        for (int64_t a = 0; a < o.lead; ++a) get(place(o.needed[a]), o.needed[a], t.from, t.n);
+        Results to{out + t.from, out_stride, target, 0, t.n, false, false, t};
+        for (int64_t a = 0; a < k; ++a) {
+            const bool reads = a + o.lead < k;
+            const int64_t i = o.rows[a], b = o.next(a);
+            if (a + AHEAD < k) fetch<true>(to.row(o.rows[a + AHEAD]), past ? 1 : t.n);
+            if constexpr (std::is_same_v<Y, A>)
+                if (grad && reads) {
+                    sums.template sum_and_step<past>(i, y, pitch, b, place(b), t);
+                    continue;
+                }
+            to.offset = b - i;
+            sums.template sum<past>(to, y, pitch, i, i + 1);
+            if (reads) get(place(b), b, t.from, t.n);
+        }
+        if (past) TK_STREAMED();
+    }
+
+    // Mix all columns in an order: each thread takes some of them.
+    template <class Y>
+    void run_in_order(const Order& o, int threads, bool past, teleport::Run how) const {
         const int64_t room = PLACES / sizeof(Y) / o.size;
         const int64_t n = even(width, std::min(IN_ORDER, room), threads);
         const int64_t pitch = n + 64 / sizeof(Y);  // an odd number of lines
+        const auto mix = past ? &Pass::mix_in_order<true, Y> : &Pass::mix_in_order<false, Y>;
         const auto range = [&](int64_t, int64_t first, int64_t last) {
             Y* const y = (Y*)scratch((o.size * pitch + 64) * sizeof(Y));
-            for (int64_t i = first; i < last; ++i) {
-                const Tile t{0, k, i * n, std::min(n, width - i * n), false, true};
-                mix_in_order<true>(o, y, pitch, t);
-            }
+            for (int64_t i = first; i < last; ++i)
+                (this->*mix)(o, y, pitch, {0, k, i * n, std::min(n, width - i * n), false, true});
         };
         teleport::in_pieces(how, threads, (width + n - 1) / n, range);
     }
@@ -430,8 +487,7 @@ template <class T, class A> struct Pass {
                 }
                 constexpr int64_t V = Wide<A>::size;
                 for (int64_t c = 0; c < t.n; c += V) store(line + c, load<A>(total + c, V), V);
-                for (int64_t b = 0; b < k; ++b)
-                    stream(out + (target ? target[b] : b) * out_stride + t.from, line, t.n);
+                for (int64_t b = 0; b < k; ++b) stream(result(b) + t.from, line, t.n);
             }
             TK_STREAMED();
         };

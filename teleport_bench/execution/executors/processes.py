@@ -56,7 +56,8 @@ class ProcessesExecutor:
     def map(self, units: Sequence[Unit], folder: Path, done: Done) -> None:
         if not units:
             return
-        gpus = _assign_gpus(units[0].setup.device, self._number)[: len(units)]
+        devices = (unit.setup.device for unit in units if unit.setup.device != "cpu")
+        gpus = _assign_gpus(next(devices, "cpu"), self._number)[: len(units)]
         # the workers of earlier calls are reused
         self._workers += [_Worker(folder, gpu) for gpu in gpus[len(self._workers) :]]
         workers = self._workers[: len(gpus)]
@@ -213,7 +214,8 @@ def _work(connection: Connection, folder: Path, gpu: str | None) -> None:
         unit, threads = connection.recv()
         torch.set_num_threads(threads)
         unreported_work = 0
-        if gpu is not None:  # it is the only GPU that this process sees, whatever its number
+        if gpu is not None and unit.setup.device != "cpu":
+            # it is the only GPU that this process sees, whatever its number
             unit = dataclasses.replace(unit, setup=dataclasses.replace(unit.setup, device="cuda"))
         try:
             if not is_set_up:

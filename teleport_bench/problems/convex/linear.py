@@ -50,6 +50,7 @@ class LinearProblem(Problem):
     knows_optimum = True
     supports_float64 = True
     compiles_float64 = True
+    computes_on_cpu = True  # by NumPy, if the models are on a GPU
 
     def __init__(
         self,

@@ -22,32 +22,33 @@ SWEPT_ROWS = 64
 """The number of rows of the matrix in the benchmark cases that vary only the rows' length."""
 COLOURS = dict(zip(OPS, itertools.cycle((BLUE, GREEN, VERMILION, MAGENTA)), strict=False))
 MARKERS = {"ring": "o", "exponential": "s", "regular": "D", "base": "v", "complete": "*"}
-MARKERS |= {"fleet": "h", "-": "P"}
+MARKERS |= {"dense": "^", "fleet": "h", "-": "P"}
 SOURCE = "test_kernels.py"
 
 NEEDS = ("times_copy", "who")
-CASE = ("op", "who", "rows", "params", "graph", "dtype")
-KINDS = ["op", "graph", "dtype"]  # columns that name the rows of a table
+CASE = ("op", "who", "rows", "params", "graph", "dtype", "variant")
+KINDS = ["op", "graph", "dtype", "variant"]  # columns that name the rows of a table
 
 
 def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], Figures]:
     """Return the tables, and the figures by name."""
     shapes = [f"{k:,} x {p:,}" for k, p in zip(data["rows"], data["params"], strict=True)]
-    data = data.assign(shape=shapes)
+    data = data.assign(shape=shapes, variant=data.get("variant", ""))
+    # In files of earlier releases, other code was not given the memory of its output.
+    is_fair = data.get("times_ours", pd.Series(index=data.index)).notna()
+    data = data[(data["who"] == OURS) | is_fair]
     ring = (data["op"] == "gossip_mix") & (data["graph"] == "ring") & (data["dtype"] == "float32")
     swept = data.get("swept", pd.Series(data=False, index=data.index))  # earlier files have none
-    # tensors of other sizes have no huge pages, so that new ones take several times as long
     alike = (data["rows"] == SWEPT_ROWS) & (data["params"] & (data["params"] - 1) == 0)
-    by_size = data[ring & data["who"].isin(data[swept]["who"]) & alike]
+    by_size = data[ring & data["who"].isin(data[swept]["who"]) & alike & (data["variant"] == "")]
     data = data[~swept]
     ours = data[data["who"] == OURS]
     tables = [_times_copy(ours, machine)] if len(ours) else []
     if "times_copy_in_cache" in ours and ours["times_copy_in_cache"].notna().any():
         tables.append(_in_cache(ours[ours["times_copy_in_cache"].notna()]))
-    # A comparison needs measurements both of our kernels and of other code.
-    if 0 < len(ours) < len(data):
-        tables.append(_baselines(data))
-    single = data[data["dtype"] == "float32"]
+    if len(ours) < len(data):
+        tables.append(_race(data[data["who"] != OURS], machine))
+    single = data[(data["dtype"] == "float32") & (data["variant"] == "")]
     figures = {"roofline": _roofline(single, machine)} if len(single) else {}
     if len(by_size):
         figures["bandwidth"] = _bandwidth(by_size, machine)
@@ -60,8 +61,12 @@ def _by_shape(data: pd.DataFrame, keys: Sequence[str], cells: Iterable[str]) -> 
     `cells` has the text to show for each row of `data`. The result is sorted by op.
     """
     table = data.assign(cell=[*cells]).set_index([*keys, "shape"])["cell"].unstack(sort=False)
-    ops = table.index.get_level_values("op").map(OPS.index)
-    rows = table.iloc[ops.argsort(kind="stable")].reset_index().fillna("").replace("-", "")
+    rows = table.reset_index().fillna("").replace("-", "")
+    rows = rows.loc[
+        (2 * rows["op"].map(OPS.index) + (rows["variant"] != "")).argsort(kind="stable")
+    ]
+    variant = rows.pop("variant")
+    rows["op"] = rows["op"].where(variant == "", rows["op"] + ", " + variant)
     return rows.to_dict("records")
 
 
@@ -75,8 +80,7 @@ def _times_copy(ours: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
     notes = [
         f"{machine_line(machine)}. Copies, GB/s read and written: {bandwidth}.",
         "bound: bytes that the op must move over those of the copy. Each number is a median over "
-        "rounds, each next to a copy timed just before, from memory to memory. sgd_mix is with "
-        "momentum.",
+        "rounds, each next to a copy timed just before. sgd_mix is with momentum.",
         f"~ the rounds of this case differ by more than {MAX_SPREAD:.0%}.",
     ]
     if "host_seconds" in ours:  # on a GPU, where the times are of the device
@@ -99,45 +103,39 @@ def _in_cache(ours: pd.DataFrame) -> Table:
     )
 
 
-def _baselines(data: pd.DataFrame) -> Table:
-    """Tabulate the time of other implementations, relative to ours."""
-    key = [*KINDS, "shape"]
-    ours = data[data["who"] == OURS].set_index(key)["times_copy"].rename("ours")
-    others = data[data["who"] != OURS].join(ours, key).rename(columns={"who": "other code"})
-    times = (others["times_copy"] / others["ours"]).map("{:.1f}".format, na_action="ignore")
-    case = [*KINDS, "other code"]
+def _race(rivals: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
+    """Tabulate the time of the best form of plain torch, relative to ours."""
     notes = [
-        "Not a fair comparison: only teleport_kernels is given the memory of its output. For large "
-        "shapes, most of the other code's time goes into new memory.",
-        "Each is divided by the copies timed next to it. Results were compared before they were "
-        "timed.",
+        f"{machine_line(machine)}. Above 1, teleport_kernels is faster. Each number is a median "
+        "over rounds in which both were timed. sgd_mix is with momentum. In teleport_mix an eighth "
+        "of the rows move, or all of 32 or fewer.",
+        "Both sides get their output and temporaries in advance. For a new result, both allocate "
+        "it in huge pages. benchmark.csv names all rivals of each case, and the best one.",
+        f"~ the rounds of this case differ by more than {MAX_SPREAD:.0%}.",
     ]
-    if "new_memory" in others:
-        most = others.groupby(case)["new_memory"].transform("max")
-        others = others.assign(memory=most.map("{:.1f}".format))
-        case = [*case, "memory"]
+    if failed := rivals["failed"].astype(bool).sum():
         notes.append(
-            "memory: bytes that a call allocates, divided by the size of the rows; ours "
-            "allocates none."
+            f"In {failed} cases a rival did not run here, or had a wrong result. benchmark.csv "
+            "names them in the column failed."
         )
-    caption = "Time of other code, divided by the time of teleport_kernels for the same result"
-    return Table.of("rivals", caption, _by_shape(others, case, times), notes=notes)
+    cells = (ratio(row, "times_ours", "{:.2f}") for _, row in rivals.iterrows())
+    caption = "Time of the best form of plain torch, divided by the time of teleport_kernels"
+    return Table.of("rivals", caption, _by_shape(rivals, KINDS, cells), notes=notes)
 
 
 def _bandwidth(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, bytes]:
-    """Draw the memory bandwidth of each gossip implementation against the size of the vectors."""
+    """Draw the memory bandwidth of gossip, ours and torch's, against the size of the rows."""
     data = data.assign(size=data["rows"] * data["params"] * 4 / 2**20).sort_values("size")
     copies = data.groupby("size")["copy_gb_per_s"].median()
     with canvas("bandwidth", 5.0, 3.6) as figure:
         ax = figure.subplots()
         ax.plot(copies.index, copies, color=BLACK, linewidth=1, label="a plain copy")
-        colours = itertools.cycle((GREEN, VERMILION, MAGENTA, OCHRE))  # colours of other code
         for who, samples in data.groupby("who", sort=False):
             # relative to the copy timed beside it, so that a busy moment moves no point
             rate = samples["share"] * samples["size"].map(copies)
-            marker, colour = ("o", BLUE) if who == OURS else ("x", next(colours))
+            marker, colour = ("o", BLUE) if who == OURS else ("x", OCHRE)
             look: dict[str, Any] = {"marker": marker, "color": colour, "markersize": 5}
-            ax.plot(samples["size"], rate, label=str(who), **look)
+            ax.plot(samples["size"], rate, label=OURS if who == OURS else "the best torch", **look)
         ax.set_xscale("log", base=2)
         ax.set_yscale("log")
         ax.xaxis.set_major_formatter("{x:g}")
@@ -179,7 +177,7 @@ def _roofline(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, bytes
         graphs = {*data["graph"]} - {"-"}
         marks = [
             *((op, COLOURS[op], "o") for op in OPS),
-            ("plain torch", OCHRE, "x"),
+            ("the best torch", OCHRE, "x"),
             *((name, "#777777", marker) for name, marker in MARKERS.items() if name in graphs),
         ]
         plain: dict[str, Any] = {"linestyle": "", "markersize": 6}

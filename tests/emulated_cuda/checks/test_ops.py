@@ -152,6 +152,64 @@ def test_ranges_that_share_a_scratch(monkeypatch: pytest.MonkeyPatch) -> None:
     assert_reference_bits(OPS["gossip"], circulant(128, [0, 1, -1]), 600, in_place=True)
 
 
+def fleet() -> Tensor:
+    """Return blocks of several sizes. Two adjacent rows of different blocks have no entries."""
+    reads_an_empty_row = circulant(9, [0, -1])
+    reads_an_empty_row[0] = 0
+    rings = [circulant(k, [0, 1, -1]) for k in (63, 70, 5, 31)]
+    return torch.block_diag(rings[0], torch.zeros(1, 1), reads_an_empty_row, *rings[1:])
+
+
+@pytest.mark.parametrize(
+    ("op", "in_place"),
+    [
+        ("step", True),
+        *(pytest.param(op, False, marks=pytest.mark.extended) for op in ("gossip", "teleport")),
+        pytest.param("teleport", True, marks=pytest.mark.extended),
+    ],
+)
+def test_a_fleet_is_divided_by_its_runs(op: str, in_place: bool) -> None:
+    assert_reference_bits(OPS[op], fleet(), 50, in_place=in_place)
+
+
+@pytest.mark.extended
+def test_complete_graphs_are_divided_by_their_runs() -> None:
+    W = torch.block_diag(*[torch.full((4, 4), 0.25)] * 40)
+    assert_reference_bits(OPS["step"], W, 50, in_place=True)
+
+
+@pytest.mark.parametrize(
+    ("op", "dtype"),
+    [
+        ("step", torch.float32),
+        pytest.param("step", torch.bfloat16, marks=pytest.mark.extended),
+        pytest.param("gossip", torch.float64, marks=pytest.mark.extended),
+        pytest.param("teleport", torch.float32, marks=pytest.mark.extended),
+    ],
+)
+def test_a_tall_graph_takes_two_launches(
+    op: str, dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sizes, "TALL", 128)
+    launches = counts["triton launches"]
+    assert_reference_bits(OPS[op], circulant(150, [0, 1, -1]), 50, dtype, in_place=True)
+    assert counts["triton launches"] == launches + 2
+
+
+def test_a_repeated_step_takes_new_numbers_and_addresses() -> None:
+    mixing = tk.Mixing.from_dense(circulant(6, [0, 1, 3]))
+    on_device = mixing.to("cuda")
+    for number, offset in ((0.1, 0), (0.3, 0), (0.0, 0), (0.7, 1)):
+        memory = torch.randn(offset + 4 * 6 * 72)
+        results = []
+        for W, values in ((on_device, memory.cuda()), (mixing, memory)):
+            x, out, grad, momentum = values[offset:].view(4, 6, 72)
+            numbers = {"lr": number + 0.1, "beta": number, "weight_decay": number}
+            tk.sgd_mix(x, grad, W, momentum=momentum, out=out, **numbers)
+            results.append(_bits(values))
+        assert torch.equal(*results)
+
+
 @pytest.mark.parametrize(
     "op", ["gossip", *(pytest.param(op, marks=pytest.mark.extended) for op in list(OPS)[1:])]
 )
@@ -175,6 +233,7 @@ def test_random_case(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
         circulant(k, [0, 1, -1]),
         circulant(k, [0, *(2**bit for bit in range((k - 1).bit_length()))]),
         irregular(k),
+        fleet(),
         torch.eye(k),
         torch.full((k, k), 1 / k),
         torch.block_diag(*(torch.full((n, n), 1 / n) for n in (3, 4, 4, 5))),
@@ -182,6 +241,7 @@ def test_random_case(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     ]
     multiprocessors = choose([1, 132])
     monkeypatch.setattr(sizes, "multiprocessors", lambda _: multiprocessors)
+    monkeypatch.setattr(sizes, "TALL", choose([64, sizes.TALL]))
     width = choose([1, 7, 64, 203, 1032])
     assert_reference_bits(
         OPS[choose([*OPS, "step"])],

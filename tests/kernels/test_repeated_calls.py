@@ -1,0 +1,110 @@
+"""A call that repeats the plan of an earlier one gives and refuses what a checked call does."""
+
+import pytest
+import torch
+from test_gate import ROWS, VECTORS
+
+import teleport_kernels as tk
+from teleport_kernels import backends
+from teleport_kernels.backends import cpu
+
+pytestmark = pytest.mark.skipif(not cpu.available(), reason="the C++ was not compiled")
+
+W = torch.tensor([[0.5, 0.5, 0.0], [0.0, 0.25, 0.75], [0.5, 0.0, 0.5]])
+
+
+def arguments(seed, dtype=torch.float32):
+    generator = torch.Generator().manual_seed(seed)
+    rows = (torch.randn(n, 70, generator=generator).to(dtype) for n in (5, 3, 3, 5))
+    source, target = (torch.randperm(5, generator=generator)[:3] for _ in range(2))
+    lr, beta, weight_decay = torch.rand(3, generator=generator).tolist()
+    return dict(zip(("x", "grad", "momentum", "out"), rows, strict=True)) | {
+        **{"source": source, "target": target},
+        **{"lr": lr, "beta": beta, "weight_decay": weight_decay},
+    }
+
+
+def outcome(given, mixing, **how):
+    """Return the values that a step leaves in its tensors, or the message that refuses it."""
+    try:
+        result = tk.sgd_mix(mixing=mixing, **given, **how)
+    except ValueError as error:
+        return str(error)
+    return [t.tolist() for t in (result, given["momentum"]) if t is not None]
+
+
+FORMS = {
+    "a teleport": lambda _: {},
+    "in place": lambda given: {"out": given["x"]},
+    "the same rows": lambda given: {"out": given["x"], "target": given["source"]},
+    "a new result": lambda _: {"out": None, "target": None},
+    "no teleport": lambda given: {"x": given["x"][:3], "out": None, "source": None, "target": None},
+    "Nesterov": lambda _: {"nesterov": True},
+    "no momentum": lambda _: {"momentum": None, "beta": 0},
+    "a step size for each row": lambda given: {"lr": torch.linspace(0, given["lr"], 3).float()},
+    "parameters": lambda given: {"x": torch.nn.Parameter(given["x"])},
+    "rows apart": lambda given: {"x": ROWS["rows apart"](given["x"])},
+}
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("form", FORMS)
+def test_a_repeated_call_has_the_bits_of_the_reference(form, dtype, monkeypatch):
+    mixing = tk.Mixing.from_dense(W)
+    first, second, twin = (arguments(seed, dtype) for seed in (0, 1, 1))
+    expected = outcome(twin | FORMS[form](twin), mixing, backend="reference")
+    outcome(first | FORMS[form](first), mixing)
+    monkeypatch.delattr(backends, "mix")  # the checked call would fail
+    second |= FORMS[form](second)
+    assert outcome(second, mixing) == expected
+    for written in (second["out"], second["momentum"]):
+        assert written is None or written._version
+
+
+def inference(tensor):
+    with torch.inference_mode():
+        return tensor.clone()
+
+
+def changes():
+    """Yield functions that return other arguments, most of which are invalid."""
+    unusual = {"nested": lambda t: torch.nested.nested_tensor(list(t)), "inference": inference}
+    unusual["mkldnn"] = lambda t: t.to_mkldnn() if torch.backends.mkldnn.is_available() else t
+    for names, forms in (("x grad momentum out", ROWS | unusual), ("source target", VECTORS)):
+        for name in names.split():
+            for form in forms.values():
+                yield lambda given, name=name, form=form: {name: form(given[name])}
+    yield lambda given: {"momentum": given["x"][2:]}
+    yield lambda given: {"momentum": given["grad"]}
+    yield lambda given: {"grad": given["out"][:3]}
+    yield lambda given: {"out": given["x"].view(5, 70)}
+    yield lambda given: {"source": given["out"].zero_().view(torch.int64)[4, -3:]}
+    yield lambda _: dict(zip(("x", "out"), torch.ones(6, 70).unfold(0, 5, 1).mT, strict=True))
+    yield lambda _: {"target": torch.tensor([1, 4, 1])}
+    yield lambda _: {"target": torch.tensor([1, 5, 2])}
+    yield lambda _: {"source": torch.tensor([1, 5, 2])}
+    for name in ("lr", "beta", "weight_decay", "nesterov", "momentum", "grad"):
+        for value in (1e40, "no", None, 0):
+            yield lambda _, name=name, value=value: {name: value}
+
+
+@pytest.mark.filterwarnings("ignore:.*nested tensors")
+def test_a_plan_changes_nothing_about_any_other_call():
+    for change in changes():
+        planned = tk.Mixing.from_dense(W)
+        outcome(arguments(0), planned)
+        assert planned.plans
+        given, twin = arguments(1), arguments(1)
+        expected = outcome(twin | change(twin), tk.Mixing.from_dense(W))
+        assert outcome(given | change(given), planned) == expected
+
+
+def test_a_plan_does_not_hide_a_changed_matrix_or_a_derivative():
+    mixing, x = tk.Mixing.from_dense(W), torch.ones(3, 4, requires_grad=True)
+    with torch.no_grad():
+        tk.gossip_mix(x, mixing)
+    tk.gossip_mix(x.detach(), mixing)
+    assert tk.gossip_mix(x, mixing).requires_grad
+    mixing.weights[0] = 1
+    with pytest.raises(ValueError, match="changed in place"):
+        tk.gossip_mix(x.detach(), mixing)
