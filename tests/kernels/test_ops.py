@@ -251,12 +251,15 @@ def test_equal_rows_are_their_mean_at_distance_zero(seed, k, n_params, dtype):
     assert distance == 0
 
 
-def test_the_example_of_the_readme_runs():
+def test_the_examples_of_the_readme_run():
     readme = (Path(__file__).parents[2] / "kernels" / "README.md").read_text()
-    (example,) = re.findall(r"```python\n(.*?)```", readme, re.DOTALL)
+    example = "\n".join(re.findall(r"```python\n(.*?)```", readme, re.DOTALL))
     names = {}
     exec(compile(example.replace("1_000_000", "1000"), "README.md", "exec"), names)
     assert names["x"].shape == (8, 1000)
+    torch.testing.assert_close(
+        names["parameters"]["weight"], torch.ones(8, 1, 20), atol=0.05, rtol=0
+    )
 
 
 @pytest.mark.skipif(not INTERPRETED, reason="every other lane rounds bfloat16 to nearest")

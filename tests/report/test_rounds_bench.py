@@ -59,7 +59,7 @@ def test_a_run_leaves_tables_a_figure_and_all_samples(measured: Path) -> None:
 
 
 def test_samples_of_the_kernels_are_refused(tmp_path: Path, bench: Callable[..., Any]) -> None:
-    (path,) = (ROOT / "results" / "kernels").glob("*/benchmark.json")
+    path = next((ROOT / "results" / "kernels").glob("*/benchmark.json"))
     done = bench("rounds", "--json", path, "--out", tmp_path)
     assert done.code == 2
     assert "benchmarks of other files than test_rounds.py" in done.err
