@@ -131,9 +131,9 @@ def configuration(
     threads = THREADS * PROGRAMS // floor(min(PROGRAMS, ranges_in_cache))
     values_per_thread = ACCESSES * VECTOR_BYTES // (itemsize if staged else dtype.itemsize)
     step_values = ACCESSES * VECTOR_BYTES // itemsize
-    # On short rows, threads would mostly wait. The registers suffice for twice as many values if
-    # there are few neighbours, and if values are loaded in pairs.
-    if parts > 1 and width <= block and unroll <= 3 and width % 2 == 0:
+    # On short rows, threads would mostly wait. NVIDIA's registers suffice for twice as many values
+    # if there are few neighbours, and if values are loaded in pairs.
+    if parts > 1 and width <= block and unroll <= 3 and width % 2 == 0 and WARP == 32:
         values_per_thread = step_values = 2 * step_values
     elif unroll == 1:  # otherwise too few loads would overlap
         values_per_thread *= 2
