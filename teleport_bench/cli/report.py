@@ -313,14 +313,11 @@ def _write_item(
 
     suite, records, _ = _open_results(folder, name, scale, _styles(options))
     warn_of_faults(records)
-    figures = suite.spec.drawn
     only = options.only
-    selected = [figure for figure in figures if figure.name == only]  # each takes a second to draw
-    spec = suite.spec.with_drawn(selected)
-    _, files = build(dataclasses.replace(suite, spec=spec), records)
+    _, files = build(suite, records, drawn=[only])
     items = {path: PurePath(path).stem for path in files if "/" in path}
     if only not in items.values():
-        names = {*items.values(), *(figure.name for figure in figures)}
+        names = {*items.values(), *(item.name for item in suite.spec.items if item.files)}
         raise UserError(f"{folder} has no table or figure {only!r:.80}{suggest_name(only, names)}")
     chosen = {path: files[path] for path, item in items.items() if item == only}
     write(to, chosen)

@@ -6,7 +6,7 @@ import functools
 import json
 import math
 import textwrap
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import PurePath
 from typing import Any
 from urllib.parse import quote
@@ -22,16 +22,7 @@ from teleport_bench.report.csv_files import with_columns
 from teleport_bench.report.drawing import Drawing, Part
 from teleport_bench.report.folders import PAGE
 from teleport_bench.report.headline import best_row_sentence
-from teleport_bench.report.items import (
-    claim_tables,
-    figures,
-    maps,
-    profile,
-    rates,
-    search,
-    tables,
-    timeline,
-)
+from teleport_bench.report.items import claim_tables, figures, kinds, rates, search, tables
 from teleport_bench.report.items.claims import Verdict, judge_all
 from teleport_bench.report.items.panels import arrange, lines_of
 from teleport_bench.report.layout import Titles
@@ -53,7 +44,10 @@ CLAIMS = "claims"  # name of the table that has a row for each claim; it is the 
 
 
 def build(
-    suite: Suite, records: Mapping[str, Record], refresh: int = 0
+    suite: Suite,
+    records: Mapping[str, Record],
+    refresh: int = 0,
+    drawn: Collection[str] | None = None,
 ) -> tuple[list[Table], dict[str, bytes]]:
     """Build the report of a suite in memory.
 
@@ -61,6 +55,7 @@ def build(
         suite: The suite.
         records: Its records by run id. Runs without a record are shown as missing.
         refresh: The seconds after which a browser reloads the page; 0 for never.
+        drawn: The names of the suite's figures to draw; by default all.
 
     Returns:
         The tables, with that of the claims last, and the content of every file by its path.
@@ -69,7 +64,7 @@ def build(
     suite = results.suite
     verdicts = judge_all(results)
     case_tables = [claim_tables.case_table(verdict) for verdict in verdicts]
-    parts = parts_of(results, verdicts)
+    parts = parts_of(results, verdicts, drawn)
     main_tables = [part for part in parts if isinstance(part, Table)]
     drawings = [part for part in parts if isinstance(part, Drawing)]
 
@@ -117,10 +112,19 @@ def _warning_columns(suite: Suite) -> dict[str, str]:
     return {name: text for name, text in columns.items() if text}
 
 
-def parts_of(results: Results, verdicts: Sequence[Verdict]) -> list[Part]:
-    """Return the tables, figures and files of a report in page order, with the claims last."""
-    kinds = (maps, tables, figures, timeline, profile, rates, search)
-    parts = [part for kind in kinds for part in kind.content(results)]
+def parts_of(
+    results: Results, verdicts: Sequence[Verdict], drawn: Collection[str] | None = None
+) -> list[Part]:
+    """Return the tables, figures and files of a report in page order; `drawn` is as in `build`."""
+    parts: list[Part] = []
+    for item in kinds.in_page_order(results):
+        table, draw = kinds.content_of(results, item)
+        if table:
+            parts.append(table)
+        if draw and (drawn is None or item.name in drawn):
+            parts.append(draw())
+    # The report adds the other parts by itself.
+    parts += [*tables.tuning_tables(results), *rates.content(results), *search.content(results)]
     return [*parts, *claim_tables.content(results, verdicts)]
 
 

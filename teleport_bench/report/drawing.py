@@ -7,10 +7,10 @@ import io
 import math
 import re
 import textwrap
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import matplotlib as mpl
 import seaborn as sns
@@ -73,6 +73,14 @@ class Drawing:
     def files(self) -> dict[str, bytes]:
         """Return the content of each of its files, by the path within the report."""
         return {f"figures/{self.name}.{form}": content for form, content in self.forms.items()}
+
+
+class Content(NamedTuple):
+    """What a report makes of one item of a suite."""
+
+    table: Table | None = None
+    draw: Callable[[], Drawing] | None = None
+    """Draws its figure. That takes a second, so it is only called if the figure is wanted."""
 
 
 PLAIN = StyleSpec()

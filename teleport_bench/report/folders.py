@@ -23,7 +23,7 @@ from teleport_bench.record import Records, Store
 from teleport_bench.record.store import SUITE_FILE, refuse_link, writing
 from teleport_bench.report.table_checks import check_tables
 from teleport_bench.spec.run import RunSpec, flatten
-from teleport_bench.suite.keys import Scale, depends_on_network
+from teleport_bench.suite.keys import ITEMS, Scale, depends_on_network
 from teleport_bench.suite.networks import without_notes
 from teleport_bench.suite.settings import settings_of, show
 from teleport_bench.suite.suite import (
@@ -113,7 +113,7 @@ def is_same_suite(stored: Mapping[str, Any], source: Mapping[str, Any]) -> bool:
 
 NOT_OF_RUNS = (
     *("title", "about", "duration", "small", "scale_note"),
-    *("table", "figure", "claim", "profile", "timeline", "map", "style", "network", "theory"),
+    *(*ITEMS, "style", "network", "theory"),
 )
 """Keys of a suite file that do not change its runs."""
 

@@ -7,7 +7,6 @@ import functools
 import math
 import sys
 from collections import Counter
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -23,7 +22,7 @@ from teleport_bench.report import folders
 from teleport_bench.report.build import build, parts_of
 from teleport_bench.report.drawing import Drawing
 from teleport_bench.report.folders import open_report
-from teleport_bench.report.items import claims, figures, maps, timeline
+from teleport_bench.report.items import claims, kinds
 from teleport_bench.report.results import (
     ReportedRun,
     Results,
@@ -32,7 +31,7 @@ from teleport_bench.report.results import (
     with_final_values,
 )
 from teleport_bench.report.table import Table
-from teleport_bench.suite.items import MapSpec, TimelineSpec
+from teleport_bench.suite.items import Item
 from teleport_bench.suite.styles import checked_style
 from teleport_bench.suite.suite import Suite
 from teleport_bench.suite.toml import SourceMap
@@ -127,11 +126,9 @@ class LoadedResults:
     @functools.cached_property
     def tables(self) -> dict[str, Table]:
         """All tables of the report by name."""
-        plain = self._with_figures([])
-        of_maps = [maps.table(plain, item) for item in self.suite.spec.map]
-        parts = [*of_maps, *parts_of(plain, claims.judge_all(plain))]
+        parts = parts_of(self._results, claims.judge_all(self._results), drawn=())
         tables = {part.name: part for part in parts if isinstance(part, Table)}
-        if note := plain.suite.note:
+        if note := self._results.suite.note:
             for table in tables.values():
                 table.notes.append(note)
         return tables
@@ -161,8 +158,8 @@ class LoadedResults:
 
     @property
     def figures(self) -> list[str]:
-        """The names of the figures, timelines and maps that the suite defines."""
-        return [figure.name for figure in self.suite.spec.drawn]
+        """The names of the figures that the suite defines, including its timelines and maps."""
+        return [*self._drawn]
 
     def figure(self, name: str, **style: Any) -> Drawing:
         """Draw one figure of the report.
@@ -186,30 +183,25 @@ class LoadedResults:
             >>> results = tb.run_suite(suite, compile="off", progress=False)
             >>> results.figure("curves", column="single").save("curves.svg")
         """
-        items = {figure.name: figure for figure in self.suite.spec.drawn}
-        item = _look_up("figure", name, items)
+        item = _look_up("figure", name, self._drawn)
         if changes := {key: style.pop(key) for key in FIGURE_KEYS if key in style}:
             keys = item.model_dump(exclude_unset=True) | python_values(changes)
             item = SourceMap("figure", "").validated(type(item), keys, lambda loc: [loc])
-        results = self._with_figures([item])
         defaults, options = self.suite.styles
         options = {
             **options,
             "formats": ["png", "pdf"],
             **checked_style(style, SourceMap("figure", "")),
         }
-        suite = dataclasses.replace(results.suite, styles=(defaults, options))
-        results = dataclasses.replace(results, suite=suite)
-        if isinstance(item, TimelineSpec):
-            return timeline.draw(results, item)
-        if isinstance(item, MapSpec):
-            return maps.draw(results, item)
-        return figures.draw(results, item)
+        suite = dataclasses.replace(self._results.suite, styles=(defaults, options))
+        _, draw = kinds.content_of(dataclasses.replace(self._results, suite=suite), item)
+        assert draw is not None
+        return draw()
 
-    def _with_figures(self, items: Sequence[Any]) -> Results:
-        """Return the results with only these figures, since each takes a second to draw."""
-        spec = self.suite.spec.with_drawn(items)
-        return dataclasses.replace(self._results, suite=dataclasses.replace(self.suite, spec=spec))
+    @property
+    def _drawn(self) -> dict[str, Item]:
+        """The items of the suite that have a figure, by name."""
+        return {item.name: item for item in self.suite.spec.items if "figure" in item.files}
 
     def to_report(self, folder: str | Path) -> Path:
         """Write the tables, the figures and the page of the report.

@@ -31,15 +31,7 @@ from teleport_bench.spec.components import build_problem
 from teleport_bench.spec.run import RunSpec, canonical, family_of, flatten
 from teleport_bench.steps.rehearsal import SHORT
 from teleport_bench.suite.expand import Plan, PlannedRun
-from teleport_bench.suite.items import (
-    ClaimSpec,
-    FigureSpec,
-    Item,
-    MapSpec,
-    TableSpec,
-    TimelineSpec,
-    as_list,
-)
+from teleport_bench.suite.items import FigureSpec, Item, as_list
 from teleport_bench.suite.keys import ITEMS, SuiteSpec, depends_on_network, has_nested, merge
 from teleport_bench.suite.method_notes import notes_on_methods
 from teleport_bench.suite.mistakes import Mistakes
@@ -48,18 +40,6 @@ from teleport_bench.suite.settings import Scalar, is_device, keys_of, matches, s
 from teleport_bench.suite.toml import SourceMap
 from teleport_bench.suite.tuning import is_part
 from teleport_bench.topologies import topology
-
-FILES = {
-    "table": ("table",),
-    "figure": ("figure",),
-    "claim": (),
-    "profile": ("table", "figure"),
-    "timeline": ("figure",),
-    "map": ("table", "figure"),
-}
-"""For each kind of entry in a suite, such as `table` or `claim`, the kinds of report files that are
-named after it.
-"""
 
 THEORY = ("rates", "exponents", "spectral-gaps", "best-k", "best-k-measured", "theorem-2")
 OWN_FILES: dict[str, dict[str, tuple[str, ...]]] = {
@@ -105,7 +85,7 @@ def with_free_names(
     def is_taken(kind: str, name: str) -> bool:
         if kind == "claim":
             return name.lower() in of_networks
-        return is_device(name) or any((file, name.lower()) in taken for file in FILES[kind])
+        return is_device(name) or any((file, name.lower()) in taken for file in ITEMS[kind].files)
 
     renamed: dict[str, list[Item]] = {}
     for kind in ITEMS:
@@ -124,7 +104,7 @@ def with_free_names(
                 consequence = f"the files of this {kind} are named '{name}'"
                 message = f"the name '{item.name}' is taken, so {consequence}"
                 where.note((kind, i, "name"), message)
-            taken |= {(file, name.lower()) for file in FILES[kind]}
+            taken |= {(file, name.lower()) for file in item.files}
             renamed[kind].append(item.model_copy(update={"name": name}))
     if mistakes is None:
         collected.raise_if_any()
@@ -166,13 +146,12 @@ def check_report(
     tune = suite.tune
     if where.stored:
         return  # its items were checked before it was run, which takes long for many runs
-    items = [item for kind in ITEMS for item in getattr(suite, kind)]
     named: set[str] = set()
-    for item in items:
+    for item in suite.items:
         named.update(item.where)
         named.update(setting for _, setting in item.named("setting"))
     # if no table, figure or claim refers to the seed, it is enough to check one seed of each run
-    if "seed" not in named and not suite.map:
+    if "seed" not in named and not any(item.checks_seeds for item in suite.items):
         keys = ((r.label, r.spec.lr, family_of(r.spec), canonical(r.network)) for r in runs)
         runs = list(dict(zip(keys, runs, strict=True)).values())
     collected = mistakes or Mistakes(where)
@@ -227,33 +206,24 @@ class _Checker:
         with self.collecting():
             self._check_networks(item, place)
             self._check_machines(item, selected, place)
-        if isinstance(item, TimelineSpec) and isinstance(item.nodes, list) and selected:
-            fewest = min(run.spec.nodes for run in selected)
-            if max(item.nodes) >= fewest:
-                message = f"there is no node {max(item.nodes)}: use numbers from 0 to {fewest - 1}"
-                self.mistakes.add(self.where.at((*place, "nodes"), message))
-        chosen = item.chosen if isinstance(item, TableSpec) else None
-        if chosen not in (None, "lr", "active", *self.chosen) and self.mistakes.has_all_labels:
-            message = f"'{chosen}' is not tuned{suggest_name(chosen or '', self.chosen)}"
-            self.mistakes.add(self.where.at((*place, "chosen"), message))
+        for key, tuned in item.named("tuned"):
+            if tuned not in ("lr", "active", *self.chosen) and self.mistakes.has_all_labels:
+                message = f"'{tuned}' is not tuned{suggest_name(tuned, self.chosen)}"
+                self.mistakes.add(self.where.at((*place, key), message))
         if place in self.mistakes.vague_items or not selected:
             return  # it is not yet known how the item groups its runs
         if isinstance(item, FigureSpec):
             self._check_panel_titles(item, selected, place)
-        groups = item.groups([run.label for run in selected], [run.settings for run in selected])
-        if groups is not None:
+        labels = [run.label for run in selected]
+        settings = [run.settings for run in selected]
+        if (groups := item.groups(labels, settings)) is not None:
             with self.collecting():
                 self._check_average(f"{kind} '{item.name}'", groups, selected, place)
-        if isinstance(item, TableSpec) and self.mistakes.has_all_labels:
+        if self.mistakes.has_all_labels:
             with self.collecting():
-                for label in item.difference:
-                    self._check_label(label, "table", selected, (*place, "difference"))
-        if isinstance(item, MapSpec) and self.mistakes.has_all_labels:
-            with self.collecting():
-                self._check_map(item, selected, place)
-        if isinstance(item, ClaimSpec) and self.mistakes.has_all_labels:
-            with self.collecting():
-                self._check_sides(item, groups or [], selected, place)
+                for wrong_key, message in item.mistakes_with(labels, settings):
+                    wrong_place = (*place, wrong_key) if wrong_key else place
+                    raise UserError(self.where.at(wrong_place, message))
 
     def check_evaluated(self, metric: str, why: str, place: Loc) -> None:
         """Refuse a metric that has no values during a run."""
@@ -406,28 +376,6 @@ class _Checker:
             except UserError as error:
                 raise UserError(self.where.best(places, str(error))) from None
 
-    def _check_label(
-        self, label: str, kind: str, selected: Sequence[PlannedRun], place: Loc
-    ) -> None:
-        """Refuse a label that no method of a table or map (`kind`) has."""
-        labels = dict.fromkeys(run.label for run in selected)
-        if label not in labels:
-            listed = ", ".join(map(repr, labels))
-            message = f"no method of the {kind} has the label {label!r}: use one of {listed}"
-            raise UserError(self.where.at(place, message))
-
-    def _check_map(self, item: MapSpec, selected: Sequence[PlannedRun], place: Loc) -> None:
-        """Refuse a map that names a method which it lacks, or whose methods have other seeds."""
-        for key, label in (("focus", item.focus), ("against", item.against)):
-            if label is not None:
-                self._check_label(label, "map", selected, (*place, key))
-        seeds: dict[str, set[int]] = {}
-        for run in selected:
-            seeds.setdefault(run.label, set()).add(run.spec.seed)
-        if len({frozenset(of_method) for of_method in seeds.values()}) > 1:
-            message = "a map compares methods seed by seed: give all of them the same seeds"
-            raise UserError(self.where.at(place, message))
-
     def _check_panel_titles(
         self, figure: FigureSpec, selected: Sequence[PlannedRun], place: Loc
     ) -> None:
@@ -473,28 +421,6 @@ class _Checker:
                     f"with by or where, or by a label such as '{label}, {hint}'"
                 )
                 raise UserError(self.where.at(place, message))
-
-    def _check_sides(
-        self, claim: ClaimSpec, by: Sequence[str], selected: Sequence[PlannedRun], place: Loc
-    ) -> None:
-        """Refuse a claim that compares a method with itself, or methods without common settings."""
-        better = [run for run in selected if claim.sides_of(run.label)[0]]
-        than = [run for run in selected if claim.sides_of(run.label)[1]]
-        if both := {run.label for run in better} & {run.label for run in than}:
-            message = (
-                f"{sorted(both)[0]!r} is on both sides of the claim: compare it with another method"
-            )
-            raise UserError(self.where.at((*place, "than"), message))
-        cases = (
-            {tuple(value_of(run.settings, key) for key in by) for run in side}
-            for side in (better, than)
-        )
-        if not set.intersection(*cases):
-            message = (
-                f"there is nothing to compare: no {claim.better!r} and no {claim.than!r} agree in "
-                f'{", ".join(by)}; list the settings that must agree, as in by = ["nodes"]'
-            )
-            raise UserError(self.where.at(place, message))
 
 
 def tuned_by_test_metric(suite: SuiteSpec, plan: Plan) -> dict[str, str]:
@@ -602,7 +528,7 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
                 f"the claim '{claim.name}' names no section of the paper, so it is reported as our "
                 'own: add the place that makes it, as in section = "Section 5.1"'
             )
-    items = [item for kind in ITEMS for item in getattr(suite, kind)]
+    items = suite.items
     is_used = any(item.simulated for item in items) or depends_on_network(source)
     if suite.method and not is_used and any(run.network for run in plan.reported):
         yield "the network in [grid] has no effect: set a budget of time, or show time in a table"

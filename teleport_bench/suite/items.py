@@ -1,4 +1,7 @@
-"""The keys of the entries (items) that define a report: tables, figures, claims and profiles."""
+"""The kinds of entries (items) that define a report, such as tables, figures and claims.
+
+Each kind is a subclass of `Item`, which declares its keys and all that other modules ask of it.
+"""
 
 from __future__ import annotations
 
@@ -38,10 +41,14 @@ from teleport_bench.suite.styles import Limits, StyleSpec
 T = TypeVar("T")
 Runs = Sequence[Mapping[str, Scalar]]
 """The settings of several runs, each by dotted key."""
-Referent = Literal["label", "metric", "setting"]
-"""What the value of a key in a table, figure or claim can refer to: method labels, a metric, or a
-setting.
+Referent = Literal["label", "metric", "setting", "tuned"]
+"""What the value of an item's key can refer to: method labels, a metric, a setting, or a setting
+that tuning chooses.
 """
+Mistake = tuple[str | None, str]
+"""The key of an item that is wrong, or None for the whole item, and the message."""
+
+STAND_IN_METRIC = "consensus"  # every run has it
 
 MIN_SEEDS = 5
 """The default minimum number of seeds for testing a claim, and for tuning its methods."""
@@ -101,7 +108,11 @@ Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$", max_length=64)]
 
 
 class Item(StrictModel):
-    """The keys that tables, figures, claims and profiles have in common."""
+    """The keys that all items of a report have.
+
+    A kind of item sets `files`, `refers` and `stand_in`. It overrides `groups` if it averages runs,
+    and `mistakes_with` if it has further demands on them.
+    """
 
     name: Name
     """The name of the item's files in the report."""
@@ -120,6 +131,13 @@ class Item(StrictModel):
     assumed: str | None = None
     """A note on which parts the suite's author chose, because the paper leaves them open."""
 
+    files: ClassVar[Sequence[Literal["table", "figure"]]] = ()
+    """What the report makes of an item of this kind, under the item's name."""
+    stand_in: ClassVar[Mapping[str, Any]] = {}
+    """Valid values for the required keys. They replace invalid ones, so that the rest of a suite
+    can still be checked."""
+    checks_seeds: ClassVar[bool] = False
+    """Whether `mistakes_with` needs the runs of all seeds; one is faster to check."""
     refers: ClassVar[Mapping[Referent, Sequence[str]]] = {}
     """The keys of this kind of entry that name method labels, metrics and settings, respectively,
     so that these names can be checked.
@@ -135,6 +153,11 @@ class Item(StrictModel):
     def names(self) -> list[str]:
         """The names of the item's files."""
         return [self.name]
+
+    @property
+    def own_style(self) -> dict[str, Any]:
+        """The keys of the suite's `[style]` that this item overrides."""
+        return {}
 
     def named(self, what: Referent) -> list[tuple[str, str]]:
         """List the metrics, settings or label patterns that the item names, as (key, name)."""
@@ -178,6 +201,10 @@ class Item(StrictModel):
         """
         return None
 
+    def mistakes_with(self, labels: Sequence[str], settings: Runs) -> Iterator[Mistake]:
+        """Yield why the item cannot be made of these runs, which are given as for `groups`."""
+        yield from ()
+
     def shows(self, label: str, settings: Mapping[str, Scalar]) -> bool:
         """Tell whether the item uses a run, given its label and its settings by dotted key."""
         patterns = [pattern for _, pattern in self.named("label")]
@@ -190,8 +217,8 @@ class Item(StrictModel):
         return True
 
 
-class _Captioned(Item):
-    """The keys that tables, figures and profiles have, but claims do not."""
+class CaptionedItem(Item):
+    """The keys that all items have, except claims."""
 
     caption: str = ""
     """The caption, shown below the item."""
@@ -207,6 +234,16 @@ class _Captioned(Item):
         """The style keys that this item sets, in `style` or, for a figure, directly."""
         direct_keys = self.model_dump(include={"xlim", "xscale", "height"}, exclude_unset=True)
         return self.style.model_dump(exclude_unset=True) | direct_keys
+
+
+def _check_labels(
+    kind: str, named: Iterable[tuple[str, str | None]], labels: Sequence[str]
+) -> Iterator[Mistake]:
+    """Yield a mistake for each (key, label) of an item whose runs do not have that label."""
+    for key, label in named:
+        if label is not None and label not in labels:
+            listed = ", ".join(map(repr, dict.fromkeys(labels)))
+            yield key, f"no method of the {kind} has the label {label!r}: use one of {listed}"
 
 
 def _check_number_format(template: str) -> str:
@@ -236,7 +273,7 @@ def of_metric(choice: Any, metric: str, default: Any) -> Any:
     return choice.get(metric, default) if isinstance(choice, dict) else choice
 
 
-class TableSpec(_Captioned):
+class TableSpec(CaptionedItem):
     """A table of final results, averaged over seeds.
 
     Every other setting that varies gets rows of its own.
@@ -266,7 +303,15 @@ class TableSpec(_Captioned):
     """The columns to show, in order. Use their names in the CSV file, without "_mean"."""
     rename: dict[str, str] = {}
     """New headings by column name, and new labels by method label."""
-    refers = {"label": ("methods",), "metric": ("values",), "setting": ("pivot", "rows")}
+
+    files = ("table",)
+    stand_in = {"values": [STAND_IN_METRIC]}
+    refers = {
+        "label": ("methods",),
+        "metric": ("values",),
+        "setting": ("pivot", "rows"),
+        "tuned": ("chosen",),
+    }
 
     @model_validator(mode="after")
     def _check_content(self) -> TableSpec:
@@ -284,6 +329,9 @@ class TableSpec(_Captioned):
             message = 'difference needs values, and the labels of two methods, as in ["A", "B"]'
             raise error_at(("difference", message))
         return self
+
+    def mistakes_with(self, labels: Sequence[str], settings: Runs) -> Iterator[Mistake]:
+        return _check_labels("table", (("difference", label) for label in self.difference), labels)
 
 
 def _check_formulas(label: str) -> str:
@@ -318,7 +366,7 @@ AxisLabel = Annotated[
 ]
 
 
-class FigureSpec(_Captioned):
+class FigureSpec(CaptionedItem):
     """A plot of a metric: training curves if `x` is an axis, final values if `x` is a setting.
 
     Every other setting that varies gets panels of its own if it is the number of nodes or belongs
@@ -354,6 +402,9 @@ class FigureSpec(_Captioned):
     ended: Literal["stop", "hold"] = "stop"
     """How to draw the mean curve of runs that stop at a target. "stop" ends it when the first seed
     stops. "hold" continues until the last seed stops, and the other seeds keep their last value."""
+
+    files = ("figure",)
+    stand_in = {"y": STAND_IN_METRIC}
     refers = {"label": ("methods",), "metric": ("y",), "setting": ("columns", "rows", "x")}
 
     @model_validator(mode="after")
@@ -455,6 +506,8 @@ class ClaimSpec(Item):
     end of the run) is too. The exact time since the previous evaluation is unknown."""
     networks: dict[str, Annotated[list[Any], Field(min_length=1)]] = {}
     """Lists of values by key of `[network]`. Each combination is a separate case."""
+
+    stand_in = {"text": "", "source": "paper", "metric": STAND_IN_METRIC, "better": "", "than": ""}
     refers = {"label": ("better", "than"), "metric": ("metric", "also"), "setting": ("by", "match")}
 
     def _find_mistakes(self) -> Iterator[tuple[str, str]]:
@@ -523,6 +576,28 @@ class ClaimSpec(Item):
         by = varying(labels, settings) if self.by is None else self.by
         return list(dict.fromkeys([*by, *self.match]))
 
+    def mistakes_with(self, labels: Sequence[str], settings: Runs) -> Iterator[Mistake]:
+        """Refuse to compare a method with itself, or methods without common settings."""
+        sides = {label: self.sides_of(label) for label in sorted(set(labels))}
+        if both := [label for label in sides if all(sides[label])]:
+            yield (
+                "than",
+                f"{both[0]!r} is on both sides of the claim: compare it with another method",
+            )
+            return
+        by = self.groups(labels, settings)
+        runs = [*zip(labels, settings, strict=True)]
+        better, than = (
+            {tuple(value_of(run, key) for key in by) for label, run in runs if sides[label][side]}
+            for side in (0, 1)
+        )
+        if better.isdisjoint(than):
+            message = (
+                f"there is nothing to compare: no {self.better!r} and no {self.than!r} agree in "
+                f'{", ".join(by)}; list the settings that must agree, as in by = ["nodes"]'
+            )
+            yield None, message
+
     @property
     def measured(self) -> Metric:
         """The quantity that the claim compares, with its label and direction."""
@@ -568,7 +643,7 @@ class ClaimSpec(Item):
         return [self.model_copy(update={"also": []}), *others] if others else [self]
 
 
-class ProfileSpec(_Captioned):
+class ProfileSpec(CaptionedItem):
     """A performance profile (Dolan and Moré 2002): how close each method comes to the best.
 
     A case is one problem with one seed. For every factor, the figure shows the fraction of cases in
@@ -579,6 +654,9 @@ class ProfileSpec(_Captioned):
     """The cost to compare: a metric for which lower is better."""
     by: list[str] | None = None
     """The settings that define the cases. By default, all that vary within a method."""
+
+    files = ("table", "figure")
+    stand_in = {"metric": STAND_IN_METRIC}
     refers = {"label": ("methods",), "metric": ("metric",), "setting": ("by",)}
 
     @model_validator(mode="after")
@@ -593,7 +671,7 @@ class ProfileSpec(_Captioned):
         return list(dict.fromkeys(varying(labels, settings) if self.by is None else self.by))
 
 
-class MapSpec(_Captioned):
+class MapSpec(CaptionedItem):
     """A map of the winners: a figure and a table that rank the methods under each condition.
 
     Methods that the seeds cannot tell apart share a rank, as in the benchmark.
@@ -612,6 +690,10 @@ class MapSpec(_Captioned):
     """The label of a baseline with which `focus` is compared too. That decides a cell's colour."""
     rename: dict[str, AxisLabel] = {}
     """Headings of rows and columns by the value of a setting, as in `{ "1 Mbit/s" = "slow" }`."""
+
+    files = ("table", "figure")
+    stand_in = {"metric": STAND_IN_METRIC, "columns": ["nodes"]}
+    checks_seeds = True
     refers = {"label": ("methods",), "metric": ("metric",), "setting": ("rows", "columns")}
 
     @model_validator(mode="after")
@@ -625,6 +707,14 @@ class MapSpec(_Captioned):
             raise error_at(("against", "against needs another method to compare with: set focus"))
         return self
 
+    def mistakes_with(self, labels: Sequence[str], settings: Runs) -> Iterator[Mistake]:
+        yield from _check_labels("map", [("focus", self.focus), ("against", self.against)], labels)
+        seeds: dict[str, set[Scalar]] = {}
+        for label, run in zip(labels, settings, strict=True):
+            seeds.setdefault(label, set()).add(run["seed"])
+        if len({frozenset(of_method) for of_method in seeds.values()}) > 1:
+            yield None, "a map compares methods seed by seed: give all of them the same seeds"
+
 
 MAX_TIMELINE_NODES = 32
 
@@ -635,7 +725,7 @@ def _check_time(given: float | str) -> float | str:
     return given
 
 
-class TimelineSpec(_Captioned):
+class TimelineSpec(CaptionedItem):
     """A figure of when a few nodes compute, send and wait, in the first run of each method."""
 
     nodes: (
@@ -651,6 +741,13 @@ class TimelineSpec(_Captioned):
     """The simulated time at which it ends, such as 30 or "500 ms". By default, that of five rounds
     of the slowest method. At most 200 rounds of a method are drawn."""
 
+    files = ("figure",)
+
     @property
     def simulated(self) -> bool:
         return True
+
+    def mistakes_with(self, labels: Sequence[str], settings: Runs) -> Iterator[Mistake]:
+        fewest = min(int(run["nodes"]) for run in settings)
+        if isinstance(self.nodes, list) and (last := max(self.nodes)) >= fewest:
+            yield "nodes", f"there is no node {last}: use numbers from 0 to {fewest - 1}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
 
 from pydantic import AfterValidator, Field, NonNegativeInt, PositiveFloat, model_validator
 
@@ -22,6 +22,7 @@ from teleport_bench.spec.theory import TheorySpec
 from teleport_bench.suite.items import (
     ClaimSpec,
     FigureSpec,
+    Item,
     MapSpec,
     MetricName,
     ProfileSpec,
@@ -62,8 +63,6 @@ start from those before it, so that no two wait for each other."""
 STAND_INS: dict[str, Simplest] = {"diloco": "allreduce", "exact_diffusion": "dsgd"}
 """The start of a climb that cannot have the tuned settings of one of these algorithms."""
 
-ITEMS = ("table", "figure", "claim", "profile", "timeline", "map")
-"""The keys of a suite that describe its report."""
 OF_RUNS = ("run", "grid", "method", "set", "tune", "equal", "alone")
 """The keys of a suite that decide which runs it has. With a budget of time or an
 asynchronous method, `network` does too."""
@@ -383,15 +382,19 @@ class SuiteSpec(StrictModel):
         return self
 
     @property
-    def drawn(self) -> list[FigureSpec | TimelineSpec | MapSpec]:
-        """The figures, timelines and maps."""
-        return [*self.figure, *self.timeline, *self.map]
+    def items(self) -> list[Item]:
+        """The tables, figures, claims and all other items of the report."""
+        return [item for kind in ITEMS for item in getattr(self, kind)]
 
-    def with_drawn(self, items: Sequence[FigureSpec | TimelineSpec | MapSpec]) -> SuiteSpec:
-        """Return a copy with only these figures, timelines and maps."""
-        kinds = {"figure": FigureSpec, "timeline": TimelineSpec, "map": MapSpec}
-        kept = {key: [i for i in items if isinstance(i, kind)] for key, kind in kinds.items()}
-        return self.model_copy(update=kept)
+
+ITEMS: dict[str, type[Item]] = {
+    key: kind
+    for key, field in SuiteSpec.model_fields.items()
+    if get_origin(field.annotation) is list
+    for kind in get_args(field.annotation)
+    if isinstance(kind, type) and issubclass(kind, Item)
+}
+"""The keys of a suite that describe its report, each with the class of its items."""
 
 
 def depends_on_network(source: Mapping[str, Any]) -> bool:

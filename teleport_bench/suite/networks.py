@@ -18,7 +18,7 @@ from teleport_bench.core.quantities import SECONDS, format_bandwidth, format_sec
 from teleport_bench.core.strict_model import walk_nested
 from teleport_bench.spec.on_links import is_walk
 from teleport_bench.spec.run import RunSpec, canonical
-from teleport_bench.suite.keys import ITEMS, SuiteSpec, format_value
+from teleport_bench.suite.keys import SuiteSpec, format_value
 from teleport_bench.suite.settings import Scalar, settings_of
 from teleport_bench.topologies import AnyTopology
 
@@ -56,7 +56,7 @@ def networks_of(
 
     A network that all items override is only listed if it `decides_runs`.
     """
-    items = [item for kind in ITEMS for item in getattr(suite, kind) if item.simulated]
+    items = [item for item in suite.items if item.simulated]
     overrides = [settings for item in items for settings in item.on_networks]
     if decides_runs or not overrides:
         overrides.insert(0, {})
@@ -69,7 +69,7 @@ def notes_on_orders(suite: SuiteSpec, varied: Iterable[Mapping[str, Any]]) -> It
     """Yield a note for each item whose own files put the nodes of a graph into another order."""
     if FILES not in suite.network:
         return
-    items = [item for kind in ITEMS for item in getattr(suite, kind) if item.simulated]
+    items = [item for item in suite.items if item.simulated]
     for of_grid in {canonical(settings): settings for settings in varied}.values():
         of_runs = {**suite.network, **of_grid}
         rows = NodeOrder(of_runs).rows_of_graphs()

@@ -41,7 +41,7 @@ from teleport_bench.suite.checks import (
 )
 from teleport_bench.suite.expand import NO_LENGTHS, Plan, PlannedRun, expand
 from teleport_bench.suite.inputs import with_facts, written_out
-from teleport_bench.suite.items import Item, TableSpec
+from teleport_bench.suite.items import STAND_IN_METRIC, Item
 from teleport_bench.suite.keys import (
     ITEMS,
     OF_RUNS,
@@ -464,7 +464,7 @@ class Suite(FillsNewFields):
             'serif'
         """
         defaults, options = self.styles
-        of_item = getattr(item, "own_style", {})
+        of_item = item.own_style if item else {}
         of_suite = self.spec.style.model_dump(exclude_unset=True)
         style: dict[str, Any] = {}
         for layer in (defaults, of_suite, of_item, options):
@@ -484,7 +484,7 @@ class Suite(FillsNewFields):
             the `column`. Any other `width` is for figures.
         """
         look = self.style(item)
-        has_own_width = isinstance(item, TableSpec) and "width" in item.own_style
+        has_own_width = item and "figure" not in item.files and "width" in item.own_style
         return round(72.27 * look.width) if has_own_width and look.width else look.points
 
     @property
@@ -651,29 +651,20 @@ def _without_plurals(source: dict[str, Any], mistakes: Mistakes) -> dict[str, An
 
 def _stand_in(source: dict[str, Any], path: Loc) -> Any:
     """Return a valid placeholder for an invalid part of a suite, so the rest can be checked."""
-    metric = "consensus"  # every run has it
+    metric = STAND_IN_METRIC
     if len(path) == 3 and (path[0], path[2]) == ("table", "values"):
         written = source["table"][path[1]].get("values")
         names = written if isinstance(written, list) else [written]
         valid = [name for name in names if isinstance(name, str) and name in METRICS]
         return list(dict.fromkeys(valid)) or [metric]
-    if len(path) == 3 and path[0] in ITEMS and path[2] in ("y", "metric"):
-        return metric
-    if len(path) == 3 and path[0] == "claim" and path[2] in ("text", "source"):
-        return "paper"
-    if len(path) == 2 and path[0] in ITEMS:
-        claim = {"text": "", "source": "assumed", "metric": metric, "better": "", "than": ""}
-        keys: dict[str | int, dict[str, Any]] = {
-            "table": {"values": [metric]},
-            "figure": {"y": metric},
-            "profile": {"metric": metric},
-            "timeline": {},
-            "map": {"metric": metric, "columns": ["nodes"]},
-            "claim": claim,
-        }
-        return keys[path[0]] | {"name": f"invalid-item-{path[1]}"}
-    if len(path) == 3 and path[0] in ITEMS and path[2] == "name":
-        return f"unnamed-item-{path[1]}"
+    if len(path) in (2, 3) and (kind := ITEMS.get(str(path[0]))):
+        if len(path) == 2:
+            return {**kind.stand_in, "name": f"invalid-item-{path[1]}"}
+        if path[2] == "name":
+            return f"unnamed-item-{path[1]}"
+        # With made-up labels or settings, the item would get complaints that the user cannot mend.
+        if path[2] not in (*kind.refers.get("label", ()), *kind.refers.get("setting", ())):
+            return kind.stand_in.get(str(path[2]))
     required: dict[Loc, Any] = {
         ("title",): "",
         ("tune", "seeds"): [MAX_SEED],

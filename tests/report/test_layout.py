@@ -203,7 +203,9 @@ def test_only_the_panels_of_one_problem_share_their_y_axis(results, drawn):
 def test_a_method_has_one_colour_in_all_figures(results, drawn):
     by_lines = FIGURE | {"where": {"problem.dim": 2}}
     by_panels = by_lines | {"name": "g", "columns": "topology", "methods": ["T"]}
-    figures.content(results(figure=[by_lines, by_panels]))
+    data = results(figure=[by_lines, by_panels])
+    for spec in data.suite.spec.figure:
+        figures.draw(data, spec)
     (both, _), *alone = drawn
     colours = {line.get_color() for ax, _ in alone for line in ax.lines}
     assert colours == {both.lines[3].get_color()}
@@ -238,10 +240,10 @@ def test_equal_points_of_two_panels_are_both_in_the_csv_file(results):
 
 def test_a_map_gets_rows_for_what_it_does_not_name(results):
     data = results(map=[{"name": "m", "metric": "objective_gap", "columns": ["nodes"]}])
-    contests = maps.contests(data, data.suite.spec.map[0])
-    assert len(contests) == 2 * 3 * 2
-    assert {summary.n for c in contests.values() for summary in c.summaries.values()} == {3}
-    assert b"graph = Base-2" in maps.draw(data, data.suite.spec.map[0]).forms["svg"]
+    table, draw = maps.content(data, data.suite.spec.map[0])
+    assert len(table.rows) == 2 * 3 * 2 * len(METHODS)
+    assert {row[-1].summary.n for row in table.rows} == {3}
+    assert b"graph = Base-2" in draw().forms["svg"]
 
 
 def test_titles_only_have_the_options_that_tell_data_sets_apart():

@@ -133,7 +133,7 @@ def test_after_a_final_average_the_mean_model_is_scored(tmp_path):
 
 def test_a_map_without_records_names_no_winner():
     empty = Results.of(suite(), {})
-    assert "runs are missing" in maps.draw(empty, empty.suite.spec.map[0]).forms["svg"].decode()
+    assert b"runs are missing" in maps.content(empty, empty.suite.spec.map[0]).draw().forms["svg"]
 
 
 def test_methods_that_the_seeds_cannot_tell_apart_share_a_rank():

@@ -16,7 +16,7 @@ from matplotlib.transforms import ScaledTranslation
 from teleport_bench.conditions.network import is_in_seconds
 from teleport_bench.core.metrics import AXIS_LABELS, METRICS, TO_TARGET, setting
 from teleport_bench.report.csv_files import to_csv
-from teleport_bench.report.drawing import Drawing, Part, fixed_ticks, panels, render
+from teleport_bench.report.drawing import Content, Drawing, fixed_ticks, panels, render
 from teleport_bench.report.items.panels import Layout, arrange, lines_of, runs_at
 from teleport_bench.report.layout import Titles
 from teleport_bench.report.results import ReportedRun, Results, grouped
@@ -36,9 +36,9 @@ NOT_IN_CSV = ("axes", "panel")  # the parts of a point that only the page needs
 Line = tuple[Style, list[Point]]
 
 
-def content(results: Results) -> list[Part]:
-    """Return the figures of a suite."""
-    return [draw(results, spec) for spec in results.suite.spec.figure]
+def content(results: Results, spec: FigureSpec) -> Content:
+    """Return the figure of a `[[figure]]`."""
+    return Content(draw=lambda: draw(results, spec))
 
 
 def draw(results: Results, spec: FigureSpec) -> Drawing:

@@ -13,7 +13,7 @@ from matplotlib.axes import Axes
 from matplotlib.patches import Patch, Rectangle
 
 from teleport_bench.core.metrics import METRICS, Metric, after_ending
-from teleport_bench.report.drawing import Drawing, Part, canvas, render
+from teleport_bench.report.drawing import Content, Drawing, canvas, render
 from teleport_bench.report.edges import notes_on_edges
 from teleport_bench.report.layout import Titles, Values, further_settings, problem_of
 from teleport_bench.report.ranks import is_ahead, shared_ranks
@@ -85,10 +85,15 @@ class Contest:
         return compare(self.results[a], self.results[b], self.metric.better, self.metric.log)
 
 
-def content(results: Results) -> list[Part]:
-    """Return the table and the figure of every map of a suite."""
-    specs = results.suite.spec.map
-    return [part for spec in specs for part in (table(results, spec), draw(results, spec))]
+Cells = Mapping[tuple[Values, Values], Contest]
+"""The cells of a map by their row and column."""
+
+
+def content(results: Results, spec: MapSpec) -> Content:
+    """Return the table and the figure of a `[[map]]`."""
+    spec = _with_all_rows(results, spec)
+    cells = _contests(results, spec)
+    return Content(_table(results, spec, cells), lambda: _draw(results, spec, cells))
 
 
 def _with_all_rows(results: Results, spec: MapSpec) -> MapSpec:
@@ -97,9 +102,8 @@ def _with_all_rows(results: Results, spec: MapSpec) -> MapSpec:
     return spec.model_copy(update={"rows": [*further, *spec.rows]})
 
 
-def contests(results: Results, spec: MapSpec) -> dict[tuple[Values, Values], Contest]:
-    """Return the contest in each cell by its row and column, in the order of the suite's grid."""
-    spec = _with_all_rows(results, spec)
+def _contests(results: Results, spec: MapSpec) -> Cells:
+    """Return the contest in each cell, in the order of the suite's grid."""
 
     def place(run: ReportedRun) -> tuple[Values, Values]:
         row = tuple(value_of(run.planned_settings, key) for key in spec.rows)
@@ -117,14 +121,12 @@ def _rows_and_columns(cells: Collection[tuple[Values, Values]]) -> Iterator[list
         yield [values for values in itertools.product(*values_by_setting) if values in side]
 
 
-def table(results: Results, spec: MapSpec) -> Table:
+def _table(results: Results, spec: MapSpec, by_place: Cells) -> Table:
     """Tabulate each method's rank and score in each cell, and its distance from the focus."""
-    spec = _with_all_rows(results, spec)
     view = results.view(spec)
     titles = Titles(view.runs)
     name, what = _scored_metric(results, spec)
     rows: list[dict[str, Cell]] = []
-    by_place = contests(results, spec)
     for (row, column), contest in by_place.items():
         values = zip((*spec.rows, *spec.columns), (*row, *column), strict=True)
         place = {
@@ -157,11 +159,9 @@ def table(results: Results, spec: MapSpec) -> Table:
     return Table.of(spec.name, caption, rows, heads, notes=notes, item=spec, texts=texts)
 
 
-def draw(results: Results, spec: MapSpec) -> Drawing:
+def _draw(results: Results, spec: MapSpec, cells: Cells) -> Drawing:
     """Draw each cell with its winners, coloured by how the method in focus stands."""
-    spec = _with_all_rows(results, spec)
     titles = Titles(results.view(spec).runs)
-    cells = contests(results, spec)
     rows, columns = _rows_and_columns(cells)
     n_upper = max(len(_winner_lines(contest)) for contest in cells.values())
     n_lines = n_upper + max(len([*_focus_lines(contest, spec)]) for contest in cells.values()) + 1.2

@@ -14,7 +14,7 @@ from matplotlib.lines import Line2D
 from matplotlib.ticker import LogLocator, NullLocator, PercentFormatter
 
 from teleport_bench.core.metrics import METRICS
-from teleport_bench.report.drawing import Drawing, Part, panels, render
+from teleport_bench.report.drawing import Content, Drawing, panels, render
 from teleport_bench.report.edges import notes_on_edges
 from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.style import styles_of
@@ -49,15 +49,12 @@ class Profile:
         return self.costs.rank(axis=1)
 
 
-def content(results: Results) -> list[Part]:
-    """Return the table and the figure of every profile of a suite."""
-    parts: list[Part] = []
-    for spec in results.suite.spec.profile:
-        performance = profile(results, spec)
-        ranks = table(performance)
-        ranks.notes.extend(notes_on_edges(results.view(spec).runs, results.choices))
-        parts += [ranks, drawing(results, performance)]
-    return parts
+def content(results: Results, spec: ProfileSpec) -> Content:
+    """Return the table and the figure of a `[[profile]]`."""
+    performance = profile(results, spec)
+    ranks = table(performance)
+    ranks.notes.extend(notes_on_edges(results.view(spec).runs, results.choices))
+    return Content(ranks, lambda: drawing(results, performance))
 
 
 def profile(results: Results, spec: ProfileSpec) -> Profile:

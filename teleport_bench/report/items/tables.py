@@ -16,7 +16,7 @@ import numpy as np
 from teleport_bench.analysis.tune import RUNNER_UP, Tuned, costs
 from teleport_bench.core.errors import UserError, counted, suggest_name
 from teleport_bench.core.metrics import METRICS, ROUND_TIME, is_simulated, setting
-from teleport_bench.report.drawing import Part
+from teleport_bench.report.drawing import Content
 from teleport_bench.report.edges import edges_of, notes_on_edges
 from teleport_bench.report.items.pivots import build_pivot, note_on_differences, stat_of
 from teleport_bench.report.items.trials import chosen_trials, notes_on_scores, score_label
@@ -46,9 +46,14 @@ T = TypeVar("T")
 MAX_COLUMNS = 4  # settings that get a column each; more of them share one
 
 
-def content(results: Results) -> list[Part]:
-    """Return the tables of a suite, then the choices and the cost of tuning."""
-    tables: list[Part] = [build_table(results, spec) for spec in results.suite.spec.table]
+def content(results: Results, spec: TableSpec) -> Content:
+    """Return the table of a `[[table]]`."""
+    return Content(build_table(results, spec))
+
+
+def tuning_tables(results: Results) -> list[Table]:
+    """Return the tables of the choices and the cost of tuning; none without [tune]."""
+    tables: list[Table] = []
     tune = results.suite.spec.tune
     if tune is None:
         return tables
@@ -494,9 +499,7 @@ def _pair_by_seed(
 
 def _compared_metrics(results: Results) -> list[str]:
     """Return the metrics that a suite shows, except simulated costs, and the time of a round."""
-    spec = results.suite.spec
-    items = (*spec.table, *spec.figure, *spec.claim, *spec.profile)
-    names = [name for item in items for _, name in item.named("metric")]
+    names = [name for item in results.suite.spec.items for _, name in item.named("metric")]
     return [name for name in dict.fromkeys([*names, ROUND_TIME]) if not is_simulated(name)]
 
 

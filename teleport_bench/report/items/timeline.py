@@ -15,7 +15,7 @@ from teleport_bench.conditions.network import Network
 from teleport_bench.conditions.node_values import COMPUTE, of_nodes
 from teleport_bench.costs.spans import Span, activities_of
 from teleport_bench.report.csv_files import frame_to_csv
-from teleport_bench.report.drawing import Drawing, Part, panels, render
+from teleport_bench.report.drawing import Content, Drawing, panels, render
 from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.style import BLUE, VERMILION
 from teleport_bench.steps.facts import UnknownCostError
@@ -35,9 +35,9 @@ BARS = {
 """The colour, offset and height of the bars in a node's row. A node can send while it computes."""
 
 
-def content(results: Results) -> list[Part]:
-    """Return the timelines of a suite."""
-    return [draw(results, spec) for spec in results.suite.spec.timeline]
+def content(results: Results, spec: TimelineSpec) -> Content:
+    """Return the figure of a `[[timeline]]`."""
+    return Content(draw=lambda: draw(results, spec))
 
 
 def draw(results: Results, spec: TimelineSpec) -> Drawing:
