@@ -10,8 +10,7 @@ import textwrap
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path, PurePath
 
-from teleport_bench.analysis.outdated import Outdated, outdated_runs
-from teleport_bench.analysis.tune import choose
+from teleport_bench.analysis.outdated import Outdated
 from teleport_bench.benchmark.tasks import BASELINES, GROUP
 from teleport_bench.cli import OK, SOME_FAILED, run_command, warn
 from teleport_bench.cli.parser import suites_of
@@ -248,16 +247,18 @@ def write_and_summarise(
     Returns:
         The exit code: `SOME_FAILED` if a run has failed.
     """
-    from teleport_bench.report.build import build, terminal_summary  # load matplotlib, unlike a run
+    from teleport_bench.report.build import build_from, terminal_summary  # they load matplotlib
     from teleport_bench.report.edges import notes_on_edges
+    from teleport_bench.report.results import Results
 
     to = to or folder
     with Meter() as meter:
         meter.stage("drawing")
         suite, records, files = _open_results(folder, name, scale, _styles(options), loaded)
-        tables, content = build(suite, records)
+        results = Results.of(suite, records)
+        tables, content = build_from(results)
     warn_of_faults(records)
-    if outdated := outdated_runs(suite, records):
+    if outdated := results.outdated:
         command = run_command(options, name, scale or options.scale, suite.overrides)
         warn_of_outdated(outdated, command)
     if suite.test_set_warning:
@@ -271,7 +272,7 @@ def write_and_summarise(
         print(suite.spec.title)
         show([table for table in tables if shown is None or table.name in shown])
         print()
-    for note in notes_on_edges(suite.planned(), choose(suite, records)):
+    for note in notes_on_edges(suite.planned(), results.choices):
         warn(note.removeprefix("Careful: "))
     print(f"The page: {to / 'index.html'}")
     failed = [records[key] for key in records if key in records.failed]

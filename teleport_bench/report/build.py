@@ -60,7 +60,13 @@ def build(
     Returns:
         The tables, with that of the claims last, and the content of every file by its path.
     """
-    results = Results.of(suite, records)
+    return build_from(Results.of(suite, records), refresh, drawn)
+
+
+def build_from(
+    results: Results, refresh: int = 0, drawn: Collection[str] | None = None
+) -> tuple[list[Table], dict[str, bytes]]:
+    """Do what `build` does, for a caller that needs the joined results too."""
     suite = results.suite
     verdicts = judge_all(results)
     case_tables = [claim_tables.case_table(verdict) for verdict in verdicts]
@@ -91,7 +97,7 @@ def build(
         result=result_sentence(main_tables),
         refresh=refresh,
         data=Markup(_dump_page_data(results, drawings, other_tables, files)),
-        has_records=bool(records),
+        has_records=bool(results.records),
         tables=other_tables,
         summary=verdict_table,
         claims=[*zip(verdicts, case_tables, strict=True)],

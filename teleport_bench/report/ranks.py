@@ -8,7 +8,7 @@ from itertools import permutations
 from typing import NamedTuple
 
 from teleport_bench.core.metrics import Metric
-from teleport_bench.report.statistics import Comparison, Result, compare, summarise
+from teleport_bench.report.statistics import Comparison, Result, compare, format_size, summarise
 
 ROUNDING = 1 + 1e-5
 """A smaller factor is a tie. A method that tuning has reduced to a simpler one only differs from it
@@ -23,6 +23,11 @@ def is_ahead(comparison: Comparison) -> bool | None:
     if comparison.ratio and comparison.is_within(ROUNDING):
         return None
     return comparison.exceeds()
+
+
+def in_words(metric: Metric, comparison: Comparison) -> str:
+    """Return how the first method stands: `tied`, `0.012 worse` or `3.1× better`."""
+    return "tied" if is_ahead(comparison) is None else format_size(metric, comparison)
 
 
 def shared_ranks(results: Mapping[str, Sequence[Result]], metric: Metric) -> dict[str, int]:

@@ -286,7 +286,7 @@ def format_advantage(metric: Metric, comparison: Comparison) -> str:
     if comparison.effect is None or comparison.low is None or comparison.high is None:
         return ""
     if comparison.ratio:
-        form = "{:.3g}"
+        form = _factor_format(comparison.effect)
         symbol = "×"
         has_low = comparison.low != 0.0
     else:
@@ -297,6 +297,8 @@ def format_advantage(metric: Metric, comparison: Comparison) -> str:
 
     low = form.format(comparison.low)
     high = form.format(comparison.high)
+    if comparison.ratio and low == high == form.format(comparison.effect) == "1":
+        return "equal"
     if has_low and has_high:
         interval = f"{low}, {high}"
     elif has_low:
@@ -306,6 +308,23 @@ def format_advantage(metric: Metric, comparison: Comparison) -> str:
     else:
         interval = "no bounds"
     return f"{symbol}{form.format(comparison.effect)} [{interval}]"
+
+
+def format_size(metric: Metric, comparison: Comparison) -> str:
+    """Say how much better or worse the first method is, as `0.012 worse` or `3.1× better`."""
+    effect = comparison.effect
+    if effect is None:  # with one seed, or if a run has not finished
+        return "better" if comparison.wins > comparison.losses else "worse"
+    if not comparison.ratio:
+        return f"{metric.format.format(abs(effect))} {'better' if effect > 0 else 'worse'}"
+    factor = max(effect, 1 / effect) if effect else math.inf
+    return f"{_factor_format(factor).format(factor)}× {'better' if effect > 1 else 'worse'}"
+
+
+def _factor_format(factor: float) -> str:
+    """Return a format with three digits, or with up to six if the factor would be shown as 1."""
+    forms = [f"{{:.{digits}g}}" for digits in range(3, 7)]
+    return next((form for form in forms if form.format(factor) != "1"), forms[0])
 
 
 def outlasts(

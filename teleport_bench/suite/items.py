@@ -674,7 +674,8 @@ class ProfileSpec(CaptionedItem):
 class MapSpec(CaptionedItem):
     """A map of the winners: a figure and a table that rank the methods under each condition.
 
-    Methods that the seeds cannot tell apart share a rank, as in the benchmark.
+    The figure names the best method of each cell, and the table has all ranks and scores. Methods
+    that the seeds cannot tell apart share a rank.
     """
 
     metric: MetricName
@@ -685,9 +686,9 @@ class MapSpec(CaptionedItem):
     rows: list[str] = []
     """The same for the rows. Every other setting that varies gets rows too."""
     focus: str | None = None
-    """The label of a method. Each cell shows its rank and its advantage over the best other one."""
+    """The label of a method. A second panel shows how much better or worse it is in each cell."""
     against: str | None = None
-    """The label of a baseline with which `focus` is compared too. That decides a cell's colour."""
+    """The label of the baseline with which `focus` is compared; by default the best other one."""
     rename: dict[str, AxisLabel] = {}
     """Headings of rows and columns by the value of a setting, as in `{ "1 Mbit/s" = "slow" }`."""
 

@@ -25,7 +25,7 @@ def test_an_interrupted_report_has_the_exit_code_of_an_interrupted_run(
     tiny, run, bench, out, monkeypatch, command
 ):
     run(tiny)
-    monkeypatch.setattr("teleport_bench.report.build.build", interrupt)
+    monkeypatch.setattr("teleport_bench.report.build.build_from", interrupt)
     try:
         code = bench(command, tiny, "--out", out).code
     except KeyboardInterrupt:

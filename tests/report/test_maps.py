@@ -1,6 +1,7 @@
 """Maps of the winners, and grids over the network."""
 
 import lzma
+import re
 
 import pandas as pd
 import pytest
@@ -110,7 +111,10 @@ def test_a_map_has_the_winner_of_each_cell_and_grows_by_a_method(tmp_path):
     assert table["method"][2:4].tolist() == ["All-reduce SGD", "D-SGD"]
     assert table["rank"][2:4].tolist() == [1, 2]
     svg = results.figure("winners").forms["svg"].decode()
-    assert "All-reduce SGD: rank 1 of 2" in svg
+    assert "All-reduce SGD against D-SGD" in svg
+    factor = table["advantage"][3].removeprefix("×").split()[0]
+    assert f">{factor}× better<" in svg
+    assert len(re.findall(r">(?:tied|[\d.e+]+× (?:better|worse))<", svg)) == 4  # one in each cell
     assert "one is slow" in svg
 
     before = {key: record.made.seconds for key, record in results.records.items()}
@@ -180,4 +184,4 @@ def test_with_one_seed_the_values_decide_and_the_map_says_so(tmp_path):
     assert maps.ONE_SEED in table.notes
     picture = (tmp_path / "four/figures/winners.svg").read_text("utf-8")
     assert "With one seed" in picture
-    assert "tied:" not in picture
+    assert "tied<" not in picture

@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
-import math
 import textwrap
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import seaborn as sns
 from matplotlib.axes import Axes
-from matplotlib.patches import Patch, Rectangle
+from matplotlib.patches import Rectangle
 
 from teleport_bench.core.metrics import METRICS, Metric, after_ending
 from teleport_bench.report.drawing import Content, Drawing, canvas, render
 from teleport_bench.report.edges import notes_on_edges
 from teleport_bench.report.layout import Titles, Values, further_settings, problem_of
-from teleport_bench.report.ranks import is_ahead, shared_ranks
+from teleport_bench.report.ranks import in_words, is_ahead, shared_ranks
 from teleport_bench.report.results import ReportedRun, Results, grouped, mixed_origins
 from teleport_bench.report.statistics import (
     Comparison,
@@ -30,15 +31,15 @@ from teleport_bench.report.table import Cell, Stat, Table, Titled
 from teleport_bench.suite.items import MapSpec
 from teleport_bench.suite.settings import show, value_of
 
-WIDTH, LINE, LABELS, HEADINGS = 2.35, 0.17, 1.25, 0.5
-"""In inches: the width of a cell, the height of a line in it, and the room for their names."""
+WIDTH, HEIGHT, LABELS, HEADINGS = 1.85, 0.42, 1.25, 0.6
+"""In inches: the width and the height of a cell, and the room for the names of rows and columns."""
 
-LETTERS = 37  # in a line of a cell
+LETTERS = 24  # in a line of a cell
 
-FIRST, AHEAD, LEVEL, BEHIND, UNKNOWN = "#9ec5f0", "#dcebfa", "#eeeeee", "#fbdcc4", "#f8f8f8"
-"""The colours of a cell, by how the method in focus stands in it."""
+COLOURS = {True: "#9ec5f0", None: "#eeeeee", False: "#fbdcc4"}
+"""The colour of a cell in which the method in focus is ahead, tied or behind."""
 
-ONE_SEED = "With one seed, ranks follow the values and may be luck: list more seeds in [grid]."
+ONE_SEED = "With one seed, the ranks may be due to chance: list more seeds in [grid]."
 
 
 @dataclass(frozen=True)
@@ -147,9 +148,9 @@ def _table(results: Results, spec: MapSpec, by_place: Cells) -> Table:
             rows.append(cells)
     heads = {"score": what, "advantage": f"advantage of {spec.focus}"}
     notes = [
-        "Mean ± sample standard deviation over the seeds. Methods share the rank of the first of "
-        "their group, until one is worse than that one by the paired 95 % interval. An advantage "
-        "is a mean difference or a factor, with that interval.",
+        "Mean ± sample standard deviation over the seeds. A method shares the rank of a better one "
+        "unless the paired 95 % interval separates it from the best method of that rank. An "
+        "advantage is a mean difference or a ratio (×), with that interval.",
         *_notes_on_seeds(by_place.values()),
         *mixed_origins(view),
         *notes_on_edges(view.runs, view.choices),
@@ -160,35 +161,30 @@ def _table(results: Results, spec: MapSpec, by_place: Cells) -> Table:
 
 
 def _draw(results: Results, spec: MapSpec, cells: Cells) -> Drawing:
-    """Draw each cell with its winners, coloured by how the method in focus stands."""
+    """Draw the winner of each cell, and in a second panel how the method in focus stands there."""
+    panels = {"Best method (+ the number of those tied with it)": _winner}
+    if spec.focus:
+        title = f"{spec.focus} against {spec.against or 'the best other method'}"
+        panels[title] = functools.partial(_standing_of_focus, spec=spec)
     titles = Titles(results.view(spec).runs)
     rows, columns = _rows_and_columns(cells)
-    n_upper = max(len(_winner_lines(contest)) for contest in cells.values())
-    n_lines = n_upper + max(len([*_focus_lines(contest, spec)]) for contest in cells.values()) + 1.2
+    row_names = [_heading(spec, spec.rows, row, titles) for row in rows]
+    column_names = [_heading(spec, spec.columns, column, titles) for column in columns]
     look = results.suite.style(spec)
     width = look.inches or LABELS + WIDTH * len(columns)
-    with canvas(spec.name, width, HEADINGS + LINE * n_lines * len(rows), look) as figure:
-        ax = figure.add_subplot()
-        for (row, column), contest in cells.items():
-            corner = columns.index(column), rows.index(row) * n_lines
-            ax.add_patch(Rectangle(corner, 1, n_lines, fc=_colour(contest, spec), ec="w", lw=3))
-            winners, *ties = _winner_lines(contest)
-            _write(ax, corner, 1, [winners], weight="bold")
-            _write(ax, corner, 2, ties)
-            _write(ax, corner, n_upper + 1.3, [*_focus_lines(contest, spec)])
-        ax.set(xlim=(0, len(columns)), ylim=(len(rows) * n_lines, 0))
-        headings = [_heading(spec, spec.columns, column, titles) for column in columns]
-        ax.set_xticks([x + 0.5 for x in range(len(columns))], headings, parse_math=False)
-        names = [_heading(spec, spec.rows, row, titles) for row in rows]
-        ax.set_yticks([(y + 0.5) * n_lines for y in range(len(rows))], names, parse_math=False)
-        ax.xaxis.tick_top()
-        ax.tick_params(length=0)
-        ax.grid(visible=False)
-        sns.despine(ax=ax, left=True, bottom=True)
-        if "legend" not in look.model_fields_set:
-            look = look.model_copy(update={"legend": "below"})
+    row_height = HEIGHT * max(1, len(spec.rows) / 2)  # a row's name has a line for each setting
+    height = len(panels) * (HEADINGS + row_height * len(rows))
+    with canvas(spec.name, width, height, look) as figure:
+        layout: Any = figure.get_layout_engine()
+        layout.set(hspace=0.08)
+        for number, (title, describe) in enumerate(panels.items(), 1):
+            ax = figure.add_subplot(len(panels), 1, number)
+            for (row, column), contest in cells.items():
+                _draw_cell(ax, columns.index(column), rows.index(row), *describe(contest))
+            ax.set_title(title, loc="left", weight="bold", parse_math=False)
+            _label_grid(ax, row_names, column_names)
         notes = filter(None, [results.suite.note, *_notes_on_seeds(cells.values())])
-        forms = render(figure, " ".join(notes) or None, look, _legend(spec))
+        forms = render(figure, " ".join(notes) or None, look)
     caption = spec.caption or f"The best methods by {_scored_metric(results, spec)[1]}"
     return Drawing(spec.name, caption, forms, spec)
 
@@ -206,70 +202,39 @@ def _scored_metric(results: Results, spec: MapSpec) -> tuple[str, str]:
     return name, METRICS[name].label if name == spec.metric else name.replace("_", " ")
 
 
-def _write(
-    ax: Axes,
-    corner: tuple[float, float],
-    first: float,
-    lines: Sequence[str],
-    weight: str = "normal",
-) -> None:
-    """Write lines into a cell, beginning at the line `first`, which counts from 1."""
-    for i, line in enumerate(lines):
-        x, y = corner[0] + 0.04, corner[1] + first + i
-        text = ax.text(x, y, line, size="small", weight=weight, va="center", parse_math=False)
-        text.set_in_layout(False)
-
-
-def _winner_lines(contest: Contest) -> list[str]:
-    """Return a line with the best method and its score, followed by those of its ties."""
+def _winner(contest: Contest) -> tuple[str, str]:
+    """Return the text and the colour of a cell that names the best method."""
     if not contest.winners:
-        return ["no method has finished" if contest.ranks else "runs are missing"]
-    best, *ties = contest.winners
-    # The spaces within a label are protected, so that lines only break between labels.
-    tied = "; ".join(label.replace(" ", "\N{NO-BREAK SPACE}") for label in ties)
-    lines = textwrap.wrap(f"tied: {tied}", LETTERS, break_on_hyphens=False) if ties else []
-    return [f"{best}  {_score(contest, best)}", *lines]
+        return "none has finished" if contest.ranks else "runs are missing", COLOURS[None]
+    best, *tied = contest.winners
+    return f"{best} +{len(tied)}" if tied else best, COLOURS[None]
 
 
-def _focus_lines(contest: Contest, spec: MapSpec) -> Iterator[str]:
-    """Yield the rank of the method in focus, and its advantages over two other methods."""
-    if spec.focus is None or spec.focus not in contest.ranks:
-        return
-    yield f"{spec.focus}: rank {contest.ranks[spec.focus]} of {len(contest.ranks)}"
+def _standing_of_focus(contest: Contest, spec: MapSpec) -> tuple[str, str]:
+    """Return the text and the colour of a cell that compares the method in focus with another."""
     best_other = next((label for label in contest.ranks if label != spec.focus), None)
-    for other in dict.fromkeys([best_other, spec.against]):
-        advantage = contest.advantage(spec.focus, other)
-        if advantage is None or advantage.effect is None or not math.isfinite(advantage.effect):
-            continue
-        effect = f"×{advantage.effect:.2g}" if advantage.ratio else f"{advantage.effect:+.3f}"
-        if advantage.ratio and advantage.effect >= 100:
-            effect = f"×{advantage.effect:.0f}"
-        name = "the winner" if other != spec.against and other == contest.winners[0] else other
-        tie = ", a tie" if is_ahead(advantage) is None else ""
-        yield f"  {effect.replace('-', '−')} against {name}{tie}"
+    advantage = contest.advantage(spec.focus, spec.against or best_other)
+    if advantage is None:
+        return "", COLOURS[None]
+    return in_words(contest.metric, advantage), COLOURS[is_ahead(advantage)]
 
 
-def _score(contest: Contest, label: str) -> str:
-    mean = contest.summaries[label].mean
-    return f"{mean:.1e}" if contest.metric.log else contest.metric.format.format(mean)
+def _draw_cell(ax: Axes, x: int, y: int, text: str, colour: str) -> None:
+    ax.add_patch(Rectangle((x, y), 1, 1, fc=colour, ec="w", lw=3))
+    lines = textwrap.fill(text, LETTERS)
+    label = ax.text(x + 0.5, y + 0.5, lines, ha="center", va="center", parse_math=False)
+    label.set_in_layout(False)
 
 
-def _colour(contest: Contest, spec: MapSpec) -> str:
-    """Return the colour that tells how the method in focus stands."""
-    if spec.focus in contest.winners:
-        return FIRST
-    if (advantage := contest.advantage(spec.focus, spec.against)) is None:
-        return UNKNOWN
-    return {True: AHEAD, None: LEVEL, False: BEHIND}[is_ahead(advantage)]
-
-
-def _legend(spec: MapSpec) -> list[Patch]:
-    """Explain the colours."""
-    labels = {FIRST: f"{spec.focus} has rank 1"} if spec.focus else {}
-    if spec.against:
-        words = {AHEAD: "ahead of", LEVEL: "tied with", BEHIND: "behind"}
-        labels |= {colour: f"{word} {spec.against}" for colour, word in words.items()}
-    return [Patch(fc=colour, label=label) for colour, label in labels.items()]
+def _label_grid(ax: Axes, rows: Sequence[str], columns: Sequence[str]) -> None:
+    """Name the rows and the columns of a panel, and remove its axes."""
+    ax.set(xlim=(0, len(columns)), ylim=(len(rows), 0))
+    ax.set_xticks([x + 0.5 for x in range(len(columns))], columns, parse_math=False)
+    ax.set_yticks([y + 0.5 for y in range(len(rows))], rows, parse_math=False)
+    ax.xaxis.tick_top()
+    ax.tick_params(length=0)
+    ax.grid(visible=False)
+    sns.despine(ax=ax, left=True, bottom=True)
 
 
 def _heading(spec: MapSpec, keys: Sequence[str], values: Values, titles: Titles) -> str:
