@@ -130,7 +130,8 @@ def parts_of(
         if draw and (drawn is None or item.name in drawn):
             parts.append(draw())
     # The report adds the other parts by itself.
-    parts += [*tables.tuning_tables(results), *rates.content(results), *search.content(results)]
+    parts += [*tables.default_tables(results), *tables.tuning_tables(results)]
+    parts += [*rates.content(results), *search.content(results)]
     return [*parts, *claim_tables.content(results, verdicts)]
 
 

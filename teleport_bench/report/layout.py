@@ -172,11 +172,16 @@ class Titles:
         }
 
 
+def base_graph_title(degree: int) -> str:
+    """Name a Base-(k + 1) graph by its degree k, as its paper does."""
+    return f"Base-{degree + 1}"
+
+
 def _title(key: str, options: Mapping[str, Scalar], shown: Sequence[Mapping[str, Scalar]]) -> str:
     """Name a component by its options, which include "name", beside all that are `shown`."""
     name = str(options["name"])
     if key == "topology" and name == "base" and options.keys() == {"name", "degree"}:
-        return f"Base-{int(options['degree']) + 1}"
+        return base_graph_title(int(options["degree"]))
     if key == "problem" or (key == "problem.data" and name in DATA_SETS):
         namesakes = [other for other in shown if other["name"] == name]
         differing = {

@@ -173,3 +173,23 @@ def test_the_error_for_an_unknown_column_lists_the_existing_ones(hand, key, valu
     edit = lambda source: source["table"][1].update({key: value})  # noqa: E731
     with pytest.raises(UserError, match=rf"table 'details', {key}: 'x' does not exist.*method"):
         build(*hand(edit=edit))
+
+
+def test_a_suite_without_a_table_shows_its_results_and_names_base_graphs(run, write, tmp_path):
+    text = """title = "No table"
+method = [{ algorithm = "dsgd" }]
+run = { nodes = 4, rounds = 3, problem = "quadratic" }
+grid = { topology = ["ring", "base-2", "base-3"] }
+tune = { lr = [0.01, 0.1], seeds = [9], metric = "objective_gap" }
+"""
+    printed = run(write(text, "bare")).out
+    assert "Final results" in printed
+    assert "Step sizes" not in printed
+    results = tb.load_results(tmp_path / "out/bare")
+    for name in ("results", "step-sizes"):
+        table = results.table(name)
+        assert [row[2] for row in table.format_cells()] == ["ring", "Base-2", "Base-3"]
+        assert "degree" not in table.columns
+        assert table.to_frame()["topology.degree"].tolist() == ["none", "1", "2"]
+    gaps = results.table("results").to_frame()["objective_gap_mean"]
+    assert gaps.tolist() == pytest.approx(results.runs["objective_gap"].tolist(), rel=1e-4)

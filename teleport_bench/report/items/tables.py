@@ -15,11 +15,12 @@ import numpy as np
 
 from teleport_bench.analysis.tune import RUNNER_UP, Tuned, costs
 from teleport_bench.core.errors import UserError, counted, suggest_name
-from teleport_bench.core.metrics import METRICS, ROUND_TIME, is_simulated, setting
+from teleport_bench.core.metrics import AXES, METRICS, ROUND_TIME, is_simulated, setting
 from teleport_bench.report.drawing import Content
 from teleport_bench.report.edges import edges_of, notes_on_edges
 from teleport_bench.report.items.pivots import build_pivot, note_on_differences, stat_of
 from teleport_bench.report.items.trials import chosen_trials, notes_on_scores, score_label
+from teleport_bench.report.layout import base_graph_title
 from teleport_bench.report.results import (
     ReportedRun,
     Results,
@@ -28,7 +29,7 @@ from teleport_bench.report.results import (
     other_tuned_keys,
 )
 from teleport_bench.report.statistics import Result, compare, summarise
-from teleport_bench.report.table import Cell, Stat, Table, equation, percent
+from teleport_bench.report.table import Cell, Stat, Table, Titled, equation, percent
 from teleport_bench.suite.checks import TUNED_SETTINGS
 from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.items import TableSpec, of_metric
@@ -43,12 +44,29 @@ CENSORED = (
 
 T = TypeVar("T")
 
+GRAPH, DEGREE = "topology.name", "topology.degree"
+
 MAX_COLUMNS = 4  # settings that get a column each; more of them share one
 
 
 def content(results: Results, spec: TableSpec) -> Content:
     """Return the table of a `[[table]]`."""
     return Content(build_table(results, spec))
+
+
+def default_tables(results: Results) -> list[Table]:
+    """Return a table of final values for a suite that has no table, claim or theory of its own."""
+    spec = results.suite.spec
+    has_own = spec.claim or spec.theory or any("table" in item.files for item in spec.items)
+    finals = [] if has_own else [run.final for run in results.runs if run.final]
+    # The metric of a figure, or else that of tuning on the test set, or else the first known one.
+    of_tuning = [spec.tune.metric.replace("validation_", "test_", 1)] if spec.tune else []
+    of_items = [name for item in spec.items for _, name in item.named("metric")]
+    for name in (*of_items, *of_tuning, *METRICS) if finals else ():
+        if name not in AXES and all(name in final for final in finals):
+            table = TableSpec(name="results", caption="Final results", values=[name])
+            return [build_table(results, table)]
+    return []
 
 
 def tuning_tables(results: Results) -> list[Table]:
@@ -64,7 +82,7 @@ def tuning_tables(results: Results) -> list[Table]:
         tables.append(chosen_trials(results, tune, _cell_columns(results)))
     elif any(grid.others for grid in grids):
         tables.append(tuned_settings(results, tune))
-    return [*tables, tuning_cost(results)]
+    return [*map(_with_graph_titles, tables), tuning_cost(results)]
 
 
 def build_table(results: Results, spec: TableSpec) -> Table:
@@ -93,7 +111,9 @@ def build_table(results: Results, spec: TableSpec) -> Table:
         notes.append("Bold: the best of its column, among rows with equal settings.")
         tuned = other_tuned_keys(view.runs) if _lists_details(spec) else []
         table = replace(table, bold=_find_best_cells(table, tuned))
-    return _select_and_rename(replace(table, notes=notes, item=spec), spec)
+    table = _select_and_rename(replace(table, notes=notes, item=spec), spec)
+    names_degree = DEGREE in (*spec.columns, *spec.rename)
+    return _with_graph_titles(table) if _lists_details(spec) and not names_degree else table
 
 
 def unknown_names(results: Results, spec: TableSpec) -> Iterator[tuple[str, str, str]]:
@@ -161,33 +181,54 @@ def _select_and_rename(table: Table, spec: TableSpec) -> Table:
     """Apply the keys `columns` and `rename` of a table's entry in the suite."""
     if messages := [message for _, _, message in _unknown_names(table, spec)]:
         raise UserError("\n".join(messages))
-    chosen = [table.keys.index(key) for key in spec.columns or table.keys]
-
-    def pick(values: Sequence[T]) -> list[T]:
-        return [values[i] for i in chosen] if values else []
-
-    keys = pick(table.keys)
 
     def rename(heads: Sequence[str]) -> list[str]:
-        return [spec.rename.get(key, head) for key, head in zip(keys, pick(heads), strict=False)]
+        return [spec.rename.get(key, head) for key, head in zip(table.keys, heads, strict=False)]
 
     # `rename` applies to the labels of methods as well as to the headings.
     method = table.keys.index("method")
     rows = [[*row] for row in table.rows]
     for row in rows:
         row[method] = spec.rename.get(str(row[method]), row[method])
+    renamed = replace(table, columns=rename(table.columns), short=rename(table.short), rows=rows)
+    return _select(renamed, spec.columns or table.keys)
+
+
+def _select(table: Table, keys: Sequence[str]) -> Table:
+    """Return a table with only these columns, in this order."""
+    chosen = [table.keys.index(key) for key in keys]
+
+    def pick(values: Sequence[T]) -> list[T]:
+        return [values[i] for i in chosen] if values else []
+
     leading = itertools.takewhile(lambda i: i < table.blocks, chosen[:-1])
     return replace(
         table,
-        columns=rename(table.columns),
-        short=rename(table.short),
-        keys=keys,
+        columns=pick(table.columns),
+        short=pick(table.short),
+        keys=pick(table.keys),
         groups=pick(table.groups),
-        rows=[*map(pick, rows)],
+        rows=[*map(pick, table.rows)],
         blocks=len([*leading]),
         texts=[j for j, i in enumerate(chosen) if i in table.texts],
         bold=frozenset((r, chosen.index(i)) for r, i in table.bold if i in chosen),
     )
+
+
+def _with_graph_titles(table: Table) -> Table:
+    """Show "Base-2" in place of a name and a degree. The CSV file keeps both columns."""
+    if not {GRAPH, DEGREE} <= {*table.keys}:
+        return table
+    graph, degree = table.keys.index(GRAPH), table.keys.index(DEGREE)
+    rows = [[*row] for row in table.rows]
+    for row in rows:
+        if row[graph] == "base":
+            row[graph] = Titled("base", base_graph_title(int(str(row[degree]))))
+    titled = replace(table, rows=rows)
+    if any(row[graph] != "base" and row[degree] != show(None) for row in rows):
+        return titled  # another graph needs the column
+    titled = replace(titled, csv_only={DEGREE: [str(r[degree]) for r in rows], **table.csv_only})
+    return _select(titled, [key for key in table.keys if key != DEGREE])
 
 
 def _build_details(results: Results, spec: TableSpec) -> Table:
