@@ -146,7 +146,7 @@ class Task:
             links = f"{len(links['edges'])} links" if "edges" in links else links["name"]
         return {
             "nodes": str(run["nodes"]),
-            "network": network.get("name", "its own") + (f", {links}" if links else ""),
+            "network": network.get("name", "its own") + (f" ({links})" if links else ""),
             "budget": run["rounds"],
             "trials": str(tune["trials"] * tune.get("studies", 1)),
             "score": self.score_name,

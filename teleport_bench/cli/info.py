@@ -17,11 +17,12 @@ import tempfile
 import textwrap
 import tomllib
 from collections.abc import Mapping, Sequence
+from fnmatch import fnmatchcase
 from importlib import util
 from pathlib import Path
 from typing import Any
 
-from teleport_bench.benchmark.tasks import all_tasks
+from teleport_bench.benchmark.tasks import GROUP, all_tasks, newest
 from teleport_bench.cli import OK, SOME_FAILED, warn
 from teleport_bench.core import registry
 from teleport_bench.core.docstrings import Docstring, describe_arguments
@@ -31,7 +32,7 @@ from teleport_bench.suite.suite import built_in
 
 FIRST_STEPS = """\
 teleport-bench run versus/quick    a first table, figure and page, in two minutes
-teleport-bench run my-suite.toml   your own comparison: docs/start.md writes one
+teleport-bench run my-suite.toml   your own comparison: see docs/tutorial.md
 teleport-bench rank --plugin FILE  your own method, among tuned baselines
 teleport-bench list                the suites that are built in
 teleport-bench COMMAND --help      the options of a command
@@ -48,24 +49,32 @@ def first_steps(_: argparse.Namespace) -> int:
 def components(options: argparse.Namespace) -> int:
     """Print the built-in suites, or the suites and components that match all given words.
 
-    A component whose name is one of the words is described in full, with each of its options.
+    A component whose name is one of the words is described in full, with each of its options. An
+    earlier version of a task is only described if its name is one of the words.
     """
     if not options.words and not options.plugins:
         return _print_suites()
     words = [word.lower() for word in options.words]
     listed = {"tasks": _tasks(), "suites": _suites()}
     listed |= {kind.kind: _components(kind, in_full=words) for kind in registry.KINDS}
+    current = newest(all_tasks().values())
+    earlier = [task.name for task in all_tasks().values() if task not in current]
     n_matches = 0
     for kind, entries in listed.items():
         heading = f"\n{kind}" if n_matches else kind
         for name, summary, *details in entries:
             if not all(word in f"{kind} {name} {summary}".lower() for word in words):
                 continue
+            task = name.removeprefix(f"{GROUP}/")
+            if task in earlier and task not in words and name not in words:
+                continue
             if heading:  # only above the first match of its kind
                 print(heading)
                 heading = ""
             _print_entry(name, [summary, *details])
             n_matches += 1
+    if words in (["task"], ["tasks"]):
+        print(f"\nEarlier versions, which still run: {', '.join(earlier)}")
     if not n_matches:
         names = [name for entries in listed.values() for name, *_ in entries]
         sought = " ".join(options.words)
@@ -76,19 +85,39 @@ def components(options: argparse.Namespace) -> int:
 UNITS = {"second": "s", "minute": "min", "hour": "h"}
 """Short names of the units in the duration of a suite."""
 
+SUITE_GROUPS = {
+    "To begin with": ("versus/quick", "demo"),
+    "TELEPORTATION against D-SGD": ("versus/*",),
+    "The figures and tables of its paper": ("paper/*", "full_size/*"),
+    "When it helps": ("when/*", "beyond/*"),
+    "Faults, compression, and other graphs and models": ("*",),
+    "Results of other papers": ("published/*",),
+    "Very many nodes": ("scale/*",),
+}
+"""The headings of `list`, each with patterns of its suites. The longest pattern decides."""
+
 
 def _print_suites() -> int:
-    """Print a line for each built-in suite, and how to find everything else."""
-    sources = {n: tomllib.loads(p.read_text("utf-8")) for n, p in built_in().items()}
-    width = max(map(len, sources))
+    """Print a line for each built-in suite in its group, and how to find everything else."""
+    patterns = [pattern for of_group in SUITE_GROUPS.values() for pattern in of_group]
+    by_pattern: dict[str, list[str]] = {pattern: [] for pattern in patterns}
+    paths = {name: path for name, path in built_in().items() if not name.startswith(f"{GROUP}/")}
+    for name in paths:
+        by_pattern[max((p for p in patterns if fnmatchcase(name, p)), key=len)].append(name)
     room = shutil.get_terminal_size().columns
-    for name, source in sources.items():
-        line = f"{name:<{width}}  {_duration(source):>7}  {source['title']}"
-        print(line if len(line) <= room else f"{line[: room - 2].rstrip()} …")
+    for heading, of_group in SUITE_GROUPS.items():
+        names = [name for pattern in of_group for name in by_pattern[pattern]]
+        width = max(map(len, names))
+        print(heading)
+        for name in names:
+            source = tomllib.loads(paths[name].read_text("utf-8"))
+            line = f"  {name:<{width}}  {_duration(source):>6}  {source['title']}"
+            print(line if len(line) <= room else f"{line[: room - 2].rstrip()} …")
+        print()
     print(
-        f"\n{len(sources)} suites, with the time that they take. `teleport-bench list WORD` finds\n"
-        "algorithms, topologies, models and data too, as `list algorithm` or `list ring`;\n"
-        "`list tasks` shows the tasks of the benchmark."
+        "`teleport-bench run SUITE` runs a suite, in about the time that is shown.\n"
+        "`teleport-bench list tasks` shows the tasks of the leaderboard.\n"
+        "`teleport-bench list WORD` finds algorithms, topologies, models and data too."
     )
     return OK
 
@@ -102,10 +131,13 @@ def _duration(source: Mapping[str, Any]) -> str:
 
 def _tasks() -> list[list[str]]:
     """Return the name of each task of the benchmark, its title, and what it fixes."""
-    return [
-        [task.name, task.title, ", ".join(f"{key}: {value}" for key, value in task.facts().items())]
-        for task in all_tasks().values()
-    ]
+    entries = []
+    for task in all_tasks().values():
+        facts = task.facts()
+        text = "{nodes} nodes on {network} for {budget}; {trials} trials; {score}".format(**facts)
+        download = f"; downloads {task.data}" if task.needs_download else ""
+        entries.append([task.name, task.title, text + download])
+    return entries
 
 
 def _suites() -> list[list[str]]:

@@ -182,7 +182,7 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     "--leaderboard": {
         "metavar": "DIR",
         "type": Path,
-        "help": "write DIR/leaderboard.html, which ranks the methods of all suites there",
+        "help": argparse.SUPPRESS,  # `rank` has replaced it; see docs/reference/earlier.md
     },
     "--to": {
         "metavar": "DIR",

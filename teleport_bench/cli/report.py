@@ -30,10 +30,9 @@ from teleport_bench.suite.suite import Suite, is_built_in, suite_name
 
 def report(options: argparse.Namespace) -> int:
     """Rebuild or check the report of a suite, of each suite in a folder, or of all."""
-    if options.to and (options.check or options.index or options.leaderboard):
-        raise UserError(
-            "--to is only for reports of suites: remove --index, --leaderboard and --check"
-        )
+    for flag in ("check", "index", "leaderboard"):
+        if options.to and getattr(options, flag):
+            raise UserError(f"--to only writes the reports of suites: remove --to or --{flag}")
     if options.only and not options.to:
         raise UserError("--only writes one table or figure into another folder: add --to DIR")
     for page in ("index", "leaderboard"):

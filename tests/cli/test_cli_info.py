@@ -31,8 +31,10 @@ def test_list_prints_a_line_for_each_suite_and_how_to_find_the_rest(bench):
     assert done.code == 0
     lines = done.out.splitlines()
     assert max(map(len, lines)) <= 80
-    assert [line.split()[0] for line in lines[: len(built_in())]] == list(built_in())
-    assert re.search(r"^paper/fig2 +\d+ (min|h) +Fig\. 2", done.out, re.MULTILINE)
+    names = [line.split()[0] for line in lines if line.startswith("  ")]
+    assert names[:2] == ["versus/quick", "demo"]
+    assert sorted(names) == sorted(n for n in built_in() if not n.startswith("leaderboard/"))
+    assert re.search(r"^  paper/fig2 +\d+ (min|h) +Fig\. 2", done.out, re.MULTILINE)
     assert "`teleport-bench list WORD` finds" in done.out
     assert bench("list", "topology", "ring").code == 0
 
@@ -52,7 +54,18 @@ def test_list_with_a_common_letter_prints_every_suite_and_component(bench):
             assert entry.summary
             assert entry.summary in text
             assert {f"{option}:" for option in entry.options.model_fields} <= words
-    assert set(built_in()) <= words
+    assert {name for name in built_in() if not name.endswith("-v1")} <= words
+
+
+def test_old_things_are_out_of_view_and_still_found(bench):
+    *described, last = bench("list", "tasks").out.splitlines()
+    assert "quadratic-v2" in " ".join(described)
+    assert "-v1" not in " ".join(described)
+    earlier = [name.partition("/")[2] for name in built_in() if name.endswith("-v1")]
+    assert sorted(last.partition(": ")[2].split(", ")) == sorted(earlier)
+    assert "-v1" not in bench("list", "quadratic").out
+    assert "32 nodes on datacenter for" in bench("list", "quadratic-v1").out
+    assert "--leaderboard" not in bench("report", "--help").out
 
 
 def test_list_finds_entries_with_all_of_the_words(bench):

@@ -173,7 +173,7 @@ def test_a_report_in_another_folder_does_not_change_the_results(finished, bench,
     for options, words in (
         (("--to", tmp_path, "--only", "curve"), "did you mean 'curves'?"),
         (("--only", "curves"), "add --to DIR"),
-        (("--to", tmp_path, "--check"), "remove --index"),
+        (("--to", tmp_path, "--check"), "remove --to or --check"),
     ):
         done = bench(*call, *options)
         assert done.code == 2
