@@ -609,7 +609,7 @@ def section_of_unequal_links(made: dict[str, Any]) -> str:
 The seconds of {made["rounds"]} rounds of {NODES} nodes, with vectors of 100 kB and gradients of
 0.1 s. The nodes send {upload} MB/s and receive {download} MB/s.
 The first is the hub of the star. "model" is what `tb.simulate` computes, and "events" is the time
-in an [event simulation](../../docs/costs.md#how-far-simulated-time-is-right) with fair sharing.
+in an [event simulation](../../docs/results/simulated-time.md) with fair sharing.
 
 The measured time is {ratios.min():.2f} to {ratios.max():.2f} times the time of the model, and more
 than 20 % above it in {(ratios > 1.2).sum()} of {len(table)} cases. Neither simulation has the

@@ -676,7 +676,7 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
     """How nodes gossip at their own pace: "pairs", "background", "broadcast" or "push".
 
     The rows of a step are then the nodes that have just finished their gradients, on the machines
-    of the run's `network`. A round is n such updates. See docs/asynchronous.md.
+    of the run's `network`. A round is n such updates. See docs/reference/time-model.md.
     """
 
     captured: ClassVar[bool | None] = None

@@ -10,8 +10,7 @@ import pandas as pd
 from matplotlib.lines import Line2D
 
 from teleport_bench.benchmark.entries import CURVE_AXES, Entry
-from teleport_bench.benchmark.ranks import Standings
-from teleport_bench.benchmark.tables import REFERENCE
+from teleport_bench.benchmark.ranks import REFERENCE, Standings
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.report.csv_files import frame_to_csv
 from teleport_bench.report.drawing import PLAIN, Drawing, panels, render
@@ -59,7 +58,7 @@ def curve_picture(standings: Standings, look: StyleSpec = PLAIN) -> Drawing | No
     caption = (
         f"{task.name}: the score of the local models during training. Lines are means over the "
         "seeds, and bands their range. A star is the score at the deadline, after the final "
-        "average; it is better than the end of its line if the local models differ."
+        "averaging; it is better than the end of its line if the local models differ."
     )
     return Drawing(name, caption, forms | {"csv": frame_to_csv(pd.DataFrame(points))}, None, points)
 

@@ -8,18 +8,18 @@ from collections.abc import Iterator, Sequence
 from markupsafe import Markup, escape
 
 from teleport_bench.benchmark.entries import Entry
-from teleport_bench.benchmark.ranks import Standings, advantage
-from teleport_bench.benchmark.tables import REFERENCE
+from teleport_bench.benchmark.ranks import REFERENCE, Standings, advantage
 from teleport_bench.benchmark.tasks import ANY_LINK, FIXED_GRAPH, Task
 from teleport_bench.core.errors import counted
 from teleport_bench.report.ranks import is_ahead
 from teleport_bench.report.statistics import format_advantage
+from teleport_bench.report.table import in_prose, listed
 
 SUBJECT = "teleportation"
 """The method whose place is named. The names of its variants begin with this one."""
 
 MAX_NAMED = 3
-"""So many of the methods that could be first are named."""
+"""So many of the methods that are tied for first are named."""
 
 TRACKS = {
     ANY_LINK: "Every node reaches every other, as TELEPORTATION assumes.",
@@ -36,7 +36,7 @@ def findings(standings: Standings) -> str:
     """Return the sentences on a task with ranges of places; each follows from its intervals."""
     placed = [entry for entry in standings.entries if entry.label in standings.places]
     if not placed:
-        return "Only references have finished."
+        return "Only unranked methods have finished."
     return " ".join([*_on_winners(standings, placed), *_on_subject(standings, placed)])
 
 
@@ -81,47 +81,44 @@ def _is_minibatch_sgd(task: Task, entry: Entry) -> bool:
 
 
 def _on_winners(standings: Standings, placed: list[Entry]) -> Iterator[str]:
-    """Name the methods that could be first, and the references that are ahead of the best."""
+    """Name the methods that are tied for first, and an unranked one that is ahead of the best."""
     best = placed[0]
-    names = [f"**{entry.label}**" for entry in placed if standings.places[entry.label].best == 1]
-    if len(names) > MAX_NAMED:
-        names = [*names[: MAX_NAMED - 1], counted(len(names) - MAX_NAMED + 1, "other")]
-    if len(names) == 1:
-        yield f"{names[0]} wins."
-    else:
-        yield f"{', '.join(names[:-1])} and {names[-1]} could be first."
+    names = [f"**{in_prose(entry.label)}**" for entry in placed if standings.is_first(entry.label)]
+    yield f"{listed(names, MAX_NAMED)} {'wins' if len(names) == 1 else 'are tied for first'}."
     reference = next((entry for entry in standings.entries if entry.is_reference), None)
     if reference and is_ahead(advantage(standings.task, reference, best)):
         comparison = _compared(standings, reference, best)
-        yield f"The best reference, {reference.label}, is {comparison}."
+        yield f"{in_prose(reference.label)}, which is not ranked, is {comparison}."
         if are_same_algorithm(standings.task, reference, best):
             yield f"They are the same algorithm: {SAME}."
 
 
 def _on_subject(standings: Standings, placed: list[Entry]) -> Iterator[str]:
-    """Give the place of TELEPORTATION, and of a variant if that is surely better."""
+    """Give the rank of TELEPORTATION, and of a variant if that is surely better."""
     by_key = {entry.key: entry for entry in placed}
     if (subject := by_key.get(SUBJECT)) is None:
-        yield f"TELEPORTATION is not among the {counted(len(placed), 'method')} with a place."
+        yield f"TELEPORTATION is not among the {counted(len(placed), 'ranked method')}."
         return
     nodes = standings.task.source["run"]["nodes"]
-    text = f"{subject.label} has place {standings.describe(subject.label)} of {len(placed)}"
+    text = f"{subject.label} has rank {standings.describe(subject.label)} of {len(placed)}"
     if "active" in subject.settings:
         text += f", with k = {subject.settings['active']} of {nodes} nodes"
     if (dsgd := by_key.get(REFERENCE)) and are_same_algorithm(standings.task, subject, dsgd):
-        text += f", and on the complete graph it is the same algorithm as {dsgd.label}: {SAME}"
+        text += f". On the complete graph it is the same algorithm as {dsgd.label}: {SAME}"
     elif dsgd:
         text += f", and is {_compared(standings, subject, dsgd)}"
     yield f"{text}."
     variant = next(entry for entry in placed if entry.method.startswith(SUBJECT))
     if is_ahead(advantage(standings.task, variant, subject)):
-        yield f"Its variant `{variant.method}` has place {standings.describe(variant.label)}."
+        yield f"Its variant `{variant.method}` has rank {standings.describe(variant.label)}."
 
 
 def _compared(standings: Standings, a: Entry, b: Entry) -> str:
-    """Say whether a is ahead of b, behind it or neither, with the interval."""
+    """Say whether a is ahead of b, behind it or tied with it, with the interval."""
     task = standings.task
     for words, gain in (("ahead of", advantage(task, a, b)), ("behind", advantage(task, b, a))):
         if is_ahead(gain):
-            return f"{words} {b.label} by {format_advantage(task.metric, gain)}"
-    return f"not distinguishable from {b.label}"
+            # The words have the direction, so the number needs no sign.
+            size = format_advantage(task.metric, gain).lstrip("+").replace("×", "a factor of ")
+            return f"{words} {in_prose(b.label)}" + (f" by {size}" if size else "")
+    return f"tied with {in_prose(b.label)}"

@@ -17,7 +17,8 @@ from teleport_bench.report.drawing import Drawing
 from teleport_bench.report.results import grouped
 from teleport_bench.report.table import Table, markdown
 
-RULES = "../../docs/benchmark.md"
+RULES = "../../docs/results/rules.md"
+GUIDE = "../../docs/guides/new-method.md"
 
 
 def leaderboard_files(folder: Path) -> dict[str, bytes]:
@@ -77,17 +78,17 @@ def _front_page(
     )
     if not ranking.standings[0].task.shares_ranks:
         yield (
-            f"{tables.PLACES} See [how far a second tuning moved the places]"
-            f"({RULES}#how-far-the-places-can-be-trusted). {tables.REFERENCES}"
+            f"{tables.PLACES} The [rules]({RULES}) say how far a second tuning moved the ranks. "
+            f"{tables.REFERENCES}"
         )
     yield (
-        f"[The rules, and how to rank your own method]({RULES}); "
-        "[the tuned settings of each method](methods.md); [all scores](tables/scores.md)."
+        f"See also [how to rank your own method]({GUIDE}), [the tuned hyperparameters](methods.md) "
+        "and [all scores](tables/scores.md)."
     )
     yield _grid(ranking.tables["tasks"])
     for track, standings in tracks.items():
         yield f"## {track.capitalize()}"
-        yield f"![The place of each method on each task](figures/{pictures[track].name}.svg)"
+        yield f"![The rank of each method on each task](figures/{pictures[track].name}.svg)"
         yield pictures[track].caption
         for each in standings:
             task = each.task
@@ -101,11 +102,11 @@ def _front_page(
 
 def _page_of_methods(ranking: Ranking) -> Iterator[str]:
     """Yield the paragraphs of the page with each method's settings, and its command."""
-    yield "# The tuned settings of each method"
+    yield "# The tuned hyperparameters of each method"
     yield (
         "Each command tunes a method again, and repeats its runs on the "
-        "[leaderboard](README.md). A setting is at an edge if it lies in the outer tenth of its "
-        "range, or at an end of its list, and the space could be wider."
+        "[leaderboard](README.md). A value is at an edge if it lies in the outer tenth of its "
+        "range or at an end of its list, and the search space could be wider."
     )
     for label in sorted(ranking.labels, key=str.lower):
         of_method = [(s.task, entry) for s in ranking.standings if (entry := s.entry(label))]

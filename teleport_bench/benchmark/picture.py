@@ -57,10 +57,10 @@ def rank_picture(
         sns.despine(ax=ax, left=True, bottom=True)
         ties = "Methods that cannot be told apart share a rank."
         if any(each.places for each in standings):
-            ties = "The tables say which ranks the seeds allow. A reference has none."
+            ties = "The tables say which of these ranks are tied. A dash marks an unranked method."
         caption = (
             "The rank and the mean score of each method on each task, at equal time; darker is "
-            f"better. {ties} An empty cell was not run. In brackets: the mean rank."
+            f"better. {ties} An empty cell was not run. The mean rank follows each name."
             f"{note_on_mean_ranks(standings)}"
         )
         if less:
@@ -83,7 +83,7 @@ def _draw_cell(ax: Axes, x: int, y: int, standings: Standings, label: str) -> No
     else:
         score = f"{summary.mean:.1e}" if standings.task.is_gap else f"{summary.mean:.3f}"
     ink = "white" if share < DARK else "#222222"
-    write(x + 0.26, s=str(rank or "ref."), color=ink, weight="bold")
+    write(x + 0.26, s=str(rank or "\N{EN DASH}"), color=ink, weight="bold")
     write(x + 0.93, s=score, color=ink)
 
 

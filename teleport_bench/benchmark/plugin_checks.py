@@ -110,10 +110,10 @@ def check_algorithm(method: Contestant) -> PluginReport:
 
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", TeleportWarning)
-        verdicts = [_verdict("alone", run_alone)]
+        verdicts = [_verdict("a single run", run_alone)]
         if verdicts[0].status == "ok":
             task = choose_tasks(["quadratic-v1"])  # whose trials are planned fastest
-            verdicts.append(_verdict("rules of rank", plan_contests, [method], task, Path()))
+            verdicts.append(_verdict("the rules of `rank`", plan_contests, [method], task, Path()))
             verdicts += [_verdict(check, _compare, alone, way) for check, way in WAYS.items()]
         if all(verdict.status != "FAILED" for verdict in verdicts):
             for end in _ends(alone[0][0], method.fixed):
@@ -221,9 +221,9 @@ def _compare(alone: Sequence[tuple[RunSpec, _Result]], way: Callable[[RunSpec], 
         result = way(spec)
         distance = float((result.models - expected.models).norm() / expected.models.norm())
         if not torch.equal(result.models, expected.models) and not distance <= ROUNDING:
-            difference = f"the models differ from those of the run alone by {100 * distance:.2g} %"
+            difference = f"the models differ from those of a single run by {100 * distance:.2g} %"
         elif result.outcome.curves["bytes_total"] != expected.outcome.curves["bytes_total"]:
-            difference = "the bytes differ from those of the run alone"
+            difference = "the bytes differ from those of a single run"
         else:
             continue
         raise UserError(f"{_condition(spec)}{difference}, since {_cause(spec, way)}")
@@ -247,7 +247,7 @@ def _cause(spec: RunSpec, way: object) -> str:
         return reason
     if way is _fused:
         return "the step does not end with its gossip: set supports_outages = False"
-    return "the step depends on more than r and its own row: keep all that it needs in the state"
+    return "the step depends on more than r and its node's state: keep all it needs in the state"
 
 
 def _result_of(models: Sequence[dict[str, Tensor]], outcome: RunOutcome) -> _Result:
@@ -266,7 +266,7 @@ def _alone(spec: RunSpec) -> _Result:
     result = _simulated([spec])
     if result.outcome.diverged_at is not None:
         raise _DivergedError(
-            f"{_condition(spec)}it diverges at the step size {spec.lr:g}: check its signs and "
+            f"{_condition(spec)}it diverges at the learning rate {spec.lr:g}: check its signs and "
             "divisions, or declare a smaller lr_scale"
         )
     return result
@@ -334,9 +334,9 @@ def _fused(spec: RunSpec) -> _Result:
 
 
 WAYS: dict[str, Callable[[RunSpec], _Result]] = {
-    "in a fleet": _in_a_fleet,
-    "resumed": _resumed,
-    "on real nodes": _on_real_nodes,
-    "fused teleports": _fused,
+    "in a batch of runs": _in_a_fleet,
+    "resumed from a checkpoint": _resumed,
+    "in distributed mode": _on_real_nodes,
+    "with one-hop teleports": _fused,
 }
 """The ways to execute a run that must agree with the run alone."""

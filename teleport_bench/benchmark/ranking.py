@@ -19,7 +19,7 @@ from teleport_bench.report.drawing import PLAIN, Drawing
 from teleport_bench.report.folders import PAGE
 from teleport_bench.report.ranks import Place
 from teleport_bench.report.results import grouped
-from teleport_bench.report.table import Table
+from teleport_bench.report.table import Table, in_prose, listed
 from teleport_bench.suite.styles import StyleSpec
 
 
@@ -111,7 +111,7 @@ class Ranking:
         is_leaderboard = not (self._new or has_own)
         with_findings = [s for s in self.standings if is_leaderboard and not s.task.shares_ranks]
         page = template("ranking.html.j2").render(
-            title=f"The benchmark: {', '.join(labels)}",
+            title=f"The benchmark: {listed([*map(in_prose, labels)], len(labels))}",
             on_tuning=[*tables.warnings_on_tuning(self.standings)],
             tracks=grouped(with_findings, lambda each: each.task.track),
             premises=TRACKS,

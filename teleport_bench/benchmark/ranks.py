@@ -13,6 +13,12 @@ from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.report.ranks import Place, mean_losses, places, shared_ranks
 from teleport_bench.report.statistics import Comparison, compare
 
+REFERENCE = "dsgd"
+"""The baseline with which a new method is compared, besides the best one."""
+
+UNRANKED = "unranked"
+"""What tables show in place of the rank of a reference."""
+
 
 @dataclass(frozen=True)
 class Standings(FillsNewFields):
@@ -40,10 +46,25 @@ class Standings(FillsNewFields):
         return cls(task, ordered, {key: place.position for key, place in placed.items()}, placed)
 
     def describe(self, label: str) -> int | str:
-        """Return a method's rank as tables show it: with its range, or as a reference."""
+        """Return a method's rank as tables show it: with its range, or as unranked."""
         if label not in self.ranks:
-            return "reference"
+            return UNRANKED
         return str(self.places[label]) if self.places else self.ranks[label]
+
+    @property
+    def best_baseline(self) -> Entry | None:
+        """The best baseline that has a rank."""
+        return next((e for e in self.entries if e.is_baseline and e.label in self.ranks), None)
+
+    @property
+    def dsgd(self) -> Entry | None:
+        """The baseline D-SGD, which a user's task may lack."""
+        return next((e for e in self.entries if e.is_baseline and e.key == REFERENCE), None)
+
+    def is_first(self, label: str) -> bool:
+        """Tell whether a method is first, or tied for first."""
+        place = self.places.get(label)
+        return (place.best if place else self.ranks.get(label)) == 1
 
     def entry(self, label: str) -> Entry | None:
         """Return the entry with a label; None if that method has not run this task."""

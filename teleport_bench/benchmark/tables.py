@@ -9,6 +9,7 @@ from teleport_bench.analysis.outdated import how_made
 from teleport_bench.benchmark.entries import Entry
 from teleport_bench.benchmark.flaws import flaws_of
 from teleport_bench.benchmark.ranks import (
+    UNRANKED,
     Standings,
     advantage,
     mean_ranks,
@@ -16,36 +17,30 @@ from teleport_bench.benchmark.ranks import (
     tuned_less,
 )
 from teleport_bench.benchmark.tasks import Task
-from teleport_bench.core.errors import first_few
 from teleport_bench.report.items.trials import format_edges, format_settings
 from teleport_bench.report.statistics import format_advantage
-from teleport_bench.report.table import Cell, Stat, Table
-
-REFERENCE = "dsgd"
-"""The baseline with which a new method is compared, besides the best one."""
+from teleport_bench.report.table import Cell, Stat, Table, in_prose, listed
 
 ADVANTAGE = (
-    "An advantage is the mean difference over the seeds, or for a gap or a loss the factor by "
-    "which it is smaller, with its paired 95 % interval."
+    "A lead is the mean difference over the seeds, or for a gap or a loss the factor (×) by which "
+    "it is smaller. Its paired 95 % interval follows in square brackets."
 )
 
-
 PLACES = (
-    "In brackets: the places that the paired 95 % intervals allow. These hold for the chosen "
-    "settings, and leave out the luck of tuning."
+    "The ranks in parentheses are those that the paired 95 % intervals allow. They hold for the "
+    "chosen hyperparameters, and leave out the variance of tuning."
 )
 
 REFERENCES = (
-    "A reference gets no place, since it has an aid that not all methods have: a server, which is "
-    "an extra machine, or on a neural task of the benchmark its own clipping or optimiser."
+    "Methods that use a server, or change the optimiser or clipping of a neural task, are shown "
+    "but not ranked."
 )
 
 FIRST_VERSION = (
     "Do not rely on the ranks of version 1. Its tasks charge an all-reduce too many latencies. "
     "Among the synchronous methods, only teleportation_ahead may compute while it sends. Only some "
-    "methods may use momentum. The luck of tuning moves a rank by up to 16 places."
+    "methods may use momentum. Tuning again moves a rank by up to 16."
 )
-
 
 SPACE_REMEDY = (
     "Set search_space = {} in its class to search them as the baselines do, and add its own "
@@ -56,7 +51,13 @@ SPACE_REMEDY = (
 def task_table(tasks: Sequence[Task]) -> Table:
     """Describe each task in a row."""
     rows = [{"task": task.name} | task.facts() for task in tasks]
-    return Table.of("tasks", "The tasks", rows, {"nodes": "nodes"}, texts=(0, 2, 5, 6))
+    return Table.of(
+        "tasks",
+        "The tasks",
+        rows,
+        {"nodes": "nodes", "sweeps": "refinement passes"},
+        texts=(0, 2, 5, 6),
+    )
 
 
 def score_table(standings: Sequence[Standings]) -> Table:
@@ -65,18 +66,19 @@ def score_table(standings: Sequence[Standings]) -> Table:
     bold = set()
     less = tuned_less(standings)
     for label, mean_rank in mean_ranks(standings).items():
-        unranked = "" if any(label in each.ranks for each in standings) else "reference"
+        unranked = "" if any(label in each.ranks for each in standings) else UNRANKED
         row: list[Cell] = [label, f"{mean_rank:.1f}" if math.isfinite(mean_rank) else unranked]
         for each in standings:
-            place = each.places.get(label)
-            if (place.best if place else each.ranks.get(label)) == 1:
+            if each.is_first(label):
                 bold.add((len(rows), len(row)))
             entry = each.entry(label)
-            row.append(_stat(each.task, entry) if entry else "")
+            row.append(score_cell(each.task, entry) if entry else "")
         rows.append([*row, *_tuning_cell(standings, label in less).values()])
     names = [each.task.name for each in standings]
     names += ["tuning"] if less else []
-    first = "could be first" if any(each.places for each in standings) else "share the first rank"
+    first = (
+        "are tied for first" if any(each.places for each in standings) else "share the first rank"
+    )
     return Table(
         "scores",
         f"Scores at equal time, after {'unequal' if less else 'equal'} tuning",
@@ -100,18 +102,20 @@ def standings_table(standings: Standings) -> Table:
     rows = []
     for entry in standings.entries:
         row: dict[str, Cell] = {"method": entry.label, "rank": standings.describe(entry.label)}
-        row["score"] = _stat(task, entry)
+        row["score"] = score_cell(task, entry)
         for i, other in enumerate(references):
             row[f"advantage_{i}"] = "" if other is entry else _advantage(task, other, entry)
-        row["local"] = _stat(task, entry, local=True)
+        row["local"] = score_cell(task, entry, local=True)
         rows.append(row | _costs(entry) | _tuning_cell([standings], entry.is_tuned_less))
-    heads = {f"advantage_{i}": f"advantage of {each.label}" for i, each in enumerate(references)}
-    heads |= {"score": task.score_name, "local": "before the ending", "rounds": "rounds"}
+    heads = {
+        f"advantage_{i}": f"lead of {in_prose(each.label)}" for i, each in enumerate(references)
+    }
+    heads |= {"score": task.score_name, "local": "local models", "rounds": "rounds"}
     heads |= {"gradients": "gradients", "megabytes": "MB per node"}
     bold = {(i, 0) for i, entry in enumerate(standings.entries) if not entry.is_baseline}
     notes = [
-        f"{ADVANTAGE} Before the ending: the mean score of the local models, of which a method "
-        "with k active nodes has k. Gradients are those of all nodes.",
+        f'{ADVANTAGE} "Local models" is their mean score before the final averaging; a method '
+        "with k active nodes has k of them. Gradients are summed over all nodes.",
         *_notes_on_places([standings]),
         *warnings_of([standings]),
     ]
@@ -123,25 +127,23 @@ def place_table(standings: Sequence[Standings]) -> Table:
     rows = []
     for each in standings:
         task = each.task
-        known = [entry for entry in each.entries if entry.is_baseline]
-        best = next((entry for entry in known if entry.label in each.ranks), None)
-        reference = next((entry for entry in known if entry.key == REFERENCE), None)
+        best = each.best_baseline
         for entry in each.entries:
             if entry.is_baseline:
                 continue
             row: dict[str, Cell] = {"task": task.name, "method": entry.label}
             among = f" of {len(each.ranks)}" if entry.label in each.ranks else ""
             row["rank"] = f"{each.describe(entry.label)}{among}"
-            row["score"] = _stat(task, entry)
-            row["over_dsgd"] = _advantage(task, entry, reference) if reference else ""
+            row["score"] = score_cell(task, entry)
+            row["over_dsgd"] = _advantage(task, entry, each.dsgd) if each.dsgd else ""
             row["over_best"] = _advantage(task, entry, best) if best else ""
             row["best"] = best.label if best else ""
             rows.append(row | _tuning_cell(standings, entry.is_tuned_less))
-    heads = {"over_dsgd": "advantage over D-SGD", "over_best": "over the best baseline"}
+    heads = {"over_dsgd": "lead over D-SGD", "over_best": "lead over the best"}
     notes = [ADVANTAGE, *_notes_on_places(standings), *warnings_of(standings)]
-    caption = "Your place among the baselines"
+    caption = "Your rank among the baselines"
     return Table.of(
-        "places", caption, rows, heads | {"best": "which is"}, notes=notes, texts=(0, 1, 6)
+        "places", caption, rows, heads | {"best": "best baseline"}, notes=notes, texts=(0, 1, 6)
     )
 
 
@@ -155,8 +157,14 @@ def settings_table(label: str, standings: Sequence[Standings]) -> Table:
             row: dict[str, Cell] = {"task": each.task.name, "rank": each.describe(label)}
             row["settings"] = format_settings(entry.settings) or "no trial has finished"
             rows.append(row | {"edges": format_edges(entry.edges)})
-    heads = {"settings": "tuned settings", "edges": "at an edge"}
-    return Table.of(f"settings-{method}", f"The settings of {label}", rows, heads, texts=(0, 2, 3))
+    heads = {"settings": "hyperparameters", "edges": "at an edge"}
+    return Table.of(
+        f"settings-{method}",
+        f"The tuned hyperparameters of {in_prose(label)}",
+        rows,
+        heads,
+        texts=(0, 2, 3),
+    )
 
 
 def _notes_on_places(standings: Sequence[Standings]) -> Iterator[str]:
@@ -177,17 +185,19 @@ def warnings_of(standings: Sequence[Standings]) -> Iterator[str]:
     for each in standings:
         for entry in each.entries:
             for fault in entry.outdated:
-                affected.setdefault(fault, []).append(f"{entry.label} on {each.task.name}")
+                affected.setdefault(fault, []).append(
+                    f"{in_prose(entry.label)} on {each.task.name}"
+                )
     for fault, names in affected.items():
-        yield f"Outdated: {first_few(names)} may be wrong. Their runs were made {how_made(fault)}."
+        yield f"Outdated: {listed(names)} may be wrong. The runs were made {how_made(fault)}."
 
 
 def warnings_on_tuning(standings: Sequence[Standings]) -> Iterator[str]:
     """Yield a warning with its remedy for each method that is tuned less than the baselines."""
     for label in tuned_less(standings):
         yield (
-            f"Unequal tuning: {label} declares no search_space, so its momentum, local steps and "
-            f"graph were not searched, and its score may be too poor. {SPACE_REMEDY}"
+            f"Unequal tuning: {in_prose(label)} declares no search_space, so its momentum, local "
+            f"steps and graph were not searched, and its score may be too poor. {SPACE_REMEDY}"
         )
 
 
@@ -196,7 +206,8 @@ def _tuning_cell(standings: Sequence[Standings], is_less: bool) -> dict[str, Cel
     return {"tuning": "less" if is_less else "full"} if tuned_less(standings) else {}
 
 
-def _stat(task: Task, entry: Entry, *, local: bool = False) -> Stat:
+def score_cell(task: Task, entry: Entry, *, local: bool = False) -> Stat:
+    """Return the cell with an entry's score, or with that of its `local` models."""
     form = "{:.2e}" if task.is_gap else "{:.3f}"
     return Stat(entry.summary(local=local), task.averaged_score, form=form)
 

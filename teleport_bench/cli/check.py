@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import shutil
 import textwrap
 
 from teleport_bench.benchmark.contestants import Contestant
@@ -43,4 +44,5 @@ def check(options: argparse.Namespace) -> int:
 
 
 def _print_entry(status: str, text: str) -> None:
-    print(textwrap.fill(text, 100, initial_indent=f"  {status:9}", subsequent_indent=" " * 11))
+    width = shutil.get_terminal_size().columns
+    print(textwrap.fill(text, width, initial_indent=f"  {status:9}", subsequent_indent=" " * 11))

@@ -80,9 +80,9 @@ def shard(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path)
         store.keep(to_json(suite))  # with the lengths of the runs that a search has added
     print(f"shard {part}: made {counted(meter.executed, 'run')}", file=sys.stderr)
     if waiting:
-        names = first_few([f"{i}/{part.count} ({counted(n, 'fleet')})" for i, n in waiting.items()])
+        names = first_few([f"{i}/{part.count} ({counted(n, 'batch')})" for i, n in waiting.items()])
         warn(
-            f"cannot choose step sizes yet, since shard {names} has not finished "
+            f"cannot choose hyperparameters yet, since shard {names} has not finished "
             "its tuning runs: run this command again when it has; restart a shard that was killed"
         )
         return WAITING
@@ -237,7 +237,7 @@ def status(options: argparse.Namespace) -> int:
         print(
             f"{state.phase:9}{state.done} runs done, {state.running} running, {state.failed} "
             f"failed, {state.left} left"
-            f"{'' if state.chosen else ' (once step sizes are chosen)'}"
+            f"{'' if state.chosen else ' (once tuning has finished)'}"
         )
     if working:
         hosts = Counter(worker.host for worker in working.values())
@@ -329,8 +329,8 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
     size = tqdm.format_sizeof(peak_bytes, "iB", 1024)
     free = tqdm.format_sizeof(memory.free(device), "iB", 1024)
     print(
-        f"They are {counted(len(units), 'fleet')}: about {format_duration(seconds)} on two "
-        f"cores, estimated from their arithmetic.\nThe largest needs about {size} of memory "
+        f"They run in {counted(len(units), 'batch')}: about {format_duration(seconds)} on two "
+        f"cores, estimated from their arithmetic.\nThe largest batch needs about {size} of memory "
         f"besides data sets; {free} are free on {device}.\nResults would go to {folder}."
     )
     label_by_id = {run.spec.id: run.label for runs in missing.values() for run in runs}

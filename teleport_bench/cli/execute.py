@@ -184,6 +184,7 @@ def execute_suite(
     shown: Collection[str] | None = None,
     *,
     is_derived: bool = False,
+    title: str = "",
 ) -> int:
     """Execute a suite's runs, and write its report.
 
@@ -195,6 +196,8 @@ def execute_suite(
         build: Creates the executor; by default `--executor` chooses it.
         shown: The names of the tables to print; by default the main result.
         is_derived: Whether the suite was made from the named one, whose file does not describe it.
+        title: Names the suite in its one line of progress, if it is a step of a larger command.
+            The page of its report is then not announced.
 
     Returns:
         The exit code.
@@ -216,7 +219,7 @@ def execute_suite(
     for note in suite.notes():
         warn(f"{suite.name}: {note}")
     choice = ExecutorChoice.parse(options.executor)
-    meter = Meter()
+    meter = Meter(title=title)
     if options.dry_run or options.shard or choice.name == "slurm":
         from teleport_bench.cli import cluster
 
@@ -244,7 +247,8 @@ def execute_suite(
             raise
         finally:
             meter.close()
-        print(f"{counted(len(records), 'run')}, {meter.executed} of them new", file=sys.stderr)
+        count = f"{counted(len(records), 'run')}, {meter.executed} of them new"
+        print(f"{title}: {count}" if title else count, file=sys.stderr)
         for text in changed_weights(records.values()):
             warn(f"{text}; use --rerun to repeat all of them")
         if setup.keep and not tuning_only:
@@ -256,7 +260,9 @@ def execute_suite(
                 )
         if tuning_only:
             shown = ("step-sizes", TUNED_SETTINGS, "tuning-cost", "search")
-        return report.write_and_summarise(folder, name, options, shown, loaded=suite)
+        return report.write_and_summarise(
+            folder, name, options, shown, loaded=suite, names_page=not title
+        )
 
 
 def _describe_progress(suite: Suite, store: Store, tuning_only: bool) -> str:

@@ -43,7 +43,7 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     "--scale": {
         "default": "full",
         "choices": ("full", "small"),
-        "help": "small: use the suite's settings under [small]",
+        "help": "small: run the cheaper variant that the suite defines under [small]",
     },
     "--plugin": {
         "action": "append",
@@ -79,7 +79,8 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     "--compile": {
         "default": "auto",
         "choices": ("auto", "on", "off"),
-        "help": "run rounds in C++ or CUDA graphs; auto (default): if this is faster",
+        "help": "on: train in C++ or with CUDA graphs; off: in plain PyTorch; auto (default): "
+        "whichever is faster",
     },
     "--data": {
         "metavar": "DIR",
@@ -92,12 +93,12 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     },
     "--update": {
         "action": "store_true",
-        "help": "also repeat the runs outdated by a correction, changed data or an edited plugin",
+        "help": "also repeat runs that a bug fix, changed data or an edited plugin has outdated",
     },
     "--keep": {
         "choices": ("mean", "rows"),
-        "help": "save the trained models of the reported runs in SUITE/models: the mean model, or"
-        " the models of all rows, too",
+        "help": "save the trained models of the reported runs in SUITE/models; mean: the mean "
+        "model; rows: all local models too",
     },
     "--share-frozen": {
         "action": "store_true",
@@ -106,7 +107,7 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     },
     "--dry-run": {
         "action": "store_true",
-        "help": "execute nothing; print the missing runs, their time and memory",
+        "help": "train nothing; count the missing runs, and estimate their time and memory",
     },
     "--watch": {
         "action": "store_true",
@@ -116,7 +117,7 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
         "metavar": "NAME",
         "default": "local",
         "help": "where to execute the runs: local (default: this process), processes[:N], "
-        "slurm[:N], dask[:ADDRESS] or ray[:ADDRESS]; see docs/cluster.md",
+        "slurm[:N], dask[:ADDRESS] or ray[:ADDRESS]; see docs/guides/run.md",
     },
     "--slurm-option": {
         "action": "append",
@@ -127,7 +128,7 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     },
     "--shard": {
         "metavar": "I/N",
-        "help": "run only part I of N; run the others in other processes, then `merge`",
+        "help": "run only part I of N; when all parts have run, `merge` writes the report",
     },
     "--deterministic": {
         "action": "store_true",
@@ -140,7 +141,7 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     },
     "--exhaustive": {
         "action": "store_true",
-        "help": "also run every k separately, for comparison",
+        "help": "also run each number of active nodes k separately, for comparison",
     },
     "--processes": {
         "metavar": "N",
@@ -151,9 +152,9 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     "--form": {
         "default": Default("simple"),
         "choices": ("simple", "fused"),
-        "help": "how tokens move: after the gossip, or together with it in one phase of messages "
-        "(default: as in the suite's network, or else fused for measure; simple for launch without "
-        "--method)",
+        "help": "how models teleport; simple: after the gossip step; fused: together with it, in "
+        "one hop (default: simple for launch without --method; otherwise as in the suite's "
+        "network, or else fused for measure)",
     },
     "--patience": {
         "metavar": "SECONDS",
@@ -172,12 +173,12 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
         "metavar": "SECONDS",
         "type": _seconds,
         "default": 60.0,
-        "help": "about how long to measure (default: 60); more is more exact on slow links",
+        "help": "about how long to measure (default: 60); slow links need longer",
     },
     "--index": {
         "metavar": "DIR",
         "type": Path,
-        "help": "write DIR/index.html, a page over all results in that folder",
+        "help": "write DIR/index.html, an overview of all results in that folder",
     },
     "--leaderboard": {
         "metavar": "DIR",
@@ -206,16 +207,16 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     "tasks": {
         "metavar": "TASK",
         "nargs": "*",
-        "help": "names from `list tasks`, all, or your own TASK.toml; by default those of version "
-        "2 that need no download",
+        "help": "names from `list tasks`, all, or your own TASK.toml; by default the tasks that "
+        "need no download",
     },
     "--method": {
         "action": "append",
         "default": [],
         "dest": "methods",
         "metavar": "NAME",
-        "help": "take this algorithm, in place of all those of the plugins; repeatable. It may "
-        "fix options, which are then not searched, as in diloco:outer_lr=1,momentum=0",
+        "help": "use this algorithm instead of those of the plugins; repeatable. Hyperparameters "
+        "that follow its name are not tuned, as in diloco:outer_lr=1,momentum=0",
     },
     "folders": {
         "metavar": "FOLDER",
@@ -226,7 +227,7 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     "folder": {
         "metavar": "FOLDER",
         "type": Path,
-        "help": "as results/demo",
+        "help": "the results of a suite, such as results/demo",
     },
     "first": {
         "metavar": "FIRST",
@@ -312,6 +313,9 @@ def _out(place: str) -> Option:
     return "--out", {"metavar": "DIR", "type": Path, "default": Path("results"), "help": text}
 
 
+ONE_SUITE = "a built-in suite (demo) or a .toml file"
+ANY_SUITES = "a built-in suite (demo), a folder of suites (paper), or a .toml file"
+
 OUTPUT_OPTIONS = _named("--verbose", "--style")
 """How a report is printed and drawn."""
 
@@ -326,7 +330,7 @@ LAUNCH_KEEP: Option = (
     {
         "choices": ("mean", "rows", "none"),
         "help": "the trained models of the reported runs to save in SUITE/models: the mean model "
-        "(default), the models of all rows too, or none",
+        "(default), all local models too (rows), or none",
     },
 )
 """A training on real nodes is too dear to lose its model for want of a flag."""
@@ -369,17 +373,17 @@ COMMANDS = {
         options=_named("words", "--plugin"),
     ),
     "run": Command(
-        help="make the missing runs of a suite, and write its report",
+        help="tune and run what is missing of a suite, and write its report",
         handler="dispatch.run",
         options=[
-            _suite("a built-in suite (demo), a folder of suites (paper), or a .toml file"),
+            _suite(ANY_SUITES),
             *SIMULATION_OPTIONS,
             *_named("--profile"),
             *SUITE_OPTIONS,
         ],
     ),
     "check": Command(
-        help="show what your algorithm's step does, and test it in all ways of running",
+        help="show what your algorithm computes and sends, and test it",
         handler="check.check",
         options=_named("--plugin", "--method"),
     ),
@@ -404,8 +408,8 @@ COMMANDS = {
                     "metavar": "NAME",
                     "default": "local",
                     "action": _ChooseExecutor,
-                    "help": "where to execute the runs, as for `run`. By default the tasks that "
-                    "need no download run side by side, one on each core, and the others here",
+                    "help": "where to execute the runs, as for `run`. By default, tasks without a "
+                    "download run in parallel, one on each core, and the others in this process",
                 },
             ),
             *_named("--slurm-option", "--shard", "--deterministic"),
@@ -413,10 +417,10 @@ COMMANDS = {
         ],
     ),
     "launch": Command(
-        help="run a suite on real nodes, which send each other messages",
+        help="run a suite in distributed mode, with real messages",
         handler="launch.launch",
         options=[
-            _suite("as for run"),
+            _suite(ANY_SUITES),
             *_named("--processes", "--form", "--patience", "--silence"),
             (
                 "--method",
@@ -424,8 +428,8 @@ COMMANDS = {
                 | {
                     "metavar": "LABEL",
                     "help": "run only the method with this label, pattern or algorithm, with the "
-                    "settings that `run` has tuned or the leaderboard ships, into DIR/SUITE-real; "
-                    "repeatable",
+                    "hyperparameters that `run` or the leaderboard has tuned; the results go to "
+                    "DIR/SUITE-real; repeatable",
                 },
             ),
             *(LAUNCH_KEEP if option[0] == "--keep" else option for option in RUN_OPTIONS),
@@ -433,30 +437,30 @@ COMMANDS = {
         ],
     ),
     "measure": Command(
-        help="measure real nodes, and write a suite with their network",
+        help="time your machines and links, and write a suite that simulates them",
         handler="measure.measure",
         options=[
-            _suite("as for run; its copy SUITE-measured.toml gets the network"),
+            _suite(f"{ONE_SUITE}; its copy SUITE-measured.toml gets the measured network"),
             *_named("--processes", "--form", "--seconds", "--patience", "--silence", "--set"),
             *_named("--compile", "--data", "--scale", "--plugin"),
         ],
     ),
     "tune": Command(
-        help="only tune step sizes and k, and print the results",
+        help="only tune the hyperparameters, such as the learning rate",
         handler="execute.tune",
         options=[
-            _suite("as for run"),
+            _suite(ANY_SUITES),
             *_named("--exhaustive"),
             *SIMULATION_OPTIONS,
             *SUITE_OPTIONS,
         ],
     ),
     "report": Command(
-        help="rebuild tables, figures and page from the records",
+        help="rebuild the tables, figures and page from stored results",
         handler="report.report",
         options=[
             _suite(
-                "name or path of a suite, a folder of suites, or all for every suite in --out",
+                f"{ANY_SUITES}; or all, for every suite in --out",
                 nargs="?",
             ),
             *_named("--index", "--leaderboard", "--to", "--only"),
@@ -469,7 +473,7 @@ COMMANDS = {
     "export": Command(
         help="write runs and curves as Parquet tables",
         handler="report.export",
-        options=[_suite("as for report"), *SUITE_OPTIONS],
+        options=[_suite(ANY_SUITES), *SUITE_OPTIONS],
     ),
     "merge": Command(
         help="merge the records of several folders, and write their report",
@@ -487,7 +491,7 @@ COMMANDS = {
         options=_named("first", "second", "--plugin"),
     ),
     "theory": Command(
-        help="print the rates of the bounds, spectral gaps and the best k",
+        help="print convergence rates, spectral gaps and the best k in theory",
         handler="info.theory",
         options=[
             *_named("--nodes", "--rounds", "--topology", "--sigma2", "--zeta2", "--L", "--r0"),
@@ -501,12 +505,12 @@ COMMANDS = {
         options=[*BENCHMARK_OPTIONS, _out("kernels/MACHINE"), *_named("--device")],
     ),
     "rounds": Command(
-        help="time whole rounds next to a loop over modules",
+        help="time training rounds against a plain PyTorch loop",
         handler="info.rounds",
         options=[*BENCHMARK_OPTIONS, _out("rounds/MACHINE"), *_named("--device")],
     ),
     "env": Command(
-        help="print the facts about machine and code in records",
+        help="print the versions and hardware that are stored with each run",
         handler="info.env",
         options=_named("--device"),
     ),
@@ -522,13 +526,15 @@ COMMANDS = {
 def build_parser() -> argparse.ArgumentParser:
     """Return the parser of all commands. Parsed options have the `handler` of their command."""
     parser = argparse.ArgumentParser(
-        prog="teleport-bench", description="Benchmarks for decentralized learning."
+        prog="teleport-bench",
+        description="Compare methods of decentralized learning on simulated nodes.",
     )
     parser.add_argument("--version", action=_Version, nargs=0, help="print the version and exit")
     parser.set_defaults(handler="info.first_steps")
     subparsers = parser.add_subparsers(metavar="COMMAND")
     for name, command in COMMANDS.items():
-        subparser = subparsers.add_parser(name, help=command.help)
+        description = f"{command.help[0].upper()}{command.help[1:]}."
+        subparser = subparsers.add_parser(name, help=command.help, description=description)
         subparser.set_defaults(handler=command.handler)
         for option, keywords in command.options:
             subparser.add_argument(option, **keywords)

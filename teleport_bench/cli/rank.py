@@ -24,6 +24,7 @@ from teleport_bench.benchmark.stored_baselines import (
     missing_baselines,
     store_entries,
 )
+from teleport_bench.benchmark.summary import summaries, warnings_on
 from teleport_bench.benchmark.tasks import GROUP
 from teleport_bench.cli import OK, WAITING, execute, report, warn
 from teleport_bench.cli.side_by_side import run_side_by_side
@@ -38,7 +39,7 @@ from teleport_bench.suite.styles import StyleSpec, given_style, users_style
 
 
 def rank(options: argparse.Namespace) -> int:
-    """Execute the missing runs of the methods on the tasks, and print their places.
+    """Execute the missing runs of the methods on the tasks, and print their ranks.
 
     Args:
         options: The parsed command line.
@@ -81,13 +82,12 @@ def rank(options: argparse.Namespace) -> int:
         return WAITING
     look = StyleSpec.model_validate(users_style() | given_style(options.styles))
     ranking = rank_contests(results, options.out, look)
-    tables = ranking.tables
-    settings = [table for name, table in tables.items() if name.startswith("settings-")]
-    own = [tables[task.name] for task in tasks if isinstance(task, OwnTask) and task.name in tables]
-    shown = [*settings, *own, *([tables["places"]] if methods else [])]
-    report.show([*tables.values()] if options.verbose else shown)
-    print(f"\nThe page: {options.out / PAGE}")
+    if not options.verbose:  # the full tables have these as notes
+        for text in warnings_on(ranking.standings):
+            warn(text.removeprefix("Warning: "))
+    print(f"The page: {options.out / PAGE}")
     print(f"For a paper: {options.out / 'figures'}, {options.out / 'tables' / 'scores.tex'}")
+    report.show([*(ranking.tables.values() if options.verbose else summaries(ranking.standings))])
     return code
 
 
@@ -161,10 +161,14 @@ def _execute(
             f"the runs of '{contest.method}' on {contest.task.name} are outdated, but shards "
             f"cannot replace runs: delete {contest.out}, or choose another --out"
         )
-    print(f"{position}: {contest.method} on {contest.task.name}", file=sys.stderr)
+    title = f"{position}: {contest.method} on {contest.task.name}"
+    if options.dry_run or _is_elsewhere(options) or not sys.stderr.isatty():
+        print(title, file=sys.stderr)  # otherwise the progress bar shows it
     of_suite = _as_run(options, contest, update=not _is_elsewhere(options))
     with execute.stoppable():
-        code = execute.execute_suite(of_suite, setup, contest.task.suite, contest.suite, shown=())
+        code = execute.execute_suite(
+            of_suite, setup, contest.task.suite, contest.suite, shown=(), title=title
+        )
     return code, None if options.dry_run else contest.entries()
 
 

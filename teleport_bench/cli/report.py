@@ -229,6 +229,8 @@ def write_and_summarise(
     scale: Scale | None = None,
     to: Path | None = None,
     loaded: Suite | None = None,
+    *,
+    names_page: bool = True,
 ) -> int:
     """Write a suite's report, and print its main result and the path of its page.
 
@@ -242,6 +244,7 @@ def write_and_summarise(
             stored with the results are used.
         to: The folder for the report; by default the one with the results.
         loaded: The suite, if the caller has just run it.
+        names_page: Whether to print the path of the page.
 
     Returns:
         The exit code: `SOME_FAILED` if a run has failed.
@@ -273,13 +276,15 @@ def write_and_summarise(
         print()
     for note in notes_on_edges(suite.planned(), results.choices):
         warn(note.removeprefix("Careful: "))
-    print(f"The page: {to / 'index.html'}")
+    page = to / folders.PAGE
+    if names_page:
+        print(f"The page: {page}")
     failed = [records[key] for key in records if key in records.failed]
     if failed:
         command = run_command(options, name, scale or options.scale, suite.overrides)
         warn(
             f"{counted(len(failed), 'run')} failed, the first with "
-            f"{failed[0].error}\nThe page has the reason of each. To try again:\n  {command}"
+            f"{failed[0].error}\n{page} has the reason of each. To try again:\n  {command}"
         )
     return SOME_FAILED if failed else OK
 

@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import threading
 from collections.abc import Mapping, Sequence
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 
+from tqdm import tqdm
+
 from teleport_bench.core.machine import cores
+from teleport_bench.execution.progress import BAR
+
+PROGRESS = re.compile(r"(\d+)%[,:]|(?:reading data|drawing)$")
+"""How the lines begin with which a command logs its progress; with its percentage, if any."""
 
 
 def run_side_by_side(commands: Mapping[str, Sequence[str]]) -> dict[str, int]:
     """Run one command on each core until all have ended, and pass on their messages.
 
+    A terminal gets one bar for the progress of all of them, and a log gets their own lines.
     After an interruption, the running commands are stopped and the others are not started.
 
     Args:
@@ -27,22 +35,47 @@ def run_side_by_side(commands: Mapping[str, Sequence[str]]) -> dict[str, int]:
     started: list[subprocess.Popen[str]] = []
     stopped = threading.Event()
     lock = threading.Lock()
+    percentages = dict.fromkeys(commands, 0)
+    is_log = not sys.stderr.isatty()
+    bar = tqdm(
+        total=100 * len(commands),
+        desc=f"{len(commands)} tasks on {n_processes} cores",
+        bar_format=BAR,
+        dynamic_ncols=True,
+        leave=False,
+        disable=is_log,
+    )
+
+    def advance(label: str, percentage: int) -> None:
+        percentages[label] = percentage
+        bar.n = sum(percentages.values())
+        bar.refresh()
+
+    def pass_on(label: str, line: str) -> None:
+        progress = PROGRESS.match(line)
+        if is_log or not progress:
+            bar.write(f"{label}: {line}", file=sys.stderr)
+        elif progress[1]:
+            advance(label, int(progress[1]))
 
     def run(label: str) -> int:
         """Run a command in this thread, where no interruption can lose a process that starts."""
         with lock:
             if stopped.is_set():
                 raise CancelledError
-            print(f"{len(started) + 1} of {len(commands)}: {label}", file=sys.stderr)
+            if is_log:
+                print(f"{len(started) + 1} of {len(commands)}: {label}", file=sys.stderr)
             process = _start(commands[label], threads=cores() // n_processes)
             started.append(process)
         with process:
             for line in filter(None, map(str.strip, process.stderr or ())):
                 with lock:
-                    print(f"{label}: {line}", file=sys.stderr)
+                    pass_on(label, line)
+        with lock:
+            advance(label, 100)
         return process.returncode
 
-    with ThreadPoolExecutor(n_processes) as pool:
+    with bar, ThreadPoolExecutor(n_processes) as pool:
         try:
             return dict(zip(commands, pool.map(run, commands), strict=True))
         finally:

@@ -115,8 +115,8 @@ class Network(StrictModel):
 
     name: NetworkName | None = None
     """A network whose settings are used where others are not set: "datacenter-v2", "wide_area-v2",
-    "regions-v2", "home-v2" or "phones-v2". The names without "-v2" have no `overlap`, no `overhead`
-    and no direct all-reduce. docs/costs.md has their figures and sources."""
+    "regions-v2", "home-v2" or "phones-v2". docs/reference/time-model.md has their figures and
+    sources, and docs/reference/earlier.md their earlier versions."""
 
     preferred: TOPOLOGIES.field() = BuiltIn("ring")  # type: ignore[valid-type]
     """The physical graph on the n nodes, whose links take time 1 in either direction."""
@@ -143,14 +143,14 @@ class Network(StrictModel):
     """
 
     forward: Annotated[float, Field(ge=0, le=1)] = 1.0
-    """The time of a loss without its gradient (`r.loss`), as a share of `compute`. The default is
-    the most that it can take: measure it for your model."""
+    """The time of a loss without its gradient (`r.loss`), as a fraction of `compute`. The default
+    is the most that it can take: measure it for your model."""
 
     upload: NodeValues | None = None
     """The bytes per second that a node sends, or a text such as "100 Mbit/s"; unlimited by default.
 
-    It takes the same forms as `compute`. Messages that pass a port together share it equally, so
-    with barriers a phase lasts as long as its fullest port.
+    It takes the same forms as `compute`. Messages that use a node's uplink or downlink together
+    share it equally, so with barriers a phase lasts as long as the busiest of these.
     """
 
     download: NodeValues | None = None
@@ -173,12 +173,12 @@ class Network(StrictModel):
     """Whether nodes compute while they send.
 
     A gradient or a message then only waits for what its input depends on, also across rounds, and
-    for its processor or port. That follows from a method's step, and changes none of its iterates.
+    for its processor or link. That follows from a method's step, and changes none of its iterates.
     """
 
     overhead: NonNegativeFloat | None = Field(default=None, exclude_if=lambda time: time is None)
-    """The time for which a message of any size also occupies the sender's and the receiver's port,
-    such as "50 us". Each gossip of a step has messages of its own."""
+    """The time for which a message of any size also occupies the sender's uplink and the
+    receiver's downlink, such as "50 us". Each gossip step has messages of its own."""
 
     links: TOPOLOGIES.field() | None = Field(  # type: ignore[valid-type]
         default=None, exclude_if=lambda links: links is None
@@ -198,18 +198,18 @@ class Network(StrictModel):
 
     "synchronous": when the previous phase has ended everywhere, so that each takes as long as its
     slowest link. "barrier_free": each model continues as soon as its own messages have arrived. A
-    node computes one gradient at a time, and its ports keep their queues from phase to phase.
+    node computes one gradient at a time, and its links keep their queues from phase to phase.
     """
 
     form: Literal["simple", "fused"] = "simple"
     """How a model moves from one active node to the next. It makes no difference to D-SGD.
 
     "simple" has two phases: the old nodes gossip, and then each new node fetches its model. "fused"
-    has one: the new node of model a fetches the stepped models y_b of all b with W[a, b] != 0 from
-    their old nodes, and averages them itself. The momentum comes together with y_a, which is sent
-    again if it is lost; another lost y_b is replaced by y_a. In both forms the active nodes gossip
-    in place after the last round, so that the costs after r rounds are those of a run with r
-    rounds.
+    is a one-hop teleport: the new node of model a fetches the stepped models y_b of all b with
+    W[a, b] != 0 from their old nodes, and averages them itself. The momentum comes together with
+    y_a, which is sent again if it is lost; another lost y_b is replaced by y_a. In both forms the
+    active nodes gossip in place after the last round, so that the costs after r rounds are those
+    of a run with r rounds.
 
     The fused form never sends more, and is never slower while tau <= 2. With a larger tau, two
     preferred links in a row can be faster than the direct link.

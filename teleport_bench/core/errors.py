@@ -130,7 +130,7 @@ def counted(number: int, what: str) -> str:
     """Return a number with its noun: `1 run`, `2 runs`, `3 processes`."""
     if number == 1:
         return f"{number} {what}"
-    ending = "es" if what.endswith("s") else "s"
+    ending = "es" if what.endswith(("s", "ch")) else "s"
     return f"{number} {what}{ending}"
 
 

@@ -211,7 +211,7 @@ They are not stored in records: `simulate` computes them when a report is built.
 METRICS |= COSTS
 
 ACTIVITY = {
-    "idle_share": Metric("share of time that nodes are idle", "lower", "{:.3f}"),
+    "idle_share": Metric("fraction of time that nodes are idle", "lower", "{:.3f}"),
     "staleness": Metric("staleness of updates", "lower", "{:.2f}"),
 }
 """Further metrics that `simulate` computes for a report, as means since the start of the run."""
@@ -273,13 +273,13 @@ SETTINGS = {
     "topology": Setting("graph", "graph"),
     "topology.degree": Setting("degree of the graph", "degree"),
     "stop.value": Setting("target", "target"),
-    "loss": Setting("share of messages lost", "lost"),
-    "away.share": Setting("share of rounds away", "away"),
-    "away.spell": Setting("rounds of a spell away", "spell"),
+    "loss": Setting("fraction of messages lost", "lost"),
+    "away.share": Setting("fraction of rounds offline", "away"),
+    "away.spell": Setting("mean rounds of an outage", "outage"),
     "accumulate": Setting("batches of a gradient", "accumulate"),
     "clip": Setting("limit on the norm of a gradient", "clip"),
     "noise": Setting("noise on messages σ", "σ"),
-    "byzantine.share": Setting("share of Byzantine nodes", "Byzantine"),
+    "byzantine.share": Setting("fraction of Byzantine nodes", "Byzantine"),
     "byzantine.attack": Setting("attack", "attack"),
     "mixing": Setting("mixing rule", "mixing"),
     "problem.zeta2": Setting("heterogeneity ζ²", "ζ²"),

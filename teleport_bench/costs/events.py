@@ -2,7 +2,7 @@
 
 It needs no gradients. A node computes, makes an *update* in which it sends its messages, and at
 once computes again. A *round* is the next n updates in the order of time, whichever nodes make
-them. docs/asynchronous.md sets out the model.
+them. docs/reference/time-model.md sets out the model.
 """
 
 from __future__ import annotations

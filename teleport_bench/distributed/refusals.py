@@ -73,8 +73,8 @@ def check_state(plan: Plan, t: int, state: State) -> None:
         key = min(tensor.name for tensor in other)
         raise UserError(
             f"""state["{key}"] of '{name}' after round {t} is """
-            "not as in its rehearsal, but real nodes must know in advance what moves with a "
-            "model: create it in start, and keep its shape"
+            "not as when the step was traced, but real nodes must know in advance what moves with "
+            "a model: create it in start, and keep its shape"
         )
     _check_use_of_last_gossip(plan, t)
 
@@ -110,8 +110,8 @@ def check_call(plan: Plan, t: int, number: int, call: GossipCall) -> None:
     if call.own.shape[1] != width or (call.senders is None) != (expected.senders is None):
         raise UserError(
             f"gossip {number} of '{name}' in round {t} has another width or use of senders= "
-            "than in its rehearsal, but real nodes must know both in advance: select a fixed "
-            "number of entries, as topk does"
+            "than when the step was traced, but real nodes must know both in advance: select a "
+            "fixed number of entries, as topk does"
         )
     is_plain = _is_plain(expected)
     if plan.fused and number == len(gossips) and not (is_plain and call.result == "mix"):

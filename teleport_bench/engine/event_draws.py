@@ -59,7 +59,7 @@ class EventDraws(Draws):
         for run in runs:
             first = first_runs[run.member].spec
             if (run.spec.topology, run.spec.network) != (first.topology, first.network):
-                raise UserError("asynchronous runs in one fleet need the same graph and network")
+                raise UserError("asynchronous runs in one batch need the same graph and network")
         self.timetables = [first_runs[m].account(calls).timetable for m in stack.members]
         # Like placements, they say on whose data each gradient is taken.
         self._placements = self.timetables  # type: ignore[assignment]

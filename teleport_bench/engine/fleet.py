@@ -271,7 +271,7 @@ class Fleet(OfFleet):
         if unknown := counted.places - self.runs[0].step_facts.first.places:
             function = min(code.co_name for code, _ in unknown)
             raise SharedFleetError(
-                f"{name} has operations in {function} that its rehearsal did not reach, so it is "
+                f"{name} has operations in {function} that tracing did not reach, so it is "
                 "unknown whether they treat each row on its own"
             )
 

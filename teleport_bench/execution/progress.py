@@ -49,13 +49,18 @@ class Meter(AbstractContextManager["Meter"]):
     Args:
         show: Whether to show the progress on stderr.
         callbacks: The objects that receive the evaluations and the records.
+        title: What to show in place of the phase and the metric. The bar is then removed at its
+            end, so that the next step of a larger command can use its line.
 
     Raises:
         UserError: If a callback lacks one of the methods of `Callback`.
     """
 
-    def __init__(self, *, show: bool = True, callbacks: Iterable[Callback] = ()) -> None:
+    def __init__(
+        self, *, show: bool = True, callbacks: Iterable[Callback] = (), title: str = ""
+    ) -> None:
         self._show = show
+        self._title = title
         self.callbacks = list(callbacks)
         for callback in self.callbacks:
             if not all(callable(getattr(callback, name, None)) for name in METHODS):
@@ -112,7 +117,9 @@ class Meter(AbstractContextManager["Meter"]):
 
                 self._bar = notebook_tqdm(total=self._work_total, bar_format=BAR)
         elif specs and self._show and self._terminal:
-            self._bar = tqdm(total=self._work_total, dynamic_ncols=True, bar_format=BAR)
+            self._bar = tqdm(
+                total=self._work_total, dynamic_ncols=True, bar_format=BAR, leave=not self._title
+            )
 
     def phase(self, name: str, fleets: int) -> None:
         """Begin a suite's tuning runs or reported runs, for labels such as "tuning 2 of 5".
@@ -142,6 +149,7 @@ class Meter(AbstractContextManager["Meter"]):
         if self._phase:
             out_of = f" of {self._n_fleets}" if self._fleet_number <= self._n_fleets else ""
             self._fleet_label = f"{self._phase} {self._fleet_number}{out_of}"
+        self._fleet_label = self._title or self._fleet_label
         if self._bar is not None:
             self._bar.set_description_str(self._fleet_label, refresh=False)
 
@@ -154,7 +162,7 @@ class Meter(AbstractContextManager["Meter"]):
             self._metric_text = f", {name} {value}"
         # on a terminal there would be no room for the bar
         rounds = "" if self._bar is not None else f", round {tick.round}/{self._rounds}"
-        self.moved(tick.updates, f"{rounds}{self._metric_text}")
+        self.moved(tick.updates, "" if self._title else f"{rounds}{self._metric_text}")
         if self.callbacks and tick.evaluation:
             for spec, point in tick.evaluation.points():
                 self._call("on_point", spec, point)

@@ -16,7 +16,6 @@ from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import refresh_versions, replaced
 from teleport_bench.data.watched import forget_changed_data
-from teleport_bench.engine.groups import fleet_bytes
 from teleport_bench.execution.device import pick_engine
 from teleport_bench.execution.kept import MODELS_FOLDER
 from teleport_bench.execution.progress import Meter
@@ -306,16 +305,6 @@ class _Sweep:
         if phase == "reported" and self.setup.keep:
             models = self.store.report.relative_to(self.store.folder) / MODELS_FOLDER
             units = [dataclasses.replace(unit, models=models.as_posix()) for unit in units]
-        if len(units) > 1:
-            sizes = [len(self.left([unit])) for unit in units]
-            size_range = (
-                f"{min(sizes)} to {max(sizes)}" if min(sizes) < max(sizes) else f"{min(sizes)}"
-            )
-            max_mib = fleet_bytes(torch.device(self.setup.device)) / 2**20
-            self.meter.note(
-                f"{sum(sizes)} runs in {len(sizes)} fleets of {size_range}, at most "
-                f"{max_mib:.4g} MiB of parameters each"
-            )
         if self.starts_again:
             self.store.discard_checkpoints({spec.id for spec in self.left(units)})
         self.executor.map(units, self.store.folder, self._load_records)

@@ -1,4 +1,4 @@
 """From a torch module to the gradients of many models, by the fastest way that agrees with torch.
 
-Read `choose.py` first. docs/gradients.md gives an overview.
+Read `choose.py` first. docs/project/architecture.md gives an overview.
 """

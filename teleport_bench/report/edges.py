@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from teleport_bench.analysis.tune import Tuned
 from teleport_bench.core.errors import counted, first_few
 from teleport_bench.report.results import AnyRun
+from teleport_bench.report.table import in_prose, listed
 
 ENDS = {"low": "smallest", "high": "largest"}
 
@@ -30,7 +31,7 @@ def notes_on_edges(runs: Iterable[AnyRun], choices: Mapping[str, Tuned]) -> list
         for key_and_edge in edges.items():
             labels.setdefault(key_and_edge, {})[label] = None
     findings = [
-        f"the {ENDS[edge]} {key} ({first_few([*labels[key, edge]])})"
+        f"the {ENDS[edge]} {key} for {listed([*map(in_prose, labels[key, edge])])}"
         for key, edge in sorted(labels, key=lambda pair: (pair[0] != "lr", pair))
     ]
     return [

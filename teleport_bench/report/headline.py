@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from teleport_bench.core.errors import first_few
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.report.ranks import is_ahead
 from teleport_bench.report.statistics import compare_on_common_seeds
-from teleport_bench.report.table import Stat, Table, identifying
+from teleport_bench.report.table import Stat, Table, identifying, in_prose, listed
 
 MAX_TIED = 6  # the tied rows that a sentence names
 
@@ -35,13 +34,13 @@ def best_row_sentence(table: Table) -> str:
 
     def name(r: int) -> str:
         settings = (f"{table.columns[i]} = {texts[r][i]}" for i in key_columns if i != method)
-        return ", ".join([texts[r][method], *settings])
+        return in_prose(", ".join([texts[r][method], *settings]))
 
     where = ""
     if table.short and table.columns[column] != metric.label:
         where = f", {table.columns[column].removeprefix(f'{metric.label}, ')}"
     if len(tied) > 1:
-        names = first_few([*map(name, tied)], MAX_TIED)
+        names = listed([*map(name, tied)], MAX_TIED)
         return f"No single best {metric.label}{where}. Tied: {names}."
     return f"Best {metric.label}{where}: {name(best)}, {cells[best]}."
 

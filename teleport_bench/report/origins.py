@@ -16,7 +16,7 @@ ENGINES = {
     "compiled": "in C++",
     "graph": "as CUDA graphs",
     "torch": "in torch",
-    "distributed": "on real nodes, by processes that send each other messages",
+    "distributed": "in distributed mode",
 }
 
 

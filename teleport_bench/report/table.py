@@ -462,6 +462,19 @@ def markdown(text: str, *, bold: bool = False) -> str:
     return (_MARKUP_IN_BOLD if bold else _MARKUP).sub(r"\\\g<0>", line)
 
 
+def in_prose(label: str) -> str:
+    """Write "D-SGD, compressed" as "D-SGD (compressed)", so that a sentence can list it."""
+    name, comma, details = label.partition(", ")
+    return f"{name} ({details})" if comma and "(" not in name else label
+
+
+def listed(names: Sequence[str], most: int = 3) -> str:
+    """Join names as `A, B and C`, or as `A, B and 5 others` if there are more than `most`."""
+    if len(names) > most:
+        names = [*names[: most - 1], f"{len(names) - most + 1} others"]
+    return " and ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
+
+
 def equation(key: str, value: Scalar | None) -> str:
     """Return a setting as `n = 8`."""
     return f"{setting(key).short} = {show(value)}"

@@ -221,9 +221,9 @@ class Settings(StrictModel):
     problem: PROBLEMS.field()  # type: ignore[valid-type]
     """The objective that the nodes minimise together, including its model and data."""
     lr: NonNegativeFloat
-    """The step size (eta in the paper)."""
+    """The learning rate, or step size (eta in the paper)."""
     schedule: SCHEDULES.field() = BuiltIn("constant")  # type: ignore[valid-type]
-    """The schedule that scales the step size from round to round."""
+    """The schedule that scales the learning rate from round to round."""
     momentum: float = Field(default=0.0, ge=0, lt=1)
     """The momentum coefficient (beta) of SGD; 0 for no momentum."""
     nesterov: bool = False

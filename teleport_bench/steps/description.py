@@ -62,7 +62,7 @@ def _describe_round(calls: RoundCalls, algorithm: Algorithm) -> Iterator[str]:
 
 
 def _describe_gossip(gossip: Gossip, algorithm: Algorithm) -> str:
-    usual = PATTERNS["all_reduce"] if gossip.is_mean else "a gossip"
+    usual = PATTERNS["all_reduce"] if gossip.is_mean else "a gossip step"
     is_usual = gossip.is_mean and algorithm.communication == "groups"
     pattern = usual if is_usual else PATTERNS.get(algorithm.communication, usual)
     along = f" along '{gossip.along}'" if gossip.along else ""

@@ -474,8 +474,8 @@ class ClaimSpec(Item):
     match: list[str] = []
     """Further settings in which the two compared methods must agree, such as "topology.name"."""
     margin: float | None = None
-    """The claimed advantage. It is a ratio for metrics on a logarithmic scale (default 1), and a
-    difference for others (default 0)."""
+    """How much better the methods are claimed to be. It is a ratio for metrics on a logarithmic
+    scale (default 1), and a difference for others (default 0)."""
     also: Annotated[list[MetricName], AfterValidator(distinct)] = []
     """Further metrics, each of which is tested as a separate claim."""
     kind: Literal["final", "equal", "drop", "time_to"] = "final"
@@ -489,7 +489,7 @@ class ClaimSpec(Item):
     """Where the paper makes the claim, such as "Section 5.1". Without it, a claim is never reported
     as the paper's."""
     decided_by: Annotated[str, Field(min_length=1)] | None = None
-    """An assumed setting on which the verdict depends, in words; the verdict then names it. A
+    """An assumed setting on which the result depends, in words; the report then names it. A
     failing case is reported as "not reproduced" and not as "contradicted" if this is set, or if a
     claim of the paper has an `assumed` note."""
     min_seeds: int = Field(default=MIN_SEEDS, ge=2)
@@ -679,8 +679,8 @@ class MapSpec(CaptionedItem):
     """
 
     metric: MetricName
-    """The score. For a run that ends with an average, one that ends in `_rows` is that of the mean
-    model, which all nodes then hold."""
+    """The metric by which methods are ranked. After a final averaging, a metric of the local models
+    (`_rows`) is replaced by that of the mean model, which all nodes then hold."""
     columns: list[str] = Field(min_length=1)
     """The settings, by dotted key, whose values make the columns, in the order of the grid."""
     rows: list[str] = []

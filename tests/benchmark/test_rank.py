@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -17,7 +18,9 @@ import torch
 import teleport_bench as tb
 from teleport_bench.benchmark.contests import notes_on, plan_contests
 from teleport_bench.benchmark.entries import baselines
-from teleport_bench.benchmark.tasks import choose_tasks
+from teleport_bench.benchmark.ranks import Standings
+from teleport_bench.benchmark.summary import summaries
+from teleport_bench.benchmark.tasks import all_tasks, choose_tasks, newest
 from teleport_bench.cli.execute import stoppable
 from teleport_bench.cli.parser import build_parser
 from teleport_bench.cli.side_by_side import run_side_by_side
@@ -64,7 +67,15 @@ def test_a_copy_of_dsgd_gets_its_settings_scores_and_rank(bench):
     outcome = bench("rank", "--plugin", "mine.py", "quadratic-v1", "--device", "cpu")
     assert outcome.code == 0, outcome.err
     assert "search_space" not in outcome.err
-    assert "D-SGD (yours)" in outcome.out
+    assert re.search(
+        r"^1 of 1: copy on quadratic-v1: \d+ runs, \d+ of them new$", outcome.err, re.M
+    )
+    *_, sentence, table = re.split(r"\n\n|(?<=\.)\n", outcome.out)
+    assert " ".join(sentence.split()) == (
+        "D-SGD (yours) is first or tied for first on no task, ahead of D-SGD on none, and "
+        "behind it on none."
+    )
+    assert re.search(r"\nquadratic-v1 +\d+ of \d+ +\S+ +tied +[\d.]+× worse\n$", table)
     for name in ("index.html", "figures/ranks.svg", "tables/scores.tex", "tables/places.tex"):
         assert "D-SGD (yours)" in Path("ranking", name).read_text("utf-8")
 
@@ -176,6 +187,35 @@ def test_commands_side_by_side_pass_on_their_errors_and_exit_codes(capsys):
     out, err = capsys.readouterr()
     assert not out
     assert re.search("^bad: .*--no-such", err, re.M)
+
+
+def test_a_terminal_gets_one_bar_for_commands_side_by_side(capsys, monkeypatch):
+    def start(words, **_):
+        code = f"import sys; print({words[0]!r}, file=sys.stderr)"
+        return subprocess.Popen([sys.executable, "-c", code], stderr=subprocess.PIPE, text=True)
+
+    monkeypatch.setattr("teleport_bench.cli.side_by_side.cores", lambda: 1)
+    monkeypatch.setattr("teleport_bench.cli.side_by_side._start", start)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    run_side_by_side({"a": [" 50%, 00:10 left: tuning 1 of 2"], "b": ["3 runs, 3 of them new"]})
+    err = capsys.readouterr().err
+    assert " 25%|" in err
+    assert err.count("\n") == 1
+    assert "b: 3 runs, 3 of them new\n" in err
+
+
+def test_the_summary_of_a_method_on_all_tasks_fits_80_columns():
+    tasks = newest(all_tasks().values())
+    for key in ("dsgd", "teleportation"):
+        standings = []
+        for task in tasks:
+            known = baselines(task)
+            new = [replace(e, label="Mine", is_baseline=False) for e in known if e.key == key]
+            standings.append(Standings.of(task, [*known, *new]))
+        (table,) = summaries(standings)
+        lines = table.terminal(80).splitlines()
+        assert len(lines) == 2 + len(table.rows)
+        assert max(map(len, lines)) <= 80
 
 
 def test_slurm_s_jobs_run_the_task_with_only_that_method(bench):

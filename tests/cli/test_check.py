@@ -48,15 +48,30 @@ def test_a_right_plugin_passes_with_the_output_that_the_manual_shows(check):
 
 MOVING = 'partial_participation = True; activation = "uniform"'
 MISTAKES = {
-    "counter": ("self.count += 1; g = g / self.count", "", ["resumed"], "changes Mine.count"),
-    "norm": ("g = g / g.norm()", "", ["rules of rank", "in a fleet", "on real nodes"], "dim=1"),
-    "len": ("g = g / len(x)", "", ["in a fleet", "on real nodes"], "use r.n_nodes"),
-    "randn": ("g = g + torch.randn_like(g)", "", ["in a fleet", "on real nodes"], "r.normal()"),
-    "costs": ("", "message = lambda self, n: 1", ["rules of rank"], "declares its own costs"),
-    "fused": ("", MOVING, ["fused teleports"], "supports_outages = False"),
-    "key": ('g = g + state["y"]', "", ["alone"], "KeyError: 'y' (mine.py:14)"),
-    "start": ("", "start = lambda self, x: x", ["alone"], "def start(self, x, *, momentum)"),
-    "sign": ("g = -1e4 * g", "", ["alone"], "it diverges"),
+    "counter": (
+        "self.count += 1; g = g / self.count",
+        "",
+        ["resumed from a checkpoint"],
+        "changes Mine.count",
+    ),
+    "norm": (
+        "g = g / g.norm()",
+        "",
+        ["the rules of `rank`", "in a batch of runs", "in distributed mode"],
+        "dim=1",
+    ),
+    "len": ("g = g / len(x)", "", ["in a batch of runs", "in distributed mode"], "use r.n_nodes"),
+    "randn": (
+        "g = g + torch.randn_like(g)",
+        "",
+        ["in a batch of runs", "in distributed mode"],
+        "r.normal()",
+    ),
+    "costs": ("", "message = lambda self, n: 1", ["the rules of `rank`"], "declares its own costs"),
+    "fused": ("", MOVING, ["with one-hop teleports"], "supports_outages = False"),
+    "key": ('g = g + state["y"]', "", ["a single run"], "KeyError: 'y' (mine.py:14)"),
+    "start": ("", "start = lambda self, x: x", ["a single run"], "def start(self, x, *, momentum)"),
+    "sign": ("g = -1e4 * g", "", ["a single run"], "it diverges"),
 }
 
 
@@ -81,7 +96,10 @@ WITH_OPTION = """search_space = {"gamma": tb.Range(0, 1)}
     ("line", "verdicts"),
     [
         ("g = self.gamma * g", ["ok with gamma = 0.0", "ok with gamma = 1.0"]),
-        ("g = g / len(x) if self.gamma == 1 else g", ["FAILED with gamma = 1.0: in a fleet"]),
+        (
+            "g = g / len(x) if self.gamma == 1 else g",
+            ["FAILED with gamma = 1.0: in a batch of runs"],
+        ),
         ("g = g * (1 / self.gamma)", ["FAILED with gamma = 0.0: ZeroDivisionError"]),
         ("g = g / self.gamma", ["skipped with gamma = 0.0: with", "it diverges"]),
     ],

@@ -111,7 +111,7 @@ def test_all_of_the_state_moves_whenever_it_appears(together, when):
 def test_a_state_that_values_decide_is_refused(together):
     step = keeping_an_anchor(lambda r: r.step_sizes().max() > 0.15)
     spec = a_run(step, MOVING, active=2, lr=0.2)
-    with pytest.raises(UserError, match=r'state\["anchor"\].*not as in its rehearsal'):
+    with pytest.raises(UserError, match=r'state\["anchor"\].*not as when the step was traced'):
         together(lambda wire: execute(spec, wire), 1)
 
 

@@ -81,13 +81,6 @@ def test_a_failure_of_the_compiler_causes_one_warning(monkeypatch: pytest.Monkey
         native.calls.library.cache_clear()
 
 
-def test_the_log_shows_the_fleets(
-    run: Callable[..., Any], write: Callable[..., Path], texts: dict[str, str]
-) -> None:
-    done = run(write(texts["tiny"]))
-    assert "12 runs in 2 fleets of 4 to 8, at most 4 MiB of parameters each" in done.err
-
-
 def test_every_phase_of_a_run_is_timed() -> None:
     record = tb.run(spec(rounds=500), "cpu")
     assert set(record.made.phases) == {"data", "gradient", "mix", "metric"}

@@ -90,10 +90,10 @@ def test_shards_make_the_results_of_one_process(go, bench, tmp_path, serial) -> 
     folder = tmp_path / "out" / "shared"
     first = go("run", "--shard", "1/2")
     assert first.code == 3
-    assert "since shard 2/2 (4 fleets) has not finished" in first.err
+    assert "since shard 2/2 (4 batches) has not finished" in first.err
     assert bench("status", folder).out.startswith(
         "tuning   4 runs done, 0 running, 0 failed, 4 left\n"
-        "reported 0 runs done, 0 running, 0 failed, 4 left (once step sizes are chosen)"
+        "reported 0 runs done, 0 running, 0 failed, 4 left (once tuning has finished)"
     )
     assert go("run", "--shard", "2/2").code == 0
     assert bench("merge", folder).code == 3  # the first one's reported runs
@@ -173,7 +173,7 @@ def test_a_process_that_is_killed_is_replaced(go, tmp_path, serial, monkeypatch)
     monkeypatch.setattr(ProcessesExecutor, "_receive", kill_first)
     done = go("run", "--executor", "processes:2")
     assert done.code == 0, done.err
-    assert done.err.count("ended by SIGKILL; another one continues with its fleet") == 2
+    assert done.err.count("ended by SIGKILL; another one continues with its runs") == 2
     assert results(tmp_path / "out" / "shared") == serial
 
 

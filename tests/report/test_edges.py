@@ -30,7 +30,7 @@ def test_the_terminal_and_the_affected_tables_name_the_edge(run, tmp_path, monke
     monkeypatch.chdir(tmp_path)
     (tmp_path / "edges.toml").write_text(SUITE)
     done = run(tmp_path / "edges.toml")
-    assert f"{WARNING} (D-SGD). " in done.err
+    assert f"{WARNING} for D-SGD. " in done.err
     (folder,) = (path.parent for path in tmp_path.rglob("suite.json"))
     results = tb.load_results(folder)
     warned = {name for name, table in results.tables.items() if WARNING in " ".join(table.notes)}

@@ -156,7 +156,7 @@ def test_a_diverged_run_has_no_difference(results):
         return "diverged" if (run.spec.nodes, run.spec.seed) == (8, 0) else gap(run)
 
     row = table_of(results, score, TABLE | {"difference": ["T", "D-SGD"]}).rows[2]
-    assert str(row[-2]).startswith("×1 ")
+    assert str(row[-2]).startswith("×1.0004 [")
     assert row[-1] == ""
 
 
@@ -270,7 +270,11 @@ def test_the_headline_names_no_winner_across_problems(results, layout):
     [
         (gap, [0, 1, 2], "Best f(x̄) − f*, n = 8: D-SGD, "),
         (noisy, [0, 1, 2], "No single best f(x̄) − f*, n = 8. Tied: "),
-        (lambda run: 1 + 1e-9 * gap(run), [0], "No single best f(x̄) − f*, n = 8. Tied: D-SGD; T."),
+        (
+            lambda run: 1 + 1e-9 * gap(run),
+            [0],
+            "No single best f(x̄) − f*, n = 8. Tied: D-SGD and T.",
+        ),
     ],
 )
 def test_the_headline_names_no_winner_in_a_tie(results, score, seeds, sentence):

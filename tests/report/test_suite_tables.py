@@ -185,7 +185,7 @@ tune = { lr = [0.01, 0.1], seeds = [9], metric = "objective_gap" }
     printed = run(write(text, "bare")).out
     assert "Final results" in printed
     assert "Step sizes" not in printed
-    results = tb.load_results(tmp_path / "out/bare")
+    results = load_results(tmp_path / "out/bare")
     for name in ("results", "step-sizes"):
         table = results.table(name)
         assert [row[2] for row in table.format_cells()] == ["ring", "Base-2", "Base-3"]

@@ -88,7 +88,7 @@ class ProcessesExecutor:
             kind, value = worker.connection.recv()
         except (EOFError, OSError):
             self._meter.moved(-worker.moved)
-            self._meter.note(f"{worker.replace()}; another one continues with its fleet")
+            self._meter.note(f"{worker.replace()}; another one continues with its runs")
             queue.append(unit)  # executed last, when more memory may be free
             return
         if kind == "moved":

@@ -91,12 +91,12 @@ def _verdict_row(verdict: Verdict) -> dict[str, Cell]:
 def _verdict_notes(verdicts: Sequence[Verdict]) -> list[str]:
     """Return the notes that explain the table of verdicts."""
     notes = [
-        "A claim holds in a case if the 95 % interval of the paired advantage excludes anything "
-        "less. It is contradicted if the interval excludes the claim, and open if the interval "
-        "does not decide. A method that fails with every seed loses to one that does not. Not "
-        f"tested: runs are missing, fewer than {MIN_SEEDS} seeds are common, or settings were "
-        f"tuned on fewer than {MIN_SEEDS} seeds.",
-        "The advantage of the first method over the second is a factor (×) for metrics on a log "
+        "A claim holds in a case if the whole 95 % interval of the paired advantage supports it. "
+        "It is contradicted if the interval excludes it, and is otherwise open (inconclusive). A "
+        "method that fails with every seed loses to one that does not. Not tested: runs are "
+        f"missing, fewer than {MIN_SEEDS} seeds are common, or tuning had fewer than {MIN_SEEDS} "
+        "seeds.",
+        "The advantage of the first method over the second is a ratio (×) for metrics on a log "
         "scale, and a difference for others.",
     ]
     if any(case.state == "not reproduced" for v in verdicts for case in v.cases):
@@ -117,13 +117,13 @@ def _verdict_notes(verdicts: Sequence[Verdict]) -> list[str]:
 
 
 CASE_HEADS = {
-    "took_better": "it took the first",
-    "took_than": "the second",
+    "took_better": "cost of the first",
+    "took_than": "of the second",
     "mean_better": "mean of the first",
     "mean_than": "of the second",
     "counts": "better / equal / worse",
-    "resamples": "by resamples",
-    "state": "the claim",
+    "resamples": "bootstrap",
+    "state": "result",
 }
 """The headings of a table of cases, by the key of the column."""
 
@@ -182,14 +182,14 @@ def _case_notes(verdict: Verdict) -> list[str]:
     metric = verdict.measured
     ratios = [case.comparison.ratio for case in verdict.cases if case.comparison]
     is_ratio = any(ratios) if ratios else metric.log
-    scale = " on logarithms (a ratio)" if is_ratio else ""
+    effect, scale = ("ratio", " on logarithms") if is_ratio else ("difference", "")
     margin = ""
     if claim.margin is not None and claim.kind != "equal":
-        margin = f" by more than {claim.margin:g}"
+        margin = f" The claim needs more than {claim.margin:g}."
     notes = [
-        f"{metric.label}, {metric.better} is better{margin}: the mean advantage over seeds with "
-        f"its 95 % interval by Student's t{scale}. Seeds: better / equal / worse. p: exact "
-        "two-sided sign test."
+        f"Metric: {metric.label}; {metric.better} is better. The advantage is the mean {effect} "
+        f"over the seeds, with its 95 % interval (Student's t{scale}).{margin} p is that of an "
+        "exact two-sided sign test."
     ]
     if claim.kind == "equal":
         notes.append(
@@ -215,13 +215,12 @@ def _case_notes(verdict: Verdict) -> list[str]:
         )
     if claim.kind == "time_to":
         notes.append(
-            "A run reaches a value at the first evaluation that is no worse and from which on "
-            f"{claim.window} in a row (fewer at its end) are no worse in the mean. The true time "
-            "lies between that evaluation and the one before it: seeds whose times may be equal "
-            "are counted as open, and each end of the interval takes the times that favour the "
-            "effect least. A run that ends without the value takes more than all of its time: "
-            "where that happens on one side only the advantage is a bound, on both sides it has "
-            "no interval. Times are medians over seeds."
+            "A run reaches a value at the first evaluation that is at least as good, if the mean "
+            f"of {claim.window} evaluations from there on is too. The exact cost since the "
+            "previous evaluation is unknown, so the interval assumes the least favourable costs, "
+            "and seeds whose costs may be equal are open. If runs of one method never reach the "
+            "value, the advantage is a bound; if runs of both never do, there is no interval. "
+            "Costs are medians over the seeds."
         )
     if verdict.tuning:
         notes.append(_tuning_note(verdict))
@@ -234,8 +233,8 @@ def _tuning_note(verdict: Verdict) -> str:
     if verdict.tuning_seeds == 1:
         return note
     note += (
-        " by resamples: how often both methods' settings would be chosen again if the tuning seeds "
-        "were drawn again from these."
+        " bootstrap: how often both methods keep their hyperparameters if the tuning seeds are "
+        "resampled."
     )
     if verdict.runners_up:
         note += (

@@ -172,8 +172,8 @@ class Verdict:
         highest = percent(max(shares))
         span = lowest if lowest == highest else f"{lowest} to {highest}"
         text = (
-            f"tuned on {counted(self.tuning_seeds, 'seed')}, of whose resamples {span} make the "
-            "same choice"
+            f"tuned on {counted(self.tuning_seeds, 'seed')}; {span} of their bootstrap samples "
+            "make the same choice"
         )
         n_uncertain = sum(share < CERTAIN_SHARE for share in shares)
         if not n_uncertain:

@@ -135,5 +135,7 @@ def drawing(results: Results, performance: Profile) -> Drawing:
         ax.yaxis.set_major_formatter(PercentFormatter(1.0))
         ax.set(xlabel=f"{name}, over that of the best method", ylabel="cases solved")
         handles = [Line2D([], [], label=label, **style.line) for label, style in styles.items()]
-        caption = f"{spec.caption or name}: the share of cases within a factor of the best method."
+        caption = (
+            f"{spec.caption or name}: the fraction of cases within a factor of the best method."
+        )
         return Drawing(spec.name, caption, render(figure, results.suite.note, look, handles), spec)

@@ -44,6 +44,7 @@ CENSORED = (
 
 T = TypeVar("T")
 
+COST_COLUMNS = ("gradients", "megabytes_per_node")
 GRAPH, DEGREE = "topology.name", "topology.degree"
 
 MAX_COLUMNS = 4  # settings that get a column each; more of them share one
@@ -64,8 +65,9 @@ def default_tables(results: Results) -> list[Table]:
     of_items = [name for item in spec.items for _, name in item.named("metric")]
     for name in (*of_items, *of_tuning, *METRICS) if finals else ():
         if name not in AXES and all(name in final for final in finals):
-            table = TableSpec(name="results", caption="Final results", values=[name])
-            return [build_table(results, table)]
+            item = TableSpec(name="results", caption="Final results", values=[name])
+            table = build_table(results, item)
+            return [_select(table, [key for key in table.keys if key not in COST_COLUMNS])]
     return []
 
 
@@ -156,7 +158,7 @@ def _find_best_cells(table: Table, tuned: Sequence[str]) -> frozenset[tuple[int,
     The method, the step size and the `tuned` settings may differ. Cells that are printed alike
     count as equally good.
     """
-    may_differ = ("method", "lr", "gradients", "megabytes_per_node", *tuned)
+    may_differ = ("method", "lr", *COST_COLUMNS, *tuned)
     settings = [i for i, key in enumerate(table.keys) if key not in may_differ]
     # The (score, row) of the competing cells, by their column and the settings that they share.
     ranked: dict[Any, list[tuple[float, int]]] = {}
@@ -245,7 +247,7 @@ def _build_details(results: Results, spec: TableSpec) -> Table:
         for key in ("lr", *tuned_keys):
             row[key] = "none" if runs[0].lacks_choice_of(key) else show(runs[0].value(key))
         row |= {metric: stat_of(runs, metric, spec) for metric in spec.values}
-        row |= {"gradients": "", "megabytes_per_node": ""}
+        row |= dict.fromkeys(COST_COLUMNS, "")
         if finals := [run.final for run in runs if run.status == "finished"]:
             row["gradients"] = round(np.mean([final["gradients"] for final in finals]))
             megabytes = np.mean([final["bytes_per_node"] for final in finals]) / 1e6
@@ -327,9 +329,9 @@ def step_sizes(results: Results, tune: Tune) -> Table:
     what = "the same grid and the same seeds" if _has_one_grid(results) else "the same seeds"
     return Table.of(
         "step-sizes",
-        f"Step sizes, tuned on {what} for every method",
+        f"Step sizes (learning rates), tuned on {what} for every method",
         rows,
-        {key: f"{lr:g}" for key, lr in grid.items()} | {"resamples": "by resamples"},
+        {key: f"{lr:g}" for key, lr in grid.items()} | {"resamples": "bootstrap"},
         notes=[*_tuning_notes(results, tune), *notes_on_scores(results, tune)],
         texts=(0, len(rows[0]) - 1),
         groups=["step size" if key in grid else "" for key in rows[0]],
@@ -364,19 +366,25 @@ def tuned_settings(results: Results, tune: Tune) -> Table:
                 row["lr"] = f"{choice.lr:g}"
                 n_at_edge += key in edges_of(run, results.choices)
     notes = [
-        f"Mean {score_label(results, tune)} after the last round over "
-        f"{counted(len(tune.deciding_seeds), 'tuning seed')}, for each value at the best other "
-        "tuned settings; * marks the chosen value. no result: runs diverged or failed.",
+        f"{_describe_scores(results, tune)} Each value is shown at the best values of the other "
+        "hyperparameters, and * marks the chosen one. no result: runs diverged or failed.",
         f"{n_at_edge} of {counted(len(rows), 'choice')} {'lies' if n_at_edge == 1 else 'lie'} at "
         "an end of a list of numbers.",
-        "by resamples: how often each combination would be chosen if the tuning seeds were drawn "
-        "again from these, with replacement.",
+        "bootstrap: how often each combination is chosen if the tuning seeds are resampled.",
         *notes_on_scores(results, tune),
     ]
-    heads = {"scores": "value: score", "resamples": "by resamples"}
+    heads = {"scores": "value: score", "resamples": "bootstrap"}
     last = len(rows[0]) - 1
     texts = (0, last - 3, last - 2, last)
-    return Table.of(TUNED_SETTINGS, "Other tuned settings", rows, heads, notes=notes, texts=texts)
+    return Table.of(
+        TUNED_SETTINGS, "Other tuned hyperparameters", rows, heads, notes=notes, texts=texts
+    )
+
+
+def _describe_scores(results: Results, tune: Tune) -> str:
+    """Return the sentence that says what the scores of tuning are."""
+    seeds = counted(len(tune.deciding_seeds), "tuning seed")
+    return f"Scores: {score_label(results, tune)}, at the end of a run, averaged over {seeds}."
 
 
 def _tuning_notes(results: Results, tune: Tune) -> list[str]:
@@ -384,11 +392,9 @@ def _tuning_notes(results: Results, tune: Tune) -> list[str]:
     grids = {run.cell: run.tuning_grid for run in results.suite.planned()}
     cells = [cell for cell in results.suite.cells() if grids[cell[0]].lr]
     edges = sum(results.choices[cell].at_edge for cell, *_ in cells if cell in results.choices)
-    n_seeds = len(tune.deciding_seeds)
-    seeds = "seed that is" if n_seeds == 1 else "seeds that are"
     notes = [
-        f"Mean {score_label(results, tune)} after the last round over {n_seeds} {seeds} "
-        "not reported; * marks the chosen value: the best one, or the smaller of equal ones.",
+        f"{_describe_scores(results, tune)} * marks the chosen value: the best one, or the smaller "
+        "of equal ones.",
         f"{edges} of {counted(len(cells), 'choice')} {'lies' if edges == 1 else 'lie'} at an end "
         "of the grid of step sizes.",
     ]
@@ -412,9 +418,8 @@ def _tuning_notes(results: Results, tune: Tune) -> list[str]:
         )
     run = f" Values of at least {percent(RUNNER_UP)} are run on the reported seeds too."
     notes.append(
-        "by resamples: how often each value would be chosen if the tuning seeds were drawn again "
-        "from these, with replacement; what all of them share, such as the validation data, is not "
-        f"drawn again.{run if tune.runners_up else ''}"
+        "bootstrap: how often each value is chosen if the tuning seeds are resampled. The "
+        f"validation data stay the same.{run if tune.runners_up else ''}"
     )
     return notes
 
@@ -468,14 +473,14 @@ def tuning_cost(results: Results) -> Table:
         )
     else:
         opening = (
-            "combinations: of the listed values, each tried in every cell on every tuning seed. A "
-            "method with more of them has an advantage. Trials also differ in cost"
+            "Each configuration tries every combination of the listed values on every tuning seed, "
+            "which favours methods with more combinations. Trials also differ in cost"
         )
     return Table.of(
         "tuning-cost",
         "Cost of tuning",
         rows,
-        {"rounds": "rounds of the network"},
+        {"rounds": "rounds of the network", "cells": "configurations"},
         texts=(0,) if has_one_grid else (0, 2),
         notes=[
             f"{opening}: a trial of k active nodes computes k gradients in a round, a trial that "
@@ -514,16 +519,19 @@ def comparison(first: Results, second: Results) -> list[Table]:
             rows.append([name, *means, *_format_change(before, after, metric)])
         n_changed += len(rows)
         if rows:
-            heads = ["cell", "first", "second", "change", "that is"]
+            heads = ["configuration", "first", "second", "change", "result"]
+            keys = ["cell", *heads[1:-1], "that is"]
             caption = METRICS[metric].label
-            tables.append(Table(f"{metric}-changed", caption, heads, heads, rows, texts=(0, 4)))
-    unmatched = [counted(len(cells) - len(common), "cell") for cells in (first_cells, second_cells)]
+            tables.append(Table(f"{metric}-changed", caption, heads, keys, rows, texts=(0, 4)))
+    unmatched = [
+        counted(len(cells) - len(common), "configuration") for cells in (first_cells, second_cells)
+    ]
     summary: list[Cell] = ["first and second", n_equal, n_changed, *unmatched]
     heads = ["of", "values equal", "changed", "only in first", "only in second"]
     notes = [
         "Changes are means over common seeds: second - first, or × for second / first, with the "
-        "95 % interval by Student's t. open: the interval includes no change. Runs of a fleet "
-        "share its time, which has no interval."
+        "95 % interval by Student's t. open: the interval includes no change. Runs that are "
+        "batched together have one time, which has no interval."
     ]
     return [*tables, Table("comparison", "What changed", heads, heads, [summary], notes)]
 

@@ -1,0 +1,73 @@
+"""What `rank` prints at its end: for each new method a sentence, and a table of 80 columns."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from teleport_bench.benchmark import tables
+from teleport_bench.benchmark.entries import Entry
+from teleport_bench.benchmark.own_tasks import OwnTask
+from teleport_bench.benchmark.ranks import UNRANKED, Standings, advantage
+from teleport_bench.core.errors import counted
+from teleport_bench.report.ranks import in_words, is_ahead
+from teleport_bench.report.table import Cell, Table, in_prose
+
+HEADS = {"dsgd": "vs. D-SGD", "best": "vs. best"}
+
+
+def warnings_on(standings: Sequence[Standings]) -> Iterator[str]:
+    """Yield what a reader of the summary must know about its ranks."""
+    if any(each.task.shares_ranks for each in standings):
+        yield tables.FIRST_VERSION
+    if any(entry.is_reference for _, entry in _new_entries(standings)):
+        yield tables.REFERENCES
+    yield from tables.warnings_of(standings)
+
+
+def summaries(standings: Sequence[Standings]) -> Iterator[Table]:
+    """Yield a table of all methods on each of the user's tasks, and one for each new method."""
+    for each in standings:
+        if isinstance(each.task, OwnTask):
+            rows = [{"method": entry.label} | _cells(each, entry) for entry in each.entries]
+            yield Table.of(each.task.name, each.task.title, rows, HEADS)
+    new = _new_entries(standings)
+    for label in dict.fromkeys(entry.label for _, entry in new):
+        results = [(each, entry) for each, entry in new if entry.label == label]
+        rows = [{"task": each.task.name} | _cells(each, entry) for each, entry in results]
+        yield Table.of(label, _sentence(label, results), rows, HEADS)
+
+
+def _new_entries(standings: Sequence[Standings]) -> list[tuple[Standings, Entry]]:
+    return [(each, entry) for each in standings for entry in each.entries if not entry.is_baseline]
+
+
+def _sentence(label: str, results: Sequence[tuple[Standings, Entry]]) -> str:
+    """Count the tasks on which a method is first, and those on which it differs from D-SGD."""
+    n_first = sum(each.is_first(label) for each, _ in results)
+    tasks = counted(n_first, "task") if n_first else "no task"
+    text = f"{in_prose(label)} is first or tied for first on {tasks}"
+    against_dsgd = [
+        is_ahead(advantage(each.task, entry, each.dsgd)) for each, entry in results if each.dsgd
+    ]
+    if against_dsgd:
+        n_ahead, n_behind = (against_dsgd.count(outcome) or "none" for outcome in (True, False))
+        text += f", ahead of D-SGD on {n_ahead}, and behind it on {n_behind}"
+    return f"{text}."
+
+
+def _cells(standings: Standings, entry: Entry) -> dict[str, Cell]:
+    """Return an entry's rank and mean score, and how it stands against two baselines."""
+    task = standings.task
+    rank = UNRANKED
+    if entry.label in standings.ranks:
+        rank = f"{standings.ranks[entry.label]} of {len(standings.ranks)}"
+    if (place := standings.places.get(entry.label)) and place.best < place.worst:
+        rank += f" ({place.best}-{place.worst})"
+    score = tables.score_cell(task, entry)
+    mean = score.summary.mean
+    cells: dict[str, Cell] = {"rank": rank, "score": score if mean is None else score.format(mean)}
+    for key, other in (("dsgd", standings.dsgd), ("best", standings.best_baseline)):
+        cells[key] = ""
+        if other and other is not entry:
+            cells[key] = in_words(task.metric, advantage(task, entry, other))
+    return cells
