@@ -283,7 +283,10 @@ def setting_columns(
         problem = row.get("problem.name")
         alike = [other for other in rows if other.get("problem.name") == problem]
         differing = [key for key in keys if any(other.get(key) != row.get(key) for other in alike)]
-        equations = [equation(key, row.get(key)) for key in differing]
+        shown = {key: row.get(key) for key in differing}
+        if row.get(GRAPH) == "base" and GRAPH in shown and DEGREE in shown:
+            shown |= {GRAPH: base_graph_title(int(row[DEGREE])), DEGREE: None}
+        equations = [equation(k, v) for k, v in shown.items() if k != DEGREE or v is not None]
         cells.append({"settings": ", ".join([str(problem), *equations])})
     return cells
 
