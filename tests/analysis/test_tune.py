@@ -249,7 +249,7 @@ def test_the_table_of_step_sizes_shows_every_score_and_the_choice(tuned, score, 
     _, files = build(suite, records)
     markdown = files["tables/step-sizes.md"].decode()
     assert cells(markdown, "D-SGD") == ["D-SGD", "4", *row]
-    assert "over 2 seeds that are not reported" in markdown
+    assert "averaged over 2 tuning seeds" in markdown
     ends = {"0.1 *": "1 of 2 choices lies", "0.9": "0 of 2 choices lie"}.get(row[0], "")
     assert f"{ends} at an end of the grid of step sizes" in markdown or not ends
     words = "No step size of the grid worked for D-SGD, n = 4: it has no results."
