@@ -14,7 +14,7 @@ import signal
 import socket
 import subprocess
 import sys
-import tomllib
+from collections import Counter
 from collections.abc import Callable, Iterator
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -43,28 +43,21 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark the tests of extended.toml, if all tests are run.
-
-    Who names files gets these tests too, as the sanitizer and the search for planted bugs must.
-    """
-    here = Path(__file__).parent
-    if not any(here.resolve().is_relative_to(Path(path).resolve()) for path in config.args):
-        return
-    cases: dict[tuple[Path, str], list[pytest.Item]] = {}
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Give the mark `extended` to the cases of a test that its mark `quick_cases` leaves out."""
+    n_cases = Counter[str]()
     for item in items:
-        if not (item.get_closest_marker("extended") or item.get_closest_marker("slow")):
-            cases.setdefault((item.path, item.name.partition("[")[0]), []).append(item)
-    for file, tests in tomllib.loads((here / "extended.toml").read_text("utf-8")).items():
-        for name, quick in tests.items():
-            for index, item in enumerate(cases.get((here / file, name), [])):
-                if isinstance(quick, int):
-                    is_quick = index % quick == 0
-                else:
-                    case = item.name.partition("[")[2].removesuffix("]")
-                    is_quick = any(fnmatchcase(case, pattern) for pattern in quick)
-                if not is_quick:
-                    item.add_marker(pytest.mark.extended)
+        quick = item.get_closest_marker("quick_cases")
+        if not quick or item.get_closest_marker("extended") or item.get_closest_marker("slow"):
+            continue
+        test, _, case = item.nodeid.removesuffix("]").partition("[")
+        if "every" in quick.kwargs:
+            is_quick = n_cases[test] % quick.kwargs["every"] == 0
+        else:
+            is_quick = any(fnmatchcase(case, pattern) for pattern in quick.args)
+        n_cases[test] += 1
+        if not is_quick:
+            item.add_marker(pytest.mark.extended)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -436,8 +429,9 @@ def sanitized(
         }
         # --capture=sys: the report, which is written past Python, is not captured
         quiet = ("-q", "-x", "--capture=sys", "-p", "no:cacheprovider", "-p", "no:faulthandler")
+        all_cases = ("-m", "not slow and (quick_cases or not extended)")
         return subprocess.run(
-            [sys.executable, "-m", "pytest", *quiet, *map(str, arguments)],
+            [sys.executable, "-m", "pytest", *quiet, *all_cases, *map(str, arguments)],
             cwd=folder,
             env=os.environ | environment | sanitizing,
             capture_output=True,

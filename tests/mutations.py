@@ -480,6 +480,7 @@ def fails(folder: Path, test: str) -> bool:
         environment = process.environment(PYTHONPATH=str(folder))
         options = [f"--confcutdir={process.HERE}"]  # which saves importing teleport_bench
     command = ["-m", "pytest", "-xq", "-W", "ignore", "-p", "no:cacheprovider"]
+    command += ["-m", "not slow and (quick_cases or not extended)"]  # all cases of quick tests
     command += ["-p", "no:xdist", *options, HERE / test]
     try:
         done = subprocess.run(

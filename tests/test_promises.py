@@ -189,6 +189,7 @@ RARE = {
 """Fleets whose parts also occur in others: extended tests."""
 
 
+@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize(
     ("name", "compiled"),
     [

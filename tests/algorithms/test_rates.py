@@ -167,6 +167,7 @@ def test_the_error_falls_as_one_over_rounds_and_active_nodes(
     assert in_T == pytest.approx(slopes(promised[0], T)[0] if since else -1, abs=0.2)
 
 
+@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize(("name", "betas"), MOMENTA, ids=NAMES)
 def test_without_noise_algorithms_converge_like_gradient_descent(
     name: str, betas: tuple[float, ...]

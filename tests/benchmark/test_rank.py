@@ -236,6 +236,7 @@ def test_the_command_that_follows_slurm_s_jobs_knows_the_plugin(bench, monkeypat
     assert re.search(r"teleport-bench status \S+quadratic-v1\S? --plugin mine.py\n", outcome.out)
 
 
+@pytest.mark.quick_cases("members[02-7]-*")
 @pytest.mark.parametrize(
     ("members", "message"),
     [

@@ -68,6 +68,7 @@ CONTAINS = {
 """The methods that have another one in their space, at the same cost."""
 
 
+@pytest.mark.quick_cases(every=5)
 @each_task
 def test_a_version_never_changes_and_gives_dsgd_300_rounds(task):
     if task.data == "kjv":

@@ -37,6 +37,7 @@ def test_the_published_suites_that_run_together_are_the_small_ones(bench, execut
     assert "Claims" not in done.out  # these suites have none
 
 
+@pytest.mark.extended
 def test_a_large_suite_runs_by_its_name_and_at_small_scale(bench, executed, tmp_path):
     bench("run", "published/qg_2021", "--out", tmp_path)
     assert executed == ["published/qg_2021"]

@@ -46,6 +46,7 @@ def test_other_system_errors_are_not_reported_as_a_full_disk(
 ENCODINGS = ("ascii", "latin-1", "cp1252", "utf-16", "ascii:strict")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "encoding",
     [pytest.param(e, marks=[] if e == "ascii" else pytest.mark.slow) for e in ENCODINGS],

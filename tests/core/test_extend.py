@@ -91,6 +91,7 @@ def test_the_page_lists_every_operation_of_a_round() -> None:
     assert operations == set(re.findall(r"`r\.(\w+)", table))
 
 
+@pytest.mark.quick_cases(every=6)
 @pytest.mark.usefixtures("undrawn")
 @pytest.mark.parametrize("command", COMMANDS)
 def test_every_command_of_the_page_works(folder: Path, bench: Bench, command: str) -> None:
@@ -231,6 +232,7 @@ def forget() -> None:
     plugins.LOADED.clear()
 
 
+@pytest.mark.extended
 def test_runs_of_another_plugin_version_are_outdated_and_update_repeats_them(
     folder: Path, bench: Bench
 ) -> None:
@@ -336,6 +338,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize(("name", "content", "message"), MISTAKES.values(), ids=MISTAKES)
 def test_a_mistake_is_explained_in_one_line_and_leaves_nothing_registered(
     tmp_path: Path,

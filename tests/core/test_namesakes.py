@@ -149,6 +149,7 @@ def test_a_users_problem_does_not_get_the_checks_of_its_namesake() -> None:
     assert run(problem="consensus", weight_decay=0.1).curves == run(weight_decay=0.1).curves
 
 
+@pytest.mark.quick_cases(every=2)
 @pytest.mark.parametrize("first", ["theirs", "ours"])
 def test_a_folder_with_the_runs_of_the_other_one_is_refused_marked_and_updated(
     first: str, bench: Callable[..., Any], capsys: pytest.CaptureFixture[str]

@@ -43,6 +43,7 @@ def ratios(
 EXACT = pytest.approx([1] * len(SEEDS), rel=1e-9)
 
 
+@pytest.mark.quick_cases(every=6)
 @pytest.mark.parametrize(
     "topology", ["ring", "star", "torus", "complete", "one_peer_exponential", "dynamic_regular"]
 )
@@ -122,6 +123,7 @@ def test_all_reduces_take_the_same_time(n: int) -> None:
         assert times == pytest.approx(reference, rel=1e-9)
 
 
+@pytest.mark.quick_cases(every=6)
 @pytest.mark.parametrize(
     ("algorithm", "run", "fused", "lowest"),
     [

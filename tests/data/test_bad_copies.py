@@ -45,6 +45,7 @@ pytestmark = pytest.mark.usefixtures("root", "nothing_is_printed")
 BROKEN = {"bytes": GREY["bytes"][:-30], "path": None}
 
 
+@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize(
     ("cell", "message"),
     [
@@ -127,6 +128,7 @@ ODD_NAMES = [
 ]
 
 
+@pytest.mark.extended
 def test_a_folder_with_any_name_is_read_without_its_neighbours(
     make: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -385,6 +387,7 @@ CARDS = {
 }
 
 
+@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("text", CARDS.values(), ids=CARDS)
 def test_hostile_cards_are_refused_with_a_message(make: Make, text: str) -> None:
     folder = make()

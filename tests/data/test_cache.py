@@ -51,6 +51,7 @@ def test_other_columns_have_another_cache_entry(make: Make, decodes: list[Path])
     assert len(decodes) == 2
 
 
+@pytest.mark.quick_cases(every=3)
 @pytest.mark.parametrize("harm", ["pixel", "short", "folder"])
 def test_a_damaged_cache_is_decoded_again(
     make: Make, tmp_path: Path, decodes: list[Path], harm: str

@@ -56,6 +56,7 @@ KNOWN = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "name",
     # the others are stored in the same way

@@ -43,6 +43,7 @@ def tiny_spec(task, entry):
     return tb.RunSpec(**settings)
 
 
+@pytest.mark.quick_cases("quadratic-v1-teleportation", "logistic-v1-fedavg")
 @pytest.mark.parametrize(("task", "entry"), [*entries()])
 def test_an_entry_runs_as_it_was_ranked(task, entry, together, monkeypatch):
     spec = tiny_spec(task, entry)

@@ -85,6 +85,7 @@ def train_for_long() -> None:
         assert sizes[1] - sizes[0] < 25 * MIB, settings  # a process sends 50 MiB or more
 
 
+@pytest.mark.extended
 def test_memory_does_not_grow_with_the_rounds() -> None:
     launch(2, train_for_long)
 
@@ -116,6 +117,7 @@ def train_one_after_the_other() -> None:
     train_to(7.0)
 
 
+@pytest.mark.extended
 def test_a_script_can_make_one_node_after_the_other() -> None:
     launch(2, train_one_after_the_other)
 
@@ -143,6 +145,7 @@ def train_side_by_side(store: Path) -> None:
     dist.destroy_process_group()
 
 
+@pytest.mark.extended
 def test_nodes_work_beside_each_other_and_the_group_of_the_script(tmp_path: Path) -> None:
     launch(2, train_side_by_side, tmp_path / "store")
 

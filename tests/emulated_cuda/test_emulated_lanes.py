@@ -32,6 +32,7 @@ def assert_tests_pass(*arguments: str, **variables: str) -> None:
     assert re.search(r"\d+ passed", output), output
 
 
+@pytest.mark.extended
 def test_ops_and_a_few_runs() -> None:
     assert_tests_pass(CHECKS)
 

@@ -56,6 +56,7 @@ def test_exact_methods_get_far_below_the_floor_of_float32(algorithm: str) -> Non
     assert record.final("distance_rows") < 1e-27
 
 
+@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize("name", ALGORITHMS.names())
 def test_every_algorithm_follows_its_run_in_float32_and_sends_more_bytes(name: str) -> None:
     method = ALGORITHMS[name].component

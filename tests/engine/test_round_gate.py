@@ -434,6 +434,7 @@ RARE = (counting_for_all, counting_in_its_module, late, of_numpy, by_value)
 """Steps that are recognised like others: extended tests."""
 
 
+@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize(
     "step", [pytest.param(s, marks=[pytest.mark.extended] * (s in RARE)) for s in STEPS]
 )

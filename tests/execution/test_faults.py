@@ -152,6 +152,7 @@ def refuse_files(code: int) -> None:
     tempfile.mkstemp = refuse
 
 
+@pytest.mark.extended
 def test_a_killed_sweep_leaves_complete_fleets_and_an_unlocked_folder(sweep: Sweep) -> None:
     assert sweep.run(before_fleet, 2, die) == KILLED
     assert len(sweep.records) == sum({r.made.fleet["runs"] for r in sweep.records}) > 0
@@ -173,6 +174,7 @@ def die_while_packing(replaced: int) -> None:
     Records.write = write_and_die  # type: ignore[method-assign]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("replaced", [0, pytest.param(1, marks=pytest.mark.extended)])
 def test_a_process_killed_while_it_packs_records_loses_nothing(
     sweep: Sweep, undisturbed: Sweep, replaced: int
@@ -191,6 +193,7 @@ def test_ctrl_c_reports_finished_and_missing_runs(sweep: Sweep) -> None:
     assert not list(sweep.folder.rglob(".*.part"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("number", "happens", "words"),
     [
@@ -255,6 +258,7 @@ def wait_for(file: Path) -> None:
         time.sleep(0.01)
 
 
+@pytest.mark.extended
 def test_only_one_of_several_simultaneous_processes_runs(sweep: Sweep) -> None:
     folder, logs = sweep.out.parent, [sweep.log.with_name(f"log{i}") for i in range(3)]
     running: list[BaseProcess] = []

@@ -281,6 +281,7 @@ OFTEN = ("random choices", True)
 """The other cases are extended tests, since each needs a separate process."""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "compiled"),
     [

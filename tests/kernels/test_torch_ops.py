@@ -32,6 +32,7 @@ def normal(*shape: int, dtype: torch.dtype = torch.float64) -> Tensor:
 SOURCE = torch.tensor([3, 3, 0, 1, 7, 3])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("source", "grad"), [pytest.param(None, False, marks=pytest.mark.extended), (SOURCE, True)]
 )
@@ -225,6 +226,7 @@ def everything(x: Tensor, g: Tensor, m: Tensor, out: Tensor, mixing: tk.Mixing) 
     return [tk.gossip_mix(x, mixing) + 1, mean, distance, mixed, m]
 
 
+@pytest.mark.extended
 def test_one_compiled_graph_has_the_bits_of_eager_calls() -> None:
     torch.compiler.reset()
     compiled = torch.compile(everything, fullgraph=True, backend="aot_eager")

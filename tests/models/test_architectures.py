@@ -103,6 +103,7 @@ CLASSIFIERS = "bert roberta xlm-roberta camembert electra albert distilbert debe
 CLASSIFIERS += " modernbert xlnet xlm gpt2 gpt_neox llama"
 
 
+@pytest.mark.quick_cases(every=4)
 @pytest.mark.parametrize("n_labels", [None, 2], ids=["no head", "another head"])
 @pytest.mark.parametrize("kind", cases(CLASSIFIERS))
 def test_peft_loads_the_adapter_of_a_classifier(kind, n_labels, tmp_path):

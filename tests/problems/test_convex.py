@@ -97,6 +97,7 @@ def test_the_minimum_is_that_of_scikit_learn(
     assert objective.smoothness == pytest.approx(smoothness, rel=1e-9)
 
 
+@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize("name", PROBLEMS)
 @pytest.mark.parametrize("data", [DENSE, SPARSE], ids=["dense", "sparse"])
 @pytest.mark.parametrize("batch_size", ["full", 5])

@@ -104,6 +104,7 @@ def test_a_registered_model_may_be_a_module_of_torch() -> None:
 # Every algorithm, the same in any company, and as a loop
 
 
+@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize("name", ALGORITHMS.names())
 def test_every_algorithm_trains_a_module(name: str) -> None:
     active = {"active": 2} if ALGORITHMS[name].component.partial_participation else {}

@@ -145,6 +145,7 @@ def report(name: str, compared: Compared) -> None:
     print(f"\n| {name} | {way} | {compared.movement:.1e} | {compared.difference:.1e} |")
 
 
+@pytest.mark.quick_cases("gpt2, tied weights")
 @pytest.mark.parametrize("name", CASES)
 def test_tiny_models_train_as_in_a_plain_loop(name: str, transformers: Any) -> None:
     family, change = CASES[name]
@@ -192,6 +193,7 @@ def run(module: nn.Module, data: Any, **options: Any) -> tb.Record:
     return record
 
 
+@pytest.mark.quick_cases(every=3)
 @pytest.mark.parametrize("data", [(TEXTS, LABELS), TEXTS | {"labels": LABELS}, TEXTS])
 def test_a_language_model_has_the_loss_of_transformers(data: Any, transformers: Any) -> None:
     model = tiny(transformers, GPT2).eval()
@@ -209,6 +211,7 @@ def test_a_users_loss_may_shift_the_labels_of_a_model_with_a_cache(transformers:
     assert record.curves["test_loss"][0] == pytest.approx(model_loss(model, TEXTS, LABELS).item())
 
 
+@pytest.mark.quick_cases(every=2)
 @pytest.mark.parametrize(
     "loss", [nn.CrossEntropyLoss(), lambda out, y: nn.functional.cross_entropy(out.logits, y)]
 )

@@ -65,6 +65,7 @@ WAYS = {
 """For the description of a way to compute gradients: a layer, and options, that lead to it."""
 
 
+@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("way", WAYS)
 def test_a_module_may_change_its_inputs(way):
     if way == "C++" and not native.available():
@@ -75,6 +76,7 @@ def test_a_module_may_change_its_inputs(way):
     assert_same_curves(in_place, run(lambda: Net(lambda x: x / 2 + 1, layer()), **options))
 
 
+@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("way", WAYS)
 def test_a_loss_may_change_outputs_and_targets(way):
     def in_place(outputs, targets):
@@ -125,6 +127,7 @@ BRANCHES = {
 }
 
 
+@pytest.mark.quick_cases(every=6)
 @pytest.mark.skipif(not native.available(), reason="no C++ compiler on this machine")
 @pytest.mark.parametrize("name", BRANCHES)
 def test_a_branch_on_the_batch_size_is_taken_as_in_torch(name):

@@ -150,6 +150,16 @@ def test_a_run_keeps_its_id_and_its_results(run: str) -> None:
             assert_as_released(release, run, today)
 
 
+@pytest.mark.quick_cases(
+    "9f1a6881-finished",
+    "*-mixings",
+    "*-networks",
+    "*-kept_models",
+    "*-node_checkpoints",
+    "*-own_module",
+    "*-search_spaces",
+    "*-tasks",
+)
 @pytest.mark.parametrize(
     ("release", "use"),
     [

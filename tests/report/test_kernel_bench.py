@@ -73,6 +73,7 @@ def test_a_run_leaves_tables_a_figure_and_all_samples(measured: Path) -> None:
         assert entry["stats"]["data"]
 
 
+@pytest.mark.quick_cases(every=2)
 @pytest.mark.parametrize(
     ("command", "key", "value"),
     [
@@ -95,6 +96,7 @@ def test_the_results_of_an_interrupted_run_are_drawn(
     assert ("Time of each op, divided by" in done.out) == (key == "dtype")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "path",
     [pytest.param(p, marks=[pytest.mark.extended] * (p.parts[-3] != "kernels")) for p in MACHINES],

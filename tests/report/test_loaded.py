@@ -53,6 +53,7 @@ def test_settings_that_differ_within_a_method_have_a_column(hand: Any, tmp_path:
     assert stored[:4] == ["best", "0.5", "True", "3"]
 
 
+@pytest.mark.extended
 def test_tables_and_figures_equal_those_of_the_report(results: Any, finished: Path) -> None:
     folder = finished / "out" / "suite"
     for path in (folder / "tables").glob("*.csv"):

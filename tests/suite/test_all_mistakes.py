@@ -271,6 +271,7 @@ def test_a_dry_run_reports_mistakes_of_all_kinds_at_once(dry_run):
     assert f"line {line}: table 'details', rename: 'gardients' does not exist" in errors
 
 
+@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("mistake", MIXED)
 def test_one_mistake_causes_no_other_complaint(dry_run, mistake):
     dry_run([mistake])

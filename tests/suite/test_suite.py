@@ -210,6 +210,16 @@ WITH_MANY_BUDGETS = ("versus/images", "versus/quadratics")
 """Suites that take a minute to plan. tests/test_versus.py loads a part of each."""
 
 
+@pytest.mark.quick_cases(
+    "beyond/*",
+    "published/*",
+    "paper/fig3*",
+    "byzantine",
+    "compression",
+    "conditions",
+    "directed",
+    "lora",
+)
 @pytest.mark.parametrize(
     "name",
     [
