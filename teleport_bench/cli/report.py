@@ -10,8 +10,7 @@ import textwrap
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path, PurePath
 
-from teleport_bench.analysis.outdated import Outdated, outdated_runs
-from teleport_bench.analysis.tune import choose
+from teleport_bench.analysis.outdated import Outdated
 from teleport_bench.benchmark.tasks import BASELINES, GROUP
 from teleport_bench.cli import OK, SOME_FAILED, run_command, warn
 from teleport_bench.cli.parser import suites_of
@@ -31,10 +30,9 @@ from teleport_bench.suite.suite import Suite, is_built_in, suite_name
 
 def report(options: argparse.Namespace) -> int:
     """Rebuild or check the report of a suite, of each suite in a folder, or of all."""
-    if options.to and (options.check or options.index or options.leaderboard):
-        raise UserError(
-            "--to is only for reports of suites: remove --index, --leaderboard and --check"
-        )
+    for flag in ("check", "index", "leaderboard"):
+        if options.to and getattr(options, flag):
+            raise UserError(f"--to only writes the reports of suites: remove --to or --{flag}")
     if options.only and not options.to:
         raise UserError("--only writes one table or figure into another folder: add --to DIR")
     for page in ("index", "leaderboard"):
@@ -231,6 +229,8 @@ def write_and_summarise(
     scale: Scale | None = None,
     to: Path | None = None,
     loaded: Suite | None = None,
+    *,
+    names_page: bool = True,
 ) -> int:
     """Write a suite's report, and print its main result and the path of its page.
 
@@ -244,20 +244,23 @@ def write_and_summarise(
             stored with the results are used.
         to: The folder for the report; by default the one with the results.
         loaded: The suite, if the caller has just run it.
+        names_page: Whether to print the path of the page.
 
     Returns:
         The exit code: `SOME_FAILED` if a run has failed.
     """
-    from teleport_bench.report.build import build, terminal_summary  # load matplotlib, unlike a run
+    from teleport_bench.report.build import build_from, terminal_summary  # they load matplotlib
     from teleport_bench.report.edges import notes_on_edges
+    from teleport_bench.report.results import Results
 
     to = to or folder
     with Meter() as meter:
         meter.stage("drawing")
         suite, records, files = _open_results(folder, name, scale, _styles(options), loaded)
-        tables, content = build(suite, records)
+        results = Results.of(suite, records)
+        tables, content = build_from(results)
     warn_of_faults(records)
-    if outdated := outdated_runs(suite, records):
+    if outdated := results.outdated:
         command = run_command(options, name, scale or options.scale, suite.overrides)
         warn_of_outdated(outdated, command)
     if suite.test_set_warning:
@@ -271,15 +274,17 @@ def write_and_summarise(
         print(suite.spec.title)
         show([table for table in tables if shown is None or table.name in shown])
         print()
-    for note in notes_on_edges(suite.planned(), choose(suite, records)):
+    for note in notes_on_edges(suite.planned(), results.choices):
         warn(note.removeprefix("Careful: "))
-    print(f"The page: {to / 'index.html'}")
+    page = to / folders.PAGE
+    if names_page:
+        print(f"The page: {page}")
     failed = [records[key] for key in records if key in records.failed]
     if failed:
         command = run_command(options, name, scale or options.scale, suite.overrides)
         warn(
             f"{counted(len(failed), 'run')} failed, the first with "
-            f"{failed[0].error}\nThe page has the reason of each. To try again:\n  {command}"
+            f"{failed[0].error}\n{page} has the reason of each. To try again:\n  {command}"
         )
     return SOME_FAILED if failed else OK
 
@@ -313,14 +318,11 @@ def _write_item(
 
     suite, records, _ = _open_results(folder, name, scale, _styles(options))
     warn_of_faults(records)
-    figures = suite.spec.drawn
     only = options.only
-    selected = [figure for figure in figures if figure.name == only]  # each takes a second to draw
-    spec = suite.spec.with_drawn(selected)
-    _, files = build(dataclasses.replace(suite, spec=spec), records)
+    _, files = build(suite, records, drawn=[only])
     items = {path: PurePath(path).stem for path in files if "/" in path}
     if only not in items.values():
-        names = {*items.values(), *(figure.name for figure in figures)}
+        names = {*items.values(), *(item.name for item in suite.spec.items if item.files)}
         raise UserError(f"{folder} has no table or figure {only!r:.80}{suggest_name(only, names)}")
     chosen = {path: files[path] for path, item in items.items() if item == only}
     write(to, chosen)

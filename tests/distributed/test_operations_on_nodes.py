@@ -111,7 +111,7 @@ def test_all_of_the_state_moves_whenever_it_appears(together, when):
 def test_a_state_that_values_decide_is_refused(together):
     step = keeping_an_anchor(lambda r: r.step_sizes().max() > 0.15)
     spec = a_run(step, MOVING, active=2, lr=0.2)
-    with pytest.raises(UserError, match=r'state\["anchor"\].*not as in its rehearsal'):
+    with pytest.raises(UserError, match=r'state\["anchor"\].*not as when the step was traced'):
         together(lambda wire: execute(spec, wire), 1)
 
 
@@ -133,6 +133,7 @@ def test_a_tensor_that_was_compressed_a_round_earlier_arrives_as_it_is(together,
     assert (sent == counted) == (name == "top_k")
 
 
+@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("size", [2, pytest.param(N, marks=pytest.mark.extended)])
 @pytest.mark.parametrize("step", [parts_and_means, compressed, some_senders, best_neighbour])
 @pytest.mark.parametrize(
@@ -147,6 +148,7 @@ def test_results_logs_and_costs_are_the_simulator_s(together, step, members, set
     as_simulated(together, a_run(step, members | random_k(), **settings), size)
 
 
+@pytest.mark.quick_cases(every=3)
 @pytest.mark.parametrize("step", [parts_and_means, some_senders, best_neighbour])
 def test_with_noise_and_layers(together, step):
     as_simulated(together, a_run(step, problem=LOGISTIC, noise=0.01), 3)

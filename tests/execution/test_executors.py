@@ -89,10 +89,10 @@ def test_shards_make_the_results_of_one_process(go, bench, tmp_path, serial) -> 
     folder = tmp_path / "out" / "shared"
     first = go("run", "--shard", "1/2")
     assert first.code == 3
-    assert "since shard 2/2 (4 fleets) has not finished" in first.err
+    assert "since shard 2/2 (4 batches) has not finished" in first.err
     assert bench("status", folder).out.startswith(
         "tuning   4 runs done, 0 running, 0 failed, 4 left\n"
-        "reported 0 runs done, 0 running, 0 failed, 4 left (once step sizes are chosen)"
+        "reported 0 runs done, 0 running, 0 failed, 4 left (once tuning has finished)"
     )
     assert go("run", "--shard", "2/2").code == 0
     assert bench("merge", folder).code == 3  # the first one's reported runs
@@ -103,6 +103,7 @@ def test_shards_make_the_results_of_one_process(go, bench, tmp_path, serial) -> 
     assert not (folder / "checkpoints").exists()
 
 
+@pytest.mark.extended
 def test_other_shards_make_the_remaining_runs_of_a_killed_one(go, suite, tmp_path, serial) -> None:
     killed = Sweep(tmp_path, suite, "--compile", "off", "--shard", "2/3")
     assert killed.run(before_fleet, 2, die) == KILLED
@@ -135,6 +136,7 @@ def test_an_address_without_a_scheduler_is_refused(go, silent_port) -> None:
     assert f"--executor {address} finds no scheduler" in done.err
 
 
+@pytest.mark.extended
 def test_folders_of_several_machines_are_merged(go, bench, tmp_path, serial) -> None:
     """Without a shared folder, each machine makes its tuning runs, receives the others', and
     continues."""
@@ -172,7 +174,7 @@ def test_a_process_that_is_killed_is_replaced(go, tmp_path, serial, monkeypatch)
     monkeypatch.setattr(ProcessesExecutor, "_receive", kill_first)
     done = go("run", "--executor", "processes:2")
     assert done.code == 0, done.err
-    assert done.err.count("ended by SIGKILL; another one continues with its fleet") == 2
+    assert done.err.count("ended by SIGKILL; another one continues with its runs") == 2
     assert results(tmp_path / "out" / "shared") == serial
 
 
@@ -187,6 +189,7 @@ def test_each_process_has_its_own_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
         processes._assign_gpus("cuda", 3)
 
 
+@pytest.mark.extended
 def test_dask_makes_the_results_of_one_process(go, tmp_path, serial) -> None:
     distributed = pytest.importorskip("distributed")
     here = {"protocol": "tcp", "host": "127.0.0.1", "dashboard_address": "127.0.0.1:0"}
@@ -282,6 +285,7 @@ wc -l < submitted
 """Executes a script at once, once for each task of its array."""
 
 
+@pytest.mark.extended
 @needs_posix
 def test_slurm_gets_a_chain_of_shards(go, bench, tmp_path, serial, monkeypatch) -> None:
     for name, text in (("sbatch", SBATCH), ("python", '#!/bin/sh\necho "$@" >> made\n')):

@@ -156,7 +156,7 @@ def test_a_diverged_run_has_no_difference(results):
         return "diverged" if (run.spec.nodes, run.spec.seed) == (8, 0) else gap(run)
 
     row = table_of(results, score, TABLE | {"difference": ["T", "D-SGD"]}).rows[2]
-    assert str(row[-2]).startswith("×1 ")
+    assert str(row[-2]).startswith("×1.0004 [")
     assert row[-1] == ""
 
 
@@ -203,7 +203,9 @@ def test_only_the_panels_of_one_problem_share_their_y_axis(results, drawn):
 def test_a_method_has_one_colour_in_all_figures(results, drawn):
     by_lines = FIGURE | {"where": {"problem.dim": 2}}
     by_panels = by_lines | {"name": "g", "columns": "topology", "methods": ["T"]}
-    figures.content(results(figure=[by_lines, by_panels]))
+    data = results(figure=[by_lines, by_panels])
+    for spec in data.suite.spec.figure:
+        figures.draw(data, spec)
     (both, _), *alone = drawn
     colours = {line.get_color() for ax, _ in alone for line in ax.lines}
     assert colours == {both.lines[3].get_color()}
@@ -238,10 +240,10 @@ def test_equal_points_of_two_panels_are_both_in_the_csv_file(results):
 
 def test_a_map_gets_rows_for_what_it_does_not_name(results):
     data = results(map=[{"name": "m", "metric": "objective_gap", "columns": ["nodes"]}])
-    contests = maps.contests(data, data.suite.spec.map[0])
-    assert len(contests) == 2 * 3 * 2
-    assert {summary.n for c in contests.values() for summary in c.summaries.values()} == {3}
-    assert b"graph = Base-2" in maps.draw(data, data.suite.spec.map[0]).forms["svg"]
+    table, draw = maps.content(data, data.suite.spec.map[0])
+    assert len(table.rows) == 2 * 3 * 2 * len(METHODS)
+    assert {row[-1].summary.n for row in table.rows} == {3}
+    assert b"graph = Base-2" in draw().forms["svg"]
 
 
 def test_titles_only_have_the_options_that_tell_data_sets_apart():
@@ -268,7 +270,11 @@ def test_the_headline_names_no_winner_across_problems(results, layout):
     [
         (gap, [0, 1, 2], "Best f(x̄) − f*, n = 8: D-SGD, "),
         (noisy, [0, 1, 2], "No single best f(x̄) − f*, n = 8. Tied: "),
-        (lambda run: 1 + 1e-9 * gap(run), [0], "No single best f(x̄) − f*, n = 8. Tied: D-SGD; T."),
+        (
+            lambda run: 1 + 1e-9 * gap(run),
+            [0],
+            "No single best f(x̄) − f*, n = 8. Tied: D-SGD and T.",
+        ),
     ],
 )
 def test_the_headline_names_no_winner_in_a_tie(results, score, seeds, sentence):

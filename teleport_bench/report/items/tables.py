@@ -15,11 +15,12 @@ import numpy as np
 
 from teleport_bench.analysis.tune import RUNNER_UP, Tuned, costs
 from teleport_bench.core.errors import UserError, counted, suggest_name
-from teleport_bench.core.metrics import METRICS, ROUND_TIME, is_simulated, setting
-from teleport_bench.report.drawing import Part
+from teleport_bench.core.metrics import AXES, METRICS, ROUND_TIME, is_simulated, setting
+from teleport_bench.report.drawing import Content
 from teleport_bench.report.edges import edges_of, notes_on_edges
 from teleport_bench.report.items.pivots import build_pivot, note_on_differences, stat_of
 from teleport_bench.report.items.trials import chosen_trials, notes_on_scores, score_label
+from teleport_bench.report.layout import base_graph_title
 from teleport_bench.report.results import (
     ReportedRun,
     Results,
@@ -28,7 +29,7 @@ from teleport_bench.report.results import (
     other_tuned_keys,
 )
 from teleport_bench.report.statistics import Result, compare, summarise
-from teleport_bench.report.table import Cell, Stat, Table, equation, percent
+from teleport_bench.report.table import Cell, Stat, Table, Titled, equation, percent
 from teleport_bench.suite.checks import TUNED_SETTINGS
 from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.items import TableSpec, of_metric
@@ -43,12 +44,36 @@ CENSORED = (
 
 T = TypeVar("T")
 
+COST_COLUMNS = ("gradients", "megabytes_per_node")
+GRAPH, DEGREE = "topology.name", "topology.degree"
+
 MAX_COLUMNS = 4  # settings that get a column each; more of them share one
 
 
-def content(results: Results) -> list[Part]:
-    """Return the tables of a suite, then the choices and the cost of tuning."""
-    tables: list[Part] = [build_table(results, spec) for spec in results.suite.spec.table]
+def content(results: Results, spec: TableSpec) -> Content:
+    """Return the table of a `[[table]]`."""
+    return Content(build_table(results, spec))
+
+
+def default_tables(results: Results) -> list[Table]:
+    """Return a table of final values for a suite that has no table, claim or theory of its own."""
+    spec = results.suite.spec
+    has_own = spec.claim or spec.theory or any("table" in item.files for item in spec.items)
+    finals = [] if has_own else [run.final for run in results.runs if run.final]
+    # The metric of a figure, or else that of tuning on the test set, or else the first known one.
+    of_tuning = [spec.tune.metric.replace("validation_", "test_", 1)] if spec.tune else []
+    of_items = [name for item in spec.items for _, name in item.named("metric")]
+    for name in (*of_items, *of_tuning, *METRICS) if finals else ():
+        if name not in AXES and all(name in final for final in finals):
+            item = TableSpec(name="results", caption="Final results", values=[name])
+            table = build_table(results, item)
+            return [_select(table, [key for key in table.keys if key not in COST_COLUMNS])]
+    return []
+
+
+def tuning_tables(results: Results) -> list[Table]:
+    """Return the tables of the choices and the cost of tuning; none without [tune]."""
+    tables: list[Table] = []
     tune = results.suite.spec.tune
     if tune is None:
         return tables
@@ -59,7 +84,7 @@ def content(results: Results) -> list[Part]:
         tables.append(chosen_trials(results, tune, _cell_columns(results)))
     elif any(grid.others for grid in grids):
         tables.append(tuned_settings(results, tune))
-    return [*tables, tuning_cost(results)]
+    return [*map(_with_graph_titles, tables), tuning_cost(results)]
 
 
 def build_table(results: Results, spec: TableSpec) -> Table:
@@ -88,7 +113,9 @@ def build_table(results: Results, spec: TableSpec) -> Table:
         notes.append("Bold: the best of its column, among rows with equal settings.")
         tuned = other_tuned_keys(view.runs) if _lists_details(spec) else []
         table = replace(table, bold=_find_best_cells(table, tuned))
-    return _select_and_rename(replace(table, notes=notes, item=spec), spec)
+    table = _select_and_rename(replace(table, notes=notes, item=spec), spec)
+    names_degree = DEGREE in (*spec.columns, *spec.rename)
+    return _with_graph_titles(table) if _lists_details(spec) and not names_degree else table
 
 
 def unknown_names(results: Results, spec: TableSpec) -> Iterator[tuple[str, str, str]]:
@@ -131,7 +158,7 @@ def _find_best_cells(table: Table, tuned: Sequence[str]) -> frozenset[tuple[int,
     The method, the step size and the `tuned` settings may differ. Cells that are printed alike
     count as equally good.
     """
-    may_differ = ("method", "lr", "gradients", "megabytes_per_node", *tuned)
+    may_differ = ("method", "lr", *COST_COLUMNS, *tuned)
     settings = [i for i, key in enumerate(table.keys) if key not in may_differ]
     # The (score, row) of the competing cells, by their column and the settings that they share.
     ranked: dict[Any, list[tuple[float, int]]] = {}
@@ -156,33 +183,54 @@ def _select_and_rename(table: Table, spec: TableSpec) -> Table:
     """Apply the keys `columns` and `rename` of a table's entry in the suite."""
     if messages := [message for _, _, message in _unknown_names(table, spec)]:
         raise UserError("\n".join(messages))
-    chosen = [table.keys.index(key) for key in spec.columns or table.keys]
-
-    def pick(values: Sequence[T]) -> list[T]:
-        return [values[i] for i in chosen] if values else []
-
-    keys = pick(table.keys)
 
     def rename(heads: Sequence[str]) -> list[str]:
-        return [spec.rename.get(key, head) for key, head in zip(keys, pick(heads), strict=False)]
+        return [spec.rename.get(key, head) for key, head in zip(table.keys, heads, strict=False)]
 
     # `rename` applies to the labels of methods as well as to the headings.
     method = table.keys.index("method")
     rows = [[*row] for row in table.rows]
     for row in rows:
         row[method] = spec.rename.get(str(row[method]), row[method])
+    renamed = replace(table, columns=rename(table.columns), short=rename(table.short), rows=rows)
+    return _select(renamed, spec.columns or table.keys)
+
+
+def _select(table: Table, keys: Sequence[str]) -> Table:
+    """Return a table with only these columns, in this order."""
+    chosen = [table.keys.index(key) for key in keys]
+
+    def pick(values: Sequence[T]) -> list[T]:
+        return [values[i] for i in chosen] if values else []
+
     leading = itertools.takewhile(lambda i: i < table.blocks, chosen[:-1])
     return replace(
         table,
-        columns=rename(table.columns),
-        short=rename(table.short),
-        keys=keys,
+        columns=pick(table.columns),
+        short=pick(table.short),
+        keys=pick(table.keys),
         groups=pick(table.groups),
-        rows=[*map(pick, rows)],
+        rows=[*map(pick, table.rows)],
         blocks=len([*leading]),
         texts=[j for j, i in enumerate(chosen) if i in table.texts],
         bold=frozenset((r, chosen.index(i)) for r, i in table.bold if i in chosen),
     )
+
+
+def _with_graph_titles(table: Table) -> Table:
+    """Show "Base-2" in place of a name and a degree. The CSV file keeps both columns."""
+    if not {GRAPH, DEGREE} <= {*table.keys}:
+        return table
+    graph, degree = table.keys.index(GRAPH), table.keys.index(DEGREE)
+    rows = [[*row] for row in table.rows]
+    for row in rows:
+        if row[graph] == "base":
+            row[graph] = Titled("base", base_graph_title(int(str(row[degree]))))
+    titled = replace(table, rows=rows)
+    if any(row[graph] != "base" and row[degree] != show(None) for row in rows):
+        return titled  # another graph needs the column
+    titled = replace(titled, csv_only={DEGREE: [str(r[degree]) for r in rows], **table.csv_only})
+    return _select(titled, [key for key in table.keys if key != DEGREE])
 
 
 def _build_details(results: Results, spec: TableSpec) -> Table:
@@ -199,7 +247,7 @@ def _build_details(results: Results, spec: TableSpec) -> Table:
         for key in ("lr", *tuned_keys):
             row[key] = "none" if runs[0].lacks_choice_of(key) else show(runs[0].value(key))
         row |= {metric: stat_of(runs, metric, spec) for metric in spec.values}
-        row |= {"gradients": "", "megabytes_per_node": ""}
+        row |= dict.fromkeys(COST_COLUMNS, "")
         if finals := [run.final for run in runs if run.status == "finished"]:
             row["gradients"] = round(np.mean([final["gradients"] for final in finals]))
             megabytes = np.mean([final["bytes_per_node"] for final in finals]) / 1e6
@@ -235,7 +283,10 @@ def setting_columns(
         problem = row.get("problem.name")
         alike = [other for other in rows if other.get("problem.name") == problem]
         differing = [key for key in keys if any(other.get(key) != row.get(key) for other in alike)]
-        equations = [equation(key, row.get(key)) for key in differing]
+        shown = {key: row.get(key) for key in differing}
+        if row.get(GRAPH) == "base" and GRAPH in shown and DEGREE in shown:
+            shown |= {GRAPH: base_graph_title(int(row[DEGREE])), DEGREE: None}
+        equations = [equation(k, v) for k, v in shown.items() if k != DEGREE or v is not None]
         cells.append({"settings": ", ".join([str(problem), *equations])})
     return cells
 
@@ -281,9 +332,9 @@ def step_sizes(results: Results, tune: Tune) -> Table:
     what = "the same grid and the same seeds" if _has_one_grid(results) else "the same seeds"
     return Table.of(
         "step-sizes",
-        f"Step sizes, tuned on {what} for every method",
+        f"Step sizes (learning rates), tuned on {what} for every method",
         rows,
-        {key: f"{lr:g}" for key, lr in grid.items()} | {"resamples": "by resamples"},
+        {key: f"{lr:g}" for key, lr in grid.items()} | {"resamples": "bootstrap"},
         notes=[*_tuning_notes(results, tune), *notes_on_scores(results, tune)],
         texts=(0, len(rows[0]) - 1),
         groups=["step size" if key in grid else "" for key in rows[0]],
@@ -318,19 +369,25 @@ def tuned_settings(results: Results, tune: Tune) -> Table:
                 row["lr"] = f"{choice.lr:g}"
                 n_at_edge += key in edges_of(run, results.choices)
     notes = [
-        f"Mean {score_label(results, tune)} after the last round over "
-        f"{counted(len(tune.deciding_seeds), 'tuning seed')}, for each value at the best other "
-        "tuned settings; * marks the chosen value. no result: runs diverged or failed.",
+        f"{_describe_scores(results, tune)} Each value is shown at the best values of the other "
+        "hyperparameters, and * marks the chosen one. no result: runs diverged or failed.",
         f"{n_at_edge} of {counted(len(rows), 'choice')} {'lies' if n_at_edge == 1 else 'lie'} at "
         "an end of a list of numbers.",
-        "by resamples: how often each combination would be chosen if the tuning seeds were drawn "
-        "again from these, with replacement.",
+        "bootstrap: how often each combination is chosen if the tuning seeds are resampled.",
         *notes_on_scores(results, tune),
     ]
-    heads = {"scores": "value: score", "resamples": "by resamples"}
+    heads = {"scores": "value: score", "resamples": "bootstrap"}
     last = len(rows[0]) - 1
     texts = (0, last - 3, last - 2, last)
-    return Table.of(TUNED_SETTINGS, "Other tuned settings", rows, heads, notes=notes, texts=texts)
+    return Table.of(
+        TUNED_SETTINGS, "Other tuned hyperparameters", rows, heads, notes=notes, texts=texts
+    )
+
+
+def _describe_scores(results: Results, tune: Tune) -> str:
+    """Return the sentence that says what the scores of tuning are."""
+    seeds = counted(len(tune.deciding_seeds), "tuning seed")
+    return f"Scores: {score_label(results, tune)}, at the end of a run, averaged over {seeds}."
 
 
 def _tuning_notes(results: Results, tune: Tune) -> list[str]:
@@ -338,11 +395,9 @@ def _tuning_notes(results: Results, tune: Tune) -> list[str]:
     grids = {run.cell: run.tuning_grid for run in results.suite.planned()}
     cells = [cell for cell in results.suite.cells() if grids[cell[0]].lr]
     edges = sum(results.choices[cell].at_edge for cell, *_ in cells if cell in results.choices)
-    n_seeds = len(tune.deciding_seeds)
-    seeds = "seed that is" if n_seeds == 1 else "seeds that are"
     notes = [
-        f"Mean {score_label(results, tune)} after the last round over {n_seeds} {seeds} "
-        "not reported; * marks the chosen value: the best one, or the smaller of equal ones.",
+        f"{_describe_scores(results, tune)} * marks the chosen value: the best one, or the smaller "
+        "of equal ones.",
         f"{edges} of {counted(len(cells), 'choice')} {'lies' if edges == 1 else 'lie'} at an end "
         "of the grid of step sizes.",
     ]
@@ -366,9 +421,8 @@ def _tuning_notes(results: Results, tune: Tune) -> list[str]:
         )
     run = f" Values of at least {percent(RUNNER_UP)} are run on the reported seeds too."
     notes.append(
-        "by resamples: how often each value would be chosen if the tuning seeds were drawn again "
-        "from these, with replacement; what all of them share, such as the validation data, is not "
-        f"drawn again.{run if tune.runners_up else ''}"
+        "bootstrap: how often each value is chosen if the tuning seeds are resampled. The "
+        f"validation data stay the same.{run if tune.runners_up else ''}"
     )
     return notes
 
@@ -422,14 +476,14 @@ def tuning_cost(results: Results) -> Table:
         )
     else:
         opening = (
-            "combinations: of the listed values, each tried in every cell on every tuning seed. A "
-            "method with more of them has an advantage. Trials also differ in cost"
+            "Each configuration tries every combination of the listed values on every tuning seed, "
+            "which favours methods with more combinations. Trials also differ in cost"
         )
     return Table.of(
         "tuning-cost",
         "Cost of tuning",
         rows,
-        {"rounds": "rounds of the network"},
+        {"rounds": "rounds of the network", "cells": "configurations"},
         texts=(0,) if has_one_grid else (0, 2),
         notes=[
             f"{opening}: a trial of k active nodes computes k gradients in a round, a trial that "
@@ -468,16 +522,19 @@ def comparison(first: Results, second: Results) -> list[Table]:
             rows.append([name, *means, *_format_change(before, after, metric)])
         n_changed += len(rows)
         if rows:
-            heads = ["cell", "first", "second", "change", "that is"]
+            heads = ["configuration", "first", "second", "change", "result"]
+            keys = ["cell", *heads[1:-1], "that is"]
             caption = METRICS[metric].label
-            tables.append(Table(f"{metric}-changed", caption, heads, heads, rows, texts=(0, 4)))
-    unmatched = [counted(len(cells) - len(common), "cell") for cells in (first_cells, second_cells)]
+            tables.append(Table(f"{metric}-changed", caption, heads, keys, rows, texts=(0, 4)))
+    unmatched = [
+        counted(len(cells) - len(common), "configuration") for cells in (first_cells, second_cells)
+    ]
     summary: list[Cell] = ["first and second", n_equal, n_changed, *unmatched]
     heads = ["of", "values equal", "changed", "only in first", "only in second"]
     notes = [
         "Changes are means over common seeds: second - first, or × for second / first, with the "
-        "95 % interval by Student's t. open: the interval includes no change. Runs of a fleet "
-        "share its time, which has no interval."
+        "95 % interval by Student's t. open: the interval includes no change. Runs that are "
+        "batched together have one time, which has no interval."
     ]
     return [*tables, Table("comparison", "What changed", heads, heads, [summary], notes)]
 
@@ -494,9 +551,7 @@ def _pair_by_seed(
 
 def _compared_metrics(results: Results) -> list[str]:
     """Return the metrics that a suite shows, except simulated costs, and the time of a round."""
-    spec = results.suite.spec
-    items = (*spec.table, *spec.figure, *spec.claim, *spec.profile)
-    names = [name for item in items for _, name in item.named("metric")]
+    names = [name for item in results.suite.spec.items for _, name in item.named("metric")]
     return [name for name in dict.fromkeys([*names, ROUND_TIME]) if not is_simulated(name)]
 
 
