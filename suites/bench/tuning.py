@@ -33,7 +33,7 @@ from teleport_bench.benchmark.tasks import Task, choose_tasks
 from teleport_bench.report.folders import open_report
 from teleport_bench.report.ranks import is_ahead
 from teleport_bench.report.results import Results
-from teleport_bench.suite.search_spaces import with_search_spaces
+from teleport_bench.suite.spaces import with_search_spaces
 
 TASKS = ("quadratic-v1", "logistic-v1", "mnist_fast_links-v1")
 

@@ -13,8 +13,8 @@ from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.core.strict_model import python_values
 from teleport_bench.spec.run import canonical, flatten, id_of
 from teleport_bench.suite.keys import Simplest, set_nested
-from teleport_bench.suite.search_spaces import DECLARABLE
 from teleport_bench.suite.settings import check_name
+from teleport_bench.suite.spaces import DECLARABLE
 from teleport_bench.suite.toml import value_of_option
 
 FIXABLE = ("lr", "active", *DECLARABLE)

@@ -18,6 +18,7 @@ from teleport_bench.benchmark.contestants import Contestant
 from teleport_bench.benchmark.contests import plan_contests
 from teleport_bench.benchmark.rules import check_run
 from teleport_bench.benchmark.tasks import choose_tasks
+from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.core.errors import TeleportWarning, UserError
 from teleport_bench.core.registry import ALGORITHMS, BuiltIn
 from teleport_bench.core.spaces import ends_of
@@ -37,9 +38,9 @@ from teleport_bench.steps.description import describe_rounds
 from teleport_bench.steps.rehearsal import Doubt
 from teleport_bench.steps.row_probe import RowFinding
 from teleport_bench.suite.keys import set_nested
-from teleport_bench.suite.search_spaces import own_space, with_required_options
 from teleport_bench.suite.settings import settings_of
-from teleport_bench.suite.tuning import is_part, is_sgd
+from teleport_bench.suite.spaces import own_space, with_required_options
+from teleport_bench.suite.tuning import is_sgd
 
 NODES = 8
 PARAMETERS = 50

@@ -170,6 +170,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "suite": ("suite.keys", "suite.expand", "suite.suite"),
     "suite.catalog": ("suite.suite",),
     "suite.schema": ("suite.keys",),
+    "suite.search_spaces": ("suite.spaces",),
     "theory": ("analysis.theory", "spec.settings", "spec.components", "spec.theory"),
     "topologies": ("topologies.rounds",),
     "topologies.base": ("topologies.base_graphs",),

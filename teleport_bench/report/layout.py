@@ -6,11 +6,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.core.metrics import setting
 from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.table import equation
 from teleport_bench.spec.run import canonical, flatten
-from teleport_bench.suite.expand import TABLES
+from teleport_bench.suite.points import TABLES
 from teleport_bench.suite.settings import (
     NOT_COMPARED,
     Scalar,
@@ -20,7 +21,6 @@ from teleport_bench.suite.settings import (
     show,
     value_of,
 )
-from teleport_bench.suite.tuning import is_part
 from teleport_bench.suite.tuning_notes import changes_problem
 
 Values = tuple[Any, ...]

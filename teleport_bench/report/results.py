@@ -15,6 +15,7 @@ from teleport_bench.analysis.outdated import Outdated, outdated_runs
 from teleport_bench.analysis.simulate import simulate
 from teleport_bench.analysis.tune import Tuned, choose, runners_up, step_sizes
 from teleport_bench.conditions.network import Network, is_in_seconds
+from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import first_few
 from teleport_bench.core.metrics import (
@@ -38,7 +39,7 @@ from teleport_bench.suite.items import BYTES, Item
 from teleport_bench.suite.networks import as_settings
 from teleport_bench.suite.settings import Scalar, settings_of, value_of, varying
 from teleport_bench.suite.suite import Suite
-from teleport_bench.suite.tuning import Candidate, Positions, is_part
+from teleport_bench.suite.tuning import Candidate, Positions
 
 T = TypeVar("T")
 K = TypeVar("K")

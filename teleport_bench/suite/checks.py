@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from teleport_bench.conditions.network import Network, find_short_lists
+from teleport_bench.core.dotted_keys import has_nested, is_part
 from teleport_bench.core.errors import UserError, suggest_name
 from teleport_bench.core.metrics import (
     ACTIVITY,
@@ -40,13 +41,12 @@ from teleport_bench.suite.items import (
     TimelineSpec,
     as_list,
 )
-from teleport_bench.suite.keys import ITEMS, SuiteSpec, depends_on_network, has_nested, merge
+from teleport_bench.suite.keys import ITEMS, SuiteSpec, depends_on_network, merge
 from teleport_bench.suite.method_notes import notes_on_methods
 from teleport_bench.suite.mistakes import Mistakes
 from teleport_bench.suite.networks import networks_of, notes_on_orders
 from teleport_bench.suite.settings import Scalar, is_device, keys_of, matches, show, value_of
 from teleport_bench.suite.toml import SourceMap
-from teleport_bench.suite.tuning import is_part
 from teleport_bench.topologies import topology
 
 FILES = {

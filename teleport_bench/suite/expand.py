@@ -7,7 +7,6 @@ step size and the number of active nodes k. Tuning makes one choice per cell.
 from __future__ import annotations
 
 import contextlib
-import copy
 import dataclasses
 import functools
 import itertools
@@ -20,6 +19,7 @@ from typing import Any, get_args
 
 from teleport_bench.conditions.network import Network
 from teleport_bench.conditions.node_order import NodeOrder
+from teleport_bench.core.dotted_keys import has_nested, is_part
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief, first_few
 from teleport_bench.core.metrics import TO_TARGET, after_ending, of_test_set
@@ -57,13 +57,22 @@ from teleport_bench.suite.keys import (
     Tune,
     TunedValues,
     changes_of,
-    has_nested,
     merge,
     set_nested,
 )
 from teleport_bench.suite.labels import Namesake, distinguishing_keys, extended_label
 from teleport_bench.suite.mistakes import Mistakes, ReportedError
 from teleport_bench.suite.networks import as_settings, with_files, without_copies
+from teleport_bench.suite.points import (
+    MAX_RUNS,
+    METHOD_KEYS,
+    TABLES,
+    MethodGrid,
+    PointError,
+    applied,
+    find_in_values,
+    find_key,
+)
 from teleport_bench.suite.settings import RECORDED, Scalar, fill_label
 from teleport_bench.suite.toml import SourceMap
 from teleport_bench.suite.tuning import (
@@ -72,12 +81,8 @@ from teleport_bench.suite.tuning import (
     Candidate,
     Positions,
     TuningGrid,
-    is_part,
     is_setting,
 )
-
-MAX_RUNS = 100_000  # upper limit on the runs of a suite
-TABLES = "*"  # the key of a grid whose values are tables of settings that go together
 
 NO_LENGTHS: Mapping[str, list[Any]] = MappingProxyType({})
 
@@ -407,7 +412,7 @@ class _MethodRuns:
         self._without_list: set[Loc] = {tuple(key.split(".")) for key in keys}
         self.method_settings = self.method.run
         self.base = merge(suite.run, self.method_settings)
-        self.grid = grid_of(suite, self.method_settings, self.method.grid)
+        self.grid = MethodGrid.of(vars(suite), self.method_settings | {"grid": self.method.grid})
         self.tuning_grid = self._find_tuning_grid()
         self._note_replaced()
         self._check_algorithm()
@@ -419,15 +424,13 @@ class _MethodRuns:
 
         Its runs may then equal those of another method, which must not be reported as a mistake.
         """
-        keys = (*self.method_settings, *self.grid, "grid", "tune", "label")
+        keys = (*self.method_settings, *self.grid.lists, "grid", "tune", "label")
         written = {"algorithm", "active", *(key.partition(".")[0] for key in keys)}
         return any(path[0] in written or TABLES in written for path in self.removed)
 
     def plan_all(self) -> None:
         """Plan the run at every point of the grid, and collect their mistakes."""
-        n_points = math.prod(map(len, self.grid.values()))
-        for index, values in enumerate(itertools.product(*self.grid.values())):
-            point = dict(zip(self.grid, values, strict=True))
+        for index, point in enumerate(self.grid.points()):
             with self.mistakes.collecting(self.removed):
                 self.runs.append(self.plan(point))
                 self._points.append(point)
@@ -435,7 +438,7 @@ class _MethodRuns:
             if index >= MAX_CHECKED_POINTS and (self.removed or len(self.runs) <= index):
                 break
         label_has_settings = "{" in (self.method.label or "{")
-        if len(self.runs) < n_points or (self.has_own_mistakes and label_has_settings):
+        if len(self.runs) < self.grid.n_points or (self.has_own_mistakes and label_has_settings):
             self.mistakes.has_all_labels = False
         elif self._placeholder and len({run.positions for run in self.runs}) > 1:
             # tables would take differing placeholders for settings of the grid
@@ -668,7 +671,7 @@ class _MethodRuns:
 
     def _validated(self, raw: dict[str, Any]) -> Method:
         """Validate a `[[method]]`, whose keys are run settings, apart from three."""
-        options = {key: value for key, value in raw.items() if key in ("label", "grid", "tune")}
+        options = {key: value for key, value in raw.items() if key in METHOD_KEYS}
         run_settings = {key: value for key, value in raw.items() if key not in options}
         self._check_active(run_settings.get("active"), raw.get("grid"))
         if run_settings.get("active") in get_args(Search) and "active" not in self.suite.set:
@@ -729,11 +732,13 @@ class _MethodRuns:
             tables: dict[Loc, dict[str, Any]] = {("set",): self.suite.set, self.place: raw}
             tables[*self.place, "grid"] = self.method.grid
             if key in of_method:
-                self.grid = {k: v for k, v in self.grid.items() if not is_part(k, key)}
+                self.grid = self.grid.without(key)
             else:
                 tables |= {("run",): self.suite.run, ("grid",): self.suite.grid}
             for place, table in tables.items():
-                path = _find_key(table, key)
+                path = find_key(table, key)
+                if path is None and place[-1] == "grid" and not self.where.stored:
+                    path = find_in_values(table, key)
                 if path is None:
                     continue
                 message = f"[tune] chooses {key}: remove {key} here"
@@ -749,18 +754,10 @@ class _MethodRuns:
 
         It is cut to the share `length` if that is given, and `trial` overrides settings.
         """
-        merged = copy.deepcopy(self.base)
-        key = ""
+        merged = self.base
+        key = "network"
         try:
-            for key, value in (
-                *_in_order_of_application(cell),
-                *_in_order_of_application(self.suite.set),
-            ):
-                if key == TABLES and isinstance(value, dict):
-                    merged = merge(merged, value)
-                else:
-                    set_nested(merged, key.split("."), value)
-            key = "network"
+            merged = self.grid.settings_at(cell)
             self._add_machines(merged, cell)
             network = self._network_with_links(cell, merged.get("nodes"))
             key = "topology"
@@ -773,6 +770,7 @@ class _MethodRuns:
             self.mistakes.add_faulty_run(merged, (), None)
             if isinstance(error, ReportedError):
                 raise
+            key = error.key if isinstance(error, PointError) else key
             loc = tuple(error.key.split(".")) if isinstance(error, LengthError) else (key,)
             raise UserError(self.where.best(self._places(loc), str(error))) from None
         merged = converted.settings
@@ -816,26 +814,16 @@ class _MethodRuns:
         """Return the graph at a grid point, as the suite sets it for methods without their own."""
         of_method = (*self.method.grid, *self.tuning_grid.others)
         of_suite = {key: value for key, value in cell.items() if key not in of_method}
-        settings = {"topology": copy.deepcopy(self.suite.run.get("topology", "ring"))}
-        for table in (of_suite, self.suite.set):
-            for key, value in _in_order_of_application(table):
-                if key == TABLES and isinstance(value, dict):
-                    settings = merge(settings, value)
-                elif is_part(key, "topology"):
-                    set_nested(settings, key.split("."), value)
-        return settings["topology"]
+        settings = {"topology": self.suite.run.get("topology", "ring")}
+        layers = (_part_of(layer, "topology") for layer in (of_suite, self.suite.set))
+        return applied(settings, *layers)["topology"]
 
     def _varied_network(self, cell: Mapping[str, Any]) -> dict[str, Any]:
         """Return the settings of the network at a point of the suite's grid."""
-        settings: dict[str, Any] = {}
-        for key, value in _in_order_of_application({**cell}):
-            if key not in self.suite.grid or key in self.method.grid:
-                continue
-            if key == TABLES and isinstance(value, dict):
-                settings = merge(settings, value)
-            elif is_part(key, "network"):
-                set_nested(settings, key.split("."), value)
-        network = settings.get("network", {})
+        of_suite = {
+            key: cell[key] for key in cell if key in self.suite.grid and key not in self.method.grid
+        }
+        network = applied({}, _part_of(of_suite, "network")).get("network", {})
         if not isinstance(network, dict):
             raise UserError('list the values of a key of the network, as in "network.name" = [..]')
         return dict(sorted(network.items()))
@@ -951,7 +939,7 @@ class _MethodRuns:
             message = f"all nodes are active in {name}, so there is no k to choose: remove active"
             raise UserError(self.where.at((*self.place, "active"), message))
         changed = {key.partition(".")[0] for key in (*self.method_settings, *self.method.grid)}
-        varies = "algorithm" in {*self.grid, *self.suite.set}  # between runs
+        varies = "algorithm" in {*self.grid.lists, *self.suite.set}  # between runs
         if algorithm.graph and "topology" in changed and not varies:
             message = f"topology has no effect, since {name} has its own graphs: remove it"
             place = self.place if "topology" in self.method_settings else (*self.place, "grid")
@@ -969,7 +957,7 @@ class _MethodRuns:
                     f"{key} has no effect, since the method's grid overrides it: remove it here"
                 )
                 self.where.note((*self.place, *key.split(".")), message)
-        tables = [table for table in self.grid.get(TABLES, ()) if isinstance(table, dict)]
+        tables = [table for table in self.grid.lists.get(TABLES, ()) if isinstance(table, dict)]
         paths = [path for table in tables for path, *_ in changes_of(table, table)]
         for path in dict.fromkeys(paths):
             name = ".".join(path)
@@ -979,35 +967,12 @@ class _MethodRuns:
                     "it here"
                 )
                 self.where.note((*self.place, *path), message)
-            if any(".".join(path[:depth]) in self.grid for depth in range(1, len(path) + 1)):
+            if any(".".join(path[:depth]) in self.grid.lists for depth in range(1, len(path) + 1)):
                 message = (
                     f'{name} has no effect in the tables "*", since another list of the grid '
                     "overrides it: remove it there"
                 )
                 self.where.note(("grid", TABLES), message)
-
-
-def grid_of(suite: SuiteSpec, own: dict[str, Any], of_method: dict[str, Any]) -> dict[str, Any]:
-    """Return the grid that applies to one method.
-
-    The method's settings and grid take precedence over the suite's grid, and `--set` over both.
-
-    Args:
-        suite: The keys of the suite.
-        own: The settings that the method itself gives.
-        of_method: The method's grid.
-
-    Returns:
-        The lists of values to combine, by dotted key.
-    """
-    grid: dict[str, Any] = {
-        k: v for k, v in suite.grid.items() if not has_nested(own, k.split("."))
-    }
-    return {
-        k: v
-        for k, v in (grid | of_method).items()
-        if not any(k == key or k.startswith(f"{key}.") for key in suite.set)
-    }
 
 
 def candidate_settings(
@@ -1048,21 +1013,12 @@ def default_label(spec: RunSpec, search: Search | None = None) -> str:
     return label + (f", {k}" if algorithm.partial_participation else "")
 
 
-def _find_key(table: dict[str, Any], key: str) -> Loc | None:
-    """Return the path at which a table sets a dotted key or a part of it; None if it does not."""
-    if has_nested(table, key.split(".")):
-        return tuple(key.split("."))
-    return next(((name,) for name in table if is_part(name, key)), None)
-
-
 def _check_size(suite: SuiteSpec, where: SourceMap) -> None:
     """Refuse too many runs before any is expanded."""
     runs = 0
     tune = suite.tune
     for index, raw in enumerate(suite.method):
-        of_method = raw.get("grid")
-        grid = grid_of(suite, raw, of_method if isinstance(of_method, dict) else {})
-        sizes = {key: len(values) for key, values in grid.items() if isinstance(values, list)}
+        sizes = {key: len(values) for key, values in MethodGrid.of(vars(suite), raw).lists.items()}
         runs += math.prod(sizes.values())
         if tune:
             # Runs that differ only in these settings are tuned together.
@@ -1083,12 +1039,9 @@ def _check_size(suite: SuiteSpec, where: SourceMap) -> None:
             raise UserError(where.best(places, too_many))
 
 
-def _in_order_of_application(settings: dict[str, Any]) -> list[tuple[str, Any]]:
-    """Sort a grid point's settings into the order in which they must be applied.
-
-    Groups of settings under the key "*" come first, and a component comes before its options.
-    """
-    return sorted(settings.items(), key=lambda item: (item[0] != TABLES, item[0].count(".")))
+def _part_of(point: Mapping[str, Any], setting: str) -> dict[str, Any]:
+    """Return the values of a point that may change one setting."""
+    return {key: point[key] for key in point if key == TABLES or is_part(key, setting)}
 
 
 keep_earlier_names(__name__)

@@ -550,13 +550,4 @@ def set_nested(table: dict[str, Any], path: Sequence[str], value: Any) -> None:
     table[path[-1]] = copy.deepcopy(value)
 
 
-def has_nested(table: Any, path: Sequence[str]) -> bool:
-    """Tell whether nested dicts have a value at a path of keys."""
-    for key in path:
-        if not isinstance(table, dict) or key not in table:
-            return False
-        table = table[key]
-    return True
-
-
 keep_earlier_names(__name__)

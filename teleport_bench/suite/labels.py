@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.suite.settings import ABSENT, RECORDED, Scalar, show
-from teleport_bench.suite.tuning import is_part
 
 NOT_IN_LABELS = ("algorithm.name", "active", "seed", "eval_every", "eval_at")
 """Settings that a default label has already, or that do not make runs a different method."""

@@ -17,8 +17,8 @@ from teleport_bench.spec.cautions import (
 )
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import RunSpec
-from teleport_bench.suite.expand import TABLES
 from teleport_bench.suite.keys import SuiteSpec
+from teleport_bench.suite.points import TABLES
 
 
 def notes_on_methods(

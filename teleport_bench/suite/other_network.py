@@ -8,8 +8,8 @@ from typing import Any
 
 from teleport_bench.core.strict_model import walk_nested
 from teleport_bench.spec.lengths import read_length
-from teleport_bench.suite.expand import TABLES
 from teleport_bench.suite.keys import ITEMS, OF_RUNS
+from teleport_bench.suite.points import TABLES
 
 KEPT = ("mode", "form", "links", "forward")
 """The keys of `[network]` that are the user's choice, or that `measure` cannot find."""

@@ -54,8 +54,8 @@ from teleport_bench.suite.keys import (
 )
 from teleport_bench.suite.mistakes import Mistakes, ReportedError, SuiteError
 from teleport_bench.suite.networks import with_latency_rule
-from teleport_bench.suite.search_spaces import with_search_spaces
 from teleport_bench.suite.settings import check_name
+from teleport_bench.suite.spaces import with_search_spaces
 from teleport_bench.suite.styles import Styles, StyleSpec, checked_style
 from teleport_bench.suite.toml import SourceMap, check_plain, read
 from teleport_bench.suite.tuning import EARLIER_RULES, RULES

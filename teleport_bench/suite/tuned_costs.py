@@ -6,6 +6,7 @@ import contextlib
 import copy
 from collections.abc import Sequence
 
+from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.spaces import Range
 from teleport_bench.costs.budgets import Spending, Unit
@@ -13,7 +14,6 @@ from teleport_bench.spec.lengths import Equal, read_length
 from teleport_bench.spec.run import RunSpec
 from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.keys import set_nested
-from teleport_bench.suite.tuning import is_part
 
 SAMPLES = "equally many rounds then use more or fewer samples: give rounds in epochs or seconds"
 BYTES = "equally many rounds then send more or fewer bytes: give rounds in bytes or seconds"

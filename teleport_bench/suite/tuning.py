@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from teleport_bench.algorithms.declarations import as_declared
+from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.core.registry import Choice
@@ -298,11 +299,6 @@ def _gradients_in_round(trial: Mapping[str, Any]) -> float:
     """Return the product of a trial's local steps and accumulated batches."""
     counts = [trial.get(key, 1) for key in ("accumulate", LOCAL_STEPS)]
     return float(math.prod(count for count in counts if is_number(count)))
-
-
-def is_part(key: str, whole: str) -> bool:
-    """Tell whether a dotted key is `whole` or lies under it, as "topology.degree" in "topology"."""
-    return f"{key}.".startswith(f"{whole}.")
 
 
 def is_setting(key: str) -> bool:

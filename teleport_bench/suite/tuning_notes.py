@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.core.errors import first_few
 from teleport_bench.core.metrics import TO_TARGET, of_test_set
 from teleport_bench.spec.lengths import Equal
@@ -12,7 +13,6 @@ from teleport_bench.spec.run import RunSpec, canonical, flatten
 from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.settings import RECORDED
 from teleport_bench.suite.tuned_costs import describe_unpaid, variants_along
-from teleport_bench.suite.tuning import is_part
 
 OBJECTIVE = (
     "changes the objective, so each value is measured on a function of its own: tune it by a "

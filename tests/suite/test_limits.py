@@ -9,8 +9,8 @@ import pytest
 from systems import make_pipe
 
 from teleport_bench import Suite, UserError
-from teleport_bench.suite.expand import MAX_RUNS
 from teleport_bench.suite.keys import MAX_ITEMS
+from teleport_bench.suite.points import MAX_RUNS
 from teleport_bench.suite.settings import check_name
 from teleport_bench.suite.suite import suite_name
 from teleport_bench.suite.toml import MAX_BYTES

@@ -7,7 +7,7 @@ import pytest
 
 import teleport_bench as tb
 from teleport_bench.spec.run import id_of
-from teleport_bench.suite.search_spaces import with_search_spaces
+from teleport_bench.suite.spaces import with_search_spaces
 
 pytestmark = pytest.mark.usefixtures("restored")
 

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
+from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.core.metrics import AXIS_LABELS
 from teleport_bench.report.layout import (
     Titles,
@@ -30,7 +31,6 @@ from teleport_bench.report.style import (
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.suite.items import FigureSpec, as_list
 from teleport_bench.suite.settings import show
-from teleport_bench.suite.tuning import is_part
 
 
 class Panel(NamedTuple):

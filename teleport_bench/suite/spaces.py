@@ -1,18 +1,22 @@
 """Gives each method of a suite with `[tune] trials` its search space, and writes it into the suite.
 
 A method's space consists of the settings of `[tune]` that it has, of the `search_space` of its
-algorithm, and of its own `tune`; each overrides the former. Since the result is part of the stored
-suite, its runs stay the same if a later release declares another space.
+algorithm, and of its own `tune`; each overrides the former. What the method has and what it fixes
+is read from the points of its grid. Since the result is part of the stored suite, its runs stay the
+same if a later release declares another space.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from teleport_bench.algorithms import Algorithm
 from teleport_bench.algorithms.declarations import as_declared
 from teleport_bench.algorithms.node_momentum import is_buffered
+from teleport_bench.core.dotted_keys import is_part, sets_key
 from teleport_bench.core.errors import UserError, brief, suggest_name
 from teleport_bench.core.registry import ALGORITHMS, BuiltIn, Choice
 from teleport_bench.core.spaces import (
@@ -29,16 +33,11 @@ from teleport_bench.core.strict_model import python_values
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.lengths import read_length
 from teleport_bench.spec.on_links import NETWORK, is_walk
-from teleport_bench.spec.run import RunSpec, check_graph, flatten
-from teleport_bench.suite.keys import STAND_INS, has_links, has_nested, merge
+from teleport_bench.spec.run import RunSpec, canonical, check_graph, flatten
+from teleport_bench.suite.keys import STAND_INS, has_links, merge
+from teleport_bench.suite.points import MAX_RUNS, MethodGrid, find_in_values
 from teleport_bench.suite.toml import SourceMap
-from teleport_bench.suite.tuning import (
-    WITHOUT_MOMENTUM,
-    by_dotted_key,
-    is_part,
-    is_sgd,
-    is_tuned_setting,
-)
+from teleport_bench.suite.tuning import WITHOUT_MOMENTUM, by_dotted_key, is_sgd, is_tuned_setting
 
 DECLARABLE = (
     "momentum",
@@ -60,7 +59,7 @@ ACCUMULATE = Range(1, 64, log=True, integer=True)
 """The values of `accumulate` in the wide space of every method, unless the suite has its own."""
 
 PROBED_NODES = 16
-"""The number of nodes on which graphs are tried if `[run]` does not set one."""
+"""The number of nodes on which graphs are tried if the suite does not set a valid one."""
 
 
 def with_search_spaces(
@@ -94,18 +93,16 @@ def with_search_spaces(
     run, grid, overrides = tables
     settings = by_dotted_key({key: tune[key] for key in tune if is_tuned_setting(key)})
     # A setting that is both tuned and set stays in [tune], where it is refused.
-    kept = {key: settings[key] for key in settings if _sets(run, key) or _sets(grid, key)}
+    kept = {
+        key: settings[key]
+        for key in settings
+        if sets_key(run, key) or sets_key(grid, key) or find_in_values(grid, key)
+    }
     shared = {key: settings[key] for key in settings if key not in kept}
-    climbs = tune.get("strategy") == "climb"
-    if (wide or (climbs and _charges_gradients(source))) and not _sets(run, "accumulate"):
-        shared.setdefault("accumulate", as_written(ACCUMULATE))
     options = {key: tune[key] for key in tune if not is_tuned_setting(key)}
     on_links = has_links(source)
     searching = [
-        _with_space(
-            method, shared, run, grid, overrides, wide=wide, search=options, on_links=on_links
-        )
-        for method in methods
+        _with_space(source, each, shared, wide=wide, on_links=on_links) for each in methods
     ]
     if isinstance(starts := options.get("start"), dict):
         options["start"] = {name: _by_tuned_key(starts[name], shared) for name in starts}
@@ -128,21 +125,13 @@ def _by_tuned_key(start: Any, space: Mapping[str, Any]) -> Any:
     return flatten(start, is_leaf=lambda table: "name" in table) | parts
 
 
-def _charges_gradients(source: Mapping[str, Any]) -> bool:
-    """Tell whether a parsed suite gives fewer rounds to a run with more gradients in each."""
-    length = read_length((source.get("run", {}) | source.get("set", {})).get("rounds"))
-    if length:
-        return length.unit != "bytes"
-    return source.get("equal") in ("time", "epochs")
-
-
 def _warn_of_dropped_options(
     keys: Sequence[str], overrides: Mapping[str, Any], where: SourceMap, *, only_unknown: bool
 ) -> None:
     """Warn of the options of components among the keys of `[tune]` that no method searches."""
     for key in keys:
         component, *path = key.split(".")
-        if not path or _sets(overrides, key):
+        if not path or sets_key(overrides, key):
             continue
         entries = (ALGORITHMS[name] for name in ALGORITHMS.names())
         options = {option for entry in entries for option in entry.options.model_fields}
@@ -178,7 +167,7 @@ def _warn_of_overrides(
     name = values.get("algorithm", values.get("algorithm.name"))
     own_space = by_dotted_key(method.get("tune", {}))
     for key in space:
-        if key in own_space or not _sets(given, key):
+        if key in own_space or not sets_key(given, key):
             continue
         if space[key] != [given.get(key, values.get(key))]:
             message = (
@@ -188,69 +177,138 @@ def _warn_of_overrides(
             where.warn(("run", *key.split(".")), message)
 
 
+@dataclass(frozen=True)
+class _Points:
+    """What holds at the points of one method's grid, wherever it is written."""
+
+    settings: list[dict[str, Any]]
+    """All settings at each point."""
+    fixed: list[dict[str, Any]]
+    """Those that no search space may replace. In `[run]` these are the algorithm's options."""
+
+    @classmethod
+    def of(cls, grid: MethodGrid) -> _Points:
+        """Expand a grid. Of one that will be refused for its size, the first point must do."""
+        n_points = grid.n_points if grid.n_points <= MAX_RUNS else 1
+        points = itertools.islice(grid.points(), n_points)
+        distinct = {canonical(point | {"seed": 0}): point for point in points}.values()
+        settings = [*map(grid.settings_at, distinct)]
+        fixed = [
+            grid.fixed_at(point) | {"algorithm": at_point.get("algorithm")}
+            for point, at_point in zip(distinct, settings, strict=True)
+        ]
+        return cls(settings, fixed)
+
+    def values(self, key: str, default: Any = None) -> list[Any]:
+        """Return the distinct values of a setting."""
+        values = (settings.get(key, default) for settings in self.settings)
+        return [*{canonical(value): value for value in values}.values()]
+
+    def fixes(self, key: str) -> bool:
+        """Tell whether any point fixes a dotted key."""
+        return any(sets_key(settings, key) for settings in self.fixed)
+
+    @property
+    def uses_sgd(self) -> bool:
+        """Whether SGD is the optimiser at any point."""
+        return any(map(is_sgd, self.values("optimizer", "sgd")))
+
+    def pay_for_gradients(self, equal: Any) -> bool:
+        """Tell whether all points give fewer rounds to a run with more gradients in each."""
+        lengths = map(read_length, self.values("rounds"))
+        return all(
+            each.unit != "bytes" if each else equal in ("time", "epochs") for each in lengths
+        )
+
+
 def _with_space(
+    source: Mapping[str, Any],
     method: dict[str, Any],
     shared: Mapping[str, Any],
-    run: Mapping[str, Any],
-    grid: Mapping[str, Any],
-    overrides: Mapping[str, Any],
     *,
     wide: bool,
-    search: Mapping[str, Any],
     on_links: bool,
 ) -> dict[str, Any]:
-    """Return a `[[method]]` whose `tune` has all that it searches with the options of `search`."""
-    climbs = search.get("strategy") == "climb"
-    given = run | method | overrides  # type: ignore[operator]
-    own_tune, own_grid = method.get("tune", {}), method.get("grid", {})
-    if not (isinstance(own_tune, dict) and isinstance(own_grid, dict)):
+    """Return a `[[method]]` whose `tune` has all that it searches."""
+    if not all(isinstance(method.get(key, {}), dict) for key in ("tune", "grid")):
         return method
-    if "algorithm" in grid or "algorithm" in own_grid:
+    own_space = by_dotted_key(method.get("tune", {}))
+    try:
+        points = _Points.of(MethodGrid.of(source, method))
+        written = points.values("algorithm", "")
+        choices = [ALGORITHMS.resolve(with_required_options(each)) for each in written]
+        algorithms = [*map(build_algorithm, choices)]
+    except ValueError:  # its runs are refused, with the reason
+        return method | {"tune": dict(shared) | own_space}
+    if len({choice["name"] for choice in choices}) > 1:
         raise UserError(
             "a search with trials needs the algorithm of each method: make each algorithm a "
             "[[method]], instead of listing them in a grid"
         )
-    try:
-        choice = ALGORITHMS.resolve(with_required_options(given.get("algorithm", "")))
-        algorithm = build_algorithm(choice)
-    except ValueError:  # its runs are refused, with the reason
-        return method | {"tune": dict(shared) | by_dotted_key(own_tune)}
+    climbs = source["tune"].get("strategy") == "climb"
+    accumulates = wide or (climbs and points.pay_for_gradients(source.get("equal")))
+    if accumulates and points.values("accumulate") == [None]:
+        shared = {**shared, "accumulate": shared.get("accumulate", as_written(ACCUMULATE))}
+    # The grid may vary options of the algorithm, on which its space depends.
+    first, *others = (
+        _space_of(choice, points, shared, wide=wide, climbs=climbs, on_links=on_links)
+        for choice in choices
+    )
+    space = {key: first[key] for key in first if all(key in other for other in others)}
+    space = {key: space[key] for key in space if not points.fixes(key)}
+    if not _may_have_momentum(space | own_space, points):
+        for key, off in WITHOUT_MOMENTUM.items():
+            if space.get(key, [off]) != [off]:
+                del space[key]
+    starts = {}
+    if climbs:
+        starts = _starts_of_climb(choices[0], algorithms[0], space | own_space, source["tune"])
+    return method | {"tune": starts | space | own_space}
+
+
+def _space_of(
+    choice: Choice,
+    points: _Points,
+    shared: Mapping[str, Any],
+    *,
+    wide: bool,
+    climbs: bool,
+    on_links: bool,
+) -> dict[str, Any]:
+    """Return the settings of `[tune]` that an algorithm has, and its own `search_space`."""
+    algorithm = build_algorithm(choice)
+    search_space = as_declared(algorithm).search_space
     wide = wide or climbs
     declared = _declared_space(choice, algorithm, wide=wide, with_off=climbs)
     if on_links:
         declared = _for_links(declared, choice)
-    if given.get("ending") != "average" and "ending" not in (
-        as_declared(algorithm).search_space or {}
-    ):
+    if points.values("ending") != ["average"] and "ending" not in (search_space or {}):
         declared.pop("ending", None)  # a wide space may decline the final average, but not add it
-    space = {key: shared[key] for key in shared if _has_setting(choice, algorithm, key, given)}
+    space = {key: shared[key] for key in shared if _has_setting(choice, algorithm, key, points)}
     if is_buffered(algorithm) and not wide:
-        space = {key: space[key] for key in space if key not in ("momentum", "nesterov")}
+        space = {key: space[key] for key in space if key not in WITHOUT_MOMENTUM}
     if isinstance(graphs := space.get("topology"), list) and "topology" not in declared:
-        nodes = given.get("nodes")
-        nodes = nodes if type(nodes) is int else PROBED_NODES
-        space["topology"] = [g for g in graphs if not _refuses_graph(choice, g, nodes)] or graphs
-    if as_declared(algorithm).search_space is None:
+        sizes = [n if type(n) is int else PROBED_NODES for n in points.values("nodes")]
+        usable = [g for g in graphs if not any(_refuses_graph(choice, g, n) for n in sizes)]
+        space["topology"] = usable or graphs
+    if search_space is None:
         first_graph = {"topology": space["topology"][:1]} if "topology" in space else {}
         kept = [k for k in space if k in ALWAYS_SEARCHED or (climbs and is_part(k, "schedule"))]
         space = {key: space[key] for key in kept} | first_graph
     if "lr" in space:
         space["lr"] = _scaled(space["lr"], as_declared(algorithm).lr_scale)
     space = {k: v for k, v in space.items() if not any(is_part(k, key) for key in declared)}
-    space |= declared
-    fixed = ({k: v for k, v in method.items() if k != "tune"}, own_grid, grid, overrides)
-    space = {key: space[key] for key in space if not any(_sets(table, key) for table in fixed)}
-    # An option of the algorithm in [run] fixes it too.
-    of_run = {} if "algorithm" in method else {"algorithm": run.get("algorithm")}
-    space = {key: space[key] for key in space if not _sets(of_run, key)}
-    own_space = by_dotted_key(own_tune)
-    has_no_momentum = given.get("momentum") == 0 and "momentum" not in space | own_space
-    if has_no_momentum or not _may_use_sgd(space | own_space, given):
-        for key, off in WITHOUT_MOMENTUM.items():
-            if space.get(key, [off]) != [off]:
-                del space[key]
-    starts = _starts_of_climb(choice, algorithm, space | own_space, search) if climbs else {}
-    return method | {"tune": starts | space | own_space}
+    return space | declared
+
+
+def _may_have_momentum(space: Mapping[str, Any], points: _Points) -> bool:
+    """Tell whether some trial of a method can be SGD with a momentum."""
+    if "momentum" not in space and all(value == 0 for value in points.values("momentum")):
+        return False
+    listed = space.get("optimizer", space.get("optimizer.name"))
+    if listed is None:
+        return points.uses_sgd
+    return not isinstance(listed, list) or any(map(is_sgd, listed))
 
 
 def _starts_of_climb(
@@ -277,12 +335,6 @@ def _for_links(declared: dict[str, Any], choice: Choice) -> dict[str, Any]:
     return declared
 
 
-def _may_use_sgd(space: Mapping[str, Any], given: Mapping[str, Any]) -> bool:
-    """Tell whether SGD is the optimiser that a method is given, or among those that it searches."""
-    listed = space.get("optimizer", space.get("optimizer.name", [given.get("optimizer", "sgd")]))
-    return not isinstance(listed, list) or any(map(is_sgd, listed))
-
-
 def with_required_options(algorithm: Any) -> Any:
     """Give an algorithm, as it is written, a value for each required option that it searches."""
     table = algorithm if isinstance(algorithm, dict) else {"name": algorithm}
@@ -300,23 +352,14 @@ def with_required_options(algorithm: Any) -> Any:
     return examples | table if examples else algorithm
 
 
-def _sets(table: Mapping[str, Any], key: str) -> bool:
-    """Tell whether a table gives a value to a dotted key or a part of it."""
-    path = key.split(".")
-    wholes = (path[:depth] for depth in range(2, len(path)))  # such as a compressor, by its name
-    if any(has_nested(table, each) or ".".join(each) in table for each in wholes):
-        return True
-    return has_nested(table, path) or any(is_part(name, key) for name in table)
-
-
-def _has_setting(choice: Choice, algorithm: Algorithm, key: str, given: Mapping[str, Any]) -> bool:
-    """Tell whether a method with these settings can use a setting of `[tune]`."""
+def _has_setting(choice: Choice, algorithm: Algorithm, key: str, points: _Points) -> bool:
+    """Tell whether a method can use a setting of `[tune]`."""
     first, _, rest = key.partition(".")
     if key == "algorithm.sampled" and choice.get("mean_by") == "all_reduce":
         return False
     if first == "algorithm":
         return rest.partition(".")[0] in _options(choice)
-    has_sgd = is_sgd(given.get("optimizer", "sgd"))
+    has_sgd = points.uses_sgd
     return {
         "active": algorithm.partial_participation,
         "momentum": algorithm.momentum and has_sgd,
