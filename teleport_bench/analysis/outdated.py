@@ -131,8 +131,8 @@ def _cells_with_earlier_search(suite: Suite) -> set[str]:
     today = suite.with_candidates("paper")
     if today is suite:
         return set()
-    stored_ids = {run.spec.id for run in suite.tuning}
-    return {run.cell for run in today.tuning if run.spec.id not in stored_ids}
+    stored_ids = {run.id for run in suite.tuning}
+    return {run.cell for run in today.tuning if run.id not in stored_ids}
 
 
 def _faults_of_tuning(suite: Suite, records: Mapping[str, Record]) -> dict[str, str]:
@@ -160,10 +160,10 @@ def _find_outdated(suite: Suite, records: Mapping[str, Record]) -> Outdated | No
     faults: dict[str, list[str]] = {}
     methods: dict[str, None] = {}
     for run in (*tuned_runs(suite, records), *tuning_runs(suite, records)):
-        record = records.get(run.spec.id)
+        record = records.get(run.id)
         if record is None:
             continue
-        run_faults = _faults_of_code(record, run.spec.id, *_networks_of(suite, run))
+        run_faults = _faults_of_code(record, run.id, *_networks_of(suite, run))
         if run.cell in earlier_search:
             run_faults.append(EARLIER_SEARCH)
         if run.cell in of_tuning:
@@ -173,7 +173,7 @@ def _find_outdated(suite: Suite, records: Mapping[str, Record]) -> Outdated | No
         if record.id in on_earlier_data:
             run_faults.append(CHANGED_DATA)
         if run_faults:
-            faults[run.spec.id] = run_faults
+            faults[run.id] = run_faults
             methods[run.label] = None
     return Outdated(faults, [*methods]) if faults else None
 
@@ -183,7 +183,7 @@ def without_outdated(records: Records, suite: Suite | None = None) -> Records:
     networks = {}
     if suite:
         runs = (*tuned_runs(suite, records), *tuning_runs(suite, records))
-        networks = {run.spec.id: _networks_of(suite, run) for run in runs}
+        networks = {run.id: _networks_of(suite, run) for run in runs}
     current_ids = {stored: current for current, stored in records.renamed().items()}
     on_earlier_data = _on_earlier_data(records)
     outdated = [

@@ -6,33 +6,31 @@ To show how certain a choice is, it is repeated on bootstrap resamples of the tu
 
 from __future__ import annotations
 
-import functools
 import itertools
 import math
 from collections import Counter, defaultdict
-from collections.abc import Generator, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Generator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple, cast
 
-import numpy as np
-from numpy.typing import NDArray
-
+from teleport_bench.analysis.choice import Trial, Tuned, mean_score, summarise
 from teleport_bench.analysis.climb import Race, climb, count_races
 from teleport_bench.analysis.climb_runs import Track, source_of_start
+from teleport_bench.analysis.stored_choices import Stages, from_stored, to_stored
 from teleport_bench.conditions.network import Network, is_in_seconds
 from teleport_bench.core.earlier_names import keep_earlier_names
+from teleport_bench.core.errors import first_few
 from teleport_bench.core.metrics import METRICS, ROUNDS_TO_TARGET, after_ending
-from teleport_bench.core.seeds import generator
 from teleport_bench.costs.account import Account
 from teleport_bench.costs.budgets import Spending, Unit
-from teleport_bench.record import Record
+from teleport_bench.record import Record, Records
 from teleport_bench.spec.lengths import read_length
-from teleport_bench.spec.run import RunSpec
+from teleport_bench.spec.run import RunSpec, canonical
 from teleport_bench.steps.calls import CallsByRound
 from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.keys import Tune
 from teleport_bench.suite.suite import Suite
-from teleport_bench.suite.tuning import EARLIER_RULES, Positions, Setting, TuningGrid
+from teleport_bench.suite.tuning import EARLIER_RULES, Positions, Setting
 from teleport_bench.suite.tuning import Candidate as Candidate  # also found here
 
 MISSED_TARGET_PENALTY = 2
@@ -40,10 +38,6 @@ MISSED_TARGET_PENALTY = 2
 PAR2 score). Under a budget, misses come last instead.
 """
 
-MAX_RESAMPLES = 2000
-"""The largest number of bootstrap resamples of the tuning seeds. If more exist, this many are drawn
-at random.
-"""
 
 NARROWING = 2 / 3
 """Each stage of a quasi-random search covers this share of the last one's ranges and lists."""
@@ -55,89 +49,6 @@ bootstrap resamples of the seeds.
 
 UNIT_NAMES = {"time": "s", "bytes": "B", "gradients": "gradients", "batches": "epochs"}
 """What follows a score that is a cost, for each kind of budget."""
-
-Trial = tuple[float, float]
-"""The metric of a run, and a tie-breaker: higher if the run came closer to a missed target."""
-
-
-@dataclass(frozen=True)
-class Tuned:
-    """The result of tuning one configuration: a method at one point of the suite's grid."""
-
-    scores: dict[float, float | None]
-    """For each step size, the mean metric over the seeds, at the best other tuned settings.
-
-    None if a run diverged or failed with each of those.
-    """
-
-    lr: float | None
-    """The best step size, or None if none has a score."""
-
-    failures: dict[float, str]
-    """For each step size without a score, "failed" or "diverged"."""
-
-    active: int | None = None
-    """The best k, or None if k is not tuned."""
-
-    by_active: dict[int, dict[float, float | None]] | None = None
-    """The scores by k and step size, or None if k is not tuned."""
-
-    resampled: tuple[Candidate | None, ...] = ()
-    """The k and step size that would win in each bootstrap resample of the tuning seeds."""
-
-    n_seeds: int = 0
-    """The number of tuning seeds."""
-
-    grid: TuningGrid = field(default_factory=TuningGrid)
-    """The values that were tried."""
-
-    best: Candidate | None = None
-    """The chosen combination of tuned values, or None if none has a score."""
-
-    by_setting: dict[str, list[float | None]] = field(default_factory=dict)
-    """For each tuned setting other than the step size and k: the best score with each of its
-    values, in their order.
-    """
-
-    n_tried: int = 0
-    """The number of candidates."""
-
-    n_scored: int = 0
-    """The number of candidates whose runs all finished."""
-
-    unit: str | None = None
-    """If the scores are the costs of a target under a budget: their unit, such as "s"."""
-
-    refused: tuple[str, ...] = ()
-    """The reason for each trial of a later stage that was skipped, since it is not a valid run."""
-
-    def format_score(self, score: float, metric: str) -> str:
-        """Write a score as tables show the metric of tuning, or with the unit of the budget."""
-        return f"{score:.4g} {self.unit}" if self.unit else METRICS[metric].format.format(score)
-
-    @property
-    def frequencies(self) -> dict[Candidate, float]:
-        """How often each setting wins among bootstrap resamples of the seeds, most often first."""
-        frequencies: dict[Candidate, float] = defaultdict(float)
-        for setting, weight in zip(self.resampled, resamples(self.n_seeds)[1], strict=True):
-            if setting is not None:
-                frequencies[setting] += weight
-        return dict(sorted(frequencies.items(), key=lambda item: (-item[1], item[0])))
-
-    def settings(self, lr: float, active: int | None, positions: Positions = ()) -> dict[str, Any]:
-        """Return the parts of a candidate as settings by dotted key; k only if it is searched."""
-        searched = {} if self.active is None else {"active": active}
-        return {"lr": lr} | searched | (self.grid.values_at(positions) if positions else {})
-
-    @property
-    def chosen(self) -> dict[str, Any]:
-        """The chosen settings by dotted key; empty if no candidate has a score."""
-        return self.settings(self.best[1], self.best[0], self.best[2:]) if self.best else {}
-
-    @property
-    def at_edge(self) -> bool:
-        """Whether the best step size is at an end of the grid, which may thus be too narrow."""
-        return bool(self.grid.lr) and self.lr in (min(self.scores), max(self.scores))
 
 
 def choose(suite: Suite, records: Mapping[str, Record]) -> dict[str, Tuned]:
@@ -169,14 +80,47 @@ def tuning_stages(suite: Suite, records: Mapping[str, Record]) -> list[list[Plan
         the records. A stage of a climb takes two of them.
     """
     tune = suite.spec.tune
-    if tune is None or (tune.stages == 1 and not tune.climbs):
-        return [suite.tuning]
-    return _search(suite, tune, records).stages
+    return _search(suite, tune, records).stages if tune else [[]]
 
 
 def tuning_runs(suite: Suite, records: Mapping[str, Record]) -> list[PlannedRun]:
     """List the tuning runs of all stages of `tuning_stages`."""
     return [*itertools.chain(*tuning_stages(suite, records))]
+
+
+def remember_choices(suite: Suite, records: Records) -> None:
+    """Note a suite's search in its plan if it has finished, so that suite.json stores it."""
+    if tune := suite.spec.tune:
+        suite.plan.choices = to_stored(suite, *_search(suite, tune, records), records)
+
+
+def check_choices(suite: Suite, records: Records) -> list[str]:
+    """Repeat the decisions of a stored search, and describe where they differ from it."""
+    tune = suite.spec.tune
+    if tune is None or not suite.plan.choices:
+        return []
+    stored = from_stored(suite, records)
+    if stored is None:
+        return ["its choices do not fit the suite or the records: `run` stores them again"]
+    then, now = (_by_cell(*search) for search in (stored, _decide(suite, tune, records)))
+    labels = {run.label: None for run in suite.planned() if then[run.cell] != now[run.cell]}
+    if not labels:
+        return []
+    return [
+        f"tuning now has other trials or choices for {first_few([*labels])} than are stored: "
+        "`run` with --update tunes again"
+    ]
+
+
+def _by_cell(stages: Stages, choices: Mapping[str, Tuned]) -> dict[str, list[Any]]:
+    """List the choice and the run ids of each configuration, to compare two searches."""
+    outcomes = defaultdict(
+        list,
+        {cell: [choice.chosen, [*choice.finalists.values()]] for cell, choice in choices.items()},
+    )
+    for run in itertools.chain(*stages):
+        outcomes[run.cell].append(run.id)
+    return outcomes
 
 
 class _Search(NamedTuple):
@@ -195,11 +139,19 @@ returns the choice, or None if it must wait for that of another configuration.
 
 
 def _search(suite: Suite, tune: Tune, records: Mapping[str, Record]) -> _Search:
-    """Follow each configuration through the stages for which it has records."""
+    """Return the stored search of a suite if it fits the records, or else decide it again."""
     derived = getattr(records, "derived", {})  # cached, since a choice reads thousands of records
     plan, cached = derived.get("search", (None, None))
     if plan is suite.plan:
         return cast(_Search, cached)
+    stored = from_stored(suite, records) if isinstance(records, Records) else None
+    search = _Search(*stored) if stored else _decide(suite, tune, records)
+    derived["search"] = suite.plan, search
+    return search
+
+
+def _decide(suite: Suite, tune: Tune, records: Mapping[str, Record]) -> _Search:
+    """Follow each configuration through the stages for which it has records."""
     runs_by_cell: dict[str, list[PlannedRun]] = defaultdict(list)
     for run in suite.tuning:
         runs_by_cell[run.cell].append(run)
@@ -228,9 +180,7 @@ def _search(suite: Suite, tune: Tune, records: Mapping[str, Record]) -> _Search:
             if end.value:
                 choices[cell] = end.value
     stages[0] = suite.tuning
-    search = _Search(stages, {cell: choices[cell] for cell in runs_by_cell if cell in choices})
-    derived["search"] = suite.plan, search
-    return search
+    return _Search(stages, {cell: choices[cell] for cell in runs_by_cell if cell in choices})
 
 
 def _count_earlier_climbs(cell: str, sources: Mapping[str, PlannedRun | Setting | None]) -> int:
@@ -340,7 +290,7 @@ class _Judge:
         losses: list[tuple[float, ...]] = []
         for runs in trials:
             finished = [*filter(None, itertools.islice(scores, len(runs)))]
-            mean, closeness = _mean_score(finished) if finished else (0.0, 0.0)
+            mean, closeness = mean_score(finished) if finished else (0.0, 0.0)
             losses.append((n_seeds - len(finished), -sign * mean, -closeness))
         return losses
 
@@ -385,131 +335,6 @@ class _Judge:
         if self._unit == "batches" and spent:
             return record.final("epochs") * (spent / spending.after(last))
         return spent
-
-
-def _tune_cell(runs: Sequence[PlannedRun], records: Mapping[str, Record], judge: _Judge) -> Tuned:
-    """Choose the best step size and k among the tuning runs of one configuration."""
-    trials: dict[Candidate, list[Trial | None]] = {
-        candidate: [] for candidate in sorted({run.candidate for run in runs})
-    }
-    for run, trial in zip(runs, judge.score(runs, records), strict=True):
-        trials[run.candidate].append(trial)
-    # only a candidate that finished with every seed has a score
-    scored = {
-        candidate: _mean_score(by_seed)
-        for candidate, by_seed in trials.items()
-        if None not in by_seed
-    }
-    sign = METRICS[judge.metric].sign
-    # candidates ascend, so a tie goes to the smallest k and step size, and to the first values
-    best = max(scored, key=lambda c: (sign * scored[c][0], scored[c][1]), default=None)
-
-    def best_score(candidates: Iterable[Candidate]) -> float | None:
-        signed = [sign * scored[candidate][0] for candidate in candidates if candidate in scored]
-        return sign * max(signed) if signed else None
-
-    # A candidate is (k, step size, positions in the lists of other tuned settings). The tables
-    # below show, for each value of one setting, the best score over all others.
-    by_active: dict[int, dict[float, float | None]] = defaultdict(dict)
-    for (k, lr), candidates in itertools.groupby(trials, lambda candidate: candidate[:2]):
-        by_active[k][lr] = best_score(candidates)
-
-    scores: dict[float, float | None] = {}
-    failures = {}
-    for lr in sorted({candidate[1] for candidate in trials}):
-        with_lr = [candidate for candidate in trials if candidate[1] == lr]
-        scores[lr] = best_score(with_lr)
-        if scores[lr] is None:
-            statuses = {records[run.spec.id].status for run in runs if run.spec.lr == lr}
-            failures[lr] = "failed" if "failed" in statuses else "diverged"
-
-    grid = runs[0].tuning_grid
-    by_setting = {
-        key: [
-            best_score(candidate for candidate in trials if candidate[2:][axis] == position)
-            for position in range(len(values))
-        ]
-        for axis, (key, values) in enumerate(grid.others.items())
-    }
-
-    k_is_tuned = runs[0].search is not None
-    return Tuned(
-        scores=scores,
-        lr=best[1] if best else None,
-        failures=failures,
-        active=best[0] if best and k_is_tuned else None,
-        by_active=dict(by_active) if k_is_tuned else None,
-        resampled=_resampled(trials, sign),
-        n_seeds=len(trials[runs[0].candidate]),
-        grid=grid,
-        best=best,
-        by_setting=by_setting,
-        n_tried=len(trials),
-        n_scored=len(scored),
-        unit=judge.unit_name,
-    )
-
-
-@functools.lru_cache(maxsize=32)
-def resamples(n_seeds: int) -> tuple[NDArray[np.float64], tuple[float, ...]]:
-    """List the bootstrap resamples of the tuning seeds, each of n_seeds drawn with replacement.
-
-    With up to 7 seeds all distinct resamples are listed, so that frequencies are exact. With more,
-    a fixed random selection is, which is the same in every report.
-
-    Args:
-        n_seeds: The number of tuning seeds.
-
-    Returns:
-        How often each seed occurs in each resample, (resamples, n_seeds), and the probability of
-        each resample.
-    """
-    # The binomial coefficient is the number of distinct resamples, if order is ignored.
-    if math.comb(2 * n_seeds - 1, n_seeds) > MAX_RESAMPLES:
-        drawn = generator(0, "resamples", seeds=n_seeds).multinomial(
-            n_seeds, np.full(n_seeds, 1 / n_seeds), size=MAX_RESAMPLES
-        )
-        return drawn.astype(float), (1 / MAX_RESAMPLES,) * MAX_RESAMPLES
-    all_counts = [
-        np.bincount(picked, minlength=n_seeds)
-        for picked in itertools.combinations_with_replacement(range(n_seeds), n_seeds)
-    ]
-    # A resample is as likely as the number of orders in which it can be drawn.
-    orderings = [
-        math.factorial(n_seeds) / math.prod(math.factorial(int(c)) for c in counts)
-        for counts in all_counts
-    ]
-    return np.array(all_counts, dtype=float), tuple(
-        n_orderings / n_seeds**n_seeds for n_orderings in orderings
-    )
-
-
-def _resampled(
-    trials: Mapping[Candidate, Sequence[Trial | None]], sign: int
-) -> tuple[Candidate | None, ...]:
-    """Return the winning setting for each bootstrap resample of the tuning seeds."""
-    n_seeds = len(next(iter(trials.values())))
-    counts, _ = resamples(n_seeds)
-    candidates = list(trials)
-    by_candidate = trials.values()
-    unfinished = np.array([[trial is None for trial in row] for row in by_candidate], dtype=float)
-    table = np.array([[trial or (0.0, 0.0) for trial in row] for row in by_candidate])
-    values = table[:, :, 0]
-    closeness = table[:, :, 1]
-    # (resamples, candidates); a candidate is out if the resample has a seed that did not finish
-    sums = np.where(counts @ unfinished.T > 0, -np.inf, sign * (counts @ values.T))
-    # among equal scores, the candidate that came closest to the target wins, and then the first one
-    tie_breaker = np.where(_is_largest(sums), counts @ closeness.T, -np.inf)
-    winners = _is_largest(tie_breaker).argmax(1).tolist()
-    has_winner = np.isfinite(sums).max(1).tolist()
-    return tuple(candidates[i] if ok else None for i, ok in zip(winners, has_winner, strict=True))
-
-
-def _is_largest(values: NDArray[np.float64]) -> NDArray[np.bool_]:
-    """Mark the largest values of each row, up to the rounding of sums."""
-    maximum = values.max(1, keepdims=True)
-    is_largest: NDArray[np.bool_] = values >= maximum - 1e-12 * np.abs(maximum)
-    return is_largest
 
 
 def step_sizes(choices: Mapping[str, Tuned]) -> dict[str, dict[str, Any]]:
@@ -558,12 +383,6 @@ def tuned_runs(suite: Suite, records: Mapping[str, Record]) -> list[PlannedRun]:
     return runs
 
 
-def _mean_score(trials: Sequence[Trial | None]) -> Trial:
-    """Return the mean of the metric over the seeds, and the sum of their tie-breakers."""
-    values, closeness = zip(*filter(None, trials), strict=True)
-    return math.fsum(values) / len(trials), math.fsum(closeness)
-
-
 def _read_final(record: Record, metric: str, max_rise: float | None) -> Trial | None:
     """Return the final value of one run; None if it has none, or has risen too far before."""
     if record.status != "finished":
@@ -590,21 +409,21 @@ def costs(suite: Suite, records: Mapping[str, Record]) -> dict[str, Counter[str]
     Returns:
         The numbers of "trials", "rounds" and "gradients", by the label of the method.
     """
-    totals = {run.label: Counter(trials=0, rounds=0, gradients=0) for run in suite.tuning}
-    shared_rounds: Counter[tuple[Any, ...]] = Counter()
-    for run in tuning_runs(suite, records):
-        record = records.get(run.spec.id)
+    runs = tuning_runs(suite, records)
+    totals = {run.label: Counter(trials=0, rounds=0, gradients=0) for run in runs}
+    shared_rounds: Counter[str] = Counter()
+    for run in runs:
+        record = records.get(run.id)
         if record is None or record.status == "failed":
             continue
-        spec = run.spec
         rounds = record.diverged_at
         if rounds is None:
             rounds = int(record.curves["rounds"][-1])
-        gradients = _count_gradients(spec, record, rounds)
-        if spec.share:
+        gradients = _count_gradients(run, record, rounds)
+        if record.spec.get("share"):
             # These runs take place at the same time, so together they cost the rounds of the
             # longest.
-            search = (run.cell, spec.lr, run.positions, spec.seed)
+            search = run.cell + canonical(record.spec | {"active": None, "share": None})
             already_counted = shared_rounds[search]
             shared_rounds[search] = max(rounds, already_counted)
             rounds = max(0, rounds - already_counted)
@@ -612,11 +431,11 @@ def costs(suite: Suite, records: Mapping[str, Record]) -> dict[str, Counter[str]
     return totals
 
 
-def _count_gradients(spec: RunSpec, record: Record, rounds: int) -> int:
+def _count_gradients(run: PlannedRun, record: Record, rounds: int) -> int:
     """Return the gradients of a run's rounds. The curves of a diverged run end before these."""
     if record.diverged_at is None:
         return int(record.curves["gradients"][-1])
-    return int(Spending(_account_of(spec, record), "gradients").after(rounds))
+    return int(Spending(_account_of(run.spec, record), "gradients").after(rounds))
 
 
 def _account_of(spec: RunSpec, record: Record) -> Account:
@@ -625,6 +444,17 @@ def _account_of(spec: RunSpec, record: Record) -> Account:
     if record.calls is not None:
         calls = CallsByRound.from_json(record.calls)
     return spec.resolve(record.node_data).account(calls, record.problem.get("parameters", 1))
+
+
+def _tune_cell(runs: Sequence[PlannedRun], records: Mapping[str, Record], judge: _Judge) -> Tuned:
+    """Choose the best step size and k among the tuning runs of one configuration."""
+    trials: dict[Candidate, list[Trial | None]] = {
+        candidate: [] for candidate in sorted({run.candidate for run in runs})
+    }
+    for run, trial in zip(runs, judge.score(runs, records), strict=True):
+        trials[run.candidate].append(trial)
+    failed = {run.spec.lr for run in runs if records[run.spec.id].status == "failed"}
+    return summarise(trials, runs[0], METRICS[judge.metric].sign, failed, judge.unit_name)
 
 
 keep_earlier_names(__name__)

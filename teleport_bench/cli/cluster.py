@@ -16,7 +16,13 @@ from tqdm import tqdm
 from teleport_bench.analysis.other_suites import output_folder
 from teleport_bench.analysis.outdated import note_changed_data, outdated_runs, without_outdated
 from teleport_bench.analysis.successors import describe_successors
-from teleport_bench.analysis.tune import choose, tuned_runs, tuning_runs, tuning_stages
+from teleport_bench.analysis.tune import (
+    choose,
+    remember_choices,
+    tuned_runs,
+    tuning_runs,
+    tuning_stages,
+)
 from teleport_bench.cli import OK, WAITING, report, run_command, warn
 from teleport_bench.core import shell
 from teleport_bench.core.durations import format_duration
@@ -199,6 +205,9 @@ def merge(options: argparse.Namespace) -> int:
         missing = sum(state.left for state in phase_counts(suite, records, {})[0])
         if not missing:
             store.clear_checkpoints()
+            remember_choices(suite, store.read())
+            if suite.plan.choices:
+                store.keep(to_json(suite))
         origin = _recover_command(first, suite, options)
         for folder in sorted(changed - {first}):
             report.write_and_summarise(folder, *origin, shown=())

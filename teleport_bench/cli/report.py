@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path, PurePath
 
 from teleport_bench.analysis.outdated import Outdated, outdated_runs
-from teleport_bench.analysis.tune import choose
+from teleport_bench.analysis.tune import check_choices, choose
 from teleport_bench.benchmark.tasks import BASELINES, GROUP
 from teleport_bench.cli import OK, SOME_FAILED, run_command, warn
 from teleport_bench.cli.parser import suites_of
@@ -374,6 +374,7 @@ def _check(folder: Path, name: str, scale: Scale, options: argparse.Namespace) -
     suite, records, files = _open_results(folder, name, scale, styles)
     files |= build(suite, records)[1]
     faults = [f"{name}: {fault.why}" for name, fault in records.faults.items()]
+    faults += [f"{SUITE_FILE}: {text}" for text in check_choices(suite, records)]
     return _compare(folder, files, counted(len(records), "record"), faults)
 
 

@@ -11,7 +11,7 @@ import torch
 
 from teleport_bench.analysis.other_suites import records_to_borrow
 from teleport_bench.analysis.outdated import note_changed_data, without_outdated
-from teleport_bench.analysis.tune import tuned_runs, tuning_runs, tuning_stages
+from teleport_bench.analysis.tune import remember_choices, tuned_runs, tuning_runs, tuning_stages
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import refresh_versions, replaced
@@ -88,6 +88,7 @@ def run_suite(
     note_changed_data(suite, records)
     store.keep_changed_data(records)
     if update:
+        suite.plan.choices = {}  # today's code decides again
         records = without_outdated(records, suite)
 
     sweep = _Sweep(suite, store, executor, meter, setup, Records() if rerun else records, rerun)
@@ -102,7 +103,8 @@ def run_suite(
         meter.start([*sweep.left(tuning) * (1 + n_later), *planned] if tuning else [])
         sweep.execute("tuning", tuning)
     reported = tuned_runs(suite, sweep.records)
-    store.keep(to_json(suite))  # with the lengths of the runs that a search has added
+    remember_choices(suite, sweep.records)
+    store.keep(to_json(suite))  # with the choices, and the lengths of the runs that they added
     if not tuning_only:
         sweep.run("reported", sweep.pending_of(reported))
         if unused := store.clear_checkpoints():
@@ -115,7 +117,7 @@ def run_suite(
         note_changed_data(suite, stored)
         store.keep_changed_data(stored)
     runs = trials if tuning_only else [*trials, *tuned_runs(suite, sweep.records)]
-    return sweep.records.of(run.spec.id for run in runs)
+    return sweep.records.of(run.id for run in runs)
 
 
 @default_settings()
@@ -271,7 +273,7 @@ class _Sweep:
 
         Finished runs are grouped too, so that every process forms the same fleets.
         """
-        if all(self.records.has_result(run.spec.id) for run in runs):
+        if all(self.records.has_result(run.id) for run in runs):
             # skips forming the fleets, which takes as long as reading the records
             return self.pending([])
         return self.pending(group_into_units(runs, self.setup, alone=self.suite.spec.alone))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gzip
+import hashlib
 import itertools
 import json
 import re
@@ -112,6 +113,9 @@ class Records(FillsNewFields, MutableMapping[str, Record]):
     def _initial_state(self) -> dict[str, Any]:
         return vars(Records())
 
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"derived": {}}
+
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Unpickle the records without what was computed from them, perhaps by other rules."""
         super().__setstate__(state | {"derived": {}, "_renamed": None})
@@ -205,6 +209,13 @@ class Records(FillsNewFields, MutableMapping[str, Record]):
         """Whether any record has a key, at any depth. This is faster than parsing them."""
         quoted = f'"{key}":'.encode()
         return any(quoted in line for line in self._lines.values())
+
+    def digest_of_results(self, ids: Iterable[str]) -> str:
+        """Hash the records of some runs, apart from when and how they were made."""
+        digest = hashlib.sha256()
+        for key in ids:
+            digest.update(self._line(key).rpartition(b',"made":')[0])
+        return digest.hexdigest()
 
     def has_result(self, key: str) -> bool:
         """Whether the run has a record and did not fail."""

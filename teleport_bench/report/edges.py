@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from teleport_bench.analysis.tune import Tuned
+from teleport_bench.analysis.choice import Tuned
 from teleport_bench.core.errors import counted, first_few
 from teleport_bench.report.results import AnyRun
 

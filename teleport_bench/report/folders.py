@@ -14,6 +14,7 @@ from typing import Any
 
 from teleport_bench.analysis.other_suites import records_to_borrow
 from teleport_bench.analysis.outdated import outdated_runs
+from teleport_bench.analysis.stored_choices import with_choices
 from teleport_bench.analysis.tune import tuned_runs, tuning_runs
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief, first_few
@@ -28,7 +29,6 @@ from teleport_bench.suite.networks import without_notes
 from teleport_bench.suite.settings import settings_of, show
 from teleport_bench.suite.suite import (
     Suite,
-    depends_on_tuning_rules,
     find,
     from_json,
     is_stored_as,
@@ -97,9 +97,7 @@ def load_records(suite: Suite, store: Store) -> Records:
     if suite.spec.runs_from and not _is_finished(suite, stored):
         source = records_to_borrow(suite, store.folder)
         stored.take(source.of(run_id for run_id in source if run_id not in stored))
-    records = stored.of(
-        run.spec.id for run in (*tuning_runs(suite, stored), *tuned_runs(suite, stored))
-    )
+    records = stored.of(run.id for run in (*tuning_runs(suite, stored), *tuned_runs(suite, stored)))
     # A search for k is compared with separate runs of every k, if the store has those too.
     if len(records) < len(stored) and (exhaustive := suite.exhaustive):
         records.take(stored.of(run.spec.id for run in exhaustive.tuning))
@@ -146,6 +144,7 @@ def with_current_items(stored: Suite, name: str, scale: Scale) -> tuple[Suite, s
     current = Suite.load(name, stored.overrides, scale)
     current = with_tuning_rules(current, stored.plan.tuning_rules)
     current = current.with_candidates(stored.candidates).with_lengths_of(stored)
+    current.plan.choices = stored.plan.choices
     current.styles = stored.styles
     current.file = stored.file
     stored_ids = {run.spec.id for run in stored.all_runs()}
@@ -275,7 +274,7 @@ def _stored_with_lengths(path: Path, source: Mapping[str, Any]) -> dict[str, Any
 def _is_finished(suite: Suite, records: Records) -> bool:
     """Tell whether every run of a suite has a result."""
     runs = (run for runs_of in (tuning_runs, tuned_runs) for run in runs_of(suite, records))
-    return all(records.has_result(run.spec.id) for run in runs)
+    return all(records.has_result(run.id) for run in runs)
 
 
 def with_stored_ids(suite: Suite, results: Path) -> Suite:
@@ -296,7 +295,7 @@ def with_stored_candidates(suite: Suite, folder: Path) -> Suite:
     those leaves the stored results valid until the user updates them. Any other suite is returned
     unchanged.
     """
-    if not (suite.depends_on_candidates or depends_on_tuning_rules(suite)):
+    if not suite.spec.tune:
         return suite
     try:
         stored = json.loads((folder / SUITE_FILE).read_text("utf-8"))
@@ -306,7 +305,9 @@ def with_stored_candidates(suite: Suite, folder: Path) -> Suite:
         return suite
     if "tuning_rules" not in stored:
         suite = with_tuning_rules(suite, EARLIER_RULES)
-    return suite if "candidates" in stored else suite.with_candidates("powers_of_two")
+    if "candidates" not in stored:
+        suite = suite.with_candidates("powers_of_two")
+    return with_choices(suite, stored.get("choices"))
 
 
 def _earlier_runs(suite: Suite, folder: Path) -> Mapping[str, RunSpec | None]:

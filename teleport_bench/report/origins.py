@@ -33,17 +33,17 @@ class Provenance:
             "tuning run": trials,
         }
         self._records = {
-            run.spec.id: without_curves(
+            run.id: without_curves(
                 record
             )  # stored here, since `Records` unpacks it on every access
             for run in trials
-            if (record := results.records.get(run.spec.id))
+            if (record := results.records.get(run.id))
         }
         self._records |= {r.spec.id: r.record for r in (*results.reported, *others) if r.record}
         self._made = [record.made for record in self._records.values()]
 
     def _status(self, run: AnyRun) -> str:
-        return self._records[run.spec.id].status if run.spec.id in self._records else "missing"
+        return self._records[run.id].status if run.id in self._records else "missing"
 
     def counts(self) -> str:
         """Count the runs: `50 reported runs: 48 finished, 2 diverged; 9 tuning runs: ...`."""
@@ -170,7 +170,7 @@ def problems(results: Results) -> list[dict[str, str]]:
         variant = (run.spec.nodes, options)
         if variant in sections:
             continue
-        record = results.records.get(run.spec.id)
+        record = results.records.get(run.id)
         if record and record.problem:
             title = f"Problem of seed {run.spec.seed} with n = {run.spec.nodes}{options}"
             sections[variant] = {"title": title, "text": _format_problem(record.problem)}

@@ -11,9 +11,10 @@ from typing import Any, TypeVar
 import numpy as np
 import pandas as pd
 
+from teleport_bench.analysis.choice import Tuned
 from teleport_bench.analysis.outdated import Outdated, outdated_runs
 from teleport_bench.analysis.simulate import simulate
-from teleport_bench.analysis.tune import Tuned, choose, runners_up, step_sizes
+from teleport_bench.analysis.tune import choose, runners_up, step_sizes
 from teleport_bench.conditions.network import Network, is_in_seconds
 from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.core.earlier_names import keep_earlier_names
@@ -100,6 +101,11 @@ class ReportedRun:
             curves=record.curves,
             positions=run.positions,
         )
+
+    @property
+    def id(self) -> str:
+        """The id of the run."""
+        return self.spec.id
 
     @property
     def method(self) -> str:

@@ -202,6 +202,11 @@ class PlannedRun(FillsNewFields):
     """The settings of the network that the suite's grid gives it, besides those of `[network]`."""
 
     @functools.cached_property
+    def id(self) -> str:
+        """The id of the run."""
+        return self.spec.id
+
+    @functools.cached_property
     def settings(self) -> Mapping[str, Scalar]:
         """All settings by dotted key, with budgets in place of the rounds that they pay for."""
         settings = without_copies(self.spec, self.network)
@@ -252,6 +257,8 @@ class Plan(FillsNewFields):
     releases, whose epochs are converted by the rule of those."""
     tuning_rules: int = EARLIER_RULES
     """The version of the rules of tuning. The default is for plans that were pickled without it."""
+    choices: Mapping[str, Any] = field(default_factory=dict)
+    """The runs and choices of the finished search, as `analysis.stored_choices` writes them."""
 
 
 def expand(

@@ -816,7 +816,18 @@ def to_json(suite: Suite) -> str:
         content["file"] = suite.file
     if used := used_versions(suite.source):
         content["plugins"] = used
-    return json.dumps(content, indent=2, sort_keys=True) + "\n"
+    text = json.dumps(content, indent=2, sort_keys=True)
+    if choices := suite.plan.choices:
+        # One line for each configuration, since indenting thousands of scores triples their size.
+        lines = ",\n".join(
+            f"    {json.dumps(key)}: {_compact(choices[key])}" for key in sorted(choices)
+        )
+        text = text.removesuffix("\n}") + f',\n  "choices": {{\n{lines}\n  }}\n}}'
+    return f"{text}\n"
+
+
+def _compact(value: Any) -> str:
+    return json.dumps(value, separators=(",", ":"), sort_keys=True)
 
 
 def is_stored_as(suite: Suite, text: str) -> bool:
@@ -830,6 +841,7 @@ def from_json(text: str, path: str = "suite.json") -> Suite:
     remedy = "run the suite again"
     try:
         content = json.loads(text)
+        choices = content.pop("choices", {})  # their checksum vouches for them
         check_plain(content, SourceMap(path, ""))
         where = SourceMap(path, "", stored=True)
         candidates: Candidates = "paper" if "candidates" in content else "powers_of_two"
@@ -845,6 +857,7 @@ def from_json(text: str, path: str = "suite.json") -> Suite:
         )
         suite.overrides = [str(override) for override in content.get("overrides", [])]
         suite.file = content.get("file")
+        suite.plan.choices = choices if isinstance(choices, dict) else {}
         defaults, options = content.get("styles", ({}, {}))
         style_map = SourceMap(path, "")
         suite.styles = (checked_style(defaults, style_map), checked_style(options, style_map))

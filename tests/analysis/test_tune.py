@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 
 from teleport_bench import Suite
 from teleport_bench.analysis import tune
-from teleport_bench.analysis.tune import choose, costs, resamples, step_sizes
+from teleport_bench.analysis.choice import resamples
+from teleport_bench.analysis.tune import choose, costs, step_sizes
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.record import Store
 from teleport_bench.report.build import build

@@ -17,7 +17,8 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from teleport_bench.analysis.tune import RUNNER_UP, Candidate, resamples
+from teleport_bench.analysis.choice import resamples
+from teleport_bench.analysis.tune import RUNNER_UP, Candidate
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import counted, first_few
 from teleport_bench.core.metrics import METRICS, Metric

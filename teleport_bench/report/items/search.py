@@ -12,7 +12,8 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 
-from teleport_bench.analysis.tune import Tuned, choose
+from teleport_bench.analysis.choice import Tuned
+from teleport_bench.analysis.tune import choose
 from teleport_bench.core.errors import counted
 from teleport_bench.core.metrics import METRICS, Metric
 from teleport_bench.core.seeds import BLOCK

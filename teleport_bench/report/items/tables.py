@@ -13,7 +13,8 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from teleport_bench.analysis.tune import RUNNER_UP, Tuned, costs
+from teleport_bench.analysis.choice import Tuned
+from teleport_bench.analysis.tune import RUNNER_UP, costs
 from teleport_bench.core.errors import UserError, counted, suggest_name
 from teleport_bench.core.metrics import METRICS, ROUND_TIME, is_simulated, setting
 from teleport_bench.report.drawing import Part

@@ -1,0 +1,185 @@
+"""The form in which suite.json keeps the runs and the choices of a finished search.
+
+With it a folder opens without repeating the decisions, which is slow and needs the very code that
+made them. A checksum ties it to the keys of the suite and to the results of these runs. If anything
+has changed, it is ignored, and the decisions are repeated.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import dataclasses
+import functools
+from collections import defaultdict
+from collections.abc import Mapping
+from typing import Any
+
+from teleport_bench.analysis.choice import Tuned, summarise
+from teleport_bench.core.metrics import METRICS
+from teleport_bench.record import Record, Records
+from teleport_bench.spec.run import RunSpec, id_of
+from teleport_bench.suite.expand import PlannedRun
+from teleport_bench.suite.keys import OF_RUNS, depends_on_network
+from teleport_bench.suite.suite import Suite, depends_on_tuning_rules
+
+CHECKSUM = "checksum"
+"""The one key of the stored choices that does not stand for a configuration."""
+
+ID_BYTES = 6
+
+DAMAGED = (LookupError, TypeError, ValueError, AttributeError)
+"""The errors of reading stored choices that were edited, or whose records are missing."""
+
+Stages = list[list[PlannedRun]]
+"""The tuning runs of each stage."""
+
+
+class RecordedRun(PlannedRun):
+    """A tuning run of a stored search. Its settings are read from its record, once asked for."""
+
+    _records: Mapping[str, Record]
+
+    @classmethod
+    def like(cls, run: PlannedRun, run_id: str, records: Mapping[str, Record]) -> RecordedRun:
+        """Return the run with an id, in the configuration of another run."""
+        recorded = cls.__new__(cls)
+        shared = (field.name for field in dataclasses.fields(run) if field.name != "spec")
+        vars(recorded).update({name: getattr(run, name) for name in shared})
+        vars(recorded).update(id=run_id, _records=records)
+        return recorded
+
+    @functools.cached_property
+    def spec(self) -> RunSpec:  # type: ignore[override]
+        """The settings of the run."""
+        return RunSpec.model_validate(self._records[self.id].spec)
+
+
+def key_of(cell: str) -> str:
+    """Return the short key under which the choice of a configuration is stored."""
+    return id_of({"cell": cell})
+
+
+def to_stored(
+    suite: Suite, stages: Stages, choices: Mapping[str, Tuned], records: Records
+) -> dict[str, Any]:
+    """Return a search as JSON values; nothing unless all of its runs have results."""
+    ids = {run.id for runs in stages for run in runs}
+    is_finished = all(map(records.has_result, ids)) and ids
+    # The record of a run whose id has changed does not have today's settings.
+    if not is_finished or not ids.isdisjoint(records.renamed()):
+        return {}
+    packed: dict[str, list[bytes]] = defaultdict(lambda: [b""] * len(stages))
+    for stage, runs in enumerate(stages):
+        for run in runs:
+            packed[run.cell][stage] += bytes.fromhex(run.id)
+    entries = {
+        key_of(cell): {"runs": b" ".join(map(base64.b64encode, packed[cell])).decode()}
+        | _choice_as_json(choice)
+        for cell, choice in choices.items()
+    }
+    return entries | {CHECKSUM: _checksum(suite, entries, ids, records)}
+
+
+def from_stored(suite: Suite, records: Records) -> tuple[Stages, dict[str, Tuned]] | None:
+    """Return the search that is stored with a suite; None if there is none that fits."""
+    if not suite.plan.choices:
+        return None
+    first_runs: dict[str, PlannedRun] = {}
+    for run in suite.planned():
+        if run.tuned:
+            first_runs.setdefault(key_of(run.cell), run)
+    with contextlib.suppress(*DAMAGED):
+        entries = {**suite.plan.choices}
+        checksum = entries.pop(CHECKSUM)
+        ids = {key: [*map(_unpack, entries[key]["runs"].split(" "))] for key in entries}
+        all_ids = {run_id for stages in ids.values() for stage in stages for run_id in stage}
+        if checksum != _checksum(suite, entries, all_ids, records) or ids.keys() - first_runs:
+            return None
+        first_runs = {key: run for key, run in first_runs.items() if key in entries}
+        stages = [
+            [
+                RecordedRun.like(run, run_id, records)
+                for run, of_run in zip(first_runs.values(), of_stage, strict=True)
+                for run_id in of_run
+            ]
+            for of_stage in zip(*map(ids.get, first_runs), strict=True)
+        ]
+        return stages, {
+            run.cell: _choice_from_json(entries[key], run, suite) for key, run in first_runs.items()
+        }
+    return None
+
+
+def with_choices(suite: Suite, stored: Any) -> Suite:
+    """Give a newly planned suite the stored choices, if their search began with its runs.
+
+    It begins with others if the rounds of a budget have been corrected since.
+    """
+    with contextlib.suppress(*DAMAGED):
+        entries = (stored[key] for key in stored if key != CHECKSUM)
+        first_ids = {run_id for each in entries for run_id in _unpack(each["runs"].split(" ")[0])}
+        if first_ids == {run.id for run in suite.tuning}:
+            return dataclasses.replace(suite, plan=dataclasses.replace(suite.plan, choices=stored))
+    return suite
+
+
+def _unpack(text: str) -> list[str]:
+    packed = base64.b64decode(text)
+    return [packed[i : i + ID_BYTES].hex() for i in range(0, len(packed), ID_BYTES)]
+
+
+def _checksum(suite: Suite, entries: Mapping[str, Any], ids: set[str], records: Records) -> str:
+    """Hash stored choices with all that they follow from. Raises KeyError for a missing record."""
+    keys = (*OF_RUNS, "network") if depends_on_network(suite.source) else OF_RUNS
+    return id_of(
+        {
+            "suite": {key: suite.source.get(key) for key in keys},
+            "rules": [suite.candidates, depends_on_tuning_rules(suite) and suite.plan.tuning_rules],
+            "choices": entries,
+            "results": records.digest_of_results(sorted(ids)),
+        }
+    )
+
+
+def _choice_as_json(choice: Tuned) -> dict[str, Any]:
+    trials = [choice.settings(each[1], each[0], each[2:]) for each in choice.finalists]
+    content = {
+        "keys": [*trials[0]],
+        "finalists": [[*trial.values()] for trial in trials],
+        # Only a run that missed its target has a second number.
+        "scores": [
+            [score and (score if score[1] else score[0]) for score in by_seed]
+            for by_seed in choice.finalists.values()
+        ],
+        "chosen": [*choice.finalists].index(choice.best) if choice.best else None,
+        "tried": choice.n_tried,
+        "scored": choice.n_scored,
+    }
+    rare = {"unit": choice.unit, "refused": choice.refused}
+    return content | {key: value for key, value in rare.items() if value}
+
+
+def _choice_from_json(content: Mapping[str, Any], run: PlannedRun, suite: Suite) -> Tuned:
+    assert suite.spec.tune
+    grid = run.tuning_grid
+    finalists = {}
+    for values, scores in zip(content["finalists"], content["scores"], strict=True):
+        trial = dict(zip(content["keys"], values, strict=True))
+        positions = grid.add({key: trial[key] for key in grid.others})
+        finalists[trial.get("active", run.spec.n_active), trial["lr"], *positions] = [
+            *map(_score_from_json, scores)
+        ]
+    choice = summarise(
+        finalists, run, METRICS[suite.spec.tune.metric].sign, set(), content.get("unit")
+    )
+    refused = tuple(content.get("refused", ()))
+    return dataclasses.replace(
+        choice, n_tried=content["tried"], n_scored=content["scored"], refused=refused
+    )
+
+
+def _score_from_json(score: Any) -> tuple[float, float] | None:
+    if score is None:
+        return None
+    return (score[0], score[1]) if isinstance(score, list | tuple) else (score, 0.0)
