@@ -125,11 +125,13 @@ def pin_of_built_in(name, make_record):
     """Pin the spaces of all methods, and the whole search of one, which each suite picks anew."""
     source, _ = read_source(name)
     spaces = id_of({key: source[key] for key in ("method", "tune")})
-    method = source["method"][int(spaces, 16) % len(source["method"])]
+    tuned = [method for method in source["method"] if method["tune"]]
+    method = tuned[int(spaces, 16) % len(tuned)]
     grid = {key: values[:1] for key, values in source["grid"].items()}
     kept = {key: source[key] for key in ("title", "network", "run", "tune") if key in source}
-    # The data would have to be downloaded, and do not change how trials are chosen.
-    kept["run"] = kept["run"] | {"problem": "quadratic", "metrics": []}
+    # Data would have to be downloaded, and budgets take minutes to plan. PROCEDURES has budgets.
+    kept["run"] = kept["run"] | {"problem": "quadratic", "metrics": [], "rounds": 40}
+    kept["run"].pop("eval_every", None)
     kept["tune"] = kept["tune"] | {"metric": "objective_gap"}
     grid = {key: grid[key] for key in grid if not key.startswith("problem")}
     suite = tb.Suite.from_source("pinned", kept | {"grid": grid, "method": [method]})
