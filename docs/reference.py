@@ -34,8 +34,8 @@ from teleport_bench.core.metrics import AXIS_LABELS, METRICS
 from teleport_bench.core.registry import KINDS, Entry, Registry
 from teleport_bench.core.strict_model import ROUNDS
 from teleport_bench.spec.run import RunSpec
+from teleport_bench.suite.catalog import built_in
 from teleport_bench.suite.keys import Method, SuiteSpec
-from teleport_bench.suite.suite import built_in
 
 TABLES: dict[str, tuple[type[BaseModel], str]] = {
     "A suite": (SuiteSpec, "The top level of the file."),

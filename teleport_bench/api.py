@@ -111,7 +111,7 @@ def run_suite(
         else:
             print(f"{suite.name}: {note}", file=sys.stderr)
     if not (rerun or update):
-        suite = folders.with_stored_candidates(suite, folder)
+        suite = folders.with_stored_tuning(suite, folder)
     setup = Setup(device=str(pick_device(device)), keep=keep, share_frozen=share_frozen)
     with Store(folder) as store, Meter(show=progress, callbacks=callbacks) as meter:
         executor = LocalExecutor(meter)

@@ -78,6 +78,7 @@ ROOMS = (
         "steps",
         "costs",
         "spec",
+        "legacy",
         "suite",
         "record",
         "analysis",

@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from teleport_bench.record import Records, Store
-from teleport_bench.suite.suite import Suite, suite_name
+from teleport_bench.suite.sources import suite_name
+from teleport_bench.suite.suite import Suite
 
 
 def output_folder(suite: Suite, folder: Path) -> Path:

@@ -12,6 +12,8 @@ from teleport_bench.analysis.tune import choose, tuned_runs, tuning_runs
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, counted, first_few
 from teleport_bench.core.registry import edited_plugins
+from teleport_bench.legacy.dependence import faults_of_rules
+from teleport_bench.legacy.rules import Rules
 from teleport_bench.problems.base import checked_description
 from teleport_bench.record import Record, Records
 from teleport_bench.record.corrections import faults_of
@@ -20,13 +22,8 @@ from teleport_bench.spec.components import problem_of
 from teleport_bench.spec.lengths import read_length
 from teleport_bench.spec.run import canonical
 from teleport_bench.suite.expand import PlannedRun
-from teleport_bench.suite.suite import Suite, depends_on_tuning_rules, with_tuning_rules
-from teleport_bench.suite.tuning import RULES
+from teleport_bench.suite.suite import Suite, plan_again
 
-EARLIER_EPOCHS = "epochs also counted the gradients of nodes that were idle"
-EARLIER_SEARCH = "the search for k ended with a power of two, and not with k = n"
-EARLIER_DIGITS = "a narrow range of tuning collapsed to a few values"
-EARLIER_TARGET = "tuning to a target compared rounds that differed in cost or number"
 CHANGED_DATA = "the data have changed"
 CHANGE_OF_DATA = "a change of the data"  # the same, in the note on tables
 EDITED = "another version of "  # followed by the name of a plugin
@@ -126,36 +123,34 @@ def outdated_runs(suite: Suite, records: Mapping[str, Record]) -> Outdated | Non
     return cast(Outdated | None, outdated)
 
 
-def _cells_with_earlier_search(suite: Suite) -> set[str]:
-    """Find the configurations whose stored tuning tried other values of k than it would today."""
-    today = suite.with_candidates("paper")
-    if today is suite:
-        return set()
-    stored_ids = {run.id for run in suite.tuning}
-    return {run.cell for run in today.tuning if run.id not in stored_ids}
+def _faults_by_cell(suite: Suite, records: Mapping[str, Record]) -> dict[str, list[str]]:
+    """Return what is wrong with each configuration that today's rules would plan differently."""
+    faults: dict[str, list[str]] = {}
+    for text, cells, corrected in faults_of_rules(suite):
+        is_certain = corrected is None or not cells
+        for cell in cells if is_certain else cells & _tuned_otherwise(suite, corrected, records):
+            faults.setdefault(cell, []).append(text)
+    return faults
 
 
-def _faults_of_tuning(suite: Suite, records: Mapping[str, Record]) -> dict[str, str]:
-    """Return a fault for each configuration that today's rules would tune differently."""
-    if suite.plan.tuning_rules == RULES or not depends_on_tuning_rules(suite):
-        return {}
-    grids = {run.cell: run.tuning_grid for run in suite.tuning}
-    faults = {cell: EARLIER_DIGITS for cell, grid in grids.items() if grid.has_narrow_range}
+def _tuned_otherwise(suite: Suite, rules: Rules | None, records: Mapping[str, Record]) -> set[str]:
+    """Find the configurations that have further trials or another choice under other rules."""
     earlier = choose(suite, records)
     try:
-        today = choose(with_tuning_rules(suite, RULES), records)
+        corrected = plan_again(suite, rules=rules)
+        today = choose(corrected, records)
     except UserError:  # other trials may need the data set to plan their budgets
-        return faults
-    for cell, choice in earlier.items():
-        if cell not in today or today[cell].chosen != choice.chosen:
-            faults.setdefault(cell, EARLIER_TARGET)
-    return faults
+        return set()
+    ids = {run.id for run in suite.tuning}
+    cells = {
+        cell for cell in earlier if cell not in today or today[cell].chosen != earlier[cell].chosen
+    }
+    return cells | {run.cell for run in corrected.tuning if run.id not in ids}
 
 
 def _find_outdated(suite: Suite, records: Mapping[str, Record]) -> Outdated | None:
     """Check each stored run of the suite against the list of later corrections."""
-    earlier_search = _cells_with_earlier_search(suite)
-    of_tuning = _faults_of_tuning(suite, records)
+    of_rules = _faults_by_cell(suite, records)
     on_earlier_data = _on_earlier_data(records)
     faults: dict[str, list[str]] = {}
     methods: dict[str, None] = {}
@@ -164,12 +159,7 @@ def _find_outdated(suite: Suite, records: Mapping[str, Record]) -> Outdated | No
         if record is None:
             continue
         run_faults = _faults_of_code(record, run.id, *_networks_of(suite, run))
-        if run.cell in earlier_search:
-            run_faults.append(EARLIER_SEARCH)
-        if run.cell in of_tuning:
-            run_faults.append(of_tuning[run.cell])
-        if run.has_outdated_length:
-            run_faults.append(EARLIER_EPOCHS)
+        run_faults += of_rules.get(run.cell, ())
         if record.id in on_earlier_data:
             run_faults.append(CHANGED_DATA)
         if run_faults:

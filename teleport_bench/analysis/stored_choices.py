@@ -17,11 +17,12 @@ from typing import Any
 
 from teleport_bench.analysis.choice import Tuned, summarise
 from teleport_bench.core.metrics import METRICS
+from teleport_bench.legacy.dependence import stored_rules
 from teleport_bench.record import Record, Records
 from teleport_bench.spec.run import RunSpec, id_of
 from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.keys import OF_RUNS, depends_on_network
-from teleport_bench.suite.suite import Suite, depends_on_tuning_rules
+from teleport_bench.suite.suite import Suite
 
 CHECKSUM = "checksum"
 """The one key of the stored choices that does not stand for a configuration."""
@@ -135,7 +136,7 @@ def _checksum(suite: Suite, entries: Mapping[str, Any], ids: set[str], records: 
     return id_of(
         {
             "suite": {key: suite.source.get(key) for key in keys},
-            "rules": [suite.candidates, depends_on_tuning_rules(suite) and suite.plan.tuning_rules],
+            "rules": stored_rules(suite),
             "choices": entries,
             "results": records.digest_of_results(sorted(ids)),
         }

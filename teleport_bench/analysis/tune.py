@@ -30,8 +30,8 @@ from teleport_bench.steps.calls import CallsByRound
 from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.keys import Tune
 from teleport_bench.suite.suite import Suite
-from teleport_bench.suite.tuning import EARLIER_RULES, Positions, Setting
 from teleport_bench.suite.tuning import Candidate as Candidate  # also found here
+from teleport_bench.suite.tuning import Positions, Setting
 
 MISSED_TARGET_PENALTY = 2
 """In tuning, a run that misses its target is scored as this many times its number of rounds (the
@@ -266,10 +266,10 @@ class _Judge:
         self.metric = tune.metric
         self._max_rise = tune.max_rise
         self._n_seeds = len(tune.seeds)
-        self._is_earlier = suite.plan.tuning_rules == EARLIER_RULES
+        self._rules = suite.plan.rules
         self._unit: Unit | None = None
-        if tune.metric == ROUNDS_TO_TARGET and not self._is_earlier:
-            self._unit = run.budget_unit(suite.spec.equal)
+        if tune.metric == ROUNDS_TO_TARGET:
+            self._unit = self._rules.unit_of_target(run.budget_unit(suite.spec.equal))
         self._budget = read_length(run.given_lengths.get("rounds"))
         self._network = {**suite.spec.network, **run.network}
         self._costs: dict[str, float] = {}  # by run id, since each stage asks again
@@ -313,8 +313,7 @@ class _Judge:
             return None
         if record.reached_at is not None:
             return self._costs[record.id], 0.0
-        if self._is_earlier:
-            penalty = MISSED_TARGET_PENALTY * record.spec["rounds"]
+        penalty = self._rules.score_of_miss(penalty, record.spec["rounds"])
         # All runs that miss the target get the same penalty. The closer one wins the tie.
         stop_metric = record.spec["stop"]["metric"]
         last = record.final(stop_metric)

@@ -31,7 +31,8 @@ from teleport_bench.spec.run import RunSpec
 from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.items import FigureSpec
 from teleport_bench.suite.keys import Scale, set_nested
-from teleport_bench.suite.suite import Suite, read_source
+from teleport_bench.suite.sources import read_source
+from teleport_bench.suite.suite import Suite
 
 CURVE_AXES = ("time", "bytes_per_node")
 

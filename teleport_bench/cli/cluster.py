@@ -49,7 +49,9 @@ from teleport_bench.spec.run import family_of
 from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.keys import depends_on_network
 from teleport_bench.suite.networks import describe_ranges, networks_of
-from teleport_bench.suite.suite import Suite, from_json, is_built_in, to_json
+from teleport_bench.suite.sources import is_built_in
+from teleport_bench.suite.stored import from_json, to_json
+from teleport_bench.suite.suite import Suite
 
 
 def shard(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) -> int:

@@ -35,8 +35,9 @@ from teleport_bench.suite.catalog import TOO_LARGE_FOR_GROUPS
 from teleport_bench.suite.checks import TUNED_SETTINGS
 from teleport_bench.suite.keys import Scale
 from teleport_bench.suite.mistakes import SuiteError
+from teleport_bench.suite.sources import is_built_in, suite_name
 from teleport_bench.suite.styles import given_style
-from teleport_bench.suite.suite import Suite, is_built_in, suite_name
+from teleport_bench.suite.suite import Suite
 
 Build = Callable[[Meter, Setup], Executor]
 """A function that creates an executor, in place of the one that `--executor` names."""
@@ -204,13 +205,13 @@ def execute_suite(
         raise UserError(f"{suite.name} has no [tune], so there is nothing to choose: use `run`")
     # imported late, since they load pandas: mistakes in a suite are reported first
     from teleport_bench.cli import report
-    from teleport_bench.report.folders import place_of, with_stored_candidates
+    from teleport_bench.report.folders import place_of, with_stored_tuning
 
     folder, note = place_of(suite, options.out / suite.name)
     if note:
         warn(note)
     if not (options.rerun or options.update):
-        suite = with_stored_candidates(suite, folder)
+        suite = with_stored_tuning(suite, folder)
     if not (is_derived or is_built_in(name)):
         suite.file = path_from(folder, name)
     for note in suite.notes():

@@ -27,7 +27,7 @@ from teleport_bench.core import registry
 from teleport_bench.core.docstrings import Docstring, describe_arguments
 from teleport_bench.core.errors import UserError, suggest_name
 from teleport_bench.core.shell import install_extra
-from teleport_bench.suite.suite import built_in
+from teleport_bench.suite.catalog import built_in
 
 FIRST_STEPS = """\
 teleport-bench run versus/quick    a first table, figure and page, in two minutes

@@ -28,7 +28,8 @@ from teleport_bench.record.provenance import code as present_code
 from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.keys import Scale
 from teleport_bench.suite.single_runs import labels_matching, suite_of_runs
-from teleport_bench.suite.suite import Suite, to_json
+from teleport_bench.suite.stored import to_json
+from teleport_bench.suite.suite import Suite
 
 STRAIGHT = "real messages go straight to their receivers, so all times ignore the network's `links`"
 
@@ -146,10 +147,10 @@ def _tuned_runs(
     options: argparse.Namespace, name: str, suite: Suite, labels: Collection[str]
 ) -> list[PlannedRun]:
     """Return the distinct reported runs of some methods, as the stored trials have tuned them."""
-    from teleport_bench.report.folders import place_of, with_stored_candidates  # loads pandas
+    from teleport_bench.report.folders import place_of, with_stored_tuning  # loads pandas
 
     folder = options.out / suite.name
-    suite = with_stored_candidates(suite, place_of(suite, folder)[0])
+    suite = with_stored_tuning(suite, place_of(suite, folder)[0])
     choices = choose(suite, Store(folder).read())
     tuned_cells = {trial.cell for trial in suite.tuning}
     for cell, label, _ in suite.cells():

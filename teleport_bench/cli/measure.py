@@ -33,7 +33,8 @@ from teleport_bench.execution.device import pick_engine
 from teleport_bench.execution.fleets import records_of
 from teleport_bench.spec.run import RunSpec
 from teleport_bench.suite.other_network import without_machines, without_time
-from teleport_bench.suite.suite import Suite, read_source, suite_name
+from teleport_bench.suite.sources import read_source, suite_name
+from teleport_bench.suite.suite import Suite
 
 PROBE_SHARE = 0.45
 """The share of `--seconds` for the probes. The real rounds get what is left after them."""

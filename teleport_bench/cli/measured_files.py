@@ -16,7 +16,7 @@ from teleport_bench.core.files import replacing
 from teleport_bench.core.quantities import BYTES_PER_SECOND, format_bandwidth, format_seconds
 from teleport_bench.distributed.probes import Measurement
 from teleport_bench.suite.inputs import written_out
-from teleport_bench.suite.suite import find, is_built_in
+from teleport_bench.suite.sources import find, is_built_in
 from teleport_bench.suite.toml_writer import to_toml
 
 MBIT = BYTES_PER_SECOND["Mbit/s"]

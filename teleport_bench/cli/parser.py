@@ -561,7 +561,7 @@ def build_parser() -> argparse.ArgumentParser:
 
 def suites_of(options: argparse.Namespace) -> list[tuple[str, Scale]]:
     """Return the suites that the command line names, each with its scale: "full" or "small"."""
-    from teleport_bench.suite.suite import of_group, scales
+    from teleport_bench.suite.sources import of_group, scales
 
     names = of_group(options.suite)
     return [

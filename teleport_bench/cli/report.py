@@ -23,10 +23,11 @@ from teleport_bench.record.store import SUITE_FILE
 from teleport_bench.report import folders
 from teleport_bench.report.origins import Provenance
 from teleport_bench.report.table import Table
-from teleport_bench.suite import suite as suites
 from teleport_bench.suite.keys import Scale
+from teleport_bench.suite.sources import is_built_in, suite_name
+from teleport_bench.suite.stored import to_json
 from teleport_bench.suite.styles import Styles, given_style, users_style
-from teleport_bench.suite.suite import Suite, is_built_in, suite_name
+from teleport_bench.suite.suite import Suite
 
 
 def report(options: argparse.Namespace) -> int:
@@ -396,7 +397,7 @@ def _open_results(
     changed = {}
     if suite is not stored:
         records = folders.load_records(suite, Store(folder))
-        changed[SUITE_FILE] = suites.to_json(suite).encode()
+        changed[SUITE_FILE] = to_json(suite).encode()
     return suite, records, changed
 
 

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.seeds import generator
 
@@ -113,12 +114,6 @@ class Range:
         margin = 0.5 if self.integer else 0.0
         low, high = self.low - margin, self.high + margin
         return (math.log(low), math.log(high)) if self.log else (low, high)
-
-
-class ThreeDigitRange(Range):
-    """A range of a suite that 0.3.0 stored, whose values have three digits however narrow it is."""
-
-    digits = DIGITS
 
 
 Values = Range | Sequence[Any]
@@ -274,3 +269,6 @@ def quasi_random(n_points: int, n_dimensions: int, seed: int = 0) -> NDArray[np.
     shift = [generator(seed, "trials", dimension=i).integers(2**BITS) for i in range(n_dimensions)]
     points: NDArray[np.float64] = (digits[:n_points] ^ np.array(shift)) / 2**BITS
     return points
+
+
+keep_earlier_names(__name__)

@@ -16,10 +16,12 @@ from teleport_bench.analysis.other_suites import records_to_borrow
 from teleport_bench.analysis.outdated import outdated_runs
 from teleport_bench.analysis.stored_choices import with_choices
 from teleport_bench.analysis.tune import tuned_runs, tuning_runs
+from teleport_bench.core import references
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief, first_few
 from teleport_bench.core.files import remove, write_atomically
 from teleport_bench.core.registry import used_versions
+from teleport_bench.legacy.dependence import corrects_spaces, rules_as_stored
 from teleport_bench.record import Records, Store
 from teleport_bench.record.store import SUITE_FILE, refuse_link, writing
 from teleport_bench.report.table_checks import check_tables
@@ -27,18 +29,9 @@ from teleport_bench.spec.run import RunSpec, flatten
 from teleport_bench.suite.keys import Scale, depends_on_network
 from teleport_bench.suite.networks import without_notes
 from teleport_bench.suite.settings import settings_of, show
-from teleport_bench.suite.suite import (
-    Suite,
-    find,
-    from_json,
-    is_stored_as,
-    read_source,
-    suite_name,
-    to_json,
-    with_earlier_ids,
-    with_tuning_rules,
-)
-from teleport_bench.suite.tuning import EARLIER_RULES
+from teleport_bench.suite.sources import find, read_source, suite_name
+from teleport_bench.suite.stored import from_json, is_stored_as, to_json
+from teleport_bench.suite.suite import Suite, plan_again
 
 PAGE = "index.html"
 SEARCH_FILE = "search.json"
@@ -137,16 +130,11 @@ def with_current_items(stored: Suite, name: str, scale: Scale) -> tuple[Suite, s
             f"the file {path} does not exist: using the suite as it was when it was last reported"
         )
         return stored, gone if path.suffix == ".toml" else None
-    source, _ = read_source(name, stored.overrides, scale)
+    source, where = read_source(name, stored.overrides, scale)
     # ignore the table [small], whose changes would not affect this report
     if stored.source | {"small": None} == source | {"small": None}:
         return stored, None
-    current = Suite.load(name, stored.overrides, scale)
-    current = with_tuning_rules(current, stored.plan.tuning_rules)
-    current = current.with_candidates(stored.candidates).with_lengths_of(stored)
-    current.plan.choices = stored.plan.choices
-    current.styles = stored.styles
-    current.file = stored.file
+    current = plan_again(stored, source, where=where)
     stored_ids = {run.spec.id for run in stored.all_runs()}
     current_ids = {run.spec.id for run in current.all_runs()}
     if stored_ids != current_ids:
@@ -254,7 +242,7 @@ def load_finished(name: str, overrides: Sequence[str], scale: Scale, out: Path) 
             suite = Suite.load(
                 name, overrides, scale, lengths=lengths, check=check_tables, sort_keys=True
             )
-            suite = with_stored_candidates(suite, path.parent)
+            suite = with_stored_tuning(suite, path.parent)
             return suite if _is_finished(suite, Store(path.parent).read()) else None
     return None
 
@@ -281,19 +269,19 @@ def with_stored_ids(suite: Suite, results: Path) -> Suite:
     """Give runs of `tb.from_module` their earlier ids, if a folder has more records under those."""
     if not os.path.isfile(results / SUITE_FILE):  # noqa: PTH113 - pathlib raises for a long name
         return suite
-    earlier = with_earlier_ids(suite)
-    if earlier is suite:
+    source = references.with_earlier_hashes(suite.source)
+    if source == suite.source:
         return suite
+    earlier = plan_again(suite, source)
     records = Store(results).read()
     return max(suite, earlier, key=lambda one: sum(r.spec.id in records for r in one.all_runs()))
 
 
-def with_stored_candidates(suite: Suite, folder: Path) -> Suite:
+def with_stored_tuning(suite: Suite, folder: Path) -> Suite:
     """Make the suite tune as it did when it was stored in this folder.
 
-    Earlier releases tried other numbers of active nodes, and had other rules of tuning. Keeping
-    those leaves the stored results valid until the user updates them. Any other suite is returned
-    unchanged.
+    It gets the stored rules and choices, which leaves the results valid until the user updates
+    them. Any other suite is returned unchanged.
     """
     if not suite.spec.tune:
         return suite
@@ -303,10 +291,8 @@ def with_stored_candidates(suite: Suite, folder: Path) -> Suite:
             return suite
     except UNREADABLE:  # nothing is stored
         return suite
-    if "tuning_rules" not in stored:
-        suite = with_tuning_rules(suite, EARLIER_RULES)
-    if "candidates" not in stored:
-        suite = suite.with_candidates("powers_of_two")
+    if (rules := rules_as_stored(suite, stored)) != suite.plan.rules:
+        suite = plan_again(suite, rules=rules)
     return with_choices(suite, stored.get("choices"))
 
 
@@ -322,7 +308,10 @@ def _earlier_runs(suite: Suite, folder: Path) -> Mapping[str, RunSpec | None]:
         has_no_records = Store(folder).is_empty and "runs_from" not in source
         if is_same_suite(source, suite.source) or has_no_records:
             return {}
-        return {run.spec.id: run.spec for run in from_json(text).all_runs()}
+        stored = from_json(text)
+        if corrects_spaces(suite, stored):
+            return {}
+        return {run.spec.id: run.spec for run in stored.all_runs()}
     except UserError:
         return {"": None}
     except UNREADABLE:  # nobody can read it

@@ -210,7 +210,7 @@ class Converted:
     """Whether another seed may get other rounds."""
 
     is_outdated: bool = False
-    """Whether the rule of earlier releases was used for epochs, and today's gives other rounds."""
+    """Whether an earlier rule has converted them, and today's gives other rounds."""
 
 
 class Converter:
@@ -219,8 +219,6 @@ class Converter:
     Args:
         validate: Turns settings into a `RunSpec`.
         epoch_length: Counts the batches of an epoch.
-        earlier_rule: Whether epochs count `active` times `local_steps` batches in every round, as
-            they did in earlier releases.
         **planning: Further arguments of `Planner`.
     """
 
@@ -228,13 +226,10 @@ class Converter:
         self,
         validate: Callable[[dict[str, Any]], Any],
         epoch_length: EpochLength = gradients_per_epoch,
-        *,
-        earlier_rule: bool = False,
         **planning: Any,
     ) -> None:
         self._planner = Planner(validate, **planning)
         self._epoch_length = epoch_length
-        self._earlier_rule = earlier_rule
 
     def in_rounds(
         self, settings: Mapping[str, Any], equal: Equal = "rounds", topology: Any = "ring"
@@ -257,31 +252,19 @@ class Converter:
         Raises:
             UserError: If a length cannot be converted.
         """
-        converted = self._convert(settings, equal, topology, earlier_rule=False)
-        if not self._earlier_rule:
-            return converted
-        earlier = self._convert(settings, equal, topology, earlier_rule=True)
-        earlier.is_outdated = earlier.settings != converted.settings
-        return earlier
-
-    def _convert(
-        self, settings: Mapping[str, Any], equal: Equal, topology: Any, *, earlier_rule: bool
-    ) -> Converted:
         converted = Converted(dict(settings))
         converted.settings |= {
             name: dict(settings[name]) for name, *_ in lengths_of(settings) if name
         }
         if equal != "rounds":
-            self._make_equal(converted, UNIT_OF_EQUAL[equal], topology, earlier_rule=earlier_rule)
+            self._make_equal(converted, UNIT_OF_EQUAL[equal], topology)
         # The length of an outage changes the costs of rounds, so it is converted first.
         lengths = sorted(lengths_of(converted.settings), key=lambda at: at[0] in AFTER_COSTS)
         for parent, key, is_fractional in lengths:
             table = _table_of(converted.settings, parent)
             given = table[key]
             name = f"{parent}.{key}" if parent else key
-            convert = functools.partial(
-                self._convert_length, converted, name, given, is_fractional, earlier_rule
-            )
+            convert = functools.partial(self._convert_length, converted, name, given, is_fractional)
             table[key] = (
                 [*map(convert, given)] if isinstance(given, list | tuple) else convert(given)
             )
@@ -293,7 +276,6 @@ class Converter:
         name: str,
         given: Any,
         is_fractional: bool,
-        earlier_rule: bool,
         value: Any,
     ) -> Any:
         """Convert a value, or an entry of the list, that is given for the setting of this name."""
@@ -310,7 +292,7 @@ class Converter:
         if unit == "batches":
             amount *= self._batches_per_epoch(settings)
         try:
-            planned = self._plan(planned_for, unit, amount, earlier_rule=earlier_rule)
+            planned = self._plan(planned_for, unit, amount)
         except UserError as error:
             if not str(error):  # the suite has already reported the cause
                 raise
@@ -330,23 +312,19 @@ class Converter:
             )
         return rounds if is_fractional else max(_whole(rounds, unit), 1 if amount else 0)
 
-    def _plan(
-        self, settings: Mapping[str, Any], unit: Unit, amount: float, *, earlier_rule: bool
-    ) -> Planned:
+    def _plan(self, settings: Mapping[str, Any], unit: Unit, amount: float) -> Planned:
         """Return the rounds in which a run spends an amount, or placeholders if it is invalid."""
-        planned = None
-        if not earlier_rule or unit != "batches":
-            planned = self._planner.plan(_deciding_costs(settings), unit, amount)
+        planned = self._planner.plan(_deciding_costs(settings), unit, amount)
         if planned is not None:
             return planned
-        declared = _declared_batches(settings)
+        declared = declared_batches(settings)
         if unit == "batches" and declared:
             return Planned(amount / declared, amount)
         return Planned(min(max(amount, 1), PLACEHOLDER) if amount else 0, amount)
 
     def _batches_per_epoch(self, settings: Mapping[str, Any]) -> float:
         """Return the batches of an epoch, or 1 if a setting that determines them is invalid."""
-        if not _declared_batches(settings):
+        if not declared_batches(settings):
             return 1.0
         try:
             problem = PROBLEMS.resolve(settings.get("problem", ""))
@@ -355,14 +333,15 @@ class Converter:
             return 1.0
         return self._epoch_length(problem, settings["nodes"])
 
-    def _make_equal(
-        self, converted: Converted, unit: Unit, topology: Any, *, earlier_rule: bool
-    ) -> None:
+    def _batches_in_round(self, settings: Mapping[str, Any], unit: Unit) -> int | None:
+        """Return the batches by which `equal` scales a run's lengths if it has no account."""
+        return declared_batches(settings)
+
+    def _make_equal(self, converted: Converted, unit: Unit, topology: Any) -> None:
         """Scale all lengths without a unit, so that the run spends as much as D-SGD."""
         settings = converted.settings
-        earlier_rule = earlier_rule and unit == "batches"
-        by_options = _declared_batches(settings, from_options=True)
-        declared = by_options if earlier_rule else _declared_batches(settings)
+        by_options = declared_batches(settings, from_options=True)
+        declared = self._batches_in_round(settings, unit)
         lengths = [
             (parent, key, is_fractional)
             for parent, key, is_fractional in lengths_of(settings)
@@ -376,10 +355,8 @@ class Converter:
         reference = _deciding_costs(settings)
 
         def plan() -> Planned:
-            planned = None
-            if not earlier_rule:
-                own = _deciding_costs(settings)
-                planned = self._planner.plan_as_dsgd(own, unit, reference, topology, rounds)
+            own = _deciding_costs(settings)
+            planned = self._planner.plan_as_dsgd(own, unit, reference, topology, rounds)
             return planned or Planned(rounds * n / declared, rounds * n)
 
         planned = plan()
@@ -434,7 +411,7 @@ def _scale(value: Any, numerator: float, denominator: float, *, is_fractional: b
     return max(int(round(scaled, 6) + 0.5), min(value, 1))  # a positive number stays positive
 
 
-def _declared_batches(settings: Mapping[str, Any], *, from_options: bool = False) -> int | None:
+def declared_batches(settings: Mapping[str, Any], *, from_options: bool = False) -> int | None:
     """Count the batches that a round draws; None if a setting that determines it is invalid."""
     nodes = settings.get("nodes")
     active = settings.get("active") or nodes

@@ -14,7 +14,6 @@ import math
 import operator
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from types import MappingProxyType
 from typing import Any, get_args
 
 from teleport_bench.conditions.network import Network
@@ -25,17 +24,17 @@ from teleport_bench.core.errors import UserError, brief, first_few
 from teleport_bench.core.metrics import TO_TARGET, after_ending, of_test_set
 from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.core.registry import ALGORITHMS, Choice
-from teleport_bench.core.spaces import Space, ThreeDigitRange, is_range_table, read_range
+from teleport_bench.core.spaces import Space, is_range_table
 from teleport_bench.core.strict_model import Loc
 from teleport_bench.costs.budgets import Unit
 from teleport_bench.costs.routes import routes_of
 from teleport_bench.costs.timetable import machines_of
+from teleport_bench.legacy.rules import TODAY, Lengths, Rules
 from teleport_bench.spec.asynchronous import is_asynchronous
 from teleport_bench.spec.components import build_algorithm, build_problem, graphs_of
 from teleport_bench.spec.lengths import (
     UNIT_OF_EQUAL,
     Converted,
-    Converter,
     Equal,
     LengthError,
     SmallBudgetError,
@@ -49,7 +48,6 @@ from teleport_bench.spec.run import RunSpec, canonical, flatten, id_of
 from teleport_bench.spec.settings import MAX_SEED
 from teleport_bench.suite.keys import (
     RISE_CHECKS,
-    Candidates,
     Method,
     MethodTune,
     Search,
@@ -75,16 +73,7 @@ from teleport_bench.suite.points import (
 )
 from teleport_bench.suite.settings import RECORDED, Scalar, fill_label
 from teleport_bench.suite.toml import SourceMap
-from teleport_bench.suite.tuning import (
-    EARLIER_RULES,
-    RULES,
-    Candidate,
-    Positions,
-    TuningGrid,
-    is_setting,
-)
-
-NO_LENGTHS: Mapping[str, list[Any]] = MappingProxyType({})
+from teleport_bench.suite.tuning import Candidate, Positions, TuningGrid, is_setting
 
 MAX_CHECKED_POINTS = 100
 """If a method has a mistake, at most this many of its grid points are searched for others."""
@@ -127,6 +116,18 @@ class Origin(FillsNewFields):
         """The method's own `tune`."""
         return MethodTune.model_validate(self.suite.method[self.index].get("tune", {}))
 
+    @property
+    def of_grid(self) -> dict[str, Any]:
+        """The settings that the point gives, as nested dicts."""
+        return applied({}, self.point)
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """All settings that the suite writes for this point, as nested dicts."""
+        return MethodGrid.of(vars(self.suite), self.suite.method[self.index]).settings_at(
+            self.point
+        )
+
     def plan(self, tuned: Mapping[str, Any]) -> RunSpec:
         """Return the run with tuned values, given by dotted key."""
         with self._method() as method:
@@ -146,7 +147,7 @@ class Origin(FillsNewFields):
             try:
                 with self._method() as method:
                     point = {**self.point}
-                    runs = [*method.trials(run, point, "paper", trials, seeds, whole=whole)]
+                    runs = [*method.trials(run, point, trials, seeds, whole=whole)]
             except UserError as error:
                 if len(trials) > 1:
                     alone = (self.plan_trials(run, (t,), seeds, whole=whole) for t in trials)
@@ -252,47 +253,40 @@ class Plan(FillsNewFields):
     """If lengths are given in epochs: the batches of an epoch, by a hash of problem and nodes.
     They are stored with the results, so that these can be opened without the data set."""
     lengths: dict[str, list[Any]] | None = field(default_factory=dict)
-    """The rounds that each budget pays for, as `Planner` remembers them. They are stored with the
-    results, so that these keep their runs if an account is corrected. None for results of earlier
-    releases, whose epochs are converted by the rule of those."""
-    tuning_rules: int = EARLIER_RULES
-    """The version of the rules of tuning. The default is for plans that were pickled without it."""
+    """The rounds that each budget pays for. They are stored with the results, so that these keep
+    their runs if an account is corrected. None if the rules store none."""
+    rules: Rules = TODAY
+    """The rules by which the runs were planned."""
     choices: Mapping[str, Any] = field(default_factory=dict)
     """The runs and choices of the finished search, as `analysis.stored_choices` writes them."""
 
+    @classmethod
+    def empty(
+        cls, rules: Rules, epoch_lengths: Mapping[str, float] | None, lengths: Lengths | None
+    ) -> Plan:
+        """Begin a plan with the lengths that an earlier one has found, if any."""
+        return cls(
+            epoch_lengths=dict(epoch_lengths or {}), lengths=rules.remembered(lengths), rules=rules
+        )
 
-def expand(
-    suite: SuiteSpec,
-    where: SourceMap,
-    candidates: Candidates = "paper",
-    *,
-    epoch_lengths: Mapping[str, float] | None = None,
-    lengths: Mapping[str, list[Any]] | None = NO_LENGTHS,
-    tuning_rules: int = RULES,
-    mistakes: Mistakes | None = None,
-) -> Plan:
-    """Plan the runs of a suite.
+    @property
+    def tuning_rules(self) -> int:
+        """The version of the rules of tuning, as `Suite.from_source` takes it."""
+        return self.rules.tuning_version
+
+
+def expand(suite: SuiteSpec, plan: Plan, collected: Mistakes) -> None:
+    """Add the reported runs and the tuning runs of a suite to a plan.
 
     Args:
         suite: The validated keys of the suite.
-        where: Its source map, for error messages and notes.
-        candidates: The largest k that tuning tries: n ("paper"), or the largest power of two up to
-            n ("powers_of_two").
-        epoch_lengths: `Plan.epoch_lengths` of an earlier plan, to use instead of the data sets.
-        lengths: `Plan.lengths` of an earlier plan, to use instead of planning the budgets again.
-        tuning_rules: `Plan.tuning_rules` of an earlier plan.
-        mistakes: If given, mistakes are added to it instead of being raised. The plan then has what
-            is valid of the runs.
-
-    Returns:
-        The reported runs and the tuning runs.
+        plan: A plan without runs, which has the rules and the lengths that are known already.
+        collected: Receives the mistakes. The plan then has what is valid of the runs.
 
     Raises:
-        UserError: If a setting is invalid, two runs or labels coincide, or there are too many runs.
+        UserError: If there are too many runs.
     """
-    collected = mistakes or Mistakes(where)
-    plan = Plan(epoch_lengths=dict(epoch_lengths or {}), tuning_rules=tuning_rules)
-    plan.lengths = None if lengths is None else dict(lengths)
+    where = collected.where
     _check_size(suite, where)
     methods = []
     for index in range(len(suite.method)):
@@ -306,7 +300,7 @@ def expand(
     for method in methods:
         plan.reported += method.runs
         with collected.collecting(method.removed):
-            for trial in method.all_trials(candidates):
+            for trial in method.all_trials():
                 plan.tuning.append(trial)
                 if len(plan.tuning) + len(plan.reported) > MAX_RUNS:
                     break
@@ -316,9 +310,6 @@ def expand(
         collected.add(message)
     _check_short_trials(methods, plan, collected)
     _check_tuning(suite, plan, collected)
-    if mistakes is None:
-        collected.raise_if_any()
-    return plan
 
 
 def _extend_equal_labels(methods: Sequence[_MethodRuns]) -> None:
@@ -519,7 +510,7 @@ class _MethodRuns:
         return PlannedRun(
             *(label, key, spec, search, grid, first_positions, variants),
             origin=Origin(self.suite, int(self.place[1]), cell, self._lengths)
-            if grid.trials
+            if grid.keys or search
             else None,
             budgets=budgets,
             given_lengths=converted.written,
@@ -586,26 +577,26 @@ class _MethodRuns:
             cell = label + run.cell.removeprefix(run.label)
             self.runs[index] = dataclasses.replace(run, label=label, cell=cell)
 
-    def all_trials(self, candidates: Candidates) -> Iterator[PlannedRun]:
+    def all_trials(self) -> Iterator[PlannedRun]:
         """Yield the method's tuning runs. Runs that differ only in the seed are tuned together."""
         tuned_cells: set[str] = set()
         for run, point in zip(self.runs, self._points, strict=True):
             if run.tuned and run.cell not in tuned_cells and self.suite.tune:
                 tuned_cells.add(run.cell)
-                yield from self._first_trials(run, point, candidates, self.suite.tune)
+                yield from self._first_trials(run, point, self.suite.tune)
 
     def _first_trials(
-        self, run: PlannedRun, cell: dict[str, Any], candidates: Candidates, tune: Tune
+        self, run: PlannedRun, cell: dict[str, Any], tune: Tune
     ) -> Iterator[PlannedRun]:
         """Yield the runs of the first stage. A climb skips trials that its budget cannot pay."""
         combinations = [*run.tuning_grid.combinations()]
         if not tune.climbs:
-            yield from self.trials(run, cell, candidates, combinations, tune.seeds)
+            yield from self.trials(run, cell, combinations, tune.seeds)
             return
         paid: list[PlannedRun] = []
         for positions in combinations:
             with contextlib.suppress(SmallBudgetError):
-                paid += self.trials(run, cell, candidates, [positions], tune.seeds[:1])
+                paid += self.trials(run, cell, [positions], tune.seeds[:1])
         if not paid and tune.short_trials:
             self.lacks_short_trials = True
         yield from paid
@@ -614,7 +605,6 @@ class _MethodRuns:
         self,
         run: PlannedRun,
         cell: dict[str, Any],
-        candidates: Candidates,
         combinations: Sequence[Positions],
         seeds: Sequence[int],
         *,
@@ -625,7 +615,6 @@ class _MethodRuns:
         Args:
             run: The reported run.
             cell: Its grid point.
-            candidates: Which values of k tuning tries.
             combinations: The combinations of the other settings in the run's `tuning_grid`.
             seeds: The tuning seeds.
             whole: Whether the runs have their whole length in spite of `short_trials`.
@@ -633,9 +622,10 @@ class _MethodRuns:
         Yields:
             A run for each combination of the tuned settings, with each of these seeds.
         """
+        largest = self._lengths.rules.largest_k(run.spec.nodes)
         if self.method.search and not self._has_graph_on_all_nodes(run.spec):
-            candidates = "powers_of_two"
-        for k_settings in candidate_settings(run.spec.nodes, self.method.search, candidates):
+            largest = 2 ** (run.spec.nodes.bit_length() - 1)
+        for k_settings in candidate_settings(run.spec.nodes, self.method.search, largest):
             for positions in combinations:
                 tuned = run.tuning_grid.values_at(positions)
                 point = cell | tuned
@@ -712,9 +702,8 @@ class _MethodRuns:
             message = "tune needs the seeds and the metric that decide: add them in [tune]"
             self.mistakes.add(self.where.at((*self.place, "tune"), message))
         written = of_suite.by_key | of_method.by_key
+        read_range = self._lengths.rules.read_range
         ranges = {key: read_range(table) for key, table in written.items() if is_range_table(table)}
-        if self._lengths.tuning_rules == EARLIER_RULES:
-            ranges = {key: ThreeDigitRange(**written[key]) for key in ranges}
         lists = {key: list(values) for key, values in written.items() if key not in ranges}
         if (tune := self.suite.tune) and tune.trials:
             space: Space = {**lists, **ranges}
@@ -744,7 +733,11 @@ class _MethodRuns:
                 tables |= {("run",): self.suite.run, ("grid",): self.suite.grid}
             for place, table in tables.items():
                 path = find_key(table, key)
-                if path is None and place[-1] == "grid" and not self.where.stored:
+                if (
+                    path is None
+                    and place[-1] == "grid"
+                    and self._lengths.rules.refuses_tuned_tables
+                ):
                     path = find_in_values(table, key)
                 if path is None:
                     continue
@@ -764,7 +757,9 @@ class _MethodRuns:
         merged = self.base
         key = "network"
         try:
-            merged = self.grid.settings_at(cell)
+            tuned = {key: cell[key] for key in cell if key in self.tuning_grid.others}
+            point = {key: cell[key] for key in cell if key not in tuned}
+            merged = applied(self.base, *self._lengths.rules.in_order(point, self.suite.set, tuned))
             self._add_machines(merged, cell)
             network = self._network_with_links(cell, merged.get("nodes"))
             key = "topology"
@@ -803,10 +798,9 @@ class _MethodRuns:
                 "list the values of k, as in tune = { active = [2, 4, 8] }"
             )
         stored = self._lengths.lengths
-        converter = Converter(
+        converter = self._lengths.rules.converter(
             RunSpec.model_validate,
             self._epoch_length,
-            earlier_rule=stored is None,
             network=functools.partial(self._network, cell),
             stored={} if stored is None else stored,
         )
@@ -983,7 +977,7 @@ class _MethodRuns:
 
 
 def candidate_settings(
-    n_nodes: int, search: Search | None, candidates: Candidates = "paper"
+    n_nodes: int, search: Search | None, largest: int | None = None
 ) -> list[dict[str, Any]]:
     """List the values of k that tuning tries, as settings of a run.
 
@@ -994,7 +988,7 @@ def candidate_settings(
     Args:
         n_nodes: The number of nodes, n.
         search: How k is tuned, or None if it is fixed.
-        candidates: See `keys.Candidates`.
+        largest: The largest k; by default n.
 
     Returns:
         One dict of settings for each candidate, by ascending k; a single empty dict if k is fixed.
@@ -1002,7 +996,7 @@ def candidate_settings(
     if search is None:
         return [{}]
     powers = [2**j for j in range(n_nodes.bit_length())]
-    largest = n_nodes if candidates == "paper" else powers[-1]
+    largest = largest or n_nodes
     smaller = [k for k in powers if k < largest]
     if search == "best":
         return [{"active": k} for k in (*smaller, largest)]

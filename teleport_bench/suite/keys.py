@@ -47,10 +47,6 @@ Search = Literal["search", "best"]
 "search" is the paper's procedure: as many powers of two as fit share the network for T rounds, and
 then k = n runs for another T. "best" runs n and every power of two below it separately."""
 
-Candidates = Literal["paper", "powers_of_two"]
-"""The largest k that tuning tries: n as in the paper, or the largest power of two up to n.
-
-The second is only needed to read results that earlier releases stored."""
 
 Simplest = Literal["dsgd", "allreduce"]
 """The algorithms whose climbs start from no other method."""

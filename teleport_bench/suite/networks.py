@@ -8,30 +8,18 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from teleport_bench.conditions.links import linked_pairs
-from teleport_bench.conditions.named_networks import ADDS_LATENCY, NAMED_NETWORKS
+from teleport_bench.conditions.named_networks import ADDS_LATENCY
 from teleport_bench.conditions.network import BANDWIDTHS, TIMES, Network
 from teleport_bench.conditions.network_files import FILES, facts_in, is_file
 from teleport_bench.conditions.node_order import NodeOrder
 from teleport_bench.conditions.node_values import as_number, each_value
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.quantities import SECONDS, format_bandwidth, format_seconds
-from teleport_bench.core.strict_model import walk_nested
 from teleport_bench.spec.on_links import is_walk
 from teleport_bench.spec.run import RunSpec, canonical
 from teleport_bench.suite.keys import ITEMS, SuiteSpec, format_value
 from teleport_bench.suite.settings import Scalar, settings_of
 from teleport_bench.topologies import AnyTopology
-
-
-def with_latency_rule(source: dict[str, Any], *, is_stored: bool) -> dict[str, Any]:
-    """Note `ADDS_LATENCY` in a suite that has a named network and measured latencies."""
-    has_name = has_latencies = False
-    for place, value in walk_nested(source):
-        has_name |= isinstance(value, str) and value in NAMED_NETWORKS
-        has_latencies |= place[-1:] in (("latencies",), ("network.latencies",))
-    if not (has_name and has_latencies and isinstance(source.get("network", {}), dict)):
-        return source
-    return source | {"network": {ADDS_LATENCY: is_stored} | source.get("network", {})}
 
 
 def without_notes(source: Mapping[str, Any]) -> dict[str, Any]:

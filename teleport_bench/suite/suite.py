@@ -1,4 +1,4 @@
-"""`Suite`, a suite file that was read, validated and expanded into runs, and its stored form."""
+"""`Suite`, a suite file that was read, validated and expanded into runs."""
 
 from __future__ import annotations
 
@@ -6,126 +6,54 @@ import contextlib
 import dataclasses
 import functools
 import json
-import warnings
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, get_args
+from types import MappingProxyType
+from typing import Any
 
-from teleport_bench.conditions.network_files import FileFacts
-from teleport_bench.core import html, plugins, references
+from teleport_bench.core import html, references
+from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import (
-    MAX_SHOWN,
-    TeleportRuntimeWarning,
     UserError,
     brief,
     counted,
     first_few,
-    suggest_name,
 )
-from teleport_bench.core.metrics import METRICS, ROUNDS_TO_TARGET
 from teleport_bench.core.pickles import FillsNewFields
-from teleport_bench.core.registry import replaced, used_versions
-from teleport_bench.core.strict_model import Loc, python_values, walk_nested
+from teleport_bench.core.strict_model import python_values, walk_nested
 from teleport_bench.core.version import package_version
+from teleport_bench.legacy.dependence import with_epochs_of, with_uneven_k
+from teleport_bench.legacy.pickles import upgrade_plan
+from teleport_bench.legacy.rules import RULES, Candidates, Lengths, Rules
 from teleport_bench.spec.run import RunSpec
-from teleport_bench.spec.settings import MAX_SEED
-from teleport_bench.suite.catalog import EARLIER_NAMES, suite_files
-from teleport_bench.suite.catalog import built_in as built_in
 from teleport_bench.suite.checks import (
     check_report,
     notes_on,
     tuned_by_test_metric,
     with_free_names,
 )
-from teleport_bench.suite.expand import NO_LENGTHS, Plan, PlannedRun, expand
-from teleport_bench.suite.inputs import with_facts, written_out
+from teleport_bench.suite.expand import Plan, PlannedRun, expand
 from teleport_bench.suite.items import Item, TableSpec
 from teleport_bench.suite.keys import (
     ITEMS,
-    OF_RUNS,
-    Candidates,
     Scale,
     SuiteSpec,
-    at_small_scale,
-    depends_on_network,
-    override,
 )
-from teleport_bench.suite.mistakes import Mistakes, ReportedError, SuiteError
-from teleport_bench.suite.networks import with_latency_rule
+from teleport_bench.suite.mistakes import Mistakes, SuiteError
 from teleport_bench.suite.settings import check_name
+from teleport_bench.suite.sources import check_scale, completed, find, read_source, suite_name
 from teleport_bench.suite.spaces import with_search_spaces
-from teleport_bench.suite.styles import Styles, StyleSpec, checked_style
+from teleport_bench.suite.styles import Styles, StyleSpec
 from teleport_bench.suite.toml import SourceMap, check_plain, read
-from teleport_bench.suite.tuning import EARLIER_RULES, RULES
 from teleport_bench.suite.tuning_notes import warnings_on_tuning
+from teleport_bench.suite.validation import validate_keys
+
+NO_LENGTHS: Lengths = MappingProxyType({})
 
 UNNAMED = "suite"
 """The name of a suite that is given as a dict without one."""
-
-
-def is_built_in(name: str) -> bool:
-    """Whether this is the present or an earlier name of a built-in suite."""
-    return name in built_in() or name in EARLIER_NAMES
-
-
-def find(name: str) -> Path:
-    """Return the file of a built-in suite, or else the given path."""
-    suites = built_in()
-    if name in suites:
-        return suites[name]
-    if name in EARLIER_NAMES:
-        return suite_files()[EARLIER_NAMES[name]]
-    path = Path(name)
-    with contextlib.suppress(OSError, ValueError):  # raised for names that no file can have
-        if path.suffix == ".toml" or path.exists():
-            return path
-    raise UserError(
-        f"unknown suite {brief(name)}{suggest_name(name[:MAX_SHOWN], suites)}; to run your own "
-        "suite, give the path of its .toml file"
-    )
-
-
-def scales(name: str) -> tuple[Scale, ...]:
-    """Return the scales at which a suite can be run."""
-    return ("full", "small") if "small" in read(find(name))[0] else ("full",)
-
-
-def of_group(name: str) -> list[str]:
-    """Expand the name of a folder of built-in suites, such as "paper"; keep any other name."""
-    if is_built_in(name):
-        return [name]
-    folder = name.rstrip("/")
-    for names in (built_in(), EARLIER_NAMES):
-        members = [suite for suite in names if suite.startswith(f"{folder}/")]
-        if members:
-            return members
-    return [name]
-
-
-def suite_name(name: str, scale: Scale = "full") -> str:
-    """Return the name of the folder for a suite's results.
-
-    Args:
-        name: The name of a built-in suite, or the path of a suite file.
-        scale: "full" or "small".
-
-    Returns:
-        The built-in name or the file's stem, followed by "-small" at small scale.
-
-    Raises:
-        UserError: If the stem is not a valid folder name on every system.
-    """
-    stem = name
-    if not is_built_in(name):
-        try:
-            stem = check_name(Path(name).stem)
-        except UserError as error:
-            raise UserError(
-                f"the name of a suite is also that of its results, got {brief(name)}: {error}"
-            ) from None
-    return stem if scale == "full" else f"{stem}-{scale}"
 
 
 @dataclass
@@ -182,21 +110,9 @@ class Suite(FillsNewFields):
         """Unpickle a suite. Runs that another release has planned are planned again."""
         release = state.pop("_release", None)
         super().__setstate__(state)
-        if release == package_version():
-            return
-        with contextlib.suppress(UserError):  # as without its plugins: the earlier plan must do
-            current = Suite.from_source(
-                self.name,
-                self.source,
-                SourceMap(self.name, "", stored=True),
-                candidates=state.get("candidates", "powers_of_two"),
-                epoch_lengths=self.plan.epoch_lengths,
-                lengths=self.plan.lengths or None,  # as in suite.json, which omits empty ones
-                tuning_rules=self.plan.tuning_rules,
-            )
-            self.spec = current.spec
-            self.plan = current.plan
-            self.candidates = current.candidates
+        if upgrade_plan(state) or release != package_version():
+            with contextlib.suppress(UserError):  # as without its plugins: the earlier plan must do
+                vars(self).update(vars(plan_again(self)))
 
     def _repr_html_(self) -> str:
         """Show the suite in a notebook: its title, and its methods with their numbers of runs."""
@@ -313,38 +229,13 @@ class Suite(FillsNewFields):
             <Suite one: 1 run>
         """
         where = where or locator or SourceMap(name, "")
-        source = python_values(source)
-        check_plain(source, where)
-        source = with_latency_rule(source, is_stored=where.stored)
-        source = with_search_spaces(source, where)
-        mistakes = Mistakes(where)
-        plan = Plan()
-        with mistakes.collecting():
-            spec = with_free_names(_validate_keys(source, mistakes), where, mistakes)
-            plan = expand(
-                spec,
-                where,
-                candidates,
-                epoch_lengths=epoch_lengths,
-                lengths=lengths,
-                tuning_rules=tuning_rules,
-                mistakes=mistakes,
-            )
-            check_report(spec, plan.reported, where, mistakes)
-            suite = cls(
-                name, spec, source, plan, _notes=where.notes, search_warnings=where.warnings
-            )
-            if check:
-                check(suite, mistakes)
-        mistakes.raise_if_any([run.spec for run in plan.reported])
-        if suite.depends_on_candidates:
-            suite.candidates = candidates
-        return suite
+        rules = Rules.of_arguments(candidates, lengths, tuning_rules, is_stored=where.stored)
+        return plan_suite(name, source, where, Plan.empty(rules, epoch_lengths, lengths), check)
 
     @property
     def depends_on_candidates(self) -> bool:
         """Whether k is tuned for a number of nodes that is not a power of two."""
-        return any(run.search and run.spec.nodes.bit_count() > 1 for run in self.planned())
+        return bool(with_uneven_k(self))
 
     def with_candidates(self, candidates: Candidates) -> Suite:
         """Return the suite with a different upper limit for tuning k, the number of active nodes.
@@ -369,7 +260,7 @@ class Suite(FillsNewFields):
         """
         if candidates == self.candidates or not self.depends_on_candidates:
             return self
-        return _planned_again(dataclasses.replace(self, candidates=candidates), self.plan)
+        return plan_again(self, rules=dataclasses.replace(self.plan.rules, candidates=candidates))
 
     def with_lengths_of(self, stored: Suite) -> Suite:
         """Return the suite with the rounds that its budgets had when it was stored.
@@ -388,14 +279,10 @@ class Suite(FillsNewFields):
             True
         """
         lengths = self.plan.lengths
-        earlier = stored.plan.lengths
-        if not lengths or lengths == earlier:
+        if not lengths or lengths == stored.plan.lengths:
             return self
-        if earlier is not None:
-            # a search plans its reported runs after tuning, so `lengths` lacks theirs
-            is_kept = bool(self.spec.tune and self.spec.tune.trials)
-            earlier = lengths | {k: v for k, v in earlier.items() if is_kept or k in lengths}
-        return _planned_again(self, dataclasses.replace(self.plan, lengths=earlier))
+        rules = with_epochs_of(self.plan.rules, stored.plan.rules)
+        return plan_again(self, rules=rules, lengths=lengths | (stored.plan.lengths or {}))
 
     def renewed(self) -> Suite:
         """Return the suite with its Python objects hashed again, since they may have changed.
@@ -407,14 +294,8 @@ class Suite(FillsNewFields):
             >>> suite.renewed() is suite  # it refers to no Python object
             True
         """
-        return self._with_hashes(references.renewed(self.source, {}))
-
-    def _with_hashes(self, source: dict[str, Any]) -> Suite:
-        """Return the suite with a source that only differs in the hashes of Python objects."""
-        if source == self.source:
-            return self
-        current = Suite.from_source(self.name, source, candidates=self.candidates)
-        return dataclasses.replace(self, spec=current.spec, source=source, plan=current.plan)
+        source = references.renewed(self.source, {})
+        return plan_again(self, source) if source != self.source else self
 
     @property
     def scale_note(self) -> str | None:
@@ -578,108 +459,68 @@ class Suite(FillsNewFields):
     @functools.cached_property
     def exhaustive(self) -> Suite | None:
         """Return a variant that runs each k on its own; None if the suite has no search."""
-        if not any(run.search == "search" for run in self.tuning):
+        if not any(run.search == "search" for run in self.planned()):
             return None
         searching = [raw for raw in self.spec.method if raw.get("active") == "search"]
         source = self.source | {"method": [raw | {"active": "best"} for raw in searching]}
         source |= {kind: [] for kind in ITEMS}
-        return Suite.from_source(self.name, source, candidates=self.candidates)
+        return plan_again(self, source)
 
 
-def _planned_again(suite: Suite, like: Plan) -> Suite:
-    """Return a suite with its runs planned by the lengths and the rules of tuning of a plan."""
-    plan = expand(
-        suite.spec,
-        SourceMap(suite.name, "", stored=True),
-        suite.candidates,
-        epoch_lengths=like.epoch_lengths,
-        lengths=like.lengths,
-        tuning_rules=like.tuning_rules,
+def plan_suite(
+    name: str,
+    source: dict[str, Any],
+    where: SourceMap,
+    plan: Plan,
+    check: Callable[[Suite, Mistakes], None] | None = None,
+) -> Suite:
+    """Validate a parsed suite, and add its runs to an empty plan. Raises UserError for mistakes."""
+    source = python_values(source)
+    check_plain(source, where)
+    source = with_search_spaces(plan.rules.with_latency_rule(source), where)
+    mistakes = Mistakes(where)
+    with mistakes.collecting():
+        spec = with_free_names(validate_keys(source, mistakes), where, mistakes)
+        expand(spec, plan, mistakes)
+        check_report(spec, plan.reported, where, mistakes)
+        suite = Suite(name, spec, source, plan, _notes=where.notes, search_warnings=where.warnings)
+        if check:
+            check(suite, mistakes)
+    mistakes.raise_if_any([run.spec for run in plan.reported])
+    if suite.depends_on_candidates:
+        suite.candidates = plan.rules.candidates
+    return suite
+
+
+def plan_again(
+    suite: Suite,
+    source: dict[str, Any] | None = None,
+    *,
+    rules: Rules | None = None,
+    lengths: Lengths | None = None,
+    where: SourceMap | None = None,
+) -> Suite:
+    """Return a variant of a suite that keeps all which is not given: the one way to plan again.
+
+    Args:
+        suite: The suite.
+        source: Other keys.
+        rules: Other rules.
+        lengths: Other rounds for its budgets.
+        where: The lines of a source that the user has written, whose items are then checked too.
+
+    Returns:
+        A copy with the new runs.
+    """
+    earlier = suite.plan
+    plan = Plan.empty(rules or earlier.rules, earlier.epoch_lengths, lengths or earlier.lengths)
+    if not lengths:  # the checksum of the choices covers the source and the rules
+        plan.choices = earlier.choices
+    where = where or SourceMap(suite.name, "", stored=True)
+    new = plan_suite(suite.name, source or suite.source, where, plan)
+    return dataclasses.replace(
+        suite, spec=new.spec, source=new.source, plan=plan, candidates=new.candidates
     )
-    return dataclasses.replace(suite, plan=plan)
-
-
-def depends_on_tuning_rules(suite: Suite) -> bool:
-    """Tell whether the `EARLIER_RULES` may give a suite other trials or choices than today's."""
-    if suite.spec.tune is None:
-        return False
-    runs = {run.cell: run for run in suite.planned()}.values()
-    rounds_vary = any(run.budget_unit(suite.spec.equal) or "rounds" in run.tuned for run in runs)
-    if suite.spec.tune.metric == ROUNDS_TO_TARGET and rounds_vary:
-        return True
-    grids = {run.label: run.tuning_grid for run in runs}.values()
-    return any(grid.has_narrow_range for grid in grids)
-
-
-def with_tuning_rules(suite: Suite, rules: int) -> Suite:
-    """Return a suite under a version of the rules of tuning; itself if that changes nothing."""
-    if rules == suite.plan.tuning_rules or not depends_on_tuning_rules(suite):
-        return suite
-    return _planned_again(suite, dataclasses.replace(suite.plan, tuning_rules=rules))
-
-
-def _validate_keys(source: dict[str, Any], mistakes: Mistakes) -> SuiteSpec:
-    """Validate the top-level keys; raise ReportedError if the runs cannot be planned."""
-    if isinstance(source, dict):  # anything else is refused in the next line
-        source = _without_plurals(source, mistakes)
-    spec = mistakes.validated(SuiteSpec, source, stand_in=functools.partial(_stand_in, source))
-    # An unknown key can only be a typo for one of the keys below if its value is a table too.
-    has_unknown_table = any(
-        isinstance(value, dict | list) and key not in SuiteSpec.model_fields
-        for key, value in source.items()
-    )
-    for key in ("run", "grid", "method", "set", "tune"):
-        if (key,) in mistakes.removed and (key in source or has_unknown_table):
-            raise ReportedError
-    # The other top-level keys do not change the runs, so no later complaint follows from them.
-    mistakes.removed = {path for path in mistakes.removed if path[1:] or path[0] == "network"}
-    return spec
-
-
-def _without_plurals(source: dict[str, Any], mistakes: Mistakes) -> dict[str, Any]:
-    """Report keys such as `[[methods]]`, and correct them so that their content is checked too."""
-    source = dict(source)
-    for key in SuiteSpec.model_fields:
-        plural = f"{key}s"
-        if plural in source and key not in source:
-            message = f"{plural}: unknown key '{plural}'; did you mean '{key}'?"
-            mistakes.add(mistakes.where.at((plural,), message))
-            mistakes.where.misspelt[key] = plural
-            source[key] = source.pop(plural)
-    return source
-
-
-def _stand_in(source: dict[str, Any], path: Loc) -> Any:
-    """Return a valid placeholder for an invalid part of a suite, so the rest can be checked."""
-    metric = "consensus"  # every run has it
-    if len(path) == 3 and (path[0], path[2]) == ("table", "values"):
-        written = source["table"][path[1]].get("values")
-        names = written if isinstance(written, list) else [written]
-        valid = [name for name in names if isinstance(name, str) and name in METRICS]
-        return list(dict.fromkeys(valid)) or [metric]
-    if len(path) == 3 and path[0] in ITEMS and path[2] in ("y", "metric"):
-        return metric
-    if len(path) == 3 and path[0] == "claim" and path[2] in ("text", "source"):
-        return "paper"
-    if len(path) == 2 and path[0] in ITEMS:
-        claim = {"text": "", "source": "assumed", "metric": metric, "better": "", "than": ""}
-        keys: dict[str | int, dict[str, Any]] = {
-            "table": {"values": [metric]},
-            "figure": {"y": metric},
-            "profile": {"metric": metric},
-            "timeline": {},
-            "map": {"metric": metric, "columns": ["nodes"]},
-            "claim": claim,
-        }
-        return keys[path[0]] | {"name": f"invalid-item-{path[1]}"}
-    if len(path) == 3 and path[0] in ITEMS and path[2] == "name":
-        return f"unnamed-item-{path[1]}"
-    required: dict[Loc, Any] = {
-        ("title",): "",
-        ("tune", "seeds"): [MAX_SEED],
-        ("tune", "metric"): metric,
-    }
-    return required.get(path)
 
 
 def _add_mistakes_of_small_scale(error: SuiteError, name: str, small: dict[str, Any]) -> None:
@@ -695,34 +536,11 @@ def _add_mistakes_of_small_scale(error: SuiteError, name: str, small: dict[str, 
         return  # such as an empty table, which is reported once the other mistakes are corrected
 
 
-def read_source(
-    name: str, overrides: Sequence[str] = (), scale: Scale = "full"
-) -> tuple[dict[str, Any], SourceMap]:
-    """Read a suite file, and apply `runs_from`, the scale and the overrides.
-
-    Args:
-        name: The name of a built-in suite, or the path of a file.
-        overrides: Strings of the form KEY=VALUE, as for `--set`.
-        scale: "full" or "small".
-
-    Returns:
-        The parsed content, not yet validated, and its source map.
-
-    Raises:
-        UserError: If the file cannot be read, or the scale or an override is invalid.
-    """
-    _check_scale(scale)
-    path = find(name)
-    source, where = read(path)
-    source = _completed(source, where, path.parent, overrides, scale)
-    return with_search_spaces(source, where, is_built_in=is_built_in(name)), where
-
-
 def suite_of_dict(
     keys: Mapping[str, Any], scale: Scale, check: Callable[[Suite, Mistakes], None]
 ) -> Suite:
     """Load a dict as if it were a suite file in the working directory, named by its "name"."""
-    _check_scale(scale)
+    check_scale(scale)
     name = keys.get("name", UNNAMED)
     if not isinstance(name, str) or {"/", "\\"} & set(name):
         raise UserError(
@@ -732,160 +550,9 @@ def suite_of_dict(
     where = SourceMap(check_name(name), "")
     source = python_values({key: keys[key] for key in keys if key != "name"})
     check_plain(source, where)
-    source = _completed(source, where, Path(), (), scale)
+    source = completed(source, where, Path(), (), scale)
     folder_name = name if scale == "full" else f"{name}-{scale}"
     return Suite.from_source(folder_name, source, where, check=check)
 
 
-def _check_scale(scale: Scale) -> None:
-    if scale not in get_args(Scale):
-        raise UserError(f"unknown scale '{scale}'{suggest_name(str(scale), get_args(Scale))}")
-
-
-def _completed(
-    source: dict[str, Any], where: SourceMap, folder: Path, overrides: Sequence[str], scale: Scale
-) -> dict[str, Any]:
-    """Read the files that a parsed suite names, and apply the scale and the overrides."""
-    files: list[FileFacts] = []
-    source = written_out(source, folder, where, files)
-    other = source.get("runs_from")
-    if isinstance(other, str):
-        source = _with_runs_of(other, source, folder, where, files)
-    if scale == "small":
-        source = at_small_scale(source, where)
-    for text in overrides:
-        was_tuned = "tune" in source
-        where.overridden[override(source, text)] = f"--set {text}"
-        if was_tuned and "tune" not in source:
-            key = text.partition("=")[0].strip()
-            where.notes.append(f"--set {key} leaves [tune] nothing to choose")
-    return with_latency_rule(with_facts(source, files), is_stored=False)
-
-
-def _with_runs_of(
-    name: str, source: dict[str, Any], folder: Path, where: SourceMap, files: list[FileFacts]
-) -> dict[str, Any]:
-    """Copy the keys that define the runs from another suite, whose path is relative to `folder`."""
-    try:
-        path = find(name if is_built_in(name) else str(folder / name))
-        other, its_lines = read(path)
-        other = written_out(other, path.parent, its_lines, files)
-    except UserError as error:
-        raise UserError(where.at(("runs_from",), f"runs_from: {error}")) from None
-    if "runs_from" in other:
-        message = f"runs_from: {name} has no runs of its own: name the suite that has them"
-        raise UserError(where.at(("runs_from",), message))
-    of_runs = (*OF_RUNS, "network") if depends_on_network(other) else OF_RUNS
-    for key in of_runs:
-        if key in source:
-            message = f"{key} comes from {name}, which runs_from names: remove it here"
-            raise UserError(where.at((key,), message))
-    source = source | {key: other[key] for key in of_runs if key in other}
-    # The other suite's small scale also defines runs, so it is inherited; our own keys take
-    # precedence.
-    our_small = source.get("small", {})
-    other_small = other.get("small")
-    if isinstance(our_small, dict) and isinstance(other_small, dict):
-        source["small"] = {
-            key: other_small[key] for key in of_runs if key in other_small
-        } | our_small
-    return source
-
-
-def with_earlier_ids(suite: Suite) -> Suite:
-    """Return a suite with the ids that its runs of `tb.from_module` had before 0.3.0."""
-    return suite._with_hashes(references.with_earlier_hashes(suite.source))
-
-
-def to_json(suite: Suite) -> str:
-    """Serialise everything about a suite that is needed to rebuild its report."""
-    content: dict[str, Any] = {"name": suite.name, "suite": suite.source}
-    if suite.overrides:
-        content["overrides"] = suite.overrides
-    if any(suite.styles):
-        content["styles"] = suite.styles
-    if suite.depends_on_candidates and suite.candidates == "paper":
-        content["candidates"] = suite.candidates
-    if suite.plan.tuning_rules != EARLIER_RULES and depends_on_tuning_rules(suite):
-        content["tuning_rules"] = suite.plan.tuning_rules
-    if suite.plan.epoch_lengths:
-        content["epoch_lengths"] = suite.plan.epoch_lengths
-    if suite.plan.lengths:
-        content["lengths"] = suite.plan.lengths
-    if suite.file:
-        content["file"] = suite.file
-    if used := used_versions(suite.source):
-        content["plugins"] = used
-    text = json.dumps(content, indent=2, sort_keys=True)
-    if choices := suite.plan.choices:
-        # One line for each configuration, since indenting thousands of scores triples their size.
-        lines = ",\n".join(
-            f"    {json.dumps(key)}: {_compact(choices[key])}" for key in sorted(choices)
-        )
-        text = text.removesuffix("\n}") + f',\n  "choices": {{\n{lines}\n  }}\n}}'
-    return f"{text}\n"
-
-
-def _compact(value: Any) -> str:
-    return json.dumps(value, separators=(",", ":"), sort_keys=True)
-
-
-def is_stored_as(suite: Suite, text: str) -> bool:
-    """Tell whether `from_json` would return this suite, whose order of keys a report follows."""
-    is_sorted = json.dumps(suite.source) == json.dumps(suite.source, sort_keys=True)
-    return is_sorted and to_json(suite) == text
-
-
-def from_json(text: str, path: str = "suite.json") -> Suite:
-    """Load a suite that `to_json` wrote. Raises UserError for another file."""
-    remedy = "run the suite again"
-    try:
-        content = json.loads(text)
-        choices = content.pop("choices", {})  # their checksum vouches for them
-        check_plain(content, SourceMap(path, ""))
-        where = SourceMap(path, "", stored=True)
-        candidates: Candidates = "paper" if "candidates" in content else "powers_of_two"
-        epochs = {key: float(length) for key, length in content.get("epoch_lengths", {}).items()}
-        suite = Suite.from_source(
-            content["name"],
-            content["suite"],
-            where,
-            candidates=candidates,
-            epoch_lengths=epochs,
-            lengths=content.get("lengths"),
-            tuning_rules=int(content.get("tuning_rules", EARLIER_RULES)),
-        )
-        suite.overrides = [str(override) for override in content.get("overrides", [])]
-        suite.file = content.get("file")
-        suite.plan.choices = choices if isinstance(choices, dict) else {}
-        defaults, options = content.get("styles", ({}, {}))
-        style_map = SourceMap(path, "")
-        suite.styles = (checked_style(defaults, style_map), checked_style(options, style_map))
-    except UserError as error:
-        needed = content.get("plugins", {}) if isinstance(content, dict) else {}
-        if isinstance(needed, dict) and (missing := needed.keys() - plugins.LOADED.keys()):
-            names = ", ".join(sorted(missing))
-            remedy = (
-                f"it was run with {names}: load these here too, with --plugin (in Python "
-                "tb.load_plugin) or by running the code that registers them"
-            )
-        raise UserError(f"{error}\n{remedy}") from None
-    except (AttributeError, KeyError, TypeError, ValueError, RecursionError) as error:
-        raise UserError(
-            f"{path} cannot be read ({type(error).__name__}: {error}): {remedy}"
-        ) from None
-    _warn_of_namesakes(suite, content.get("plugins"), path)
-    return suite
-
-
-def _warn_of_namesakes(suite: Suite, needed: object, path: str) -> None:
-    """Warn if a stored suite's names stand for other components than with its `needed` plugins."""
-    used = used_versions(suite.source)
-    if needed and isinstance(needed, dict) and not used:
-        then = f"with {', '.join(sorted(needed))} in place of built-in components: load these too"
-    elif used and not needed and replaced():
-        then = f"with built-in components in place of {', '.join(used)}: do not load these"
-    else:
-        return
-    message = f"teleport_bench: {path} was run {then}, or its runs may be missing"
-    warnings.warn(message, TeleportRuntimeWarning, stacklevel=3)
+keep_earlier_names(__name__)

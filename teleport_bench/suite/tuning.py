@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import astuple, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -16,7 +16,6 @@ from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.core.registry import Choice
 from teleport_bench.core.spaces import (
-    DIGITS,
     Range,
     Space,
     contains,
@@ -72,13 +71,6 @@ OUTER_MOMENTA = ("algorithm.outer_momentum", "algorithm.slow_momentum")
 
 Setting = dict[str, Any]
 """A value for each tuned setting, by dotted key."""
-
-EARLIER_RULES, RULES = 1, 2
-"""The versions of the rules of tuning. A stored suite keeps its version, and with it its runs.
-
-By the earlier rules, of 0.3.0, all ranges had three digits, and the way to a target was compared in
-rounds even if these differed between trials.
-"""
 
 
 @dataclass(frozen=True)
@@ -204,12 +196,6 @@ class TuningGrid(FillsNewFields):
             if key in drawn and not contains(self.space[key], drawn[key]):  # it was turned off
                 del drawn[key]
         return drawn
-
-    @property
-    def has_narrow_range(self) -> bool:
-        """Whether a range needs more digits than the `EARLIER_RULES` gave it."""
-        ranges = (values for values in self.space.values() if isinstance(values, Range))
-        return any(Range(*astuple(values)).digits > DIGITS for values in ranges)
 
     @property
     def keys(self) -> tuple[str, ...]:

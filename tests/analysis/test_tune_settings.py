@@ -10,7 +10,7 @@ import pytest
 
 import teleport_bench as tb
 from teleport_bench.suite.keys import override
-from teleport_bench.suite.suite import from_json, to_json
+from teleport_bench.suite.stored import from_json, to_json
 
 pytestmark = pytest.mark.usefixtures("undrawn")
 

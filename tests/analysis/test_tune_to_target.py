@@ -7,8 +7,8 @@ import pytest
 import teleport_bench as tb
 from teleport_bench.analysis.outdated import outdated_runs
 from teleport_bench.analysis.tune import choose
+from teleport_bench.legacy.rules import EARLIER_RULES
 from teleport_bench.report.folders import open_report
-from teleport_bench.suite.tuning import EARLIER_RULES
 
 pytestmark = [
     pytest.mark.usefixtures("undrawn"),

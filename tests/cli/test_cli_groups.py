@@ -9,7 +9,7 @@ import pytest
 
 from teleport_bench.cli import OK, execute
 from teleport_bench.suite.catalog import TOO_LARGE_FOR_GROUPS
-from teleport_bench.suite.suite import of_group
+from teleport_bench.suite.sources import of_group
 
 RESULTS = Path(__file__).parents[2] / "results"
 REPRODUCED = {f"published/{path.parent.name}" for path in RESULTS.glob("published/*/suite.json")}

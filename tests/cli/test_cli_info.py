@@ -15,7 +15,7 @@ from systems import needs_posix
 from written import records
 
 from teleport_bench.core import registry
-from teleport_bench.suite.suite import built_in
+from teleport_bench.suite.catalog import built_in
 
 
 def test_a_call_without_a_command_prints_the_first_steps(bench):

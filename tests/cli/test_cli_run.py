@@ -139,7 +139,7 @@ def test_a_folder_of_suites_continues_after_errors_and_counts_its_claims(
     bench: Callable[..., Any],
 ) -> None:
     suites = {f"two/{name}": write(texts["tiny"] + CLAIM, name) for name in ("a", "b")}
-    monkeypatch.setattr("teleport_bench.suite.suite.built_in", lambda: suites)
+    monkeypatch.setattr("teleport_bench.suite.sources.built_in", lambda: suites)
     done = bench("run", "two", "--out", tmp_path / "out", "--device", "cpu")
     assert done.code == 0
     total = [line.split() for line in done.out.splitlines() if line.startswith("all ")]

@@ -10,7 +10,7 @@ import pandas as pd
 import pytest
 
 import teleport_bench as tb
-from teleport_bench.suite.suite import from_json, to_json
+from teleport_bench.suite.stored import from_json, to_json
 from teleport_bench.topologies.graph import links_of, read_graph
 
 TOWNS = ["Lima", "São Paulo", "Tokyo", "Accra", "Oslo"]

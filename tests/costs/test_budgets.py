@@ -6,7 +6,7 @@ import pytest
 
 import teleport_bench as tb
 from teleport_bench.cli import main
-from teleport_bench.suite.suite import from_json, to_json
+from teleport_bench.suite.stored import from_json, to_json
 
 SLOW = [{"share": 0.75, "value": 0.1}, {"share": 0.25, "value": 1.0}]
 NETWORK = {"compute": SLOW, "upload": "2 kB/s", "latency": 0.01}

@@ -17,7 +17,7 @@ from teleport_bench.record import Store
 from teleport_bench.suite.catalog import built_in
 from teleport_bench.suite.other_network import without_machines, without_time
 from teleport_bench.suite.single_runs import labels_matching, suite_of_runs
-from teleport_bench.suite.suite import read_source
+from teleport_bench.suite.sources import read_source
 from teleport_bench.suite.toml_writer import to_toml
 
 SUITE = """\

@@ -34,7 +34,8 @@ from teleport_bench.cli import main
 from teleport_bench.execution import fleets, work_units
 from teleport_bench.record import Record, Records, Store, checkpoint, store
 from teleport_bench.record.store import RECORDS_FILE
-from teleport_bench.suite.suite import Suite, built_in
+from teleport_bench.suite.catalog import built_in
+from teleport_bench.suite.suite import Suite
 
 
 def command(

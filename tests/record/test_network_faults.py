@@ -11,7 +11,7 @@ import torch
 import teleport_bench as tb
 from teleport_bench.analysis.outdated import outdated_runs
 from teleport_bench.record.corrections import faults_of
-from teleport_bench.suite.suite import from_json, to_json
+from teleport_bench.suite.stored import from_json, to_json
 
 TIMES = [[0.0, 5.0, 8.0, 9.0], [5.0, 0.0, 7.0, 6.0], [8.0, 7.0, 0.0, 4.0], [9.0, 6.0, 4.0, 0.0]]
 MATRIX = {"latencies": TIMES, "latencies_unit": "ms", "compute": 0.01}

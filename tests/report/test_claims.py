@@ -18,7 +18,7 @@ from teleport_bench.report.folders import write
 from teleport_bench.report.items.claim_tables import summary
 from teleport_bench.report.items.claims import cost_to_reach, judge, largest_drop
 from teleport_bench.report.results import Results
-from teleport_bench.suite.suite import from_json, to_json
+from teleport_bench.suite.stored import from_json, to_json
 
 pytestmark = pytest.mark.usefixtures("undrawn")
 

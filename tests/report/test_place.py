@@ -12,7 +12,8 @@ import pytest
 import teleport_bench as tb
 from teleport_bench.record.store import RECORDS_FILE, SUITE_FILE, Store, records_folder
 from teleport_bench.report.folders import is_same_suite, place_of
-from teleport_bench.suite.suite import Suite, from_json, to_json
+from teleport_bench.suite.stored import from_json, to_json
+from teleport_bench.suite.suite import Suite
 
 CHANGES = [
     ("topology=star", 'topology = "ring"', 'topology = "star"', "topology=star"),

@@ -14,7 +14,8 @@ import pytest
 import teleport_bench as tb
 from teleport_bench.analysis.tune import choose, tuned_runs, tuning_stages
 from teleport_bench.spec.run import id_of
-from teleport_bench.suite.suite import built_in, read_source
+from teleport_bench.suite.catalog import built_in
+from teleport_bench.suite.sources import read_source
 
 PINS = json.loads(Path(__file__).with_name("pinned_trials.json").read_text("utf-8"))
 

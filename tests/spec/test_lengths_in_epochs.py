@@ -6,7 +6,7 @@ import pytest
 
 import teleport_bench as tb
 from teleport_bench.core.registry import DATA, clear_component_caches
-from teleport_bench.suite.suite import from_json, to_json
+from teleport_bench.suite.stored import from_json, to_json
 
 DIGITS = {"name": "classification", "model": "logistic", "data": "digits", "batch_size": 10}
 

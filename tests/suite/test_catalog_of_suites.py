@@ -6,7 +6,7 @@ import pytest
 
 import teleport_bench as tb
 from teleport_bench.suite.catalog import EARLIER_NAMES, suite_files
-from teleport_bench.suite.suite import find, of_group, suite_name
+from teleport_bench.suite.sources import find, of_group, suite_name
 
 RELEASED = """demo byzantine compression conditions directed field field2 scale/million
 scale/synthetic paper/best_k paper/cifar10 paper/fashion_mnist paper/fig2 paper/fig4 paper/table1

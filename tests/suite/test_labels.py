@@ -6,7 +6,7 @@ import pytest
 
 import teleport_bench as tb
 from teleport_bench import Suite, UserError
-from teleport_bench.suite.suite import from_json, to_json
+from teleport_bench.suite.stored import from_json, to_json
 
 RUN = {"algorithm": "dsgd", "nodes": 9, "rounds": 12, "lr": 0.1, "problem": "quadratic"}
 

@@ -12,7 +12,7 @@ from teleport_bench import Suite, UserError
 from teleport_bench.suite.keys import MAX_ITEMS
 from teleport_bench.suite.points import MAX_RUNS
 from teleport_bench.suite.settings import check_name
-from teleport_bench.suite.suite import suite_name
+from teleport_bench.suite.sources import suite_name
 from teleport_bench.suite.toml import MAX_BYTES
 
 SHORT = """title = "short"

@@ -6,7 +6,7 @@ import pytest
 
 import teleport_bench as tb
 from teleport_bench.cli import main
-from teleport_bench.suite.suite import from_json, to_json
+from teleport_bench.suite.stored import from_json, to_json
 
 SUITE = """title = "Two sets of machines"
 method = [{ algorithm = "swift" }]

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from teleport_bench import RunSpec, Suite, UserError
-from teleport_bench.suite.suite import from_json, to_json
+from teleport_bench.suite.stored import from_json, to_json
 
 DEEP = 3000
 

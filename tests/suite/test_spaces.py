@@ -50,6 +50,7 @@ GRAPHS = CLIMB | {"topology": ["ring", "one_peer_exponential"]}
         ({"rounds": "1 s", "accumulate": 2}, "dsgd", CLIMB, {"lr"}),
         ({"optimizer": "adamw"}, "dsgd", MOMENTUM, {"lr"}),
         ({"momentum": 0.0}, "dsgd", CLIMB | {"nesterov": [False, True]}, {"lr"}),
+        ({"algorithm": "gossip_pga"}, None, CLIMB, {"lr", "algorithm.every"}),
         ({"algorithm": {"name": "gossip_pga", "every": 3}}, None, CLIMB, {"lr"}),
         ({"nodes": 2}, "extra", GRAPHS, {"lr", "topology"}),
     ],

@@ -11,10 +11,12 @@ from typing import Any
 import pytest
 
 from teleport_bench import Suite, UserError
+from teleport_bench.suite.catalog import built_in
 from teleport_bench.suite.expand import default_label
 from teleport_bench.suite.items import TableSpec
 from teleport_bench.suite.settings import settings_of, value_of
-from teleport_bench.suite.suite import built_in, from_json, suite_name, to_json
+from teleport_bench.suite.sources import suite_name
+from teleport_bench.suite.stored import from_json, to_json
 
 
 @pytest.fixture

@@ -1,0 +1,158 @@
+"""Finds the configurations of a suite that depend on a rule which has changed between releases.
+
+suite.json only names today's rules where they matter. Where it names none although they do, its
+runs were made by the earlier ones, and are marked as outdated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import astuple, replace
+from typing import Any, NamedTuple, Protocol
+
+from teleport_bench.core.dotted_keys import is_part, sets_key
+from teleport_bench.core.metrics import ROUNDS_TO_TARGET
+from teleport_bench.core.spaces import DIGITS, Range
+from teleport_bench.legacy.rules import EARLIER_RULES, RULES, Rules
+from teleport_bench.spec.lengths import read_length
+
+EARLIER_EPOCHS = "epochs also counted the gradients of nodes that were idle"
+EARLIER_SEARCH = "the search for k ended with a power of two, and not with k = n"
+EARLIER_DIGITS = "a narrow range of tuning collapsed to a few values"
+EARLIER_TARGET = "tuning to a target compared rounds that differed in cost or number"
+EARLIER_SPACES = "the place of a setting in the suite decided what was tuned"
+
+
+class PlannedSuite(Protocol):
+    """What this module reads of a `Suite`, which lies in a later room."""
+
+    source: dict[str, Any]
+    plan: Any
+
+
+class Fault(NamedTuple):
+    """An earlier rule by which a suite was planned, and which may have changed its results."""
+
+    text: str
+    """What was wrong."""
+    cells: set[str]
+    """The configurations that depend on the rule."""
+    corrected: Rules | None = None
+    """If given, only those are affected whose trials or choice differ under these rules."""
+
+
+def faults_of_rules(suite: PlannedSuite) -> Iterator[Fault]:
+    """Yield the earlier rules that a suite was planned by."""
+    rules: Rules = suite.plan.rules
+    if rules.candidates != "paper":
+        yield Fault(EARLIER_SEARCH, with_uneven_k(suite), replace(rules, candidates="paper"))
+    if rules.tuning_version == EARLIER_RULES:
+        narrow = _with_narrow_range(suite)
+        yield Fault(EARLIER_DIGITS, narrow)
+        corrected = replace(rules, tuning_version=RULES)
+        yield Fault(EARLIER_TARGET, _with_unequal_rounds(suite) - narrow, corrected)
+    yield Fault(
+        EARLIER_EPOCHS, {run.cell for run in suite.plan.reported if run.has_outdated_length}
+    )
+    if rules.guesses_spaces:
+        yield Fault(EARLIER_SPACES, _with_misplaced_setting(suite))
+
+
+def stored_rules(suite: PlannedSuite) -> dict[str, Any]:
+    """Return the keys of suite.json from which `Rules.of_stored` gets the suite's runs again."""
+    rules: Rules = suite.plan.rules
+    keys: dict[str, Any] = {}
+    if rules.candidates == "paper" and with_uneven_k(suite):
+        keys["candidates"] = rules.candidates
+    if rules.tuning_version != EARLIER_RULES and (
+        _with_narrow_range(suite) or _with_unequal_rounds(suite)
+    ):
+        keys["tuning_rules"] = rules.tuning_version
+    if not rules.guesses_spaces and _with_misplaced_setting(suite):
+        keys["spaces"] = "points"
+    return keys
+
+
+def rules_as_stored(suite: PlannedSuite, content: Mapping[str, Any]) -> Rules:
+    """Return the rules under which a suite tunes as it did when `content` was stored of it."""
+    fields = {
+        "candidates": "candidates",
+        "tuning_rules": "tuning_version",
+        "spaces": "guesses_spaces",
+    }
+    lacking = [fields[key] for key in stored_rules(suite) if key not in content]
+    earlier = Rules.of_stored({})
+    rules: Rules = suite.plan.rules
+    return replace(rules, **{name: getattr(earlier, name) for name in lacking})
+
+
+def with_epochs_of(rules: Rules, other: Rules) -> Rules:
+    """Return rules that convert epochs as others do."""
+    return replace(rules, counts_idle_nodes=other.counts_idle_nodes)
+
+
+def corrects_spaces(suite: PlannedSuite, stored: PlannedSuite) -> bool:
+    """Tell whether a suite is a stored one whose spaces were wrong, with other spaces."""
+
+    def without_spaces(source: Mapping[str, Any]) -> dict[str, Any]:
+        return {**source, "method": [each | {"tune": None} for each in source.get("method", ())]}
+
+    is_wrong = any(fault.cells for fault in faults_of_rules(stored) if fault.text == EARLIER_SPACES)
+    return is_wrong and without_spaces(suite.source) == without_spaces(stored.source)
+
+
+def with_uneven_k(suite: PlannedSuite) -> set[str]:
+    """Find the searches for k on a number of nodes that is not a power of two."""
+    return _cells(suite, lambda run: run.search and run.spec.nodes.bit_count() > 1)
+
+
+def _with_narrow_range(suite: PlannedSuite) -> set[str]:
+    """Find the configurations with a range that needs more than three digits."""
+
+    def is_narrow(values: Any) -> bool:
+        return isinstance(values, Range) and Range(*astuple(values)).digits > DIGITS
+
+    return _cells(suite, lambda run: any(map(is_narrow, run.tuning_grid.space.values())))
+
+
+def _with_unequal_rounds(suite: PlannedSuite) -> set[str]:
+    """Find the configurations that are tuned to a target by trials whose rounds differ."""
+    if (suite.source.get("tune") or {}).get("metric") != ROUNDS_TO_TARGET:
+        return set()
+    equal = suite.source.get("equal", "rounds")
+    return _cells(suite, lambda run: run.budget_unit(equal) or "rounds" in run.tuned)
+
+
+def _with_misplaced_setting(suite: PlannedSuite) -> set[str]:
+    """Find the configurations that would be tuned otherwise if their space were guessed."""
+    overrides = suite.source.get("set", {})
+    equal = suite.source.get("equal", "rounds")
+    # Only a budget in [run] or --set made a climb search `accumulate`.
+    length = read_length((suite.source.get("run", {}) | overrides).get("rounds"))
+    seemed_to_pay = length.unit != "bytes" if length else equal in ("time", "epochs")
+    runs = [run for run in _tuned_runs(suite) if run.origin]  # an old pickle may have none
+    unpaid = {run.origin.index for run in runs if run.budget_unit(equal) in (None, "bytes")}
+
+    def is_misplaced(run: Any) -> bool:
+        origin = run.origin
+        # A method's own list may replace the grid's values. With trials, all lists look like that.
+        own = () if origin.suite.tune.trials else origin.tune.by_key
+        if any(sets_key(origin.of_grid, key) for key in run.tuned if key not in own):
+            return True
+        if any(is_part(key, whole) for key in run.tuned for whole in overrides):
+            return True
+        pays = origin.index not in unpaid
+        if origin.tune.simpler is None or pays == seemed_to_pay:  # only climbs have `simpler`
+            return False
+        return pays != ("accumulate" in run.tuned) and "accumulate" not in origin.settings
+
+    return {run.cell for run in runs if is_misplaced(run)}
+
+
+def _cells(suite: PlannedSuite, depends: Callable[[Any], object]) -> set[str]:
+    return {run.cell for run in _tuned_runs(suite) if depends(run)}
+
+
+def _tuned_runs(suite: PlannedSuite) -> Sequence[Any]:
+    """Return a run of each tuned configuration."""
+    return [*{run.cell: run for run in suite.plan.reported if run.tuned}.values()]
