@@ -78,6 +78,7 @@ ROOMS = (
         "steps",
         "costs",
         "spec",
+        "search",
         "legacy",
         "suite",
         "record",

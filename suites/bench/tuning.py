@@ -26,7 +26,7 @@ from scipy.stats import kendalltau
 from tabulate import tabulate
 
 import teleport_bench as tb
-from teleport_bench.analysis.tune import costs
+from teleport_bench.analysis.tuning_costs import costs
 from teleport_bench.benchmark.entries import Entry, entries_of
 from teleport_bench.benchmark.ranks import advantage
 from teleport_bench.benchmark.tasks import Task, choose_tasks

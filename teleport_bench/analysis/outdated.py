@@ -21,7 +21,7 @@ from teleport_bench.record.own_components import NAMESAKE
 from teleport_bench.spec.components import problem_of
 from teleport_bench.spec.lengths import read_length
 from teleport_bench.spec.run import canonical
-from teleport_bench.suite.expand import PlannedRun
+from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.suite import Suite, plan_again
 
 CHANGED_DATA = "the data have changed"

@@ -15,13 +15,13 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any
 
-from teleport_bench.analysis.choice import Tuned, summarise
-from teleport_bench.core.metrics import METRICS
 from teleport_bench.legacy.dependence import stored_rules
 from teleport_bench.record import Record, Records
+from teleport_bench.search.choice import Tuned
+from teleport_bench.search.races import Score, Trial
 from teleport_bench.spec.run import RunSpec, id_of
-from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.keys import OF_RUNS, depends_on_network
+from teleport_bench.suite.plan import PlannedRun, first_of_cells
 from teleport_bench.suite.suite import Suite
 
 CHECKSUM = "checksum"
@@ -37,7 +37,10 @@ Stages = list[list[PlannedRun]]
 
 
 class RecordedRun(PlannedRun):
-    """A tuning run of a stored search. Its settings are read from its record, once asked for."""
+    """A tuning run of a stored search. Its settings are read from its record, once asked for.
+
+    Its `trial` is empty, since only those of the finalists are stored.
+    """
 
     _records: Mapping[str, Record]
 
@@ -47,11 +50,11 @@ class RecordedRun(PlannedRun):
         recorded = cls.__new__(cls)
         shared = (field.name for field in dataclasses.fields(run) if field.name != "spec")
         vars(recorded).update({name: getattr(run, name) for name in shared})
-        vars(recorded).update(id=run_id, _records=records)
+        vars(recorded).update(id=run_id, trial=Trial(), _records=records)
         return recorded
 
     @functools.cached_property
-    def spec(self) -> RunSpec:  # type: ignore[override]
+    def spec(self) -> RunSpec:
         """The settings of the run."""
         return RunSpec.model_validate(self._records[self.id].spec)
 
@@ -86,10 +89,7 @@ def from_stored(suite: Suite, records: Records) -> tuple[Stages, dict[str, Tuned
     """Return the search that is stored with a suite; None if there is none that fits."""
     if not suite.plan.choices:
         return None
-    first_runs: dict[str, PlannedRun] = {}
-    for run in suite.planned():
-        if run.tuned:
-            first_runs.setdefault(key_of(run.cell), run)
+    first_runs = {key_of(run.cell): run for run in first_of_cells(suite.planned())}
     with contextlib.suppress(*DAMAGED):
         entries = {**suite.plan.choices}
         checksum = entries.pop(CHECKSUM)
@@ -98,7 +98,7 @@ def from_stored(suite: Suite, records: Records) -> tuple[Stages, dict[str, Tuned
         if checksum != _checksum(suite, entries, all_ids, records) or ids.keys() - first_runs:
             return None
         first_runs = {key: run for key, run in first_runs.items() if key in entries}
-        stages = [
+        stages: Stages = [
             [
                 RecordedRun.like(run, run_id, records)
                 for run, of_run in zip(first_runs.values(), of_stage, strict=True)
@@ -112,7 +112,7 @@ def from_stored(suite: Suite, records: Records) -> tuple[Stages, dict[str, Tuned
     return None
 
 
-def with_choices(suite: Suite, stored: Any) -> Suite:
+def adopt_choices(suite: Suite, stored: Any) -> None:
     """Give a newly planned suite the stored choices, if their search began with its runs.
 
     It begins with others if the rounds of a budget have been corrected since.
@@ -121,8 +121,7 @@ def with_choices(suite: Suite, stored: Any) -> Suite:
         entries = (stored[key] for key in stored if key != CHECKSUM)
         first_ids = {run_id for each in entries for run_id in _unpack(each["runs"].split(" ")[0])}
         if first_ids == {run.id for run in suite.tuning}:
-            return dataclasses.replace(suite, plan=dataclasses.replace(suite.plan, choices=stored))
-    return suite
+            suite.plan.choices = stored
 
 
 def _unpack(text: str) -> list[str]:
@@ -144,16 +143,17 @@ def _checksum(suite: Suite, entries: Mapping[str, Any], ids: set[str], records: 
 
 
 def _choice_as_json(choice: Tuned) -> dict[str, Any]:
-    trials = [choice.settings(each[1], each[0], each[2:]) for each in choice.finalists]
+    trials = [*choice.finalists]
+    keys = sorted(trials[0])
     content = {
-        "keys": [*trials[0]],
-        "finalists": [[*trial.values()] for trial in trials],
+        "keys": keys,
+        "finalists": [[trial[key] for key in keys] for trial in trials],
         # Only a run that missed its target has a second number.
         "scores": [
-            [score and (score if score[1] else score[0]) for score in by_seed]
+            [score and ([*score] if score.closeness else score.value) for score in by_seed]
             for by_seed in choice.finalists.values()
         ],
-        "chosen": [*choice.finalists].index(choice.best) if choice.best else None,
+        "chosen": None if choice.best is None else trials.index(choice.best),
         "tried": choice.n_tried,
         "scored": choice.n_scored,
     }
@@ -163,24 +163,22 @@ def _choice_as_json(choice: Tuned) -> dict[str, Any]:
 
 def _choice_from_json(content: Mapping[str, Any], run: PlannedRun, suite: Suite) -> Tuned:
     assert suite.spec.tune
-    grid = run.tuning_grid
-    finalists = {}
-    for values, scores in zip(content["finalists"], content["scores"], strict=True):
-        trial = dict(zip(content["keys"], values, strict=True))
-        positions = grid.add({key: trial[key] for key in grid.others})
-        finalists[trial.get("active", run.spec.n_active), trial["lr"], *positions] = [
-            *map(_score_from_json, scores)
-        ]
-    choice = summarise(
-        finalists, run, METRICS[suite.spec.tune.metric].sign, set(), content.get("unit")
-    )
-    refused = tuple(content.get("refused", ()))
-    return dataclasses.replace(
-        choice, n_tried=content["tried"], n_scored=content["scored"], refused=refused
+    trials = [Trial(zip(content["keys"], values, strict=True)) for values in content["finalists"]]
+    scores = ([*map(_score_from_json, by_seed)] for by_seed in content["scores"])
+    return Tuned(
+        finalists=dict(zip(trials, scores, strict=True)),
+        best=None if content["chosen"] is None else trials[content["chosen"]],
+        metric=suite.spec.tune.metric,
+        space=run.space,
+        given_lr=run.spec.lr,
+        n_tried=content["tried"],
+        n_scored=content["scored"],
+        unit=content.get("unit"),
+        refused=tuple(content.get("refused", ())),
     )
 
 
-def _score_from_json(score: Any) -> tuple[float, float] | None:
+def _score_from_json(score: Any) -> Score | None:
     if score is None:
         return None
-    return (score[0], score[1]) if isinstance(score, list | tuple) else (score, 0.0)
+    return Score(*score) if isinstance(score, list) else Score(score)

@@ -11,8 +11,9 @@ from typing import Any, get_args
 from teleport_bench.core.errors import UserError, brief, suggest_name
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.core.strict_model import python_values
+from teleport_bench.search.keys import Simplest
 from teleport_bench.spec.run import canonical, flatten, id_of
-from teleport_bench.suite.keys import Simplest, set_nested
+from teleport_bench.suite.keys import set_nested
 from teleport_bench.suite.settings import check_name
 from teleport_bench.suite.spaces import DECLARABLE
 from teleport_bench.suite.toml import value_of_option

@@ -25,6 +25,7 @@ from teleport_bench.record.store import SUITE_FILE
 from teleport_bench.report import folders
 from teleport_bench.report.drawing import PLAIN
 from teleport_bench.report.results import Results, grouped
+from teleport_bench.search.strategies import strategy_of
 from teleport_bench.spec.run import canonical
 from teleport_bench.suite.styles import StyleSpec
 from teleport_bench.suite.suite import Suite
@@ -76,7 +77,7 @@ class Contest:
 
     def after_baselines(self) -> Contest | None:
         """Return it with the starts of its climb; None if the baselines have yet to choose them."""
-        if not (self.contestant and self.of_baselines and _climbs(self.task)):
+        if not (self.contestant and self.of_baselines and _has_start(self.task)):
             return self
         if (entries := self.of_baselines.entries()) is None:
             return None
@@ -146,14 +147,14 @@ def plan_contests(
     return contests
 
 
-def _climbs(task: Task) -> bool:
-    return bool(task.source["tune"].get("strategy") == "climb")
+def _has_start(task: Task) -> bool:
+    return strategy_of(task.source["tune"]).has_start
 
 
 def suite_of(contestant: Contestant, task: Task, known: Sequence[Entry]) -> Suite:
     """Load a task for one method, whose climb starts from the same settings as the baselines'."""
     starts: dict[str, dict[str, Any]] = {}
-    for entry in known if _climbs(task) else ():
+    for entry in known if _has_start(task) else ():
         if entry.method in contestant.starts_from:
             starts.setdefault(entry.method, entry.settings)
     return task.load(

@@ -28,9 +28,9 @@ from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.statistics import Result, Summary, summarise
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import RunSpec
-from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.items import FigureSpec
 from teleport_bench.suite.keys import Scale, set_nested
+from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.sources import read_source
 from teleport_bench.suite.suite import Suite
 
@@ -129,7 +129,7 @@ def entries_of(task: Task, results: Results) -> list[Entry]:
         choice = results.choices.get(cell)
         settings = choice.chosen if choice else {}
         edges = (
-            choice.grid.edges(settings, spec.nodes, spec.algorithm) if choice and settings else {}
+            choice.space.edges(settings, spec.nodes, spec.algorithm) if choice and settings else {}
         )
         finals = [run.final for run in runs if run.final]
         costs = ("rounds", "gradients", "bytes_per_node") if finals else ()

@@ -32,6 +32,7 @@ from teleport_bench.engine.recorder import RunOutcome
 from teleport_bench.execution.fleets import with_place
 from teleport_bench.record.checkpoint import Checkpoint
 from teleport_bench.report.items.trials import format_settings
+from teleport_bench.search.space import is_sgd
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import RunSpec, warn_of_users_code
 from teleport_bench.steps.description import describe_rounds
@@ -40,7 +41,6 @@ from teleport_bench.steps.row_probe import RowFinding
 from teleport_bench.suite.keys import set_nested
 from teleport_bench.suite.settings import settings_of
 from teleport_bench.suite.spaces import own_space, with_required_options
-from teleport_bench.suite.tuning import is_sgd
 
 NODES = 8
 PARAMETERS = 50

@@ -22,7 +22,7 @@ from teleport_bench.core.strict_model import walk_nested
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.spec.run import Run, RunSpec, canonical
 from teleport_bench.steps.row_probe import RowFinding
-from teleport_bench.suite.expand import PlannedRun
+from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.suite import Suite
 
 CHECKED_ROUNDS = 8
@@ -81,7 +81,7 @@ def check_run(spec: RunSpec) -> None:
 
 def _may_end_apart(planned: PlannedRun) -> bool:
     """Tell whether some settings of a method leave the nodes with different models."""
-    if not contains(planned.tuning_grid.space.get("ending", [planned.spec.ending]), "none"):
+    if not contains(planned.space.values.get("ending", [planned.spec.ending]), "none"):
         return False
     # A built-in method that never takes the final average ends each round with an all-reduce.
     run = planned.spec.resolve()

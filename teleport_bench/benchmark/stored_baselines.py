@@ -17,7 +17,7 @@ from teleport_bench.benchmark.tasks import BASELINES, Task, all_tasks, newest
 from teleport_bench.record.store import SUITE_FILE
 from teleport_bench.report import folders
 from teleport_bench.report.results import Results
-from teleport_bench.suite.keys import Simpler, Simplest
+from teleport_bench.search.keys import Simpler, Simplest
 
 
 def stored_entries(folder: Path) -> dict[Task, list[Entry]]:

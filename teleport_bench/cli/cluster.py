@@ -46,9 +46,9 @@ from teleport_bench.record.store import merge as merge_records
 from teleport_bench.report import folders
 from teleport_bench.report.table import Cell, Table
 from teleport_bench.spec.run import family_of
-from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.keys import depends_on_network
 from teleport_bench.suite.networks import describe_ranges, networks_of
+from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.sources import is_built_in
 from teleport_bench.suite.stored import from_json, to_json
 from teleport_bench.suite.suite import Suite

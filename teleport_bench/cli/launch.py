@@ -25,8 +25,8 @@ from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.work_units import Setup
 from teleport_bench.record import Store
 from teleport_bench.record.provenance import code as present_code
-from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.keys import Scale
+from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.single_runs import labels_matching, suite_of_runs
 from teleport_bench.suite.stored import to_json
 from teleport_bench.suite.suite import Suite

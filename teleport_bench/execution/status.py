@@ -11,7 +11,7 @@ from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.heartbeats import Worker
 from teleport_bench.execution.work_units import Phase
 from teleport_bench.record.records import Records
-from teleport_bench.suite.expand import PlannedRun
+from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.suite import Suite
 
 LOOKED_AT = 200

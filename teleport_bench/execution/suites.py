@@ -35,7 +35,7 @@ from teleport_bench.record.records import Records
 from teleport_bench.record.schema import Status
 from teleport_bench.record.store import Store
 from teleport_bench.spec.run import RunSpec, warn_of_users_code
-from teleport_bench.suite.expand import PlannedRun
+from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.stored import to_json
 from teleport_bench.suite.suite import Suite
 

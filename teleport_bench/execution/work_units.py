@@ -31,7 +31,7 @@ from teleport_bench.record.checkpoint import USED
 from teleport_bench.record.schema import Keep, Status
 from teleport_bench.record.store import Store, refuse_link
 from teleport_bench.spec.run import RunSpec
-from teleport_bench.suite.expand import PlannedRun
+from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.suite import Suite
 
 Phase = Literal["tuning", "reported"]

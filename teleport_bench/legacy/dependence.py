@@ -112,7 +112,7 @@ def _with_narrow_range(suite: PlannedSuite) -> set[str]:
     def is_narrow(values: Any) -> bool:
         return isinstance(values, Range) and Range(*astuple(values)).digits > DIGITS
 
-    return _cells(suite, lambda run: any(map(is_narrow, run.tuning_grid.space.values())))
+    return _cells(suite, lambda run: any(map(is_narrow, run.space.values.values())))
 
 
 def _with_unequal_rounds(suite: PlannedSuite) -> set[str]:
@@ -136,13 +136,13 @@ def _with_misplaced_setting(suite: PlannedSuite) -> set[str]:
     def is_misplaced(run: Any) -> bool:
         origin = run.origin
         # A method's own list may replace the grid's values. With trials, all lists look like that.
-        own = () if origin.suite.tune.trials else origin.tune.by_key
+        own = () if run.space.is_sampled else run.strategy.own.by_key
         if any(sets_key(origin.of_grid, key) for key in run.tuned if key not in own):
             return True
         if any(is_part(key, whole) for key in run.tuned for whole in overrides):
             return True
         pays = origin.index not in unpaid
-        if origin.tune.simpler is None or pays == seemed_to_pay:  # only climbs have `simpler`
+        if run.strategy.own.simpler is None or pays == seemed_to_pay:  # only climbs have `simpler`
             return False
         return pays != ("accumulate" in run.tuned) and "accumulate" not in origin.settings
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from teleport_bench.analysis.choice import Tuned
 from teleport_bench.core.errors import counted, first_few
 from teleport_bench.report.results import AnyRun
+from teleport_bench.search.choice import Tuned
 
 ENDS = {"low": "smallest", "high": "largest"}
 
@@ -16,7 +16,7 @@ def edges_of(run: AnyRun, choices: Mapping[str, Tuned]) -> dict[str, str]:
     choice = choices.get(run.cell)
     if choice is None or choice.best is None:
         return {}
-    return choice.grid.edges(choice.chosen, run.spec.nodes, run.spec.algorithm)
+    return choice.space.edges(choice.chosen, run.spec.nodes, run.spec.algorithm)
 
 
 def notes_on_edges(runs: Iterable[AnyRun], choices: Mapping[str, Tuned]) -> list[str]:

@@ -14,7 +14,7 @@ from typing import Any
 
 from teleport_bench.analysis.other_suites import records_to_borrow
 from teleport_bench.analysis.outdated import outdated_runs
-from teleport_bench.analysis.stored_choices import with_choices
+from teleport_bench.analysis.stored_choices import adopt_choices
 from teleport_bench.analysis.tune import tuned_runs, tuning_runs
 from teleport_bench.core import references
 from teleport_bench.core.earlier_names import keep_earlier_names
@@ -293,7 +293,8 @@ def with_stored_tuning(suite: Suite, folder: Path) -> Suite:
         return suite
     if (rules := rules_as_stored(suite, stored)) != suite.plan.rules:
         suite = plan_again(suite, rules=rules)
-    return with_choices(suite, stored.get("choices"))
+    adopt_choices(suite, stored.get("choices"))
+    return suite
 
 
 def _earlier_runs(suite: Suite, folder: Path) -> Mapping[str, RunSpec | None]:

@@ -11,7 +11,6 @@ from typing import Any, TypeVar
 import numpy as np
 import pandas as pd
 
-from teleport_bench.analysis.choice import Tuned
 from teleport_bench.analysis.outdated import Outdated, outdated_runs
 from teleport_bench.analysis.simulate import simulate
 from teleport_bench.analysis.tune import choose, runners_up, step_sizes
@@ -33,14 +32,15 @@ from teleport_bench.record import Record
 from teleport_bench.report.csv_files import frame_to_csv
 from teleport_bench.report.statistics import NO_STEP_SIZE, Result
 from teleport_bench.report.table import equation
+from teleport_bench.search.choice import Tuned
+from teleport_bench.search.races import Trial
 from teleport_bench.spec.run import RunSpec, canonical
 from teleport_bench.steps.facts import UnknownCostError
-from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.items import BYTES, Item
 from teleport_bench.suite.networks import as_settings
+from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.settings import Scalar, settings_of, value_of, varying
 from teleport_bench.suite.suite import Suite
-from teleport_bench.suite.tuning import Candidate, Positions
 
 T = TypeVar("T")
 K = TypeVar("K")
@@ -83,23 +83,22 @@ class ReportedRun:
     """The value of every metric and axis at each evaluation."""
     planned: PlannedRun | None = None
     """The run as the suite planned it, with placeholders for the settings that are tuned."""
-    positions: Positions = ()
-    """For each tuned setting other than the step size and k, the index of this run's value in the
-    list that was tried.
-    """
+
+    trial: Trial = field(default_factory=Trial)
+    """Its values of the tuned settings."""
 
     @classmethod
     def of(cls, run: PlannedRun, record: Record | None) -> ReportedRun:
         """Join a run, whose settings are all known, with its record if it has one."""
         joined = cls(run.label, run.cell, run.spec, run.settings, "missing", planned=run)
         if record is None:
-            return replace(joined, positions=run.positions)
+            return replace(joined, trial=run.trial)
         return replace(
             joined,
             status=record.status,
             record=without_curves(record),
             curves=record.curves,
-            positions=run.positions,
+            trial=run.trial,
         )
 
     @property
@@ -121,11 +120,6 @@ class ReportedRun:
     def network(self) -> Mapping[str, Any]:
         """The settings of the network that the suite's grid gives this run."""
         return self.planned.network if self.planned else {}
-
-    @property
-    def candidate(self) -> Candidate:
-        """The run's tuned values: k, the step size, and the list index of each further setting."""
-        return (self.spec.n_active, self.spec.lr, *self.positions)
 
     @property
     def planned_settings(self) -> Mapping[str, Scalar]:

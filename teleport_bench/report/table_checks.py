@@ -6,11 +6,11 @@ import re
 
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.core.strict_model import Loc
+from teleport_bench.search.keys import is_setting
 from teleport_bench.suite.keys import ITEMS
 from teleport_bench.suite.mistakes import Mistakes
 from teleport_bench.suite.suite import Suite
 from teleport_bench.suite.toml import SourceMap
-from teleport_bench.suite.tuning import is_setting
 
 COLUMN_NAME = re.compile(r"[a-z0-9_.]+")
 """The form of the name of a column. Most labels of methods have capitals or spaces."""

@@ -31,7 +31,6 @@ from teleport_bench.costs.timetable import check_same_machines
 from teleport_bench.spec.components import build_problem
 from teleport_bench.spec.run import RunSpec, canonical, family_of, flatten
 from teleport_bench.steps.rehearsal import SHORT
-from teleport_bench.suite.expand import Plan, PlannedRun
 from teleport_bench.suite.items import (
     ClaimSpec,
     FigureSpec,
@@ -45,6 +44,7 @@ from teleport_bench.suite.keys import ITEMS, SuiteSpec, depends_on_network, merg
 from teleport_bench.suite.method_notes import notes_on_methods
 from teleport_bench.suite.mistakes import Mistakes
 from teleport_bench.suite.networks import networks_of, notes_on_orders
+from teleport_bench.suite.plan import Plan, PlannedRun
 from teleport_bench.suite.settings import Scalar, is_device, keys_of, matches, show, value_of
 from teleport_bench.suite.toml import SourceMap
 from teleport_bench.topologies import topology
@@ -554,7 +554,7 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
     # The notes depend only on these settings, so one run of each combination is enough.
     representatives = {}
     for run in plan.reported:
-        tunes_warmup = "schedule.warmup" in run.tuning_grid.keys
+        tunes_warmup = "schedule.warmup" in run.tuned
         for spec in run.variants.values():
             settings = spec.rounds, spec.schedule, spec.eval_every, spec.stop, spec.problem
             representatives[settings, spec.lr == 0, tunes_warmup] = spec
@@ -578,9 +578,8 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
                 "so the report is marked: to avoid that, use a metric of other data, such as "
                 "validation_accuracy"
             )
-        # One tuning run per seed and configuration means that there is only one candidate.
-        n_seeds = 1 if tune.climbs else len(tune.seeds)  # of the first stage
-        if len(plan.tuning) == n_seeds * len({run.cell for run in plan.tuning}):
+        trials = {(run.cell, run.trial) for run in plan.tuning}
+        if len(trials) == len({cell for cell, _ in trials}):
             if tune.lr and not tune.others and not any("tune" in raw for raw in suite.method):
                 yield (
                     f"[tune] has only the step size {tune.lr[0]:g}, so there is nothing to choose: "

@@ -18,6 +18,7 @@ from pydantic import (
 
 from teleport_bench.conditions.node_values import COMPUTE
 from teleport_bench.core.errors import UserError, brief, suggest_name
+from teleport_bench.core.field_types import MetricName, distinct
 from teleport_bench.core.metrics import (
     AXES,
     AXIS_LABELS,
@@ -30,7 +31,6 @@ from teleport_bench.core.metrics import (
     Metric,
     is_simulated,
 )
-from teleport_bench.core.registry import PROBLEMS
 from teleport_bench.core.strict_model import StrictModel, error_at
 from teleport_bench.suite.settings import Scalar, matches, value_of, varying, with_full_graph_names
 from teleport_bench.suite.styles import Limits, StyleSpec
@@ -48,21 +48,6 @@ MIN_SEEDS = 5
 
 BYTES = ("bytes_total", "bytes_per_node")
 """The recorded costs that a network changes if it has `links`."""
-
-
-def _check_metric(name: str) -> str:
-    if name not in METRICS:
-        PROBLEMS.names()  # imports all problems, which may register metrics
-    if name not in METRICS:
-        raise UserError(f"unknown metric '{name}'{suggest_name(name, METRICS)}")
-    return name
-
-
-def distinct(values: list[T]) -> list[T]:
-    """Return a list unchanged, or raise `UserError` if it has duplicates."""
-    if len(set(values)) < len(values):
-        raise UserError(f"expected each value once, got {values}")
-    return values
 
 
 def _check_scalars(value: Any) -> Any:
@@ -95,7 +80,6 @@ def as_list(keys: str | Sequence[str] | None) -> list[str]:
 
 
 Settings = Annotated[str | list[str], BeforeValidator(_check_keys)]
-MetricName = Annotated[str, AfterValidator(_check_metric)]
 Patterns = Annotated[str | list[str], BeforeValidator(_check_patterns)]
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$", max_length=64)]
 

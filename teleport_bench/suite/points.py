@@ -114,6 +114,11 @@ def applied(settings: dict[str, Any], *layers: Mapping[str, Any]) -> dict[str, A
     return settings
 
 
+def part_of(point: Point, setting: str) -> dict[str, Any]:
+    """Return the values of a point that may change one setting."""
+    return {key: point[key] for key in point if key == TABLES or is_part(key, setting)}
+
+
 def find_key(table: Mapping[str, Any], key: str) -> Loc | None:
     """Return the path at which a table sets a dotted key or a part of it; None if it does not."""
     if has_nested(table, key.split(".")):

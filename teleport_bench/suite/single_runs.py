@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from teleport_bench.core.errors import UserError, brief, suggest_name
 from teleport_bench.core.metrics import ROUND_TIME, is_simulated
-from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.keys import MAX_ITEMS
+from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.settings import matches, show, value_of
 from teleport_bench.suite.suite import Suite
 

@@ -30,14 +30,16 @@ from teleport_bench.core.spaces import (
     wide_space,
 )
 from teleport_bench.core.strict_model import python_values
+from teleport_bench.search.keys import by_dotted_key, is_tuned_setting
+from teleport_bench.search.space import WITHOUT_MOMENTUM, is_sgd
+from teleport_bench.search.strategies import strategy_of
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.lengths import read_length
 from teleport_bench.spec.on_links import NETWORK, is_walk
 from teleport_bench.spec.run import RunSpec, canonical, check_graph, flatten
-from teleport_bench.suite.keys import STAND_INS, has_links, merge
+from teleport_bench.suite.keys import has_links, merge
 from teleport_bench.suite.points import MAX_RUNS, MethodGrid, find_in_values
 from teleport_bench.suite.toml import SourceMap
-from teleport_bench.suite.tuning import WITHOUT_MOMENTUM, by_dotted_key, is_sgd, is_tuned_setting
 
 DECLARABLE = (
     "momentum",
@@ -52,7 +54,7 @@ DECLARABLE = (
 """The settings of a run that an algorithm's `search_space` may have, besides its own options."""
 
 ALWAYS_SEARCHED = ("lr", "active", "accumulate")
-"""The settings of `[tune]` that an algorithm without a `search_space` searches. In a climb it
+"""The settings of `[tune]` that an algorithm without a `search_space` searches. In a wide space it
 also searches the schedule, which does not depend on its step."""
 
 ACCUMULATE = Range(1, 64, log=True, integer=True)
@@ -63,16 +65,13 @@ PROBED_NODES = 16
 
 
 def with_search_spaces(
-    source: Any, where: SourceMap | None = None, *, wide: bool = False, is_built_in: bool = False
+    source: Any, where: SourceMap | None = None, *, is_built_in: bool = False
 ) -> Any:
     """Move the settings of `[tune]` into the methods, and add the spaces of their algorithms.
 
     Args:
         source: A parsed suite, not yet validated.
         where: Its source map, which collects warnings on overridden and dropped settings.
-        wide: Whether methods also search `accumulate`, the entries of their spaces that are marked
-            as `Added`, and a momentum that goes through the buffer of `node_momentum`. A climb
-            always does, but only accumulates if its budget charges gradients.
         is_built_in: Whether it is one of our suites. These are written for all algorithms and their
             spaces, so only an option that no algorithm has gets a warning.
 
@@ -101,9 +100,7 @@ def with_search_spaces(
     shared = {key: settings[key] for key in settings if key not in kept}
     options = {key: tune[key] for key in tune if not is_tuned_setting(key)}
     on_links = has_links(source)
-    searching = [
-        _with_space(source, each, shared, wide=wide, on_links=on_links) for each in methods
-    ]
+    searching = [_with_space(source, each, shared, on_links=on_links) for each in methods]
     if isinstance(starts := options.get("start"), dict):
         options["start"] = {name: _by_tuned_key(starts[name], shared) for name in starts}
     if where and all(isinstance(method.get("tune"), dict) for method in searching):
@@ -226,7 +223,6 @@ def _with_space(
     method: dict[str, Any],
     shared: Mapping[str, Any],
     *,
-    wide: bool,
     on_links: bool,
 ) -> dict[str, Any]:
     """Return a `[[method]]` whose `tune` has all that it searches."""
@@ -237,7 +233,8 @@ def _with_space(
         points = _Points.of(MethodGrid.of(source, method))
         written = points.values("algorithm", "")
         choices = [ALGORITHMS.resolve(with_required_options(each)) for each in written]
-        algorithms = [*map(build_algorithm, choices)]
+        for choice in choices:
+            build_algorithm(choice)
     except ValueError:  # its runs are refused, with the reason
         return method | {"tune": dict(shared) | own_space}
     if len({choice["name"] for choice in choices}) > 1:
@@ -245,13 +242,13 @@ def _with_space(
             "a search with trials needs the algorithm of each method: make each algorithm a "
             "[[method]], instead of listing them in a grid"
         )
-    climbs = source["tune"].get("strategy") == "climb"
-    accumulates = wide or (climbs and points.pay_for_gradients(source.get("equal")))
+    strategy = strategy_of(source["tune"])
+    accumulates = strategy.is_wide and points.pay_for_gradients(source.get("equal"))
     if accumulates and points.values("accumulate") == [None]:
         shared = {**shared, "accumulate": shared.get("accumulate", as_written(ACCUMULATE))}
     # The grid may vary options of the algorithm, on which its space depends.
     first, *others = (
-        _space_of(choice, points, shared, wide=wide, climbs=climbs, on_links=on_links)
+        _space_of(choice, points, shared, wide=strategy.is_wide, on_links=on_links)
         for choice in choices
     )
     space = {key: first[key] for key in first if all(key in other for other in others)}
@@ -260,10 +257,8 @@ def _with_space(
         for key, off in WITHOUT_MOMENTUM.items():
             if space.get(key, [off]) != [off]:
                 del space[key]
-    starts = {}
-    if climbs:
-        starts = _starts_of_climb(choices[0], algorithms[0], space | own_space, source["tune"])
-    return method | {"tune": starts | space | own_space}
+    space |= own_space
+    return method | {"tune": strategy.keys_of_method(choices[0], space, source["tune"]) | space}
 
 
 def _space_of(
@@ -272,14 +267,16 @@ def _space_of(
     shared: Mapping[str, Any],
     *,
     wide: bool,
-    climbs: bool,
     on_links: bool,
 ) -> dict[str, Any]:
-    """Return the settings of `[tune]` that an algorithm has, and its own `search_space`."""
+    """Return the settings of `[tune]` that an algorithm has, and its own `search_space`.
+
+    A `wide` space also has the entries that are marked as `Added`, and a momentum that goes through
+    the buffer of `node_momentum`.
+    """
     algorithm = build_algorithm(choice)
     search_space = as_declared(algorithm).search_space
-    wide = wide or climbs
-    declared = _declared_space(choice, algorithm, wide=wide, with_off=climbs)
+    declared = _declared_space(choice, algorithm, wide=wide, with_off=wide)
     if on_links:
         declared = _for_links(declared, choice)
     if points.values("ending") != ["average"] and "ending" not in (search_space or {}):
@@ -293,7 +290,7 @@ def _space_of(
         space["topology"] = usable or graphs
     if search_space is None:
         first_graph = {"topology": space["topology"][:1]} if "topology" in space else {}
-        kept = [k for k in space if k in ALWAYS_SEARCHED or (climbs and is_part(k, "schedule"))]
+        kept = [k for k in space if k in ALWAYS_SEARCHED or (wide and is_part(k, "schedule"))]
         space = {key: space[key] for key in kept} | first_graph
     if "lr" in space:
         space["lr"] = _scaled(space["lr"], as_declared(algorithm).lr_scale)
@@ -309,20 +306,6 @@ def _may_have_momentum(space: Mapping[str, Any], points: _Points) -> bool:
     if listed is None:
         return points.uses_sgd
     return not isinstance(listed, list) or any(map(is_sgd, listed))
-
-
-def _starts_of_climb(
-    choice: Choice, algorithm: Algorithm, space: Mapping[str, Any], search: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Return `simpler` and `usual` of a method's `tune`, as its algorithm implies them."""
-    is_central = algorithm.communication in ("all_reduce", "groups", "server")
-    options = ALGORITHMS.entry_of(choice).options.model_fields
-    defaults = {f"algorithm.{name}": option.default for name, option in options.items()}
-    usual = {k: v for k, v in defaults.items() if k in space and type(v) in (int, float, str, bool)}
-    simpler = algorithm.tb_simpler or ("allreduce" if is_central else "dsgd")
-    if search.get("short_trials"):  # a few of them cannot leave options tuned on whole runs
-        simpler = STAND_INS.get(simpler, simpler)
-    return {"simpler": simpler, "usual": usual}
 
 
 def _for_links(declared: dict[str, Any], choice: Choice) -> dict[str, Any]:

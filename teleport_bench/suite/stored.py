@@ -14,7 +14,7 @@ from teleport_bench.core.errors import (
 from teleport_bench.core.registry import replaced, used_versions
 from teleport_bench.legacy.dependence import stored_rules
 from teleport_bench.legacy.rules import Rules
-from teleport_bench.suite.expand import Plan
+from teleport_bench.suite.plan import Plan
 from teleport_bench.suite.styles import checked_style
 from teleport_bench.suite.suite import Suite, plan_suite
 from teleport_bench.suite.toml import SourceMap, check_plain

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import functools
 import json
@@ -25,7 +24,7 @@ from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.core.strict_model import python_values, walk_nested
 from teleport_bench.core.version import package_version
 from teleport_bench.legacy.dependence import with_epochs_of, with_uneven_k
-from teleport_bench.legacy.pickles import upgrade_plan
+from teleport_bench.legacy.pickles import upgrade_plan, upgrade_runs
 from teleport_bench.legacy.rules import RULES, Candidates, Lengths, Rules
 from teleport_bench.spec.run import RunSpec
 from teleport_bench.suite.checks import (
@@ -34,7 +33,7 @@ from teleport_bench.suite.checks import (
     tuned_by_test_metric,
     with_free_names,
 )
-from teleport_bench.suite.expand import Plan, PlannedRun, expand
+from teleport_bench.suite.expand import expand
 from teleport_bench.suite.items import Item, TableSpec
 from teleport_bench.suite.keys import (
     ITEMS,
@@ -42,6 +41,7 @@ from teleport_bench.suite.keys import (
     SuiteSpec,
 )
 from teleport_bench.suite.mistakes import Mistakes, SuiteError
+from teleport_bench.suite.plan import Plan, PlannedRun
 from teleport_bench.suite.settings import check_name
 from teleport_bench.suite.sources import check_scale, completed, find, read_source, suite_name
 from teleport_bench.suite.spaces import with_search_spaces
@@ -110,9 +110,14 @@ class Suite(FillsNewFields):
         """Unpickle a suite. Runs that another release has planned are planned again."""
         release = state.pop("_release", None)
         super().__setstate__(state)
-        if upgrade_plan(state) or release != package_version():
-            with contextlib.suppress(UserError):  # as without its plugins: the earlier plan must do
-                vars(self).update(vars(plan_again(self)))
+        is_upgraded = upgrade_plan(state)
+        if release == package_version() and not is_upgraded:
+            return
+        try:
+            vars(self).update(vars(plan_again(self)))
+        except UserError:  # as without its plugins: the earlier plan must do
+            if is_upgraded:
+                upgrade_runs(self)
 
     def _repr_html_(self) -> str:
         """Show the suite in a notebook: its title, and its methods with their numbers of runs."""

@@ -12,8 +12,8 @@ from teleport_bench.core.spaces import Range
 from teleport_bench.costs.budgets import Spending, Unit
 from teleport_bench.spec.lengths import Equal, read_length
 from teleport_bench.spec.run import RunSpec
-from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.keys import set_nested
+from teleport_bench.suite.plan import PlannedRun
 
 SAMPLES = "equally many rounds then use more or fewer samples: give rounds in epochs or seconds"
 BYTES = "equally many rounds then send more or fewer bytes: give rounds in bytes or seconds"
@@ -70,11 +70,10 @@ def _differing_costs(specs: Sequence[RunSpec]) -> list[Unit]:
 
 def variants_along(run: PlannedRun, key: str) -> list[RunSpec]:
     """Return a run with each value of a tuned key, or each end of its range."""
-    grid = run.tuning_grid
-    if not grid.trials:
-        i = [*grid.others].index(key)
-        return [spec for at, spec in run.variants.items() if not any(at[:i] + at[i + 1 :])]
-    values = grid.space[key]
+    if not run.space.is_sampled:
+        first = next(iter(run.variants)).without(key)
+        return [spec for variant, spec in run.variants.items() if variant.without(key) == first]
+    values = run.space.values[key]
     specs = []
     for value in (values.at(0), values.at(1)) if isinstance(values, Range) else values:
         settings = run.spec.model_dump(mode="json")

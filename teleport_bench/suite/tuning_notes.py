@@ -10,7 +10,7 @@ from teleport_bench.core.errors import first_few
 from teleport_bench.core.metrics import TO_TARGET, of_test_set
 from teleport_bench.spec.lengths import Equal
 from teleport_bench.spec.run import RunSpec, canonical, flatten
-from teleport_bench.suite.expand import PlannedRun
+from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.settings import RECORDED
 from teleport_bench.suite.tuned_costs import describe_unpaid, variants_along
 
@@ -65,7 +65,7 @@ def warnings_on_tuning(
 
 def _unfair_settings(run: PlannedRun, metric: str, equal: Equal) -> Iterator[tuple[str, str]]:
     """Yield the tuned keys of a run that change its task or budget, each with its effect."""
-    for tuned in run.tuning_grid.others:
+    for tuned in run.space.others:
         effects = {key: effect for key in _changed_by(run, tuned) if (effect := _effect_of(key))}
         for key, effect in effects.items():
             if effect != OBJECTIVE or _is_measured(key, run.spec, metric):
@@ -87,8 +87,8 @@ def _changed_by(run: PlannedRun, tuned: str) -> list[str]:
     """Return the recorded settings that differ between the values of a tuned key."""
     first, dot, rest = tuned.partition(".")
     recorded = RECORDED.get(first, first) + dot + rest
-    if run.tuning_grid.trials:
-        return [recorded] if run.tuning_grid.others[tuned][1:] else []
+    if run.space.is_sampled:
+        return [recorded] if tuned in run.space.varied else []
     differing = _differing([flatten(spec.settings()) for spec in variants_along(run, tuned)])
     # Other keys follow from the tuned one, as rounds do from a length in epochs.
     return [key for key in differing if is_part(key, recorded)]

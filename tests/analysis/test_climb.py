@@ -11,16 +11,16 @@ import numpy as np
 import pytest
 
 import teleport_bench as tb
-from teleport_bench.analysis.climb import climb, count_races
-from teleport_bench.analysis.climb_runs import source_of_start
-from teleport_bench.analysis.neighbours import Neighbours, start_from
+from teleport_bench.analysis.track import Track
 from teleport_bench.analysis.tune import choose, tuned_runs, tuning_runs, tuning_stages
 from teleport_bench.benchmark import contests
 from teleport_bench.benchmark.tasks import Task, choose_tasks
 from teleport_bench.core.spaces import contains
 from teleport_bench.report.folders import open_report
-from teleport_bench.suite.keys import Tune, set_nested
-from teleport_bench.suite.tuning import TuningGrid
+from teleport_bench.search.keys import MethodTune, Tune
+from teleport_bench.search.neighbours import Neighbours, start_from
+from teleport_bench.search.strategies import make_strategy
+from teleport_bench.suite.keys import set_nested
 
 pytestmark = pytest.mark.usefixtures("undrawn", "restored")
 
@@ -84,7 +84,7 @@ def chosen_by_method(suite, records):
 def search(space, loss, simpler=None, usual=(), **keys):
     """Climb on a function of a setting and a seed; return the choice and the pairs it has run."""
     tune = Tune.model_validate({"strategy": "climb", "metric": "objective_gap"} | keys)
-    grid = TuningGrid.for_climbs(space, len(tune.points_of_stage(0)), tune.study_seeds)
+    strategy = make_strategy(tune, MethodTune(usual=dict(usual)), space, None)
     runs = {}
 
     def mean(setting, seeds):
@@ -92,12 +92,12 @@ def search(space, loss, simpler=None, usual=(), **keys):
         runs.update({pair: loss(setting, pair[1]) for pair in pairs if pair not in runs})
         return statistics.fmean(runs[pair] for pair in pairs)
 
-    races = climb(grid, tune, dict(usual), simpler)
+    races = strategy.races(simpler)
     heat = next(races)
-    for _ in range(count_races(tune) - 1):
-        heat = races.send([sorted(r.settings, key=lambda s, r=r: mean(s, r.seeds)) for r in heat])
+    for _ in range(strategy.n_heats - 1):
+        heat = races.send([sorted(r.trials, key=lambda s, r=r: mean(s, r.seeds)) for r in heat])
     (final,) = heat
-    return min(final.settings, key=lambda setting: mean(setting, final.seeds)), runs
+    return min(final.trials, key=lambda setting: mean(setting, final.seeds)), runs
 
 
 def noisy_bowl(target, noise):
@@ -181,9 +181,7 @@ def test_the_trials_never_change_since_stored_suites_depend_on_them():
 def test_a_climb_starts_with_options_off_and_as_usual(method, off, usual):
     run = suite_of(method).planned()[0]
     for expected, switched_off in ((off, True), (usual, False)):
-        start = start_from(
-            run.tuning_grid, SIMPLER, run.origin.tune.usual, switched_off=switched_off
-        )
+        start = start_from(run.space, SIMPLER, run.strategy.own.usual, switched_off=switched_off)
         start = {key.removeprefix("algorithm."): value for key, value in start.items()}
         assert {key: start[key] for key in expected} == expected
 
@@ -202,8 +200,8 @@ def final_gaps(settings_by_method):
 def test_the_plain_start_of_a_method_with_all_reduces_is_all_reduce_sgd(method):
     simpler = {"lr": 0.02, "momentum": 0.9, "accumulate": 2, "ending": "none"}
     run = suite_of(method, run={"ending": "average"}).planned()[0]
-    assert run.origin.tune.simpler == "allreduce"
-    start = start_from(run.tuning_grid, simpler, run.origin.tune.usual, switched_off=True)
+    assert run.strategy.own.simpler == "allreduce"
+    start = start_from(run.space, simpler, run.strategy.own.usual, switched_off=True)
     expected, found = final_gaps({"allreduce": simpler, method: start})
     assert found == pytest.approx(expected, rel=1e-3)
 
@@ -213,7 +211,7 @@ def test_the_plain_start_of_streaming_diloco_is_the_tuned_diloco():
     simpler = {"lr": 0.02, "momentum": 0.0, "accumulate": 2, "ending": "none"}
     simpler |= {f"algorithm.{key}": value for key, value in options.items()}
     run = suite_of("streaming_diloco", run={"ending": "average"}).planned()[0]
-    start = start_from(run.tuning_grid, simpler, run.origin.tune.usual, switched_off=True)
+    start = start_from(run.space, simpler, run.strategy.own.usual, switched_off=True)
     expected, found = final_gaps({"diloco": simpler, "streaming_diloco": start})
     assert found == pytest.approx(expected, rel=1e-3)
 
@@ -233,7 +231,7 @@ def test_streaming_diloco_waits_for_the_nearest_method_that_it_contains(others, 
         run.spec.seed
         for run in tuning_runs(suite, records)
         if run.label == "Streaming DiLoCo"
-        and source.items() <= run.tuning_grid.values_at(run.positions).items()
+        and source.items() <= run.trial.items()
         and run.spec.algorithm["fragments"] == 1
     ]
     assert {*trials} == {100, 101, 102, 103}
@@ -267,8 +265,9 @@ def test_no_climb_waits_for_itself(starts, make_record):
 )
 def test_nids_starts_from_the_nearest_method_of_its_suite(others, expected):
     suite = suite_of("nids", *others, run={"rounds": 10})
-    source = source_of_start(suite.tuning[0], suite.tuning, suite.spec.tune)
-    assert source.spec.algorithm["name"] == expected
+    tracks = [Track([run]) for run in suite.planned()]
+    entrants = [track.entrant for track in tracks]
+    assert tracks[0].strategy.source_of_start(entrants[0], entrants).algorithm == expected
 
 
 def test_moshpit_gets_no_final_average_that_the_other_methods_lack():
@@ -296,16 +295,16 @@ def test_a_plugin_only_needs_its_defaults_and_the_off_of_its_range():
 @pytest.mark.parametrize("name", tb.ALGORITHMS.names())
 def test_starts_and_neighbours_of_every_method_lie_in_its_space(name):
     run = suite_of(name, trials=2, run={"rounds": 10, "nodes": 16}, active=[2, 16]).planned()[0]
-    grid = run.tuning_grid
+    grid = run.space
     for switched_off in (True, False):
-        start = start_from(grid, SIMPLER, run.origin.tune.usual, switched_off=switched_off)
+        start = start_from(grid, SIMPLER, run.strategy.own.usual, switched_off=switched_off)
         near = Neighbours(grid, np.random.default_rng(0), [start]).draw(start, 8, 0.14)
         assert len({json.dumps(each) for each in [start, *near]}) == 9
         for setting in [start, *near]:
             drawn = grid.as_drawn(setting)
-            assert 0.99 * grid.space["lr"].low < drawn.pop("lr") < 1.01 * grid.space["lr"].high
-            assert all(contains(grid.space[key], value) for key, value in drawn.items())
-        assert run.with_choice(grid.values_at(grid.add(start))).spec.lr == start["lr"]
+            assert 0.99 * grid.values["lr"].low < drawn.pop("lr") < 1.01 * grid.values["lr"].high
+            assert all(contains(grid.values[key], value) for key, value in drawn.items())
+        assert run.with_choice(start).spec.lr == start["lr"]
 
 
 def test_a_method_is_never_worse_in_tuning_than_the_one_that_it_contains(make_record):
@@ -593,7 +592,7 @@ def test_diverged_runs_lose_and_nothing_is_chosen_if_all_diverge(make_record):
 
 def test_accumulation_is_searched_if_the_budget_charges_it_and_skipped_beyond_that(make_record):
     for rounds, is_searched in ((10, False), ("1 MB", False), ("1 s", True), ("9 epochs", True)):
-        space = suite_of("dsgd", trials=2, run={"rounds": rounds}).planned()[0].tuning_grid.space
+        space = suite_of("dsgd", trials=2, run={"rounds": rounds}).planned()[0].space.values
         assert ("accumulate" in space) == is_searched
     suite = suite_of("local_sgd", trials=24, run={"rounds": "0.1 s"})
     assert 4 <= len(suite.tuning) < 8
@@ -616,7 +615,7 @@ def test_a_budget_is_only_refused_if_it_pays_for_no_trial_at_all():
 
 def test_a_method_without_momentum_does_not_search_nesterov():
     suite = suite_of("dsgd", {"algorithm": "dsgd", "momentum": 0, "label": "A"}, nesterov=[True])
-    spaces = [run.tuning_grid.space for run in suite.planned()]
+    spaces = [run.space.values for run in suite.planned()]
     assert ["nesterov" in space for space in spaces] == [True, False]
 
 

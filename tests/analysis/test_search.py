@@ -13,7 +13,7 @@ from teleport_bench.analysis.tune import choose, step_sizes
 from teleport_bench.core.errors import UserError
 from teleport_bench.record import Store
 from teleport_bench.report.items import search
-from teleport_bench.suite.expand import candidate_settings
+from teleport_bench.search.active_nodes import candidate_settings
 
 pytestmark = pytest.mark.usefixtures("undrawn")
 
@@ -87,7 +87,7 @@ def test_a_graph_that_does_not_exist_on_n_nodes_ends_the_search_with_a_power_of_
 
 
 def test_the_candidates_can_end_with_a_power_of_two():
-    *shared, largest = candidate_settings(25, "search", "powers_of_two")
+    *shared, largest = candidate_settings(25, "search", largest=16)
     assert [c["share"] for c in shared] == [{"first": k - 1, "among": 15} for k in (1, 2, 4, 8)]
     assert largest == {"active": 16}
 

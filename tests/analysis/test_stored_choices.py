@@ -14,7 +14,7 @@ from teleport_bench.report.folders import open_report
 
 pytestmark = pytest.mark.usefixtures("undrawn")
 
-WIDTH = "teleport_bench.analysis.climb.FIRST_WIDTH"
+WIDTH = "teleport_bench.search.climb.FIRST_WIDTH"
 START = """title = "Stored"
 run = { nodes = 4, rounds = 20, problem = { name = "quadratic", dim = 3 } }
 grid = { seed = [0, 1], "problem.sigma2" = [2.0, 1.0] }

@@ -14,11 +14,13 @@ from hypothesis import strategies as st
 
 from teleport_bench import Suite
 from teleport_bench.analysis import tune
-from teleport_bench.analysis.choice import resamples
-from teleport_bench.analysis.tune import choose, costs, step_sizes
+from teleport_bench.analysis.tune import choose, step_sizes
+from teleport_bench.analysis.tuning_costs import costs
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.record import Store
 from teleport_bench.report.build import build
+from teleport_bench.search.choice import resamples
+from teleport_bench.search.races import Trial
 
 pytestmark = pytest.mark.usefixtures("undrawn")
 
@@ -133,8 +135,7 @@ def test_the_frequency_of_a_choice_is_over_all_resamples_of_the_seeds(tuned):
         choose(suite, records).items(), suite.cells(), strict=True
     ):
         assert choice.lr == 0.1, cell
-        k = spec.n_active
-        assert choice.frequencies == {(k, 0.1): 0.75, (k, 0.2): 0.25}
+        assert choice.frequencies == {Trial(lr=0.1): 0.75, Trial(lr=0.2): 0.25}
     markdown = build(suite, records)[1]["tables/step-sizes.md"].decode()
     assert cells(markdown, "D-SGD")[-1] == "0.1: 75 %; 0.2: 25 %"
 
@@ -181,7 +182,7 @@ def test_a_value_that_diverged_on_a_seed_is_excluded_in_resamples_with_that_seed
         lambda _, lr, seed: "diverged" if (lr, seed) == (0.1, 101) else lr, seeds=(100, 101, 102)
     )
     for choice in choose(suite, records).values():
-        shares = {lr: share for (_, lr), share in choice.frequencies.items()}
+        shares = {trial["lr"]: share for trial, share in choice.frequencies.items()}
         assert shares == pytest.approx({0.1: (2 / 3) ** 3, 0.2: 1 - (2 / 3) ** 3})
 
 

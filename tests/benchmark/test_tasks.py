@@ -7,8 +7,6 @@ from pathlib import Path
 import pytest
 
 import teleport_bench as tb
-from teleport_bench.analysis.climb_runs import source_of_start
-from teleport_bench.analysis.neighbours import start_from
 from teleport_bench.benchmark.contestants import Contestant
 from teleport_bench.benchmark.contests import suite_of
 from teleport_bench.benchmark.entries import baselines, baselines_file, load_as_ranked
@@ -20,6 +18,8 @@ from teleport_bench.conditions.node_values import of_nodes
 from teleport_bench.core.metrics import after_ending
 from teleport_bench.record.corrections import LATEST
 from teleport_bench.report.folders import check
+from teleport_bench.search.neighbours import start_from
+from teleport_bench.search.strategy import Entrant
 from teleport_bench.spec.lengths import read_length
 from teleport_bench.spec.run import id_of
 
@@ -134,8 +134,8 @@ def test_a_new_method_starts_from_all_tuned_settings_of_dsgd(task):
     entries = baselines(task)
     suite = suite_of(Contestant.read("local_sgd"), task, entries)
     run = suite.planned()[0]
-    source = source_of_start(run, [run], suite.spec.tune)
-    start = start_from(run.tuning_grid, source, run.origin.tune.usual, switched_off=True)
+    source = run.strategy.source_of_start(Entrant(run.cell, "local_sgd", {}), [])
+    start = start_from(run.space, source, run.strategy.own.usual, switched_off=True)
     (dsgd,) = (entry for entry in entries if entry.key == "dsgd")
     assert "schedule.decay" in dsgd.settings
     assert start == dsgd.settings | {"algorithm.local_steps": 1}
@@ -162,7 +162,7 @@ def test_each_method_starts_from_the_tuned_method_that_it_contains(method, conta
     suite = suite_of(Contestant.read(method), task, baselines(task))
     run = suite.planned()[0]
     (entry,) = (entry for entry in baselines(task) if entry.key == contained)
-    assert source_of_start(run, [run], suite.spec.tune) == entry.settings
+    assert run.strategy.source_of_start(Entrant(run.cell, "local_sgd", {}), []) == entry.settings
 
 
 def test_short_trials_do_not_start_streaming_diloco_from_diloco():

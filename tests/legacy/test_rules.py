@@ -42,6 +42,7 @@ def as_guessed(written, space):
     return from_json(json.dumps({"name": "suite", "suite": source, "lengths": {}}))
 
 
+@pytest.mark.filterwarnings("ignore:.*Tuning accumulate")
 @pytest.mark.parametrize("name", GUESSED)
 def test_results_of_a_guessed_space_open_whole_and_marked_until_they_run_again(name, tmp_path):
     keys, settings, space = GUESSED[name]
@@ -92,4 +93,4 @@ def test_every_way_to_plan_again_keeps_the_rules(monkeypatch):
         assert {run.spec.lr for run in variant.tuning} == {0.1, 0.101}
         assert {run.spec.active for run in variant.tuning} == {1, 2, 4}
     today = plan_again(suite, rules=Rules())
-    assert len({(run.spec.lr, run.spec.active) for run in today.tuning}) == 4 * 4
+    assert len({(run.spec.lr, run.spec.active) for run in today.tuning}) == 4 * 3  # k is 1, 2 or 6

@@ -34,7 +34,7 @@ def of_results(results: Any) -> Any:
 
 
 def of_suite(suite: tb.Suite) -> Any:
-    runs = [(run.label, run.spec.id, run.positions) for run in suite.all_runs()]
+    runs = [(run.label, run.spec.id, run.trial) for run in suite.all_runs()]
     results = tb.run_suite(suite, "out", device="cpu", progress=False, rerun=True)
     return repr(suite), runs, suite.notes(), results.table("gap").to_frame().to_csv()
 
@@ -145,3 +145,16 @@ def test_a_suite_keeps_its_rounds_if_an_account_is_corrected(monkeypatch):
     pickled = pickle.dumps(suite)
     monkeypatch.setattr("teleport_bench.suite.suite.package_version", lambda: "later")
     assert pickle.loads(pickled).planned()[0].spec.rounds == 7
+
+
+@pytest.mark.parametrize("name", ["suite", "used results"])
+def test_an_earlier_plan_serves_if_the_suite_cannot_be_planned_again(name, objects, monkeypatch):
+    def refuse(_):
+        raise tb.UserError("its plugin is missing")
+
+    def ids_of(loaded):
+        return [*loaded.runs.index] if name != "suite" else [r.id for r in loaded.all_runs()]
+
+    pickles, today = objects
+    monkeypatch.setattr("teleport_bench.suite.suite.plan_again", refuse)
+    assert ids_of(pickle.loads(pickles[name])) == ids_of(today[name])

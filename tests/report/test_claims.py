@@ -18,6 +18,7 @@ from teleport_bench.report.folders import write
 from teleport_bench.report.items.claim_tables import summary
 from teleport_bench.report.items.claims import cost_to_reach, judge, largest_drop
 from teleport_bench.report.results import Results
+from teleport_bench.search.races import Trial
 from teleport_bench.suite.stored import from_json, to_json
 
 pytestmark = pytest.mark.usefixtures("undrawn")
@@ -595,7 +596,7 @@ def test_an_interval_includes_the_other_possible_choices(choosing):
     (found,) = verdict(suite, records).cases
     assert found.state == "holds"
     choice = choose(suite, records)[next(r.cell for r in suite.planned() if r.label == "D-SGD")]
-    share = choice.frequencies[4, 0.2]
+    share = choice.frequencies[Trial(lr=0.2)]
     assert choice.lr == 0.2
     assert 0.5 < share < 0.8
     assert found.certainty == pytest.approx(share)

@@ -14,7 +14,8 @@ import teleport_bench as tb
 from teleport_bench.analysis.tune import choose, tuned_runs, tuning_stages
 from teleport_bench.core.spaces import edge_of, quasi_random, share_of
 from teleport_bench.report.folders import open_report
-from teleport_bench.suite.tuning import TuningGrid
+from teleport_bench.search.box import draw
+from teleport_bench.search.space import SampledSpace
 
 pytestmark = pytest.mark.usefixtures("undrawn", "restored")
 
@@ -58,7 +59,7 @@ def suite_of(*methods, **tune):
 
 
 def space_of(method, **tune):
-    return suite_of(method, **tune).planned()[0].tuning_grid.space
+    return suite_of(method, **tune).planned()[0].space.values
 
 
 def test_the_points_cover_the_cube_as_evenly_as_scipy_s_scrambled_ones():
@@ -193,26 +194,26 @@ def test_stages_find_a_minimum_that_as_many_plain_trials_miss():
     space = {key: tb.Range(0, 1) for key in "abcde"}
     targets = np.random.default_rng(0).random((20, 5))
 
-    def distance(grid, trials, target):
-        points = np.array([[*grid.values_at(trial).values()] for trial in trials])
+    def distance(trials, target):
+        points = np.array([[*trial.values()] for trial in trials])
         return np.square(points - target).sum(1)
 
     plain, staged = [], []
     for target in targets:
-        grid = TuningGrid.drawn(space, 64)
-        plain.append(distance(grid, grid.trials, target).min())
-        trials = [*grid.trials[:16]]
+        cube = SampledSpace(space)
+        plain.append(distance(draw(cube, range(64)), target).min())
+        trials = draw(cube, range(16))
         for stage in (1, 2, 3):
-            best = trials[distance(grid, trials, target).argmin()]
-            trials += grid.draw(range(16 * stage, 16 * stage + 16), best, (2 / 3) ** stage)
-        staged.append(distance(grid, trials, target).min())
+            best = trials[distance(trials, target).argmin()]
+            trials += draw(cube, range(16 * stage, 16 * stage + 16), best, (2 / 3) ** stage)
+        staged.append(distance(trials, target).min())
     assert np.mean(staged) < 0.4 * np.mean(plain)
 
 
 def test_edges_are_only_named_where_the_space_could_be_wider():
     steps = tb.Range(1, 16, log=True, integer=True)
     space = {"lr": tb.Range(0.01, 1, log=True), "momentum": [0.0, 0.5, 0.9], "steps": steps}
-    grid = TuningGrid.drawn(space | {"active": [2, 4, 8]}, 4)
+    grid = SampledSpace(space | {"active": [2, 4, 8]})
     assert grid.edges({"lr": 0.1, "momentum": 0.0, "steps": 1, "active": 8}, 8) == {}
     assert grid.edges({"lr": 0.09, "momentum": 0.9, "steps": 16, "active": 2}, 8) == {
         "lr": "high",
@@ -226,7 +227,7 @@ def test_edges_are_only_named_where_the_space_could_be_wider():
 
 
 def test_all_nodes_are_no_edge_for_an_option_that_its_algorithm_declares_to_count_nodes():
-    grid = TuningGrid.drawn({"algorithm.group_size": [2, 4, 8]}, 4)
+    grid = SampledSpace({"algorithm.group_size": [2, 4, 8]})
     largest, edge = {"algorithm.group_size": 8}, {"algorithm.group_size": "high"}
     moshpit, other = tb.ALGORITHMS.resolve("moshpit"), tb.ALGORITHMS.resolve("dsgd")
     assert grid.edges(largest, 8, moshpit) == {}
@@ -313,9 +314,9 @@ def test_the_options_of_many_methods_do_not_push_results_off_a_table(table, show
 @pytest.mark.parametrize("log", [False, True])
 @pytest.mark.parametrize("ends", [(0.999, 0.9999), (0.99, 0.999), (1, 1.001), (1e3, 1010)])
 def test_a_narrow_range_gets_enough_digits(ends, log):
-    grid = TuningGrid.drawn({"beta": tb.Range(*ends, log=log)}, 32)
-    assert len(grid.trials) == 32
-    assert all(ends[0] <= value <= ends[1] for value in grid.others["beta"])
+    trials = draw(SampledSpace({"beta": tb.Range(*ends, log=log)}), range(32))
+    assert len(trials) == 32
+    assert all(ends[0] <= trial["beta"] <= ends[1] for trial in trials)
 
 
 @pytest.mark.parametrize("ends", [(0.9, 0.9999), (0.9, 1), (0.95, 0.99), (1, 1.2), (-1, 1)])
@@ -396,8 +397,27 @@ def test_momentum_is_only_searched_where_it_has_an_effect(declared, momenta, exp
     trials = suite_of("mine", momentum=momenta).tuning
     specs = [trial.spec for trial in trials]
     assert {(s.optimizer["name"], s.momentum, s.nesterov) for s in specs} == expected
-    grid = trials[0].tuning_grid
-    for best in grid.trials:
-        assert len(grid.draw(range(8, 12), best, 0.5)) == 4
-        if not grid.values_at(best).get("momentum"):
-            assert "momentum" not in grid.edges(grid.values_at(best), 4)
+    grid = trials[0].space
+    for best in (run.trial for run in trials):
+        assert len(draw(grid, range(8, 12), best, 0.5)) == 4
+        if not best.get("momentum"):
+            assert "momentum" not in grid.edges(best, 4)
+
+
+@pytest.mark.parametrize("word", ["search", "best"])
+def test_a_box_tries_each_of_its_trials_with_each_k(word, make_record):
+    method = {"algorithm": "teleportation", "active": word}
+    source = copy.deepcopy(SOURCE) | {"method": [method]}
+    source["run"]["rounds"] = 10
+    source["tune"]["stages"] = 2
+    suite = tb.Suite.from_source("k", source)
+    records = {}
+    for stage in range(2):
+        runs = tuning_stages(suite, records)[stage]
+        assert sorted(run.spec.active for run in runs) == [1] * 4 + [2] * 4 + [4] * 4
+        for run in runs:
+            gap = abs(run.spec.active - 2) + run.spec.lr
+            records[run.id] = make_record(run.spec, objective_gap=gap)
+    lowest = min(record.spec["lr"] for record in records.values())
+    reported = {(r.spec.active, r.spec.lr, r.spec.share) for r in tuned_runs(suite, records)}
+    assert reported == {(2, lowest, None)}

@@ -12,8 +12,8 @@ import pytest
 
 from teleport_bench import Suite, UserError
 from teleport_bench.suite.catalog import built_in
-from teleport_bench.suite.expand import default_label
 from teleport_bench.suite.items import TableSpec
+from teleport_bench.suite.method_runs import default_label
 from teleport_bench.suite.settings import settings_of, value_of
 from teleport_bench.suite.sources import suite_name
 from teleport_bench.suite.stored import from_json, to_json

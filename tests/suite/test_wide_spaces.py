@@ -26,13 +26,15 @@ TUNE = {
 
 
 def source_of(algorithm, *, wide, **run):
-    run = {"nodes": 4, "rounds": 10, "problem": "quadratic"} | run
-    source = {"title": "Search", "run": run, "method": [{"algorithm": algorithm}], "tune": TUNE}
-    return with_search_spaces(source, wide=wide)
+    run = {"nodes": 4, "rounds": "100 epochs", "problem": "quadratic"} | run
+    tune = TUNE | {"strategy": "climb", "stages": 1, "seeds": [100, 101, 102]} if wide else TUNE
+    source = {"title": "Search", "run": run, "method": [{"algorithm": algorithm}], "tune": tune}
+    return with_search_spaces(source)
 
 
 def space_of(algorithm, **more):
-    return source_of(algorithm, **more)["method"][0]["tune"]
+    tune = source_of(algorithm, **more)["method"][0]["tune"]
+    return {key: tune[key] for key in tune if key not in ("simpler", "usual")}
 
 
 STORED_SPACES = {

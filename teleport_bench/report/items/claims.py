@@ -17,14 +17,15 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from teleport_bench.analysis.choice import resamples
-from teleport_bench.analysis.tune import RUNNER_UP, Candidate
+from teleport_bench.analysis.tune import RUNNER_UP
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import counted, first_few
 from teleport_bench.core.metrics import METRICS, Metric
 from teleport_bench.report.results import ReportedRun, Results
 from teleport_bench.report.statistics import Comparison, Result, compare, compare_choices, outlasts
 from teleport_bench.report.table import equation, percent
+from teleport_bench.search.choice import resamples
+from teleport_bench.search.races import Trial
 from teleport_bench.spec.run import canonical
 from teleport_bench.suite.items import MIN_SEEDS as MIN_SEEDS
 from teleport_bench.suite.items import ClaimSpec
@@ -258,11 +259,11 @@ class _Side:
     """The label of the method."""
     cell: str
     """The key of the method's configuration, under which the result of tuning is stored."""
-    runs: dict[Candidate, dict[int, ReportedRun]]
+    runs: dict[Trial, dict[int, ReportedRun]]
     """The runs by their tuned settings, then by seed."""
 
     @property
-    def chosen(self) -> Candidate:
+    def chosen(self) -> Trial:
         """The settings that tuning chose, which are the first in `runs`."""
         return next(iter(self.runs))
 
@@ -377,7 +378,7 @@ def _add_runs(sides: dict[str, _Side], variants: Sequence[ReportedRun]) -> None:
     reported = variants[0]
     side = sides.setdefault(reported.label, _Side(reported.label, reported.cell, {}))
     for run in variants:
-        side.runs.setdefault(run.candidate, {})[reported.spec.seed] = run
+        side.runs.setdefault(run.trial, {})[reported.spec.seed] = run
 
 
 def _measure_run(
@@ -562,7 +563,7 @@ def _explain_untestable(
     return ""
 
 
-_Shares = dict[tuple[Candidate, Candidate], float]
+_Shares = dict[tuple[Trial, Trial], float]
 """The probability that tuning chooses each pair of settings: the method's, and the baseline's."""
 
 
@@ -576,7 +577,7 @@ def _resampled_shares(results: Results, method: _Side, baseline: _Side) -> _Shar
     _, weights = resamples(len(tune.deciding_seeds))
 
     # A method that was not tuned has the same settings in every resample.
-    def winners_of(side: _Side) -> Sequence[Candidate | None]:
+    def winners_of(side: _Side) -> Sequence[Trial | None]:
         choice = results.choices.get(side.cell)
         return choice.resampled if choice else [side.chosen] * len(weights)
 

@@ -12,7 +12,6 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 
-from teleport_bench.analysis.choice import Tuned
 from teleport_bench.analysis.tune import choose
 from teleport_bench.core.errors import counted
 from teleport_bench.core.metrics import METRICS, Metric
@@ -22,6 +21,7 @@ from teleport_bench.report.folders import SEARCH_FILE
 from teleport_bench.report.results import Results, grouped
 from teleport_bench.report.style import BLACK, Style, styles_of
 from teleport_bench.report.table import Cell, Table, equation
+from teleport_bench.search.choice import Tuned
 from teleport_bench.spec.run import RunSpec, flatten
 from teleport_bench.suite.suite import Suite
 

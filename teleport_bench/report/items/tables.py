@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from teleport_bench.analysis.choice import Tuned
-from teleport_bench.analysis.tune import RUNNER_UP, costs
+from teleport_bench.analysis.tune import RUNNER_UP
+from teleport_bench.analysis.tuning_costs import costs
 from teleport_bench.core.errors import UserError, counted, suggest_name
 from teleport_bench.core.metrics import METRICS, ROUND_TIME, is_simulated, setting
 from teleport_bench.report.drawing import Part
@@ -30,12 +30,14 @@ from teleport_bench.report.results import (
 )
 from teleport_bench.report.statistics import Result, compare, summarise
 from teleport_bench.report.table import Cell, Stat, Table, equation, percent
+from teleport_bench.search.choice import Tuned
+from teleport_bench.search.keys import Tune
+from teleport_bench.search.races import Trial
 from teleport_bench.suite.checks import TUNED_SETTINGS
-from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.items import TableSpec, of_metric
-from teleport_bench.suite.keys import Tune, format_value
+from teleport_bench.suite.keys import format_value
+from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.settings import Scalar, show, varying
-from teleport_bench.suite.tuning import Candidate
 
 CENSORED = (
     "Not reached: some runs ended before the target, so the true mean is above the value, which "
@@ -53,10 +55,10 @@ def content(results: Results) -> list[Part]:
     tune = results.suite.spec.tune
     if tune is None:
         return tables
-    grids = [run.tuning_grid for run in results.suite.planned()]
-    if any(grid.lr for grid in grids):
+    grids = [run.space for run in results.suite.planned()]
+    if any(grid.step_sizes for grid in grids):
         tables.append(step_sizes(results, tune))
-    if any(grid.trials for grid in grids):
+    if any(grid.is_sampled for grid in grids):
         tables.append(chosen_trials(results, tune, _cell_columns(results)))
     elif any(grid.others for grid in grids):
         tables.append(tuned_settings(results, tune))
@@ -251,20 +253,20 @@ def _cell_columns(results: Results) -> Iterator[tuple[PlannedRun, dict[str, Cell
 
 def _has_one_grid(results: Results) -> bool:
     """Tell whether all methods try the same step sizes, and no lists of other settings."""
-    grids = [run.tuning_grid for run in results.suite.planned()]
-    step_size_sets = {frozenset(grid.lr) for grid in grids}
-    return len(step_size_sets) == 1 and all(grid.lr and not grid.others for grid in grids)
+    grids = [run.space for run in results.suite.planned()]
+    step_size_sets = {frozenset(grid.step_sizes) for grid in grids}
+    return len(step_size_sets) == 1 and all(grid.step_sizes and not grid.others for grid in grids)
 
 
 def step_sizes(results: Results, tune: Tune) -> Table:
     """Tabulate the tuning score of every step size for each configuration; mark the best."""
     rows = []
-    cells = [(run, row) for run, row in _cell_columns(results) if run.tuning_grid.lr]
-    all_step_sizes = {lr for run, _ in cells for lr in run.tuning_grid.lr}
+    cells = [(run, row) for run, row in _cell_columns(results) if run.space.step_sizes]
+    all_step_sizes = {lr for run, _ in cells for lr in run.space.step_sizes}
     grid = {f"lr{lr:g}": lr for lr in sorted(all_step_sizes)}
     for run, row in cells:
         row |= dict.fromkeys(grid, "")
-        tried = {f"lr{lr:g}": lr for lr in sorted(run.tuning_grid.lr)}
+        tried = {f"lr{lr:g}": lr for lr in sorted(run.space.step_sizes)}
         if choice := results.choices.get(run.cell):
             for key, lr in tried.items():
                 score = choice.scores[lr]
@@ -297,21 +299,21 @@ def tuned_settings(results: Results, tune: Tune) -> Table:
     n_at_edge = 0
     for run, columns in _cell_columns(results):
         choice = results.choices.get(run.cell)
-        for axis, (key, values) in enumerate(run.tuning_grid.others.items()):
+        for key, values in run.space.others.items():
             row = columns | {"lr": "", "setting": key, "scores": "missing"}
             row |= {"chosen": "", "resamples": ""}
-            if not run.tuning_grid.lr:
+            if not run.space.step_sizes:
                 row["lr"] = f"{run.spec.lr:g}"
             rows.append(row)
             if choice is None:
                 continue
-            # A candidate is (k, step size, positions in the lists of other tuned settings).
-            best = choice.best[2:][axis] if choice.best else None
+            best = values.index(choice.best[key]) if choice.best else None
             scores = []
-            for position, score in enumerate(choice.by_setting[key]):
+            for position, value in enumerate(values):
+                score = choice.best_score({key: value})
                 text = "no result" if score is None else choice.format_score(score, tune.metric)
                 mark = " *" if position == best else ""
-                scores.append(f"{format_value(values[position])}: {text}{mark}")
+                scores.append(f"{format_value(value)}: {text}{mark}")
             row["scores"] = "; ".join(scores)
             row["chosen"] = "none" if best is None else format_value(values[best])
             row["resamples"] = _format_shares(choice)
@@ -336,8 +338,8 @@ def tuned_settings(results: Results, tune: Tune) -> Table:
 
 def _tuning_notes(results: Results, tune: Tune) -> list[str]:
     """Explain the table of step sizes, and count the choices at an end of the grid."""
-    grids = {run.cell: run.tuning_grid for run in results.suite.planned()}
-    cells = [cell for cell in results.suite.cells() if grids[cell[0]].lr]
+    grids = {run.cell: run.space for run in results.suite.planned()}
+    cells = [cell for cell in results.suite.cells() if grids[cell[0]].step_sizes]
     edges = sum(results.choices[cell].at_edge for cell, *_ in cells if cell in results.choices)
     n_seeds = len(tune.deciding_seeds)
     seeds = "seed that is" if n_seeds == 1 else "seeds that are"
@@ -382,8 +384,8 @@ def _format_shares(choice: Tuned) -> str:
     if choice.n_seeds == 1:
         return "one seed"
     texts = [
-        f"{_format_candidate(candidate, choice)}: {percent(share)}"
-        for candidate, share in choice.frequencies.items()
+        f"{_format_trial(trial, choice)}: {percent(share)}"
+        for trial, share in choice.frequencies.items()
         if share >= RUNNER_UP
     ]
     rest = sum(share for share in choice.frequencies.values() if share < RUNNER_UP)
@@ -391,13 +393,13 @@ def _format_shares(choice: Tuned) -> str:
     return "; ".join([*texts, *more])
 
 
-def _format_candidate(candidate: Candidate, choice: Tuned) -> str:
+def _format_trial(trial: Trial, choice: Tuned) -> str:
     """Format a combination of tuned values: `k = 4, 0.2`, or `β = 0, lr = 1`."""
-    parts = [] if choice.active is None else [f"k = {candidate[0]}"]
-    for key, value in choice.grid.values_at(candidate[2:]).items():
-        parts.append(equation(key, format_value(value)))
-    if choice.grid.lr:
-        parts.append(f"{'lr = ' if choice.grid.others else ''}{candidate[1]:g}")
+    parts = [] if choice.active is None else [f"k = {trial['active']}"]
+    for key in choice.space.others:
+        parts.append(equation(key, format_value(trial[key])))
+    if choice.space.step_sizes:
+        parts.append(f"{'lr = ' if choice.space.others else ''}{trial['lr']:g}")
     return ", ".join(parts)
 
 
@@ -406,14 +408,14 @@ def tuning_cost(results: Results) -> Table:
     by_method = costs(results.suite, results.records)
     cells = Counter(label for _, label, _ in results.suite.cells())
     planned = {run.label: run for run in results.suite.planned()}
-    is_search = any(run.tuning_grid.trials for run in planned.values())
+    is_search = any(run.space.is_sampled for run in planned.values())
     has_one_grid = is_search or _has_one_grid(results)
     rows: list[dict[str, Cell]] = []
     for label, cost in by_method.items():
         row: dict[str, Cell] = {"method": label, "cells": cells[label]}
         if not has_one_grid:
             row["tuned"] = ", ".join(planned[label].tuned)
-            row["combinations"] = planned[label].tuning_grid.size
+            row["combinations"] = planned[label].space.size
         rows.append(row | cost)
     if is_search:
         opening = "Every method may draw equally many trials, but they do not have the same cost"

@@ -10,9 +10,11 @@ from teleport_bench.core.metrics import METRICS
 from teleport_bench.report.edges import edges_of
 from teleport_bench.report.results import Results
 from teleport_bench.report.table import Cell, Table
+from teleport_bench.search.keys import Tune
+from teleport_bench.search.strategies import strategy_of
 from teleport_bench.suite.checks import TUNED_SETTINGS
-from teleport_bench.suite.expand import PlannedRun
-from teleport_bench.suite.keys import Tune, format_value
+from teleport_bench.suite.keys import format_value
+from teleport_bench.suite.plan import PlannedRun
 
 
 def chosen_trials(
@@ -22,7 +24,7 @@ def chosen_trials(
     rows = []
     n_at_edge = 0
     for run, columns in cells:
-        if not run.tuning_grid.trials:
+        if not run.space.is_sampled:
             continue
         row = columns | {"chosen": "missing", "score": "", "finished": "", "edges": ""}
         rows.append(row)
@@ -47,14 +49,7 @@ def chosen_trials(
         *notes_on_scores(results, tune),
     ]
     last = len(rows[0]) - 1
-    caption = f"The best of {counted(tune.trials or 0, 'quasi-random trial')}"
-    if tune.climbs:
-        trials = counted(tune.trials or 0, "trial")
-        caption = f"The best of {counted(tune.studies, 'climb')} with {trials}"
-    if n_sweeps := tune.sweeps + tune.pair_sweeps:
-        caption += f" and {counted(n_sweeps, 'sweep')}"
-    if tune.short_trials:
-        caption += f" of {tune.short_trials:g} times the length, and then of whole runs"
+    caption = f"The best of {strategy_of(tune).describe(tune)}"
     heads = {"edges": "at an edge"}
     return Table.of(TUNED_SETTINGS, caption, rows, heads, notes=notes, texts=(0, last - 3, last))
 

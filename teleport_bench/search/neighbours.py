@@ -1,4 +1,4 @@
-"""The settings that a climb tries: where it starts, and the neighbours of a setting."""
+"""The trials that a climb tries: where it starts, and the neighbours of a trial."""
 
 from __future__ import annotations
 
@@ -18,8 +18,15 @@ from teleport_bench.core.spaces import (
     share_of,
     value_at,
 )
+from teleport_bench.search.races import Trial
+from teleport_bench.search.space import KEYS_OF_K, SampledSpace
 from teleport_bench.spec.run import canonical
-from teleport_bench.suite.tuning import KEYS_OF_K, LOCAL_STEPS, OUTER_MOMENTA, Setting, TuningGrid
+
+LOCAL_STEPS = "algorithm.local_steps"
+
+OUTER_STEP_SIZES = ("algorithm.outer_lr", "algorithm.server_lr", "algorithm.slow_lr")
+OUTER_MOMENTA = ("algorithm.outer_momentum", "algorithm.slow_momentum")
+"""The options by which an outer step multiplies the step size, and divides it by 1 - momentum."""
 
 TWO_MOVES = 0.3
 """The share of neighbours that differ in a second setting."""
@@ -36,25 +43,38 @@ SWEPT_DISTANCES = (0.04, 0.12, 0.36, 1.0)
 LAST_SHARE = 1 - 1e-9  # coordinates lie in [0, 1)
 
 
+class ClimbSpace(SampledSpace):
+    """A space whose effective step size also allows for an outer step."""
+
+    def _factor_on_lr(self, trial: Mapping[str, Any]) -> float:
+        factor = super()._factor_on_lr(trial) or 1
+        for key, value in trial.items():
+            if key in OUTER_MOMENTA and is_number(value) and 0 <= value < 1:
+                factor *= 1 - value
+            elif key in OUTER_STEP_SIZES and is_number(value) and value > 0:
+                factor /= value
+        return factor
+
+
 def start_from(
-    grid: TuningGrid, simpler: Mapping[str, Any], usual: Mapping[str, Any], *, switched_off: bool
-) -> Setting:
-    """Carry a setting of another method into a space, at the same effective step size.
+    space: SampledSpace, simpler: Mapping[str, Any], usual: Mapping[str, Any], *, switched_off: bool
+) -> Trial:
+    """Carry the choice of another method into a space, at the same effective step size.
 
     Args:
-        grid: The space.
+        space: The space.
         simpler: The tuned settings of the other method.
         usual: The usual values of this method's options.
         switched_off: Whether options take their `off`, and one local step, or their usual values.
             Those that the other method has tuned too then keep its values.
 
     Returns:
-        The closest setting of the space, with all nodes active.
+        The closest trial of the space, with all nodes active.
     """
     wanted = {"accumulate": 1, "momentum": 0.0, **simpler, **usual}
     if "lr" in simpler:
-        wanted["lr"] = grid.as_drawn(simpler)["lr"]
-    for key, values in grid.space.items():
+        wanted["lr"] = space.as_drawn(simpler)["lr"]
+    for key, values in space.values.items():
         if key in KEYS_OF_K:
             wanted[key] = values.high if isinstance(values, Range) else _largest(values)
         elif switched_off and isinstance(values, Range) and values.off is not None:
@@ -65,108 +85,103 @@ def start_from(
     wanted |= shared
     if not switched_off and any(usual.get(key) for key in OUTER_MOMENTA):
         wanted["momentum"] = 0.0  # the outer momentum takes its place
-    drawn = {key: nearest(grid.space[key], wanted.get(key)) for key in grid.others}
-    if isinstance(step_sizes := grid.space.get("lr"), Range):
+    drawn = {key: nearest(space.values[key], wanted.get(key)) for key in sorted(space.values)}
+    if isinstance(step_sizes := space.values.get("lr"), Range):
         more_steps = drawn.get(LOCAL_STEPS, 1) / shared.get(LOCAL_STEPS, 1)
         drawn["lr"] = nearest(step_sizes, drawn["lr"] / math.sqrt(more_steps))
-    return grid.from_drawn(drawn)
+    return space.from_drawn(drawn)
 
 
 def _largest(values: Iterable[Any]) -> Any:
     return max(filter(is_number, values), default=None)
 
 
-def family_of(grid: TuningGrid, setting: Setting) -> list[Any]:
-    """Return a setting's values from lists and ranges of integers, without the step size."""
-    discrete = (key for key in grid.varied if not _is_continuous(grid.space[key]))
-    return [setting[key] for key in discrete if key != "lr"]
+def family_of(space: SampledSpace, trial: Trial) -> list[Any]:
+    """Return a trial's values from lists and ranges of integers, without the step size."""
+    discrete = (key for key in space.varied if not _is_continuous(space.values[key]))
+    return [trial[key] for key in discrete if key != "lr"]
 
 
 def _is_continuous(values: Values) -> bool:
     return isinstance(values, Range) and not values.integer
 
 
-def single_changes(grid: TuningGrid, setting: Setting) -> list[Setting]:
-    """List the settings with one adjacent value, and then these with an adjacent step size too."""
-    alone = _single_moves(grid, setting)
+def single_changes(space: SampledSpace, trial: Trial) -> list[Trial]:
+    """List the trials with one adjacent value, and then these with an adjacent step size too."""
+    alone = _single_moves(space, trial)
     of_lr = [move for move in alone if "lr" in move]
     paired = [move | lr for lr in of_lr for move in alone if "lr" not in move]
-    return _moved(grid, setting, alone + paired)
+    return _moved(space, trial, alone + paired)
 
 
-def double_changes(grid: TuningGrid, setting: Setting, rng: np.random.Generator) -> list[Setting]:
-    """List the settings with one adjacent value, and then in random order those with two.
+def double_changes(space: SampledSpace, trial: Trial, rng: np.random.Generator) -> list[Trial]:
+    """List the trials with one adjacent value, and then in random order those with two.
 
     The effective step size stays the same.
     """
-    alone = [move for move in _single_moves(grid, setting) if "lr" not in move]
+    alone = [move for move in _single_moves(space, trial) if "lr" not in move]
     pairs = [a | b for a, b in itertools.combinations(alone, 2) if a.keys() != b.keys()]
-    return _moved(grid, setting, alone + [pairs[i] for i in rng.permutation(len(pairs))])
+    return _moved(space, trial, alone + [pairs[i] for i in rng.permutation(len(pairs))])
 
 
 def with_near_step_sizes(
-    grid: TuningGrid, settings: Iterable[Setting], distance: float
-) -> list[Setting]:
-    """List each setting, also with a lower and a higher step size; `distance` is a share."""
+    space: SampledSpace, trials: Iterable[Trial], distance: float
+) -> list[Trial]:
+    """List each trial, also with a lower and a higher step size; `distance` is a share."""
     near = []
-    for setting in settings:
-        near.append(setting)
-        if "lr" in grid.varied:
-            shares = _adjacent(grid.space["lr"], grid.shares_of(setting)["lr"], (distance,))
-            moved = _moved(grid, setting, [{"lr": share} for share in shares])
-            near += [setting | {"lr": each["lr"]} for each in moved]
+    for trial in trials:
+        near.append(trial)
+        if "lr" in space.varied:
+            shares = _adjacent(space.values["lr"], space.shares_of(trial)["lr"], (distance,))
+            moved = _moved(space, trial, [{"lr": share} for share in shares])
+            near += [trial | {"lr": each["lr"]} for each in moved]
     return near
 
 
-def first_of_each_kind(settings: Iterable[Setting]) -> list[Setting]:
-    """Drop the settings that differ from an earlier one only in the step size."""
-    kinds: dict[str, Setting] = {}
-    for setting in settings:
-        kinds.setdefault(canonical(setting | {"lr": None}), setting)
+def first_of_each_kind(trials: Iterable[Trial]) -> list[Trial]:
+    """Drop the trials that differ from an earlier one only in the step size."""
+    kinds: dict[str, Trial] = {}
+    for trial in trials:
+        kinds.setdefault(canonical(trial | {"lr": None}), trial)
     return [*kinds.values()]
 
 
-def _single_moves(grid: TuningGrid, setting: Setting) -> list[dict[str, float]]:
-    """List each adjacent value of a setting, as its key and its coordinate."""
-    shares = grid.shares_of(setting)
-    return [{key: share} for key in shares for share in _adjacent(grid.space[key], shares[key])]
+def _single_moves(space: SampledSpace, trial: Trial) -> list[dict[str, float]]:
+    """List each adjacent value of a trial, as its key and its coordinate."""
+    shares = space.shares_of(trial)
+    return [{key: share} for key in shares for share in _adjacent(space.values[key], shares[key])]
 
 
-def _moved(grid: TuningGrid, setting: Setting, moves: Iterable[dict[str, float]]) -> list[Setting]:
-    """List the distinct other settings that a setting becomes with these coordinates."""
-    shares = grid.shares_of(setting)
-    changes: list[Setting] = []
+def _moved(space: SampledSpace, trial: Trial, moves: Iterable[dict[str, float]]) -> list[Trial]:
+    """List the distinct other trials that a trial becomes with these coordinates."""
+    shares = space.shares_of(trial)
+    changes: list[Trial] = []
     for move in moves:
-        trial = grid.trial_at({key: _inside(share) for key, share in (shares | move).items()})
-        if trial != setting and trial not in changes:
-            changes.append(trial)
+        moved = space.trial_at({key: _inside(share) for key, share in (shares | move).items()})
+        if moved != trial and moved not in changes:
+            changes.append(moved)
     return changes
 
 
-def ladder_of(grid: TuningGrid, setting: Setting, key: str, reach: int) -> list[Setting]:
-    """List a setting with each value of a key's list, or with its own times powers of two.
+def ladder_of(space: SampledSpace, trial: Trial, key: str, reach: int) -> list[Trial]:
+    """List a trial with each value of a key's list, or with its own times powers of two.
 
     Numbers ascend, and the effective step size stays the same unless the key is "lr".
     """
-    values = grid.space.get(key)
-    drawn = grid.as_drawn(setting)
+    values = space.values.get(key)
+    drawn = space.as_drawn(trial)
     if values is None or key not in drawn:
-        return [setting]
+        return [trial]
     if isinstance(values, Range):
         values = [nearest(values, drawn[key] * 2.0**power) for power in range(-reach, reach + 1)]
-    ladder: list[Setting] = []
+    ladder: list[Trial] = []
     for value in values:
-        rung = setting | grid.from_drawn(drawn | {key: value})
+        rung = trial | space.from_drawn(drawn | {key: value})
         if all(rung[key] != other[key] for other in ladder):
-            ladder.append(setting if rung[key] == setting[key] else rung)
-    ladder += [] if setting in ladder else [setting]
+            ladder.append(trial if rung[key] == trial[key] else rung)
+    ladder += [] if trial in ladder else [trial]
     is_ordered = has_order(rung[key] for rung in ladder)
     return sorted(ladder, key=lambda rung: rung[key]) if is_ordered else ladder
-
-
-def step_size_ladder(grid: TuningGrid, setting: Setting, reach: int) -> list[Setting]:
-    """Return `ladder_of` the step size, under the name that earlier programs use."""
-    return ladder_of(grid, setting, "lr", reach)
 
 
 def _adjacent(
@@ -189,23 +204,23 @@ def _adjacent(
 
 
 class Neighbours:
-    """Draws settings near a given one that have not been tried, changing each key in turn."""
+    """Draws trials near a given one that have not been tried, changing each key in turn."""
 
-    def __init__(self, grid: TuningGrid, rng: np.random.Generator, tried: list[Setting]) -> None:
-        self._grid = grid
+    def __init__(self, space: SampledSpace, rng: np.random.Generator, tried: list[Trial]) -> None:
+        self._space = space
         self._rng = rng
         self._tried = tried
-        self._keys = grid.varied
+        self._keys = space.varied
         # With an odd number of turns, two climbers do not always get the same keys.
         self._turns = itertools.cycle(self._keys + self._keys[: 1 - len(self._keys) % 2])
 
-    def draw(self, setting: Setting, count: int, width: float) -> list[Setting]:
+    def draw(self, trial: Trial, count: int, width: float) -> list[Trial]:
         """Return up to `count` new neighbours; `width` is a share of a range."""
         neighbours = []
         for key in itertools.islice(self._turns, count):
             for attempt in range(ATTEMPTS):
                 changed = key if attempt < ATTEMPTS_WITH_KEY else self._pick(self._keys)
-                neighbour = self._change(setting, changed, width * (1 + attempt / 10))
+                neighbour = self._change(trial, changed, width * (1 + attempt / 10))
                 if self._rng.random() < TWO_MOVES:
                     neighbour = self._change(neighbour, self._pick(self._keys), width)
                 if neighbour not in self._tried:
@@ -214,30 +229,30 @@ class Neighbours:
                     break
         return neighbours
 
-    def _change(self, setting: Setting, key: str, width: float) -> Setting:
+    def _change(self, trial: Trial, key: str, width: float) -> Trial:
         """Change one value, and half of the time the step size too."""
-        shares = self._grid.shares_of(setting)
+        shares = self._space.shares_of(trial)
         shares[key] = self._move(key, shares[key], width)
         if key != "lr" and "lr" in shares and self._rng.random() < 0.5:
             if key == "accumulate":
-                shares["lr"] = self._scale_with_batch(setting, shares)
+                shares["lr"] = self._scale_with_batch(trial, shares)
             # a step size from a list then mostly falls, since most changes leave less stability
             shares["lr"] = self._move("lr", shares["lr"], width, steps=(-2, -1, 0, 0, 1))
-        return self._grid.trial_at({key: _inside(share) for key, share in shares.items()})
+        return self._space.trial_at({key: _inside(share) for key, share in shares.items()})
 
-    def _scale_with_batch(self, setting: Setting, shares: Mapping[str, float]) -> float:
+    def _scale_with_batch(self, trial: Trial, shares: Mapping[str, float]) -> float:
         """Return the coordinate of a step size that has grown as `accumulate` has in `shares`."""
-        space = self._grid.space
+        space = self._space.values
         if not isinstance(space["lr"], Range):
             return shares["lr"]
-        growth = value_at(space["accumulate"], shares["accumulate"]) / setting["accumulate"]
-        return share_of(space["lr"], growth * self._grid.as_drawn(setting)["lr"])
+        growth = value_at(space["accumulate"], shares["accumulate"]) / trial["accumulate"]
+        return share_of(space["lr"], growth * self._space.as_drawn(trial)["lr"])
 
     def _move(
         self, key: str, share: float, width: float, steps: tuple[int, ...] = (-2, -1, -1, 1, 1, 2)
     ) -> float:
         """Return a coordinate near `share`. In a list of numbers it moves by one of `steps`."""
-        values = self._grid.space[key]
+        values = self._space.values[key]
         current = value_at(values, _inside(share))
         if isinstance(values, Range):
             spread = width if key == "lr" else 2 * width

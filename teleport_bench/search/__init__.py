@@ -1,0 +1,5 @@
+"""How tuning chooses its trials. It knows no file and no record.
+
+A `Strategy` yields races between `Trial`s and receives their rankings. `analysis/tune.py` turns
+these races into runs. To add a strategy, see `strategies.py`.
+"""

@@ -1,0 +1,303 @@
+"""The keys of `[tune]`, and of the `tune` of a method."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Any, Literal
+
+from pydantic import AfterValidator, Field, NonNegativeInt, PositiveFloat, model_validator
+
+from teleport_bench.core.errors import UserError, brief, suggest_name
+from teleport_bench.core.field_types import MetricName, distinct
+from teleport_bench.core.metrics import METRICS, TO_TARGET
+from teleport_bench.core.seeds import seed_for
+from teleport_bench.core.spaces import is_number, is_range_table, read_range
+from teleport_bench.core.strict_model import StrictModel, error_at
+from teleport_bench.spec.run import RunSpec, canonical, flatten
+from teleport_bench.spec.settings import explain_key
+
+Search = Literal["search", "best"]
+"""How tuning chooses the number of active nodes k, written as a method's `active`.
+
+"search" is the paper's procedure: as many powers of two as fit share the network for T rounds, and
+then k = n runs for another T. "best" runs n and every power of two below it separately."""
+
+Simplest = Literal["dsgd", "allreduce"]
+"""The algorithms whose climbs start from no other method."""
+
+Simpler = Literal[Simplest, "diloco", "exact_diffusion"]
+"""The algorithms from whose tuned settings the climbs of other methods can start. Each can only
+start from those before it, so that no two wait for each other."""
+
+STAND_INS: dict[str, Simplest] = {"diloco": "allreduce", "exact_diffusion": "dsgd"}
+"""The start of a climb that cannot have the tuned settings of one of these algorithms."""
+
+MAX_TRIALS = 4096  # upper limit on the trials of a quasi-random search
+
+MAX_STAGES = 16
+
+MAX_STUDIES = 16
+
+RISE_CHECKS = 8  # evaluations of a trial that `max_rise` watches
+
+NOT_TUNED = {
+    "algorithm": "make each algorithm a [[method]]",
+    "algorithm.name": "make each algorithm a [[method]]",
+    "nodes": "list its values in [grid]",
+    "seed": "list the seeds of the tuning runs as seeds in [tune]",
+    "eval_every": "it does not change how a run learns",
+    "eval_at": "it does not change how a run learns",
+    "metrics": "name the metric that decides as metric in [tune]",
+    "share": "the search for k sets it",
+    "storage": "it does not change how a run learns",
+    "budget": "it follows from rounds",
+    "losses": "tune message_loss instead",
+}
+"""The settings that cannot be tuned, each with a reason or a remedy."""
+
+
+class TunedValues(StrictModel):
+    """Lists of the values that tuning tries, for the step size and for any other setting."""
+
+    lr: Annotated[list[PositiveFloat], AfterValidator(distinct)] = Field(
+        default=[], min_length=1, validate_default=False
+    )
+    """The step sizes to try. Any other setting can have such a list too, under its dotted key, as
+    in `momentum = [0.0, 0.9]` or `"algorithm.local_steps" = [1, 4]`. With `trials`, each may be a
+    range instead: `{ low = 0.01, high = 1.0, log = true }`, or with `integer = true`."""
+    others: dict[str, list[Any] | dict[str, Any]] = {}
+    """The lists of the other settings, which a suite writes next to `lr`, and all ranges."""
+
+    @property
+    def by_key(self) -> dict[str, Any]:
+        """The list or range of each tuned setting, with the step size, by dotted key."""
+        return ({"lr": self.lr} if self.lr else {}) | self.others
+
+    @model_validator(mode="before")
+    @classmethod
+    def _gather_others(cls, data: Any) -> Any:
+        """Move the lists of settings other than `lr` into `others`, under dotted keys."""
+        if not isinstance(data, dict):
+            return data
+        if "others" in data:
+            raise error_at(("others", f"unknown key 'others'{cls._suggest_key('others', data)}"))
+        has_list = not is_range_table(data.get("lr"))
+        settings = [key for key in data if is_tuned_setting(key) and not (key == "lr" and has_list)]
+        others = by_dotted_key({key: data[key] for key in settings})
+        if mistakes := list(mistakes_in_lists(others)):
+            raise error_at(*mistakes)
+        return {key: data[key] for key in data if key not in settings} | {"others": others}
+
+    @classmethod
+    def _suggest_key(cls, key: str, data: Mapping[str, Any]) -> str:  # noqa: ARG003
+        if key in Tune.model_fields.keys() - cls.model_fields.keys():
+            return ", which is the same for all methods: set it in [tune]"
+        keys = {*cls.model_fields, *RunSpec.model_fields} - {"others", *NOT_TUNED}
+        explanation = "" if key in NOT_TUNED else explain_key(key)
+        return explanation or suggest_name(key, keys)
+
+
+class MethodTune(TunedValues):
+    """What tuning tries for one method, and where a climb starts."""
+
+    simpler: Simpler | None = None
+    """The method from whose tuned settings a climb starts. By default it is "diloco" for Streaming
+    DiLoCo, "exact_diffusion" for NIDS, "allreduce" for other methods with an all-reduce or a
+    server, and else "dsgd"."""
+    usual: Annotated[dict[str, Any], AfterValidator(by_dotted_key)] = {}
+    """The usual values of searched options, by dotted key, from which a second climber starts. By
+    default they are the defaults of the algorithm."""
+
+
+class Tune(TunedValues):
+    """Tuning: each configuration of the suite tries every combination of values, on separate seeds.
+
+    The combination with the best mean final metric is chosen, unless one of its runs diverges. Ties
+    go to the smaller number of active nodes, then to the smaller step size, and then to the value
+    that is listed first.
+    """
+
+    seeds: Annotated[list[NonNegativeInt], AfterValidator(distinct)] = Field(min_length=1)
+    """The seeds of the tuning runs, which must differ from the reported seeds."""
+    metric: MetricName
+    """The metric whose final value decides."""
+    trials: Annotated[int, Field(gt=0, le=MAX_TRIALS)] | None = None
+    """The number of combinations that each method tries, in place of all. A method searches the
+    settings of `[tune]` that it has, and the `search_space` of its algorithm."""
+    strategy: Literal["box", "climb"] = "box"
+    """How the `trials` are chosen. "climb" is recommended, since it depends less on luck: it starts
+    from good guesses, and changes one or two settings at a time, with a new seed in each stage.
+    "box" draws quasi-random trials from a shrinking box, and runs each with all seeds."""
+    stages: Annotated[int, Field(gt=0, le=MAX_STAGES)] = 1
+    """The number of stages among which the `trials` are divided. The first covers the whole space,
+    and later ones search around the best trial so far. A climb needs one seed more than it has
+    stages, and by default has as many stages as its seeds allow."""
+    studies: Annotated[int, Field(gt=0, le=MAX_STUDIES)] = 1
+    """The number of independent climbs, each with all `trials`. The best of their results on all
+    seeds is chosen. Three help methods with many settings."""
+    free_studies: NonNegativeInt = 0
+    """So many of the `studies` do not start from the choice of the simpler method. One of three
+    helps a method whose best setting is far from that choice."""
+    sweeps: Annotated[int, Field(ge=0, le=MAX_STAGES)] = 0
+    """How often a climb finally tries every single change of its best setting, in at most half as
+    many further trials each time. Three help if one step in a list changes the score a lot."""
+    pair_sweeps: Annotated[int, Field(ge=0, le=MAX_STAGES)] = 0
+    """How often a climb then changes one or two settings of its best one, and tunes the step size
+    of these changes, in about as many further trials each time. Three help if the best step size
+    lies just below the limit of stability, which other settings move."""
+    short_trials: Annotated[float, Field(gt=0, lt=1)] | None = None
+    """For costly runs: the share of their length that the trials of a climb get, such as 0.1. Only
+    the settings in `whole_runs` of its winner are then tuned on whole runs, with the first seed."""
+    whole_runs: Annotated[list[str], Field(min_length=1, max_length=MAX_STAGES)] = ["lr"]
+    """After `short_trials`: the dotted keys that are tuned again on whole runs, in this order. Each
+    is halved or doubled, or moves along its list, while that helps, in at most four further runs.
+    Add those whose best value depends on the length, such as "accumulate" or "schedule.decay"."""
+    whole_lists: bool = False
+    """Whether `whole_runs` tries every value of a list that is not of numbers, such as all graphs,
+    at one run for each. Otherwise it moves along the list as it is written, and stops at a worse
+    neighbour."""
+    start: dict[Simpler, dict[str, Any]] = {}
+    """Tuned settings of the `simpler` methods from which climbs start, if the suite does not tune
+    these itself, as in `start.dsgd = { lr = 0.1, momentum = 0.9 }`."""
+    max_rise: Annotated[float, Field(gt=1)] | None = None
+    """If set, trials are also evaluated while they run, and one counts as diverged if its `metric`
+    is ever above so many times its first value. On a quadratic, a step size that decays can bring a
+    run back from any height. Such a trial may win, and then diverge when it is reported."""
+    declared: bool = True
+    """Whether a search with `trials` adapts the settings to each algorithm and adds its
+    `search_space`. If false, all methods search exactly what the suite lists."""
+    runners_up: bool = False
+    """Whether to account for the chance that other tuning seeds would have chosen differently. If
+    true, every choice that wins in at least 5 % of the resamples of the tuning seeds is also run on
+    the reported seeds, and the interval of a claim covers all of them."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _give_climb_its_stages(cls, data: Any) -> Any:
+        """Give a climb as many stages as its seeds and trials allow, unless the suite sets them."""
+        if not (isinstance(data, dict) and data.get("strategy") == "climb"):
+            return data
+        seeds, trials = data.get("seeds"), data.get("trials")
+        if not (isinstance(seeds, list) and type(trials) is int):
+            return data
+        return {"stages": max(1, min(len(seeds) - 1, trials // 2, MAX_STAGES))} | data
+
+    @model_validator(mode="after")
+    def _has_trials_for_stages(self) -> Tune:
+        if self.stages > (self.trials or 1):
+            message = f"{self.stages} stages need at least as many trials: set more trials"
+            raise error_at(("stages", message))
+        return self
+
+    @model_validator(mode="after")
+    def _has_metric_that_may_rise(self) -> Tune:
+        if self.max_rise and (self.metric in TO_TARGET or METRICS[self.metric].sign > 0):
+            message = f"max_rise needs a loss or a gap as the metric, got {self.metric}: remove it"
+            raise error_at(("max_rise", message))
+        return self
+
+    @model_validator(mode="after")
+    def _has_settings_for_whole_runs(self) -> Tune:
+        if self.whole_runs != ["lr"] and not self.short_trials:
+            message = "whole_runs follows short trials: add short_trials = 0.1, or remove it"
+            raise error_at(("whole_runs", message))
+        if self.whole_lists and self.whole_runs == ["lr"]:
+            message = 'whole_lists needs a list to try: add whole_runs = ["topology", "lr"]'
+            raise error_at(("whole_lists", message))
+        if unknown := [key for key in self.whole_runs if not is_tuned_setting(key)]:
+            remedy = suggest_name(unknown[0], RunSpec.model_fields)
+            raise error_at(("whole_runs", f"there is no setting {brief(unknown[0])}{remedy}"))
+        return self
+
+    @model_validator(mode="after")
+    def _suits_strategy(self) -> Tune:
+        if not self.climbs:
+            is_set = {"studies": self.studies > 1, "sweeps": self.sweeps, "start": self.start}
+            is_set |= {"free_studies": self.free_studies, "pair_sweeps": self.pair_sweeps}
+            is_set |= {"short_trials": self.short_trials}
+            if key := next((key for key in is_set if is_set[key]), None):
+                raise error_at((key, f'{key} belongs to a climb: add strategy = "climb"'))
+            return self
+        if self.short_trials and self.metric in TO_TARGET:
+            message = "a short trial would miss the target of a whole run: remove short_trials"
+            raise error_at(("short_trials", message))
+        if self.free_studies > self.studies:
+            message = f"free_studies counts among the studies: set studies = {self.free_studies}"
+            raise error_at(("free_studies", f"{message} or more"))
+        if self.trials is None:
+            raise error_at(("strategy", "a climb needs a number of trials: add trials = 56"))
+        if len(self.seeds) < (needed := max(self.stages, 2) + 1):
+            message = (
+                f"a climb has two seeds in its first stage and a new one in each later stage, so "
+                f"it needs at least {needed}, got {len(self.seeds)}: list more seeds"
+            )
+            raise error_at(("seeds", message))
+        for name, settings in self.start.items():
+            if unknown := [key for key in settings if not is_tuned_setting(key)]:
+                remedy = suggest_name(unknown[0], RunSpec.model_fields)
+                raise error_at(("start", f"{name} has no setting {brief(unknown[0])}{remedy}"))
+            if "lr" in settings and not (is_number(settings["lr"]) and settings["lr"] > 0):
+                message = f"lr of {name} must be a positive number, got {brief(settings['lr'])}"
+                raise error_at(("start", message))
+        return self
+
+    @property
+    def climbs(self) -> bool:
+        """Whether the strategy is "climb"."""
+        return self.strategy == "climb"
+
+    @property
+    def deciding_seeds(self) -> list[int]:
+        """The seeds on which the last comparison is made."""
+        return self.seeds[:1] if self.short_trials else self.seeds
+
+    @property
+    def study_seeds(self) -> list[int]:
+        """The seed of each climb's own random choices. Other tuning seeds give other climbs."""
+        return [seed_for(self.seeds[0], "study", study=study) for study in range(self.studies)]
+
+    def points_of_stage(self, stage: int) -> range:
+        """Return the numbers of the trials in a stage; both count from 0."""
+        n_trials = self.trials or 0
+        return range(stage * n_trials // self.stages, (stage + 1) * n_trials // self.stages)
+
+
+def is_setting(key: str) -> bool:
+    """Tell whether a dotted key begins with a setting of a run."""
+    first = key.partition(".")[0]
+    return first in RunSpec.model_fields or first in RunSpec.earlier_names
+
+
+def is_tuned_setting(key: str) -> bool:
+    """Tell whether a key of `tune` is a setting. `seed` and `metrics` are typos of its own keys."""
+    return is_setting(key) and key not in ("seed", "metrics")
+
+
+def by_dotted_key(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Flatten the tables in a `tune` into dotted keys, except for ranges and starting points."""
+    starts = {key: table[key] for key in ("start", "usual") if key in table}
+    spaces = {key: table[key] for key in table if key not in starts}
+    return flatten(spaces, prefix, is_leaf=is_range_table) | starts
+
+
+def mistakes_in_lists(lists: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Check the lists and ranges to tune. The values themselves are checked with the runs.
+
+    Args:
+        lists: What the suite has under each dotted key.
+
+    Yields:
+        The key and a message for each mistake.
+    """
+    for key, values in lists.items():
+        if key in NOT_TUNED:
+            yield key, f"{key} cannot be tuned: {NOT_TUNED[key]}"
+        elif is_range_table(values):
+            try:
+                read_range(values)
+            except UserError as error:
+                yield key, str(error)
+        elif not isinstance(values, list | tuple) or not values:
+            yield key, f"expected a list of the values to try, got {brief(values)}"
+        elif len({canonical(value) for value in values}) < len(values):
+            yield key, f"expected each value once, got {brief(values)}"

@@ -1,0 +1,151 @@
+"""Validates a `[[method]]`, and finds its settings that contradict each other."""
+
+from __future__ import annotations
+
+from typing import Any, get_args
+
+from teleport_bench.core.dotted_keys import has_nested
+from teleport_bench.core.errors import UserError, brief
+from teleport_bench.core.registry import ALGORITHMS
+from teleport_bench.core.strict_model import Loc
+from teleport_bench.legacy.rules import Rules
+from teleport_bench.search.keys import (
+    Search,
+)
+from teleport_bench.search.strategies import strategy_of
+from teleport_bench.spec.components import build_algorithm
+from teleport_bench.suite.keys import Method, SuiteSpec, changes_of, merge
+from teleport_bench.suite.mistakes import Mistakes, ReportedError
+from teleport_bench.suite.points import (
+    METHOD_KEYS,
+    TABLES,
+    MethodGrid,
+    find_in_values,
+    find_key,
+)
+from teleport_bench.suite.toml import SourceMap
+
+
+def validate_method(suite: SuiteSpec, index: int, mistakes: Mistakes, removed: set[Loc]) -> Method:
+    """Validate a `[[method]]`, whose keys are run settings, apart from three.
+
+    The paths of its invalid settings are added to `removed`.
+    """
+    raw = suite.method[index]
+    place: Loc = ("method", index)
+    options = {key: value for key, value in raw.items() if key in METHOD_KEYS}
+    run_settings = {key: value for key, value in raw.items() if key not in options}
+    _check_active(run_settings.get("active"), raw.get("grid"), place, mistakes.where)
+    if run_settings.get("active") in get_args(Search) and "active" not in suite.set:
+        options["search"] = run_settings.pop("active")
+        if refusal := _refusal_of_search(suite, options["search"]):
+            raise UserError(mistakes.where.at((*place, "active"), refusal))
+    settings = options | {"run": run_settings}
+    method = mistakes.validated(Method, settings, lambda loc: [(*place, *loc)], removed=removed)
+    if ("label",) in removed:
+        mistakes.has_all_labels = False
+    if removed & {("grid",), ("tune",)}:  # all of its runs would lack some settings
+        raise ReportedError
+    return method
+
+
+def _refusal_of_search(suite: SuiteSpec, search: Search) -> str | None:
+    """Say why a suite cannot search for k; None if it can."""
+    if suite.tune is None:
+        return f'active = "{search}" needs tuning: add [tune], or set a number'
+    refusal = strategy_of(suite.tune).refusal_of_k
+    if refusal or suite.equal == "rounds":
+        return refusal
+    return (
+        "a search for k compares equal rounds: remove equal, or list the values of k, as in "
+        "tune = { active = [2, 4, 8] }"
+    )
+
+
+def _check_active(active: Any, grid: Any, place: Loc, where: SourceMap) -> None:
+    """Refuse a string as `active`, except "search" or "best" outside of a grid."""
+    listed = grid.get("active") if isinstance(grid, dict) else None
+    words = []
+    if isinstance(listed, list):
+        words = [value for value in listed if isinstance(value, str)]
+    if isinstance(active, str) and active not in get_args(Search):
+        words.append(active)
+    if words:
+        message = (
+            f"active must be a number of nodes, got {brief(words[0])}; to let [tune] choose "
+            'it, set active = "search" or active = "best" in the method, not in a grid'
+        )
+        places: list[Loc] = [(*place, "active"), (*place, "grid", "active")]
+        raise UserError(where.best(places, message))
+
+
+def check_algorithm(method: Method, grid: MethodGrid, place: Loc, where: SourceMap) -> None:
+    """Refuse to tune k if all nodes are active, and add a note on a topology without effect."""
+    try:
+        choice = ALGORITHMS.resolve(merge(grid.defaults, method.run).get("algorithm", ""))
+        name = choice["name"]
+        algorithm = build_algorithm(choice)
+    except ValueError:  # the runs are refused later, with the reason
+        return
+    if method.search and not algorithm.partial_participation:
+        message = f"all nodes are active in {name}, so there is no k to choose: remove active"
+        raise UserError(where.at((*place, "active"), message))
+    changed = {key.partition(".")[0] for key in (*method.run, *method.grid)}
+    varies = "algorithm" in {*grid.lists, *grid.overrides}  # between runs
+    if algorithm.graph and "topology" in changed and not varies:
+        message = f"topology has no effect, since {name} has its own graphs: remove it"
+        table = place if "topology" in method.run else (*place, "grid")
+        where.note((*table, "topology"), message)
+
+
+def note_replaced(method: Method, grid: MethodGrid, place: Loc, where: SourceMap) -> None:
+    """Add a note on settings that a grid overrides."""
+    for key in method.grid:
+        if key != TABLES and key not in grid.overrides and has_nested(method.run, key.split(".")):
+            message = f"{key} has no effect, since the method's grid overrides it: remove it here"
+            where.note((*place, *key.split(".")), message)
+    tables = [table for table in grid.lists.get(TABLES, ()) if isinstance(table, dict)]
+    paths = [path for table in tables for path, *_ in changes_of(table, table)]
+    for path in dict.fromkeys(paths):
+        name = ".".join(path)
+        if has_nested(method.run, path):
+            message = (
+                f'{name} has no effect, since the tables "*" of the grid override it: remove '
+                "it here"
+            )
+            where.note((*place, *path), message)
+        if any(".".join(path[:depth]) in grid.lists for depth in range(1, len(path) + 1)):
+            message = (
+                f'{name} has no effect in the tables "*", since another list of the grid '
+                "overrides it: remove it there"
+            )
+            where.note(("grid", TABLES), message)
+
+
+def check_tuned_key(
+    suite: SuiteSpec, index: int, method: Method, key: str, rules: Rules, mistakes: Mistakes
+) -> bool:
+    """Refuse a value for a tuned setting, and tell whether there is none.
+
+    A method's own list of values may override the suite's `[run]` and `[grid]`.
+    """
+    of_method: Loc = ("method", index)
+    is_own = key in method.tune.by_key
+    # The parts of the suite file that must not also set this key, by their path.
+    tables: dict[Loc, dict[str, Any]] = {("set",): suite.set, of_method: suite.method[index]}
+    tables[*of_method, "grid"] = method.grid
+    if not is_own:
+        tables |= {("run",): suite.run, ("grid",): suite.grid}
+    is_free = True
+    for place, table in tables.items():
+        path = find_key(table, key)
+        if path is None and place[-1] == "grid" and rules.refuses_tuned_tables:
+            path = find_in_values(table, key)
+        if path is None:
+            continue
+        message = f"[tune] chooses {key}: remove {key} here"
+        if place == of_method and not is_own:
+            message += f', or give this method its own values: tune = {{ "{key}" = [..] }}'
+        mistakes.add(mistakes.where.at((*place, *path), message))
+        is_free = False
+    return is_free

@@ -1,0 +1,298 @@
+"""Expands one `[[method]]` of a suite into its reported runs and its first tuning runs."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import operator
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from teleport_bench.core.dotted_keys import has_nested
+from teleport_bench.core.errors import UserError, brief
+from teleport_bench.core.spaces import Space, is_range_table
+from teleport_bench.core.strict_model import Loc
+from teleport_bench.search.active_nodes import SearchForK, candidate_settings
+from teleport_bench.search.keys import (
+    Search,
+    Tune,
+)
+from teleport_bench.search.races import Trial
+from teleport_bench.search.space import SearchSpace
+from teleport_bench.search.strategies import make_strategy
+from teleport_bench.search.strategy import Strategy
+from teleport_bench.spec.components import build_algorithm, graphs_of
+from teleport_bench.spec.lengths import (
+    SmallBudgetError,
+)
+from teleport_bench.spec.run import RunSpec, canonical, flatten
+from teleport_bench.spec.settings import MAX_SEED
+from teleport_bench.suite.keys import SuiteSpec, set_nested
+from teleport_bench.suite.labels import Namesake, distinguishing_keys, extended_label
+from teleport_bench.suite.method_checks import check_algorithm, check_tuned_key, note_replaced
+from teleport_bench.suite.mistakes import Mistakes
+from teleport_bench.suite.networks import with_files
+from teleport_bench.suite.plan import Origin, Plan, PlannedRun, first_of_cells, variant_of
+from teleport_bench.suite.point_specs import PointSpecs, is_plain_lr
+from teleport_bench.suite.points import (
+    METHOD_KEYS,
+    TABLES,
+    Point,
+)
+from teleport_bench.suite.settings import RECORDED, fill_label
+
+MAX_CHECKED_POINTS = 100
+"""If a method has a mistake, at most this many of its grid points are searched for others."""
+
+
+class MethodRuns:
+    """The runs of one method.
+
+    Attributes:
+        specs: Makes their settings.
+        grid: The sources of these settings.
+        space: The values that tuning may try.
+        runs: Its reported runs, once `plan_all` has been called.
+        removed: The paths of its invalid settings, which its runs lack.
+        lacks_short_trials: Whether, at some point of the grid, none of them pays for a round.
+    """
+
+    def __init__(self, suite: SuiteSpec, index: int, mistakes: Mistakes, plan: Plan) -> None:
+        self.suite = suite
+        self.mistakes = mistakes
+        self.where = mistakes.where
+        self.specs = PointSpecs(
+            suite, index, mistakes, plan.rules, plan.epoch_lengths, plan.lengths
+        )
+        self.method = self.specs.method
+        self.place = self.specs.place
+        self.removed = self.specs.removed
+        self.grid = self.specs.grid
+        self.runs: list[PlannedRun] = []
+        self.lacks_short_trials = False
+        self._index = index
+        self._plan = plan
+        self._placeholder = 0  # the index of the trial that stands for a search in `runs`
+        self._first: dict[str, PlannedRun] = {}  # the first run of each configuration
+        self.space = SearchSpace(self._values_to_try())
+        note_replaced(self.method, self.grid, self.place, self.where)
+        check_algorithm(self.method, self.grid, self.place, self.where)
+        for key in self.space.keys:
+            if key in self.method.tune.by_key:
+                self.grid = self.grid.without(key)
+            if not check_tuned_key(suite, index, self.method, key, plan.rules, mistakes):
+                self.removed.add(tuple(key.split(".")))
+
+    @property
+    def has_own_mistakes(self) -> bool:
+        """Whether one of the method's own settings was invalid and has been removed.
+
+        Its runs may then equal those of another method, which must not be reported as a mistake.
+        """
+        keys = (*self.method.run, *self.grid.lists, *METHOD_KEYS)
+        written = {"algorithm", "active", *(key.partition(".")[0] for key in keys)}
+        return any(path[0] in written or TABLES in written for path in self.removed)
+
+    def plan_all(self) -> None:
+        """Plan the run at every point of the grid, and collect their mistakes."""
+        for index, point in enumerate(self.grid.points()):
+            with self.mistakes.collecting(self.removed):
+                self.runs.append(self._run_at(point))
+            # After a mistake, only so many further points of a large grid are checked for more.
+            if index >= MAX_CHECKED_POINTS and (self.removed or len(self.runs) <= index):
+                break
+        label_has_settings = "{" in (self.method.label or "{")
+        if len(self.runs) < self.grid.n_points or (self.has_own_mistakes and label_has_settings):
+            self.mistakes.has_all_labels = False
+        elif self._placeholder and len({run.trial for run in self.runs}) > 1:
+            # tables would take differing placeholders for settings of the grid
+            self.runs, self._first = [], {}
+            self.plan_all()
+
+    def tuning_runs(self) -> Iterator[PlannedRun]:
+        """Yield the runs of the first race of each of its tuned configurations."""
+        for run in first_of_cells(self.runs) if self.suite.tune else ():
+            assert run.strategy
+            race = run.strategy.first_race()
+            n_paid = 0
+            for trial in race.trials:
+                with contextlib.suppress(SmallBudgetError):  # only raised if it may be skipped
+                    for spec in run.specs_of(trial, race, self.specs):
+                        n_paid += 1
+                        yield dataclasses.replace(run, spec=spec, trial=trial)
+            if not n_paid and run.strategy.tune.short_trials:
+                self.lacks_short_trials = True
+
+    def _values_to_try(self) -> Space:
+        """Combine the lists and ranges of `[tune]` with the method's, which take precedence."""
+        tune = self.suite.tune
+        if not tune and self.method.tune.by_key:
+            message = "tune needs the seeds and the metric that decide: add them in [tune]"
+            self.mistakes.add(self.where.at((*self.place, "tune"), message))
+        written = (tune.by_key if tune else {}) | self.method.tune.by_key
+        read_range = self._plan.rules.read_range
+        ranges = {key: read_range(table) for key, table in written.items() if is_range_table(table)}
+        for key in () if tune and tune.trials else ranges:
+            message = f"a range of {key} needs a number of trials: add trials = 32 to [tune]"
+            places: list[Loc] = [(*self.place, "tune", key), ("tune", key), ("tune",)]
+            raise UserError(self.where.best(places, message))
+        lists = {key: list(values) for key, values in written.items() if key not in ranges}
+        return {**lists, **ranges}
+
+    def _run_at(self, point: Point) -> PlannedRun:
+        """Return the run at a grid point, before any of its settings are tuned."""
+        seed = point.get("seed")
+        label = self.method.label or ""
+        valid = {
+            "seed": type(seed) is int and 0 <= seed <= MAX_SEED,
+            "lr": is_plain_lr(point.get("lr")) and not self._is_tuned_at_fixed_lr,
+        }
+        # Validation is slow. So a run that differs from an earlier one only in a plainly valid seed
+        # or step size is copied from it, unless the label shows that setting.
+        varied = {key: point[key] for key in valid if valid[key] and f"{{{key}" not in label}
+        others = repr([pair for pair in point.items() if pair[0] not in varied])
+        first = self._first.get(others)
+        if first and first.budgets:  # each seed has its own rounds
+            others = repr([others, seed])
+            first = self._first.get(others)
+        if first:
+            return dataclasses.replace(first, spec=first.spec.varied(**varied))
+        run = self._validated_run_at(point)
+        self._first[others] = self._first[repr([others, seed])] = run
+        return run
+
+    @property
+    def _is_tuned_at_fixed_lr(self) -> bool:
+        """Whether the method tunes other settings, but not the step size.
+
+        Each step size of its grid is then tuned separately.
+        """
+        return bool(self.method.search or self.space.keys) and "lr" not in self.space.keys
+
+    def _validated_run_at(self, point: Point) -> PlannedRun:
+        """Validate and label a run, with placeholders for the settings that tuning chooses."""
+        search = self.method.search
+        # Without [tune] nothing is tuned, but a method's lists still stand in for its settings.
+        tune = self.suite.tune or Tune(seeds=[MAX_SEED], metric="consensus")
+        strategy = make_strategy(tune, self.method.tune, self.space.values, self._nodes_at(point))
+        placeholder = self._placeholder_at(point, strategy) | ({"active": 1} if search else {})
+        planned = {
+            variant_of(placeholder | others, search): self.specs.spec_at(
+                point, placeholder | others
+            )
+            for others in strategy.space.combinations()
+        }
+        spec, converted = next(iter(planned.values()))
+        if search:
+            strategy = SearchForK.around(strategy, self._candidates_for_k(spec, search))
+        hidden = ({"lr"} & placeholder.keys()) | ({"active", "share"} if search else set())
+        budgets = converted.written if converted.depends_on_seed else {}
+        label = self._label(spec, hidden, budgets)
+        within_cell = {"seed", "eval_every", "eval_at", "budget"} | hidden
+        if not self._is_tuned_at_fixed_lr:
+            within_cell.add("lr")
+        common = spec.model_dump(mode="json", exclude=within_cell)
+        for name, budget in budgets.items():
+            set_nested(common, name.split("."), budget)
+        if network := self.specs.networks.varied_at(point):
+            common["network"] = network
+        plan = self._plan
+        origin = Origin(
+            self.suite, self._index, point, plan.rules, plan.epoch_lengths, plan.lengths
+        )
+        return PlannedRun(
+            label=label,
+            cell=f"{label} | {canonical(common)}",
+            spec=spec,
+            search=search,
+            strategy=strategy if placeholder else None,
+            trial=placeholder,
+            variants={variant: each for variant, (each, _) in planned.items()},
+            origin=origin if placeholder else None,
+            budgets=budgets,
+            given_lengths=converted.written,
+            has_outdated_length=any(lengths.is_outdated for _, lengths in planned.values()),
+            network=with_files(network, self.suite),
+        )
+
+    def _nodes_at(self, point: Point) -> Any:
+        """Return the number of nodes at a grid point, as it is written."""
+        tables = (self.suite.set, point, point.get(TABLES), self.method.run, self.suite.run)
+        return next((t["nodes"] for t in tables if isinstance(t, Mapping) and "nodes" in t), None)
+
+    def _placeholder_at(self, point: Point, strategy: Strategy[Any]) -> Trial:
+        """Return the trial that stands for the choice: the first one that the budget pays for."""
+        race = strategy.first_race()
+        for index in (
+            range(self._placeholder, len(race.trials)) if strategy.skips_unaffordable else ()
+        ):
+            with contextlib.suppress(SmallBudgetError):
+                self.specs.spec_at(point, race.trials[index], may_skip=True, seed=race.seeds[0])
+                self._placeholder = index
+                break
+        return race.trials[self._placeholder]
+
+    def _candidates_for_k(self, spec: RunSpec, search: Search) -> list[dict[str, Any]]:
+        """Return the settings with each k that the method's graph allows."""
+        if spec.share:
+            message = (
+                "share has no effect in a search for k, whose candidates share their draw: "
+                "remove it"
+            )
+            raise UserError(self.where.best(self.specs.places(("share",)), message))
+        largest = self._plan.rules.largest_k(spec.nodes)
+        try:
+            graphs_of(spec.varied(active=spec.nodes), build_algorithm(spec.algorithm))
+        except UserError as error:
+            message = f"k = {spec.nodes} is not tried, and the largest power of two is: {error}"
+            self.where.note((*self.place, "active"), message)
+            largest = 2 ** (spec.nodes.bit_length() - 1)
+        return candidate_settings(spec.nodes, search, largest)
+
+    def _label(self, spec: RunSpec, tuned_keys: set[str], budgets: Mapping[str, Any]) -> str:
+        """Fill in the method's label, which cannot show settings that tuning has yet to choose."""
+        search = "best" if "active" in self.space.others else self.method.search
+        label = self.method.label or default_label(spec, search)
+        settings = spec.settings(exclude=tuned_keys)
+        settings |= {new: settings[old] for new, old in RECORDED.items()}
+        for name, budget in budgets.items():
+            set_nested(settings, name.split("."), budget)
+        for key in self.space.others:
+            *parents, last = key.split(".")
+            if has_nested(settings, [*parents, last]):
+                del functools.reduce(operator.getitem, parents, settings)[last]
+        try:
+            return fill_label(label, settings)
+        except (LookupError, ValueError, AttributeError, TypeError) as error:
+            if not self.method.label:  # the braces in an algorithm's label may be a formula's
+                with contextlib.suppress(ValueError):
+                    return fill_label(label.replace("{", "{{").replace("}", "}}"), {})
+            message = (
+                f"the label {brief(label)} cannot be filled in ({error}): use keys such as "
+                "{active} or {nodes}"
+            )
+            raise UserError(self.where.at((*self.place, "label"), message)) from None
+
+    def as_namesake(self) -> Namesake:
+        """Describe the method for a comparison with others that have the same label."""
+        written = {*flatten(self.method.run), *self.method.grid, *self.method.tune.by_key}
+        for table in self.method.grid.get(TABLES, ()):
+            written.update(flatten(table) if isinstance(table, dict) else ())
+        return Namesake([run.settings for run in self.runs], written, self.space.keys)
+
+    def extend_labels(self, this: Namesake, namesakes: Sequence[Namesake]) -> None:
+        """Append to each run's label what tells this method from the others with that label."""
+        keys = distinguishing_keys(this, namesakes)
+        for index, run in enumerate(self.runs):
+            label = extended_label(run.label, run.settings, keys, this)
+            cell = label + run.cell.removeprefix(run.label)
+            self.runs[index] = dataclasses.replace(run, label=label, cell=cell)
+
+
+def default_label(spec: RunSpec, search: Search | None = None) -> str:
+    """Return the algorithm's label, followed by k if the algorithm samples active nodes."""
+    algorithm = build_algorithm(spec.algorithm)
+    k = {"search": "k searched", "best": "best k", None: f"k={spec.n_active}"}[search]
+    label: str = getattr(algorithm, "label", spec.algorithm["name"])  # may be missing in a plugin
+    return label + (f", {k}" if algorithm.partial_participation else "")
