@@ -59,9 +59,12 @@ class RecordedRun(PlannedRun):
         return RunSpec.model_validate(self._records[self.id].spec)
 
 
-def key_of(cell: str) -> str:
-    """Return the short key under which the choice of a configuration is stored."""
-    return id_of({"cell": cell})
+def _by_key(suite: Suite) -> dict[str, PlannedRun]:
+    """Return a run of each tuned configuration, by a short key that does not depend on labels."""
+    return {
+        id_of({"method": run.origin and run.origin.index, "of": run.cell[len(run.label) :]}): run
+        for run in first_of_cells(suite.planned())
+    }
 
 
 def to_stored(
@@ -78,9 +81,10 @@ def to_stored(
         for run in runs:
             packed[run.cell][stage] += bytes.fromhex(run.id)
     entries = {
-        key_of(cell): {"runs": b" ".join(map(base64.b64encode, packed[cell])).decode()}
-        | _choice_as_json(choice)
-        for cell, choice in choices.items()
+        key: {"runs": b" ".join(map(base64.b64encode, packed[run.cell])).decode()}
+        | _choice_as_json(choices[run.cell])
+        for key, run in _by_key(suite).items()
+        if run.cell in choices
     }
     return entries | {CHECKSUM: _checksum(suite, entries, ids, records)}
 
@@ -89,7 +93,7 @@ def from_stored(suite: Suite, records: Records) -> tuple[Stages, dict[str, Tuned
     """Return the search that is stored with a suite; None if there is none that fits."""
     if not suite.plan.choices:
         return None
-    first_runs = {key_of(run.cell): run for run in first_of_cells(suite.planned())}
+    first_runs = _by_key(suite)
     with contextlib.suppress(*DAMAGED):
         entries = {**suite.plan.choices}
         checksum = entries.pop(CHECKSUM)
@@ -112,16 +116,20 @@ def from_stored(suite: Suite, records: Records) -> tuple[Stages, dict[str, Tuned
     return None
 
 
-def adopt_choices(suite: Suite, stored: Any) -> None:
-    """Give a newly planned suite the stored choices, if their search began with its runs.
+def adopt_choices(suite: Suite, content: Mapping[str, Any]) -> None:
+    """Give a newly planned suite the choices of a parsed suite.json, if they are its own.
 
-    It begins with others if the rounds of a budget have been corrected since.
+    Its search begins with other runs if the rounds of a budget have been corrected since.
     """
     with contextlib.suppress(*DAMAGED):
+        stored = content["choices"]
         entries = (stored[key] for key in stored if key != CHECKSUM)
         first_ids = {run_id for each in entries for run_id in _unpack(each["runs"].split(" ")[0])}
         if first_ids == {run.id for run in suite.tuning}:
             suite.plan.choices = stored
+            # Later trials are not planned now, but `report --check` needs their rounds.
+            if suite.plan.lengths:
+                suite.plan.lengths.update(content["lengths"] | suite.plan.lengths)
 
 
 def _unpack(text: str) -> list[str]:
@@ -132,9 +140,10 @@ def _unpack(text: str) -> list[str]:
 def _checksum(suite: Suite, entries: Mapping[str, Any], ids: set[str], records: Records) -> str:
     """Hash stored choices with all that they follow from. Raises KeyError for a missing record."""
     keys = (*OF_RUNS, "network") if depends_on_network(suite.source) else OF_RUNS
+    methods = [method | {"label": None} for method in suite.spec.method]
     return id_of(
         {
-            "suite": {key: suite.source.get(key) for key in keys},
+            "suite": {key: suite.source.get(key) for key in keys} | {"method": methods},
             "rules": stored_rules(suite),
             "choices": entries,
             "results": records.digest_of_results(sorted(ids)),

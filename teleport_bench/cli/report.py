@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path, PurePath
 
 from teleport_bench.analysis.outdated import Outdated, outdated_runs
-from teleport_bench.analysis.tune import check_choices, choose
+from teleport_bench.analysis.tune import check_choices, choose, remember_choices
 from teleport_bench.benchmark.tasks import BASELINES, GROUP
 from teleport_bench.cli import OK, SOME_FAILED, run_command, warn
 from teleport_bench.cli.parser import suites_of
@@ -397,6 +397,8 @@ def _open_results(
     changed = {}
     if suite is not stored:
         records = folders.load_records(suite, Store(folder))
+        if suite.plan.choices:  # the file may now write the same runs in another way
+            remember_choices(suite, records)
         changed[SUITE_FILE] = to_json(suite).encode()
     return suite, records, changed
 

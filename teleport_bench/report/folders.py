@@ -293,7 +293,7 @@ def with_stored_tuning(suite: Suite, folder: Path) -> Suite:
         return suite
     if (rules := rules_as_stored(suite, stored)) != suite.plan.rules:
         suite = plan_again(suite, rules=rules)
-    adopt_choices(suite, stored.get("choices"))
+    adopt_choices(suite, stored)
     return suite
 
 

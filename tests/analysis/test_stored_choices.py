@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import tomllib
 
 import pytest
 import torch
@@ -88,6 +89,9 @@ def test_results_outlive_a_change_of_the_search_and_the_check_names_it(
     monkeypatch.setattr(WIDTH, 0.3)
     assert shown(folder) == before
     assert "0 of them new" in bench("run", path, "--out", folder.parent).err
+    path.write_text(FILES["climb"].replace('"dsgd" }', '"dsgd", label = "Gossip" }'))
+    assert bench("report", path, "--out", folder.parent).code == 0
+    assert set(tb.load_results(folder).runs["status"]) == {"finished"}
     checked = bench("report", path, "--out", folder.parent, "--check")
     assert checked.code == 1
     assert "suite.json: tuning now has other trials or choices for Local SGD" in checked.out
@@ -130,6 +134,17 @@ def test_the_records_decide_if_they_have_changed(finished):
     assert choose(*open_report(folder))[cell].active == loser
     Store(folder).write(records.without([runs[0].id]))
     assert cell not in choose(*open_report(folder))
+
+
+def test_a_second_call_keeps_the_rounds_of_later_trials(tmp_path):
+    source = tomllib.loads(FILES["box"].replace("20,", '"80 gradients",'))
+    source["tune"]["algorithm.local_steps"] = {"low": 1, "high": 9, "integer": True}
+    path = tmp_path / "suite/suite.json"
+    texts = []
+    for _ in range(2):
+        tb.run_suite(source, tmp_path, compile="off", progress=False)
+        texts.append(path.read_text())
+    assert texts[0] == texts[1]
 
 
 def test_merged_shards_store_the_same_choices(finished, bench):
