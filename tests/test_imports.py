@@ -107,6 +107,16 @@ def test_each_folder_only_imports_from_earlier_ones() -> None:
     assert upward == []
 
 
+def test_only_their_rooms_ask_for_the_strategy_or_the_age_of_a_suite() -> None:
+    words = {
+        "search": r'\.climbs\b|== "(climb|box)"|import .*\b(Climb|Box|Grid)\b',
+        "legacy": r"EARLIER_RULES|\.(tuning_version|counts_idle_nodes|guesses_spaces) *[^ \n]",
+    }
+    for room, pattern in words.items():
+        asking = {room_of(name) for name in FILES if re.search(pattern, FILES[name].read_text())}
+        assert asking == {room}
+
+
 def test_few_modules_are_outside_of_the_folders() -> None:
     flat = [path.name for path in (ROOT / "teleport_bench").glob("*.py")]
     assert sorted(flat) == ["__init__.py", "__main__.py", "api.py"]

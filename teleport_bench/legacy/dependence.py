@@ -30,7 +30,7 @@ class PlannedSuite(Protocol):
     plan: Any
 
 
-class Fault(NamedTuple):
+class EarlierRule(NamedTuple):
     """An earlier rule by which a suite was planned, and which may have changed its results."""
 
     text: str
@@ -41,21 +41,21 @@ class Fault(NamedTuple):
     """If given, only those are affected whose trials or choice differ under these rules."""
 
 
-def faults_of_rules(suite: PlannedSuite) -> Iterator[Fault]:
+def faults_of_rules(suite: PlannedSuite) -> Iterator[EarlierRule]:
     """Yield the earlier rules that a suite was planned by."""
     rules: Rules = suite.plan.rules
     if rules.candidates != "paper":
-        yield Fault(EARLIER_SEARCH, with_uneven_k(suite), replace(rules, candidates="paper"))
+        yield EarlierRule(EARLIER_SEARCH, with_uneven_k(suite), replace(rules, candidates="paper"))
     if rules.tuning_version == EARLIER_RULES:
         narrow = _with_narrow_range(suite)
-        yield Fault(EARLIER_DIGITS, narrow)
+        yield EarlierRule(EARLIER_DIGITS, narrow)
         corrected = replace(rules, tuning_version=RULES)
-        yield Fault(EARLIER_TARGET, _with_unequal_rounds(suite) - narrow, corrected)
-    yield Fault(
+        yield EarlierRule(EARLIER_TARGET, _with_unequal_rounds(suite) - narrow, corrected)
+    yield EarlierRule(
         EARLIER_EPOCHS, {run.cell for run in suite.plan.reported if run.has_outdated_length}
     )
     if rules.guesses_spaces:
-        yield Fault(EARLIER_SPACES, _with_misplaced_setting(suite))
+        yield EarlierRule(EARLIER_SPACES, _with_misplaced_setting(suite))
 
 
 def stored_rules(suite: PlannedSuite) -> dict[str, Any]:

@@ -90,15 +90,13 @@ class ReportedRun:
     @classmethod
     def of(cls, run: PlannedRun, record: Record | None) -> ReportedRun:
         """Join a run, whose settings are all known, with its record if it has one."""
-        joined = cls(run.label, run.cell, run.spec, run.settings, "missing", planned=run)
+        joined = cls(
+            run.label, run.cell, run.spec, run.settings, "missing", planned=run, trial=run.trial
+        )
         if record is None:
-            return replace(joined, trial=run.trial)
+            return joined
         return replace(
-            joined,
-            status=record.status,
-            record=without_curves(record),
-            curves=record.curves,
-            trial=run.trial,
+            joined, status=record.status, record=without_curves(record), curves=record.curves
         )
 
     @property

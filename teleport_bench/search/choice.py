@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.core.seeds import generator
 from teleport_bench.search.races import Score, Trial
@@ -211,3 +212,6 @@ def _is_largest(values: NDArray[np.float64]) -> NDArray[np.bool_]:
     maximum = values.max(1, keepdims=True)
     is_largest: NDArray[np.bool_] = values >= maximum - 1e-12 * np.abs(maximum)
     return is_largest
+
+
+keep_earlier_names(__name__)

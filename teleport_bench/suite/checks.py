@@ -44,7 +44,7 @@ from teleport_bench.suite.keys import ITEMS, SuiteSpec, depends_on_network, merg
 from teleport_bench.suite.method_notes import notes_on_methods
 from teleport_bench.suite.mistakes import Mistakes
 from teleport_bench.suite.networks import networks_of, notes_on_orders
-from teleport_bench.suite.plan import Plan, PlannedRun
+from teleport_bench.suite.plan import PlannedRun, SuitePlan
 from teleport_bench.suite.settings import Scalar, is_device, keys_of, matches, show, value_of
 from teleport_bench.suite.toml import SourceMap
 from teleport_bench.topologies import topology
@@ -497,7 +497,7 @@ class _Checker:
             raise UserError(self.where.at(place, message))
 
 
-def tuned_by_test_metric(suite: SuiteSpec, plan: Plan) -> dict[str, str]:
+def tuned_by_test_metric(suite: SuiteSpec, plan: SuitePlan) -> dict[str, str]:
     """Find the methods whose step size or k is tuned on the test set, which biases results.
 
     Args:
@@ -522,7 +522,7 @@ def tuned_by_test_metric(suite: SuiteSpec, plan: Plan) -> dict[str, str]:
     return metrics
 
 
-def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[str]:
+def notes_on(suite: SuiteSpec, plan: SuitePlan, source: dict[str, Any]) -> Iterator[str]:
     """Find settings that are valid, but have no effect or are probably unintended.
 
     Args:

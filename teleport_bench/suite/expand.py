@@ -19,7 +19,7 @@ from teleport_bench.spec.run import canonical, flatten
 from teleport_bench.suite.keys import SuiteSpec
 from teleport_bench.suite.method_runs import MethodRuns
 from teleport_bench.suite.mistakes import Mistakes
-from teleport_bench.suite.plan import Plan, PlannedRun
+from teleport_bench.suite.plan import PlannedRun, SuitePlan
 from teleport_bench.suite.points import (
     MAX_RUNS,
     TABLES,
@@ -28,7 +28,7 @@ from teleport_bench.suite.points import (
 from teleport_bench.suite.toml import SourceMap
 
 
-def expand(suite: SuiteSpec, plan: Plan, mistakes: Mistakes) -> None:
+def expand(suite: SuiteSpec, plan: SuitePlan, mistakes: Mistakes) -> None:
     """Add the reported runs and the tuning runs of a suite to a plan.
 
     Args:
@@ -108,7 +108,7 @@ def _find_repetitions(methods: Sequence[MethodRuns], where: SourceMap) -> Iterat
                 break
 
 
-def _check_short_trials(methods: Sequence[MethodRuns], plan: Plan, mistakes: Mistakes) -> None:
+def _check_short_trials(methods: Sequence[MethodRuns], plan: SuitePlan, mistakes: Mistakes) -> None:
     """Warn of methods whose short trials pay for no round, or refuse them if no other is tuned."""
     labels = [method.runs[0].label for method in methods if method.lacks_short_trials]
     if not labels:
@@ -124,7 +124,7 @@ def _check_short_trials(methods: Sequence[MethodRuns], plan: Plan, mistakes: Mis
         mistakes.add(mistakes.where.at(place, message))
 
 
-def _check_tuning(suite: SuiteSpec, plan: Plan, mistakes: Mistakes) -> None:
+def _check_tuning(suite: SuiteSpec, plan: SuitePlan, mistakes: Mistakes) -> None:
     """Refuse a [tune] that has nothing to choose, or that uses a reported seed."""
     if suite.tune is None:
         return

@@ -33,7 +33,7 @@ from teleport_bench.suite.labels import Namesake, distinguishing_keys, extended_
 from teleport_bench.suite.method_checks import check_algorithm, check_tuned_key, note_replaced
 from teleport_bench.suite.mistakes import Mistakes
 from teleport_bench.suite.networks import with_files
-from teleport_bench.suite.plan import Origin, Plan, PlannedRun, first_of_cells, variant_of
+from teleport_bench.suite.plan import Origin, PlannedRun, SuitePlan, first_of_cells, variant_of
 from teleport_bench.suite.point_specs import PointSpecs, is_plain_lr
 from teleport_bench.suite.points import (
     METHOD_KEYS,
@@ -58,7 +58,7 @@ class MethodRuns:
         lacks_short_trials: Whether, at some point of the grid, none of them pays for a round.
     """
 
-    def __init__(self, suite: SuiteSpec, index: int, mistakes: Mistakes, plan: Plan) -> None:
+    def __init__(self, suite: SuiteSpec, index: int, mistakes: Mistakes, plan: SuitePlan) -> None:
         self.suite = suite
         self.mistakes = mistakes
         self.where = mistakes.where

@@ -201,7 +201,7 @@ def variant_of(trial: Trial, search: Search | None) -> Trial:
 
 
 @dataclass
-class Plan(FillsNewFields):
+class SuitePlan(FillsNewFields):
     """All runs of a suite."""
 
     reported: list[PlannedRun] = field(default_factory=list)
@@ -221,7 +221,7 @@ class Plan(FillsNewFields):
     @classmethod
     def empty(
         cls, rules: Rules, epoch_lengths: Mapping[str, float] | None, lengths: Lengths | None
-    ) -> Plan:
+    ) -> SuitePlan:
         """Begin a plan with the lengths that an earlier one has found, if any."""
         return cls(
             epoch_lengths=dict(epoch_lengths or {}), lengths=rules.remembered(lengths), rules=rules

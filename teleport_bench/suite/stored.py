@@ -14,7 +14,7 @@ from teleport_bench.core.errors import (
 from teleport_bench.core.registry import replaced, used_versions
 from teleport_bench.legacy.dependence import stored_rules
 from teleport_bench.legacy.rules import Rules
-from teleport_bench.suite.plan import Plan
+from teleport_bench.suite.plan import SuitePlan
 from teleport_bench.suite.styles import checked_style
 from teleport_bench.suite.suite import Suite, plan_suite
 from teleport_bench.suite.toml import SourceMap, check_plain
@@ -65,7 +65,7 @@ def from_json(text: str, path: str = "suite.json") -> Suite:
         check_plain(content, SourceMap(path, ""))
         where = SourceMap(path, "", stored=True)
         epochs = {key: float(length) for key, length in content.get("epoch_lengths", {}).items()}
-        plan = Plan.empty(Rules.of_stored(content), epochs, content.get("lengths"))
+        plan = SuitePlan.empty(Rules.of_stored(content), epochs, content.get("lengths"))
         plan.choices = choices if isinstance(choices, dict) else {}
         suite = plan_suite(content["name"], content["suite"], where, plan)
         suite.overrides = [str(override) for override in content.get("overrides", [])]

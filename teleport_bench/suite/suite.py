@@ -41,7 +41,7 @@ from teleport_bench.suite.keys import (
     SuiteSpec,
 )
 from teleport_bench.suite.mistakes import Mistakes, SuiteError
-from teleport_bench.suite.plan import Plan, PlannedRun
+from teleport_bench.suite.plan import PlannedRun, SuitePlan
 from teleport_bench.suite.settings import check_name
 from teleport_bench.suite.sources import check_scale, completed, find, read_source, suite_name
 from teleport_bench.suite.spaces import with_search_spaces
@@ -79,7 +79,7 @@ class Suite(FillsNewFields):
     """The validated keys of the suite file."""
     source: dict[str, Any]
     """The parsed file with the overrides applied, as `from_source` accepts it."""
-    plan: Plan
+    plan: SuitePlan
     """The reported runs and the tuning runs."""
     overrides: Sequence[str] = ()
     """The KEY=VALUE strings that `load` was given; `report` applies them to the file again."""
@@ -235,7 +235,9 @@ class Suite(FillsNewFields):
         """
         where = where or locator or SourceMap(name, "")
         rules = Rules.of_arguments(candidates, lengths, tuning_rules, is_stored=where.stored)
-        return plan_suite(name, source, where, Plan.empty(rules, epoch_lengths, lengths), check)
+        return plan_suite(
+            name, source, where, SuitePlan.empty(rules, epoch_lengths, lengths), check
+        )
 
     @property
     def depends_on_candidates(self) -> bool:
@@ -476,7 +478,7 @@ def plan_suite(
     name: str,
     source: dict[str, Any],
     where: SourceMap,
-    plan: Plan,
+    plan: SuitePlan,
     check: Callable[[Suite, Mistakes], None] | None = None,
 ) -> Suite:
     """Validate a parsed suite, and add its runs to an empty plan. Raises UserError for mistakes."""
@@ -518,7 +520,9 @@ def plan_again(
         A copy with the new runs.
     """
     earlier = suite.plan
-    plan = Plan.empty(rules or earlier.rules, earlier.epoch_lengths, lengths or earlier.lengths)
+    plan = SuitePlan.empty(
+        rules or earlier.rules, earlier.epoch_lengths, lengths or earlier.lengths
+    )
     if not lengths:  # the checksum of the choices covers the source and the rules
         plan.choices = earlier.choices
     where = where or SourceMap(suite.name, "", stored=True)

@@ -131,9 +131,7 @@ def test_the_frequency_of_a_choice_is_over_all_resamples_of_the_seeds(tuned):
     twice the first seed, choose it. By hand: 3/4 of the four equally likely resamples."""
     table = {(0.1, 100): 1, (0.1, 101): 4, (0.2, 100): 4, (0.2, 101): 2}
     suite, records = tuned(lambda _, lr, seed: table.get((lr, seed), 9))
-    for (cell, choice), (_, _, spec) in zip(
-        choose(suite, records).items(), suite.cells(), strict=True
-    ):
+    for (cell, choice), _ in zip(choose(suite, records).items(), suite.cells(), strict=True):
         assert choice.lr == 0.1, cell
         assert choice.frequencies == {Trial(lr=0.1): 0.75, Trial(lr=0.2): 0.25}
     markdown = build(suite, records)[1]["tables/step-sizes.md"].decode()
