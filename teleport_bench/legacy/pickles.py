@@ -47,6 +47,11 @@ def upgrade_runs(suite: Any) -> None:
     """Change the runs of an upgraded plan in place, for a suite that cannot be planned again."""
     plan = suite.plan
     runs = [*plan.reported, *plan.tuning]
+    first_grid = TuningGrid()  # the first releases only tuned the step size, for all methods
+    first_grid.lr = suite.spec.tune.lr if suite.spec.tune else ()
+    for run in runs:
+        vars(run).setdefault("tuning_grid", first_grid)
+        vars(run)["variants"] = run.variants or {(): run.spec}
     for origin in {id(run.origin): run.origin for run in runs if run.origin}.values():
         specs = defaultdict(list)
         for (_, seeds, is_whole), planned in vars(origin).pop("_planned").items():
@@ -57,7 +62,7 @@ def upgrade_runs(suite: Any) -> None:
             rules=plan.rules, epoch_lengths=plan.epoch_lengths, lengths=plan.lengths, trials=trials
         )
     for run in runs:
-        grid = vars(run).get("tuning_grid", TuningGrid())
+        grid = run.tuning_grid
         trial = _trial_of(run)
         variants = {grid.trial_of(at).without("lr"): spec for at, spec in run.variants.items()}
         vars(run).update(trial=trial, variants=variants)
@@ -74,7 +79,7 @@ def upgrade_runs(suite: Any) -> None:
 
 
 def _trial_of(run: Any) -> Trial:
-    grid = vars(run).get("tuning_grid", TuningGrid())
+    grid = run.tuning_grid
     trial: Trial = grid.trial_of(vars(run).get("positions", ()))
     return (
         trial

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import dataclasses
 import functools
 import operator
@@ -254,7 +255,7 @@ class MethodRuns:
         """Fill in the method's label, which cannot show settings that tuning has yet to choose."""
         search = "best" if "active" in self.space.others else self.method.search
         label = self.method.label or default_label(spec, search)
-        settings = spec.settings(exclude=tuned_keys)
+        settings = copy.deepcopy(spec.settings(exclude=tuned_keys))  # its defaults are shared
         settings |= {new: settings[old] for new, old in RECORDED.items()}
         for name, budget in budgets.items():
             set_nested(settings, name.split("."), budget)

@@ -13,14 +13,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from teleport_bench import Suite
-from teleport_bench.analysis import tune
 from teleport_bench.analysis.tune import choose, step_sizes
 from teleport_bench.analysis.tuning_costs import costs
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.record import Store
 from teleport_bench.report.build import build
-from teleport_bench.search.choice import resamples
-from teleport_bench.search.races import Trial
+from teleport_bench.search.choice import Tuned, resamples
+from teleport_bench.search.races import Score, Trial
+from teleport_bench.search.space import SearchSpace
 
 pytestmark = pytest.mark.usefixtures("undrawn")
 
@@ -157,10 +157,10 @@ def test_the_resample_with_every_seed_once_makes_the_actual_choice(data):
     """Also if values tie, runs diverge, or no run reaches its target."""
     metric = data.draw(st.sampled_from(["validation_accuracy", "rounds_to_target"]))
     trial = st.one_of(
-        st.none(), st.tuples(st.sampled_from([0.1, 0.2, 0.3]), st.sampled_from([0.0, 0.1]))
+        st.none(), st.builds(Score, st.sampled_from([0.1, 0.2, 0.3]), st.sampled_from([0.0, 0.1]))
     )
     tried = {
-        (k, lr): data.draw(st.lists(trial, min_size=3, max_size=3))
+        Trial(active=k, lr=lr): data.draw(st.lists(trial, min_size=3, max_size=3))
         for k in (1, 2)
         for lr in (0.1, 0.2)
     }
@@ -172,7 +172,7 @@ def test_the_resample_with_every_seed_once_makes_the_actual_choice(data):
         for s, ts in sound.items()
     }
     best = max(means, key=lambda s: tuple(round(x, 9) for x in means[s])) if means else None
-    assert tune._resampled(tried, sign)[once] == best
+    assert Tuned(tried, best, metric, SearchSpace(), 0.1, 4, len(sound)).resampled[once] == best
 
 
 def test_a_value_that_diverged_on_a_seed_is_excluded_in_resamples_with_that_seed(tuned):
@@ -319,9 +319,9 @@ def test_only_runners_up_are_also_run_on_the_reported_seeds(tuned_run):
         if r.spec["seed"] < 100
     }
     wanted = {
-        (spec.algorithm["name"], k, spec.nodes, lr)
+        (spec.algorithm["name"], spec.active, spec.nodes, trial["lr"])
         for (cell, _, spec) in suite.cells()
-        for (k, lr), share in choose(suite, records)[cell].frequencies.items()
+        for trial, share in choose(suite, records)[cell].frequencies.items()
         if share >= 0.05
     }
     assert found == wanted
