@@ -595,7 +595,8 @@ class PaddedRows(NamedTuple):
 
     def to(self, device: torch.device) -> PaddedRows:
         """Return the table on a device."""
-        return self._make(each.to(device) if isinstance(each, Tensor) else each for each in self)
+        fields: list[Any] = [each.to(device) if isinstance(each, Tensor) else each for each in self]
+        return PaddedRows(*fields)
 
 
 def _build_table(mixing: Mixing) -> PaddedRows | None:
@@ -631,7 +632,7 @@ def _find_parts(mixing: Mixing) -> Tensor:
     # rows without entries are equal, so a run of them may reach into the next block
     bounds = mixing.blocks[torch.isin(mixing.blocks, mixing.runs)]
     wanted = torch.arange(0, mixing.n_rows + PART_ROWS, PART_ROWS, device=mixing.device)
-    rows = bounds[torch.searchsorted(bounds, wanted.clamp(max=mixing.n_rows))].unique()
+    rows = torch.unique(bounds[torch.searchsorted(bounds, wanted.clamp(max=mixing.n_rows))])
     return torch.stack([rows, torch.searchsorted(mixing.runs, rows)], 1).int()
 
 

@@ -130,7 +130,11 @@ def _key(call: Call, nesterov: bool, validate: bool) -> tuple[Any, ...]:
 
 def _guard(tensor: Tensor) -> Callable[[Tensor], bool]:
     """Return the check by which torch.compile knows tensors like this one, in a single call."""
-    return TensorGuards(tensor, dynamic_dims_sizes=None, dynamic_dims_strides=None).check
+    guards: Any = TensorGuards  # torch's type stub omits the tensors
+    check: Callable[[Tensor], bool] = guards(
+        tensor, dynamic_dims_sizes=None, dynamic_dims_strides=None
+    ).check
+    return check
 
 
 def _span(tensor: Tensor) -> int:

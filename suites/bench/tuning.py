@@ -26,14 +26,14 @@ from scipy.stats import kendalltau
 from tabulate import tabulate
 
 import teleport_bench as tb
-from teleport_bench.analysis.tune import costs
+from teleport_bench.analysis.tuning_costs import costs
 from teleport_bench.benchmark.entries import Entry, entries_of
 from teleport_bench.benchmark.ranks import advantage
 from teleport_bench.benchmark.tasks import Task, choose_tasks
 from teleport_bench.report.folders import open_report
 from teleport_bench.report.ranks import is_ahead
 from teleport_bench.report.results import Results
-from teleport_bench.suite.search_spaces import with_search_spaces
+from teleport_bench.suite.spaces import with_search_spaces
 
 TASKS = ("quadratic-v1", "logistic-v1", "mnist_fast_links-v1")
 

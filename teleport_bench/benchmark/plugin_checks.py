@@ -18,6 +18,7 @@ from teleport_bench.benchmark.contestants import Contestant
 from teleport_bench.benchmark.contests import plan_contests
 from teleport_bench.benchmark.rules import check_run
 from teleport_bench.benchmark.tasks import choose_tasks
+from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.core.errors import TeleportWarning, UserError
 from teleport_bench.core.registry import ALGORITHMS, BuiltIn
 from teleport_bench.core.spaces import ends_of
@@ -31,15 +32,15 @@ from teleport_bench.engine.recorder import RunOutcome
 from teleport_bench.execution.fleets import with_place
 from teleport_bench.record.checkpoint import Checkpoint
 from teleport_bench.report.items.trials import format_settings
+from teleport_bench.search.space import is_sgd
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import RunSpec, warn_of_users_code
 from teleport_bench.steps.description import describe_rounds
 from teleport_bench.steps.rehearsal import Doubt
 from teleport_bench.steps.row_probe import RowFinding
 from teleport_bench.suite.keys import set_nested
-from teleport_bench.suite.search_spaces import own_space, with_required_options
 from teleport_bench.suite.settings import settings_of
-from teleport_bench.suite.tuning import is_part, is_sgd
+from teleport_bench.suite.spaces import own_space, with_required_options
 
 NODES = 8
 PARAMETERS = 50

@@ -16,8 +16,8 @@ from teleport_bench.report.statistics import Comparison, compare
 REFERENCE = "dsgd"
 """The baseline with which a new method is compared, besides the best one."""
 
-UNRANKED = "unranked"
-"""What tables show in place of the rank of a reference."""
+UNRANKED = "reference"
+"""What tables show for a method without a rank. Programs compare cells with it."""
 
 
 @dataclass(frozen=True)

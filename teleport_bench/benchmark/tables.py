@@ -33,7 +33,7 @@ PLACES = (
 
 REFERENCES = (
     "Methods that use a server, or change the optimiser or clipping of a neural task, are shown "
-    "but not ranked."
+    'as a "reference", and are not ranked.'
 )
 
 FIRST_VERSION = (

@@ -16,7 +16,13 @@ from tqdm import tqdm
 from teleport_bench.analysis.other_suites import output_folder
 from teleport_bench.analysis.outdated import note_changed_data, outdated_runs, without_outdated
 from teleport_bench.analysis.successors import describe_successors
-from teleport_bench.analysis.tune import choose, tuned_runs, tuning_runs, tuning_stages
+from teleport_bench.analysis.tune import (
+    choose,
+    remember_choices,
+    tuned_runs,
+    tuning_runs,
+    tuning_stages,
+)
 from teleport_bench.cli import OK, WAITING, report, run_command, warn
 from teleport_bench.core import shell
 from teleport_bench.core.durations import format_duration
@@ -40,10 +46,12 @@ from teleport_bench.record.store import merge as merge_records
 from teleport_bench.report import folders
 from teleport_bench.report.table import Cell, Table
 from teleport_bench.spec.run import family_of
-from teleport_bench.suite.expand import PlannedRun
 from teleport_bench.suite.keys import depends_on_network
 from teleport_bench.suite.networks import describe_ranges, networks_of
-from teleport_bench.suite.suite import Suite, from_json, is_built_in, to_json
+from teleport_bench.suite.plan import PlannedRun
+from teleport_bench.suite.sources import is_built_in
+from teleport_bench.suite.stored import from_json, to_json
+from teleport_bench.suite.suite import Suite
 
 
 def shard(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) -> int:
@@ -199,6 +207,9 @@ def merge(options: argparse.Namespace) -> int:
         missing = sum(state.left for state in phase_counts(suite, records, {})[0])
         if not missing:
             store.clear_checkpoints()
+            remember_choices(suite, store.read())
+            if suite.plan.choices:
+                store.keep(to_json(suite))
         origin = _recover_command(first, suite, options)
         for folder in sorted(changed - {first}):
             report.write_and_summarise(folder, *origin, shown=())

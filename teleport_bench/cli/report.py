@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path, PurePath
 
 from teleport_bench.analysis.outdated import Outdated
+from teleport_bench.analysis.tune import check_choices, remember_choices
 from teleport_bench.benchmark.tasks import BASELINES, GROUP
 from teleport_bench.cli import OK, SOME_FAILED, run_command, warn
 from teleport_bench.cli.parser import suites_of
@@ -22,10 +23,11 @@ from teleport_bench.record.store import SUITE_FILE
 from teleport_bench.report import folders
 from teleport_bench.report.origins import Provenance
 from teleport_bench.report.table import Table
-from teleport_bench.suite import suite as suites
 from teleport_bench.suite.keys import Scale
+from teleport_bench.suite.sources import is_built_in, suite_name
+from teleport_bench.suite.stored import to_json
 from teleport_bench.suite.styles import Styles, given_style, users_style
-from teleport_bench.suite.suite import Suite, is_built_in, suite_name
+from teleport_bench.suite.suite import Suite
 
 
 def report(options: argparse.Namespace) -> int:
@@ -376,6 +378,7 @@ def _check(folder: Path, name: str, scale: Scale, options: argparse.Namespace) -
     suite, records, files = _open_results(folder, name, scale, styles)
     files |= build(suite, records)[1]
     faults = [f"{name}: {fault.why}" for name, fault in records.faults.items()]
+    faults += [f"{SUITE_FILE}: {text}" for text in check_choices(suite, records)]
     return _compare(folder, files, counted(len(records), "record"), faults)
 
 
@@ -397,7 +400,9 @@ def _open_results(
     changed = {}
     if suite is not stored:
         records = folders.load_records(suite, Store(folder))
-        changed[SUITE_FILE] = suites.to_json(suite).encode()
+        if suite.plan.choices:  # the file may now write the same runs in another way
+            remember_choices(suite, records)
+        changed[SUITE_FILE] = to_json(suite).encode()
     return suite, records, changed
 
 

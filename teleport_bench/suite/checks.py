@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from teleport_bench.conditions.network import Network, find_short_lists
+from teleport_bench.core.dotted_keys import has_nested, is_part
 from teleport_bench.core.errors import UserError, suggest_name
 from teleport_bench.core.metrics import (
     ACTIVITY,
@@ -30,15 +31,14 @@ from teleport_bench.costs.timetable import check_same_machines
 from teleport_bench.spec.components import build_problem
 from teleport_bench.spec.run import RunSpec, canonical, family_of, flatten
 from teleport_bench.steps.rehearsal import SHORT
-from teleport_bench.suite.expand import Plan, PlannedRun
 from teleport_bench.suite.items import FigureSpec, Item, as_list
-from teleport_bench.suite.keys import ITEMS, SuiteSpec, depends_on_network, has_nested, merge
+from teleport_bench.suite.keys import ITEMS, SuiteSpec, depends_on_network, merge
 from teleport_bench.suite.method_notes import notes_on_methods
 from teleport_bench.suite.mistakes import Mistakes
 from teleport_bench.suite.networks import networks_of, notes_on_orders
+from teleport_bench.suite.plan import PlannedRun, SuitePlan
 from teleport_bench.suite.settings import Scalar, is_device, keys_of, matches, show, value_of
 from teleport_bench.suite.toml import SourceMap
-from teleport_bench.suite.tuning import is_part
 from teleport_bench.topologies import topology
 
 THEORY = ("rates", "exponents", "spectral-gaps", "best-k", "best-k-measured", "theorem-2")
@@ -423,7 +423,7 @@ class _Checker:
                 raise UserError(self.where.at(place, message))
 
 
-def tuned_by_test_metric(suite: SuiteSpec, plan: Plan) -> dict[str, str]:
+def tuned_by_test_metric(suite: SuiteSpec, plan: SuitePlan) -> dict[str, str]:
     """Find the methods whose step size or k is tuned on the test set, which biases results.
 
     Args:
@@ -448,7 +448,7 @@ def tuned_by_test_metric(suite: SuiteSpec, plan: Plan) -> dict[str, str]:
     return metrics
 
 
-def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[str]:
+def notes_on(suite: SuiteSpec, plan: SuitePlan, source: dict[str, Any]) -> Iterator[str]:
     """Find settings that are valid, but have no effect or are probably unintended.
 
     Args:
@@ -480,7 +480,7 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
     # The notes depend only on these settings, so one run of each combination is enough.
     representatives = {}
     for run in plan.reported:
-        tunes_warmup = "schedule.warmup" in run.tuning_grid.keys
+        tunes_warmup = "schedule.warmup" in run.tuned
         for spec in run.variants.values():
             settings = spec.rounds, spec.schedule, spec.eval_every, spec.stop, spec.problem
             representatives[settings, spec.lr == 0, tunes_warmup] = spec
@@ -504,9 +504,8 @@ def notes_on(suite: SuiteSpec, plan: Plan, source: dict[str, Any]) -> Iterator[s
                 "so the report is marked: to avoid that, use a metric of other data, such as "
                 "validation_accuracy"
             )
-        # One tuning run per seed and configuration means that there is only one candidate.
-        n_seeds = 1 if tune.climbs else len(tune.seeds)  # of the first stage
-        if len(plan.tuning) == n_seeds * len({run.cell for run in plan.tuning}):
+        trials = {(run.cell, run.trial) for run in plan.tuning}
+        if len(trials) == len({cell for cell, _ in trials}):
             if tune.lr and not tune.others and not any("tune" in raw for raw in suite.method):
                 yield (
                     f"[tune] has only the step size {tune.lr[0]:g}, so there is nothing to choose: "

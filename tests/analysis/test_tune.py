@@ -13,11 +13,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from teleport_bench import Suite
-from teleport_bench.analysis import tune
-from teleport_bench.analysis.tune import choose, costs, resamples, step_sizes
+from teleport_bench.analysis.tune import choose, step_sizes
+from teleport_bench.analysis.tuning_costs import costs
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.record import Store
 from teleport_bench.report.build import build
+from teleport_bench.search.choice import Tuned, resamples
+from teleport_bench.search.races import Score, Trial
+from teleport_bench.search.space import SearchSpace
 
 pytestmark = pytest.mark.usefixtures("undrawn")
 
@@ -128,12 +131,9 @@ def test_the_frequency_of_a_choice_is_over_all_resamples_of_the_seeds(tuned):
     twice the first seed, choose it. By hand: 3/4 of the four equally likely resamples."""
     table = {(0.1, 100): 1, (0.1, 101): 4, (0.2, 100): 4, (0.2, 101): 2}
     suite, records = tuned(lambda _, lr, seed: table.get((lr, seed), 9))
-    for (cell, choice), (_, _, spec) in zip(
-        choose(suite, records).items(), suite.cells(), strict=True
-    ):
+    for (cell, choice), _ in zip(choose(suite, records).items(), suite.cells(), strict=True):
         assert choice.lr == 0.1, cell
-        k = spec.n_active
-        assert choice.frequencies == {(k, 0.1): 0.75, (k, 0.2): 0.25}
+        assert choice.frequencies == {Trial(lr=0.1): 0.75, Trial(lr=0.2): 0.25}
     markdown = build(suite, records)[1]["tables/step-sizes.md"].decode()
     assert cells(markdown, "D-SGD")[-1] == "0.1: 75 %; 0.2: 25 %"
 
@@ -157,10 +157,10 @@ def test_the_resample_with_every_seed_once_makes_the_actual_choice(data):
     """Also if values tie, runs diverge, or no run reaches its target."""
     metric = data.draw(st.sampled_from(["validation_accuracy", "rounds_to_target"]))
     trial = st.one_of(
-        st.none(), st.tuples(st.sampled_from([0.1, 0.2, 0.3]), st.sampled_from([0.0, 0.1]))
+        st.none(), st.builds(Score, st.sampled_from([0.1, 0.2, 0.3]), st.sampled_from([0.0, 0.1]))
     )
     tried = {
-        (k, lr): data.draw(st.lists(trial, min_size=3, max_size=3))
+        Trial(active=k, lr=lr): data.draw(st.lists(trial, min_size=3, max_size=3))
         for k in (1, 2)
         for lr in (0.1, 0.2)
     }
@@ -172,7 +172,7 @@ def test_the_resample_with_every_seed_once_makes_the_actual_choice(data):
         for s, ts in sound.items()
     }
     best = max(means, key=lambda s: tuple(round(x, 9) for x in means[s])) if means else None
-    assert tune._resampled(tried, sign)[once] == best
+    assert Tuned(tried, best, metric, SearchSpace(), 0.1, 4, len(sound)).resampled[once] == best
 
 
 def test_a_value_that_diverged_on_a_seed_is_excluded_in_resamples_with_that_seed(tuned):
@@ -180,7 +180,7 @@ def test_a_value_that_diverged_on_a_seed_is_excluded_in_resamples_with_that_seed
         lambda _, lr, seed: "diverged" if (lr, seed) == (0.1, 101) else lr, seeds=(100, 101, 102)
     )
     for choice in choose(suite, records).values():
-        shares = {lr: share for (_, lr), share in choice.frequencies.items()}
+        shares = {trial["lr"]: share for trial, share in choice.frequencies.items()}
         assert shares == pytest.approx({0.1: (2 / 3) ** 3, 0.2: 1 - (2 / 3) ** 3})
 
 
@@ -319,9 +319,9 @@ def test_only_runners_up_are_also_run_on_the_reported_seeds(tuned_run):
         if r.spec["seed"] < 100
     }
     wanted = {
-        (spec.algorithm["name"], k, spec.nodes, lr)
+        (spec.algorithm["name"], spec.active, spec.nodes, trial["lr"])
         for (cell, _, spec) in suite.cells()
-        for (k, lr), share in choose(suite, records)[cell].frequencies.items()
+        for trial, share in choose(suite, records)[cell].frequencies.items()
         if share >= 0.05
     }
     assert found == wanted
