@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from teleport_bench.native.graph import NONE, Dropout, Graph, OperationList, Prediction, Shape
 
@@ -42,8 +42,16 @@ class LossPart:
     divides_by_weights: bool = False
 
 
-Meaning = int | LossPart
-"""What a traced tensor holds: the number of an activation in the graph, or a part of the loss."""
+@dataclass(frozen=True, eq=False)
+class Gain:
+    """A whole parameter plus a number, such as `1 + weight`. It can multiply an activation."""
+
+    parameter: Tensor
+    shift: float = 0.0
+
+
+Meaning = int | LossPart | Gain
+"""What a traced tensor holds: the number of an activation, a part of the loss, or a gain."""
 
 
 def as_image(tensor: Tensor) -> Shape:
@@ -102,7 +110,7 @@ class GraphBuilder(OperationList):
 
     def accept(self, result: Any, translate: Callable[[], Any]) -> None:
         """Note the result of a call. `translate` applies its rule, and returns what it holds."""
-        require(type(result) is Tensor, "that returns several tensors")
+        require(type(result) in (Tensor, nn.Parameter), "that returns several tensors")
         meaning = translate()
         require(result.dtype == torch.float32 or not isinstance(meaning, int), f"in {result.dtype}")
         self.define(result, meaning)
@@ -128,11 +136,22 @@ class GraphBuilder(OperationList):
         self.constants.append(tensor)
         return tensor
 
-    def meaning_of(self, tensor: object) -> Meaning:
+    def gain_in(self, value: Any) -> Gain | None:
+        """Return the gain that an argument of a call holds, if it is one or a parameter."""
+        if id(value) in self._offsets:
+            return Gain(value)
+        if id(value) not in self._tensors:
+            return None
+        meaning = self._meanings[value.untyped_storage().data_ptr()]
+        return meaning if isinstance(meaning, Gain) else None
+
+    def meaning_of(self, tensor: object) -> int | LossPart:
         """Return what an argument of a call holds. Raises UnsupportedError if that is unknown."""
-        require(id(tensor) not in self._offsets, "of a parameter")
+        require(self.gain_in(tensor) is None, "of a parameter")
         require(id(tensor) in self._tensors, "of a tensor that is not computed from the inputs")
-        return self._meanings[self._tensors[id(tensor)].untyped_storage().data_ptr()]
+        meaning = self._meanings[self._tensors[id(tensor)].untyped_storage().data_ptr()]
+        assert not isinstance(meaning, Gain)
+        return meaning
 
     def value_of(self, tensor: object) -> int:
         """Return the number of an activation. Raises UnsupportedError for any other tensor."""
@@ -167,6 +186,16 @@ class GraphBuilder(OperationList):
             is_same = (other.weight, other.bias) == pair
             require(is_unrelated or is_same, "that shares only a part of its parameters")
         return offsets
+
+    def add_gain(self, gain: Gain) -> int:
+        """Append the operations that give each sample or token all numbers of a gain."""
+        size = gain.parameter.numel()
+        shape = 1, 1, size
+        parameters = self.parameters_of(gain.parameter, None)
+        value = self.add("position_embedding", [0], (1, 1, 1), shape, size=size, **parameters)
+        if not gain.shift:
+            return value
+        return self.add("affine", [value], shape, shape, factor=1, shift=gain.shift)
 
     def add_dropout(self, value: int, shape: Shape, keep: float, **options: Any) -> int:
         """Append a dropout that decides once for each channel.

@@ -61,7 +61,7 @@ class Operation:
     which is where this layer's mask begins.
     """
     factor: float = 0.0
-    """A constant factor: the slope of a leaky ReLU, or the scale of dropout."""
+    """A constant factor: the slope of a leaky ReLU, the scale of dropout, or an exponent."""
     shift: float = 0.0
     """A constant that is added, such as the epsilon of a normalisation."""
     constants: bytes = field(default=b"", repr=False)

@@ -81,6 +81,11 @@ class Needs:
 
 
 _LINEAR = Needs(("x",), _nothing, _transposed_blocks, in_place=False)
+_NORM_OF_VECTORS = Needs(
+    ("x",),
+    saved=lambda operation: 2 * _channels(operation),
+    spare=lambda operation: 3 * _width(operation) + LANES,
+)
 _MAXIMUM = Needs(("x", "y"), _nothing, in_place=False)
 _SHRINKING = Needs((), _nothing, in_place=False)
 _ATTENTION = Needs(
@@ -113,11 +118,8 @@ NEEDS = {
         gradient_over_input=True,
     ),
     "batch_norm": Needs(("x",), _channels),
-    "layer_norm": Needs(
-        ("x",),
-        saved=lambda operation: 2 * _channels(operation),
-        spare=lambda operation: 3 * _width(operation) + LANES,
-    ),
+    "layer_norm": _NORM_OF_VECTORS,
+    "rms_norm": _NORM_OF_VECTORS,
     "softmax": Needs(("y",), _nothing),
     "log_softmax": Needs(("y",), _nothing, _width),
     "relu": Needs(("y",), _nothing),
@@ -225,7 +227,8 @@ def plan_of(graph: Graph, *, backward: bool) -> Plan:
         backward_steps = _backward_steps(forward, differentiated, {graph.output: d_output})
         backward_steps += _unused_parameters(graph, operations)
     registers = _place_buffers([*forward.values(), loss, *backward_steps])
-    can_step = not any(s.again or s.operation.kind == "convolution" for s in backward_steps)
+    only_write_gradients = ("convolution", "position_embedding")
+    can_step = not any(s.again or s.operation.kind in only_write_gradients for s in backward_steps)
     return Plan(
         list(forward.values()),
         backward_steps,

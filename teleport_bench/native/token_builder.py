@@ -18,6 +18,7 @@ from torch.utils._pytree import tree_leaves
 
 from teleport_bench.data.next_tokens import IGNORED
 from teleport_bench.native.builder import (
+    Gain,
     GraphBuilder,
     LossPart,
     UnsupportedError,
@@ -93,7 +94,7 @@ class TokenBuilder(GraphBuilder):
             self.note(parameter, View(parameter, in_order(*parameter.shape)))
 
     def note(self, tensor: Tensor, content: object) -> None:
-        """Remember what a tensor holds: a `View`, a part of an attention, or the loss."""
+        """Remember what a tensor holds: a `View`, a `Gain`, a part of an attention, or the loss."""
         self._traced[id(tensor)] = tensor, tensor._version, content
 
     def accept(self, result: Any, translate: Callable[[], Any]) -> None:
@@ -112,12 +113,17 @@ class TokenBuilder(GraphBuilder):
         """Return what `note` was told; None for anything else."""
         return self._traced[id(tensor)][2] if id(tensor) in self._traced else None
 
+    def gain_in(self, value: Any) -> Gain | None:
+        content = self.content_of(value)
+        return content if isinstance(content, Gain) else super().gain_in(value)
+
     def view_of(self, tensor: object) -> View:
         """Return the content of a tensor, which must be a `View`."""
         content = self.content_of(tensor)
         require(content is not None, "of a tensor that is not computed from the inputs")
         if isinstance(content, View):
             return content
+        require(not isinstance(content, Gain), "of a parameter plus a number")
         is_loss = isinstance(content, LossPart)
         raise UnsupportedError("of the loss" if is_loss else "of the scores of an attention")
 
@@ -137,9 +143,9 @@ class TokenBuilder(GraphBuilder):
             options["constants"] = as_constants(table)
         return self.append(kind, [Activation(0, 1)], width, size=table.numel(), **options)
 
-    def as_samples(self, activation: Activation) -> Tensor:
-        """Return a tensor that stands for an activation in the rules of `torch_functions`."""
-        samples = torch.empty(2, activation.width, requires_grad=True)
+    def as_samples(self, activation: Activation, *last: int) -> Tensor:
+        """Return a tensor, (2, .., *last), that stands for an activation in `torch_functions`."""
+        samples = torch.empty(2, activation.width).view(2, -1, *last).requires_grad_()
         self.define(samples, activation.number)
         return samples
 
@@ -159,6 +165,11 @@ class TokenBuilder(GraphBuilder):
         require(tokens.numel() == self.n_tokens, "unless each token has one vector")
         vectors = view.places.reshape(self.n_tokens, -1)[tokens.flatten().argsort()]
         return self.gather(view.at(vectors)), tokens
+
+    def spread(self, gain: Gain, places: Tensor) -> Activation:
+        """Return the activation with some numbers of a gain, given as (tokens, features)."""
+        require((places == places[0]).all(), "with scattered numbers of a parameter")
+        return self._select(Activation(self.add_gain(gain), gain.parameter.numel()), places[0])
 
     def join(self, views: Sequence[View]) -> list[View]:
         """Return views with the same numbers, of one activation that has all their sources."""

@@ -19,7 +19,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from teleport_bench.native import attention, torch_functions
 from teleport_bench.native.attention import Scores
-from teleport_bench.native.builder import LossPart, UnsupportedError, require
+from teleport_bench.native.builder import Gain, LossPart, UnsupportedError, require
 from teleport_bench.native.graph import NONE
 from teleport_bench.native.token_builder import (
     MIXES_TOKENS,
@@ -49,7 +49,9 @@ def _of_samples(
 def _reshape(graph: TokenBuilder, result: Tensor, input: Tensor, *_: Any, **__: Any) -> object:
     require(result.dtype == input.dtype, f"to {result.dtype}")
     content = graph.content_of(input)
-    if isinstance(content, Scores) and result.shape[-2:] == input.shape[-2:]:
+    if isinstance(content, Gain) or (
+        isinstance(content, Scores) and result.shape[-2:] == input.shape[-2:]
+    ):
         return content
     view = graph.view_of(input)
     return view.at(view.places.reshape(result.shape))
@@ -110,7 +112,8 @@ def _by_position(graph: TokenBuilder, numbers: Tensor, parameter: Tensor | None)
     first = int(numbers[0, 0, 0])
     stride = int(numbers[0, min(1, graph.length - 1), 0]) - first
     expected = first + stride * in_order(graph.length, 1) + torch.arange(width)
-    require(numbers[0].equal(expected), "with scattered numbers of a parameter")
+    if not numbers[0].equal(expected):
+        return graph.spread(Gain(parameter), numbers[0])
     return graph.look_up("position_embedding", parameter, width, padding=first, stride=stride)
 
 
@@ -120,7 +123,8 @@ def _by_position(graph: TokenBuilder, numbers: Tensor, parameter: Tensor | None)
 def _operands(graph: TokenBuilder, result: Tensor, *operands: Any) -> tuple[list[Any], Tensor]:
     """Broadcast operands to activations or numbers; also return the places of their result."""
     tensors = [each for each in operands if isinstance(each, Tensor)]
-    views = [graph.view_of(tensor) for tensor in tensors if not graph.is_constant(tensor)]
+    views = [graph.view_of(t) for t in tensors if not (graph.is_constant(t) or graph.gain_in(t))]
+    require(views, "of a parameter")
     leader = next((view for view in views if isinstance(view.source, Activation)), views[0])
     order = leader.tokens.expand(result.shape).flatten().argsort(stable=True)
     require(len(order) % graph.n_tokens == 0, MIXES_TOKENS)
@@ -135,6 +139,8 @@ def _operands(graph: TokenBuilder, result: Tensor, *operands: Any) -> tuple[list
             if graph.constant(operand).numel() == 1:
                 return operand.item()
             return _by_position(graph, by_token(operand), None)
+        if isinstance(gain := graph.content_of(operand), Gain):
+            return graph.spread(gain, by_token(in_order(*operand.shape)))
         view = graph.view_of(operand)
         if isinstance(view.source, Tensor):
             return _by_position(graph, by_token(view.places), view.source)
@@ -153,21 +159,12 @@ def _activation(
 
 def _arithmetic(
     name: str, graph: TokenBuilder, result: Tensor, input: Any, other: Any, **options: Any
-) -> View:
+) -> View | Gain:
+    if name == "add" and (gain := torch_functions.shifted_gain(graph, input, other, **options)):
+        return gain
     operands, places = _operands(graph, result, input, other)
     width = result.numel() // graph.n_tokens
-    require(name != "div" or not isinstance(operands[1], Activation), "by several numbers")
-    if name == "mul" and all(isinstance(each, Activation) for each in operands):
-        return View(graph.append("multiply", operands, width), places)
     return View(_of_samples(name, graph, width, *operands, **options), places)
-
-
-def _power(graph: TokenBuilder, result: Tensor, input: Tensor, exponent: Any = 2) -> View:
-    is_known = not isinstance(exponent, Tensor) and exponent in (2, 3)
-    require(is_known, "with another exponent than 2 or 3")
-    (x,), places = _operands(graph, result, input)
-    square = graph.append("multiply", [x, x], x.width)
-    return View(square if exponent == 2 else graph.append("multiply", [square, x], x.width), places)
 
 
 def _dropout(
@@ -204,6 +201,68 @@ def _of_vectors(
     return view_of_vectors(_of_samples(name, graph, result.shape[-1], x, *args, **kwargs), tokens)
 
 
+def _of_each_vector(
+    name: str, graph: TokenBuilder, result: Tensor, input: Tensor, *args: Any, **kwargs: Any
+) -> View:
+    """Apply a rule to the last dimension, of which a token may have one for each head."""
+    view = graph.view_of(input)
+    vectors = view.places.reshape(-1, input.shape[-1])
+    order = view.at(vectors[:, 0]).tokens.argsort(stable=True)
+    require(len(order) % graph.n_tokens == 0, MIXES_TOKENS)
+    x = graph.gather(view.at(vectors[order]))
+    samples = graph.as_samples(x, input.shape[-1])
+    outputs = torch.empty(*samples.shape[:2], result.numel() // len(order))
+    number = torch_functions.RULES[name](graph, outputs, samples, *args, **kwargs)
+    assert isinstance(number, int)
+    places = in_order(len(order), outputs.shape[2])[order.argsort()]
+    return View(Activation(number, outputs[0].numel()), places.view(result.shape))
+
+
+def _normalise(
+    name: str,
+    graph: TokenBuilder,
+    result: Tensor,
+    input: Tensor,
+    normalized_shape: Sequence[int],
+    *args: Any,
+    **kwargs: Any,
+) -> View:
+    require(len(normalized_shape) == 1, "over several dimensions")
+    return _of_each_vector(name, graph, result, input, normalized_shape, *args, **kwargs)
+
+
+def _require_last(input: Tensor, dim: int | Sequence[int] | None) -> None:
+    named = [*dim] if isinstance(dim, Sequence) else [dim]
+    require(named in ([-1], [input.ndim - 1]), "over another dimension than the last")
+
+
+def _reduce(
+    name: str,
+    graph: TokenBuilder,
+    result: Tensor,
+    input: Tensor,
+    dim: int | Sequence[int] | None = None,
+    keepdim: bool = False,
+) -> View | LossPart:
+    if name == "mean" and isinstance(loss := graph.content_of(input), LossPart):
+        return loss
+    _require_last(input, dim)
+    return _of_each_vector(name, graph, result, input, -1)
+
+
+def _norm(
+    graph: TokenBuilder,
+    result: Tensor,
+    input: Tensor,
+    p: float | str = 2,
+    dim: int | Sequence[int] | None = None,
+    keepdim: bool = False,
+    **options: Any,
+) -> View:
+    _require_last(input, dim)
+    return _of_each_vector("norm", graph, result, input, p, -1, **options)
+
+
 def _softmax(
     name: str,
     graph: TokenBuilder,
@@ -213,7 +272,7 @@ def _softmax(
     _stacklevel: int = 3,
     dtype: torch.dtype | None = None,
 ) -> View | Scores:
-    require(dim in (-1, input.ndim - 1), "over another dimension than the last")
+    _require_last(input, dim)
     if name == "softmax" and isinstance(scores := graph.content_of(input), Scores):
         return attention.softmax(scores)
     return _of_vectors(name, graph, result, input, -1)
@@ -297,11 +356,6 @@ def _loss(
     return torch_functions.RULES[name](graph, result, graph.as_samples(x), classes, **options)
 
 
-def _mean(graph: TokenBuilder, result: Tensor, input: Tensor, *_: Any, **__: Any) -> object:
-    require(isinstance(graph.content_of(input), LossPart), "in a network of tokens")
-    return graph.content_of(input)
-
-
 def _named(rule: Rule, *names: str) -> dict[str, Rule]:
     return {name: functools.partial(rule, name) for name in names}
 
@@ -312,17 +366,18 @@ RULES: dict[str, Rule] = {
     **_named(_rearrange, "__getitem__", "split", "chunk", "unbind", "narrow", "select"),
     **_named(_rearrange, "expand", "repeat", "repeat_interleave"),
     **_named(_concatenate, "cat", "concat", "stack"),
-    **_named(_activation, *torch_functions.ACTIVATIONS, "neg"),
-    **_named(_arithmetic, "add", "sub", "__rsub__", "mul", "div"),
-    **_named(_of_vectors, "linear", "layer_norm"),
+    **_named(_activation, *torch_functions.ACTIVATIONS, *torch_functions.POWERS, "neg"),
+    **_named(_arithmetic, "add", "sub", "__rsub__", "mul", "div", "__rdiv__"),
+    **_named(_of_vectors, "linear"),
+    **_named(_normalise, "layer_norm", "rms_norm"),
+    **_named(_reduce, "mean", "sum"),
     **_named(_softmax, "softmax", "log_softmax"),
     **_named(_loss, "cross_entropy", "nll_loss"),
-    **dict.fromkeys(("pow", "square"), _power),
     **dict.fromkeys(("matmul", "bmm"), _matmul),
     "einsum": _einsum,
     "embedding": _embedding,
     "dropout": _dropout,
-    "mean": _mean,
+    "norm": _norm,
     "where": attention.where,
     "scaled_dot_product_attention": attention.scaled_dot_product_attention,
     "multi_head_attention_forward": attention.multi_head_attention,

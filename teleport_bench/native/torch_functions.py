@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from teleport_bench.native.builder import (
+    Gain,
     GraphBuilder,
     LossPart,
     Meaning,
@@ -60,6 +61,8 @@ def _elementwise(graph: GraphBuilder, kind: str, input: Tensor, **options: Any) 
 
 def _reshape(graph: GraphBuilder, result: Tensor, input: Tensor, *_: Any, **__: Any) -> Meaning:
     """Translate a call that only changes the shape of a tensor, such as `view`."""
+    if result.dtype == input.dtype and (gain := graph.gain_in(input)):
+        return gain
     meaning = graph.meaning_of(input)
     if isinstance(meaning, LossPart):
         is_cast_of_targets = meaning.stage == "targets" and result.dtype == torch.float32
@@ -126,7 +129,17 @@ def _affine(
     return _elementwise(graph, "affine_by_feature", input, constants=as_constants(*by_feature))
 
 
+def shifted_gain(graph: GraphBuilder, input: Any, other: Any, alpha: float = 1) -> Gain | None:
+    """Return the result of `add` if its operands are a gain and a number."""
+    for tensor, number in ((input, other), (other, input)):
+        if alpha == 1 and isinstance(number, int | float) and (gain := graph.gain_in(tensor)):
+            return Gain(gain.parameter, gain.shift + number)
+    return None
+
+
 def _add(graph: GraphBuilder, result: Tensor, input: Any, other: Any, alpha: float = 1) -> Meaning:
+    if gain := shifted_gain(graph, input, other, alpha):
+        return gain
     if _is_fixed(graph, other):
         return _affine(graph, result, input, shift=alpha * _fixed(graph, other))
     if _is_fixed(graph, input):
@@ -162,15 +175,67 @@ def _negate(graph: GraphBuilder, result: Tensor, input: Tensor) -> Meaning:
 def _multiply(graph: GraphBuilder, result: Tensor, input: Tensor, other: Any) -> Meaning:
     if _is_fixed(graph, input):
         return _affine(graph, result, other, factor=_fixed(graph, input))
-    require(_is_fixed(graph, other), "of two tensors")
-    return _affine(graph, result, input, factor=_fixed(graph, other))
+    if _is_fixed(graph, other):
+        return _affine(graph, result, input, factor=_fixed(graph, other))
+    require(not (graph.gain_in(input) and graph.gain_in(other)), "of two parameters")
+    factors = [_broadcast(graph, result, each) for each in (input, other)]
+    return graph.add("multiply", factors, as_flat(result), as_flat(result))
+
+
+def _broadcast(graph: GraphBuilder, result: Tensor, operand: Tensor) -> int:
+    """Return the activation with the numbers of an operand, repeated to the shape of the result."""
+    if gain := graph.gain_in(operand):
+        is_shared = operand.ndim < result.ndim or len(operand) == 1
+        require(is_shared, "with a parameter that differs between the samples of a batch")
+        value = graph.add_gain(gain)
+        shape = operand.shape
+    else:
+        require(operand.ndim == result.ndim, "across the samples of a batch")
+        value = graph.value_of(operand)
+        shape = operand.shape[1:]
+    if shape.numel() == result.shape[1:].numel():
+        return value
+    places = torch.arange(shape.numel()).view(shape).expand(1, *result.shape[1:])
+    return graph.add(
+        "select", [value], (shape.numel(), 1, 1), as_flat(result), constants=as_constants(places)
+    )
 
 
 def _divide(graph: GraphBuilder, result: Tensor, input: Tensor, other: Any) -> Meaning:
-    require(_is_fixed(graph, other), "by a tensor that is no constant")
+    if not _is_fixed(graph, other):
+        return _multiply(graph, result, input, _holding(graph, other, _raise(graph, other, -1)))
     divisor = _fixed(graph, other)
     require((torch.as_tensor(divisor) != 0).all(), "by zero")
     return _affine(graph, result, input, factor=1 / divisor)
+
+
+def _divide_by(graph: GraphBuilder, result: Tensor, input: Tensor, other: Any) -> Meaning:
+    return _divide(graph, result, other, input)
+
+
+def _holding(graph: GraphBuilder, like: Tensor, value: int) -> Tensor:
+    """Return a tensor that stands for an intermediate result of a rule, in calls of other rules."""
+    tensor = torch.empty(like.shape, requires_grad=True)
+    graph.define(tensor, value)
+    return tensor
+
+
+def _raise(graph: GraphBuilder, input: Tensor, exponent: Any) -> int:
+    """Append a power of an activation."""
+    is_known = not isinstance(exponent, Tensor) and exponent in (-1, -0.5, 0.5, 2, 3)
+    require(is_known, "with another exponent than -1, -0.5, 0.5, 2 or 3")
+    if exponent < 1:
+        return _elementwise(graph, "power", input, factor=exponent)
+    base = graph.value_of(input)
+    factors = [base if exponent == 2 else _raise(graph, input, 2), base]
+    return graph.add("multiply", factors, as_flat(input), as_flat(input))
+
+
+def _power(graph: GraphBuilder, result: Tensor, input: Tensor, exponent: Any) -> Meaning:
+    if isinstance(graph.meaning_of(input), int):
+        return _raise(graph, input, exponent)
+    require(not isinstance(exponent, Tensor) and exponent == 2, "with another exponent than 2")
+    return _of_differences("mse", graph, result, input)
 
 
 def _dropout(
@@ -239,6 +304,20 @@ def _layer_norm(
     shape = as_vectors(input, len(normalized_shape))
     parameters = graph.parameters_of(weight, bias)
     return graph.add("layer_norm", [graph.value_of(input)], shape, shape, shift=eps, **parameters)
+
+
+def _rms_norm(
+    graph: GraphBuilder,
+    result: Tensor,
+    input: Tensor,
+    normalized_shape: Sequence[int],
+    weight: Tensor | None = None,
+    eps: float | None = None,
+) -> Meaning:
+    shape = as_vectors(input, len(normalized_shape))
+    parameters = graph.parameters_of(weight, None)
+    eps = torch.finfo(torch.float32).eps if eps is None else eps
+    return graph.add("rms_norm", [graph.value_of(input)], shape, shape, shift=eps, **parameters)
 
 
 def _group_norm(
@@ -344,6 +423,36 @@ def _mean(
     return graph.add("average_pool", [meaning], shape, (channels, 1, width))
 
 
+def _sum(
+    graph: GraphBuilder,
+    result: Tensor,
+    input: Tensor,
+    dim: Sides | None = None,
+    keepdim: bool = False,
+) -> int:
+    graph.value_of(input)  # only a mean ends a loss
+    mean = _mean(graph, result, input, dim)
+    assert isinstance(mean, int)
+    n_terms = input.numel() // result.numel()
+    return _affine(graph, result, _holding(graph, result, mean), factor=n_terms)
+
+
+def _norm(
+    graph: GraphBuilder,
+    result: Tensor,
+    input: Tensor,
+    p: float | str = 2,
+    dim: Sides | None = None,
+    keepdim: bool = False,
+    out: None = None,
+    dtype: None = None,
+) -> Meaning:
+    require(p in (2, "fro") and out is None, "other than the Euclidean one")
+    squares = _holding(graph, input, _raise(graph, input, 2))
+    total = _holding(graph, result, _sum(graph, result, squares, dim))
+    return _elementwise(graph, "power", total, factor=0.5, size=1)
+
+
 def _softmax(
     kind: str,
     graph: GraphBuilder,
@@ -405,11 +514,6 @@ def _of_differences(kind: str, graph: GraphBuilder, result: Tensor, input: Tenso
     return LossPart("terms", meaning.outputs, kind)
 
 
-def _power(graph: GraphBuilder, result: Tensor, input: Tensor, exponent: Any) -> Meaning:
-    require(not isinstance(exponent, Tensor) and exponent == 2, "with another exponent than 2")
-    return _of_differences("mse", graph, result, input)
-
-
 RESHAPES = (
     *("reshape", "reshape_as", "view_as", "flatten", "unflatten", "squeeze", "unsqueeze"),
     *("contiguous", "clone", "float", "to", "type_as"),
@@ -424,9 +528,18 @@ ACTIVATIONS: dict[str, Rule] = {
     "leaky_relu": _leaky_relu,
 }
 
+POWERS: dict[str, Rule] = {
+    "pow": _power,
+    "square": functools.partial(_power, exponent=2),
+    "sqrt": functools.partial(_power, exponent=0.5),
+    "rsqrt": functools.partial(_power, exponent=-0.5),
+    "reciprocal": functools.partial(_power, exponent=-1),
+}
+
 RULES: dict[str, Rule] = {
     **dict.fromkeys(RESHAPES, _reshape),
     **ACTIVATIONS,
+    **POWERS,
     "view": _view,
     "add": _add,
     "sub": _subtract,
@@ -434,17 +547,21 @@ RULES: dict[str, Rule] = {
     "neg": _negate,
     "mul": _multiply,
     "div": _divide,
+    "__rdiv__": _divide_by,
     "dropout": _dropout,
     "dropout2d": functools.partial(_dropout, of_channels=True),
     "linear": _linear,
     "conv2d": _conv2d,
     "layer_norm": _layer_norm,
+    "rms_norm": _rms_norm,
     "group_norm": _group_norm,
     "batch_norm": _batch_norm,
     "max_pool2d": _max_pool2d,
     "avg_pool2d": _avg_pool2d,
     "adaptive_avg_pool2d": _adaptive_avg_pool2d,
     "mean": _mean,
+    "sum": _sum,
+    "norm": _norm,
     "softmax": functools.partial(_softmax, "softmax"),
     "log_softmax": functools.partial(_softmax, "log_softmax"),
     "cross_entropy": functools.partial(_loss, "cross_entropy"),
@@ -455,9 +572,7 @@ RULES: dict[str, Rule] = {
     "binary_cross_entropy_with_logits": functools.partial(
         _loss, "binary_cross_entropy_with_logits"
     ),
-    "square": functools.partial(_of_differences, "mse"),
     "abs": functools.partial(_of_differences, "l1"),
-    "pow": _power,
 }
 """The rule for each function, by its name in `torch.nn.functional`, `torch` and `torch.Tensor`. It
 also holds for the in-place form, whose name ends with an underscore."""

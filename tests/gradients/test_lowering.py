@@ -285,7 +285,7 @@ REFUSED = {
     "no batch_norm with running statistics, which layer 1": lambda: problem_of(
         lambda: nn.Sequential(nn.Linear(6, 3), AlwaysEvaluating(3))
     ),
-    "no mul of two tensors, which forward uses": around(lambda _, x: x * x),
+    "no pow with another exponent": around(lambda _, x: x**4),
     "no wiggle": around(with_fallback),
     "no indexing": around(lambda _, x: x[:, [0, 1, 2, 3, 5, 4]]),
     "no Tensor.T": around(lambda _, x: x.T.T),

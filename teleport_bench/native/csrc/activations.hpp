@@ -81,6 +81,26 @@ ACTIVATION(gelu_tanh) {
     return {x * gate, gate + x * gate * (1.0f - gate) * (LINEAR + 3 * CUBIC * x * x)};
 }
 
+// x to the power `factor`, which is 0.5, -0.5 or -1. The slope at 0 is infinite; with `size`, it is 0,
+// as that of torch's norms.
+FORWARD(power) {
+    const int64_t n = l.inputs();
+    const Vector* const x = p.at(l.x);
+    Vector *const y = p.at(l.y), *const slope = p.at(l.saved);
+    for (int64_t s = 0; s < p.slices; ++s)
+        for (int64_t i = s * n; i < (s + 1) * n; ++i) {
+            // An infinity in a lane that only fills the slice would turn the summed gradients into NaN.
+            const Vector base = slope ? (p.samples(s) ? x[i] : splat(1)) : x[i];
+            const Vector magnitude = l.factor == -1 ? base : root(base);
+            y[i] = l.factor > 0 ? magnitude : 1.0f / magnitude;
+            if (!slope) continue;
+            slope[i] = l.factor > 0 ? 0.5f / magnitude : l.factor * y[i] / base;
+            if (l.size) slope[i] = base == 0 ? Vector{} : slope[i];
+        }
+}
+
+BACKWARD(power) { multiply_by_slope(l, p); }
+
 // ReLU keeps no derivative, since its output shows it.
 FORWARD(relu) {
     const Vector* const x = p.at(l.x);

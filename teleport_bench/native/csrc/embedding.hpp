@@ -62,7 +62,7 @@ FORWARD(embedding) { look_up(l, p, p.parameter(l.weight), by_token(l, p)); }
 BACKWARD(embedding) { add_to_table(l, p, by_token(l, p), l.padding * l.out_width); }
 
 // The first position comes after `padding` numbers, and each next one after `stride` more. Without a
-// parameter, the table is `constants`.
+// parameter, the table is `constants`. With a stride of 0, it also serves samples without tokens.
 FORWARD(position_embedding) {
     look_up(l, p, l.weight == NONE ? l.constants : p.parameter(l.weight), by_position(l));
 }

@@ -1,6 +1,6 @@
-// Layers that normalise: group, batch and layer normalisation, softmax and its logarithm.
+// Layers that normalise: group, batch, layer and RMS normalisation, softmax and its logarithm.
 //
-// The last three work on the last dimension: a slice has `channels` blocks of `width` features, and
+// The last four work on the last dimension: a slice has `channels` blocks of `width` features, and
 // each block is normalised on its own.
 
 #pragma once
@@ -186,16 +186,17 @@ BACKWARD(batch_norm) {
     }
 }
 
-// Saves the mean and 1 / standard deviation of each block; `shift` is the epsilon.
-FORWARD(layer_norm) {
+// Saves the mean and 1 / standard deviation of each block; `shift` is the epsilon. RMS normalisation
+// is the same with a mean of 0.
+template <bool centred> WHOLE void normalise_blocks(const Layer& l, const Pass& p) {
     const int64_t n = l.width;
     const float *const scale = p.parameter(l.weight), *const shift = p.parameter(l.bias);
     const Vector* x = p.at(l.x);
     Vector *y = p.at(l.y), *const stats = p.at(l.saved);
     for (int64_t block = 0; block < p.slices * l.channels; ++block, x += n, y += n) {
         Vector total = {}, square = {};
-        for (int64_t i = 0; i < n; ++i) total += x[i] - x[0];  // a common offset costs no digits
-        const Vector mean = x[0] + total / float(n);
+        for (int64_t i = 0; centred && i < n; ++i) total += x[i] - x[0];  // a common offset costs no digits
+        const Vector mean = centred ? x[0] + total / float(n) : Vector{};
         for (int64_t i = 0; i < n; ++i) square += (x[i] - mean) * (x[i] - mean);
         const Vector rate = 1.0f / root(square / float(n) + l.shift);
         if (stats) stats[2 * block] = mean, stats[2 * block + 1] = rate;
@@ -204,7 +205,7 @@ FORWARD(layer_norm) {
     }
 }
 
-BACKWARD(layer_norm) {
+template <bool centred> WHOLE void normalise_blocks_back(const Layer& l, const Pass& p) {
     const int64_t n = l.width;
     const float* const scale = p.parameter(l.weight);
     const Vector *x = p.at(l.x), *dy = p.at(l.dy), *const stats = p.at(l.saved);
@@ -212,13 +213,12 @@ BACKWARD(layer_norm) {
     Vector *const dscale = p.at(l.spare), *const dshift = dscale + n;
     std::fill(dscale, dscale + 2 * n, Vector{});
     for (int64_t block = 0; block < p.slices * l.channels; ++block, x += n, dy += n) {
-        const Vector mean = stats[2 * block], rate = stats[2 * block + 1];
+        const Vector mean = centred ? stats[2 * block] : Vector{}, rate = stats[2 * block + 1];
         Vector total = {}, along = {};
         for (int64_t i = 0; i < n; ++i) {
             const Vector normalised = (x[i] - mean) * rate, d = dy[i] * (scale ? scale[i] : 1.0f);
             dscale[i] += dy[i] * normalised;
-            dshift[i] += dy[i];
-            total += d;
+            if (centred) dshift[i] += dy[i], total += d;
             along += d * normalised;
         }
         if (l.dx == NONE) continue;
@@ -231,6 +231,11 @@ BACKWARD(layer_norm) {
     update.sum_of_samples<1>(l.weight, n, dscale);
     update.sum_of_samples<1>(l.bias, n, dshift);
 }
+
+FORWARD(layer_norm) { normalise_blocks<true>(l, p); }
+BACKWARD(layer_norm) { normalise_blocks_back<true>(l, p); }
+FORWARD(rms_norm) { normalise_blocks<false>(l, p); }
+BACKWARD(rms_norm) { normalise_blocks_back<false>(l, p); }
 
 FORWARD(softmax) {
     const int64_t n = l.width;
