@@ -5,7 +5,7 @@ import functools
 from teleport_bench.algorithms.d2 import D2
 from teleport_bench.core.registry import ALGORITHMS, Choice
 from teleport_bench.topologies import AnyTopology, RandomTopology
-from teleport_bench.topologies.means import Mean
+from teleport_bench.topologies.means import Mean, static_mean
 from teleport_bench.topologies.rounds import (
     Block,
     block_of_matrices,
@@ -47,6 +47,6 @@ def _make_lazy(graphs: AnyTopology) -> AnyTopology:
 
     if isinstance(graphs, RandomTopology):
         return transform_blocks(graphs, average_with_identity)
-    if graphs.period == 1 and isinstance(W := graphs.mixing(0), Mean) and W.is_complete:
+    if W := static_mean(graphs):
         return static(Mean(graphs.size, pull=W.pull / 2))
     return average_with_identity(with_diagonal(block_of_matrices(graphs.mixings))).repeated()

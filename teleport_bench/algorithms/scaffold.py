@@ -138,5 +138,5 @@ def _average_samples(samples: Samples) -> RandomTopology:
 
 @functools.lru_cache(maxsize=64)
 def _average_all(n: int) -> Topology:
-    """Return the complete graph, without the limit on its size that a gossip needs."""
+    """Return the complete graph, as one object for all runs of a size."""
     return static(complete_mixing(n))

@@ -22,6 +22,7 @@ from teleport_bench.core.seeds import BLOCK, generator
 from teleport_bench.core.strict_model import ROUNDS, StrictModel, error_at
 from teleport_bench.problems.base import Member
 from teleport_bench.topologies import AnyTopology
+from teleport_bench.topologies.means import means_of_present, static_mean
 from teleport_bench.topologies.rounds import Block, block_of_entries, transform_blocks
 
 Ints = NDArray[np.int64]
@@ -278,7 +279,10 @@ def with_faults(
             weights[sent] = 1 / degrees.ravel()[receiver[sent]]
         return block_of_entries(sent, degrees, columns, weights)
 
-    return transform_blocks(graphs, change)
+    whole = transform_blocks(graphs, change)
+    if not losses and (mean := static_mean(graphs)):
+        return means_of_present(whole, None if in_groups else mean.pull, placement.absent)
+    return whole
 
 
 def _loss_probabilities(

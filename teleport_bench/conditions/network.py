@@ -463,6 +463,25 @@ class LinkTimes:
             seconds = seconds + self._regions[self._region_of[senders], self._region_of[receivers]]
         return np.where(senders == receivers, 0.0, seconds)
 
+    def slowest_among(self, nodes: NDArray[np.int64]) -> NDArray[np.float64] | None:
+        """Return the seconds of each node's slowest link to the others, and from them; (2, k).
+
+        It is None for `latencies`, of which all would have to be read.
+        """
+        if self._measured is not None:
+            return None
+        slowest = np.zeros((2, len(nodes)))
+        opposite = (nodes + self._n_nodes // 2) % self._n_nodes
+        for region in np.unique(self._region_of[nodes]):
+            members = np.sort(nodes[self._region_of[nodes] == region])
+            # The farthest member is near an end of the region, or next to the opposite node.
+            after = np.searchsorted(members, opposite)
+            for place in (0, 1, len(members) - 2, len(members) - 1, after - 1, after):
+                others = members.take(np.broadcast_to(place, nodes.shape), mode="clip")
+                links = self.between(nodes, others), self.between(others, nodes)
+                slowest = np.maximum(slowest, links)
+        return slowest
+
     def slowest(self) -> float:
         """Return the seconds of the slowest link. Of `latencies`, only those on `links` count."""
         nodes = np.arange(self._n_nodes)

@@ -388,6 +388,8 @@ class Account:
 
     def _groups(self, t: int) -> Sequence[Ints]:
         """Return the models of each group that averages by an all-reduce in round t."""
+        if (clique := self._graph_links.large_clique(t)) is not None:
+            return [clique]
         return groups_of(self.run.graphs_before_losses.mixing(t))
 
     def _first_with_graph_of(self, t: int) -> int:
@@ -488,8 +490,9 @@ class Account:
         counts: Ints | int = len(gossips)
         if any(g.along is not None or g.senders is not None for g in gossips):
             counts = self._links(tuple(g._replace(size=1) for g in gossips), t).sizes
-        elif self._stays and self._graph_links.is_large_and_complete(t):
-            return AllToAll(holders, _size(gossips), len(gossips))
+        elif self._stays and (clique := self._graph_links.large_clique(t)) is not None:
+            n_models = None if len(clique) == len(holders) else len(holders)
+            return AllToAll(clique, _size(gossips), len(gossips), n_models=n_models)
         return Phase(self._links(gossips, t), holders, holders, counts=counts)
 
     def _all_reduce(

@@ -342,9 +342,10 @@ class Clock:
 
     def _all_reduce(self, ready: Floats, reduce: AllReduce) -> Floats:
         """Return when an all-reduce ends, which begins when the last node of a group is ready."""
-        end = np.empty_like(ready)
+        end = ready.copy()
         parts = self._machines.groups(reduce)
-        groups = reduce.groups if reduce.groups and len(parts) > 1 else [np.arange(len(ready))]
+        are_apart = self._machines.routes is None
+        groups = reduce.groups if reduce.groups and are_apart else [np.arange(len(ready))]
         for group, part in zip(groups, parts, strict=True):
             steps, duration = self._machines.all_reduce(part)
             _add_bytes(self._sent, steps)

@@ -286,8 +286,8 @@ class Machines:
         if phase not in self._summaries:
             if isinstance(phase, Phase):
                 summary = self._add_up(phase, [phase])
-            elif self._has_equal_links and len(phase.source) > 1:
-                summary = self._between_all(phase)
+            elif (slowest := self._slowest_links(phase)) is not None:
+                summary = self._between_all(phase, slowest)
             else:
                 k = len(phase.source)
                 senders = np.array_split(np.arange(k), min(k, 1 + k * k // MAX_LISTED))
@@ -316,16 +316,38 @@ class Machines:
         network = self.network
         return network.in_seconds and not (network.delay or network.latencies or network.regions)
 
-    def _between_all(self, phase: AllToAll) -> tuple[Loads, float]:
-        """Compute a `_summary` on equal links, without listing the messages."""
+    def _slowest_links(self, phase: AllToAll) -> Iterable[Floats | float] | None:
+        """Return the time of each node's slowest link out and in; None to list the messages."""
+        network, nodes = self.network, phase.source
+        if self._has_equal_links and len(nodes) > 1:
+            return [network.latency or 0.0] * 2
+        are_equal = self._link_times is None and self._preferred is None
+        # With `transmission`, it matters in which order a node serves its unequal links.
+        if len(nodes) ** 2 <= MAX_LISTED or (network.transmission and not are_equal):
+            return None
+        if self._link_times:
+            return self._link_times.slowest_among(nodes)
+        slowest = np.ones(len(nodes))
+        if self._preferred is not None:
+            n = self._member.nodes
+            senders, receivers = np.divmod(self._preferred[:-1], n)
+            is_used = (senders != receivers) & np.isin(receivers, nodes)
+            n_preferred = np.bincount(senders[is_used], minlength=n)[nodes]
+            slowest[n_preferred < len(nodes) - 1] = network.tau
+        return [slowest * (phase.size / self._vector) if self.occupies_links else slowest] * 2
+
+    def _between_all(
+        self, phase: AllToAll, slowest_links: Iterable[Floats | float]
+    ) -> tuple[Loads, float]:
+        """Compute a `_summary` without listing the messages."""
         k = len(phase.source)
         loads = []
-        for per_byte in (self.upload, self.download):
+        for per_byte, link in zip((self.upload, self.download), slowest_links, strict=True):
             busy = (
                 np.zeros(k) if per_byte is None else phase.bytes_by_source * per_byte[phase.source]
             )
             busy += (k - 1) * phase.counts * self.overhead
-            loads.append(Load(busy, busy + (self.network.latency or 0.0)))
+            loads.append(Load(busy, busy + link))
         return _summary_of(*loads)
 
     def _time_links(self, phase: Phase) -> Floats:

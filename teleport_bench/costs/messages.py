@@ -11,12 +11,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from teleport_bench.core.earlier_names import keep_earlier_names
+from teleport_bench.core.errors import UserError
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.topologies import AnyTopology, RandomTopology
-from teleport_bench.topologies.means import Mean, RandomMeans
+from teleport_bench.topologies.means import Mean, MeanOfPresent, RandomMeans
+from teleport_bench.topologies.rounds import check_size
 from teleport_kernels import Mixing
 
 Ints = NDArray[np.int64]
+
+LISTING_BYTES = 70
+"""The least memory that a listed message takes while a clock times it."""
 
 
 class Links(NamedTuple):
@@ -99,6 +104,8 @@ class AllToAll:
     """The bytes of each message."""
     counts: int = 1
     together: bool = False
+    n_models: int | None = None
+    """If only some take part: the number of all models, of which model i is at node i."""
 
     @property
     def target(self) -> Ints:
@@ -119,8 +126,23 @@ class AllToAll:
 
     @functools.cached_property
     def phase(self) -> Phase:
-        """All k^2 entries."""
-        return self.sent_by(np.arange(len(self.source)))
+        """All k^2 entries, and one for each model that only waits for itself."""
+        k = len(self.source)
+        try:
+            check_size(k, k * k, LISTING_BYTES)
+        except UserError:
+            raise UserError(
+                f"this network times each message on its own, but those between all {k:,} nodes "
+                'are too many to list: use fewer nodes, or a network with mode = "synchronous", '
+                "times in seconds and no links"
+            ) from None
+        phase = self.sent_by(np.arange(k))
+        if self.n_models is None:
+            return phase
+        nodes = np.arange(self.n_models)
+        links = Links(phase.receivers, phase.senders, phase.links.sizes)
+        links = join([links, diagonal(np.zeros_like(nodes))], self.n_models)
+        return replace(phase, links=links, source=nodes, target=nodes)
 
 
 def listed(messages: Phase | AllToAll) -> Phase:
@@ -147,7 +169,9 @@ class AllReduce:
     """The bytes that each contributes without compression."""
 
     groups: Sequence[Ints] | None = None
-    """If the nodes form groups that each take their own mean: their positions in `nodes`."""
+    """If the nodes form groups that each take their own mean: their positions in `nodes`. A node
+    that is alone may be left out.
+    """
 
     compressed: tuple[tuple[int, int], ...] = ()
     """The bytes of each compressed vector that a node contributes, and of the whole vector."""
@@ -178,7 +202,7 @@ class AllReduce:
     def total_bytes(self) -> int:
         """The bytes that all nodes send: 2 (k-1) whole vectors (Patarasuk and Yuan 2009)."""
         if not self.compressed:
-            return 2 * (len(self.nodes) - len(self.groups or [None])) * self.size
+            return 2 * sum(len(group) - 1 for group in self.groups or [self.nodes]) * self.size
         return sum((len(part.nodes) - 1) * (part.scattered + part.gathered) for part in self.parts)
 
     def size_of_sum(self, n_terms: Ints) -> Ints:
@@ -193,11 +217,17 @@ def links_of(mixing: Mixing, size: int = 1) -> Links:
     return Links(rows, mixing.indices.numpy(), np.full_like(rows, size))
 
 
-@functools.lru_cache(maxsize=1024)
 def entries_between(W: Mixing) -> int:
     """Count the entries W[a, b], a != b: the messages of a gossip."""
     if isinstance(W, Mean):  # its entries are not stored
         return W.nnz - len(W.among)
+    if isinstance(W, MeanOfPresent):
+        return W.nnz - W.n_rows
+    return _stored_entries_between(W)
+
+
+@functools.lru_cache(maxsize=1024)
+def _stored_entries_between(W: Mixing) -> int:
     return int((W.rows != W.indices).sum())
 
 
@@ -238,10 +268,12 @@ class GraphLinks:
         rows, cols, n_entries = (part[t % BLOCK] for part in self._drawn(t // BLOCK))
         return Links(rows[:n_entries], cols[:n_entries], np.full(n_entries, size))
 
-    def is_large_and_complete(self, t: int) -> bool:
-        """Whether W^(t) links all models, and so many that its entries are not stored."""
+    def large_clique(self, t: int) -> Ints | None:
+        """Return the models that W^(t) links, if it has all their pairs without storing them."""
         W = None if self._in_blocks else self._graphs.mixing(t)
-        return isinstance(W, Mean) and W.is_complete
+        if isinstance(W, MeanOfPresent) or (isinstance(W, Mean) and W.is_complete):
+            return W.among
+        return None
 
     def count_messages(self, rounds: Ints) -> Ints:
         """Count the entries W^(t)[a, b], a != b, in each of some consecutive rounds."""

@@ -301,6 +301,10 @@ def mix_rows(
     sent = torch.cat([rows[token] for token in available])
     if isinstance(mixing, means.Factored) and exchange is None and len(sent) == mixing.n_rows:
         return means.gossip(sent, mixing, differences=differences)[tokens]
+    if isinstance(mixing, means.MeanOfPresent) and exchange is None:
+        of_all = sent.new_zeros(mixing.n_rows, sent.shape[1])  # the missing rows are not needed
+        of_all[available] = sent
+        return means.gossip(of_all, mixing, differences=differences)[tokens]
     submatrix, positions = _submatrix(mixing, tuple(available), tuple(tokens.tolist()))
     if exchange is None or own is None:
         return tk.gossip_mix(sent, submatrix, differences=differences)[positions]

@@ -114,7 +114,7 @@ class LocalDraws(Draws):
 
     def mixing(self, t: int, i: int | Tensor = 0) -> tk.Mixing:
         """Return the selected round's mixing matrix, on all models."""
-        if self._all_draws.later_factors:
+        if self._all_draws.later_factors or self._all_draws.by_round:
             return self._all_draws.topologies[0].mixing(self._t)
         return self._all_draws.mixing(self._t, self._i)
 

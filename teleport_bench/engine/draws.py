@@ -34,7 +34,14 @@ from teleport_bench.spec.checks import changes_of_messages
 from teleport_bench.spec.run import Run
 from teleport_bench.spec.schedules import constant_factor
 from teleport_bench.topologies import AnyTopology
-from teleport_bench.topologies.means import Mean, Product, RandomMeans, join, later_factors
+from teleport_bench.topologies.means import (
+    Mean,
+    Product,
+    RandomMeans,
+    has_large_means,
+    join,
+    later_factors,
+)
 from teleport_bench.topologies.rounds import Diagonal
 
 
@@ -46,8 +53,19 @@ def loaded_graphs(run: Run) -> AnyTopology:
     graphs = run.graphs_after_faults
     is_plain = of_this_package(run.algorithm.step) and not changes_of_messages(run.spec)
     if isinstance(graphs, RandomMeans) and is_plain:
-        return graphs.first_factors
+        return graphs.first_factors or graphs
     return graphs
+
+
+def needs_factors(run: Run) -> bool:
+    """Whether the `loaded_graphs` have means whose entries need not be built, and should not be."""
+    return has_large_means(loaded_graphs(run)) and not changes_of_messages(run.spec)
+
+
+def joins_by_round(runs: Sequence[Run]) -> bool:
+    """Whether a fleet's random matrices are joined in each round, which keeps their factors."""
+    is_random = any(run.graphs_after_faults.period is None for run in runs)
+    return is_random and any(map(needs_factors, runs))
 
 
 Drawn = tuple[list[NDArray[np.int64]], dict[str, NDArray[Any]]]
@@ -172,6 +190,8 @@ class Draws:
     weights: Tensor
     """Entries of each round's mixing matrix in CSR form, padded. It only exists for random graphs.
     """
+    by_round = False
+    """Whether each round has a new matrix with factors, so that no round can be replayed."""
     weighs_steps = False
     """Whether the nodes have different weights in the objective, and these multiply the movement in
     a round's local steps instead of each gradient.
@@ -204,18 +224,19 @@ class Draws:
         self.topologies = [run.graphs_after_faults for run in runs]
         """For each run, its graphs without absent nodes and lost messages."""
         periods = [topology.period for topology in self.topologies]
-        self.drawn_matrices = None in periods
+        self.by_round = joins_by_round(runs)
+        self.drawn_matrices = None in periods and not self.by_round
         """Whether some run has random mixing matrices, which are drawn anew for every 64 rounds."""
-        loaded = [loaded_graphs(run) for run in runs]
+        loaded = self.topologies if self.by_round else [loaded_graphs(run) for run in runs]
         self.later_factors = (
             [] if loaded == self.topologies else later_factors(self.topologies, stack.device)
         )
         """The constant factors of the mixing matrices, if only their first factors are drawn."""
         self._diagonal = Diagonal(loaded, self._float) if self.drawn_matrices else None
-        self.period = 1 if self._diagonal else math.lcm(*filter(None, periods))
+        self.period = 1 if None in periods else math.lcm(*filter(None, periods))
         """Rounds after which all matrices repeat; 1 if they are drawn."""
         self._mixings: dict[int, tk.Mixing] = {}
-        """The matrices that were built so far, by their position in the period."""
+        """The matrices that were built so far, by their position in the period; or the last one."""
         self._relays: dict[str, tk.Mixing] = {}
         self._each_row = torch.arange(stack.n_rows + 1, device=stack.device)
 
@@ -524,8 +545,10 @@ class Draws:
         if self._diagonal:
             drawn = self._drawn_mixing(i)
             return Product([drawn, *self.later_factors]) if self.later_factors else drawn
-        phase = t % self.period
+        phase = t if self.by_round else t % self.period
         if phase not in self._mixings:
+            if self.by_round:
+                self._mixings.clear()
             blocks = [topology.mixing(t) for topology in self.topologies]
             self._mixings[phase] = join(blocks, self._stack.device)
         return self._mixings[phase]

@@ -174,6 +174,8 @@ class BatchDraws:
             block, their indices, and the tensor. These must be copied for each batch.
     """
 
+    by_round = False
+
     def __init__(self, draws: EventDraws, indices: Tensor) -> None:
         size = indices.shape[1]
         self._draws = draws

@@ -13,6 +13,7 @@ import torch
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.references import objects_of
 from teleport_bench.core.seeds import BLOCK
+from teleport_bench.engine.draws import needs_factors
 from teleport_bench.native.tape import is_built_in
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import Run, RunSpec, canonical, family_of
@@ -111,7 +112,7 @@ def group(specs: Sequence[RunSpec], most: int | None = None) -> list[list[RunSpe
         The runs of each fleet.
     """
     most = FLEET_BYTES if most is None else most
-    fleets_by_settings: dict[tuple[str, tuple[int, ...]], list[_OpenFleet]] = {}
+    fleets_by_settings: dict[tuple[str, tuple[int, ...], bool], list[_OpenFleet]] = {}
     # Dumping and building each run of a sweep would be slow, so both are cached. A family is a
     # cheap key for runs that only differ in seed and step size; equal families get one exact key.
     key_of_family: dict[object, object] = {}
@@ -134,7 +135,9 @@ def group(specs: Sequence[RunSpec], most: int | None = None) -> list[list[RunSpe
             if run.step_facts.reads_size:
                 own = own - {"nodes", "active"}
             shared = canonical({name: settings[name] for name in settings.keys() - own})
-            candidates = fleets_by_settings.setdefault((shared, objects_of(spec.problem)), [])
+            # Large means would keep the other runs' random matrices from being drawn in blocks.
+            kind = shared, objects_of(spec.problem), needs_factors(run)
+            candidates = fleets_by_settings.setdefault(kind, [])
             demands[key] = _Demand(candidates, size, period or 1, run)
         keys.append(key)
     n_compatible = Counter(id(demands[key].candidates) for key in keys)

@@ -613,7 +613,10 @@ class TorchRound:
         with unwatched():
             if along is not None:
                 return draws.relay(along)
-            return draws.mixing(self._t, self._i) if gossip else draws.identity
+            if not gossip:
+                return draws.identity
+            # reading the round's number prevents a replay
+            return draws.mixing(self.t if draws.by_round else self._t, self._i)
 
     def _by_row(self, coefficient: float | Rate, factors: Tensor) -> float | Tensor:
         """Evaluate a coefficient: a number, or (models, 1) if it differs between models."""

@@ -13,7 +13,7 @@ from teleport_bench.conditions.outages import opening_bytes
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.machine import free_memory
 from teleport_bench.core.seeds import BLOCK
-from teleport_bench.engine.draws import block_bytes, drawn_ahead, loaded_graphs
+from teleport_bench.engine.draws import block_bytes, drawn_ahead, joins_by_round, loaded_graphs
 from teleport_bench.execution.event_load import event_load
 from teleport_bench.spec.checks import changes_of_messages
 from teleport_bench.spec.run import Run, RunSpec, family_of, member_of
@@ -147,6 +147,8 @@ def _matrix_bytes(runs: Sequence[Run], rounds: int, n_blocks: int, device: torch
     topologies = [loaded_graphs(run) for run in runs]
     rows = sum(graphs.size for graphs in topologies)
     on_cpu = device.type == "cpu"
+    if joins_by_round(runs):  # the factors of one round, with up to five entries for each row
+        return 5 * rows * (20 + on_cpu * BUILDING_BYTES)
     periodic = [graphs for graphs in topologies if isinstance(graphs, Topology)]
     if len(periodic) < len(topologies):
         entries = [graphs.max_entries + graphs.size for graphs in topologies]

@@ -35,6 +35,8 @@ from teleport_bench.spec.asynchronous import check_asynchronous
 from teleport_bench.spec.components import build_algorithm, build_problem, graphs_of, schedule_of
 from teleport_bench.spec.settings import MAX_DRAWN, MAX_EVALUATIONS, Settings
 from teleport_bench.topologies import RandomTopology
+from teleport_bench.topologies.means import static_mean
+from teleport_bench.topologies.rounds import check_size
 
 Mistakes = Iterator[tuple[str, str]]
 """The key of each wrong setting, and a message."""
@@ -234,7 +236,7 @@ def _check_evaluations(spec: Settings, _: Algorithm) -> Mistakes:
 def _check_components(spec: Settings, method: Algorithm) -> Mistakes:
     """Build each component, which checks its options."""
     builds: dict[str, Callable[[], object]] = {
-        "topology": lambda: graphs_of(spec, method),
+        "topology": lambda: _check_graphs(spec, method),
         "problem": lambda: build_problem(spec.problem),
         "schedule": lambda: schedule_of(spec),
     }
@@ -244,6 +246,13 @@ def _check_components(spec: Settings, method: Algorithm) -> Mistakes:
                 build()
         except UserError as error:
             yield key, str(error)
+
+
+def _check_graphs(spec: Settings, method: Algorithm) -> None:
+    """Build the graphs, and refuse a large mean if the run needs each of its messages."""
+    mean = static_mean(graphs_of(spec, method))
+    if mean and (changes_of_messages(spec) or as_declared(method).asynchronous):
+        check_size(mean.n_rows, mean.nnz)
 
 
 def _check_precision(spec: Settings, method: Algorithm) -> Mistakes:
@@ -295,10 +304,12 @@ def _check_draws(spec: Settings, method: Algorithm) -> Mistakes:
             "fewer nodes",
         )
     nodes_drop_out = spec.away and method.activation == "all"
-    drawn = (
-        BLOCK * graphs_of(spec, method).max_entries if spec.message_losses or nodes_drop_out else 0
-    )
-    if drawn > MAX_DRAWN:
+    if not (spec.message_losses or nodes_drop_out):
+        return
+    graphs = graphs_of(spec, method)
+    has_factors = static_mean(graphs) and not (spec.message_losses or changes_of_messages(spec))
+    drawn = BLOCK * graphs.max_entries
+    if drawn > MAX_DRAWN and not has_factors:
         yield (
             "away" if nodes_drop_out else "loss",
             f"these conditions need {drawn:.2g} weights in {BLOCK} rounds, {limit}: use fewer "

@@ -49,7 +49,6 @@ def chain(n_nodes: int) -> Topology:
 @TOPOLOGIES.register("complete")
 def complete(n_nodes: int) -> Topology:
     """Every node receives from every node: W = J = 11^T/n, exact averaging in one round."""
-    check_size(n_nodes, n_nodes**2)  # a gossip on it has that many messages
     return static(complete_mixing(n_nodes))
 
 

@@ -3,7 +3,8 @@
 Every row of such a matrix is the same mean. So it is the product of two sparse factors: the first
 computes the mean in row 0, and the second copies it to all rows. That has the same bits as the
 whole matrix. Differences are u - J u with u_i = x_0 - x_i, which rounds differently than the sum
-over all pairs, but is also exactly zero where models agree.
+over all pairs, but is also exactly zero where models agree. `MeanOfPresent` does the same for the
+nodes that are not away.
 """
 
 from __future__ import annotations
@@ -99,6 +100,74 @@ class Mean(Factored):
         return mean if self.pull == 1 else (self,)
 
 
+class MeanOfPresent(Factored):
+    """The matrix that moves the present nodes towards their mean, and leaves the others alone.
+
+    With a `pull` of 1, a mix has the same bits as with the whole matrix. Otherwise each row has its
+    own order of terms, so the factors round differently: they compute the result y_f of the first
+    present node, and then y_i = y_f + (1 - pull) (x_i - x_f).
+
+    Args:
+        n: The number of nodes.
+        among: The present nodes, ascending.
+        pull: The fraction of the way to the mean that a present node moves.
+    """
+
+    among: Ints
+    pull: float
+
+    def __init__(self, n: int, among: Ints, pull: float = 1.0) -> None:
+        super().__init__(n_rows=n, among=among, pull=pull)
+
+    @property
+    def nnz(self) -> int:
+        k = len(self.among)
+        return k * k + self.n_rows - k
+
+    @property
+    def _absent(self) -> Ints:
+        return np.delete(np.arange(self.n_rows), self.among)
+
+    def _build(self) -> Mixing:
+        check_size(self.n_rows, self.nnz)
+        among, absent, k = self.among, self._absent, len(self.among)
+        weights = self.pull / k + (1 - self.pull) * np.eye(k).ravel()
+        among_present = among.repeat(k), np.tile(among, k), weights
+        return _from_entries(self.n_rows, among_present, (absent, absent, 1.0))
+
+    def factors(self, *, differences: bool) -> Sequence[Mixing]:
+        n, among, pull = self.n_rows, self.among, self.pull
+        first, others, k = among[:1], among[1:], len(among)
+        if differences:
+            return (
+                _from_entries(n, (among, first, pull)),
+                _from_entries(n, (first, among, 1 / k)),
+                _from_entries(n, (among, first, 1.0)),
+            )
+        absent = self._absent
+        weights = np.full(k, pull / k)
+        weights[0] += 1 - pull
+        before: list[Entries] = [(first, among, weights), (absent, absent, 1.0)]
+        after: list[Entries] = [(among, first, 1.0), (absent, absent, 1.0)]
+        if pull != 1:
+            before += [(others, first, pull - 1), (others, others, 1 - pull)]
+            after += [(others, others, 1.0)]
+        return _from_entries(n, *before), _from_entries(n, *after)
+
+
+Entries = tuple[Ints, Ints, NDArray[np.float64] | float]
+"""The rows, columns and weights of some entries of a matrix, which are broadcast together."""
+
+
+def _from_entries(n: int, *parts: Entries) -> Mixing:
+    """Return the matrix with these entries. Those of each row come in ascending order."""
+    by_part = (np.broadcast_arrays(*part) for part in parts)
+    rows, columns, weights = map(np.concatenate, zip(*by_part, strict=True))
+    order = rows.argsort(kind="stable")
+    indptr = np.r_[0, np.bincount(rows, minlength=n).cumsum()]
+    return _from_arrays(indptr, columns[order], weights[order])
+
+
 def _from_arrays(indptr: NDArray[Any], indices: NDArray[Any], weights: NDArray[Any]) -> Mixing:
     return Mixing(*map(torch.from_numpy, (indptr, indices, weights)))
 
@@ -117,6 +186,21 @@ def _copy_first_row(n: int, weight: float = 1.0) -> Mixing:
 def complete_mixing(n: int) -> Mixing:
     """Return J = 11^T/n, the matrix that averages all nodes."""
     return circulant(n, range(n)) if n <= MAX_STORED else Mean(n)
+
+
+def static_mean(graphs: AnyTopology) -> Mean | None:
+    """Return the matrix of a complete graph that does not store its entries; else None."""
+    W = graphs.mixing(0) if graphs.period == 1 else None
+    return W if isinstance(W, Mean) and W.is_complete else None
+
+
+def has_large_means(graphs: AnyTopology) -> bool:
+    """Tell whether some rounds have a mean over so many nodes that it is not stored."""
+    if graphs.size <= MAX_STORED:
+        return False
+    if isinstance(graphs, RandomTopology):
+        return isinstance(graphs, RandomMeans)
+    return any(isinstance(W, Factored) for W in graphs.mixings)
 
 
 def has_equal_rows(W: Mixing) -> bool:
@@ -192,18 +276,18 @@ def gossip(x: Tensor, W: Mixing, *, differences: bool = False) -> Tensor:
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class RandomMeans(RandomTopology):
-    """Random matrices of which only the first factor is drawn; the later ones are constant.
+    """Random matrices that have factors.
 
     `mixing` is cheap, whereas `draw` builds all entries of 64 rounds.
     """
 
     matrix_of_round: Callable[[int], Mixing]
-    """Returns a `Mean`, or the identity in a round without communication."""
+    """Returns a mean, or the identity in a round without communication."""
 
-    first_factors: RandomTopology
-    """The first factor in each round."""
+    first_factors: RandomTopology | None = None
+    """The first factor in each round, if the later ones are constant."""
 
-    differences: bool
+    differences: bool = False
     """Whether the factors are those for differences, or for a mix."""
 
     def mixing(self, t: int) -> Mixing:
@@ -262,6 +346,31 @@ def occasional_means(n: int, pull: float, coins: Callable[[int], NDArray[np.bool
         return mean if coins(t // BLOCK)[t % BLOCK, 0] else identity
 
     return RandomMeans.of(matrix, n * n, RandomTopology(n, n, from_first_row), differences=True)
+
+
+def means_of_present(
+    whole: RandomTopology, pull: float | None, absent: Callable[[int], NDArray[np.bool_]]
+) -> RandomMeans:
+    """Give factors to the matrices of a complete graph with outages.
+
+    Args:
+        whole: The same matrices with all their entries.
+        pull: The `pull` of the graph's `Mean`, of which a node keeps the share of the absent ones.
+            None if the present nodes take their exact mean instead.
+        absent: Tells which nodes are away in each round of a block, (64, n).
+
+    Returns:
+        A topology that only builds the whole matrices if they are drawn.
+    """
+    n = whole.size
+
+    def matrix(t: int) -> Mixing:
+        among = np.flatnonzero(~absent(t // BLOCK)[t % BLOCK])
+        if len(among) < 2:
+            return Mixing.identity(n)
+        return MeanOfPresent(n, among, 1.0 if pull is None else pull * len(among) / n)
+
+    return RandomMeans(n, whole.max_entries, whole.draw, matrix_of_round=matrix)
 
 
 def later_factors(topologies: Sequence[AnyTopology], device: torch.device) -> list[Mixing]:

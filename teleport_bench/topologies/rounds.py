@@ -410,7 +410,8 @@ def block_of_entries(
 
 def block_of_matrices(mixings: Sequence[Mixing]) -> Block:
     """Stack the sparse matrices of some rounds into one `Block`."""
-    shape = len(mixings), max(W.nnz for W in mixings)
+    # Reading the entries refuses a mean over too many nodes, before any memory is taken for it.
+    shape = len(mixings), max(len(W.indices) for W in mixings)
     indices = np.zeros(shape, dtype=np.int64)
     weights = np.zeros(shape)
     for i, W in enumerate(mixings):
