@@ -142,6 +142,13 @@ def test_means_in_factors_are_the_simulator_s(algorithm: Any, together: Together
     assert sent_as_simulated(together, spec, 2, "simple")
 
 
+@pytest.mark.parametrize("name", ["dsgd", "diloco"])
+def test_means_of_the_present_in_factors_are_the_simulator_s(name: str, together: Together) -> None:
+    away = {"share": 0.3, "spell": 2}
+    spec = a_run("dsgd", algorithm=name, topology="complete", nodes=130, rounds=3, away=away)
+    assert sent_as_simulated(together, spec, 2, "simple")
+
+
 @pytest.mark.parametrize("name", NAMES)
 def test_nodes_compute_and_send_float64_like_the_simulator(name: str, together: Together) -> None:
     spec = a_run(name, momentum=0.9 * ALGORITHMS[name].component.momentum, precision="float64")
