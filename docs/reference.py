@@ -369,7 +369,11 @@ def commands_page() -> str:
 
 
 def _options(command: argparse.ArgumentParser) -> list[argparse.Action]:
-    return [action for action in command._actions if action.dest != "help"]
+    return [
+        action
+        for action in command._actions
+        if action.dest != "help" and action.help != argparse.SUPPRESS
+    ]
 
 
 def _option(action: argparse.Action) -> tuple[str, str]:

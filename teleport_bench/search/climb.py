@@ -157,10 +157,10 @@ class Climb(Strategy[ClimbSpace]):
 
     @classmethod
     def describe(cls, tune: Tune) -> str:
-        """Count the climbs, their trials and the sweeps."""
-        text = f"{counted(tune.studies, 'climb')} with {counted(tune.trials or 0, 'trial')}"
+        """Count the local searches, their trials and the refinement passes."""
+        text = f"{counted(tune.studies, 'local search')} with {counted(tune.trials or 0, 'trial')}"
         if n_sweeps := tune.sweeps + tune.pair_sweeps:
-            text += f" and {counted(n_sweeps, 'sweep')}"
+            text += f" and {counted(n_sweeps, 'refinement pass')}"
         if tune.short_trials:
             text += f" of {tune.short_trials:g} times the length, and then of whole runs"
         return text
