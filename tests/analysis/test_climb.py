@@ -663,7 +663,10 @@ def test_a_wrong_climb_is_refused(write, old, new, message):
     ("keys", "caption"),
     [
         ("", "1 local search with 6 trials"),
-        ("studies = 2\nfree_studies = 1\npair_sweeps = 1", "2 local searches with 6 trials and 1 refinement pass"),
+        (
+            "studies = 2\nfree_studies = 1\npair_sweeps = 1",
+            "2 local searches with 6 trials and 1 refinement pass",
+        ),
     ],
 )
 def test_a_climb_is_reported_stored_and_resumed_from_any_stage(
