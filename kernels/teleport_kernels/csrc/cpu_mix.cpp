@@ -71,6 +71,7 @@ constexpr int64_t NEAR = 8 * 1024 * 1024;  // most bytes of rows that are summed
 constexpr int64_t SPARSE = 16;             // most neighbours of a row, on average, for that
 constexpr int64_t FAR = 256 * 1024;        // least bytes of rows that take their steps in an order
 constexpr int64_t FEW = 32;                // most y that an order may keep, of many rows
+constexpr int64_t MANY = 32;               // least equal rows that are added in wide tiles
 constexpr int64_t TALL = 512;              // least rows of a part whose tiles are narrow
 constexpr int64_t WIDE = 512;              // least columns for an order, or for narrow tiles
 
@@ -101,9 +102,9 @@ template <class T, class A> void run(const Mix* a) {
     const bool all_first = (p.source || p.target) && !p.apart();
     if (!equal && (p.n_blocks == 1 || !all_first) && Dense<T, A>::suits(p))
         return Dense<T, A>::run(p, a->rows, threads, how);
-    if (!equal && sparse && !p.grad && p.apart() && width >= P::STRIP && bytes <= NEAR)
+    if (!equal && sparse && !p.grad && p.apart() && width >= P::V && bytes <= NEAR)
         return run_near(p, threads, how);
-    if (k >= 128 && p.n_runs == 1 && past) return p.run_equal(threads, how);
+    if (p.n_runs == 1 && k >= MANY && width >= WIDE) return p.run_equal(threads, past, how);
     // Looking for an order takes as long as mixing some columns.
     if (sparse && width >= WIDE && !all_first) {
         const bool tall = k >= 128 * p.n_blocks;

@@ -16,30 +16,39 @@ template <class T, class A> class Dense {
     // ROWS by M registers of sums are half of the processor's registers.
     static constexpr int ROWS = 4, M = TK_BYTES == 64 ? 4 : 2;
     static constexpr int64_t V = Wide<A>::size, STRIP = M * V;
-    static constexpr int64_t COLUMNS = 2048 / sizeof(A);  // the most that a tile has
+    static constexpr int64_t COLUMNS = 1024 / sizeof(A);  // the most that a tile has
 
-    // Write the rows i .. i + R - 1 of a tile, in the strip that begins at its column c.
+    // Write the rows i .. i + R - 1 of a tile, and fetch the inputs of these rows for the next one.
+    // Not inline: among the variables of its caller, GCC keeps a sum in memory.
     template <int R>
-    TK_INLINE static void sum(const P& p, const A* y, const Tile& t, int64_t i, int64_t c) {
+    __attribute__((noinline)) static void sum(const P& p, const A* y, const Tile& t, int64_t i) {
         const int64_t size = t.end - t.begin;
         const A* const weights = p.weights + p.indptr[i];
-        Vector s[R][M];
-        for (int r = 0; r < R; ++r)
-            for (int v = 0; v < M; ++v) s[r][v] = -Vector{};
-        for (int64_t j = 0; j < size; ++j, y += STRIP) {
-            Vector row[M];
-            for (int v = 0; v < M; ++v) row[v] = load<A>(y + v * V, V);
-            for (int r = 0; r < R; ++r) {
-                const A w = weights[r * size + j];
-                for (int v = 0; v < M; ++v) s[r][v] = s[r][v] + w * row[v];
+        const bool continued = t.from + t.n < p.width;
+        for (int64_t c = 0; c < t.n; c += STRIP) {
+            TK_UNROLL for (int r = 0; r < R; ++r) {
+                P::template fetch<true>(p.result(i + r) + t.from + c, STRIP);
+                if (continued) p.fetch_inputs(i + r, t.from + t.n + c, STRIP);
             }
-        }
-        const int64_t n = t.n - c;
-        for (int r = 0; r < R; ++r) {
-            alignas(64) T strip[STRIP];
-            T* const to = p.result(i + r) + t.from + c;
-            for (int v = 0; v < M; ++v) store((n < STRIP ? strip : to) + v * V, s[r][v], V);
-            if (n < STRIP) copy(to, strip, n);
+            Vector s[R][M];
+            TK_UNROLL for (int r = 0; r < R; ++r)
+                TK_UNROLL for (int v = 0; v < M; ++v) s[r][v] = -Vector{};
+            for (int64_t j = 0; j < size; ++j, y += STRIP) {
+                Vector row[M];
+                TK_UNROLL for (int v = 0; v < M; ++v) row[v] = load<A>(y + v * V, V);
+                TK_UNROLL for (int r = 0; r < R; ++r) {
+                    const A w = weights[r * size + j];
+                    TK_UNROLL for (int v = 0; v < M; ++v) s[r][v] = s[r][v] + w * row[v];
+                }
+            }
+            const int64_t n = t.n - c;
+            alignas(64) T strips[R][STRIP];  // for a last strip that is not whole
+            TK_UNROLL for (int r = 0; r < R; ++r) {
+                T* const to = n < STRIP ? strips[r] : p.result(i + r) + t.from + c;
+                TK_UNROLL for (int v = 0; v < M; ++v) store(to + v * V, s[r][v], V);
+            }
+            for (int r = 0; n < STRIP && r < R; ++r)
+                copy(p.result(i + r) + t.from + c, strips[r], n);
         }
     }
 
@@ -61,10 +70,8 @@ template <class T, class A> class Dense {
             copy(rest, row + whole, t.n - whole);
         }
         int64_t i = t.begin;
-        for (; i + ROWS <= t.end; i += ROWS)
-            for (int64_t c = 0; c < t.n; c += STRIP) sum<ROWS>(p, y + c * size, t, i, c);
-        for (; i < t.end; ++i)
-            for (int64_t c = 0; c < t.n; c += STRIP) sum<1>(p, y + c * size, t, i, c);
+        for (; i + ROWS <= t.end; i += ROWS) sum<ROWS>(p, y, t, i);
+        for (; i < t.end; ++i) sum<1>(p, y, t, i);
     }
 
   public:

@@ -31,6 +31,7 @@
 namespace {
 
 constexpr int64_t AHEAD = 8;    // rows between the one at work and the one that is prefetched
+constexpr int64_t FURTHER = 256;  // the same for columns, where a step reads along a row
 constexpr int64_t LONG = 4096;  // bytes of a row in a tile that the processor prefetches by itself
 constexpr int64_t CACHE = 400 * 1024;  // most bytes of y and of the next tile's inputs together
 constexpr int64_t EQUAL = 4096;  // most columns at a time of rows with equal results
@@ -120,6 +121,12 @@ template <class T, class A> struct Pass {
                 d = look_ahead ? d + keep * after : after;
             }
             return v - eta * d;
+        }
+
+        // Prefetch the lines of memory that hold column c of the inputs.
+        TK_INLINE void fetch(int64_t c) const {
+            __builtin_prefetch(x + c), __builtin_prefetch(grad + c);
+            if (momentum) __builtin_prefetch(momentum + c, 1);
         }
 
         // Write y and the momentum of these columns.
@@ -225,17 +232,39 @@ template <class T, class A> struct Pass {
         int64_t offset = 0;
 
         TK_INLINE T* row(int64_t i) const { return data + (target ? target[i] : i) * stride; }
+        // Tell whether these are all columns of rows that lie one after the other.
+        TK_INLINE bool are_whole(int64_t width) const {
+            return !target && stride == width && from == 0 && to == width;
+        }
         TK_INLINE int64_t first(const T* row) const {
             return moved_from ? line_of(row, from) : from;
         }
         TK_INLINE int64_t last(const T* row) const { return moved_to ? line_of(row, to) : to; }
     };
 
+    // Sum whole rows of at most a strip, as fleets of small problems have. They follow each other in
+    // memory, so the processor prefetches them, and all need the same number of registers.
+    template <int M = N, class Y>
+    TK_INLINE void sum_short(T* to, const Y* y, int64_t pitch, int64_t begin, int64_t end) const {
+        const int64_t n = width;
+        if constexpr (M > 1)
+            if (n <= (M - 1) * V) return sum_short<M - 1>(to, y, pitch, begin, end);
+        const int64_t* const ends = indptr + 1;
+        Neighbours of{indptr[begin], 0, indices, weights, pitch};
+        for (int64_t i = begin; i < end; ++i, of.first = of.last) {
+            of.last = ends[i];
+            sum_strip<false, M>(to + i * n, of, y, n);
+        }
+    }
+
     // Sum rows begin .. end - 1. y points to column 0 of row 0. Not inline, since its callers would
     // each have all that it is made of, and take twice as long to compile.
     template <bool past, class Y>
     __attribute__((noinline)) void sum(const Results& results, const Y* y, int64_t pitch,
                                        int64_t begin, int64_t end) const {
+        if constexpr (!past)
+            if (V <= width && width <= STRIP && results.are_whole(width))
+                return sum_short(results.data, y, pitch, begin, end);
         const Results r = results;
         Neighbours of{indptr[begin], 0, indices, weights, pitch};
         for (int64_t i = begin; i < end; ++i, of.first = of.last) {
@@ -419,8 +448,12 @@ template <class T, class A> struct Pass {
         const Neighbours of{indptr[i], indptr[i + 1], indices, weights, pitch};
         const Step step = step_of(b, t.from);
         for (; c + 2 * STRIP <= t.n; c += STRIP) {
+            for (int64_t ahead = c + FURTHER; ahead < c + FURTHER + STRIP; ahead += LINE) {
+                step.fetch(ahead);
+                if (!past) __builtin_prefetch(row + ahead, 1);
+            }
             sum_strip<past, N>(row + c, of, y + c, STRIP);
-            for (int64_t v = 0; v < STRIP; v += Step::V) step.take(place, c + v);
+            TK_UNROLL for (int64_t v = 0; v < STRIP; v += Step::V) step.take(place, c + v);
         }
         end(c, t.n);
     }
@@ -466,7 +499,7 @@ template <class T, class A> struct Pass {
 
     // Mix where all results are equal, as on the complete graph: add up y one after the other,
     // over wide tiles.
-    void run_equal(int threads, teleport::Run how) const {
+    void run_equal(int threads, bool past, teleport::Run how) const {
         const int64_t n = even(width, EQUAL, threads);
         const auto range = [&](int64_t, int64_t first, int64_t last) {
             A* const y = (A*)scratch(n * (2 * sizeof(A) + sizeof(T)));
@@ -487,7 +520,8 @@ template <class T, class A> struct Pass {
                 }
                 constexpr int64_t V = Wide<A>::size;
                 for (int64_t c = 0; c < t.n; c += V) store(line + c, load<A>(total + c, V), V);
-                for (int64_t b = 0; b < k; ++b) stream(result(b) + t.from, line, t.n);
+                for (int64_t b = 0; b < k; ++b)
+                    (past ? stream<T> : copy<T>)(result(b) + t.from, line, t.n);
             }
             TK_STREAMED();
         };
