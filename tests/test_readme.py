@@ -19,7 +19,7 @@ PAPER = " ".join((ROOT / "results/paper/README.md").read_text("utf-8").split())
 
 # the machines that docs/results/speed.md is about
 MACHINE = "amd-epyc-2-threads"
-MACHINE_OF_KERNELS = "amd-epyc-2-threads"
+MACHINE_OF_KERNELS = "amd-epyc-1-thread"
 
 
 def blocks(language: str) -> list[str]:
@@ -53,7 +53,7 @@ def test_the_suite_runs_and_its_step_sizes_are_enough(tmp_path: Path) -> None:
     source = tomllib.loads(suite)
     runs = tb.run_suite(source, out=tmp_path).runs
     assert len(runs) == 2 * 2 * 2 * 2 * 3
-    assert runs["lr"].between(*source["tune"]["lr"][::5], inclusive="neither").all()
+    assert runs["lr"].between(*source["tune"]["lr"][::3], inclusive="neither").all()
     assert any(tmp_path.rglob("*.tex"))
     assert any(tmp_path.rglob("*.svg"))
 
@@ -68,11 +68,16 @@ def test_the_number_of_methods_is_that_of_the_registry() -> None:
     assert f"and {len(tb.ALGORITHMS.names()) - 2} related methods" in README
 
 
-def test_the_speed_of_gossip_is_the_measured_one() -> None:
-    copies = (ROOT / f"results/kernels/{MACHINE_OF_KERNELS}/tables/times-a-copy.md").read_text()
-    rows = map(_cells, copies.splitlines())
-    (row,) = (cells for cells in rows if cells[1:4] == ["gossip_mix", "ring", "float32"])
-    assert f"gossip on a ring takes {row[6]} times as long as a copy" in README
+def test_the_speed_of_the_kernels_is_the_measured_one() -> None:
+    cases = pd.read_csv(ROOT / f"results/kernels/{MACHINE_OF_KERNELS}/benchmark.csv")
+    cases = cases.query("rows == 64 and params >= 25_450 and dtype == 'float32' and not swept")
+    on_ring = cases[cases["variant"].isna()].query("graph == 'ring'")
+    leads = on_ring["times_ours"].dropna()
+    assert len(leads) == 3 * 2
+    assert f"are {leads.min():.1f} to {leads.max():.1f} times as fast" in README
+    gossip = on_ring.query("op == 'gossip_mix' and who != 'torch' and params == 250_000")
+    assert gossip["times_copy"].item() <= 1
+    assert round(1 / cases.query("variant == 'differences'")["times_ours"].min()) == 11
 
 
 def test_the_largest_factors_compare_methods_on_the_same_graph() -> None:
@@ -148,19 +153,13 @@ def test_the_page_on_speed_has_the_numbers_of_the_tables_that_it_links() -> None
         return rows((results / name).read_text())
 
     rounds = measured(f"rounds/{MACHINE}/tables/updates.md")
-    copies = measured(f"kernels/{MACHINE_OF_KERNELS}/tables/times-a-copy.md")
-    on = {(row[0], row[1]): row for row in copies if row[2] == "float32"}
     expected = [[row[0], row[2], row[3], *row[7:9]] for row in rounds if row[1] == "64"]
-    expected += [
-        [op, row[3], row[5], on[op, "exponential"][5]]
-        for (op, graph), row in on.items()
-        if graph == "ring"
-    ]
     tables = page.partition("### Agreement")[0]
     shown = [row for row in rows(tables) if row[0] not in ("model", "op")]
     assert len(shown) >= 21
     rounded = [[_two_digits(cell) for cell in row] for row in expected]
     rounded += [row[::2] for row in measured("rounds/field_models.md")]
+    rounded += measured(f"kernels/{MACHINE_OF_KERNELS}/tables/rivals.md")
     assert [row for row in shown if row not in rounded] == []
 
 

@@ -146,17 +146,18 @@ def _bandwidth(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, byte
 
 
 def _roofline(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, bytes]:
-    """Draw operations per second against operations per byte; the roof is the rate of a copy."""
+    """Draw operations per second against operations per byte; the roofs are rates of copies."""
     with canvas("roofline", 5.0, 3.6) as figure:
         ax = figure.subplots()
         intensity = data["operations"] / data["bytes"]
-        roof = data["copy_gb_per_s"].median() * 1e9
         ends = [intensity.min() / 1.5, intensity.max() * 1.5]
-        ax.plot(ends, [roof * end for end in ends], color=BLACK, linewidth=1)
-        text = f"the median copy:\n{roof / 1e9:.0f} GB/s"
-        place = (ends[0], roof * ends[0])
-        above: dict[str, Any] = {"textcoords": "offset points", "ha": "left", "va": "bottom"}
-        ax.annotate(text, place, (0, 12), fontsize=8, **above)
+        # a copy is faster if its rows fit into a cache
+        copies = data.groupby(["rows", "params"])["copy_gb_per_s"].median()
+        roofs = []
+        for name, rate, style in (("fastest", copies.max(), "--"), ("slowest", copies.min(), "-")):
+            label = f"{name} copy, {rate:.0f} GB/s"
+            heights = [rate * 1e9 * end for end in ends]
+            roofs += ax.plot(ends, heights, style, color=BLACK, linewidth=1, label=label)
         for (op, graph, who), samples in data.groupby(["op", "graph", "who"], sort=False):
             look: dict[str, Any]
             if who == OURS:
@@ -165,9 +166,9 @@ def _roofline(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, bytes
             else:
                 look = {"marker": "x", "markersize": 4, "color": OCHRE, "zorder": 2}
                 look |= {"markeredgecolor": OCHRE, "markeredgewidth": 1}
-            # relative to the copy timed beside it, so that a busy moment moves no point
-            rate = samples["share"] * roof * samples["operations"] / samples["bytes"]
-            ax.plot(samples["operations"] / samples["bytes"], rate, linestyle="", **look)
+            per_byte = samples["operations"] / samples["bytes"]
+            bandwidth = samples["share"] * samples["copy_gb_per_s"] * 1e9
+            ax.plot(per_byte, bandwidth * per_byte, linestyle="", **look)
         ax.set_yscale("log")
         ax.set_xscale("log", base=2)  # few octaves: ticks only at 1/4, 1/2, 1, 2
         ax.xaxis.set_minor_locator(NullLocator())
@@ -182,4 +183,4 @@ def _roofline(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, bytes
         ]
         plain: dict[str, Any] = {"linestyle": "", "markersize": 6}
         handles = [Line2D([], [], color=c, marker=m, label=name, **plain) for name, c, m in marks]
-        return render(figure, handles=handles)
+        return render(figure, handles=[*roofs, *handles])
