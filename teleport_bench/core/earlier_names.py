@@ -328,7 +328,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "spec.lengths": {"has_epochs": "has_units"},
     "spec.run": {"flat": "flatten"},
     "spec.settings": {"Share": "SharedDraw"},
-    "suite.keys": {"put": "set_nested", "has": "has_nested"},
+    "suite.keys": {"put": "set_nested"},
     "suite.plan": {"Plan": "SuitePlan"},
     "suite.settings": {"filled": "fill_label"},
     "suite.styles": {"checked": "checked_style"},

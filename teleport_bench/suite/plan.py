@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.costs.budgets import Unit
@@ -253,3 +254,6 @@ def first_of_cells(runs: Iterable[PlannedRun]) -> list[PlannedRun]:
         if run.tuned:
             first.setdefault(run.cell, run)
     return [*first.values()]
+
+
+keep_earlier_names(__name__)

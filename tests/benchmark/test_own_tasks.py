@@ -134,13 +134,13 @@ def test_two_tasks_need_two_names():
 def test_baselines_are_tuned_once_and_a_method_is_ranked_as_they_were(bench):
     outcome = bench("rank", "mine.toml", "--device", "cpu")
     assert outcome.code == 0, outcome.err
-    assert "unranked" in outcome.out
+    assert "reference" in outcome.out
     stored = Path("ranking/baselines/mine/records.jsonl.xz")
     written = stored.stat().st_mtime_ns
 
     ranking = tb.rank(["local_sgd", "local_sgd:local_steps=2"], "mine.toml", progress=False)
     assert stored.stat().st_mtime_ns == written
-    assert ranking.tables["scores"].rows[-1][1] == "unranked"
+    assert ranking.tables["scores"].rows[-1][1] == "reference"
     frame = ranking.to_frame().set_index("label")
     baseline, again = frame.loc["Local SGD"], frame.loc["Local SGD (repeated)"]
     assert (again.settings, again.scores, again["rank"]) == (

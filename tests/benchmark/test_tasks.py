@@ -182,7 +182,7 @@ def test_the_task_logistic_lists_every_method_that_repeats_no_other():
 @each_new_task
 def test_servers_are_references_and_every_entry_has_a_curve(task):
     standings = Standings.of(task, baselines(task))
-    assert standings.describe("SGD on a server") == "unranked"
+    assert standings.describe("SGD on a server") == "reference"
     assert "TELEPORTATION" in standings.places
     assert "D-SGD, compressed" in standings.places
     assert all(3 <= len(entry.curve) <= 80 for entry in standings.entries)
