@@ -17,12 +17,15 @@ from teleport_bench.core.errors import UserError, type_in_words
 from teleport_bench.core.layers import Layers, give_layers
 from teleport_bench.engine.draws import Draws
 from teleport_bench.engine.exchange import Exchange
-from teleport_bench.engine.per_run import PerRun, joined, per_run
 from teleport_bench.engine.phases import Phases
 from teleport_bench.engine.stack import Stack
 from teleport_bench.native.tape import SpareMemory
 from teleport_bench.problems.base import FleetProblem
 from teleport_bench.spec.run import Run
+from teleport_bench.steps.per_run import PerRun, joined, per_run
+
+MAX_COLUMNS = 256
+"""The most columns of numbers that are kept. A step that reads `r.t` may make new ones forever."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -85,15 +88,18 @@ class Context:
         """The algorithm whose step advances all runs, each with its own options."""
         if all(run.spec.algorithm == self.run.spec.algorithm for run in self.runs):
             return self.run.algorithm
-        return joined([run.algorithm for run in self.runs])
+        return joined([run.algorithm for run in self.runs], self.column_of)
 
     def column_of(self, numbers: PerRun, dtype: torch.dtype) -> Tensor:
         """Return the number of each model's run, (models, 1), at an address that stays valid."""
         key = numbers.values, dtype
-        if key not in self._columns:
-            by_run = torch.tensor(numbers.values, dtype=dtype, device=self.stack.device)
-            self._columns[key] = by_run[self.stack.run, None]
-        return self._columns[key]
+        if key in self._columns:
+            return self._columns[key]
+        by_run = torch.tensor(numbers.values, dtype=dtype, device=self.stack.device)
+        column = by_run[self.stack.run, None]
+        if len(self._columns) < MAX_COLUMNS:
+            self._columns[key] = column
+        return column
 
     def spare_like(self, x: Tensor) -> Tensor | None:
         """Return memory of an earlier round for a result like x; None to allocate it."""

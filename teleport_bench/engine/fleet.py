@@ -31,7 +31,6 @@ from teleport_bench.engine.events import EventEngine, FirstRows
 from teleport_bench.engine.exchange import Exchange
 from teleport_bench.engine.native import NativeEngine, has_native_gradient
 from teleport_bench.engine.pacing import Pacer
-from teleport_bench.engine.per_run import SharedFleetError
 from teleport_bench.engine.phases import Phases
 from teleport_bench.engine.recorder import Evaluation, Recorder, RunOutcome
 from teleport_bench.engine.round import TorchEngine
@@ -43,6 +42,7 @@ from teleport_bench.problems.base import FleetProblem, worlds_of
 from teleport_bench.problems.fleet_learning import FleetLearning
 from teleport_bench.record.checkpoint import Checkpoint
 from teleport_bench.spec.run import Run, RunSpec
+from teleport_bench.steps.per_run import SharedFleetError
 from teleport_bench.steps.rehearsal import Doubt
 from teleport_bench.steps.users_code import DRAWS, warn
 
@@ -369,7 +369,7 @@ class Fleet(OfFleet):
     def watch_variables(self) -> None:
         """Note the Python variables of the user's code before its first step."""
         if self._users_code:
-            self._variables = self._users_code.variables()
+            self._variables = self._users_code.variables(self.context.algorithm)
 
     def check_resumable(self) -> bool:
         """Tell whether the watched variables are unchanged, and warn if they are not."""

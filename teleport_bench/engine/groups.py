@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -12,11 +12,14 @@ import torch
 
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.references import objects_of
+from teleport_bench.core.registry import Choice
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.engine.draws import needs_factors
 from teleport_bench.native.tape import is_built_in
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import Run, RunSpec, canonical, family_of
+from teleport_bench.steps.facts import variables_of
+from teleport_bench.steps.families import Numbers, numbers_of, without_floats
 from teleport_bench.steps.users_code import warn
 
 FLEET_BYTES = 4 * 2**20
@@ -46,19 +49,6 @@ PER_RUN_SETTINGS = {
     "losses",
 }
 """The settings in which runs may differ and still be trained together in one fleet."""
-
-PER_RUN_OPTIONS = {
-    "consensus_lr",
-    "gradient_weight",
-    "outer_lr",
-    "outer_momentum",
-    "server_lr",
-    "slow_lr",
-    "slow_momentum",
-}
-"""The options of built-in algorithms in which the runs of a fleet may differ, since these only use
-them in their graphs or in the coefficients of `Round.combine` (see per_run.py).
-"""
 
 
 def fleet_bytes(device: torch.device) -> int:
@@ -98,10 +88,10 @@ def group(specs: Sequence[RunSpec], most: int | None = None) -> list[list[RunSpe
     """Group runs into fleets, which can be trained together in one tensor.
 
     The runs of a fleet differ only in the settings listed in `PER_RUN_SETTINGS`, such as the seed
-    and the step size, in a momentum above 0, and in `PER_RUN_OPTIONS`. Their graphs repeat together
-    within `MAX_PERIOD` rounds. Each run joins the first fleet that has room. A run whose step would
-    let the runs of a fleet influence each other gets a fleet of its own, with a warning that says
-    why.
+    and the step size, in a momentum above 0, and in options whose values change no call of the
+    step. Their graphs repeat together within `MAX_PERIOD` rounds. Each run joins the first fleet
+    that has room. A run whose step would let the runs of a fleet influence each other gets a fleet
+    of its own, with a warning that says why.
 
     Args:
         specs: The runs.
@@ -118,10 +108,11 @@ def group(specs: Sequence[RunSpec], most: int | None = None) -> list[list[RunSpe
     key_of_family: dict[object, object] = {}
     demands: dict[object, _Demand] = {}
     keys = []
+    numbers = _numbers_of_options(specs)
     for spec in specs:
         family = family_of(spec)
         if family not in key_of_family:
-            settings = _without_coefficients(spec)
+            settings = _without_coefficients(spec, numbers.get(spec.algorithm))
             key_of_family[family] = canonical(settings), objects_of(spec.problem)
         key = key_of_family[family]
         if key not in demands:
@@ -150,7 +141,28 @@ def group(specs: Sequence[RunSpec], most: int | None = None) -> list[list[RunSpe
     return [fleet.specs for fleets in fleets_by_settings.values() for fleet in fleets]
 
 
-def _without_coefficients(spec: RunSpec) -> dict[str, Any]:
+def _numbers_of_options(specs: Sequence[RunSpec]) -> dict[Choice, Numbers | None]:
+    """Describe the algorithms whose options only differ in floats from those of another run."""
+    alike: dict[str, list[Choice]] = defaultdict(list)
+    for options in dict.fromkeys(spec.algorithm for spec in specs if not spec.network):
+        alike[canonical(without_floats(options))].append(options)
+    numbers: dict[Choice, Numbers | None] = {}
+    for first, *others in alike.values():
+        if not others:
+            continue
+        algorithm = build_algorithm(first)
+        variables = variables_of(algorithm)
+        described = {first: numbers_of(algorithm)}
+        for options in others:
+            described[options] = numbers_of(build_algorithm(options))
+            if variables.change() or not variables.is_complete:
+                break  # the constructor may keep an option outside of the instance
+        else:
+            numbers |= described
+    return numbers
+
+
+def _without_coefficients(spec: RunSpec, numbers: Numbers | None) -> dict[str, Any]:
     """Return the settings but seed and step size, with "any" for numbers that may differ by run.
 
     A 0 stays, since it may change the state and the calls of a step.
@@ -158,13 +170,14 @@ def _without_coefficients(spec: RunSpec) -> dict[str, Any]:
     settings = spec.model_dump(mode="json", exclude={"seed", "lr"})
     if spec.network:  # an asynchronous step gets the rows of some models only
         return settings
-    built_in = is_built_in(build_algorithm(spec.algorithm))
-    if spec.momentum and (built_in or not spec.resolve().step_facts.reads_momentum):
+    if not (spec.momentum or numbers):
+        return settings
+    run = spec.resolve()
+    if spec.momentum and (is_built_in(run.algorithm) or not run.step_facts.reads_momentum):
         settings["momentum"] = "any"
-    if built_in:
-        options = settings["algorithm"]
-        for name in PER_RUN_OPTIONS & options.keys():
-            options[name] = options[name] and "any"
+    if numbers and not run.placement.itinerary:
+        fixed, others = numbers.without(run.step_facts.free_numbers)
+        settings["algorithm"] = [without_floats(spec.algorithm), fixed, others.hex()]
     return settings
 
 

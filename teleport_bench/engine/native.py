@@ -21,7 +21,6 @@ from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.engine.clipping import EPSILON
 from teleport_bench.engine.context import Context
-from teleport_bench.engine.per_run import PerRun
 from teleport_bench.engine.round import TorchEngine, TorchRound
 from teleport_bench.native.operations import clip, copy_at_nodes
 from teleport_bench.native.reuse import Operation, in_fewer_buffers
@@ -29,6 +28,7 @@ from teleport_bench.native.row_functions import RowCall, call_of_compressor, cal
 from teleport_bench.native.tape import addresses, is_built_in
 from teleport_bench.optimizers.adamw import AdamW
 from teleport_bench.problems.base import FleetProblem, follows_gradient, node_weights
+from teleport_bench.steps.per_run import PerRun
 from teleport_bench.steps.torch_watch import unwatched
 from teleport_kernels import checks
 from teleport_kernels.backends import cpu

@@ -31,7 +31,6 @@ from teleport_bench.engine.clipping import clip_rows
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.draws import Distribution, entry_of_round, random_rows
 from teleport_bench.engine.neighbours import Mask, neighbours_of, only_from
-from teleport_bench.engine.per_run import PerRun, SharedFleetError
 from teleport_bench.engine.recovery import step_with_outages
 from teleport_bench.engine.seeded_steps import SeededSteps
 from teleport_bench.native.tape import is_built_in
@@ -39,6 +38,7 @@ from teleport_bench.problems.base import follows_gradient, node_weights
 from teleport_bench.spec.planning import UNKNOWN_TOTAL
 from teleport_bench.spec.run import Run
 from teleport_bench.steps.counting import CountedCalls
+from teleport_bench.steps.per_run import NEEDS_ONE_VALUE, PerRun, SharedFleetError
 from teleport_bench.steps.rehearsal import Doubt
 from teleport_bench.steps.torch_watch import unwatched
 from teleport_bench.topologies.means import Factored
@@ -748,10 +748,16 @@ class TorchEngine:
         context = self.context
         algorithm = context.algorithm
         with self.seeded.round(round_._t) if self.seeded else contextlib.nullcontext():
-            if self.counted is None:
-                after = algorithm.step(state, round_)
-            else:
-                after = self.counted.step(algorithm, state, round_, round_._t)
+            try:
+                if self.counted is None:
+                    after = algorithm.step(state, round_)
+                else:
+                    after = self.counted.step(algorithm, state, round_, round_._t)
+            except (AttributeError, TypeError, ValueError) as error:
+                if algorithm is context.run.algorithm or isinstance(error, SharedFleetError):
+                    raise
+                # a late round may have used a `PerRun` where only a float works
+                raise SharedFleetError(NEEDS_ONE_VALUE) from error
         after = context.checked(after, "step")
         # The step only saw the momentum of the active nodes. Write it back among that of all nodes.
         if context.run.algorithm.momentum_buffer == "stays" and "momentum" in state:

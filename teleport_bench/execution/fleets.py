@@ -22,7 +22,6 @@ from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import used_versions
 from teleport_bench.engine.fleet import Fleet, Tick
 from teleport_bench.engine.groups import warn_of_lone_runs
-from teleport_bench.engine.per_run import SharedFleetError
 from teleport_bench.engine.recorder import RunOutcome
 from teleport_bench.execution import memory
 from teleport_bench.problems.base import checked_description
@@ -32,6 +31,7 @@ from teleport_bench.record.own_components import own_components
 from teleport_bench.record.provenance import code, environment, loaded
 from teleport_bench.record.schema import Keep, Made, Models, RealNetwork, Record
 from teleport_bench.spec.run import Run, RunSpec
+from teleport_bench.steps.per_run import SharedFleetError
 
 
 @default_settings()

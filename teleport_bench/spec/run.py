@@ -403,8 +403,9 @@ class Run(OfRun):
         is_uneven = functools.partial(_has_node_weights, self.problem, self.member)
         step = Step(
             build=functools.partial(build_algorithm, spec.algorithm),
+            options=spec.algorithm,
             # the layers keep the problem alive, so that no other one gets its id
-            origin=(spec.algorithm, type(method), type(method).step, id(self.problem)),
+            origin=(type(method), type(method).step, id(self.problem)),
             n_params=n_params,
             n_nodes=spec.nodes,
             n_active=spec.n_active,

@@ -18,6 +18,7 @@ from teleport_bench.algorithms import Algorithm, Rate, State
 from teleport_bench.algorithms.base import Neighbours
 from teleport_bench.algorithms.declarations import as_declared
 from teleport_bench.core.layers import DeferredLayers, Layers
+from teleport_bench.core.registry import Choice
 from teleport_bench.core.seeds import generator
 from teleport_bench.models.seeding import generator_states, seeding_all
 from teleport_bench.native.step_variables import StepVariables
@@ -46,8 +47,10 @@ class Step:
 
     build: Callable[[], Algorithm] = field(compare=False)
     """Creates a new instance of the algorithm."""
+    options: Choice
+    """The algorithm's name and options."""
     origin: tuple[object, ...]
-    """What tells the algorithm and the problem from all others."""
+    """What tells the algorithm's code and the problem from all others."""
     n_params: int
     n_nodes: int
     n_active: int

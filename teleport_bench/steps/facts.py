@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import functools
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
+from teleport_bench.algorithms import Algorithm
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.registry import component_cache
+from teleport_bench.core.global_settings import default_settings
+from teleport_bench.core.registry import Choice, component_cache
+from teleport_bench.models.seeding import GLOBAL_GENERATORS
 from teleport_bench.native.step_variables import StepVariables
 from teleport_bench.steps.calls import STEADY_ROUND, CallsByRound, RoundCalls
 from teleport_bench.steps.dry_run import Step, components_of
+from teleport_bench.steps.families import Numbers, find_free_numbers, numbers_of, without_floats
 from teleport_bench.steps.rehearsal import PROBED_ROUNDS, SMALL, Doubt, Rehearsal, Seen, StateTensor
 from teleport_bench.steps.row_probe import RowFinding, probe_rows
 
@@ -39,6 +44,9 @@ class StepFacts:
 
     depends_on_weights: bool = False
     """Whether `Round.uneven` decides calls, so that the run's data have been looked at."""
+
+    relative: StepFacts | None = field(default=None, repr=False)
+    """The facts of an earlier step of the same family, if they could not be taken as they are."""
 
     _row_findings: dict[int, RowFinding | None] = field(default_factory=dict, repr=False)
 
@@ -73,6 +81,19 @@ class StepFacts:
     def reads_momentum(self) -> bool:
         """Whether the first rounds ask for the value of the run's momentum."""
         return "beta" in self.first.used
+
+    @functools.cached_property
+    def free_numbers(self) -> frozenset[str]:
+        """The floats of the algorithm whose values change no call of the first rounds."""
+        if self.relative:
+            return self.relative.free_numbers
+        seen = self.first
+        # one more round, since a part of the state is still zero when it is first used
+        n_rounds = min(len(self.calls) + 1, PROBED_ROUNDS)
+        if "n_rounds" in seen.used:
+            n_rounds = min(n_rounds, self.step.n_rounds)
+        with GLOBAL_GENERATORS, default_settings():
+            return find_free_numbers(self.step, seen, n_rounds)
 
     def states(self, rounds: int) -> set[tuple[StateTensor, ...]]:
         """Return the distinct results of `state` in so many rounds."""
@@ -135,6 +156,7 @@ def examine(step: Step, *, cache: bool = True) -> StepFacts:
     """Find out what a step does, by calling it on made-up values.
 
     Equal steps share their facts, for as long as no Python variable changes that they can reach.
+    So do the steps of a family, if their first rounds show all that they do.
 
     Args:
         step: The step, as `Run.examine` describes it.
@@ -144,28 +166,88 @@ def examine(step: Step, *, cache: bool = True) -> StepFacts:
         Its facts.
     """
     earlier = _earlier_facts(replace(step, n_rounds=0)) if cache else []
-    for facts, variables in earlier:
-        if _hold_for(facts, step.n_rounds) and not (variables and variables.change()):
-            return facts
+    for kept in earlier:
+        if _hold_for(kept.facts, step.n_rounds) and kept.is_valid:
+            return kept.facts
     algorithm = step.build()
-    if components := components_of(algorithm):
-        facts = _examine_users_step(step)
-        variables = StepVariables(*components, algorithm.start, type(algorithm).__init__)
+    numbers = numbers_of(algorithm)
+    family = _earlier_facts(_family_of(step, numbers)) if cache and numbers else []
+    relative = next((kept for kept in family if kept.is_related(numbers)), None)
+    if relative and _hold_for_relative(relative.facts, step):
+        kept = relative
     else:
-        facts, variables = StepFacts(Rehearsal(step)), None
-    rows, width = facts.calls.seen(FIRST_ROUNDS).shape
-    holds_memory = not facts.calls.is_complete and rows * width > SMALL
-    stays_valid = not facts.depends_on_weights and (not variables or variables.is_complete)
-    earlier[:] = [each for each in earlier if not _hold_for(each[0], step.n_rounds)]
-    if stays_valid and not holds_memory:
-        earlier[:] = [(facts, variables), *earlier[: KEPT_LENGTHS - 1]]
-    return facts
+        is_users = bool(components_of(algorithm))
+        facts = _examine_users_step(step) if is_users else StepFacts(Rehearsal(step))
+        # Facts that will be shared need their own test if other settings may have hidden a use.
+        if relative and not (is_users and _may_hide_uses(relative.facts)):
+            facts = replace(facts, relative=relative.facts.relative or relative.facts)
+        kept = _Kept(facts, variables_of(algorithm), numbers)
+    earlier[:] = [each for each in earlier if not _hold_for(each.facts, step.n_rounds)]
+    if kept.can_be_kept:
+        earlier[:] = [kept, *earlier[: KEPT_LENGTHS - 1]]
+        if kept is not relative:
+            family[:] = [kept, *family[: KEPT_LENGTHS - 1]]
+    return kept.facts
 
 
-@component_cache(maxsize=128)
-def _earlier_facts(_: Step) -> list[tuple[StepFacts, StepVariables | None]]:
-    """Return the list that keeps the facts of a step, with the variables for which they hold."""
+def variables_of(algorithm: Algorithm) -> StepVariables:
+    """Take a snapshot of the Python variables that can decide what a user's algorithm does."""
+    if components := components_of(algorithm):
+        return StepVariables(*components, algorithm.start, type(algorithm).__init__)
+    return StepVariables()
+
+
+class _Kept(NamedTuple):
+    """The facts of an earlier step, with what tells for which later ones they hold."""
+
+    facts: StepFacts
+    variables: StepVariables
+    numbers: Numbers | None
+
+    @property
+    def can_be_kept(self) -> bool:
+        """Whether a change would be noticed, and the facts hold no large tensors."""
+        calls = self.facts.calls
+        rows, width = calls.seen(FIRST_ROUNDS).shape
+        holds_memory = not calls.is_complete and rows * width > SMALL
+        return self.variables.is_complete and not (self.facts.depends_on_weights or holds_memory)
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the variables are still those of the examination."""
+        return not self.variables.change()
+
+    def is_related(self, numbers: Numbers | None) -> bool:
+        """Tell whether a step with these numbers differs at most in free ones."""
+        if not (numbers and self.numbers and self.is_valid):
+            return False
+        free = () if numbers == self.numbers else self.facts.free_numbers
+        return numbers.without(free) == self.numbers.without(free)
+
+
+@component_cache(maxsize=256)
+def _earlier_facts(_: Step) -> list[_Kept]:
+    """Return the list that keeps the facts of a step, or of its family."""
     return []
+
+
+def _family_of(step: Step, numbers: Numbers) -> Step:
+    """Return a key that is equal for steps that differ at most in floats and in their length."""
+    options = Choice(without_floats(step.options))
+    origin = *step.origin, numbers.others
+    return replace(step, options=options, origin=origin, n_rounds=0, beta=float(step.beta > 0))
+
+
+def _hold_for_relative(facts: StepFacts, step: Step) -> bool:
+    """Tell whether these are also the facts of another step of their family."""
+    if facts.reason_to_count or not _hold_for(facts, step.n_rounds):
+        return False
+    return step.beta == facts.step.beta or not facts.first.used & {"beta", "uneven"}
+
+
+def _may_hide_uses(facts: StepFacts) -> bool:
+    """Tell whether a step's length or momentum may decide how it uses its numbers."""
+    return not facts.reason_to_count and bool(facts.first.used & {"beta", "n_rounds"})
 
 
 def _hold_for(facts: StepFacts, n_rounds: int) -> bool:

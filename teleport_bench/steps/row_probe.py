@@ -20,6 +20,7 @@ from teleport_bench.core.registry import of_this_package
 from teleport_bench.steps.dependence import memory_of, tensors_in
 from teleport_bench.steps.dry_run import DryRound, Step, dry_run
 from teleport_bench.steps.operations import Result, operation_of
+from teleport_bench.steps.per_run import PerRun
 from teleport_bench.steps.rehearsal import Seen
 from teleport_bench.steps.watch import WatchedRound
 
@@ -91,7 +92,7 @@ class _RecordedRound(WatchedRound):
         self.arguments: list[object] = []
 
     def _note(self, name: str, arguments: Mapping[str, Any], result: Any) -> Any:
-        self.arguments += [name, *_leaves(arguments)]
+        self.arguments += [name, *_leaves(arguments, per_run=name == "combine")]
         kind = operation_of(name).result
         given = {id(memory_of(x)) for x in tensors_in(arguments)}
         new = [x for x in tensors_in(result) if id(memory_of(x)) not in given]
@@ -106,15 +107,20 @@ class _RecordedRound(WatchedRound):
         return result
 
 
-def _leaves(values: object) -> Iterator[object]:
-    """Yield copies of the tensors in nested lists and dicts, and their numbers and strings."""
+def _leaves(values: object, *, per_run: bool = False) -> Iterator[object]:
+    """Yield copies of the tensors in nested lists and dicts, and their numbers and strings.
+
+    A `PerRun` counts as its numbers where it is allowed, which `per_run` tells.
+    """
     if isinstance(values, Tensor):
         yield values.detach().to_dense().clone()
     elif isinstance(values, Rate):
-        yield from _leaves([values.factor, values.power])
+        yield from _leaves([values.factor, values.power], per_run=per_run)
+    elif isinstance(values, PerRun):
+        yield from _leaves(values.values if per_run else ())
     elif isinstance(values, list | tuple | Mapping):
         for value in values.items() if isinstance(values, Mapping) else values:
-            yield from _leaves(value)
+            yield from _leaves(value, per_run=per_run)
     elif isinstance(values, int | float):
         yield torch.tensor(float(values), dtype=torch.float64)
     elif isinstance(values, str):
@@ -159,6 +165,25 @@ def _agree(usual: object, other: object, values: _Values) -> bool:
     return torch.allclose(usual, other, rtol=0, atol=ROUNDING * largest)
 
 
+def _all_agree(
+    usual: Iterator[list[object]], other: Iterator[list[object]], values: _Values, n_outputs: int
+) -> bool:
+    """Whether the first `_outputs` of a rehearsal with these values are the usual ones."""
+    for ours, theirs in itertools.islice(zip(usual, other, strict=True), n_outputs):
+        pairs = zip(ours, theirs, strict=False)
+        if len(ours) != len(theirs) or not all(_agree(*pair, values) for pair in pairs):
+            return False
+    return True
+
+
+def agree_in_rounds(step: Step, other: Step, shape: tuple[int, int], n_rounds: int) -> bool:
+    """Tell whether two steps pass on exactly the same if they get the same made-up values."""
+    rows, width = shape
+    values = _Values(rows)
+    outputs = _outputs(step, width, values), _outputs(other, width, values)
+    return _all_agree(*outputs, values, 1 + n_rounds)
+
+
 def probe_rows(step: Step, seen: Seen) -> RowFinding | None:
     """Find out whether a step may be given the rows of several runs.
 
@@ -182,12 +207,10 @@ def probe_rows(step: Step, seen: Seen) -> RowFinding | None:
     if "n_rounds" in seen.used:
         n_outputs = min(n_outputs, 1 + step.n_rounds)
     for finding, values in trials:
-        both = (_outputs(step, width, each) for each in (_Values(rows), values))
+        usual, other = (_outputs(step, width, each) for each in (_Values(rows), values))
         try:
-            for usual, other in itertools.islice(zip(*both, strict=True), n_outputs):
-                pairs = zip(usual, other, strict=False)
-                if len(usual) != len(other) or not all(_agree(*pair, values) for pair in pairs):
-                    return finding
+            if not _all_agree(usual, other, values, n_outputs):
+                return finding
         except Exception:  # a user's code may raise anything
             return finding if values.added else RowFinding.FAILS
     return None

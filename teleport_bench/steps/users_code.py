@@ -127,9 +127,13 @@ class UsersCode:
         findings = (facts.row_finding() for facts in self._facts.values())
         return any(finding in (RowFinding.COUPLES, RowFinding.COUNTS) for finding in findings)
 
-    def variables(self) -> StepVariables:
-        """Take a snapshot of the Python variables that this code can reach."""
-        return StepVariables(self._algorithm, *self._parts.values())
+    def variables(self, joined: Algorithm | None = None) -> StepVariables:
+        """Take a snapshot of the Python variables that this code can reach.
+
+        `joined` is the copy of the algorithm that takes the steps of a fleet, if there is one.
+        """
+        algorithm = joined if joined and self._algorithm else self._algorithm
+        return StepVariables(algorithm, *self._parts.values())
 
     @property
     def changed_variable(self) -> str | None:

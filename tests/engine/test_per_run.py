@@ -13,11 +13,15 @@ from teleport_bench.algorithms import Algorithm, Rate, Round, State
 from teleport_bench.core.errors import TeleportWarning
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.engine.fleet import Fleet
-from teleport_bench.engine.groups import PER_RUN_OPTIONS, group
-from teleport_bench.engine.per_run import PerRun, SharedFleetError
+from teleport_bench.engine.groups import group
 from teleport_bench.spec.components import build_algorithm
+from teleport_bench.steps.per_run import PerRun, SharedFleetError
 
 QUADRATIC = {"name": "quadratic", "dim": 19}
+FREE_OPTIONS = {
+    *("consensus_lr", "gradient_weight", "outer_lr", "outer_momentum", "probability"),
+    *("server_lr", "slow_lr", "slow_momentum"),
+}
 METHODS = [
     name
     for name in ALGORITHMS.names()
@@ -36,7 +40,7 @@ def trials(name: str, **settings: Any) -> list[tb.RunSpec]:
         shared["problem"] = {"name": "logistic_regression", "data": "digits", "positive": [0]}
     specs = []
     for i, momentum in enumerate((0.3, 0.9, 0.55)):
-        options = dict.fromkeys(PER_RUN_OPTIONS & choice.keys(), 0.7 - i / 7)
+        options = dict.fromkeys(FREE_OPTIONS & choice.keys(), 0.7 - i / 7)
         options |= dict.fromkeys({"outer_lr", "server_lr", "slow_lr"} & choice.keys(), 1 / (1 + i))
         own = {"algorithm": choice | options, "momentum": momentum if method.momentum else 0.0}
         specs.append(tb.RunSpec(**shared | settings | own, seed=i // 2))
@@ -96,7 +100,7 @@ def test_numbers_of_runs_only_do_arithmetic() -> None:
     beta: Any = PerRun((0.1, 0.7))
     assert (1 / (1 - beta) + -beta * beta).values == tuple(1 / (1 - b) + -b * b for b in (0.1, 0.7))
     assert ((beta - 1) / Rate()).factor.values == (0.1 - 1, 0.7 - 1)
-    for use in (bool, float, lambda number: number == 0, lambda number: number < 1):
+    for use in (bool, float, hash, str, lambda number: number == 0, lambda number: number < 1):
         with pytest.raises(SharedFleetError):
             use(beta)
 
