@@ -50,6 +50,8 @@ def _way_to_tensor(name: str, value: object) -> str:
     """Advise how to call an op on what people hold the models of their nodes in."""
     each = "call the op on each"
     first = value[0] if isinstance(value, list | tuple | torch.nn.ModuleList) and value else None
+    if name == "momentum" and isinstance(value, float):
+        return f"pass beta={value}, and as momentum a buffer such as torch.zeros_like(grad)"
     if isinstance(value, Mapping):
         return f"{each} of {name}.values(), which must have a row for each node"
     if isinstance(first, torch.nn.Module):

@@ -184,7 +184,7 @@ def notes_on(contests: Sequence[Contest], tasks: Sequence[Task]) -> Iterator[str
 def notes_on_versions(written: Sequence[object], tasks: Sequence[Task], out: Path) -> Iterator[str]:
     """Yield a note for each task, named without a version, of which the folder only has another."""
     named = {str(name).removeprefix(f"{GROUP}/") for name in written}
-    stored = {path.parent.name for path in out.glob(f"{METHODS}/*/{GROUP}/*/{SUITE_FILE}")}
+    stored = _stored_tasks(out)
     for task in tasks:
         if isinstance(task, OwnTask) or task.name in named | stored:
             continue
@@ -194,6 +194,22 @@ def notes_on_versions(written: Sequence[object], tasks: Sequence[Task], out: Pat
                 f"{out} has results on {earlier[-1]}, but {task.family} now means {task.name}, "
                 f"which is another task: to stay with your results, name {earlier[-1]}"
             )
+
+
+def note_on_other_tasks(tasks: Sequence[Task], out: Path) -> str | None:
+    """Name the tasks on which a folder has results, but which its new report leaves out."""
+    others = sorted(_stored_tasks(out) - {task.name for task in tasks})
+    if not others:
+        return None
+    return (
+        f"{out} also has runs on {', '.join(others)}, which its page and tables now leave out: "
+        "name all tasks in one command to report them together, without new runs"
+    )
+
+
+def _stored_tasks(out: Path) -> set[str]:
+    """Return the names of the built-in tasks on which a folder has runs of any method."""
+    return {path.parent.name for path in out.glob(f"{METHODS}/*/{GROUP}/*/{SUITE_FILE}")}
 
 
 def rank_contests(results: Sequence[Outcome], out: Path, look: StyleSpec = PLAIN) -> Ranking:

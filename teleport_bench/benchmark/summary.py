@@ -43,6 +43,8 @@ def _new_entries(standings: Sequence[Standings]) -> list[tuple[Standings, Entry]
 
 def _sentence(label: str, results: Sequence[tuple[Standings, Entry]]) -> str:
     """Count the tasks on which a method is first, and those on which it differs from D-SGD."""
+    if len(results) == 1:
+        return _sentence_on_one_task(label, *results[0])
     n_first = sum(each.is_first(label) for each, _ in results)
     tasks = counted(n_first, "task") if n_first else "no task"
     text = f"{in_prose(label)} is first or tied for first on {tasks}"
@@ -52,6 +54,17 @@ def _sentence(label: str, results: Sequence[tuple[Standings, Entry]]) -> str:
     if against_dsgd:
         n_ahead, n_behind = (against_dsgd.count(outcome) or "none" for outcome in (True, False))
         text += f", ahead of D-SGD on {n_ahead}, and behind it on {n_behind}"
+    return f"{text}."
+
+
+def _sentence_on_one_task(label: str, standings: Standings, entry: Entry) -> str:
+    """Say whether a method is first on a task, and how it stands against D-SGD."""
+    place = "first or tied for first" if standings.is_first(label) else "not first"
+    text = f"On {standings.task.name}, {in_prose(label)} is {place}"
+    if standings.dsgd:
+        outcome = is_ahead(advantage(standings.task, entry, standings.dsgd))
+        relation = {True: "ahead of", False: "behind", None: "not clearly different from"}[outcome]
+        text += f", and is {relation} D-SGD"
     return f"{text}."
 
 

@@ -313,8 +313,9 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
     if untuned and (tune := suite.spec.tune) and tune.stages > 1:
         n_trials = (tune.trials or 0) * tune.studies
         print(
-            f"Each method has up to {n_trials} trials in {tune.stages} stages. Those of later "
-            "stages depend on results, and are not counted here or below."
+            f"Each method has up to {n_trials} trials in {tune.stages} stages, which are about "
+            f"{n_trials * len(tune.seeds):,} runs. Later stages depend on results, so the counts "
+            "above and the time below leave them out."
         )
     if not any(missing.values()):
         print(f"All runs are finished: the results are in {folder}.")

@@ -11,6 +11,7 @@ from teleport_bench.benchmark.contests import (
     Contest,
     Outcome,
     are_up_to_date,
+    note_on_other_tasks,
     notes_on,
     notes_on_versions,
     plan_contests,
@@ -85,6 +86,8 @@ def rank(options: argparse.Namespace) -> int:
     if not options.verbose:  # the full tables have these as notes
         for text in warnings_on(ranking.standings):
             warn(text.removeprefix("Warning: "))
+    if left_out := note_on_other_tasks(tasks, options.out):
+        warn(left_out)
     print(f"The page: {options.out / PAGE}")
     print(f"For a paper: {options.out / 'figures'}, {options.out / 'tables' / 'scores.tex'}")
     report.show([*(ranking.tables.values() if options.verbose else summaries(ranking.standings))])

@@ -372,6 +372,11 @@ def copies(source: Source, missing: list[str]) -> Iterator[tuple[Path, dict[str,
             if os.path.isdir(folder):  # noqa: PTH112 - pathlib raises for a name too long
                 checksum = fingerprint(files_of(folder))
                 yield folder, {"source": source.id, "files": checksum}
+            elif folder.suffix and os.path.isfile(folder):  # noqa: PTH113 - as above
+                raise UserError(
+                    f"{folder} is a file, but this kind of data is read from a folder: move it "
+                    f'into {folder.with_suffix("")}, and set source = "{folder.stem}"'
+                )
             else:
                 missing.append(f"{folder} is not a folder")
     else:

@@ -182,12 +182,21 @@ def _title(key: str, options: Mapping[str, Scalar], shown: Sequence[Mapping[str,
     name = str(options["name"])
     if key == "topology" and name == "base" and options.keys() == {"name", "degree"}:
         return base_graph_title(int(options["degree"]))
-    if key == "problem" or (key == "problem.data" and name in DATA_SETS):
-        namesakes = [other for other in shown if other["name"] == name]
+    if key in ("problem", "problem.data"):
+        title = _short_name(options)
+        namesakes = [other for other in shown if _short_name(other) == title]
         differing = {
             option: value
             for option, value in options.items()
             if any(other.get(option) != value for other in namesakes)
         }
-        return component_text(differing | {"name": DATA_SETS.get(name, name)})
+        if any(other["name"] != name for other in namesakes):
+            title = name
+        return component_text(differing | {"name": title})
     return component_text(options)
+
+
+def _short_name(options: Mapping[str, Scalar]) -> str:
+    """Name a problem or a data set without its options; one's own data by their `source`."""
+    name = str(options["name"])
+    return DATA_SETS.get(name) or str(options.get("source") or name).rpartition("/")[2]

@@ -16,8 +16,9 @@ import pytest
 import torch
 
 import teleport_bench as tb
-from teleport_bench.benchmark.contests import notes_on, plan_contests
+from teleport_bench.benchmark.contests import note_on_other_tasks, notes_on, plan_contests
 from teleport_bench.benchmark.entries import baselines
+from teleport_bench.benchmark.own_tasks import read_tasks
 from teleport_bench.benchmark.ranks import Standings
 from teleport_bench.benchmark.summary import summaries
 from teleport_bench.benchmark.tasks import all_tasks, choose_tasks, newest
@@ -72,12 +73,15 @@ def test_a_copy_of_dsgd_gets_its_settings_scores_and_rank(bench):
     )
     *_, sentence, table = re.split(r"\n\n|(?<=\.)\n", outcome.out)
     assert " ".join(sentence.split()) == (
-        "D-SGD (yours) is first or tied for first on no task, ahead of D-SGD on none, and "
-        "behind it on none."
+        "On quadratic-v1, D-SGD (yours) is not first, and is not clearly different from D-SGD."
     )
     assert re.search(r"\nquadratic-v1 +\d+ of \d+ +\S+ +tied +[\d.]+× worse\n$", table)
     for name in ("index.html", "figures/ranks.svg", "tables/scores.tex", "tables/places.tex"):
         assert "D-SGD (yours)" in Path("ranking", name).read_text("utf-8")
+
+    this, other = read_tasks(["quadratic-v1", "logistic-v1"])
+    assert note_on_other_tasks([this, other], Path("ranking")) is None
+    assert "also has runs on quadratic-v1," in note_on_other_tasks([other], Path("ranking"))
 
     stored = Path("ranking/methods/copy/leaderboard/quadratic-v1/records.jsonl.xz")
     written = stored.stat().st_mtime_ns

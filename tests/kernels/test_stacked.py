@@ -78,3 +78,8 @@ def test_other_forms_get_advice(message):
     x, out = REFUSED[message]
     with pytest.raises(ValueError, match=re.escape(message)):
         tk.gossip_mix(x, MIXING, out)
+
+
+def test_the_momentum_of_torch_s_optimiser_is_called_beta():
+    with pytest.raises(ValueError, match=r"pass beta=0\.9"):
+        tk.sgd_mix(X, X, MIXING, lr=0.1, momentum=0.9)

@@ -286,12 +286,18 @@ def setting_columns(
         problem = row.get("problem.name")
         alike = [other for other in rows if other.get("problem.name") == problem]
         differing = [key for key in keys if any(other.get(key) != row.get(key) for other in alike)]
-        shown = {key: row.get(key) for key in differing}
+        # an option of another row's component, such as the `source` of its data, says nothing here
+        shown = {k: row.get(k) for k in differing if k in row or not _is_option(k, row)}
         if row.get(GRAPH) == "base" and GRAPH in shown and DEGREE in shown:
             shown |= {GRAPH: base_graph_title(int(row[DEGREE])), DEGREE: None}
         equations = [equation(k, v) for k, v in shown.items() if k != DEGREE or v is not None]
         cells.append({"settings": ", ".join([str(problem), *equations])})
     return cells
+
+
+def _is_option(key: str, settings: Mapping[str, Scalar]) -> bool:
+    """Tell whether a dotted key lies within a component that these settings choose."""
+    return f"{key.rpartition('.')[0]}.name" in settings
 
 
 def _cell_columns(results: Results) -> Iterator[tuple[PlannedRun, dict[str, Cell]]]:
