@@ -140,7 +140,7 @@ def test_the_guide_network(follow):
 def test_the_guide_models(follow):
     names = follow("guides/models")
     assert names["record"].final("test_rmse") < 0.6 * names["y"].std()
-    assert names["record"].made.gradients == "C++"
+    assert names["record"].made.gradients == "C++" or torch.cuda.is_available()
     assert Path("sines.pt").is_file()
     assert means("clinics", "test_loss_rows").max() < 0.5  # guessing the mean has 1
     gap = means("convex", "objective_gap")

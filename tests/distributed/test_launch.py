@@ -74,7 +74,7 @@ def test_the_command_in_the_docs_makes_the_records_of_the_simulator(
     assert len(same_as_simulated(Path("results/ours"))) == 2
     points = Path("results/ours/figures/accuracy.csv").read_text().splitlines()
     assert points[0].startswith("method,seconds,mean")
-    assert "2 runs on real nodes" in Path("results/ours/index.html").read_text()
+    assert "2 runs in distributed mode" in Path("results/ours/index.html").read_text()
 
 
 @pytest.mark.slow

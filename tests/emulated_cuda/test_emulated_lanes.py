@@ -16,13 +16,12 @@ pytestmark = pytest.mark.skipif(MISSING is not None, reason=MISSING or "")
 CHECKS = "tests/emulated_cuda/checks"
 EXAMPLES = (
     "tests/test_readme.py::test_the_python_example_prints_what_the_readme_says",
-    "tests/test_pages.py",
+    "tests/test_pages.py::test_a_smaller_tutorial_ends_with_a_latex_table_and_a_pdf",
+    "tests/test_pages.py::test_the_guide_models",
+    "tests/test_pages.py::test_the_guide_teleportation",
     "tests/test_examples.py",
-    "tests/test_notebooks.py::test_the_page_on_python_runs_on_the_suite_of_the_start_page",
-    "tests/core/test_extend.py::test_the_scripts_of_the_page_on_modules_work",
-    "tests/data/test_given.py::test_the_page_on_data_lists_the_accepted_types",
 )
-"""Tests of examples that choose no device. checks/test_commands.py has those of extend.md."""
+"""Tests of examples that choose no device. checks/test_commands.py has those with plugins."""
 
 
 def assert_tests_pass(*arguments: str, **variables: str) -> None:

@@ -129,7 +129,10 @@ def function(name: str, device: torch.device, backend: str | None) -> Any:
 
 def repeater(device: torch.device) -> Any:
     """Return the function `repeater` of a device's own backend, or None if it has none."""
-    return getattr(_import_backend(_default_backend(device)), "repeater", None)
+    name = _default_backend(device)
+    if device.type == "cuda" and device not in _defaults:  # a plan would skip the postponed trial
+        return None
+    return getattr(_import_backend(name), "repeater", None)
 
 
 @functools.cache  # it is called for every mix

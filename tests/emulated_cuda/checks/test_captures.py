@@ -204,3 +204,23 @@ def test_captured_runs_with_their_own_momenta_and_options_keep_their_bits() -> N
     for spec, record in zip(specs, assert_like_the_cpu(*specs), strict=True):
         assert record.made.fleet["runs"] == 2
         assert record.curves == tb.run(spec, "cuda").curves
+
+
+def test_captured_runs_of_a_plugin_scale_their_tensors_by_their_own_options() -> None:
+    class Damped(Plain):
+        """D-SGD that only takes a part of its gossip."""
+
+        captured = True
+
+        def __init__(self, *, gamma: float = 1.0) -> None:
+            self.gamma = gamma
+
+        def step(self, state: tb.State, r: tb.Round) -> tb.State:
+            y = r.sgd_step(state["x"], r.gradient(state["x"]), None)
+            return {"x": y + self.gamma * r.differences(y)}
+
+    tb.ALGORITHMS.register("damped")(Damped)
+    specs = [small_run({"name": "damped", "gamma": gamma}) for gamma in (0.3, 0.8)]
+    for spec, record in zip(specs, assert_like_the_cpu(*specs), strict=True):
+        assert record.made.fleet["runs"] == 2
+        assert record.curves == tb.run(spec, "cuda").curves
