@@ -73,7 +73,7 @@ def read_file(
         graph = as_graph(edges)
         return graph, FileFacts(
             file=str(file) if isinstance(file, str | Path) else "the graph of networkx",
-            digest=digest_of(key, graph),
+            digest=digest_of_setting(key, graph),
             names=names,
             unit=None,
             times=times,
@@ -84,7 +84,7 @@ def read_file(
         read = read_matrix(path, has_links=has_links)
     else:
         read = read_machines(_BY_NAME[key], path)
-    digest = digest_of(key, read.values)
+    digest = digest_of_setting(key, read.values)
     return read.values, FileFacts(file=str(file), digest=digest, names=read.names, unit=read.unit)
 
 
@@ -116,11 +116,11 @@ def facts_in(settings: Mapping[str, Any]) -> dict[str, FileFacts]:
     if FILES not in settings:
         return {}
     listed = listed_facts(settings)
-    digests = {key: digest_of(key, settings.get(key)) for key in FROM_FILES}
+    digests = {key: digest_of_setting(key, settings.get(key)) for key in FROM_FILES}
     return {key: listed[digest] for key, digest in digests.items() if digest in listed}
 
 
-def digest_of(key: str, values: Any) -> str:
+def digest_of_setting(key: str, values: Any) -> str:
     """Hash a setting's key and numbers, for `FileFacts.digest`."""
     if is_graph(values):  # a stored suite has its keys sorted
         values = dict(sorted(values.items()))

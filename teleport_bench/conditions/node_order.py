@@ -9,7 +9,7 @@ from teleport_bench.conditions.network_files import (
     FROM_FILES,
     GRAPH,
     FileFacts,
-    digest_of,
+    digest_of_setting,
     facts_in,
     is_file,
     is_graph,
@@ -71,7 +71,7 @@ class NodeOrder:
                 graph, facts = read_file(GRAPH, choice)
             except UserError:  # validation reports it, with its place
                 return choice
-        elif listed := self._graphs.get(digest_of(GRAPH, choice)):
+        elif listed := self._graphs.get(digest_of_setting(GRAPH, choice)):
             graph, facts = choice, listed
         else:
             return choice

@@ -9,7 +9,7 @@ from teleport_bench.conditions.network_files import (
     FILES,
     GRAPH,
     FileFacts,
-    digest_of,
+    digest_of_setting,
     is_file,
     read_file,
     renumbered,
@@ -107,7 +107,7 @@ def _apart_from_twin(
         return graph, facts
     graph = renumbered(graph, rows)
     names = [[column[row] for row in rows] for column in facts.names]
-    return graph, facts.model_copy(update={"digest": digest_of(key, graph), "names": names})
+    return graph, facts.model_copy(update={"digest": digest_of_setting(key, graph), "names": names})
 
 
 def _names_file_of_network(content: Any) -> bool:
