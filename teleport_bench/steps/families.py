@@ -77,7 +77,9 @@ def find_free_numbers(step: Step, seen: Seen, n_rounds: int) -> frozenset[str]:
     algorithm = step.build()
     numbers = numbers_of(algorithm)
     hooks = (getattr(as_declared(algorithm), name) for name in DECIDING_NODES)
-    if numbers is None or seen.doubt or seen.draws or not all(map(of_this_package, hooks)):
+    if numbers is None or not all(map(of_this_package, hooks)):
+        return frozenset()
+    if seen.doubt or seen.draws or seen.changed_variable:  # a `PerRun` could leave the step
         return frozenset()
     steps = [replace(step, uneven=uneven) for uneven in {False, "uneven" in seen.used}]
 

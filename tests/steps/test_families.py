@@ -167,6 +167,13 @@ def test_a_step_that_asks_for_the_type_of_a_number_gets_a_float():
     assert len(group(specs_of())) == len(VALUES)
 
 
+def test_a_step_that_keeps_a_number_gets_a_float():
+    kept = []
+    register(lambda self, y, r: kept.append(self.gamma) or damped(self, y, r))
+    tb.run_fleet(specs_of(), "cpu")
+    assert kept == [value for value in VALUES for _ in range(70)]
+
+
 def test_a_value_that_cancels_a_hidden_mean_does_not_hide_it_for_others():
     register(lambda self, y, r: r.mix(y) + (1 - self.gamma) * (y.mean(0) - y))
     couples = [spec.resolve().users_code().couples_rows for spec in specs_of()]
