@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import json
 import math
@@ -16,6 +17,7 @@ from teleport_bench.core.registry import BuiltIn, component_cache
 from teleport_bench.core.strict_model import SettingsError
 from teleport_bench.costs.account import Account
 from teleport_bench.costs.budgets import SAMPLED, Spending, Unit
+from teleport_bench.native.tape import is_built_in
 from teleport_bench.spec.checks import check_signatures
 from teleport_bench.spec.settings import MAX_COUNT
 from teleport_bench.steps.calls import CallsByRound
@@ -170,15 +172,16 @@ class Planner:
             )
         key = None
         answer = None
-        for machines in _as_written(network):
+        written = _WrittenNetwork.of(network)
+        for machines, text in written.forms:  # noqa: B007 - the last one is returned
             if self._stored is None:
                 continue
-            question = json.dumps([settings, unit, budget, machines], sort_keys=True, default=repr)
+            question = f"{_to_json([settings, unit, budget])[:-1]}, {text}]"
             key = hashlib.sha256(question.encode()).hexdigest()[:16]
             if (answer := self._stored.get(key)) is not None:
                 break
         if answer is None:
-            answer = self._compute(settings, unit, amount, network)
+            answer = self._compute(settings, unit, amount, written)
             if answer is None:
                 return None
             if self._stored is not None and key is not None:
@@ -191,9 +194,10 @@ class Planner:
         settings: Mapping[str, Any],
         unit: Unit,
         amount_of: Callable[[int], float],
-        network: Network | None,
+        written: _WrittenNetwork,
     ) -> list[Any] | None:
         """Return the rounds, the amount, and whether they are certain; None for a mistake."""
+        network = written.network
         has_sizes = unit in ("time", "bytes")
         try:
             spec = self._validate({**settings, "lr": 0.1, "rounds": 1})
@@ -218,9 +222,10 @@ class Planner:
 
         def rounds_of(calls: CallsByRound) -> float:
             account = run.account(calls, n_params)
-            if run.has_users_code:  # any of its options and methods may change the account
+            # A user's hooks and other components may change the account in any way.
+            if run.has_users_code and (is_built_in(run.algorithm) or _has_hooks(run.algorithm)):
                 return Spending(account, unit, network).rounds_for(amount)
-            answer = _earlier_answer(_what_decides_costs(account, network), unit, amount)
+            answer = _earlier_answer(_what_decides_costs(account), written.digest, unit, amount)
             if not answer:
                 answer.append(Spending(account, unit, network).rounds_for(amount))
             return answer[0]
@@ -235,6 +240,35 @@ class Planner:
             if not is_certain or not math.isclose(*spent):
                 raise UserError(f"the step of '{spec.algorithm['name']}' {UNKNOWN_TOTAL}")
         return [rounds, amount, is_certain]
+
+
+def _to_json(value: Any) -> str:
+    return json.dumps(value, sort_keys=True, default=repr)
+
+
+class _WrittenNetwork(NamedTuple):
+    """A network, and what stands for it in the questions of a `Planner`."""
+
+    network: Network | None
+    forms: list[tuple[dict[str, Any] | None, str]]
+    """Each result of `_as_written`, with its JSON."""
+    digest: bytes
+    """A hash of all its settings."""
+
+    @classmethod
+    def of(cls, network: Network | None) -> _WrittenNetwork:
+        """Write a network, or None for no network."""
+        digest = hashlib.sha256(network.model_dump_json().encode() if network else b"").digest()
+        forms = _earlier_forms(digest)
+        if not forms:
+            forms[:] = [(machines, _to_json(machines)) for machines in _as_written(network)]
+        return cls(network, forms, digest)
+
+
+@functools.lru_cache(maxsize=16)  # `json` takes ten times as long as pydantic for n^2 latencies
+def _earlier_forms(_digest: bytes) -> list[tuple[dict[str, Any] | None, str]]:
+    """Return the list that keeps the `forms` of a network, which is empty at first."""
+    return []
 
 
 def _as_written(network: Network | None) -> list[dict[str, Any] | None]:
@@ -255,8 +289,16 @@ def _earlier_answer(*_question: Hashable) -> list[float]:
     return []
 
 
-def _what_decides_costs(account: Account, network: Network | None) -> Hashable:
-    """Return a key that is equal for runs of a built-in step whose rounds cost the same.
+def _has_hooks(method: Algorithm) -> bool:
+    """Tell whether an algorithm chooses its graphs, or which nodes work."""
+    return any(
+        getattr(getattr(method, hook), "__func__", None) is not getattr(Algorithm, hook)
+        for hook in HOOKS
+    )
+
+
+def _what_decides_costs(account: Account) -> Hashable:
+    """Return a key that is equal for runs whose rounds cost the same on one network.
 
     Tuning tries many values of options that only scale vectors. So an option only counts by its
     effect on the calls, unless it may also decide the graphs or which nodes work.
@@ -264,13 +306,12 @@ def _what_decides_costs(account: Account, network: Network | None) -> Hashable:
     run = account.run
     method = run.algorithm
     settings = run.spec.model_dump_json(exclude={"algorithm", "momentum"})
-    settings += network.model_dump_json() if network else ""
-    has_hooks = any(getattr(type(method), hook) is not getattr(Algorithm, hook) for hook in HOOKS)
     calls = account.calls
     return (
         hashlib.sha256(settings.encode()).digest(),  # a network may list n^2 latencies
         type(method),
-        run.spec.algorithm if has_hooks or not account.is_foreseen else None,
+        None if is_built_in(method) else calls,  # the same only within a family of steps
+        run.spec.algorithm if _has_hooks(method) or not account.is_foreseen else None,
         (*calls.kinds, *calls.indices(0, len(calls))) if account.is_foreseen else None,
         run.spec.momentum > 0,
         run.carried,
