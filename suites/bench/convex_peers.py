@@ -89,7 +89,7 @@ def build_spec(case: Case, folder: Path) -> Any:
     targets = inputs @ rng.standard_normal(case.features) / 8 + rng.standard_normal(shape[0])
     if case.problem == "logistic_regression":
         targets = np.sign(targets)
-    source = f"case-{CASES.index(case)}"
+    source = "-".join(map(str, case))
     dump_svmlight_file(inputs, targets, str(folder / source), zero_based=False)
     os.environ["TELEPORT_BENCH_DATA"] = str(folder)
     problem = {"name": case.problem, "data": {"name": "libsvm", "source": source}, "l2": L2}
