@@ -245,6 +245,7 @@ def _dump_figure(results: Results, drawing: Drawing) -> dict[str, Any]:
         "ylim": spec.ylim,
         "curve": spec.curve,
         "panels": panels,
+        "columns": layout.n_columns if len(panels) == len(layout.panels) else 0,
     }
 
 

@@ -96,7 +96,9 @@ function makeFigure(name, figure) {
   };
   if (state.has(own("logx"))) chosen.logx = state.get(own("logx")) === "true";
 
-  const panels = element("div", { class: "panels" });
+  // a grid of panels keeps its rows, unless they would become too narrow
+  const isGrid = figure.columns > 1 && figure.columns <= 4;
+  const panels = element("div", isGrid ? { class: "panels in-rows", style: `--columns: ${figure.columns}` } : { class: "panels" });
   const logx = element("input", { type: "checkbox", change: () => choose("logx", logx.checked, null) });
   const logy = element("input", { type: "checkbox", change: () => choose("logy", logy.checked, metric.log) });
   const whole = element("input", { type: "checkbox", change: () => choose("whole", whole.checked, false) });
