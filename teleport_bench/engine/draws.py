@@ -288,8 +288,7 @@ class Draws:
         # instead. A single thread always draws during the rounds, since it would leave the other
         # cores idle.
         self._draws_during_rounds = not busy or self._max_tasks == 1 or self._blocks_per_task > 1
-        # Without batches or noise, handing a block over takes longer than drawing it.
-        self._uses_threads = self._numbers_per_round > 0 or self._diagonal is not None
+        self._uses_threads = False  # no round can start without the first block
         self._tasks: deque[Future[list[Drawn]]] = deque()
         self._ready: deque[Drawn] = deque()
         self._first_block = first
@@ -326,14 +325,15 @@ class Draws:
         self._spare_arrays.append(arrays["data"])
         if self.drawn_matrices:
             self._entries_per_round = arrays["indptr"][:, -1].tolist()
+        # Without batches, noise or matrices, handing a block over takes longer than drawing it.
+        self._uses_threads = arrays["data"].size > 0 or self.drawn_matrices
         if self._uses_threads and self._draws_during_rounds:
             self._submit()
         return holders
 
     def _wait_for_block(self) -> Drawn:
         """Return the random choices of the next 64 rounds, as soon as a thread has drawn them."""
-        # No round can start without the first block, so a thread would only add delay.
-        if self._next_block == self._first_block or not self._uses_threads:
+        if not self._uses_threads:
             self._next_block += 1
             return self._draw(self._next_block - 1)
         if not self._ready:
