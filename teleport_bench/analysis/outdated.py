@@ -127,13 +127,14 @@ def _faults_by_cell(suite: Suite, records: Mapping[str, Record]) -> dict[str, li
     """Return what is wrong with each configuration that today's rules would plan differently."""
     faults: dict[str, list[str]] = {}
     for text, cells, corrected in faults_of_rules(suite):
-        is_certain = corrected is None or not cells
-        for cell in cells if is_certain else cells & _tuned_otherwise(suite, corrected, records):
+        if cells and corrected is not None:
+            cells = cells & _tuned_otherwise(suite, corrected, records)
+        for cell in cells:
             faults.setdefault(cell, []).append(text)
     return faults
 
 
-def _tuned_otherwise(suite: Suite, rules: Rules | None, records: Mapping[str, Record]) -> set[str]:
+def _tuned_otherwise(suite: Suite, rules: Rules, records: Mapping[str, Record]) -> set[str]:
     """Find the configurations that have further trials or another choice under other rules."""
     earlier = choose(suite, records)
     try:

@@ -91,7 +91,7 @@ class Context:
         return joined([run.algorithm for run in self.runs], self.column_of)
 
     def column_of(self, numbers: PerRun, dtype: torch.dtype) -> Tensor:
-        """Return the number of each model's run, (models, 1), at an address that stays valid."""
+        """Return the number of each model's run, (models, 1), and keep it if there is room."""
         key = numbers.values, dtype
         if key in self._columns:
             return self._columns[key]

@@ -45,9 +45,14 @@ class Numbers(NamedTuple):
         return self._replace(floats={k: v for k, v in self.floats.items() if k not in free})
 
 
+def _may_vary(value: object) -> bool:
+    """Tell whether a value is one that a family may vary: a float other than zero."""
+    return type(value) is float and value != 0
+
+
 def numbers_of(algorithm: Algorithm) -> Numbers | None:
     """Describe a new instance; None if its attributes cannot be compared, as closures cannot."""
-    floats = {name: v for name, v in vars(algorithm).items() if type(v) is float and v}
+    floats = {name: v for name, v in vars(algorithm).items() if _may_vary(v)}
     if any(vars(kind).get("__slots__") for kind in type(algorithm).__mro__):
         return None
     others = io.BytesIO()
@@ -69,7 +74,7 @@ class _PlainPickler(pickle.Pickler):
 
 def without_floats(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return an algorithm's options with "any" for each float that a family may vary."""
-    return {name: "any" if type(v) is float and v else v for name, v in options.items()}
+    return {name: "any" if _may_vary(v) else v for name, v in options.items()}
 
 
 def find_free_numbers(step: Step, seen: Seen, n_rounds: int) -> frozenset[str]:
