@@ -17,12 +17,13 @@ from teleport_bench.native.convex import NativeConvex
 pytestmark = pytest.mark.skipif(not native.available(), reason="no C++ compiler on this machine")
 
 
-def computed(convex, x, node, batches=None):
-    """Return the gradients of models that have a node, and possibly a batch, each."""
+def computed(convex, x, node, batches=None, member=None):
+    """Return the gradients of models, each at the node and on the batch of its member."""
     if batches is None:
-        batches = torch.zeros(len(x), 0, dtype=torch.int32)
+        batches = torch.zeros(len(node), 0, dtype=torch.int32)
+    member = torch.arange(len(x)) if member is None else member
     gradients = torch.full_like(x, torch.nan)
-    convex.gradient(native.Rows(torch.arange(len(x))), x, gradients, node, batches)()
+    convex.gradient(native.Rows(member), x, gradients, node, batches)()
     return gradients
 
 
@@ -34,7 +35,7 @@ def one_sample_at_each_node(inputs, targets):
 
 @settings(deadline=None, max_examples=150)
 @given(
-    dim=st.integers(1, 35),
+    dim=st.integers(1, 35) | st.sampled_from([64, 123]),
     sizes=st.lists(st.sampled_from([1, 2, 7, 8, 15, 63, 64, 65, 150]), min_size=1, max_size=3),
     batch_size=st.sampled_from([0, 0, 1, 13, 70]),
     density=st.sampled_from([None, 0.05, 0.5]),
@@ -67,13 +68,15 @@ def test_gradients_are_those_of_autograd(dim, sizes, batch_size, density, loss, 
         logistic=loss == "logistic",
         equations=equations,
     )
-    x = torch.from_numpy(rng.standard_normal((5, dim + 2))).to(dtype)[:, 1:-1]  # rows with gaps
-    node = torch.from_numpy(rng.integers(len(sizes), size=5))
+    x = torch.from_numpy(rng.standard_normal((9, dim + 2))).to(dtype)[:, 1:-1]  # rows with gaps
+    member = torch.from_numpy(rng.integers(3, size=len(x)))  # whose models are computed together
+    node = torch.from_numpy(rng.integers(len(sizes), size=3))
     batches = torch.from_numpy(np.stack([rng.choice(shards[i], batch_size) for i in node])).int()
 
-    gradients = computed(convex, x, node, batches)
+    gradients = computed(convex, x, node, batches, member)
 
-    for row in range(5):
+    node, batches = node[member], batches[member]
+    for row in range(len(x)):
         ids = batches[row].numpy() if batch_size else shards[node[row]]
         model = x[row].double().requires_grad_()
         predictions = torch.from_numpy(inputs[ids]) @ model
@@ -100,10 +103,11 @@ def test_the_logistic_slope_is_accurate_for_any_margin(target):
     np.testing.assert_allclose(slopes, expected, rtol=3 * np.finfo(float).eps, atol=0)
 
 
-def test_a_model_that_is_not_finite_leaves_the_next_one_alone():
+@pytest.mark.parametrize("member", [[0, 1, 2, 3], [0, 0, 0, 0]])
+def test_a_model_that_is_not_finite_leaves_the_next_one_alone(member):
     convex = one_sample_at_each_node(np.ones((1, 3)), np.ones(1))
     x = torch.tensor([[torch.nan, 0, 0], [0, 0, 0], [0, torch.inf, 0], [0, 0, 0]])
-    gradients = computed(convex, x, torch.zeros(4, dtype=torch.int64))
+    gradients = computed(convex, x, torch.zeros(4, dtype=torch.int64), member=torch.tensor(member))
     assert gradients.isfinite().all(1).tolist() == [False, True, False, True]
     assert (gradients[1::2] == -0.5).all()
 

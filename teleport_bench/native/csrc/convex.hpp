@@ -58,35 +58,36 @@ inline void to_slopes(const Convex* a, const double* targets, int64_t n, double*
     }
 }
 
-// The same for the predictions of any n <= CHUNK samples.
-inline void to_slopes(const Convex* a, const int32_t* ids, int64_t n, double* z) {
-    alignas(64) double targets[CHUNK];
+// Copy the targets of n samples, and fill their last register with zeros.
+inline void gather_targets(const Convex* a, const int32_t* ids, int64_t n, double* targets) {
+    store(targets + whole_registers(n) - DOUBLES, Doubles{});
     for (int64_t i = 0; i < n; ++i) targets[i] = a->targets[ids[i]];
-    for (int64_t i = n; i < whole_registers(n); ++i) targets[i] = z[i] = 0;
-    to_slopes(a, targets, whole_registers(n), z);
 }
 
-// Add the gradients of n <= CHUNK dense samples to `total`.
-ONCE void add_dense_chunk(const Convex* a, const int32_t* ids, int64_t n, const double* x,
-                          double* total) {
-    alignas(64) double z[CHUNK];
+// Add the gradients of n <= CHUNK dense samples at M models to their totals.
+template <int M>
+WHOLE void add_dense_chunk(const Convex* a, const int32_t* ids, int64_t n, Padded x, Padded totals) {
+    constexpr int64_t PITCH = CHUNK + DOUBLES;  // the last samples also get a whole register
+    alignas(64) double targets[CHUNK], predictions[M * PITCH];
+    const Padded z{predictions, PITCH};
     const double* samples[CHUNK];
     for (int64_t i = 0; i < n; ++i) samples[i] = a->values + ids[i] * a->dim;
-    in_tiles<8>(n, [&](int64_t i, auto size) {
-        multiply_rows<size.value>(samples + i, x, a->dim, z + i);
+    in_tiles<DOUBLES>(n, [&](int64_t i, auto size) {
+        multiply_rows<M, size.value>(samples + i, x, a->dim, z.from(i));
     });
-    to_slopes(a, ids, n, z);
-    in_tiles<8>(n, [&](int64_t i, auto size) {
-        add_rows<size.value>(samples + i, z + i, a->dim, total);
-    });
+    gather_targets(a, ids, n, targets);
+    for (int m = 0; m < M; ++m) to_slopes(a, targets, whole_registers(n), z[m]);
+    for (int64_t i = 0; i < n; i += STREAMS)
+        add_rows<M>(samples + i, std::min(STREAMS, n - i), z.from(i), a->dim, totals);
 }
 
-// The same for sparse samples.
+// The same for sparse samples and one model.
 ONCE void add_sparse_chunk(const Convex* a, const int32_t* ids, int64_t n, const double* x,
                            double* __restrict total) {
-    alignas(64) double z[CHUNK];
+    alignas(64) double targets[CHUNK], z[CHUNK];
     const double* const values = a->values;
     const int32_t* const columns = a->columns;
+    store(z + whole_registers(n) - DOUBLES, Doubles{});
     for (int64_t i = 0; i < n; ++i) {
         const int64_t end = a->starts[ids[i] + 1];
         int64_t e = a->starts[ids[i]];
@@ -95,7 +96,8 @@ ONCE void add_sparse_chunk(const Convex* a, const int32_t* ids, int64_t n, const
             sums += *(const Pair*)(values + e) * Pair{x[columns[e]], x[columns[e + 1]]};
         z[i] = sums[0] + sums[1] + (e < end ? values[e] * x[columns[e]] : 0);
     }
-    to_slopes(a, ids, n, z);
+    gather_targets(a, ids, n, targets);
+    to_slopes(a, targets, whole_registers(n), z);
     for (int64_t i = 0; i < n; ++i) {
         const int64_t end = a->starts[ids[i] + 1];
         int64_t e = a->starts[ids[i]];
@@ -133,42 +135,61 @@ ONCE void add_sliced(const Convex* a, int64_t node, const double* x, double* tot
     }
 }
 
-// Add the gradients of a member's samples at x to `total`. Returns what the sum is divided by.
-inline int64_t add_gradients(const Convex* a, int64_t member, const double* x, double* total) {
+// Add the gradients of a member's samples at M models to their totals. Returns what a sum is divided by.
+template <int M> int64_t add_gradients(const Convex* a, int64_t member, Padded x, Padded totals) {
     const int64_t node = a->node[member], d = a->dim;
     if (a->equations_of_node[node] >= 0) {
         const double* const hessian = a->equations + a->equations_of_node[node] * (d + 1) * d;
-        std::copy_n(hessian + d * d, d, total);
-        add_transposed_product(hessian, d, x, d, total);
+        for (int m = 0; m < M; ++m) {
+            std::copy_n(hessian + d * d, d, totals[m]);
+            add_transposed_product(hessian, d, x[m], d, totals[m]);
+        }
         return 1;
     }
     const int64_t first = a->shard_starts[node], shard_size = a->shard_starts[node + 1] - first;
     if (a->samples.first_slice) {
-        add_sliced(a, node, x, total);
+        for (int m = 0; m < M; ++m) add_sliced(a, node, x[m], totals[m]);
         return shard_size;
     }
     const int64_t n = a->batch ? a->batch : shard_size;
     const int32_t* const ids = a->batch ? a->batches + member * a->batch : a->shards + first;
-    const auto add_chunk = a->starts ? add_sparse_chunk : add_dense_chunk;
-    for (int64_t i = 0; i < n; i += CHUNK) add_chunk(a, ids + i, std::min(CHUNK, n - i), x, total);
+    for (int64_t i = 0; i < n; i += CHUNK) {
+        const int64_t count = std::min(CHUNK, n - i);
+        if (!a->starts)
+            add_dense_chunk<M>(a, ids + i, count, x, totals);
+        else
+            for (int m = 0; m < M; ++m) add_sparse_chunk(a, ids + i, count, x[m], totals[m]);
+    }
     return n;
 }
 
-template <class T> void convex_row(const Convex* a, int64_t row) {
-    const int64_t d = a->dim, padded = whole_registers(d), member = a->rows.member[row];
-    double* const x = (double*)scratch<Convex>(2 * padded * sizeof(double));
-    double* const total = x + padded;
-    std::copy_n(a->rows.model<T>(row), d, x);
-    std::fill(x + d, total + padded, 0.0);
-    const double n = double(add_gradients(a, member, x, total));
+// Compute the gradients of M rows of one member.
+template <class T, int M> void convex_block(const Convex* a, const int64_t* rows) {
+    const int64_t d = a->dim, padded = whole_registers(d), member = a->rows.member[rows[0]];
+    const Padded x{(double*)scratch<Convex>(2 * M * padded * sizeof(double)), 2 * padded};
+    const Padded totals = x.from(padded);
+    for (int m = 0; m < M; ++m) {
+        std::copy_n(a->rows.model<T>(rows[m]), d, x[m]);
+        std::fill(x[m] + d, totals[m] + padded, 0.0);
+    }
+    const double n = double(add_gradients<M>(a, member, x, totals));
     const double weight = a->weights[a->node[member]], l2 = a->l2;
-    T* const gradient = a->rows.gradient<T>(row);
-    for (int64_t c = 0; c < d; ++c) gradient[c] = T(weight * (total[c] / n + l2 * x[c]));
+    for (int m = 0; m < M; ++m) {
+        T* const gradient = a->rows.gradient<T>(rows[m]);
+        for (int64_t c = 0; c < d; ++c) gradient[c] = T(weight * (totals[m][c] / n + l2 * x[m][c]));
+    }
 }
 
 ONCE void convex_rows(const Convex* a, const int64_t* rows, int64_t n) {
-    const auto make = a->rows.float64 ? convex_row<double> : convex_row<float>;
-    for (int64_t i = 0; i < n; ++i) make(a, rows[i]);
+    constexpr int MODELS = 3;  // there are registers for WIDE_TILE sums, TILE / 2 for each
+    const auto member = [&](int64_t i) { return a->rows.member[rows[i]]; };
+    for (int64_t first = 0, last; first < n; first = last) {
+        for (last = first + 1; last < n && member(last) == member(first);) ++last;
+        in_tiles<MODELS>(last - first, [&](int64_t i, auto size) {
+            constexpr int M = size.value;
+            (a->rows.float64 ? convex_block<double, M> : convex_block<float, M>)(a, rows + first + i);
+        });
+    }
 }
 
 extern "C" void teleport_convex(const Convex* a) {

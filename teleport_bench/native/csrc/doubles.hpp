@@ -1,8 +1,10 @@
-// Vector registers of float64, and the products of a few rows of a matrix with a vector.
+// Vector registers of float64, and the products of a few rows of a matrix with a few vectors.
 
 #pragma once
 
 #include "vector.hpp"
+
+#include <algorithm>
 
 namespace teleport {
 
@@ -17,13 +19,20 @@ inline void store(double* to, Doubles v) { *(UnalignedDoubles*)to = v; }
 // The first n <= DOUBLES values at an address, and zeros.
 inline Doubles load(const double* from, int64_t n) { return (Doubles)get((const float*)from, 2 * n); }
 
+// Keep the compiler from loading a value again for each of its uses.
+inline Doubles in_register(Doubles v) { return (Doubles)rounded((Vector)v); }
+
 // Return the smallest multiple of DOUBLES that is at least n.
 inline int64_t whole_registers(int64_t n) { return (n + DOUBLES - 1) / DOUBLES * DOUBLES; }
 
-// The sum of all lanes, by halving.
-inline double sum(Doubles v) {
-    UNROLLED for (int half = DOUBLES / 2; half; half /= 2)
-        UNROLLED for (int i = 0; i < half; ++i) v[i] += v[i + half];
+// Return the sum of the lanes of each register, by halving: first lane i + HALF is added to lane i.
+template <int HALF = DOUBLES / 2> ALWAYS_INLINE Doubles sums_of(Doubles (&v)[DOUBLES]) {
+    constexpr auto lanes = std::make_integer_sequence<int, V>();
+    UNROLLED for (int i = 0; i < HALF; ++i) {
+        const Vector a = (Vector)v[i], b = (Vector)v[i + HALF];
+        v[i] = (Doubles)low<2 * HALF>(a, b, lanes) + (Doubles)high<2 * HALF>(a, b, lanes);
+    }
+    if constexpr (HALF > 1) return sums_of<HALF / 2>(v);
     return v[0];
 }
 
@@ -51,47 +60,68 @@ inline Doubles logistic(Doubles x) {
     return (x < 0 ? e : Doubles{} + 1) / (1 + e);
 }
 
-// products[r] <- the dot product of row r with x, for R rows of n values. x is padded with zeros to
-// whole registers.
-template <int R>
-inline void multiply_rows(const double* const* rows, const double* x, int64_t n, double* products) {
-    Doubles sums[R] = {};
+// Vectors that lie `pitch` values apart, each padded to whole registers.
+struct Padded {
+    double* values;
+    int64_t pitch;
+
+    double* operator[](int64_t m) const { return values + m * pitch; }
+    Padded from(int64_t column) const { return {values + column, pitch}; }
+};
+
+// The products below take M vectors at once, so that a row is loaded once for all of them. A vector's
+// result has the same bits for any M.
+
+// products[m][r] <- the dot product of row r with x[m], for R <= DOUBLES rows of n values, and zeros
+// in the rest of a register. x is padded with zeros.
+template <int M, int R>
+ALWAYS_INLINE void multiply_rows(const double* const* rows, Padded x, int64_t n, Padded products) {
+    Doubles sums[M][DOUBLES] = {};
+    const auto add = [&](int64_t at, int64_t count) __attribute__((always_inline)) {
+        UNROLLED for (int r = 0; r < R; ++r) {
+            const Doubles row = in_register(load(rows[r] + at, count));
+            UNROLLED for (int m = 0; m < M; ++m) sums[m][r] += row * load(x[m] + at);
+        }
+    };
     int64_t at = 0;
-    for (; at + DOUBLES <= n; at += DOUBLES)
-        UNROLLED for (int r = 0; r < R; ++r) sums[r] += load(rows[r] + at) * load(x + at);
-    if (at < n)
-        UNROLLED for (int r = 0; r < R; ++r) sums[r] += load(rows[r] + at, n - at) * load(x + at);
-    UNROLLED for (int r = 0; r < R; ++r) products[r] = sum(sums[r]);
+    for (; at + DOUBLES <= n; at += DOUBLES) add(at, DOUBLES);
+    if (at < n) add(at, n - at);
+    UNROLLED for (int m = 0; m < M; ++m) store(products[m], sums_of(sums[m]));
 }
 
-// total <- total + the sum of factors[r] times row r, for R rows of n values. total is padded to
-// whole registers.
-template <int R>
-inline void add_rows(const double* const* rows, const double* factors, int64_t n,
-                     double* __restrict total) {
-    const double* row[R];
-    double factor[R];
-    UNROLLED for (int r = 0; r < R; ++r) row[r] = rows[r], factor[r] = factors[r];
-    int64_t at = 0;
-    for (; at + DOUBLES <= n; at += DOUBLES) {
-        Doubles part = load(total + at);
-        UNROLLED for (int r = 0; r < R; ++r) part += factor[r] * load(row[r] + at);
-        store(total + at, part);
-    }
-    if (at == n) return;
-    Doubles part = load(total + at);
-    UNROLLED for (int r = 0; r < R; ++r) part += factor[r] * load(row[r] + at, n - at);
-    store(total + at, part);
+// totals[m] <- totals[m] + the sum of factors[m][r] times row r, for n_rows rows of n values.
+template <int M>
+ALWAYS_INLINE void add_rows(const double* const* rows, int64_t n_rows, Padded factors, int64_t n,
+                            Padded totals) {
+    // Add N registers of columns, each of which has `count` values.
+    const auto add = [&](int64_t at, auto wide, int64_t count) __attribute__((always_inline)) {
+        constexpr int N = wide.value;
+        Doubles parts[M][N];
+        in_grid<M, N>([&](int m, int j) { parts[m][j] = load(totals[m] + at + j * DOUBLES); });
+        for (int64_t r = 0; r < n_rows; ++r)
+            UNROLLED for (int j = 0; j < N; ++j) {
+                const Doubles row = in_register(load(rows[r] + at + j * DOUBLES, count));
+                UNROLLED for (int m = 0; m < M; ++m) parts[m][j] += factors[m][r] * row;
+            }
+        in_grid<M, N>([&](int m, int j) { store(totals[m] + at + j * DOUBLES, parts[m][j]); });
+    };
+    constexpr int WIDEST = M == 1 ? 8 : TILE / 2;
+    in_tiles<WIDEST>(n / DOUBLES, [&](int64_t j, auto wide) { add(j * DOUBLES, wide, DOUBLES); });
+    if (const int64_t rest = n % DOUBLES) add(n - rest, Size<1>(), rest);
 }
+
+// Rows that `add_rows` should get at a time: the processor only prefetches along so many.
+constexpr int64_t STREAMS = 16;
 
 // total <- total + M^T x for a square matrix M of size n, whose rows are `pitch` values apart.
-ONCE void add_transposed_product(const double* matrix, int64_t pitch, const double* x, int64_t n,
-                                 double* total) {
-    in_tiles<8>(n, [&](int64_t first, auto size) {
-        const double* rows[size.value];
-        for (int r = 0; r < size.value; ++r) rows[r] = matrix + (first + r) * pitch;
-        add_rows<size.value>(rows, x + first, n, total);
-    });
+WHOLE void add_transposed_product(const double* matrix, int64_t pitch, const double* x, int64_t n,
+                                  double* total) {
+    for (int64_t first = 0; first < n; first += STREAMS) {
+        const int64_t count = std::min(STREAMS, n - first);
+        const double* rows[STREAMS];
+        for (int64_t r = 0; r < count; ++r) rows[r] = matrix + (first + r) * pitch;
+        add_rows<1>(rows, count, {const_cast<double*>(x) + first, 0}, n, {total, 0});
+    }
 }
 
 }  // namespace teleport
