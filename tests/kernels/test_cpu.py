@@ -108,6 +108,21 @@ def test_a_mix_has_the_reference_s_bits_with_any_threads_tiles_and_strides(
 
 
 @needs_compiler
+@settings(deadline=None, max_examples=150)
+@given(
+    st.sampled_from(sorted(GRAPHS)),
+    st.integers(1, 66),
+    st.sampled_from(DTYPES),
+    st.sampled_from(["descent", "heavy ball", "nesterov"]),
+    st.data(),
+)
+def test_steps_of_short_rows_without_gaps_have_the_reference_s_bits(
+    graph, width, dtype, kind, data
+):
+    check_a_mix(GRAPHS[graph], width, dtype, kind, data, past_cache=[2**40], gap=0)
+
+
+@needs_compiler
 @pytest.mark.parametrize("graph", ["long ring", "short ring", "pairs", "scattered", "dense blocks"])
 @settings(deadline=None, max_examples=20)
 @given(
@@ -168,12 +183,13 @@ def check_a_mix(
     kind: str,
     data: st.DataObject,
     past_cache: list[int],
+    gap: int = 5,
 ) -> None:
     """Mix with drawn threads, tiles and strides: only the columns of the result may change."""
     rng = torch.Generator().manual_seed(0)
-    k, first = mixing.n_rows, data.draw(st.integers(0, 5), label="first column")
+    k, first = mixing.n_rows, data.draw(st.integers(0, gap), label="first column")
     cut = slice(first, first + width)  # of wider rows
-    wide, x, grad, out = (torch.randn(k, width + 5, generator=rng).to(dtype) for _ in range(4))
+    wide, x, grad, out = (torch.randn(k, width + gap, generator=rng).to(dtype) for _ in range(4))
     x, grad, out = x[:, cut], grad[:, cut], out[:, cut]
     source = target = None
     if data.draw(st.booleans(), label="teleport"):

@@ -135,6 +135,16 @@ template <class T, class A> struct Pass {
             store(y + c, stepped(c, count, after), count);
             if (momentum) store(momentum + c, after, count);
         }
+
+        // The same for n >= V columns, in so many registers and a last one. That may overlap the one
+        // before, so it is computed first, while the momentum is old.
+        TK_INLINE void take_all(A* y, int64_t n, int64_t registers) const {
+            Vector last_after{};
+            const Vector last = stepped(n - V, V, last_after);
+            for (int64_t v = 0; v < registers; ++v) take(y, v * V);
+            store(y + n - V, last, V);
+            if (momentum) store(momentum + n - V, last_after, V);
+        }
     };
 
     TK_INLINE Step step_of(int64_t b, int64_t from) const {
@@ -150,13 +160,7 @@ template <class T, class A> struct Pass {
         const Step step = step_of(b, from);
         constexpr int64_t V = Step::V;
         if (n < V) return step.take(y, 0, n);
-        // The last register may overlap the one before, so it is computed first, while the momentum
-        // is old.
-        typename Step::Vector last_after{};
-        const auto last = step.stepped(n - V, V, last_after);
-        for (int64_t c = 0; c < n - V; c += V) step.take(y, c);
-        store(y + n - V, last, V);
-        if (step.momentum) store(step.momentum + n - V, last_after, V);
+        step.take_all(y, n, (n - 1) / V);
     }
 
     // Get y of row b for n columns, as A after a step, and else as T.
@@ -257,6 +261,32 @@ template <class T, class A> struct Pass {
         }
     }
 
+    // Take the steps of such rows, whose y lie `pitch` apart. Finding a row's `Step` would take longer
+    // than the step itself, so it is moved from row to row.
+    template <int M = N * SUMS>
+    TK_INLINE void step_short(A* y, int64_t pitch, int64_t begin, int64_t end) const {
+        constexpr int64_t V = Step::V;
+        const int64_t n = width;
+        if constexpr (M > 1)
+            if (n <= (M - 1) * V) return step_short<M - 1>(y, pitch, begin, end);
+        Step step = step_of(begin, 0);
+        const A* const rates = lr;
+        const double* const keeps = betas;
+        for (int64_t b = begin; b < end; ++b, y += pitch) {
+            step.eta = rates[b];
+            if (keeps) step.keep = A(keeps[b]);
+            step.take_all(y, n, M - 1);
+            step.x += n, step.grad += n;
+            if (step.momentum) step.momentum += n;
+        }
+    }
+
+    // Tell whether `step_short` applies.
+    bool has_short_steps() const {
+        const bool adjacent = x_stride == width && grad_stride == width && !source;
+        return grad && V <= width && width <= STRIP && adjacent && (!momentum || momentum_stride == width);
+    }
+
     // Sum rows begin .. end - 1. y points to column 0 of row 0. Not inline, since its callers would
     // each have all that it is made of, and take twice as long to compile.
     template <bool past, class Y>
@@ -347,7 +377,10 @@ template <class T, class A> struct Pass {
     // y: null to sum rows as they lie.
     template <bool past, class Y>
     void mix(Y* y, T* line, int64_t pitch, const Tile& t, const Tile& next) const {
-        for (int64_t b = t.begin; y && b < t.end; ++b) {
+        const bool is_short = !past && has_short_steps();
+        if constexpr (!past && std::is_same_v<Y, A>)
+            if (is_short) step_short(y, pitch, t.begin, t.end);
+        for (int64_t b = t.begin; y && !is_short && b < t.end; ++b) {
             if (!t.fetched && b + AHEAD < t.end) fetch_inputs(b + AHEAD, t.from, t.n);
             get(y + (b - t.begin) * pitch, b, t.from, t.n);
         }
