@@ -256,6 +256,14 @@ class Draws:
             and not any(self._scales)
         )
 
+        self._only_data_vary = (
+            self._lr_is_constant
+            and algorithm.activation == "all"
+            and not self.drawn_matrices
+            and not (algorithm.compressor and algorithm.compressor.random)
+        )
+        """Whether all blocks have the same choices, apart from their batches or noise."""
+
         # Batches or gradient noise.
         self._threads = torch.get_num_threads()
         self._numbers_per_round = runs[0].problem.drawn() * self.n_batches
@@ -289,6 +297,8 @@ class Draws:
         # cores idle.
         self._draws_during_rounds = not busy or self._max_tasks == 1 or self._blocks_per_task > 1
         self._uses_threads = False  # no round can start without the first block
+        self._repeated: list[NDArray[np.int64]] | None = None
+        """The active nodes, once the tensors hold what every block would load."""
         self._tasks: deque[Future[list[Drawn]]] = deque()
         self._ready: deque[Drawn] = deque()
         self._first_block = first
@@ -315,7 +325,11 @@ class Draws:
         Returns:
             The active nodes in the block, (rounds, k) for each distinct seed and size.
         """
+        if self._repeated:
+            return self._repeated
         holders, arrays = self._wait_for_block()
+        if self._only_data_vary and not arrays["data"].size:
+            self._repeated = holders
         for name, values in arrays.items():
             tensor = torch.as_tensor(values)
             if hasattr(self, name):

@@ -63,6 +63,7 @@ class EventDraws(Draws):
         self.timetables = [first_runs[m].account(calls).timetable for m in stack.members]
         # Like placements, they say on whose data each gradient is taken.
         self._placements = self.timetables  # type: ignore[assignment]
+        self._only_data_vary = False
 
         # For each row of the fleet: where its update is among those of all timetables, and its run.
         self._member_row = stack.member_row.cpu().numpy()

@@ -297,7 +297,7 @@ class Tape:
             tracing.add_calls([call.phase for call in self._calls[start:stop]], began, list(spans))
         for name, spent in zip(PHASES, seconds, strict=True):
             phases[name] += spent
-        return self._buffers.lend_all(after)
+        return state if addresses(state) == after else self._buffers.lend_all(after)
 
     def _create_native_tape(self, loaded: ctypes.CDLL) -> ctypes.c_void_p:
         """Pass the list of calls to the C++ library, which frees its copy when this object dies."""
