@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -27,13 +28,10 @@ class SampleLoss(ABC):
         """Return the second derivative, which is largest at z = 0."""
 
     @abstractmethod
-    def above_tangent(self, z: Floats, change: Floats, b: Floats) -> Floats:
-        """Return loss(z + change) - loss(z) - slope(z) change, accurate also for a tiny change.
+    def above_tangent(self, z: Floats, b: Floats) -> Callable[[Floats], Floats]:
+        """Return the function change -> loss(z + change) - loss(z) - slope(z) change.
 
-        Args:
-            z: The predictions at which the tangent is taken.
-            change: How far each prediction moves from there.
-            b: The targets.
+        It is accurate also for a tiny change.
         """
 
 
@@ -49,8 +47,8 @@ class SquaredLoss(SampleLoss):
     def curvature(self, z: Floats) -> Floats:
         return np.ones_like(z)
 
-    def above_tangent(self, z: Floats, change: Floats, b: Floats) -> Floats:
-        return 0.5 * change**2
+    def above_tangent(self, z: Floats, b: Floats) -> Callable[[Floats], Floats]:
+        return lambda change: 0.5 * change**2
 
 
 class LogisticLoss(SampleLoss):
@@ -70,14 +68,17 @@ class LogisticLoss(SampleLoss):
         curvature: Floats = odds / (1 + odds) ** 2
         return curvature
 
-    def above_tangent(self, z: Floats, change: Floats, b: Floats) -> Floats:
+    def above_tangent(self, z: Floats, b: Floats) -> Callable[[Floats], Floats]:
         error_probability = -b * self.slope(z, b)
-        shift = -b * change
-        # Subtracting two losses would leave an error of 1e-16, however small the change is.
-        rise = np.log1p(error_probability * np.expm1(np.clip(shift, -1, 1)))
-        is_far = np.abs(shift) > 1
-        far_z = z[is_far]
-        far_b = b[is_far]
-        rise[is_far] = self.value(far_z + change[is_far], far_b) - self.value(far_z, far_b)
-        excess: Floats = np.maximum(rise - error_probability * shift, 0)
-        return excess
+        loss = self.value(z, b)
+
+        def height(change: Floats) -> Floats:
+            shift = -b * change
+            # Subtracting two losses would leave an error of 1e-16, however small the change is.
+            rise = np.log1p(error_probability * np.expm1(shift.clip(-1, 1)))
+            far = np.flatnonzero(np.abs(shift) > 1)  # indexing by a mask takes much longer
+            rise[far] = self.value(z[far] + change[far], b[far]) - loss[far]
+            excess: Floats = np.maximum(rise - error_probability * shift, 0)
+            return excess
+
+        return height

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -80,9 +81,7 @@ class Objective:
         of terms that are not negative.
         """
         offset = x - self.minimiser
-        heights = self.loss.above_tangent(
-            self._optimal_predictions, self.inputs @ offset, self.targets
-        )
+        heights = self._above_tangent(self.inputs @ offset)
         return float(self.weights @ heights + self.l2 / 2 * (offset @ offset))
 
     @functools.cached_property
@@ -126,9 +125,9 @@ class Objective:
         return float(eigenvalues[0])
 
     @functools.cached_property
-    def _optimal_predictions(self) -> Floats:
-        predictions: Floats = self.inputs @ self.minimiser
-        return predictions
+    def _above_tangent(self) -> Callable[[Floats], Floats]:
+        """Each sample's loss above its tangent at x*, by the change of its prediction."""
+        return self.loss.above_tangent(self.inputs @ self.minimiser, self.targets)
 
     @functools.cached_property
     def _initial_value(self) -> float:
