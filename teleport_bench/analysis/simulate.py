@@ -200,7 +200,8 @@ def with_budget(spec: RunSpec, network: Network | None, budget: str, **settings:
         del present["eval_every"]
     if network is not None and is_asynchronous(present | settings):
         present["network"] = network
-    converter = Converter(RunSpec.model_validate, network=lambda: network)
+    as_now = network and network.model_copy()  # the caller may have edited one of its lists
+    converter = Converter(RunSpec.model_validate, network=lambda: as_now)
     order = node_order_of(network) if network else None
     given = on_links(present | {"rounds": budget} | settings, network, order)
     converted = converter.in_rounds(given)

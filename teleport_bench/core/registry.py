@@ -675,7 +675,7 @@ def chosen_names(settings: Any) -> set[str]:
     """Return the names of the components in nested settings, except those with `BUILT_IN`."""
     return {
         value["name"]
-        for _, value in walk_nested(settings)
+        for _, value in walk_nested(settings, numbers=False)
         if isinstance(value, dict)
         and isinstance(value.get("name"), str)
         and not value.get(BUILT_IN)
@@ -690,7 +690,8 @@ def replaced() -> set[str]:
 
 def used_versions(settings: Any) -> dict[str, str]:
     """Return the version of each plugin whose components are named in some nested settings."""
-    strings = {value for _, value in walk_nested(settings) if isinstance(value, str)}
+    values = walk_nested(settings, numbers=False)
+    strings = {value for _, value in values if isinstance(value, str)}
     loaded = sorted(_loaded_plugins().items())
     return {
         name: plugin.version

@@ -281,15 +281,26 @@ def python_values(value: Any, depth: int = 0) -> Any:
     return converted
 
 
-def walk_nested(value: Any) -> Iterator[tuple[Loc, Any]]:
-    """Yield (path, value) for a value and for everything in its nested dicts, lists and tuples."""
+def walk_nested(value: Any, *, numbers: bool = True) -> Iterator[tuple[Loc, Any]]:
+    """Yield (path, value) for a value and for everything in its nested dicts, lists and tuples.
+
+    Without `numbers`, lists of ordinary numbers, such as the rows of a matrix, are not entered.
+    """
     stack: list[tuple[Loc, Any]] = [((), value)]
     while stack:  # a stack, since recursion would overflow on very deeply nested input
         path, value = stack.pop()
         yield path, value
+        if type(value) in PLAIN or (not numbers and _are_ordinary_numbers(value)):
+            continue
         if isinstance(value, Mapping | list | tuple):
             children = value.items() if isinstance(value, Mapping) else enumerate(value)
             stack += [((*path, key), child) for key, child in children]
+
+
+def _are_ordinary_numbers(values: Any) -> bool:
+    """Tell whether a value is a list of numbers, none of which is huge, infinite or NaN."""
+    is_numeric = type(values) is list and {int, float}.issuperset(map(type, values))
+    return is_numeric and all(abs(value) < 1e18 for value in values)
 
 
 def _scalar_kind(value: Any) -> str | None:

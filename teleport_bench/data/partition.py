@@ -19,9 +19,8 @@ node i, or multiply its movement in several local steps by w_i, and mix models a
 
 from __future__ import annotations
 
-import functools
 import hashlib
-from collections.abc import Hashable, Mapping
+from collections.abc import Mapping
 from typing import Annotated, Any
 
 import numpy as np
@@ -30,6 +29,7 @@ from pydantic import Field, PositiveInt
 
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import ComponentError, UserError, suggest_name
+from teleport_bench.core.memo import Memo
 from teleport_bench.core.registry import PARTITIONS, Choice
 from teleport_bench.core.seeds import generator
 from teleport_bench.data.samples import Labels, kind_of
@@ -75,32 +75,24 @@ def partition_samples(
             hint = suggest_name(name, columns) if columns else ": the data set has none"
             raise UserError(f"no column '{name}' to divide the samples by{hint}")
         labels = columns[name]
+
+    def draw() -> Shards:
+        rng = generator(seed, "partition", nodes=n_nodes)
+        shards: Shards = PARTITIONS.build(choice, labels, n_nodes, shard_size, rng)
+        _check_shards(shards, f"partition '{choice['name']}'", (n_nodes, shard_size), len(labels))
+        return shards
+
+    is_small = max(len(labels), n_nodes * shard_size) <= MAX_KEPT_SAMPLES
+    if not (is_small and PARTITIONS.built_in_name(choice)) or labels.dtype.hasobject:
+        return draw()
     # Every trial of a search asks again, and thousands of nodes take longer than its training.
-    is_kept = (
-        PARTITIONS.built_in_name(choice)
-        and not labels.dtype.hasobject
-        and max(len(labels), n_nodes * shard_size) <= MAX_KEPT_SAMPLES
-    )
-    kept = []
-    if is_kept:
-        digest = hashlib.sha256(labels.tobytes()).digest()
-        kept = _earlier_shards(
-            repr(dict(choice)), n_nodes, seed, labels.dtype, labels.shape, digest
-        )
-    if kept:
-        return kept[0].copy()
-    rng = generator(seed, "partition", nodes=n_nodes)
-    shards: Shards = PARTITIONS.build(choice, labels, n_nodes, shard_size, rng)
-    _check_shards(shards, f"partition '{choice['name']}'", (n_nodes, shard_size), len(labels))
-    if is_kept and shards.size <= MAX_KEPT_SAMPLES:  # padding may have made them larger
-        kept.append(shards.copy())
-    return shards
+    digest = hashlib.sha256(labels.tobytes()).digest()
+    key = repr(dict(choice)), n_nodes, seed, labels.dtype, labels.shape, digest
+    # Padding may make the shards larger than the samples.
+    return _SHARDS.get(key, draw, keeps=lambda shards: shards.size <= MAX_KEPT_SAMPLES).copy()
 
 
-@functools.lru_cache(maxsize=64)
-def _earlier_shards(*_question: Hashable) -> list[Shards]:
-    """Return the list that keeps the result of a built-in partition, which is empty at first."""
-    return []
+_SHARDS: Memo[Shards] = Memo(64)
 
 
 def labels_of(targets: Any, n_samples: int) -> NDArray[Any]:

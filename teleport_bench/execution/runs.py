@@ -27,8 +27,7 @@ from teleport_bench.execution.device import (
 from teleport_bench.execution.fleets import execute_fleet, failure_records
 from teleport_bench.execution.progress import Meter
 from teleport_bench.record.schema import Keep, Record, check_keep
-from teleport_bench.spec.run import RunSpec, family_of, warn_of_users_code
-from teleport_bench.suite.point_specs import is_plain_lr
+from teleport_bench.spec.run import RunSpec, family_of, is_plain_lr, warn_of_users_code
 
 
 def run(

@@ -110,7 +110,7 @@ class Rules:
     def with_latency_rule(self, source: dict[str, Any]) -> dict[str, Any]:
         """Note `ADDS_LATENCY` in a suite that has a named network and measured latencies."""
         has_name = has_latencies = False
-        for place, value in walk_nested(source):
+        for place, value in walk_nested(source, numbers=False):
             has_name |= isinstance(value, str) and value in NAMED_NETWORKS
             has_latencies |= place[-1:] in (("latencies",), ("network.latencies",))
         if not (has_name and has_latencies and isinstance(source.get("network", {}), dict)):

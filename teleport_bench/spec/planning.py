@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import json
 import math
@@ -13,7 +12,8 @@ from teleport_bench.algorithms import Algorithm
 from teleport_bench.conditions.named_networks import lost_settings
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.registry import BuiltIn, component_cache
+from teleport_bench.core.memo import Memo
+from teleport_bench.core.registry import BuiltIn
 from teleport_bench.core.strict_model import SettingsError
 from teleport_bench.costs.account import Account
 from teleport_bench.costs.budgets import SAMPLED, Spending, Unit
@@ -67,7 +67,7 @@ class Planner:
 
     Args:
         validate: Turns settings into a `RunSpec`.
-        network: Returns the network, if a budget of time needs it.
+        network: Returns the network, if a budget of time needs it. Its lists must never change.
         stored: The answers so far, by a hash of their question. New ones are added. A suite stores
             them, so that its results open with the same runs, and without data sets.
     """
@@ -233,15 +233,15 @@ class Planner:
 
         def rounds_of(calls: CallsByRound, most: float) -> float:
             account = run.account(calls, n_params)
+
+            def plan() -> float:
+                return Spending(account, unit, network).rounds_for(amount, most)
+
             # A user's hooks and other components may change the account in any way.
             if run.has_users_code and (is_built_in(run.algorithm) or _has_hooks(run.algorithm)):
-                return Spending(account, unit, network).rounds_for(amount, most)
-            answer = _earlier_answer(
-                _what_decides_costs(account), written.digest, unit, amount, most
-            )
-            if not answer:
-                answer.append(Spending(account, unit, network).rounds_for(amount, most))
-            return answer[0]
+                return plan()
+            key = _what_decides_costs(account), written.digest, unit, amount, most
+            return _ROUNDS.get(key, plan)
 
         if run.has_users_code:  # which says more than the error of the rehearsal
             check_signatures(run.spec)
@@ -272,18 +272,25 @@ class _WrittenNetwork(NamedTuple):
 
     @classmethod
     def of(cls, network: Network | None) -> _WrittenNetwork:
-        """Write a network, or None for no network."""
-        digest = hashlib.sha256(network.model_dump_json().encode() if network else b"").digest()
-        forms = _earlier_forms(digest)
-        if not forms:
-            forms[:] = [(machines, _to_json(machines)) for machines in _as_written(network)]
-        return cls(network, forms, digest)
+        """Write a network, or None. It may list n^2 latencies, so each object is written once."""
+
+        def write_forms() -> list[tuple[dict[str, Any] | None, str]]:
+            return [(machines, _to_json(machines)) for machines in _as_written(network)]
+
+        def write() -> _WrittenNetwork:
+            digest = hashlib.sha256(network.model_dump_json().encode() if network else b"").digest()
+            return cls(network, _FORMS.get(digest, write_forms), digest)
+
+        return _WRITTEN.get(id(network), write)  # which keeps the network alive, and so its id
 
 
-@functools.lru_cache(maxsize=16)  # `json` takes ten times as long as pydantic for n^2 latencies
-def _earlier_forms(_digest: bytes) -> list[tuple[dict[str, Any] | None, str]]:
-    """Return the list that keeps the `forms` of a network, which is empty at first."""
-    return []
+_WRITTEN: Memo[_WrittenNetwork] = Memo(4)
+
+_FORMS: Memo[list[tuple[dict[str, Any] | None, str]]] = Memo(16)
+"""By a network's digest, since each race validates it again, and `json` is ten times slower."""
+
+_ROUNDS: Memo[float] = Memo(4096)
+"""The rounds that budgets pay for."""
 
 
 def _as_written(network: Network | None) -> list[dict[str, Any] | None]:
@@ -296,12 +303,6 @@ def _as_written(network: Network | None) -> list[dict[str, Any] | None]:
     short = network.model_dump(mode="json", exclude_defaults=True) | {"compute": network.compute}
     overrides = {key: getattr(network, key) for key in lost_settings(short)}
     return [short, short | overrides] if overrides else [short]
-
-
-@component_cache(maxsize=4096)
-def _earlier_answer(*_question: Hashable) -> list[float]:
-    """Return the list that keeps the rounds for a budget, which is empty at first."""
-    return []
 
 
 def _has_hooks(method: Algorithm) -> bool:

@@ -7,6 +7,7 @@ import functools
 import hashlib
 import itertools
 import json
+import math
 import operator
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -692,6 +693,11 @@ def family_of(spec: RunSpec) -> tuple[int, ...]:
     large sweeps. It is therefore only valid while the specs are alive.
     """
     return tuple(map(id, _SHARED(spec.__dict__)))
+
+
+def is_plain_lr(lr: Any) -> bool:
+    """Tell whether a step size is valid in every run."""
+    return type(lr) is float and 0 < lr < math.inf
 
 
 def flatten(

@@ -176,7 +176,7 @@ def depends_on_network(source: Mapping[str, Any]) -> bool:
 
 def has_links(source: Mapping[str, Any]) -> bool:
     """Tell whether a parsed suite runs on a network with a fixed graph."""
-    values = walk_nested({key: source.get(key) for key in ("network", "grid")})
+    values = walk_nested({key: source.get(key) for key in ("network", "grid")}, numbers=False)
     return any(".network.links." in f".{'.'.join(map(str, path))}." for path, _ in values)
 
 

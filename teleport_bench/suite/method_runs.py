@@ -27,7 +27,7 @@ from teleport_bench.spec.components import build_algorithm, graphs_of
 from teleport_bench.spec.lengths import (
     SmallBudgetError,
 )
-from teleport_bench.spec.run import RunSpec, canonical, flatten
+from teleport_bench.spec.run import RunSpec, canonical, flatten, is_plain_lr
 from teleport_bench.spec.settings import MAX_SEED
 from teleport_bench.suite.keys import SuiteSpec, set_nested
 from teleport_bench.suite.labels import Namesake, distinguishing_keys, extended_label
@@ -35,7 +35,7 @@ from teleport_bench.suite.method_checks import check_algorithm, check_tuned_key,
 from teleport_bench.suite.mistakes import Mistakes
 from teleport_bench.suite.networks import with_files
 from teleport_bench.suite.plan import Origin, PlannedRun, SuitePlan, first_of_searches, variant_of
-from teleport_bench.suite.point_specs import PointSpecs, is_plain_lr
+from teleport_bench.suite.point_specs import PointSpecs
 from teleport_bench.suite.points import (
     METHOD_KEYS,
     TABLES,

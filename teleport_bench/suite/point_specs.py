@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -27,7 +26,7 @@ from teleport_bench.spec.lengths import (
     shortened,
 )
 from teleport_bench.spec.on_links import graph_for, on_links
-from teleport_bench.spec.run import RunSpec, id_of
+from teleport_bench.spec.run import RunSpec, id_of, is_plain_lr
 from teleport_bench.suite.keys import SuiteSpec, merge
 from teleport_bench.suite.method_checks import validate_method
 from teleport_bench.suite.mistakes import Mistakes, ReportedError
@@ -227,8 +226,3 @@ class PointSpecs:
         # a list in a grid has one line for all of its elements and their options
         in_tables = [(*t, *rest) for t in tables for rest in (loc, *((key,) for key in keys))]
         return [*in_tables, ("run", *loc), ("tune", *loc)]
-
-
-def is_plain_lr(lr: Any) -> bool:
-    """Tell whether a step size is valid in every run."""
-    return type(lr) is float and 0 < lr < math.inf

@@ -259,7 +259,7 @@ def check_plain(source: Mapping[str, Any], where: SourceMap) -> None:
     Raises:
         UserError: For dates, infinite or very long numbers, control characters, and deep nesting.
     """
-    for place, value in walk_nested(source):
+    for place, value in walk_nested(source, numbers=False):
         if len(place) > MAX_DEPTH:
             raise UserError(where.at(place[:MAX_DEPTH], TOO_DEEP))
         if isinstance(value, list | tuple):
