@@ -80,3 +80,19 @@ def test_sums_round_each_product_as_torch_does(width):
     native.combine([(0.1, 0, a), (0.3, 1, b), (1.0, -1, c), (-0.7, 0, d)], lr, out, 1)()
     lr = lr[:, None]
     assert torch.equal(out, 0.1 * a + (0.3 * lr) * b + (1 / lr) * c + -0.7 * d)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize("width", [1, 13, 32, 512])
+@pytest.mark.parametrize("in_place", [False, True])
+def test_short_rows_that_are_summed_together_keep_their_own_coefficients(dtype, width, in_place):
+    a, b, c = torch.randn(3, 90, width, dtype=dtype, generator=torch.Generator().manual_seed(width))
+    # The step size changes after other rows than the factors do.
+    lr = torch.tensor([0.1, 0.1, 0.3], dtype=dtype).repeat_interleave(30)
+    gamma = torch.tensor([0.5, 0.7], dtype=torch.float64).repeat_interleave(45)[:, None]
+    beta = torch.where(torch.arange(90) == 7, 0.2, 0.9).double()[:, None]
+    expected = gamma.to(dtype) * a - lr[:, None] * b + c + 0.25 * a + beta.to(dtype) * b
+    terms = [(gamma, 0, a), (-1.0, 1, b), (1.0, 0, c), (0.25, 0, a), (beta, 0, b)]
+    out = b if in_place else torch.empty_like(a)
+    native.combine(terms, lr, out, 1)()
+    assert torch.equal(out, expected)

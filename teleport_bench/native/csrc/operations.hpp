@@ -213,7 +213,35 @@ static void combine_row(const Sum* a, int64_t row) {
     for (int64_t from = 0; from < a->width; from += COLUMNS) combine_part(a, row, from);
 }
 
+// Tell whether each row of the terms and of the result begins where the one before ends.
+static bool has_no_gaps(const Sum* a) {
+    const auto is_dense = [a](const Term& term) { return term.x_stride == a->width; };
+    return a->out_stride == a->width && std::all_of(a->terms, a->terms + a->n_terms, is_dense);
+}
+
+// Sum short rows without gaps. Rows with the same coefficients, as those of a run mostly have, are
+// summed as one, since preparing a row would take longer than its sum.
+template <class T> static void combine_short(const Sum* a, int64_t first, int64_t last) {
+    const T* const lr = (const T*)a->lr;
+    const auto same = [](const auto* values, int64_t i, int64_t j) {  // which tells 0 from -0
+        return !std::memcmp(values + i, values + j, sizeof *values);
+    };
+    const int64_t most = COLUMNS / a->width;
+    for (int64_t end; first < last; first = end) {
+        int64_t limit = std::min(last, first + most);
+        for (end = first + 1; end < limit && same(lr, first, end);) ++end;
+        for (const Term* term = a->terms; term < a->terms + a->n_terms; ++term)
+            if (term->factors)
+                for (limit = end, end = first + 1; end < limit && same(term->factors, first, end);) ++end;
+        combine_columns<T>(a, first, 0, (end - first) * a->width);
+    }
+}
+
 extern "C" void teleport_combine(const Sum* a) {
+    if (0 < a->width && a->width <= COLUMNS / 2 && has_no_gaps(a))
+        return in_pieces(mixer->run, a->threads, a->rows, [&](int64_t, int64_t first, int64_t last) {
+            (a->float64 ? combine_short<double> : combine_short<float>)(a, first, last);
+        });
     const int64_t parts = (a->width + COLUMNS - 1) / COLUMNS;
     in_pieces(mixer->run, a->threads, a->rows * parts, [&](int64_t, int64_t first, int64_t last) {
         for (int64_t i = first; i < last; ++i) combine_part(a, i / parts, i % parts * COLUMNS);
