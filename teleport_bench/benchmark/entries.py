@@ -237,7 +237,8 @@ def to_json(entries: Mapping[Task, Sequence[Entry]]) -> bytes:
             if not (is_required or fields[each.name]):
                 del fields[each.name]
         fields.pop("is_baseline", None)
-        return json.dumps({"task": task.name} | fields, ensure_ascii=False, allow_nan=False)
+        row = {"task": task.name} | fields
+        return json.dumps(row, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
     lines = ",\n".join(line(task, entry) for task in entries for entry in entries[task])
     return f'{{"corrections": {LATEST}, "entries": [\n{lines}\n]}}\n'.encode()
