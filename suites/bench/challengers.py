@@ -90,6 +90,35 @@ class Restarted(Central):
         return {"x": x + move, "move": move, "age": torch.where(is_uphill, 0.0, age + 1)}
 
 
+@tb.ALGORITHMS.register("bfgs")
+class BFGS(Central):
+    """BFGS with a whole inverse Hessian, which is never sent. A move is at most 2 long."""
+
+    label = "BFGS"
+    momentum = nesterov = False
+    lr_scale = 0.25
+    search_space = {"ending": ["none"], "accumulate": [1]}
+
+    def start(self, x: Tensor, *, momentum: bool) -> State:
+        inverse = 10 * torch.eye(x.shape[1], dtype=x.dtype).flatten().repeat(len(x), 1)
+        return {"x": x, "move": torch.zeros_like(x), "g": torch.zeros_like(x), "inverse": inverse}
+
+    def step(self, state: State, r: Round) -> State:
+        x, s = state["x"], state["move"]
+        g = r.mix(r.decayed(r.gradient(x), x))
+        y = g - state["g"]
+        curvature = (s * y).sum(1, keepdim=True)
+        rho = torch.where(curvature > 1e-12, 1 / curvature, 0.0)
+        inverse = state["inverse"].unflatten(1, (x.shape[1], -1))
+        inverse_y = (y[:, None] @ inverse)[:, 0]
+        # The update of BFGS is the symmetric matrix s u^T + u s^T.
+        u = rho * ((1 + rho * (y * inverse_y).sum(1, keepdim=True)) / 2 * s - inverse_y)
+        inverse = torch.baddbmm(inverse, torch.stack([s, u], 2), torch.stack([u, s], 1))
+        move = -r.step_sizes() * (g[:, None] @ inverse)[:, 0]
+        move = move * (2 / move.norm(dim=1, keepdim=True)).clamp(max=1)
+        return {"x": x + move, "move": move, "g": g, "inverse": inverse.flatten(1)}
+
+
 @tb.ALGORITHMS.register("newton")
 class Newton(Central):
     """Newton's method. Each node pays d + 1 gradients for its Hessian, and sends half of it."""
