@@ -25,7 +25,7 @@ from teleport_bench.benchmark.tasks import GROUP, all_tasks, on_leaderboard
 from teleport_bench.cli import OK, SOME_FAILED, warn
 from teleport_bench.core import registry
 from teleport_bench.core.docstrings import Docstring, describe_arguments
-from teleport_bench.core.errors import UserError, suggest_name
+from teleport_bench.core.errors import UserError, plural, suggest_name
 from teleport_bench.suite.catalog import built_in, suites_folder
 
 FIRST_STEPS = """\
@@ -61,7 +61,8 @@ def components(options: argparse.Namespace) -> int:
     for kind, entries in listed.items():
         heading = f"\n{kind}" if n_matches else kind
         for name, summary, *details in entries:
-            if not all(word in f"{kind} {name} {summary}".lower() for word in words):
+            searched = f"{kind} {plural(kind)} {name} {summary}".lower()
+            if not all(word in searched for word in words):
                 continue
             task = name.removeprefix(f"{GROUP}/")
             if task in earlier and task not in words and name not in words:

@@ -126,12 +126,16 @@ def summarise_error(error: BaseException) -> str:
     return ": ".join(filter(None, (type_name, message)))
 
 
+def plural(noun: str) -> str:
+    """Return the plural of a regular noun: `runs`, `processes`, `topologies`."""
+    if noun.endswith("y") and not noun.endswith(("ay", "ey", "oy")):
+        return f"{noun[:-1]}ies"
+    return noun + ("es" if noun.endswith(("s", "ch")) else "s")
+
+
 def counted(number: int, what: str) -> str:
     """Return a number with its noun: `1 run`, `2 runs`, `3 processes`."""
-    if number == 1:
-        return f"{number} {what}"
-    ending = "es" if what.endswith(("s", "ch")) else "s"
-    return f"{number} {what}{ending}"
+    return f"{number} {what if number == 1 else plural(what)}"
 
 
 def first_few(texts: Sequence[str], most: int = 3) -> str:

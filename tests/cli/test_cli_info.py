@@ -78,6 +78,14 @@ def test_list_finds_entries_with_all_of_the_words(bench):
     assert "did you mean 'dsgd'?" in done.err
 
 
+@pytest.mark.parametrize(
+    ("words", "entry"),
+    [("topologies", "torus"), ("algorithms", "dsgd"), ("data sets", "mnist"), ("losses", "mse")],
+)
+def test_list_finds_a_kind_by_its_plural(bench, words, entry):
+    assert f"\n  {entry} " in bench("list", *words.split()).out
+
+
 @needs_posix
 def test_the_version_and_the_completions_of_a_shell_are_printed(bench, tmp_path):
     done = bench("--version")
