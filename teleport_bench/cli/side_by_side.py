@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Mapping, Sequence
-from concurrent.futures import CancelledError, ThreadPoolExecutor
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor, wait
 
 from tqdm import tqdm
 
@@ -17,6 +17,9 @@ from teleport_bench.execution.progress import BAR
 
 PROGRESS = re.compile(r"(\d+)%[,:]|(?:reading data|drawing)$")
 """How the lines begin with which a command logs its progress; with its percentage, if any."""
+
+WAKE_SECONDS = 0.1
+"""The longest time for which the main thread waits without looking for an interruption."""
 
 
 def run_side_by_side(commands: Mapping[str, Sequence[str]]) -> dict[str, int]:
@@ -77,7 +80,8 @@ def run_side_by_side(commands: Mapping[str, Sequence[str]]) -> dict[str, int]:
 
     with bar, ThreadPoolExecutor(n_processes) as pool:
         try:
-            return dict(zip(commands, pool.map(run, commands), strict=True))
+            futures = {label: pool.submit(run, label) for label in commands}
+            return {label: _exit_code(future) for label, future in futures.items()}
         finally:
             stopped.set()
             with lock:
@@ -85,6 +89,13 @@ def run_side_by_side(commands: Mapping[str, Sequence[str]]) -> dict[str, int]:
                     process.terminate()  # which leaves those alone that have ended
             for process in started:
                 process.wait()
+
+
+def _exit_code(future: Future[int]) -> int:
+    """Wait for a command in short spells, since a signal to another thread ends no wait."""
+    while not future.done():
+        wait([future], WAKE_SECONDS)
+    return future.result()
 
 
 def _start(words: Sequence[str], threads: int) -> subprocess.Popen[str]:

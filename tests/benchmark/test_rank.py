@@ -168,13 +168,16 @@ def test_naming_the_default_executor_is_told_from_naming_none():
 
 
 @pytest.mark.skipif(os.name != "posix", reason="needs signals for threads")
-def test_an_interruption_also_stops_a_command_that_is_just_starting(monkeypatch):
+@pytest.mark.parametrize("receiver", [threading.main_thread, threading.current_thread])
+def test_an_interruption_also_stops_a_command_that_is_just_starting(monkeypatch, receiver):
+    """The system may hand a signal to any thread, also to the one that starts a command."""
     started = []
 
     def start(*_, **__):
         command = [sys.executable, "-c", "import time; time.sleep(20)"]
         started.append(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
-        signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+        time.sleep(0.1)  # until the main thread waits
+        signal.pthread_kill(receiver().ident, signal.SIGTERM)
         time.sleep(0.5)
         return started[-1]
 
