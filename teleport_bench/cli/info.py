@@ -55,13 +55,14 @@ def components(options: argparse.Namespace) -> int:
     words = [word.lower() for word in options.words]
     listed = {"tasks": _tasks(), "suites": _suites()}
     listed |= {kind.kind: _components(kind, in_full=words) for kind in registry.KINDS}
+    plurals = {kind.kind: plural(kind.kind) for kind in registry.KINDS}
     current = on_leaderboard(all_tasks().values())
     earlier = [task.name for task in all_tasks().values() if task not in current]
     n_matches = 0
     for kind, entries in listed.items():
         heading = f"\n{kind}" if n_matches else kind
         for name, summary, *details in entries:
-            searched = f"{kind} {plural(kind)} {name} {summary}".lower()
+            searched = f"{kind} {plurals.get(kind, kind)} {name} {summary}".lower()
             if not all(word in searched for word in words):
                 continue
             task = name.removeprefix(f"{GROUP}/")

@@ -86,6 +86,10 @@ def test_list_finds_a_kind_by_its_plural(bench, words, entry):
     assert f"\n  {entry} " in bench("list", *words.split()).out
 
 
+def test_list_makes_no_plural_of_a_plural(bench):
+    assert "no name or description contains" in bench("list", "taskses").err
+
+
 @needs_posix
 def test_the_version_and_the_completions_of_a_shell_are_printed(bench, tmp_path):
     done = bench("--version")
