@@ -5,7 +5,8 @@ from collections.abc import Mapping
 
 import torch
 
-from teleport_bench.algorithms.base import Algorithm, LocalSteps, Round, State, train_locally
+from teleport_bench.algorithms.base import Algorithm, LocalSteps, Round, State
+from teleport_bench.algorithms.sampled_allreduce import train_in_passing
 from teleport_bench.core.registry import ALGORITHMS, Choice
 from teleport_bench.topologies import AnyTopology, Topology
 from teleport_kernels import Mixing
@@ -56,13 +57,7 @@ class SampledAggregator(Algorithm):
 
     def step(self, state: State, r: Round) -> State:
         state = r.fetch(state)
-        x = state["x"]
-        momentum = state.get("momentum")
-        if r.uneven and momentum is None:  # the nodes' weights apply as in `descend`
-            x = train_locally(x, None, r, self.local_steps)
-        else:
-            for h in range(self.local_steps):
-                x = r.sgd_step(x, r.gradient(x, h), momentum)
+        x = train_in_passing(state["x"], state.get("momentum"), r, self.local_steps)
         return state | {"x": r.mix(r.mix(x, along="to_aggregator"))}
 
 

@@ -1,6 +1,8 @@
 """Federated averaging without a server, by an all-reduce among the sampled nodes."""
 
-from teleport_bench.algorithms.base import Algorithm, LocalSteps, Round, State
+from torch import Tensor
+
+from teleport_bench.algorithms.base import Algorithm, LocalSteps, Round, State, train_locally
 from teleport_bench.core.registry import ALGORITHMS
 
 
@@ -39,3 +41,12 @@ class SampledAllReduce(Algorithm):
     def step(self, state: State, r: Round) -> State:
         state = r.fetch(state)
         return state | {"x": self.descend(state["x"], state.get("momentum"), r)}
+
+
+def train_in_passing(x: Tensor, momentum: Tensor | None, r: Round, n_steps: int) -> Tensor:
+    """Return travelling models after local steps, with the nodes' weights as in `descend`."""
+    if r.uneven and momentum is None:
+        return train_locally(x, None, r, n_steps)
+    for h in range(n_steps):
+        x = r.sgd_step(x, r.gradient(x, h), momentum)
+    return x

@@ -84,6 +84,7 @@ FIRST_STYLES = {
     "relaysgd": (OCHRE, "h"),
     "sampled_aggregator": (CYAN, "p"),
     "sampled_allreduce": (VERMILION, "p"),
+    "sampled_allreduce_compressed": (INK, "p"),
     "scaffold": (TEAL, "s"),
     "sgp": (VIOLET, "X"),
     "slowmo": (TEAL, "D"),
@@ -98,7 +99,10 @@ TOKENS = (CYAN, AZURE, BLUE, NAVY, INK)
 """Colours of TELEPORTATION with k = 1, 2, 4, 8, and 16 or more active nodes."""
 K_MARKERS = {"search": ">", "best": "<"} | dict(enumerate("os^DvP*"))
 """The marker for each number of active nodes k, by log2(k), or by the way in which k is tuned."""
-WITH_OTHER_K_MARKERS = ("sampled_aggregator", "sampled_allreduce", "teleportation_walk")
+WITH_OTHER_K_MARKERS = (
+    *("sampled_aggregator", "sampled_allreduce", "sampled_allreduce_compressed"),
+    "teleportation_walk",
+)
 """The algorithms for which no colour is left with all of `K_MARKERS`."""
 MARKERS = tuple("os^DvPX<>phd8*")
 

@@ -20,6 +20,7 @@ PLAIN: dict[str, dict[str, Any]] = {
     "motef": ALL | {"consensus_lr": 1.0, "gradient_weight": 1.0},
     "noloco": {"outer_lr": 1.0, "outer_momentum": 0.0},
     "proxskip": {"probability": 1.0},
+    "sampled_allreduce_compressed": ALL,
     "teleportation_compressed": ALL,
     "slowmo": {"slow_momentum": 0.0},
     "streaming_diloco": {"fragments": 1, "outer_lr": 1.0, "outer_momentum": 0.0},

@@ -704,6 +704,19 @@ def sampled_mean(c: Case) -> list[Array]:
     return out
 
 
+@loop_of("sampled_allreduce_compressed")
+def sampled_mean_of_compressed_steps(c: Case) -> list[Array]:
+    x, m, out = c.x0, 0.0, []
+    for t, eta in enumerate(c.eta):
+        y = x
+        for h in range(c.steps):
+            m = c.beta * m + c.g(t, h, y)
+            y = y - eta * m
+        x = x + top_half(y - x).mean(0)
+        out.append(x)
+    return out
+
+
 @loop_of("lbfgs")
 def lbfgs(c: Case) -> list[Array]:
     """With the updates of BFGS on a dense matrix, in place of the two loops."""
@@ -885,7 +898,9 @@ def test_settings_that_an_algorithm_does_not_support_are_refused(name: str) -> N
 @pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("name", STEPS)
 def test_local_steps_count_as_gradients_and_one_is_the_default(name: str) -> None:
-    (one,), (three,) = curves(one_step(name)), curves(spec(name, local_steps=3))
+    run = one_step(name)
+    longer = run.varied(algorithm=run.algorithm | {"local_steps": 3})
+    (one,), (three,) = curves(run), curves(longer)
     for axis in ("gradients", "epochs"):
         assert three[axis] == pytest.approx([3 * value for value in one[axis]])
     assert three["bytes_total"] == one["bytes_total"]

@@ -1,4 +1,4 @@
-"""The two forms of FedAvg without a server: their iterates, and their messages counted by hand."""
+"""The forms of FedAvg without a server: their iterates, and their messages counted by hand."""
 
 import numpy as np
 import pytest
@@ -50,6 +50,23 @@ def test_the_vectors_of_a_round(name, form, active, vectors, momentum):
     run = spec(name, nodes=4000, active=active, momentum=momentum)
     sent = tb.simulate(run, tb.Network(form=form), [3, 4]).total_bytes
     assert np.diff(sent) == VECTOR * (vectors + active * bool(momentum))
+
+
+@pytest.mark.parametrize("momentum", [0.0, 0.9])
+def test_without_compression_the_compressed_all_reduce_is_the_plain_one(momentum):
+    whole = {"name": "sampled_allreduce_compressed", "compressor": {"name": "top_k", "share": 1.0}}
+    expected = gaps({"name": "sampled_allreduce", "local_steps": 3}, momentum=momentum)
+    assert gaps(whole | {"local_steps": 3}, momentum=momentum) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(("active", "compressed", "whole"), [(4, 4 * 3, 4), (32, 31, 31 + 32)])
+def test_only_the_all_reduce_is_compressed(active, compressed, whole):
+    """A few nodes send each other their messages. Many sum a part each, and get the whole sums."""
+    wide = {"nodes": 40_000, "active": active, "problem": NOISY | {"dim": 1024}}
+    algorithm = {"name": "sampled_allreduce_compressed", "compressor": {"name": "qsgd", "bits": 4}}
+    sent = tb.simulate(spec(algorithm, **wide), tb.Network(), [3, 4]).total_bytes
+    norms = 0.01  # the largest fraction of the bytes that the norms of qsgd add
+    assert np.diff(sent) == pytest.approx(1024 * (compressed / 2 + whole * 4), rel=norms)
 
 
 @pytest.mark.parametrize(("momentum", "n_sent"), [(0.0, 4), (0.9, 5)])

@@ -22,6 +22,7 @@ def need(algorithm, nodes=32, **settings):
         ("teleportation", {"active": 1}, ANY_NODE),
         ("teleportation", {"active": 32}, ANY_NODE),
         ("sampled_allreduce", {"active": 8}, ANY_NODE),
+        ("sampled_allreduce_compressed", {"active": 8}, ANY_NODE),
         ("sampled_aggregator", {"active": 8}, ANY_NODE),
         ("sampled_allreduce", {"active": 32}, ALL_NODES),
         ("dsgd", {"topology": "complete"}, ALL_NODES),

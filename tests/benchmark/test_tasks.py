@@ -193,7 +193,7 @@ def test_the_task_logistic_lists_every_method_that_repeats_no_other():
     built_in = {
         each.name for each in tb.ALGORITHMS if each.component.__module__.startswith(tb.__name__)
     }
-    on_devices = {"sampled_allreduce", "sampled_aggregator"}
+    on_devices = {"sampled_allreduce", "sampled_allreduce_compressed", "sampled_aggregator"}
     assert built_in - listed == {"sgp", "dadam", "teleportation_walk", *on_devices}
 
 

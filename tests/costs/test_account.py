@@ -63,6 +63,9 @@ def test_totals_are_the_sums_of_the_listed_gradients_and_messages(settings):
         sent = sum(phase.sizes.sum() for phase in phases)
         reduced = [part for s in stages if isinstance(s, AllReduce) for part in s.parts]
         sent += sum(2 * (len(stage.nodes) - 1) * stage.size for stage in reduced)
+        for stage in reduced:  # all send their messages to all, or each sums a part of them
+            k = len(stage.nodes)
+            sent += sum((k - 1) * min(k * size, size + whole) for size, whole in stage.compressed)
         listed.append([n_working * sum(s for s in stages if isinstance(s, int)), sent])
     assert account.totals(0, 70)[:, [0, 2]].tolist() == listed
     assert account.totals(37, 33)[:, [0, 2]].tolist() == listed[37:]
