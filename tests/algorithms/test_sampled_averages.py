@@ -10,6 +10,7 @@ from teleport_bench.distributed.threads import Mailboxes
 NAMES = ("sampled_allreduce", "sampled_aggregator")
 NOISY = {"name": "quadratic", "dim": 8, "zeta2": 2.0, "sigma2": 0.5, "mu": 0.3}
 VECTOR = 4 * 8
+WHOLE = {"name": "sampled_allreduce_compressed", "compressor": {"name": "top_k", "share": 1.0}}
 
 
 def spec(algorithm, **given):
@@ -54,9 +55,26 @@ def test_the_vectors_of_a_round(name, form, active, vectors, momentum):
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 def test_without_compression_the_compressed_all_reduce_is_the_plain_one(momentum):
-    whole = {"name": "sampled_allreduce_compressed", "compressor": {"name": "top_k", "share": 1.0}}
     expected = gaps({"name": "sampled_allreduce", "local_steps": 3}, momentum=momentum)
-    assert gaps(whole | {"local_steps": 3}, momentum=momentum) == pytest.approx(expected)
+    assert gaps(WHOLE | {"local_steps": 3}, momentum=momentum) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("momentum", [0.0, 0.9])
+@pytest.mark.parametrize("algorithm", [{"name": "sampled_aggregator"}, WHOLE])
+def test_they_weight_unequal_shards_as_the_all_reduce_does(algorithm, momentum):
+    owners = np.repeat(range(4), [1, 2, 3, 20])
+    data = (torch.ones(len(owners), 1), torch.tensor(owners[:, None]).float())
+    shards = {"columns": {"i": owners}, "partition_by": {"name": "by_column", "column": "i"}}
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.constant_(model.weight, -1.0)
+    problem = tb.from_module(model, data, data, validation=0, loss="mse", batch_size=1, **shards)
+
+    def objectives(method):
+        given = {"nodes": 4, "active": 2, "problem": problem, "momentum": momentum, "lr": 0.02}
+        return tb.run(spec(method | {"local_steps": 3}, **given)).curves["objective"]
+
+    expected = objectives({"name": "sampled_allreduce"})
+    assert objectives(algorithm) == pytest.approx(expected, rel=1e-4)
 
 
 @pytest.mark.parametrize(("active", "compressed", "whole"), [(4, 4 * 3, 4), (32, 31, 31 + 32)])
