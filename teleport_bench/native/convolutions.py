@@ -25,6 +25,11 @@ PER_WEIGHT = 1.6
 LANES = 8
 """The gradient of the weights takes as long for fewer channels as for a register of them."""
 
+FEW_CHANNELS = 3
+"""Up to so many input channels, as in a colour image, Winograd's algorithm is avoided. With
+AVX-512 they would leave most lanes of its products empty, which the fits above do not show.
+"""
+
 SLICES = 4
 """How many registers of samples share one transform of the weights, if the batch has as many."""
 
@@ -32,6 +37,8 @@ SLICES = 4
 def algorithm_of(convolution: Operation) -> str:
     """Return the name of the fastest algorithm that can compute a convolution."""
     times = times_of(convolution, SLICES)
+    if DIRECT in times and convolution.input_shape[0] <= FEW_CHANNELS:
+        times = {name: time for name, time in times.items() if name not in WINOGRAD}
     return min(times, key=times.__getitem__)
 
 

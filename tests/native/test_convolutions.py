@@ -122,6 +122,8 @@ def test_bits_depend_on_neither_the_other_models_nor_the_threads(algorithm, forc
     [  # as they were measured
         (3, 16, 32, Window(3, 1, 1), convolutions.DIRECT),
         (1, 6, 28, Window(5, 1, 0), convolutions.DIRECT),
+        (3, 6, 32, Window(5, 1, 0), convolutions.DIRECT),
+        (3, 32, 32, Window(5, 1, 2), convolutions.DIRECT),
         (6, 16, 12, Window(5, 1, 0), "winograd_4_5"),
         (16, 16, 32, Window(3, 1, 1), "winograd_4_3"),
         (512, 512, 2, Window(3, 1, 1), "winograd_2_3"),
