@@ -416,16 +416,24 @@ class Fleet(OfFleet):
         """
         if is_due is None:
             is_due = t in self._evaluation_rounds
+        recorder = self.recorder
+        # Tuning trials are only evaluated at their end, which a diverged one need not wait for.
+        if not is_due and t % BLOCK == 0 and self._is_far_from_evaluation(t):
+            recorder.check_parameters(t, x)
+            is_due = bool(recorder.ended.all())  # a fleet always ends with an evaluation
         checks_target = t in self._target_rounds
         if not is_due and not checks_target:
             return
         self.final = x
-        recorder = self.recorder
         computed = recorder.check_target(t, x) if checks_target else {}
         if is_due or recorder.ending.any():
             headline = recorder.evaluate(t, x, computed, all_runs=is_due)
             metric, value = headline or (None, None)
             on_tick(Tick(0, t, metric, value, recorder.evaluations[-1]))
+
+    def _is_far_from_evaluation(self, t: int) -> bool:
+        """Tell whether no evaluation is planned within a block of rounds after round t."""
+        return self._evaluation_rounds.isdisjoint(range(t, t + BLOCK))
 
     def start(self) -> State:
         """Build the algorithm's state before round 0.

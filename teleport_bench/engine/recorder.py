@@ -235,6 +235,20 @@ class Recorder:
             self.ending = self._target.check_target(t, values[name]) & ~self.ended
         return values
 
+    def check_parameters(self, t: int, x: Tensor) -> None:
+        """End the runs that have no finite model left in x, (models, parameters), after t rounds.
+
+        A single model may recover, by robust aggregation or by fetching another one.
+        """
+        with self._context.phases("metric"):
+            is_finite = (x.amax(1).isfinite() & x.amin(1).isfinite()).cpu().numpy()
+        has_model = np.logical_or.reduceat(is_finite, np.cumsum(self._active) - self._active)
+        # a module may have infinite parameters on purpose, such as a mask
+        began_finite = np.isfinite(self.evaluations[0].values["consensus"])
+        diverged = began_finite & ~has_model & ~self.ended
+        self._diverged_at[diverged] = t
+        self.ended |= diverged
+
     def evaluate(
         self, t: int, x: Tensor, known: Values, *, all_runs: bool = True
     ) -> tuple[str, float] | None:
