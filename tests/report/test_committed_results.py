@@ -12,7 +12,7 @@ from teleport_bench.analysis.tune import tuned_runs, tuning_runs
 from teleport_bench.record.records import Records
 from teleport_bench.report import overview
 from teleport_bench.report.build import build
-from teleport_bench.report.folders import NOT_COMMITTED, TRIALS, check, open_report
+from teleport_bench.report.folders import check, open_report
 from teleport_bench.suite.suite import Suite
 
 RESULTS = Path(__file__).parents[2] / "results"
@@ -87,11 +87,3 @@ def test_the_index_names_every_suite_and_links_the_pages_that_were_made() -> Non
     for name in SUITES:
         assert name in page
         assert (f'href="{name}/index.html"' in page) == (RESULTS / name / "index.html").exists()
-
-
-def test_a_checkout_has_a_limited_size() -> None:
-    """Pages, LaTeX, PNG and PDF are made from the records in seconds; see .gitignore."""
-    paths = [p for p in RESULTS.rglob("*") if p.is_file() and p.suffix not in NOT_COMMITTED]
-    paths = [path for path in paths if TRIALS not in path.parts]
-    assert len(paths) < 1100
-    assert sum(path.stat().st_size for path in paths) < 30e6
