@@ -23,7 +23,7 @@ from teleport_bench.spec.cautions import warn_of_network
 from teleport_bench.spec.lengths import Converter, has_units
 from teleport_bench.spec.on_links import on_links
 from teleport_bench.spec.run import Run, RunSpec
-from teleport_bench.spec.settings import usual_eval_every
+from teleport_bench.spec.settings import usual_eval_every, with_active_count
 from teleport_bench.steps.calls import CallsByRound
 
 Floats = NDArray[np.float64]
@@ -203,7 +203,7 @@ def with_budget(spec: RunSpec, network: Network | None, budget: str, **settings:
     as_now = network and network.model_copy()  # the caller may have edited one of its lists
     converter = Converter(RunSpec.model_validate, network=lambda: as_now)
     order = node_order_of(network) if network else None
-    given = on_links(present | {"rounds": budget} | settings, network, order)
+    given = on_links(with_active_count(present | {"rounds": budget} | settings), network, order)
     converted = converter.in_rounds(given)
     planned = RunSpec.model_validate(converted.settings)
     if network is not None:

@@ -64,6 +64,7 @@ from teleport_bench.spec.settings import (
     NO_CONDITIONS,
     Settings,
     usual_eval_every,
+    with_active_count,
 )
 from teleport_bench.steps.calls import CallsByRound, MessageSizes
 from teleport_bench.steps.dry_run import Step
@@ -103,9 +104,12 @@ class RunSpec(Settings, OfRunSpec):
 
     @model_validator(mode="before")
     @classmethod
-    def _convert_lengths(cls, settings: Any) -> Any:
-        """Replace lengths such as "300 epochs" by numbers of rounds."""
-        if isinstance(settings, dict) and has_units(settings):
+    def _convert_to_numbers(cls, settings: Any) -> Any:
+        """Replace "all" active nodes, and lengths such as "300 epochs", by numbers."""
+        if not isinstance(settings, dict):
+            return settings
+        settings = with_active_count(settings)
+        if has_units(settings):
             return Converter(RunSpec.model_validate).in_rounds(python_values(settings)).settings
         return settings
 

@@ -30,7 +30,7 @@ from teleport_bench.core.registry import (
     BuiltIn,
     Registry,
 )
-from teleport_bench.core.strict_model import ROUNDS, StrictModel
+from teleport_bench.core.strict_model import ROUNDS, StrictModel, python_values
 from teleport_bench.costs.budgets import Budget
 from teleport_bench.costs.timetable import machines_of
 
@@ -67,6 +67,24 @@ NAMES_ELSEWHERE = {
 """What papers and other packages call some settings. Errors suggest our name for these."""
 
 Count = Annotated[int, Field(gt=0, le=MAX_COUNT, strict=True)]
+
+ALL_NODES = "all"
+"""The value of `active` that stands for the number of nodes."""
+
+
+def has_all_active(settings: Mapping[str, Any]) -> bool:
+    """Tell whether settings, not yet validated, say `active = "all"`."""
+    active = settings.get("active")
+    return isinstance(active, str) and active == ALL_NODES
+
+
+def with_active_count(settings: dict[str, Any]) -> dict[str, Any]:
+    """Replace `active = "all"` by the number of nodes, so that both are the same run."""
+    if not has_all_active(settings):
+        return settings
+    nodes = python_values(settings.get("nodes"))
+    is_valid = type(nodes) is int and 0 < nodes <= MAX_COUNT
+    return settings | {"active": nodes if is_valid else 1}  # only `nodes` is to be refused
 
 
 class SharedDraw(StrictModel):
@@ -210,7 +228,8 @@ class Settings(StrictModel):
     """The number of nodes in the network (n in the paper)."""
     active: Count | None = None
     """The number of nodes that compute in each round (k in the paper). Algorithms that sample
-    nodes, such as TELEPORTATION, need it; for the others it equals `nodes`."""
+    nodes, such as TELEPORTATION, need it; for the others it equals `nodes`. "all" stands for the
+    number of nodes."""
     share: SharedDraw | None = None
     """For the search for k, in which runs with different k are active on disjoint nodes at the same
     time: this run's part of their common draw of nodes. Tuning sets it.

@@ -91,11 +91,14 @@ def _find_repetitions(methods: Sequence[MethodRuns], where: SourceMap) -> Iterat
     distinct_runs: set[tuple[str, Search | None, str, str]] = set()
     for method in methods:
         tuned_values = canonical({k: as_written(v) for k, v in method.space.values.items()})
+        all_active = method.labels_with_all_active()
         for run in method.runs:
             # A budget may pay for the very rounds of another grid point. Both then share one run.
-            # So do two methods if one of several networks has the graph that one of them names.
+            # So do two methods if one of several networks has the graph that one of them names,
+            # or if "all" nodes are as many as the other's k.
             owner = method.place if "links" in run.network else None
-            point = canonical([run.budgets.get("rounds"), run.network, owner])
+            has_all = run.label in all_active
+            point = canonical([run.budgets.get("rounds"), run.network, owner, has_all])
             identity = (run.spec.id, run.search, tuned_values, point)
             if identity in distinct_runs:
                 yield (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, get_args
 
-from teleport_bench.core.dotted_keys import has_nested
+from teleport_bench.core.dotted_keys import has_nested, is_part
 from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.core.strict_model import Loc
@@ -14,6 +14,7 @@ from teleport_bench.search.keys import (
 )
 from teleport_bench.search.strategies import strategy_of
 from teleport_bench.spec.components import build_algorithm
+from teleport_bench.spec.settings import ALL_NODES
 from teleport_bench.suite.keys import Method, SuiteSpec, changes_of, merge
 from teleport_bench.suite.mistakes import Mistakes, ReportedError
 from teleport_bench.suite.points import (
@@ -63,17 +64,17 @@ def _refusal_of_search(suite: SuiteSpec, search: Search) -> str | None:
 
 
 def _check_active(active: Any, grid: Any, place: Loc, where: SourceMap) -> None:
-    """Refuse a string as `active`, except "search" or "best" outside of a grid."""
+    """Refuse a string as `active`, except "all", and "search" or "best" outside of a grid."""
     listed = grid.get("active") if isinstance(grid, dict) else None
     words = []
     if isinstance(listed, list):
-        words = [value for value in listed if isinstance(value, str)]
-    if isinstance(active, str) and active not in get_args(Search):
+        words = [value for value in listed if isinstance(value, str) and value != ALL_NODES]
+    if isinstance(active, str) and active not in (ALL_NODES, *get_args(Search)):
         words.append(active)
     if words:
         message = (
-            f"active must be a number of nodes, got {brief(words[0])}; to let [tune] choose "
-            'it, set active = "search" or active = "best" in the method, not in a grid'
+            f'active must be a number of nodes or "all", got {brief(words[0])}; to let [tune] '
+            'choose it, set active = "search" or active = "best" in the method, not in a grid'
         )
         places: list[Loc] = [(*place, "active"), (*place, "grid", "active")]
         raise UserError(where.best(places, message))
@@ -98,28 +99,36 @@ def check_algorithm(method: Method, grid: MethodGrid, place: Loc, where: SourceM
         where.note((*table, "topology"), message)
 
 
-def note_replaced(method: Method, grid: MethodGrid, place: Loc, where: SourceMap) -> None:
-    """Add a note on settings that a grid overrides."""
+def note_replaced(
+    suite: SuiteSpec, method: Method, grid: MethodGrid, place: Loc, where: SourceMap
+) -> None:
+    """Add a note on settings that a grid overrides in every run."""
     for key in method.grid:
         if key != TABLES and key not in grid.overrides and has_nested(method.run, key.split(".")):
             message = f"{key} has no effect, since the method's grid overrides it: remove it here"
             where.note((*place, *key.split(".")), message)
     tables = [table for table in grid.lists.get(TABLES, ()) if isinstance(table, dict)]
     paths = [path for table in tables for path, *_ in changes_of(table, table)]
+    tables_place: Loc = (*place, "grid", TABLES)
+    users = [grid]  # of these tables
+    if tables and TABLES not in method.grid:
+        tables_place = ("grid", TABLES)
+        grids = (MethodGrid.of(vars(suite), raw) for raw in suite.method)
+        users = [each for each in grids if each.lists.get(TABLES) == grid.lists[TABLES]]
     for path in dict.fromkeys(paths):
         name = ".".join(path)
-        if has_nested(method.run, path):
+        if has_nested(method.run, path) and paths.count(path) == len(tables):
             message = (
                 f'{name} has no effect, since the tables "*" of the grid override it: remove '
                 "it here"
             )
             where.note((*place, *path), message)
-        if any(".".join(path[:depth]) in grid.lists for depth in range(1, len(path) + 1)):
+        if all(any(is_part(name, key) for key in user.lists) for user in users):
             message = (
                 f'{name} has no effect in the tables "*", since another list of the grid '
                 "overrides it: remove it there"
             )
-            where.note(("grid", TABLES), message)
+            where.note(tables_place, message)
 
 
 def check_tuned_key(

@@ -28,7 +28,7 @@ from teleport_bench.spec.lengths import (
     SmallBudgetError,
 )
 from teleport_bench.spec.run import RunSpec, canonical, flatten, is_plain_lr
-from teleport_bench.spec.settings import MAX_SEED
+from teleport_bench.spec.settings import ALL_NODES, MAX_SEED, has_all_active
 from teleport_bench.suite.keys import SuiteSpec, set_nested
 from teleport_bench.suite.labels import Namesake, distinguishing_keys, extended_label
 from teleport_bench.suite.method_checks import check_algorithm, check_tuned_key, note_replaced
@@ -77,7 +77,7 @@ class MethodRuns:
         self._placeholder = 0  # the index of the trial that stands for a search in `runs`
         self._first: dict[str, PlannedRun] = {}  # the first run of each configuration
         self.space = SearchSpace(self._values_to_try())
-        note_replaced(self.method, self.grid, self.place, self.where)
+        note_replaced(suite, self.method, self.grid, self.place, self.where)
         check_algorithm(self.method, self.grid, self.place, self.where)
         for key in self.space.keys:
             if key in self.method.tune.by_key:
@@ -110,6 +110,14 @@ class MethodRuns:
             # tables would take differing placeholders for settings of the grid
             self.runs, self._first = [], {}
             self.plan_all()
+
+    def labels_with_all_active(self) -> set[str]:
+        """Return the labels of its runs that say `active = "all"`."""
+        if len(self.runs) < self.grid.n_points:  # after a mistake, runs and points do not match
+            return set()
+        pairs = zip(self.runs, self.grid.points(), strict=True)
+        points = {run.label: point for run, point in pairs}
+        return {label for label in points if has_all_active(self.grid.settings_at(points[label]))}
 
     def tuning_runs(self) -> Iterator[PlannedRun]:
         """Yield the runs of the first race of each of its tuned configurations."""
@@ -195,7 +203,7 @@ class MethodRuns:
             strategy = SearchForK.around(strategy, self._candidates_for_k(spec, search))
         hidden = ({"lr"} & placeholder.keys()) | ({"active", "share"} if search else set())
         budgets = converted.written if converted.depends_on_seed else {}
-        label = self._label(spec, hidden, budgets)
+        label = self._label(spec, point, hidden, budgets)
         within_cell = {"seed", "eval_every", "eval_at", "budget"} | hidden
         if not self._is_tuned_at_fixed_lr:
             within_cell.add("lr")
@@ -258,10 +266,13 @@ class MethodRuns:
             largest = 2 ** (spec.nodes.bit_length() - 1)
         return candidate_settings(spec.nodes, search, largest)
 
-    def _label(self, spec: RunSpec, tuned_keys: set[str], budgets: Mapping[str, Any]) -> str:
+    def _label(
+        self, spec: RunSpec, point: Point, tuned_keys: set[str], budgets: Mapping[str, Any]
+    ) -> str:
         """Fill in the method's label, which cannot show settings that tuning has yet to choose."""
         search = "best" if "active" in self.space.others else self.method.search
-        label = self.method.label or default_label(spec, search)
+        rule = search or (ALL_NODES if has_all_active(self.grid.settings_at(point)) else None)
+        label = self.method.label or default_label(spec, rule)
         settings = copy.deepcopy(spec.settings(exclude=tuned_keys))  # its defaults are shared
         settings |= {new: settings[old] for new, old in RECORDED.items()}
         for name, budget in budgets.items():
@@ -309,9 +320,10 @@ def _with_own_search(run: PlannedRun) -> PlannedRun:
     return dataclasses.replace(run, strategy=strategy, tuned_for=run.spec.seed)
 
 
-def default_label(spec: RunSpec, search: Search | None = None) -> str:
+def default_label(spec: RunSpec, rule_for_k: str | None = None) -> str:
     """Return the algorithm's label, followed by k if the algorithm samples active nodes."""
     algorithm = build_algorithm(spec.algorithm)
-    k = {"search": "k searched", "best": "best k", None: f"k={spec.n_active}"}[search]
+    words = {"search": "k searched", "best": "best k", ALL_NODES: "k=n", None: f"k={spec.n_active}"}
+    k = words[rule_for_k]
     label: str = getattr(algorithm, "label", spec.algorithm["name"])  # may be missing in a plugin
     return label + (f", {k}" if algorithm.partial_participation else "")

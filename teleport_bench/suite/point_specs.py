@@ -27,6 +27,7 @@ from teleport_bench.spec.lengths import (
 )
 from teleport_bench.spec.on_links import graph_for, on_links
 from teleport_bench.spec.run import RunSpec, id_of, is_plain_lr
+from teleport_bench.spec.settings import with_active_count
 from teleport_bench.suite.keys import SuiteSpec, merge
 from teleport_bench.suite.method_checks import validate_method
 from teleport_bench.suite.mistakes import Mistakes, ReportedError
@@ -115,6 +116,7 @@ class PointSpecs:
         key = "network"
         try:
             merged = applied(merged, *self._rules.in_order(point, self.suite.set, tuned))
+            merged = with_active_count(merged)
             self.networks.add_machines(merged, point)
             network = self.networks.with_links_at(point, merged.get("nodes"))
             key = "topology"
