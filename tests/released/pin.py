@@ -10,10 +10,12 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import lzma
 import os
 import pickle
 import re
 import shutil
+import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
@@ -23,8 +25,10 @@ from unittest import mock
 
 import pinned_pickles as pickles
 import torch
-from pinned_benchmark import rank, rank_on_own_task
+from pinned_benchmark import rank, rank_on_own_task, rank_per_seed
 from pinned_interface import interface
+from pinned_kernels import TIMINGS
+from pinned_real_nodes import train_on_noise
 from pinned_results import (
     DATA,
     MORE_NODES,
@@ -46,6 +50,7 @@ import teleport_bench as tb
 import teleport_kernels as tk
 from teleport_bench.cli import WAITING
 from teleport_bench.record import checkpoint
+from teleport_bench.suite.catalog import suites_folder
 
 INTERRUPTED = 130  # the exit code after Ctrl-C
 
@@ -75,16 +80,21 @@ def interrupted(is_time: Callable[[], bool]) -> Iterator[None]:
 
 
 def store_folders(release: Path) -> None:
-    """Store finished suites, a ranking, a suite interrupted in its second fleet, and pickles."""
+    """Store finished suites, a ranking, and pickles."""
     command("run", "short.toml", "--out", "made", "--device", "cpu")
     command("run", "convex.toml", "--out", "made", "--device", "cpu", "--keep", "mean")
     command("run", "budgets.toml", "--out", "made", "--device", "cpu")
     rank(Path("made/ranking"))
-    with interrupted(lambda: any(Path("made/long/runs").glob("*.jsonl"))):
-        command("run", "long.toml", "--out", "made", "--device", "cpu", code=INTERRUPTED)
-    keep(release, "short", "convex", "budgets", "ranking", "long")
+    keep(release, "short", "convex", "budgets", "ranking")
     pickles.store_pickles(release / pickles.FILE, pickles.public_objects(release))
     pickles.store_pickles(release / pickles.BUDGET_FILE, pickles.budget_objects())
+
+
+def store_half_finished(release: Path) -> None:
+    """Store a suite that was interrupted in its second fleet."""
+    with interrupted(lambda: any(Path("made/long/runs").glob("*.jsonl"))):
+        command("run", "long.toml", "--out", "made", "--device", "cpu", code=INTERRUPTED)
+    keep(release, "long")
 
 
 def store_climbs(release: Path) -> None:
@@ -93,16 +103,40 @@ def store_climbs(release: Path) -> None:
     command(*climb, "--out", "made")
     command(*climb, "--out", "made/begun", "--shard", "1/2", code=WAITING)
     rank_on_own_task(Path("made/own-ranking"))
-    keep(release, "climb", "begun", "own-ranking")
+    keep(release, "climb", "begun/climb", "own-ranking")
     pickles.store_pickles(release / pickles.CLIMB_FILE, pickles.climb_objects())
 
 
-def store_real_nodes(release: Path) -> None:
-    """Store a `launch` that was interrupted after seven checkpoints, and what `measure` writes."""
+def store_per_seed(release: Path) -> None:
+    """Store a search by seed (finished, begun and ranked), tables with blocks, and pickles."""
+    search = ("run", "per_seed.toml", "--device", "cpu")
+    command(*search, "--out", "made")
+    command(*search, "--out", "made/begun", "--shard", "1/2", code=WAITING)
+    command("run", "blocks.toml", "--out", "made", "--device", "cpu")
+    rank_per_seed(Path("made/per-seed-ranking"))
+    keep(release, "per_seed", "begun/per_seed", "blocks", "per-seed-ranking")
+    pickles.store_pickles(release / pickles.PER_SEED_FILE, pickles.per_seed_objects())
+
+
+def store_timings(release: Path) -> None:
+    """Store what pytest-benchmark writes for a few small cases of the kernels."""
+    file = suites_folder() / "bench" / "test_kernels.py"
+    cases = "ring-64x250-float32 or consensus-64x250 or 64x4096"
+    options = ["--scale", "small", "-k", cases, "--benchmark-json=timings.json"]
+    subprocess.run([sys.executable, "-m", "pytest", file, *options], check=True)
+    (release / TIMINGS).write_bytes(lzma.compress(Path("timings.json").read_bytes()))
+
+
+def store_launch(release: Path) -> None:
+    """Store a `launch` that was interrupted after seven checkpoints."""
     n_saved = itertools.count(1)
     with interrupted(lambda: next(n_saved) == 7):
         command("launch", "real.toml", "--out", "made", "--processes", 2, code=INTERRUPTED)
     keep(release, "real")
+
+
+def store_measured(release: Path) -> None:
+    """Store what `measure` writes."""
     command("measure", "ours.toml", "--processes", 4, "--seconds", 6)
     (release / "measured").mkdir()
     for path in Path().glob("ours-measured*"):
@@ -131,13 +165,23 @@ def store_more_nodes(release: Path) -> None:
         train_nodes(name, release / "nodes", 5)
 
 
+def store_generator(release: Path) -> None:
+    """Store the checkpoint of a node that draws from torch's generator."""
+    train_on_noise(release / "nodes/noise", 5)
+
+
 READERS = {
     store_folders: {
-        *("finished", "half_finished", "convex_folder", "budgets_folder"),
+        *("finished", "convex_folder", "budgets_folder"),
         *("ranking_folder", "budget_pickles"),
     },
     store_climbs: {"climb_folder", "own_task_folder", "climb_pickles"},
-    store_real_nodes: {"launch_checkpoint", "measured_files"},
+    store_half_finished: {"half_finished"},
+    store_per_seed: {"per_seed_folder", "per_seed_ranking", "blocks_folder", "per_seed_pickles"},
+    store_timings: {"benchmark_json"},
+    store_launch: {"launch_checkpoint"},
+    store_measured: {"measured_files"},
+    store_generator: {"node_generators"},
     store_mixings: {"mixings"},
     store_models: {"kept_models", "node_checkpoints"},
     store_more_nodes: {"more_node_checkpoints"},

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import shutil
 import statistics
@@ -64,16 +65,44 @@ def ranking_folder(release: Path) -> Values:
     return values | {"files": {path.relative_to("again").as_posix(): True for path in paths}}
 
 
-def shipped_scores(_: Path) -> Values:
-    """Return the baselines of version 2, with which `rank` compares, and where climbs start."""
+def shipped_entries() -> list[Values]:
+    """Return the baselines with which `rank` compares, and where climbs start."""
+    return json.loads(baselines_file().read_text("utf-8"))["entries"]
+
+
+def shipped_scores(_: Path, version: str = "-v2") -> Values:
+    """Return the score of each baseline of a version, and its settings or a hash of them."""
     values: Values = {}
-    for entry in json.loads(baselines_file().read_text("utf-8"))["entries"]:
-        if entry["task"].endswith("-v2"):
+    for entry in shipped_entries():
+        if entry["task"].endswith(version):
             scores = [score for score in entry["scores"] if score is not None]
             mean = float(f"{statistics.fmean(scores):.6g}") if scores else None
-            values.setdefault(entry["task"], {})[entry["label"]] = {"score": mean} | entry[
-                "settings"
-            ]
+            settings = entry["settings"]
+            if by_seed := entry.get("choices"):
+                text = json.dumps(by_seed, sort_keys=True)
+                settings = {"choices": hashlib.sha256(text.encode()).hexdigest()[:8]}
+            values.setdefault(entry["task"], {})[entry["label"]] = {"score": mean} | settings
+    return values
+
+
+def shipped_scores_v3(release: Path) -> Values:
+    """Return the same for version 3."""
+    return shipped_scores(release, "-v3")
+
+
+def repeated_baselines(_: Path) -> Values:
+    """Repeat the first seed of some baselines; return each score over the shipped one."""
+    values = {}
+    for entry in shipped_entries():
+        task, method = entry["task"], entry["method"]
+        if task in ("quadratic-v3", "logistic_ring-v3") and method in ("dsgd", "teleportation"):
+            source = tomllib.loads(suite_files()[f"leaderboard/{task}"].read_text("utf-8"))
+            source = {key: source[key] for key in ("title", "network", "run")}
+            source["grid"] = {key: [value] for key, value in entry["settings"].items()}
+            source["method"] = [{"algorithm": method}]
+            (run,) = tb.Suite.from_source("one", source).planned()
+            ratio = tb.run(run.spec, "cpu").final("objective_gap") / entry["scores"][0]
+            values[f"{task}, {entry['label']}"] = round(ratio, 2)
     return values
 
 
@@ -104,3 +133,18 @@ def own_task_folder(release: Path) -> Values:
         values[path.parent.as_posix()] = runs["objective_gap"].to_dict()
     paths = (*Path("again").glob("*/[!.]*.*"), *Path("again").glob("*.html"))
     return values | {"files": {path.relative_to("again").as_posix(): True for path in paths}}
+
+
+def rank_per_seed(folder: Path) -> Ranking:
+    """Rank a method on a user's task that tunes each seed on its own."""
+    return tb.rank("sampled_allreduce", "per_seed.toml", folder, device="cpu", progress=False)
+
+
+def per_seed_ranking(release: Path) -> Values:
+    """Rank again on that task in a stored folder, which needs no run."""
+    folder = shutil.copytree(release / "per-seed-ranking", Path("ranking"))
+    before = {path: path.read_bytes() for path in folder.rglob("records.*")}
+    ranking = rank_per_seed(folder)
+    assert before == {path: path.read_bytes() for path in before}
+    by_seed = ranking.to_frame().set_index("label")[["choices", "limits", "is_tuned_less"]]
+    return places(ranking) | {"by seed": by_seed.to_dict("index")}

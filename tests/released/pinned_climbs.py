@@ -50,3 +50,15 @@ def short_trials(_: Path) -> Values:
     results = tb.run_suite("short_trials.toml", "anew", device="cpu", progress=False)
     gaps: Values = results.runs["objective_gap"].to_dict()
     return gaps | {"trials": len(results.tuning), "chosen": choices(results.runs)}
+
+
+def per_seed_folder(release: Path) -> Values:
+    """Use a search with `choices` in its suite.json, and finish one that has only begun."""
+    as_stored = content_of(shutil.copytree(release / "per_seed", Path("out/per_seed")))
+    assert " 0 of them new" in command("run", "per_seed.toml", "--out", "out", "--device", "cpu")
+    command("report", "per_seed.toml", "--out", "out", "--check")
+    folder = shutil.copytree(release / "begun/per_seed", Path("begun/per_seed"))
+    command("status", folder, code=WAITING)
+    results = tb.run_suite("per_seed.toml", "begun", device="cpu", progress=False)
+    chosen = results.runs[["seed", "lr", "active", "accumulate", "rounds"]].to_dict("index")
+    return {"as stored": as_stored, "resumed": content_of(folder), "chosen": chosen}

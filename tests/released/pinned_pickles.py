@@ -9,14 +9,25 @@ import pickle
 from pathlib import Path
 from typing import Any
 
-from pinned_benchmark import places, rank, rank_on_own_task, standings
-from pinned_results import BASE, CLOCKS, STRAGGLING, STREAMING, Values, by_position, numbers_of
+from pinned_benchmark import places, rank, rank_on_own_task, rank_per_seed, standings
+from pinned_results import (
+    BASE,
+    CLOCKS,
+    LIMITED_NETWORKS,
+    STRAGGLING,
+    STREAMING,
+    Values,
+    by_position,
+    numbers_of,
+)
+from pinned_tables import cells
 
 import teleport_bench as tb
 
 FILE = "objects.pickle.xz"
 BUDGET_FILE = "budgets.pickle.xz"
 CLIMB_FILE = "climbs.pickle.xz"
+PER_SEED_FILE = "per-seed.pickle.xz"
 
 
 def public_objects(release: Path) -> dict[str, Any]:
@@ -76,6 +87,18 @@ def climb_objects() -> dict[str, Any]:
     }
 
 
+def per_seed_objects() -> dict[str, Any]:
+    """Make objects with two limits, searches by seed and differences, from the folder `made`."""
+    spec = tb.RunSpec(**BASE | {"algorithm": "own_silent"})
+    network = tb.Network(**LIMITED_NETWORKS["phones"])
+    return {
+        "spec": tb.with_budget(spec, network, "3 s or 40 gradients"),
+        "results": tb.load_results("made/per_seed"),
+        "table": tb.load_results("made/blocks").table("ratio"),
+        "ranking": dataclasses.replace(rank_per_seed(Path("made/per-seed-ranking"))),
+    }
+
+
 def store_pickles(path: Path, objects: dict[str, Any]) -> None:
     """Pickle each object by itself, so that one that cannot be loaded does not hide the others."""
     pickles = {name: pickle.dumps(value) for name, value in objects.items()}
@@ -111,5 +134,17 @@ def climb_pickles(release: Path) -> Values:
         "network": tb.simulate(spec, network).time[-1],
         "range": {"at": interval.at(0.3), "off": interval.off},
         "suite": {run.spec.id: True for run in suite.tuning},
+        "ranking": places(ranking),
+    }
+
+
+def per_seed_pickles(release: Path) -> Values:
+    """Use each of the pickled `per_seed_objects`."""
+    pickles = stored_pickles(release, PER_SEED_FILE).values()
+    spec, results, table, ranking = map(pickle.loads, pickles)
+    return {
+        "spec": tb.run(spec, "cpu").final("objective_gap"),
+        "results": results.runs["objective_gap"].to_dict() | {"trials": len(results.tuning)},
+        "table": cells(table.to_frame()),
         "ranking": places(ranking),
     }

@@ -181,6 +181,59 @@ tune = { lr = [0.05, 0.2], seeds = [100], metric = "objective_gap" }
 table = [{ name = "gap", values = ["objective_gap", "rounds", "time"] }]
 method = [{ algorithm = "dsgd" }, { algorithm = "allreduce" }]
 """
+PER_SEED = """title = "Each seed on its own"
+network = { name = "home-v2", compute = "21 ms" }
+grid = { seed = [0, 1] }
+table = [{ name = "gap", values = ["objective_gap", "rounds"], pivot = "nodes" }]
+method = [{ algorithm = "dsgd" }, { algorithm = "teleportation" }]
+[run]
+nodes = 6
+rounds = "1 s or 90 gradients"
+ending = "average"
+precision = "float64"
+metrics = ["objective_gap_rows"]
+problem = { name = "quadratic", dim = 4, draw_optimum = true }
+[tune]
+strategy = "climb"
+per_seed = true
+start.all = { lr = 0.1 }
+trials = 4
+seeds = [100, 101, 102]
+metric = "objective_gap_rows"
+lr = { low = 0.02, high = 1.0, log = true }
+active = [2, 4]
+"""
+BLOCKS = """title = "Blocks"
+network = { name = "home-v2", compute = "21 ms" }
+run = { rounds = 10, precision = "float64", problem = { name = "quadratic", dim = 4 } }
+grid = { nodes = [6, 8], topology = ["ring", "base-2"], seed = [0, 1, 2] }
+tune = { lr = [0.1, 0.3], seeds = [100], metric = "objective_gap" }
+method = [
+  { label = "A", algorithm = "dsgd" },
+  { label = "B", algorithm = "teleportation", active = 5 },
+]
+figure = [{ name = "curves", y = "objective_gap", columns = ["nodes"], rows = ["topology.name"] }]
+[[table]]
+name = "gap"
+values = ["objective_gap"]
+pivot = ["nodes", "topology.name"]
+style.width = 6
+[[table]]
+name = "ratio"
+values = ["objective_gap"]
+pivot = "nodes"
+difference = ["B", "A"]
+[[table]]
+name = "rows"
+values = ["idle_share"]
+rows = ["nodes", "topology.name"]
+difference = ["B", "A"]
+[[table]]
+name = "chosen"
+chosen = "lr"
+pivot = "nodes"
+rows = ["topology.name"]
+"""
 REAL = """title = "Real"
 run = { nodes = 4, lr = 0.05, rounds = 20, problem = { name = "quadratic", dim = 4 } }
 table = [{ name = "gap", values = ["objective_gap", "bytes_per_node"] }]
@@ -326,6 +379,33 @@ RUNS |= {
     | {"problem": {"name": "quadratic", "family": "regression", "dim": 4}},
     "float64 rotate": FLOAT64 | {"problem": LOGISTIC | {"rotate": True}, "optimizer": "adamw"},
 }
+SAMPLED = ("sampled_allreduce", "sampled_allreduce_compressed", "sampled_aggregator")
+DRAWN = {"name": "quadratic", "family": "regression", "dim": 4, "draw_optimum": True}
+LBFGS = {"name": "lbfgs", "pairs": 3, "max_step": 1.0}
+OPAPC = {"name": "opapc", "tau": 0.2, "pull": 0.1, "gossips": 2}
+TWO_RATES = {"optimizer": {"name": "muon", "adamw_factor": 0.1}, "lr": 0.01}
+RUNS |= {f"float64 {name}": FLOAT64 | {"algorithm": name, "active": 3} for name in SAMPLED}
+RUNS |= {
+    "float64 lbfgs": FLOAT64 | {"algorithm": LBFGS, "problem": LOGISTIC},
+    "float64 opapc": FLOAT64 | {"algorithm": OPAPC},
+    "lbfgs": {"algorithm": "lbfgs", "rounds": 5},
+    "opapc": {"algorithm": "opapc", "lr": 0.01},
+    "sampled, local steps": {
+        "algorithm": {"name": "sampled_allreduce", "local_steps": 2},
+        "active": 3,
+        "momentum": 0.5,
+        "problem": BY_SIZE,
+    },
+    "float64 draw_optimum": FLOAT64 | {"problem": DRAWN, "weight_decay": 0.01},
+    "base-3": {"topology": "base-3", "nodes": 7},
+    "small_cnn": FLOAT64 | {"problem": DIGITS | {"model": "small_cnn"}, "rounds": 3},
+    "bytes first": {"rounds": "2 kB or 600 gradients"},
+    "gradients first": {"rounds": "2 kB or 60 gradients"},
+    "muon, decay": FLOAT64 | TWO_RATES | {"problem": BY_SIZE, "weight_decay": 0.5},
+    "diloco, away, unequal": FLOAT64
+    | AWAY
+    | {"algorithm": "diloco", "problem": BY_SIZE, "rounds": 4},
+}
 
 NETWORKS: dict[str, Values] = {
     "table": {"latencies": "ping.csv", "latencies_unit": "ms", "compute": 0.001},
@@ -381,6 +461,17 @@ ON_CLOCKS |= {
     "background": BACKGROUND,
 }
 ON_LINKS = {"walk": {"algorithm": "teleportation_walk", "active": 2}, "two trees": TWO_TREES}
+LIMITED_NETWORKS: dict[str, Values] = {
+    "phones": {"name": "phones-v2", "compute": SLOW, "form": "fused"},
+    "fastest path": {
+        "compute": 0.011,
+        "links": "ring",
+        "latencies": "ping.csv",
+        "latencies_unit": "ms",
+    },
+}
+LIMITED = {name: {"algorithm": name, "active": 3} for name in (*SAMPLED, "teleportation", "fedavg")}
+LIMITED |= {name: {"algorithm": name} for name in ("lbfgs", "opapc", "swift", "own_silent")}
 NODES: dict[str, Values] = {
     "adam": {},
     "choco_sgd": {"algorithm": "choco_sgd", "lr": 0.05, "momentum": 0.5},
@@ -417,6 +508,8 @@ def write_suites() -> None:
     Path("my-task.toml").write_text(OWN_TASK)
     Path("ours.toml").write_text(OURS)
     Path("real.toml").write_text(REAL)
+    Path("per_seed.toml").write_text(PER_SEED)
+    Path("blocks.toml").write_text(BLOCKS)
 
 
 def command(*words: object, code: int = 0) -> str:
@@ -471,7 +564,9 @@ def half_finished(release: Path) -> Values:
     """Finish the interrupted folder. Its checkpoint is only used by the code that wrote it."""
     folder = shutil.copytree(release / "long", Path("out/long"))
     command("status", folder, code=WAITING)
-    assert " 2 of them new" in command("run", "long.toml", "--out", "out", "--device", "cpu")
+    output = command("run", "long.toml", "--out", "out", "--device", "cpu")
+    assert " 2 of them new" in output
+    assert "start again" not in output or any(folder.glob("checkpoints/**/*.pt"))
     return content_of(folder)
 
 
@@ -636,6 +731,21 @@ def clocks(_: Path) -> Values:
             if graph:
                 ends["gap"] = tb.run(spec, "cpu").final("objective_gap")
             values[f"{name}, {method}"] = ends | {"id": spec.id}
+    return values
+
+
+def two_limits(_: Path) -> Values:
+    """Return the costs of budgets that the time ends, and of those that the gradients end."""
+    values = {}
+    for name, keys in LIMITED_NETWORKS.items():
+        network = tb.Network(**keys)
+        for method, settings in LIMITED.items():
+            for budget in ("3 s or 4000 gradients", "30 s or 40 gradients"):
+                spec = tb.with_budget(tb.RunSpec(**BASE | settings | {"nodes": 4}), network, budget)
+                costs = tb.simulate(tb.run(spec, "cpu") if spec.budget else spec, network)
+                axes = ("rounds", "time", "total_bytes")
+                ends = {axis: float(getattr(costs, axis)[-1]) for axis in axes}
+                values[f"{name}, {method}, {budget}"] = ends | {"id": spec.id}
     return values
 
 

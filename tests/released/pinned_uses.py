@@ -2,9 +2,11 @@
 
 import pinned_benchmark as benchmark
 import pinned_climbs as climbs
+import pinned_kernels as kernels
 import pinned_pickles as pickles
 import pinned_real_nodes as real_nodes
 import pinned_results as results
+import pinned_tables as tables
 
 USES = {
     use.__name__: use
@@ -17,6 +19,9 @@ USES = {
         *(pickles.budget_pickles, pickles.climb_pickles),
         *(results.clocks, results.more_node_checkpoints, climbs.climb_folder, climbs.short_trials),
         *(benchmark.shipped_scores, benchmark.own_task_folder),
-        *(real_nodes.measured_files, real_nodes.launch_checkpoint),
+        *(real_nodes.measured_files, real_nodes.launch_checkpoint, real_nodes.node_generators),
+        *(results.two_limits, climbs.per_seed_folder, tables.blocks_folder),
+        *(benchmark.shipped_scores_v3, benchmark.repeated_baselines, benchmark.per_seed_ranking),
+        *(kernels.stacked_kernels, kernels.benchmark_json, pickles.per_seed_pickles),
     )
 }

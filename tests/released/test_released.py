@@ -74,6 +74,7 @@ MARKS = {
     "ranking_folder": pytest.mark.extended,
     "budget_pickles": (pytest.mark.extended, needs_posix),  # they have a PosixPath
     "climb_pickles": (pytest.mark.extended, needs_posix),
+    "per_seed_pickles": (pytest.mark.extended, needs_posix),
     "clocks": pytest.mark.extended,
     "climb_folder": pytest.mark.extended,
     "short_trials": pytest.mark.extended,
