@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -241,6 +242,8 @@ class Recorder:
         A single model may recover, by robust aggregation or by fetching another one.
         """
         with self._context.phases("metric"):
+            if math.isfinite(x.sum()):  # the usual case, in one pass
+                return
             is_finite = (x.amax(1).isfinite() & x.amin(1).isfinite()).cpu().numpy()
         has_model = np.logical_or.reduceat(is_finite, np.cumsum(self._active) - self._active)
         # a module may have infinite parameters on purpose, such as a mask

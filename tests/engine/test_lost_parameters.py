@@ -7,8 +7,8 @@ import teleport_bench as tb
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.engine.recorder import Recorder
 
-TRIAL = dict(nodes=4, problem={"name": "quadratic", "dim": 3}, rounds=640, eval_every=640)
-METHODS = [dict(algorithm="dsgd"), dict(algorithm="teleportation", active=2)]
+TRIAL = {"nodes": 4, "problem": {"name": "quadratic", "dim": 3}, "rounds": 640, "eval_every": 640}
+METHODS = [{"algorithm": "dsgd"}, {"algorithm": "teleportation", "active": 2}]
 
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method["algorithm"])
@@ -21,7 +21,9 @@ def test_no_round_is_computed_after_the_block_in_which_a_trial_diverged(method, 
 
 
 def test_only_the_round_of_divergence_changes_and_it_is_the_same_in_any_fleet(monkeypatch):
-    specs = [tb.RunSpec(**TRIAL, **method, lr=lr) for method in METHODS for lr in (0.01, 2, 1000)]
+    specs = [
+        tb.RunSpec(**TRIAL, **method, lr=lr) for method in METHODS for lr in (0.01, 3, 5, 1000)
+    ]
     together = tb.run_fleet(specs)
     assert [each.diverged_at for each in together] == [tb.run(spec).diverged_at for spec in specs]
     assert len({each.diverged_at for each in together}) > 2
