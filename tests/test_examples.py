@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
+import teleport_bench as tb
+
 pytestmark = pytest.mark.extended
 EXAMPLES = Path(__file__).parents[1] / "examples"
 
@@ -21,6 +23,27 @@ def test_your_own_modules_are_mixed_in_place() -> None:
     loss, distance = names["main"]()
     assert loss < 0.1
     assert distance < 0.5
+
+
+@pytest.mark.parametrize("topology", ["ring", "exponential"])
+def test_algorithm_1_on_all_rows_has_the_bits_of_the_simulator(topology, capsys):
+    names = runpy.run_path(str(EXAMPLES / "algorithm_1.py"), run_name="__main__")
+    assert float(capsys.readouterr().out.split()[-1]) < 0.01
+    n, k, rounds = 12, 5, 40
+    settings = {"nodes": n, "active": k, "topology": topology, "lr": 0.05, "rounds": rounds}
+    spec = tb.RunSpec(algorithm="teleportation", problem="quadratic", **settings)
+    run = spec.resolve()
+    problem = run.problem.fleet([run.member], torch.device("cpu"))
+    noise = iter(torch.from_numpy(problem.draw(0, 0, run.holders(0))))
+    models = names["teleportation"](
+        problem.initial(0).repeat(n, 1),
+        lambda x, nodes: problem.gradient(x, nodes, next(noise)),
+        tb.topology(topology, k).mixing(0),
+        spec.lr,
+        torch.tensor(run.holders(0)[:rounds]),
+    )
+    record = tb.run(spec, "cpu", keep="rows", compile="off")
+    assert torch.equal(models, torch.stack([record.state_dict(row)["x"] for row in range(k)]))
 
 
 def test_a_language_model_is_trained_on_texts_of_different_subjects() -> None:

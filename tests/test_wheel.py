@@ -66,7 +66,16 @@ def test_the_installed_wheel_times_the_kernels(wheel: Path, tmp_path: Path) -> N
     zipfile.ZipFile(wheel).extractall(site)
     (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = --an-option-of-another-project\n")
     done = subprocess.run(
-        [sys.executable, "-m", "teleport_bench", "kernels", "--scale", "small", "--device", "cpu"],
+        [
+            sys.executable,
+            "-m",
+            "teleport_bench",
+            "kernels",
+            "--scale",
+            "small",
+            "--rivals",
+            "eager",
+        ],
         cwd=tmp_path,
         env={**os.environ, "PYTHONPATH": str(site), "TORCHDYNAMO_DISABLE": "1"},
         capture_output=True,

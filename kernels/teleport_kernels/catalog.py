@@ -61,6 +61,11 @@ class Op(NamedTuple):
     """Number of times that a (P,) row in the accumulation dtype is written for each group."""
 
 
+def moving_rows(rows: int) -> int:
+    """Return how many rows teleport in a benchmark: an eighth of them, or all of a few."""
+    return rows // 8 if rows > 32 else rows
+
+
 def _call_gossip_mix(operands: Operands, **options: Any) -> Tensor:
     return tk.gossip_mix(operands.x, operands.mixing, out=operands.out, **options)
 
@@ -91,6 +96,7 @@ def _call_sgd_mix(operands: Operands, **options: Any) -> Tensor:
         beta=operands.beta,
         weight_decay=operands.weight_decay,
         source=operands.source,
+        target=operands.target,
         out=operands.out,
         validate=False,
         **options,

@@ -67,10 +67,10 @@ OURS = (
     "and (ring or exponential or complete or fleet)"
 )
 FIVE = (
-    "teleport_kernels and float32 and (gossip_mix-complete-64x or (gossip or sgd) and ring "
+    "float32-teleport_kernels and (gossip_mix-complete-64x or (gossip or sgd) and ring "
     "and (64x1048576 or 1024x65536))"
 )
-THEIRS = "(32-torch or 16-torch) and (64x1048576 or 1024x65536 or 20000x50)"
+THEIRS = "(32-torch or 16-torch or teleport-torch) and (64x1048576 or 1024x65536 or 20000x50)"
 SWEPT = " or ".join(f"ring-64x{4096 * 4**i}-" for i in (0, 1, 2, 3, 5))  # the fourth is above
 ONE_SMALL = "sgd_mix-ring-8x1000-float32-teleport_kernels"
 SMALL_SIZE = "THREADS-64 and gossip_mix"
@@ -80,12 +80,12 @@ STEPS = [
     Step("kernels, checked", KERNELS, OURS, ONE_SMALL, untimed=True),
     Step("kernels", KERNELS, OURS, ONE_SMALL),
     Step("captured rounds", "tests/engine/test_graphs.py", *["captured_rounds"] * 2, kernels=False),
-    Step("sizes, checked", SIZES, "", SMALL_SIZE, untimed=True),
+    Step("sizes, checked", SIZES, "changed", SMALL_SIZE, untimed=True),
     Step("sizes", SIZES, "", SMALL_SIZE),
     Step("models", ROUNDS, "test_models", "test_models and lenet-graph", kernels=False),
     Step("counters", KERNELS, FIVE, ONE_SMALL, untimed=True, counted=True),
     Step("rivals", KERNELS, THEIRS, "gossip_mix-exponential-8x1000-float32-torch"),
-    Step("bandwidth", KERNELS, SWEPT, "ring-64x4096-float32-teleport_kernels"),
+    Step("bandwidth", KERNELS, f"({SWEPT}) and not eager", "ring-64x4096-float32-teleport_kernels"),
     Step(
         "rounds",
         ROUNDS,

@@ -26,6 +26,8 @@ Rivals = dict[str, Callable[[], Call]]
 COMPILED = "compiled"
 COLUMNS = 1024
 """Of a block, if a dense product is made block by block."""
+MOST_NEIGHBOURS = 32
+"""With more, a term for each neighbour is not compiled."""
 MOST_PRODUCTS = 4e9
 """A dense product of more multiplications is not tried: it would take seconds, and lose."""
 
@@ -50,15 +52,6 @@ def teleport(i: Operands) -> Rivals:
     m = i.mixing
     chosen, mixed = (torch.empty_like(i.x[: m.n_rows]) for _ in range(2))
 
-    def around(prepare: Callable[[], Call]) -> Call:
-        mix = prepare()
-
-        def call(out: Tensor) -> Tensor:
-            torch.index_select(i.x, 0, i.source, out=chosen)
-            return out.index_copy_(0, i.target, mix(mixed))
-
-        return call
-
     def from_x() -> Call:
         mix = bag(m, i.x, i.source)
         return lambda out: out.index_copy_(0, i.target, mix(mixed))
@@ -68,10 +61,7 @@ def teleport(i: Operands) -> Rivals:
         program = tuned(lambda x, a, b, out: out.index_put_((b,), average(lambda f: f(x[a]))), i.x)
         return lambda out: program(i.x, i.source, i.target, out)
 
-    rivals: Rivals = {
-        f"index_select, {name}, index_copy": functools.partial(around, prepare)
-        for name, prepare in products(m, chosen).items()
-    }
+    rivals = on_chosen_rows(products(m, chosen), i, chosen, mixed)
     return rivals | {"embedding_bag, index_copy": from_x, COMPILED: compiled}
 
 
@@ -109,9 +99,60 @@ def step(i: Operands) -> Rivals:
     return rivals | {COMPILED: compiled}
 
 
+def step_and_teleport(i: Operands) -> Rivals:
+    """Return the rivals of `sgd_mix` with momentum, `source` and `target`, whose `out` is x."""
+    m = i.mixing
+    chosen, mixed = torch.empty_like(i.grad), torch.empty_like(i.grad)
+
+    def at_source() -> Call:
+        mix = bag(m, i.x, i.source)
+
+        def call(out: Tensor) -> Tensor:
+            torch.add(i.grad, i.momentum, alpha=i.beta, out=i.momentum)
+            i.x.index_add_(0, i.source, i.momentum, alpha=-i.lr)
+            return out.index_copy_(0, i.target, mix(mixed))
+
+        return call
+
+    def compiled() -> Call:
+        average = neighbours(m)
+
+        def whole(
+            x: Tensor, grad: Tensor, momentum: Tensor, a: Tensor, b: Tensor, y: Tensor
+        ) -> None:
+            momentum.copy_(i.beta * momentum + grad)
+            y.copy_(x[a] - i.lr * momentum)
+            x.index_put_((b,), average(lambda f: f(y)))
+
+        program = tuned(whole, i.x)
+        return lambda out: program(i.x, i.grad, i.momentum, i.source, i.target, chosen) or out
+
+    rivals = on_chosen_rows(step(i._replace(x=chosen)), i, chosen, mixed)
+    return rivals | {"add, index_add, embedding_bag, index_copy": at_source, COMPILED: compiled}
+
+
+def on_chosen_rows(rivals: Rivals, i: Operands, chosen: Tensor, mixed: Tensor) -> Rivals:
+    """Surround rivals that read `chosen` and write `mixed`, (k, P), by a gather and a scatter."""
+
+    def around(prepare: Callable[[], Call]) -> Call:
+        mix = prepare()
+
+        def call(out: Tensor) -> Tensor:
+            torch.index_select(i.x, 0, i.source, out=chosen)
+            return out.index_copy_(0, i.target, mix(mixed))
+
+        return call
+
+    return {
+        f"index_select, {name}, index_copy": functools.partial(around, prepare)
+        for name, prepare in rivals.items()
+    }
+
+
 def consensus(i: Operands) -> Rivals:
     """Return the rivals of `consensus`."""
-    mean = torch.empty(i.x.shape[1], device=i.x.device)
+    dtype = torch.promote_types(i.x.dtype, torch.float32)
+    mean = i.x.new_empty(i.x.shape[1], dtype=dtype)
 
     def by_parts(out: Tensor) -> tuple[Tensor, Tensor]:
         torch.mean(i.x, 0, dtype=mean.dtype, out=mean)
@@ -120,7 +161,7 @@ def consensus(i: Operands) -> Rivals:
 
     def compiled() -> Call:
         def whole(x: Tensor) -> tuple[Tensor, Tensor]:
-            mean = x.float().mean(0)
+            mean = x.to(dtype).mean(0)
             return mean, (x - mean).square().sum()
 
         program = tuned(whole, i.x)
@@ -142,11 +183,13 @@ def products(m: Mixing, x: Tensor) -> Rivals:
     elif "mm" in ways and width > COLUMNS:
         ways["mm in blocks"] = dense_in_blocks
     rivals: Rivals = {name: functools.partial(way, m, x) for name, way in ways.items()}
-    if x.dtype == torch.float32 or x.is_cuda:
+    if x.dtype in (torch.float32, torch.float64) or x.is_cuda:
         return rivals
     # In half precision a CPU has no CSR product, and without AVX-512 a dense one takes minutes.
     # Others allocate a copy in float32, so each is also tried with such copies made in advance.
     has_products = torch.backends.cpu.get_cpu_capability() == "AVX512"
+    if has_products and x.dtype == torch.float16:
+        has_products = torch.ops.mkldnn._is_mkldnn_fp16_supported()
     direct = [name for name in ways if name != "CSR" and (has_products or "mm" not in name)]
     return {name: rivals[name] for name in direct} | {
         f"{name} in float32": functools.partial(widened, way, m, x)
@@ -218,20 +261,38 @@ def compiled_gossip(i: Operands) -> Call:
 
 
 def neighbours(m: Mixing) -> Callable[[Any], Tensor]:
-    """Return a function that averages over neighbours by `roll`, for `torch.compile`.
+    """Return a function that averages over neighbours, for `torch.compile`.
 
-    It takes a function that computes one neighbour's term, given one that rolls any tensor. Every
-    block of the matrix must be the same circulant with equal weights, as those of rings are.
+    It takes a function that computes one neighbour's term, given one that picks that neighbour's
+    rows of any tensor: by `roll` if all blocks are one circulant of equal weights, else by index.
     """
     nodes, shifts = m.block_rows, m.indices[: int(m.indptr[1])].tolist()
-    if len(shifts) == nodes:
-        raise NotImplementedError("it would take a roll for every row")
+    degree = int(m.degrees.max())
+    if degree == nodes or degree > MOST_NEIGHBOURS:
+        raise NotImplementedError("it would take a term for too many rows")
+    offsets = ((m.indices - m.rows) % nodes).unique().tolist()
+    is_circulant = offsets == shifts and m.nnz == len(shifts) * m.n_rows and not m.n_rows % nodes
+    if not (is_circulant and torch.allclose(m.weights, m.weights[:1])):
+        return neighbours_by_index(m, degree)
 
     def roll(x: Tensor, shift: int) -> Tensor:
         return x.unflatten(0, (-1, nodes)).roll(-shift, 1).flatten(0, 1)
 
     def average(term: Any) -> Tensor:
         return sum(term(functools.partial(roll, shift=s)) for s in shifts) * (1 / len(shifts))
+
+    return average
+
+
+def neighbours_by_index(m: Mixing, degree: int) -> Callable[[Any], Tensor]:
+    """Return the same for any graph, whose rows are padded to `degree` with weights of 0."""
+    slots = torch.arange(degree, device=m.indices.device)[:, None]
+    entries = (m.indptr[:-1] + slots).clamp(max=m.nnz - 1)
+    rows, weights = m.indices[entries], m.weights[entries] * (slots < m.degrees)
+
+    def average(term: Any) -> Tensor:
+        terms = [term(lambda x, j=j: x[rows[j]]) for j in range(degree)]
+        return sum(weights[j, :, None].to(each.dtype) * each for j, each in enumerate(terms))
 
     return average
 

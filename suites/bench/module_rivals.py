@@ -184,6 +184,11 @@ class ChannelsLastLoop(FlatLoop):
 
     channels_last = True
 
+    def reset(self) -> None:
+        if not any(parameter.ndim == 4 for parameter in self.module.parameters()):
+            raise NotImplementedError("the module has no convolution of images")
+        super().reset()
+
 
 def ring(nodes: int, device: torch.device) -> Tensor:
     """Return the mixing matrix of a ring of at least three nodes."""

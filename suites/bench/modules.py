@@ -173,8 +173,11 @@ class Case(NamedTuple):
     loss: Any = "cross_entropy"
     samples: Callable[[Samples], Any] = lambda images: images
     """Makes the task's inputs and targets from images with classes."""
-    has_vmap: bool = True
-    """Whether `torch.vmap` can compute it without changes."""
+
+    def spec(self, **options: Any) -> tb.RunSpec:
+        """Return D-SGD on a ring, with these options of `from_module`."""
+        problem = problem_of(self, **options)
+        return tb.RunSpec(algorithm="dsgd", nodes=16, lr=LR, rounds=1, problem=problem)
 
 
 def _brightness(images: Samples) -> Any:
@@ -211,14 +214,10 @@ MODULES = {
     "softplus": Case(mlp(nn.Softplus)),
     "softplus_dropout": Case(mlp(nn.Softplus, lambda: nn.Dropout(0.1))),
     "encoder": Case(Encoder),
-    "gru": Case(Recurrent, "mnist5k", has_vmap=False),
-    "lstm": Case(lambda: Recurrent(nn.LSTM), "mnist5k", has_vmap=False),
-    "gpt": Case(gpt, "random bytes", "next_token", has_vmap=False),
+    "gru": Case(Recurrent, "mnist5k"),
+    "lstm": Case(lambda: Recurrent(nn.LSTM), "mnist5k"),
+    "gpt": Case(gpt, "random bytes", "next_token"),
 }
-
-
-def spec(problem: Any, nodes: int) -> tb.RunSpec:
-    return tb.RunSpec(algorithm="dsgd", nodes=nodes, lr=LR, rounds=1, problem=problem)
 
 
 def problem_of(case: Case, **options: Any) -> Any:

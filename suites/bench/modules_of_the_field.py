@@ -1,4 +1,4 @@
-"""Models with the layers, sizes and batches of the field's repositories, for module_table.py.
+"""Models with the layers, sizes and batches of the field's repositories, for test_rounds.py.
 
 They were written for this project, in the style of decentralizepy, PFLlib, epfml/relaysgd and
 nanoGPT. Their data are random, since only the time of a round is measured.
@@ -14,6 +14,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
+
+import teleport_bench as tb
 
 
 class Classifier(nn.Module):
@@ -210,6 +212,14 @@ class FieldCase(NamedTuple):
     """The inputs are integers below this number; floats if it is 0."""
     loss: str = "cross_entropy"
     nodes: int = 8
+
+    def spec(self) -> tb.RunSpec:
+        """Return D-SGD on a ring."""
+        train = self.samples(max(2 * self.nodes * self.batch_size, self.classes))
+        test = tuple(tensor[:4] for tensor in train)
+        options = {"validation": 0, "loss": self.loss, "batch_size": self.batch_size}
+        problem = tb.from_module(self.make, train, test, **options, eval_samples=4)
+        return tb.RunSpec(algorithm="dsgd", nodes=self.nodes, problem=problem, lr=1e-3, rounds=1)
 
     def samples(self, count: int) -> tuple[Tensor, Tensor]:
         """Return random inputs and targets."""

@@ -10,14 +10,15 @@ charged to the sender and half to the receiver.
 from __future__ import annotations
 
 import argparse
+import functools
 import multiprocessing
 import os
 import socket
 import statistics
-import time
 from typing import Any
 
 import torch
+from timing import Turns, in_turns, timed
 
 import teleport_bench as tb
 from teleport_bench.distributed.rendezvous import Rendezvous
@@ -42,11 +43,13 @@ def cpu_seconds(wire: Any, degree: int, rounds: int) -> float:
     )
     making = set_up_run(spec, wire)[1].rounds()
     next(making)
-    began = time.process_time()
-    for _ in making:
-        pass
-    wire.drain()
-    return (time.process_time() - began) / rounds
+
+    def finish() -> None:
+        for _ in making:
+            pass
+        wire.drain()
+
+    return timed(finish)[0] / rounds
 
 
 def live(rank: int, port: int, rounds: int, repeats: int) -> list[float]:
@@ -55,10 +58,9 @@ def live(rank: int, port: int, rounds: int, repeats: int) -> list[float]:
     world, store = Rendezvous(rank, NODES, HOST, port).open()
     wire, _ = world.join(store, "")
     cpu_seconds(wire, MANY, 20)  # the first rounds of a process take longer
-    return [
-        (cpu_seconds(wire, MANY, rounds) - cpu_seconds(wire, FEW, rounds)) / (2 * (MANY - FEW))
-        for _ in range(repeats)
-    ]
+    timers = {each: functools.partial(cpu_seconds, wire, each, rounds) for each in (MANY, FEW)}
+    pairs = zip(*in_turns(timers, Turns(repeats)).values(), strict=True)
+    return [(many - few) / (2 * (MANY - FEW)) for many, few in pairs]
 
 
 def main() -> None:

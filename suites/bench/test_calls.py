@@ -13,20 +13,23 @@ import teleport_kernels as tk
 from teleport_bench.execution.work_units import Setup, units
 
 
+@pytest.mark.benchmark(group="a small mix")
 @pytest.mark.parametrize("result", ["new", "in place", "out"])
 def test_a_small_mix(benchmark: Any, result: str) -> None:
     x, mixing = torch.ones(8, 1000), graph("ring", 8)
     out = {"new": None, "in place": x, "out": torch.empty_like(x)}[result]
-    mixed = benchmark.pedantic(tk.gossip_mix, (x, mixing, out), iterations=500, rounds=200)
+    mixed = benchmark(tk.gossip_mix, x, mixing, out)
     torch.testing.assert_close(mixed, torch.ones_like(x))
 
 
+@pytest.mark.benchmark(group="a short run")
 def test_a_short_run(benchmark: Any) -> None:
     settings = {"nodes": 8, "problem": "quadratic", "lr": 0.1, "rounds": 10, "eval_every": 10}
     spec = tb.RunSpec(algorithm="dsgd", **settings)
-    assert benchmark.pedantic(tb.run, (spec, "cpu"), rounds=200).status == "finished"
+    assert benchmark(tb.run, spec, "cpu").status == "finished"
 
 
+@pytest.mark.benchmark(group="a plan of 100,000 runs")
 @pytest.mark.parametrize("seeds", [5, 1250])
 def test_a_plan_of_100_000_runs(benchmark: Any, seeds: int) -> None:
     step_sizes = [1 / (i + 1) for i in range(12_500 // seeds)]
@@ -37,7 +40,5 @@ def test_a_plan_of_100_000_runs(benchmark: Any, seeds: int) -> None:
         "method": [{"algorithm": "dsgd"}, {"algorithm": "teleportation", "active": 4}],
         "table": [{"name": "gap", "values": ["objective_gap"]}],
     }
-    plan = benchmark.pedantic(
-        lambda: units(tb.Suite.from_source("many", source), "reported", Setup()), rounds=3
-    )
+    plan = benchmark(lambda: units(tb.Suite.from_source("many", source), "reported", Setup()))
     assert sum(len(unit.specs) for unit in plan) == 100_000

@@ -8,19 +8,19 @@ kernels/teleport_kernels/backends/sizes.py.
 
 from __future__ import annotations
 
-import contextlib
 import copy
-import statistics
-from collections.abc import Iterator
+import itertools
 from typing import Any
 
 import pytest
-import torch
-from test_kernels import Case, check, inputs, kernel
+from kernel_cases import Case, check, inputs, kernel
+from races import Result, Results, entrant
+from timing import Ratio, in_turns
 
 from teleport_kernels.backends import choose, sizes
-from teleport_kernels.catalog import Operands
 from teleport_kernels.roofline import seconds
+
+pytestmark = pytest.mark.filterwarnings("ignore:Benchmark fixture was not used")  # if untimed
 
 OTHERS: dict[str, tuple[Any, Any]] = {
     "CACHE_BYTES": (96 * 1024, 224 * 1024),
@@ -34,58 +34,46 @@ OTHERS: dict[str, tuple[Any, Any]] = {
     "ONCE": ("", "evict_last"),
 }
 SHAPES = {"full": [(64, 1_048_576), (1024, 65_536)], "small": [(8, 40)]}
+CHANGES = [(name, value) for name, pair in OTHERS.items() for value in pair]
 
 
-@pytest.mark.parametrize("op", ["gossip_mix", "sgd_mix"])
-@pytest.mark.parametrize("place", range(2))
-@pytest.mark.parametrize(("name", "value"), [(n, v) for n, pair in OTHERS.items() for v in pair])
-def test_size(
-    benchmark: Any,
-    name: str,
-    value: Any,
-    place: int,
-    op: str,
-    device: torch.device,
-    scale: str,
-    untimed: bool,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+@pytest.mark.parametrize(
+    ("name", "value", "place", "op", "who"),
+    [
+        entrant(name, value, place, op, who, group=f"size-{name}-{value}-{place}-{op}")
+        for (name, value), place, op, who in itertools.product(
+            CHANGES, range(2), ("gossip_mix", "sgd_mix"), ("changed", "default")
+        )
+    ],
+)
+def test_size(benchmark, races, name, value, place, op, who, device, scale, monkeypatch):
     if choose(device) != "triton" or place >= len(SHAPES[scale]):
         pytest.skip("only the Triton kernels have sizes")
-    shape = SHAPES[scale][place]
-    case = Case(op, "ring", shape)
-    usual = inputs(case, device)
-    other = usual._replace(mixing=copy.copy(usual.mixing))  # it keeps the sizes of its first call
-    repeat = 20 if scale == "full" else 1
+    rows, width = SHAPES[scale][place]
+    case = Case(op, "ring", (rows, width))
+    repeat = 1 if races.is_brief else 20
 
-    @contextlib.contextmanager
-    def changed() -> Iterator[None]:
+    def race(entrants: list[str]) -> Results:
+        usual = inputs(case, device)
+        other = usual._replace(mixing=copy.copy(usual.mixing))  # it keeps its first call's sizes
+
+        def changed() -> float:
+            with monkeypatch.context() as patch:
+                patch.setattr(sizes, name, value)
+                return seconds(kernel(case, other), device, repeat)
+
         with monkeypatch.context() as patch:
             patch.setattr(sizes, name, value)
-            yield
+            check(case, lambda _: kernel(case, other)(), other, exact=True)
+        if races.is_untimed:
+            return {each: Result([], {}) for each in entrants}
+        default = kernel(case, usual)
+        seconds(default, device)  # compiles it
+        timers = {"changed": changed, "default": lambda: seconds(default, device, repeat)}
+        times = in_turns(timers, races.turns)
+        facts = {"size": name, "value": value, "instead_of": getattr(sizes, name)}
+        facts |= {"op": op, "rows": rows, "params": width}
+        facts |= Ratio.of(times["changed"], times["default"]).facts("times_default")
+        return {"changed": Result(times["changed"], facts), "default": Result(times["default"], {})}
 
-    def run(operands: Operands) -> float:
-        return seconds(kernel(case, operands), device, repeat)
-
-    def compare() -> None:
-        with changed():
-            taken = run(other)
-        ratios.append(taken / run(usual))
-
-    with changed():
-        check(case, lambda _: kernel(case, other)(), other, exact=True)
-    if untimed:
-        return
-    ratios: list[float] = []
-    run(usual)
-    benchmark.pedantic(compare, rounds=9 if repeat > 1 else 1)
-    benchmark.extra_info |= {
-        "size": name,
-        "value": value,
-        "instead_of": getattr(sizes, name),
-        "op": op,
-        "rows": shape[0],
-        "params": shape[1],
-        "times_default": statistics.median(ratios),
-        "times_default_range": [min(ratios), max(ratios)],
-    }
+    races.enter(benchmark, who, race)

@@ -1,32 +1,24 @@
-"""The commands that execute no suite: `list`, `theory`, `kernels`, `rounds`, `env` and others."""
+"""The commands that execute no suite: `list`, `theory`, `env` and others."""
 
 from __future__ import annotations
 
 import argparse
-import contextlib
-import functools
-import importlib
 import inspect
 import json
-import os
 import re
 import shutil
-import subprocess
-import sys
-import tempfile
 import textwrap
 import tomllib
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
-from pathlib import Path
 from typing import Any
 
 from teleport_bench.benchmark.tasks import GROUP, all_tasks, on_leaderboard
-from teleport_bench.cli import OK, SOME_FAILED, warn
+from teleport_bench.cli import OK
 from teleport_bench.core import registry
 from teleport_bench.core.docstrings import Docstring, describe_arguments
 from teleport_bench.core.errors import UserError, plural, suggest_name
-from teleport_bench.suite.catalog import built_in, suites_folder
+from teleport_bench.suite.catalog import built_in
 
 FIRST_STEPS = """\
 teleport-bench run versus/quick    a first table, figure and page, in two minutes
@@ -266,61 +258,3 @@ def env(options: argparse.Namespace) -> int:
     facts = {"code": code(), "environment": environment(pick_device(options.device))}
     print(json.dumps(facts, indent=2))
     return OK
-
-
-def _benchmark(name: str, options: argparse.Namespace) -> int:
-    """Run a speed benchmark, or read its earlier measurements, and write tables and a figure."""
-    from teleport_bench.cli.report import show, write
-    from teleport_bench.execution.device import pick_device
-    from teleport_bench.report import benchmarks
-
-    benchmark = importlib.import_module(f"teleport_bench.report.benchmarks.{name}")
-    with tempfile.TemporaryDirectory() as folder:
-        paths = options.json or [Path(folder) / "benchmark.json"]
-        code = OK
-        if not options.json:
-            pick_device(options.device)  # raises an error that describes the mistake
-            code = _measure(benchmark.SOURCE, paths[0], options.device, options.scale)
-        if code != OK and not paths[0].exists():
-            return SOME_FAILED
-        tables, files, machine = benchmarks.report(benchmark, paths)
-    place = options.out / name / machine
-    write(place, files)
-    for other in sorted(place.glob("*.json")):
-        if other.name not in files:
-            warn(f"{other} does not belong to these tables")
-    show(tables)
-    print(f"\nTables, a figure and all samples: {place}")
-    return SOME_FAILED if code else OK
-
-
-kernels = functools.partial(_benchmark, "kernels")
-"""The command that times the mixing kernels, and a copy and plain torch for comparison."""
-
-rounds = functools.partial(_benchmark, "rounds")
-"""The command that times whole rounds, and plain loops over modules for comparison."""
-
-
-def _measure(source: str, path: Path, device: str, scale: str) -> int:
-    """Run the benchmarks in a new process, and return its exit code."""
-    file = suites_folder() / "bench" / source
-    if not file.is_file():
-        raise UserError(
-            "this benchmark is only in a checkout of the project: run this command there, or "
-            "pass a file that it wrote with --json"
-        )
-    settings = path.with_name("pytest.ini")  # or pytest takes those of a project around the package
-    settings.touch()
-    options = ["-c", str(settings), f"--rootdir={file.parent}", f"--confcutdir={file.parent}"]
-    options += ["-q", "-p", "no:cacheprovider", "--device", device]
-    options += [f"--benchmark-json={path}", "--benchmark-quiet"]
-    command = [sys.executable, "-m", "pytest", str(file), *options, "--scale", scale]
-    # a test run that started this process has set variables for its own pytest
-    environment = {k: v for k, v in os.environ.items() if not k.startswith("PYTEST_")}
-    code = subprocess.run(command, env=environment, check=False).returncode
-    if code:
-        warn(f"the benchmarks ended with exit code {code}")
-    with contextlib.suppress(OSError, ValueError):  # the report refuses a missing or broken file
-        # pytest-benchmark's indentation would be half of what is committed
-        path.write_bytes(json.dumps(json.loads(path.read_bytes()), indent=0).encode())
-    return code

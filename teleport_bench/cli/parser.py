@@ -7,6 +7,8 @@ import contextlib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from teleport_kernels.catalog import OPS
+
 if TYPE_CHECKING:
     from teleport_bench.suite.keys import Scale
 
@@ -351,6 +353,51 @@ BENCHMARK_OPTIONS = [
 ]
 """The options of the commands that measure speed."""
 
+FUSED_TELEPORT = "fused_teleport"
+KERNEL_OPS = [*OPS, FUSED_TELEPORT]
+
+
+def _several(name: str, metavar: str, text: str, **settings: Any) -> Option:
+    """Define an option that takes one or more values, and may be repeated."""
+    return name, {"metavar": metavar, "nargs": "+", "action": "extend", "help": text, **settings}
+
+
+KERNEL_OPTIONS = [
+    _several(
+        "--shape",
+        "NxP",
+        "time your own cases, of N models with P parameters each (default: 64x25450); without "
+        "this option and the next three, all published cases are timed",
+    ),
+    _several(
+        "--topology",
+        "NAME",
+        "their graphs, each a name or a table as in a suite (default: ring)",
+    ),
+    _several(
+        "--op",
+        "OP",
+        f"some of {', '.join(KERNEL_OPS)} (default: all); the last is sgd_mix with source and "
+        "target",
+        choices=KERNEL_OPS,
+    ),
+    _several(
+        "--dtype",
+        "TYPE",
+        "some of float32 (default), float64, bfloat16 and float16",
+        choices=("float32", "float64", "bfloat16", "float16"),
+    ),
+    (
+        "--rivals",
+        {
+            "choices": ("all", "eager"),
+            "help": "eager: leave out torch.compile, which takes most of the time (default: eager "
+            "for your own cases, else all)",
+        },
+    ),
+]
+"""What the command `kernels` times."""
+
 
 class Command(NamedTuple):
     """A subcommand of `teleport-bench`."""
@@ -500,13 +547,18 @@ COMMANDS = {
         ],
     ),
     "kernels": Command(
-        help="time the mixing kernels next to plain copies",
-        handler="info.kernels",
-        options=[*BENCHMARK_OPTIONS, _out("kernels/MACHINE"), *_named("--device")],
+        help="time the mixing kernels against a copy and plain torch",
+        handler="speed.kernels",
+        options=[
+            *KERNEL_OPTIONS,
+            *BENCHMARK_OPTIONS,
+            _out("kernels/MACHINE"),
+            *_named("--device", "--plugin"),
+        ],
     ),
     "rounds": Command(
         help="time training rounds against a plain PyTorch loop",
-        handler="info.rounds",
+        handler="speed.rounds",
         options=[*BENCHMARK_OPTIONS, _out("rounds/MACHINE"), *_named("--device")],
     ),
     "env": Command(

@@ -18,7 +18,7 @@ from teleport_bench.problems.convex.linear import LinearProblem
 from teleport_bench.spec.run import Run, RunSpec
 from teleport_bench.steps.calls import STEADY_ROUND
 
-# The rates are those of one core of an AMD EPYC, and suites/bench/estimates.py checks them.
+# The rates are those of one core of an AMD EPYC, and suites/bench/studies/estimates.py checks them.
 PRODUCT_SECONDS = 7e-11
 """The assumed seconds of a product of a network in C++, with its two gradients."""
 

@@ -11,7 +11,7 @@ from types import ModuleType
 import pytest
 
 ROOT = Path(__file__).parents[2]
-SCRIPT = ROOT / "suites" / "bench" / "network.py"
+SCRIPT = ROOT / "suites" / "bench" / "clock" / "network.py"
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +47,7 @@ def test_delayed_messages_take_at_least_the_simulated_time(network: ModuleType) 
 def test_stored_measurements_are_compared_with_today_s_clock(
     kind: str, network: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """If the clock has changed, `python suites/bench/network.py --report` updates them."""
+    """If the clock has changed, `python suites/bench/clock/network.py --report` updates them."""
     stored = json.loads((ROOT / "results" / "network" / f"{kind}.json").read_text())
     monkeypatch.setattr(network, "ROUNDS", stored["rounds"])
     for row, case in zip(stored["rows"], network.cases_of(kind), strict=True):

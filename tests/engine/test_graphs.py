@@ -14,7 +14,7 @@ from teleport_bench import RunSpec
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.engine.fleet import Fleet
 
-count = runpy.run_path(str(Path(__file__).parents[2] / "suites" / "bench" / "traffic.py"))["count"]
+count = runpy.run_path(str(Path(__file__).parents[2] / "suites/bench/studies/traffic.py"))["count"]
 
 SMALL = os.environ.get("TEST_SCALE") == "small"
 MODEL = {"name": "mlp", "hidden": [4]} if SMALL else "mlp"

@@ -1,4 +1,4 @@
-"""The estimate of --dry-run, against times that suites/bench/estimates.py has measured."""
+"""The estimate of --dry-run, against times that suites/bench/studies/estimates.py has measured."""
 
 import pytest
 

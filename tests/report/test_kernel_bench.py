@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 import torch
 
-from teleport_bench.cli import info as cli
+from teleport_bench.cli import speed as cli
 from teleport_bench.record.schema import digest_of
 from teleport_bench.report import benchmarks
 from teleport_bench.report.benchmarks import kernels, rounds
@@ -27,6 +27,7 @@ from teleport_kernels.roofline import bytes_moved
 
 ROOT = Path(__file__).parents[2]
 MACHINES = sorted((ROOT / "results").glob("*/*/benchmark.json"))
+MACHINES = [path for path in MACHINES if not path.parent.name.endswith(cli.PARTIAL)]
 """Committed samples, of kernels and of whole rounds."""
 
 
@@ -63,7 +64,11 @@ def test_a_run_leaves_tables_a_figure_and_all_samples(measured: Path) -> None:
         for name in ("in-cache", "rivals", "times-a-copy")
         for form in ("md", "tex")
     }
-    figures = {f"figures/{name}.{f}" for name in ("roofline", "bandwidth") for f in ("svg", "png")}
+    figures = {
+        f"figures/{name}.{f}"
+        for name in ("roofline", "bandwidth", "step-and-mixing")
+        for f in ("svg", "png")
+    }
     assert names == tables | figures | {"benchmark.csv", "benchmark.json"}
     content = json.loads((measured / "benchmark.json").read_text())
     assert "node" not in content["machine_info"]
@@ -71,7 +76,8 @@ def test_a_run_leaves_tables_a_figure_and_all_samples(measured: Path) -> None:
     for entry in content["benchmarks"]:
         facts = entry["extra_info"]
         assert facts["share"] == pytest.approx(facts["gb_per_s"] / facts["copy_gb_per_s"], rel=0.5)
-        assert entry["stats"]["data"]
+        assert entry["stats"]["data"] == [facts["seconds"]]
+        assert facts["who"] != "eager"
 
 
 @pytest.mark.quick_cases(every=2)
@@ -229,7 +235,8 @@ def test_no_rival_allocates_memory_of_the_size_of_its_result(name, dtype, graph)
     rivals = module(ROOT / "suites" / "bench" / "kernel_rivals.py")
     rows, index = torch.randn(4, 16, 2000).to(dtype), torch.arange(16)
     operands = Operands(*rows, graph(name, 16), index, index)
-    for rival, prepare in (rivals.step(operands) | rivals.teleport(operands)).items():
+    every = rivals.step(operands) | rivals.teleport(operands) | rivals.step_and_teleport(operands)
+    for rival, prepare in every.items():
         if "compiled" in rival or "embedding_bag" in rival:
             continue
         if dtype != torch.float32 and "in float32" not in rival:  # torch's own temporaries
@@ -245,7 +252,45 @@ def test_rivals_without_their_output_are_left_out_of_the_tables(tmp_path):
     (tmp_path / "old.json").write_text(content({}, {"who": "sparse CSR"}))
     tables, files, _ = benchmarks.report(kernels, [tmp_path / "old.json"])
     assert [table.name for table in tables] == ["times-a-copy"]
+    assert kernels.EARLIER_NOTE in tables[0].notes
     assert b"sparse CSR" in files["benchmark.csv"]
+
+
+@pytest.mark.parametrize("name", ["ring", "exponential", "regular", "base", "fleet"])
+def test_the_compiled_rival_averages_on_any_sparse_graph(name, graph):
+    rivals = module(ROOT / "suites" / "bench" / "kernel_rivals.py")
+    x, mixing = torch.randn(32, 5), graph(name, 32)
+    mixed = rivals.neighbours(mixing)(lambda pick: pick(x))
+    torch.testing.assert_close(mixed, mixing.dense().float() @ x)
+
+
+@pytest.mark.usefixtures("undrawn")
+def test_the_table_says_which_rivals_were_only_eager(tmp_path):
+    def rival(who, params, lead):
+        return {
+            "who": who,
+            "params": params,
+            "failed": "",
+            "times_ours": lead,
+            "times_ours_range": [lead, lead],
+        }
+
+    cases = rival("eager", 10, 3.0), rival("torch", 10, 2.0), rival("eager", 20, 4.0)
+    (tmp_path / "x.json").write_text(content({}, {"params": 20}, *cases))
+    table = benchmarks.report(kernels, [tmp_path / "x.json"])[1]["tables/rivals.md"].decode()
+    assert "| 2.00 | 4.00† |" in " ".join(table.split())
+    assert "† torch.compile was left out" in table
+
+
+@pytest.mark.parametrize("path", MACHINES, ids=lambda path: "-".join(path.parts[-3:-1]))
+def test_the_committed_samples_are_of_one_call_or_round(path):
+    for entry in json.loads(path.read_text())["benchmarks"]:
+        facts, median = entry["extra_info"], entry["stats"]["median"]
+        if "seconds" in facts:
+            assert median == pytest.approx(facts["seconds"], rel=0.05)
+        else:  # the samples of 0.5.0 include the start of each run
+            rows = facts.get("runs", 1) * facts.get("active", facts["nodes"])
+            assert 0.99 < median * facts["updates_per_second"] / rows < 1.7
 
 
 def test_bytes_that_must_move() -> None:
@@ -415,8 +460,8 @@ sys.exit(pytest.main([*options, "{name}"]))
 def test_failed_benchmarks_are_reported(
     monkeypatch: pytest.MonkeyPatch, bench: Callable[..., Any], tmp_path: Path
 ) -> None:
-    failed = subprocess.CompletedProcess([], 3)
-    monkeypatch.setattr(subprocess, "run", lambda *_, **__: failed)
+    start, failing = subprocess.Popen, [sys.executable, "-c", "raise SystemExit(3)"]
+    monkeypatch.setattr(subprocess, "Popen", lambda *_, **__: start(failing))
     done = bench("kernels", "--out", tmp_path)
     assert (done.code, list(tmp_path.iterdir())) == (1, [])
     assert "the benchmarks ended with exit code 3" in done.err

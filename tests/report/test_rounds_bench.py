@@ -39,7 +39,7 @@ def test_a_run_leaves_tables_a_figure_and_all_samples(measured: Path) -> None:
     names = {p.relative_to(measured).as_posix() for p in measured.rglob("*") if p.is_file()}
     tables = {
         f"tables/{name}.{form}"
-        for name in ("updates", "few-tokens", "fleets", "algorithms", "modules", "models")
+        for name in ("updates", "graphs", "few-tokens", "fleets", "algorithms", "modules", "models")
         for form in ("md", "tex")
     }
     figures = {"figures/updates.svg", "figures/updates.png"}
@@ -47,10 +47,13 @@ def test_a_run_leaves_tables_a_figure_and_all_samples(measured: Path) -> None:
     content = json.loads((measured / "benchmark.json").read_text())
     facts = [entry["extra_info"] for entry in content["benchmarks"]]
     assert {f["who"] for f in facts if f["kind"] == "rounds"} == set(rounds.WHO)
-    for f in facts:
-        assert f["updates_per_second"] > 0
+    for f, entry in zip(facts, content["benchmarks"], strict=True):
+        assert f["updates_per_second"] == pytest.approx(f["rows"] / entry["stats"]["median"])
+        if f["kind"] in ("graph", "baseline"):
+            continue
         if f["kind"] == "module":
-            assert f["over_loop"] > 0
+            assert f["over_best"] > 0
+            assert f["model"] not in rounds.MODULES or f["over_loop"] > 0
             continue
         assert f["operations"] > 0
         assert f["times_floor"] > 0

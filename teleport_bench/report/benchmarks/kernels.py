@@ -1,7 +1,8 @@
-"""Tables and a roofline figure of suites/bench/test_kernels.py."""
+"""Tables and figures of suites/bench/test_kernels.py."""
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -10,13 +11,26 @@ import pandas as pd
 from matplotlib.lines import Line2D
 from matplotlib.ticker import NullLocator
 
-from teleport_bench.report.benchmarks import MAX_SPREAD, Figures, machine_line, ratio
+from teleport_bench.core.quantities import format_seconds
+from teleport_bench.report.benchmarks import MAX_SPREAD, SPREAD_NOTE, Figures, machine_line, ratio
 from teleport_bench.report.drawing import canvas, fixed_ticks, render
 from teleport_bench.report.style import BLACK, BLUE, GREEN, MAGENTA, OCHRE, VERMILION
 from teleport_bench.report.table import Table
 from teleport_kernels import catalog
 
 OURS = "teleport_kernels"
+EAGER = "eager"
+"""The best rival without torch.compile. The best of all is named "torch"."""
+EAGER_NOTE = "torch.compile was left out, and may be faster: `kernels --rivals all` tries it."
+WORK_NOTE = (
+    "sgd_mix is with momentum. In a teleport an eighth of the rows move, or all of 32 or fewer."
+)
+EARLIER_NOTE = (
+    "The times of torch are left out, since an earlier release measured them without giving torch "
+    "the memory of its result. They are in benchmark.csv; measure again to compare."
+)
+ROUND = "16 active"
+"""The variant of sgd_mix that is a round of TELEPORTATION."""
 OPS = tuple(catalog.OPS)
 SWEPT_ROWS = 64
 """The number of rows of the matrix in the benchmark cases that vary only the rows' length."""
@@ -36,7 +50,11 @@ def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], 
     data = data.assign(shape=shapes, variant=data.get("variant", ""))
     # In files of earlier releases, other code was not given the memory of its output.
     is_fair = data.get("times_ours", pd.Series(index=data.index)).notna()
-    data = data[(data["who"] == OURS) | is_fair]
+    is_kept = (data["who"] == OURS) | is_fair
+    data = _with_best_rivals(data[is_kept])
+    is_chosen = data.get("chosen", pd.Series(index=data.index)).notna()
+    chosen, data = data[is_chosen], data[~is_chosen]
+    by_nodes = _rounds_by_nodes(data)
     ring = (data["op"] == "gossip_mix") & (data["graph"] == "ring") & (data["dtype"] == "float32")
     swept = data.get("swept", pd.Series(data=False, index=data.index))  # earlier files have none
     alike = (data["rows"] == SWEPT_ROWS) & (data["params"] & (data["params"] - 1) == 0)
@@ -48,11 +66,58 @@ def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], 
         tables.append(_in_cache(ours[ours["times_copy_in_cache"].notna()]))
     if len(ours) < len(data):
         tables.append(_race(data[data["who"] != OURS], machine))
+    if len(chosen):
+        tables.append(_chosen(chosen, machine))
+    if tables and not is_kept.all():
+        tables[0] = dataclasses.replace(tables[0], notes=[*tables[0].notes, EARLIER_NOTE])
     single = data[(data["dtype"] == "float32") & (data["variant"] == "")]
     figures = {"roofline": _roofline(single, machine)} if len(single) else {}
     if len(by_size):
         figures["bandwidth"] = _bandwidth(by_size, machine)
+    if len(by_nodes):
+        figures["step-and-mixing"] = _step_and_mixing(by_nodes, machine)
     return tables, figures
+
+
+def _with_best_rivals(data: pd.DataFrame) -> pd.DataFrame:
+    """Keep one rival of each case under the name "torch"; `is_eager` if none was compiled."""
+    is_eager = data["who"] == EAGER
+    data = data.assign(is_eager=is_eager, who=data["who"].mask(is_eager, "torch"))
+    return data[~(is_eager & data.duplicated([*CASE], keep=False))]
+
+
+def _rival_label(data: pd.DataFrame) -> str:
+    """Name the rivals in a legend."""
+    return "the best eager torch" if data["is_eager"].any() else "the best torch"
+
+
+def _chosen(data: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
+    """Tabulate the cases that a user has chosen, one in each row."""
+    rows = []
+    for _, race in data.groupby([*KINDS, "shape"], sort=False):
+        by: Any = race.set_index("who").to_dict("index")
+        ours = by[OURS]
+        row = {
+            "op": ", ".join(filter(None, (ours["op"], ours["variant"]))),
+            **{key: ours[key] for key in ("graph", "shape", "dtype")},
+            "a call": format_seconds(float(f"{ours['seconds']:.3g}")),
+            "GB/s": f"{ours['gb_per_s']:.3g}",
+            "ours / copy": ratio(ours, "times_copy", "{:.2f}"),
+            "torch / ours": ratio(by.get("torch", {}), "times_ours", "{:.2f}"),
+        }
+        rows.append(row)
+    # what all cases share goes into the caption, so that the table fits a terminal
+    shared = [key for key in ("shape", "dtype") if data[key].nunique() == 1]
+    caption = ", ".join(["Time of teleport_kernels", *(rows[0][key] for key in shared)])
+    rows = [{key: row[key] for key in row if key not in shared} for row in rows]
+    notes = [
+        f"{machine_line(machine)}. Medians over turns with a copy of the same rows and with the "
+        f"best form of plain torch, which benchmark.csv names. {WORK_NOTE} GB/s counts the bytes "
+        "that the op must read and write.",
+        SPREAD_NOTE,
+        *[EAGER_NOTE] * bool(data["is_eager"].any()),
+    ]
+    return Table.of("times", caption, rows, notes=notes)
 
 
 def _by_shape(data: pd.DataFrame, keys: Sequence[str], cells: Iterable[str]) -> list[Any]:
@@ -107,8 +172,7 @@ def _race(rivals: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
     """Tabulate the time of the best form of plain torch, relative to ours."""
     notes = [
         f"{machine_line(machine)}. Above 1, teleport_kernels is faster. Each number is a median "
-        "over rounds in which both were timed. sgd_mix is with momentum. In teleport_mix an eighth "
-        "of the rows move, or all of 32 or fewer.",
+        f"over rounds in which both were timed. {WORK_NOTE}",
         "Both sides get their output and temporaries in advance. For a new result, both allocate "
         "it in huge pages. benchmark.csv names all rivals of each case, and the best one.",
         f"~ the rounds of this case differ by more than {MAX_SPREAD:.0%}.",
@@ -118,9 +182,42 @@ def _race(rivals: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
             f"In {failed} cases a rival did not run here, or had a wrong result. benchmark.csv "
             "names them in the column failed."
         )
-    cells = (ratio(row, "times_ours", "{:.2f}") for _, row in rivals.iterrows())
+    is_eager = rivals["is_eager"]
+    mark = "" if is_eager.all() else "†"
+    if is_eager.any():
+        notes.append(f"{mark} {EAGER_NOTE}".lstrip())
+    rows = rivals.to_dict("records")
+    cells = (ratio(row, "times_ours", "{:.2f}") + mark * row["is_eager"] for row in rows)
     caption = "Time of the best form of plain torch, divided by the time of teleport_kernels"
     return Table.of("rivals", caption, _by_shape(rivals, KINDS, cells), notes=notes)
+
+
+def _rounds_by_nodes(data: pd.DataFrame) -> pd.DataFrame:
+    """Select the rounds of TELEPORTATION, and the steps of D-SGD with the same shape and graph."""
+    keys = ["op", "graph", "dtype", "shape"]
+    cases = data[data["variant"] == ROUND][keys].drop_duplicates()
+    return data[data["variant"].isin(["", ROUND])].merge(cases, on=keys)
+
+
+def _step_and_mixing(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, bytes]:
+    """Draw the time of a round without its gradients against n, with a panel for each graph."""
+    methods = {"": ("D-SGD", VERMILION), ROUND: ("TELEPORTATION, k = 16", BLUE)}
+    programs = {OURS: ("our kernel", "o-"), "torch": (_rival_label(data), "s--")}
+    graphs = data.groupby("graph", sort=False)
+    with canvas("step-and-mixing", 6.0, 3.0) as figure:
+        panels = figure.subplots(1, len(graphs), sharey=True, squeeze=False)[0]
+        for ax, (graph, cases) in zip(panels, graphs, strict=True):
+            for (variant, who), line in cases.sort_values("rows").groupby(["variant", "who"]):
+                (method, colour), (program, form) = methods[str(variant)], programs[str(who)]
+                look = {"color": colour, "markersize": 4, "label": f"{method}: {program}"}
+                ax.plot(line["rows"], 1e3 * line["seconds"], form, **look)
+            ax.set(xscale="log", yscale="log", title=graph, xlabel="nodes n")
+            fixed_ticks(ax.xaxis, sorted({*cases["rows"]}))
+        panels[0].set_ylabel("step and mixing of a round (ms)")
+        panels[0].yaxis.set_major_formatter("{x:g}")
+        model = f"{data['params'].iloc[0]:,} parameters in float32, with momentum"
+        handles = panels[0].get_legend_handles_labels()[0]
+        return render(figure, f"{model}. {machine_line(machine)}.", handles=handles)
 
 
 def _bandwidth(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, bytes]:
@@ -135,12 +232,14 @@ def _bandwidth(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, byte
             rate = samples["share"] * samples["size"].map(copies)
             marker, colour = ("o", BLUE) if who == OURS else ("x", OCHRE)
             look: dict[str, Any] = {"marker": marker, "color": colour, "markersize": 5}
-            ax.plot(samples["size"], rate, label=OURS if who == OURS else "the best torch", **look)
+            ax.plot(
+                samples["size"], rate, label=OURS if who == OURS else _rival_label(data), **look
+            )
         ax.set_xscale("log", base=2)
         ax.set_yscale("log")
         ax.xaxis.set_major_formatter("{x:g}")
         fixed_ticks(ax.yaxis, [2.0**i for i in range(14)])
-        ax.set(xlabel="rows, MiB", ylabel="GB/s that must move")
+        ax.set(xlabel="rows, MiB", ylabel="bandwidth (GB/s)")
         ax.set_title(f"gossip on a ring; {machine_line(machine)}", fontsize=9)
         return render(figure, handles=ax.get_legend_handles_labels()[0])
 
@@ -178,7 +277,7 @@ def _roofline(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, bytes
         graphs = {*data["graph"]} - {"-"}
         marks = [
             *((op, COLOURS[op], "o") for op in OPS),
-            ("the best torch", OCHRE, "x"),
+            (_rival_label(data), OCHRE, "x"),
             *((name, "#777777", marker) for name, marker in MARKERS.items() if name in graphs),
         ]
         plain: dict[str, Any] = {"linestyle": "", "markersize": 6}

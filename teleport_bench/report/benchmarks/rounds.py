@@ -32,7 +32,7 @@ FLEETS = {
     "quadratic": "13 step sizes x 5 seeds, quadratic, d = 50, n = 25",
     "lenet": "4 seeds, LeNet, n = 8",
 }
-FIELD = {"mlp": MODELS["mlp"], "curvature": "quadratic, d = 5,000"}
+FIELD = {"mlp": MODELS["mlp"], "curvature": "quadratic, d = 5,000", "wide_mlp": "MLP 784-32-10"}
 MODULES = {
     "recognised": "MLP with ReLU",
     "class": "MLP with ReLU, as a class",
@@ -63,8 +63,13 @@ SHORT_RUN_NOTE = (
     "is timed on no more than these, and may be faster in a long run."
 )
 """How modules were timed, for result files that do not have the field `as_long_run`."""
+ON_OTHERS = (
+    "n = 16 on a ring, except for algorithms with their own graph; k = 8 active nodes for "
+    "algorithms that choose them. Momentum 0.9 if the algorithm supports it, in D-SGD as well."
+)
+ON_WIDE_MLP = f"The {FIELD['wide_mlp']} has 32 active nodes on a ring, and its D-SGD no momentum."
 NEEDS = ("updates_per_second", "who", "kind")
-CASE = ("kind", "model", "method", "nodes", "who")
+CASE = ("kind", "model", "method", "nodes", "graph", "who")
 
 Rows = list[dict[str, Cell]]
 
@@ -76,7 +81,13 @@ def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], 
     tables = [_updates(rounds, machine)] if len(rounds) else []
     if "times_dsgd" in rounds and rounds["times_dsgd"].notna().any():
         tables.append(_few_tokens(rounds))
-    others = {"fleet": _fleets, "algorithm": _algorithms, "module": _modules, "model": _models}
+    others = {
+        "graph": _graphs,
+        "fleet": _fleets,
+        "algorithm": _algorithms,
+        "module": _modules,
+        "model": _models,
+    }
     tables += [build(kinds[kind], machine) for kind, build in others.items() if kind in kinds]
     return tables, {"updates": _figure(rounds, machine)} if len(rounds) else {}
 
@@ -131,6 +142,19 @@ def _few_tokens(rounds: pd.DataFrame) -> Table:
     return Table.of("few-tokens", caption, rows, notes=notes)
 
 
+def _graphs(rounds: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
+    """Tabulate the time of a round of both methods, by graph and number of nodes."""
+    labels = {"dsgd": "D-SGD", "teleportation": "TELEPORTATION, k = 16"}
+    rounds = rounds.assign(ms=1e3 * rounds["rows"] / rounds["updates_per_second"])
+    rows: Rows = []
+    for (graph, n), race in rounds.groupby(["graph", "nodes"], sort=False):
+        times = race.set_index("method")["ms"].map("{:.3g}".format)
+        row: dict[str, Cell] = {"graph": str(graph), "n": int(str(n))}
+        rows.append(row | {label: times.get(method, "") for method, label in labels.items()})
+    note = f"{machine_line(machine)}. {FIELD['wide_mlp']}, with momentum and batches of 32."
+    return Table.of("graphs", "Milliseconds of a simulated round", rows, notes=[note])
+
+
 def _fleets(fleets: pd.DataFrame, _: Mapping[str, Any]) -> Table:
     """Tabulate the speed of runs that are executed together, and of the same runs one by one."""
     rows: Rows = [
@@ -159,8 +183,7 @@ def _algorithms(field: pd.DataFrame, _: Mapping[str, Any]) -> Table:
         }
         rows.append(row)
     notes = [
-        "n = 16 on a ring, except for algorithms with their own graph; k = 8 active nodes for "
-        "algorithms that choose them. Momentum 0.9 if the algorithm supports it, in D-SGD as well.",
+        *dict.fromkeys(ON_WIDE_MLP if name == "wide_mlp" else ON_OTHERS for name in field["model"]),
         "tensors: mixed in a round; gradients: computed for a row in a round. a node-update: time "
         "of a round divided by its rows, and by the same for D-SGD; a tensor: this, divided by "
         "tensors and gradients. The quadratic has no noise and cheap gradients, so that mainly "
@@ -172,7 +195,8 @@ def _algorithms(field: pd.DataFrame, _: Mapping[str, Any]) -> Table:
 
 
 def _modules(modules: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
-    """Tabulate the speed of torch modules, compared with two ways to train them by hand."""
+    """Tabulate the speed of torch modules, compared with ways to train them by hand."""
+    names = MODULES | {model: model for model in modules["model"] if model not in MODULES}
     rows: Rows = [
         {
             "module": name,
@@ -183,7 +207,8 @@ def _modules(modules: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
             "over loop": ratio(row, "over_loop"),
             "over vmap": ratio(row, "over_vmap"),
         }
-        for model, name in MODULES.items()
+        | (_against_best(row) if "over_best" in row else {})
+        for model, name in names.items()
         for row in modules[modules["model"] == model].to_dict("records")
     ]
     notes = [
@@ -194,7 +219,23 @@ def _modules(modules: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
         LONG_RUN_NOTE if "as_long_run" in modules else SHORT_RUN_NOTE,
         SPREAD_NOTE,
     ]
+    if "over_best" in modules:
+        notes.append(
+            "best: the fastest of these two and of a flat loop, which copies nothing and mixes by "
+            "one product. The models of modules_of_the_field.py have their own batches, and only "
+            "race against the best."
+        )
     return Table.of("modules", "Rounds of torch modules", rows, notes=notes)
+
+
+def _against_best(sample: Any) -> dict[str, Cell]:
+    """Return the cells of a module that has raced against the best plain alternative."""
+    return {
+        "computed in": sample["backend"],
+        "over the best": ratio(sample, "over_best", "{:.2f}"),
+        "best": "" if pd.isna(sample["best"]) else sample["best"],
+        "parameters": f"{sample['params']:,}",
+    }
 
 
 def _models(models: pd.DataFrame, machine: Mapping[str, Any]) -> Table:

@@ -1,7 +1,7 @@
 """Run D-SGD and TELEPORTATION here and in JAX, and compare the CPU time.
 
     pip install -e '.[jax]'
-    python suites/bench/jax_peer.py
+    python suites/bench/peers/jax_peer.py
 
 The JAX programs use `jit`, `vmap` over the learning rates, and `scan` over the rounds. Each case
 takes the fastest of their forms of the gossip and of the gradient. Both sides mix on a ring in
@@ -22,11 +22,12 @@ os.environ |= {  # before the libraries are imported
     "JAX_PLATFORMS": "cpu",
 }
 
+import argparse
 import functools
 import itertools
 import statistics
+import sys
 import tempfile
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -39,6 +40,9 @@ import torch
 from tabulate import tabulate
 
 import teleport_bench as tb
+
+sys.path.append(str(Path(__file__).parents[1]))
+from timing import Ratio, Turns, cpu_timer, fastest, in_turns, timed
 
 Array = jax.Array
 Gradient = Callable[[Any, Any, Any], Any]
@@ -211,13 +215,6 @@ def jax_program(
     return call
 
 
-def cpu_seconds(call: Callable[[], Any]) -> float:
-    """Return the CPU time of a call."""
-    began = time.process_time()
-    call()
-    return time.process_time() - began
-
-
 def compare(case: Case) -> list[str]:
     """Time a case on both sides, and return its row of the table."""
     spec = case.spec
@@ -229,16 +226,16 @@ def compare(case: Case) -> list[str]:
     problem = problem_in_jax(spec)
     forms = itertools.product(problem.gradients, forms_of_gossip(spec.n_active))
     programs = [jax_program(case, problem, *form) for form in forms]
-    first_calls = {program: cpu_seconds(program) for program in programs}
-    best = min(programs, key=lambda program: min(cpu_seconds(program) for _ in range(2)))
+    first_calls = {program: timed(program)[0] for program in programs}
+    best, _ = fastest({program: cpu_timer(program) for program in programs}, turns=1)
     if problem.draw is None:
         models = np.stack([record.state_dict(row)["x"] for row in range(spec.nodes)])
         theirs = np.asarray(best()).reshape(-1, *models.shape)[0]
         np.testing.assert_allclose(theirs, models, atol=1e-4 * np.abs(models).max())
 
-    pairs = [(cpu_seconds(ours), cpu_seconds(best)) for _ in range(N_PAIRS)]
-    our_time = statistics.median(seconds for seconds, _ in pairs)
-    lead = statistics.median(other / own for own, other in pairs)
+    times = in_turns({"ours": cpu_timer(ours), "JAX": cpu_timer(best)}, Turns(N_PAIRS))
+    our_time = statistics.median(times["ours"])
+    lead = Ratio.of(times["JAX"], times["ours"]).median
     sizes = (f"{size:,}" for size in (spec.nodes, spec.rounds, case.n_rates))
     ratios = (f"{ratio:.2g}" for ratio in (lead, first_calls[best] / our_time))
     return [case.title, *sizes, f"{our_time * 1e3:.0f} ms", *ratios]
@@ -246,9 +243,12 @@ def compare(case: Case) -> list[str]:
 
 def main() -> None:
     """Print the table."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("name", nargs="?", default="", help="a part of the names of some cases")
+    name = parser.parse_args().name
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as folder:
-        rows = [compare(case) for case in list_cases(Path(folder))]
+        rows = [compare(case) for case in list_cases(Path(folder)) if name in case.title]
     heads = ["case", "nodes", "rounds", "learning rates", "our time"]
     heads += ["compiled JAX over ours", "JAX with its compilation over ours"]
     print(tabulate(rows, heads, "github", disable_numparse=True))

@@ -1,6 +1,6 @@
 """Shows what the order on the task `devices` rests on.
 
-    python suites/bench/devices.py
+    python suites/bench/studies/devices.py
 
 It prints the accuracy of one machine with all data and the same gradients, of the methods that draw
 their nodes without the limit on time, and of TELEPORTATION on unequal phones. Each row takes the
@@ -9,6 +9,7 @@ best of a few settings on a tuning seed, and is scored on five seeds that no tas
 
 from __future__ import annotations
 
+import argparse
 import functools
 import itertools
 import statistics
@@ -27,7 +28,7 @@ from teleport_bench.conditions.node_values import of_nodes
 
 TUNING_SEED, SCORED_SEEDS = 100, range(200, 205)
 
-GRADIENTS = "16384 gradients"
+GRADIENTS = 16384
 
 SPEEDS = [(0.25, 3.0), (0.5, 1.0), (0.25, 1 / 3)]
 """The fraction of each kind of unequal phone, and its speed relative to those of the task."""
@@ -67,10 +68,10 @@ def describe(budget: str, network: tb.Network | None, **lists: list[Any]) -> str
     return f"{statistics.fmean(scores):.3f} ± {statistics.stdev(scores):.3f}"
 
 
-def rows() -> Iterator[tuple[str, str, str]]:
+def rows(budget: str) -> Iterator[tuple[str, str, str]]:
     """Yield the condition, the method and the accuracy of each row."""
     rates = [0.01, 0.02, 0.04, 0.08]
-    untimed = functools.partial(describe, GRADIENTS, None, lr=rates)
+    untimed = functools.partial(describe, budget, None, lr=rates)
     yield "one machine", "SGD", untimed(algorithm=["allreduce"], nodes=[1], accumulate=[4, 16])
     for name in ("sampled_allreduce", "sampled_aggregator"):
         yield "no limit on time", name, untimed(algorithm=[name], active=[4, 16])
@@ -86,10 +87,13 @@ def rows() -> Iterator[tuple[str, str, str]]:
 
     speeds = {"compute": by_speed(0.05, -1), "upload": by_speed(96e3), "download": by_speed(200e3)}
     unequal = tb.Network(**TASK.source["network"] | speeds)
-    timed = functools.partial(describe, f"900 s or {GRADIENTS}", unequal, lr=rates, active=[8, 32])
+    timed = functools.partial(describe, f"900 s or {budget}", unequal, lr=rates, active=[8, 32])
     for name in ("teleportation", "on_fast_phones"):
         yield "unequal phones, 900 s", name, timed(algorithm=[name], topology=["base-2"])
 
 
 if __name__ == "__main__":
-    print(tabulate(rows(), ["condition", "method", "test accuracy"], "github"))
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--gradients", type=int, default=GRADIENTS, help="the budget of each run")
+    table = rows(f"{parser.parse_args().gradients} gradients")
+    print(tabulate(table, ["condition", "method", "test accuracy"], "github"))

@@ -1,6 +1,6 @@
 """Plugins that have no idea about decentralization, and so should win no task of the benchmark.
 
-    python suites/bench/aids.py --plugin suites/bench/plain_methods.py \
+    python suites/bench/studies/aids.py --plugin suites/bench/studies/plain_methods.py \
         --methods minibatch,minibatch_on_server,few_bits
 
 Each is written as a user would write it, and is tuned as `rank` tunes a user's method.

@@ -1,6 +1,6 @@
 """Times a gradient of convolutional networks on 32 images, and writes a table.
 
-    python suites/bench/convolutions.py [--against CHECKOUT] [--threads N] [--out FILE] [NAME ..]
+    python suites/bench/studies/convolutions.py [--against CHECKOUT] [--threads N] [NAME ..]
 
 It compares this checkout with the faster of plain torch and torch in `channels_last`, and with
 another checkout, whose C++ must be compiled. They take turns, and the table has the
@@ -13,6 +13,7 @@ from __future__ import annotations
 import argparse
 import copy
 import functools
+import math
 import os
 import statistics
 import subprocess
@@ -31,6 +32,9 @@ import teleport_bench as tb
 from teleport_bench.models import Chain, classifiers, layers
 from teleport_bench.models.as_layers import ChainModule  # the name that all releases have
 from teleport_bench.native.calls import Rows
+
+sys.path.append(str(Path(__file__).parents[1]))
+from timing import Ratio, Timer, Turns, in_turns, timed
 
 SHAPE, BATCH, PAIRS = (3, 32, 32), 32, 7
 
@@ -53,9 +57,6 @@ MODELS = {
     "LeNet with GroupNorm, 5 x 5": three_stages,
     "LeNet-5": classifiers.lenet,
 }
-
-Timer = Callable[[], float]
-"""Computes the gradients once, and returns the seconds for each of them."""
 
 
 class Residual(nn.Sequential):
@@ -130,14 +131,11 @@ class Case:
 
 
 def seconds_of(function: Callable[[], object]) -> float:
-    """Time calls for at least 50 ms, after one that fills the caches as a run does."""
+    """Time calls for about 50 ms, after one that fills the caches as a run does."""
     clock = time.thread_time if torch.get_num_threads() == 1 else time.perf_counter
-    function()
-    began, calls = clock(), 0
-    while clock() - began < 0.05:
-        function()
-        calls += 1
-    return (clock() - began) / calls
+    once, _ = timed(function, time.perf_counter)
+    calls = math.ceil(0.05 / once)
+    return timed(lambda: [function() for _ in range(calls)], clock)[0] / calls
 
 
 @contextmanager
@@ -171,8 +169,8 @@ def measure(name: str, other: Callable[[str], float] | None) -> dict[str, str]:
     ]
     if other:
         timers.append(functools.partial(other, name))
-    ours, *others = zip(*([timer() for timer in timers] for _ in range(PAIRS)), strict=True)
-    ratios = [statistics.median(b / a for a, b in zip(ours, each, strict=True)) for each in others]
+    ours, *others = in_turns(dict(enumerate(timers)), Turns(PAIRS)).values()
+    ratios = [Ratio.of(each, ours).median for each in others]
     row = {"model": name, "ms": f"{1e3 * statistics.median(ours):.3g}"}
     row["speed-up over plain torch"] = f"{min(ratios[:2]):.1f}"
     return row | ({"over the other checkout": f"{ratios[2]:.2f}"} if other else {})

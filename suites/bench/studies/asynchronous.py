@@ -1,6 +1,6 @@
 """Compare the engine for asynchronous methods with a plain loop over one event after the other.
 
-    python suites/bench/asynchronous.py    # half a minute
+    python suites/bench/studies/asynchronous.py    # half a minute
 
 Both train a small MLP on 64 nodes with random machines, on one thread. The engine's time is that of
 the whole `tb.run`, with its event simulation, its preparation and two evaluations. The loop is the
@@ -11,16 +11,19 @@ from __future__ import annotations
 
 import argparse
 import sys
-import time
 from pathlib import Path
+from typing import Any
 
 import torch
 from tabulate import tabulate
 
 import teleport_bench as tb
 
-sys.path.append(str(Path(__file__).parents[2] / "tests" / "helpers"))
+sys.path.append(str(Path(__file__).parents[3] / "tests" / "helpers"))
 from event_loop import Loop, Perceptron, World, flat
+
+sys.path.append(str(Path(__file__).parents[1]))
+from timing import Turns, in_turns, timed
 
 NODES = 64
 LR = 0.05
@@ -43,14 +46,14 @@ def compare(method: str, repetitions: int) -> list[object]:
     x0 = flat(of_fleet.state_dicts(of_fleet.initial(0)[None])[0])
     gradient = model.gradient_on(run.problem.shards(0, NODES), 0)
 
-    engine, loop = 0.0, 0.0
-    for _ in range(repetitions):
-        began = time.process_time()
-        record = tb.run(spec, "cpu")
-        engine = max(engine, record.final("gradients") / (time.process_time() - began))
-        began = time.process_time()
-        trace = Loop(method, world, x0, gradient, lambda _: LR).run(ROUNDS_OF_LOOP)
-        loop = max(loop, len(trace.times) / (time.process_time() - began))
+    def by_loop() -> Any:
+        return Loop(method, world, x0, gradient, lambda _: LR).run(ROUNDS_OF_LOOP)
+
+    timers = {"engine": lambda: timed(lambda: tb.run(spec, "cpu")), "loop": lambda: timed(by_loop)}
+    samples = in_turns(timers, Turns(repetitions))
+    engine = max(record.final("gradients") / seconds for seconds, record in samples["engine"])
+    loop = max(len(trace.times) / seconds for seconds, trace in samples["loop"])
+    _, trace = samples["loop"][-1]
 
     short = tb.run(tb.RunSpec(**settings, rounds=ROUNDS_OF_LOOP), "cpu", keep="rows")
     models = torch.stack([flat(short.state_dict(row)) for row in range(NODES)])

@@ -1,6 +1,6 @@
 """Run `teleport-bench measure` on a known network, and compare what it finds with what was set.
 
-    sudo python suites/bench/measured_network.py    # Linux, with ip and tc; under three minutes
+    sudo python suites/bench/clock/measured_network.py    # Linux, with ip and tc; three minutes
 
 Eight nodes have a network namespace each, as in network.py, and start as under torchrun. The kernel
 limits what each one sends with a token bucket. The relay of network.py limits what it receives, and

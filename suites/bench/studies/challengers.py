@@ -1,6 +1,7 @@
 """Plugins that try to win a task by a property of the task, or by a textbook idea that it lacks.
 
-    python suites/bench/aids.py quadratic --plugin suites/bench/challengers.py --methods decayed
+    python suites/bench/studies/aids.py quadratic \\
+        --plugin suites/bench/studies/challengers.py --methods decayed
 
 One that wins becomes a baseline, or a line under the limits in docs/results/rules.md.
 """

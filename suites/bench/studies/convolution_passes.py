@@ -10,6 +10,7 @@ import ctypes
 import functools
 import math
 import statistics
+import sys
 import tempfile
 import time
 from collections import Counter
@@ -25,6 +26,9 @@ from teleport_bench.native.graph import NONE, Graph
 from teleport_bench.native.network import _network_of
 from teleport_bench.native.plan import plan_of
 from teleport_kernels import build
+
+sys.path.append(str(Path(__file__).parents[1]))
+from timing import Turns, in_turns, timed
 
 REPEATS = 5
 PASSES = ("forward", "by the input", "by the weights")
@@ -68,9 +72,9 @@ def peak() -> float:
     """Return the most products that this core makes in a second, at this moment."""
     function = _peak_library().products
     function.restype = WORD
-    began = time.thread_time()
-    products = function(ctypes.c_float(0.5), ctypes.byref(ctypes.c_float()))
-    return products / (time.thread_time() - began)
+    call = functools.partial(function, ctypes.c_float(0.5), ctypes.byref(ctypes.c_float()))
+    seconds, products = timed(call, time.thread_time)
+    return products / seconds
 
 
 def seconds_by_pass(graph: Graph, parameters: Tensor, batch: int) -> Counter[str]:
@@ -86,9 +90,8 @@ def seconds_by_pass(graph: Graph, parameters: Tensor, batch: int) -> Counter[str
 
     def seconds_of(layer: ctypes.Structure) -> float:
         function = ctypes.CFUNCTYPE(None, POINTER, POINTER)(layer.run)
-        began = time.thread_time()
-        function(ctypes.addressof(layer), ctypes.addressof(arguments))
-        return (time.thread_time() - began) * batch / (slices * lanes)
+        call = functools.partial(function, ctypes.addressof(layer), ctypes.addressof(arguments))
+        return timed(call, time.thread_time)[0] * batch / (slices * lanes)
 
     def sweep(*, only_weights: bool) -> Counter[str]:
         seconds = Counter[str]()
@@ -117,7 +120,8 @@ def shares(graph: Graph, parameters: Tensor, batch: int) -> dict[str, str]:
     products = [each.products for each in graph.operations if each.kind == "convolution"]
     # the first layer needs no gradient by its input
     counts = dict(zip(PASSES, (sum(products), sum(products[1:]), sum(products)), strict=True))
-    samples = [(seconds_by_pass(graph, parameters, batch), peak()) for _ in range(REPEATS)]
+    timers = {"passes": lambda: seconds_by_pass(graph, parameters, batch), "peak": peak}
+    samples = list(zip(*in_turns(timers, Turns(REPEATS)).values(), strict=True))
     row = {"peak, GFLOP/s": f"{2e-9 * statistics.median(most for _, most in samples):.0f}"}
     for name, count in counts.items():
         share = statistics.median(batch * count / seconds[name] / most for seconds, most in samples)

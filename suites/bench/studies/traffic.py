@@ -1,6 +1,6 @@
 """Count the operations and bytes of a captured round, on a machine without a CUDA device.
 
-    python suites/bench/traffic.py vgg11 resnet20 lenet
+    python suites/bench/studies/traffic.py vgg11 resnet20 lenet
 
 The same round runs on the CPU, with the layers of a GPU, and torch's dispatcher reports every
 operation below autograd. Views move nothing; every other operation is assumed to read its tensors
@@ -11,20 +11,21 @@ from __future__ import annotations
 
 import collections
 import sys
+from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from teleport_bench import RunSpec
-from teleport_bench.core import references
-from teleport_bench.data.in_memory import dataset_of
 from teleport_bench.engine.cuda_graphs import GraphEngine
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.models import layers
+
+sys.path.append(str(Path(__file__).parents[1]))
+from round_programs import noise
 
 FREE = ("_unsafe_view", "new_empty", "empty_like")
 """Operations that use no memory, in addition to views."""
@@ -49,14 +50,6 @@ class Traffic(TorchDispatchMode):
         self.calls[name] += 1
         self.bytes[name] += sum(t.nbytes for t in moved)
         return result
-
-
-def noise(size: tuple[int, ...], count: int = 256) -> Any:
-    """Return random images of ten classes as the data set of a run."""
-    rng = np.random.default_rng(0)
-    pair = rng.integers(256, size=(count, *size), dtype=np.uint8), np.arange(count) % 10
-    data = dataset_of(pair, pair, name="noise")
-    return references.refer(data, data.name, fixed=True)
 
 
 def count(model: Any, *, rows: int = 8, batch: int = 32) -> Traffic:

@@ -1,6 +1,6 @@
 """Times whole rounds of D-SGD with AdamW for three sizes of the built-in GPT, and writes a table.
 
-    python suites/bench/gpt_table.py --against CHECKOUT [--threads N ..] [--out FILE] [NAME ..]
+    python suites/bench/studies/gpt_table.py --against CHECKOUT [--threads N ..] [NAME ..]
 
 This checkout and the other, whose C++ must be compiled, take turns at some rounds of a run. The
 table has the medians over these pairs, without evaluations. Products are counted as if attention
@@ -26,6 +26,9 @@ from tabulate import tabulate
 import teleport_bench as tb
 from teleport_bench.engine.fleet import Fleet, Tick
 from teleport_bench.models.gpt import GPT
+
+sys.path.append(str(Path(__file__).parents[1]))
+from timing import Ratio, Turns, in_turns
 
 TOKENS, PAIRS = 64, 9
 
@@ -90,10 +93,8 @@ def measure(
     from convolution_passes import peak  # it uses internals that another checkout may not have
 
     size, threads = SIZES[name], torch.get_num_threads()
-    after, before, peaks = zip(
-        *((ours(name), other(name), peak()) for _ in range(PAIRS)), strict=True
-    )
-    ratios = [b / a for a, b in zip(after, before, strict=True)]
+    timers = {"after": lambda: ours(name), "before": lambda: other(name), "peak": peak}
+    after, before, peaks = in_turns(timers, Turns(PAIRS)).values()
     at_peak = size.products() / statistics.median(peaks) / threads
     row = {
         "parameters": f"{sum(p.numel() for p in size.module().parameters()):,}",
@@ -103,9 +104,7 @@ def measure(
     for suffix, times in (("", after), (" before", before)):
         row[f"ms{suffix}"] = f"{1e3 * statistics.median(times):.3g}"
         row[f"share of the peak{suffix}"] = f"{at_peak / statistics.median(times):.0%}"
-    return row | {
-        "speed-up": f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-    }
+    return row | {"speed-up": f"{Ratio.of(before, after):.2f}"}
 
 
 def main() -> None:
@@ -128,7 +127,7 @@ def main() -> None:
     for threads in arguments.threads:
         torch.set_num_threads(threads)
         with (
-            other_checkout(Path(__file__).resolve().parents[2], __file__) as ours,
+            other_checkout(Path(__file__).resolve().parents[3], __file__) as ours,
             other_checkout(arguments.against, __file__) as other,
         ):
             rows += [measure(name, ours, other) for name in arguments.names or SIZES]

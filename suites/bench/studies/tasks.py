@@ -1,6 +1,6 @@
 """Checks the tasks of the benchmark: do methods differ, is a ceiling near, and do ranks hold?
 
-    python suites/bench/tasks.py CHECK [TASK ..]
+    python suites/bench/studies/tasks.py CHECK [TASK ..]
 
 seeds    compares the differences between good baselines with those between seeds. It runs nothing.
 ceiling  gives the best baseline four times the budget, at its tuned settings.

@@ -1,8 +1,8 @@
 """Compare the clock with an event simulation, or a named network with its successor.
 
-    python suites/bench/clock.py           # without barriers, on three kinds of machines
-    python suites/bench/clock.py overlap   # overlap, overhead and links, with and without barriers
-    python suites/bench/clock.py rounds    # a round of each method on wide_area and its successors
+    python suites/bench/clock/clock.py           # without barriers, on three kinds of machines
+    python suites/bench/clock/clock.py overlap   # overlap, overhead and links, in both modes
+    python suites/bench/clock/clock.py rounds    # each method on wide_area and its successors
 
 The first two take some minutes. They print the clock's time over the event simulation's: the lowest
 and the highest of some seeds. Below 1, the clock flatters a method.
@@ -24,7 +24,7 @@ from tabulate import tabulate
 
 import teleport_bench as tb
 
-sys.path.append(str(Path(__file__).parents[2] / "tests" / "helpers"))
+sys.path.append(str(Path(__file__).parents[3] / "tests" / "helpers"))
 import event_methods
 import events
 

@@ -1,7 +1,7 @@
 """Measures the luck of tuning: how much a ranking changes if it is tuned again on other seeds.
 
-    python suites/bench/tuning.py search [TASK ..] [--strategy box] [--studies 3] [--methods a,b]
-    python suites/bench/tuning.py table [TASK ..]
+    python suites/bench/studies/tuning.py search [TASK ..] [--strategy box] [--methods a,b]
+    python suites/bench/studies/tuning.py table [TASK ..]
 
 search  tunes the methods several times on the problem and network of a task. It resumes in --out.
 table   compares the tunings that --out has with each other, and with the best known settings: for

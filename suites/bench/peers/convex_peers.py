@@ -1,6 +1,6 @@
 """Run convex problems here and in decent-bench, and compare the iterates and the CPU time.
 
-    python suites/bench/convex_peers.py --peer-python PYTHON
+    python suites/bench/peers/convex_peers.py --peer-python PYTHON
 
 PYTHON is an interpreter with decent-bench 0.3.0, which needs Python 3.13; by default this one. Both
 packages get the same samples at each node, the same batches, a ring, an l2 term and float64. They
@@ -19,17 +19,18 @@ os.environ |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}  # before Nu
 
 import argparse
 import pickle
-import statistics
 import subprocess
 import sys
 import tempfile
-import time
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
+
+sys.path.append(str(Path(__file__).parents[1]))
+from timing import Ratio, Turns, in_turns, timed
 
 Floats = NDArray[np.float64]
 
@@ -129,9 +130,7 @@ def run_here(spec: Any) -> tuple[Floats, float]:
     """Return the final model of each node in this package, and the CPU seconds."""
     import teleport_bench as tb
 
-    began = time.process_time()
-    record = tb.run(spec, device="cpu", keep="rows")
-    seconds = time.process_time() - began
+    seconds, record = timed(lambda: tb.run(spec, device="cpu", keep="rows"))
     return np.stack([record.state_dict(row)["x"].numpy() for row in range(spec.nodes)]), seconds
 
 
@@ -171,9 +170,7 @@ def run_in_peer(task: dict[str, Any]) -> tuple[list[list[float]], float]:
     network = P2PNetwork(nx.cycle_graph(task["nodes"]), agents)
     method_class = getattr(p2p, PEER_METHODS[task["algorithm"]])
     method = method_class(step_size=LR, x0=iop.from_numpy(np.zeros(task["features"])))
-    began = time.process_time()
-    method.run(network, ROUNDS)
-    seconds = time.process_time() - began
+    seconds, _ = timed(lambda: method.run(network, ROUNDS))
     return [iop.to_numpy(agent.x).tolist() for agent in agents], seconds
 
 
@@ -193,24 +190,24 @@ def compare(case: Case, peer: subprocess.Popen[str], file: Path, repeats: int) -
     spec = build_spec(case, file.parent)
     file.write_bytes(pickle.dumps(describe_task(case, spec)))
     our_models, _ = run_here(spec)
-    our_times = []
-    peer_times = []
-    for _ in range(repeats):
+
+    def ask_peer() -> tuple[Floats, float]:
         print(file=peer.stdin, flush=True)
         if not peer.stdout.readline():
             sys.exit("decent-bench has failed: see its error above")
-        peer_models, seconds = pickle.loads(file.with_suffix(".result").read_bytes())
-        peer_times.append(seconds)
-        our_times.append(run_here(spec)[1])
-    difference = float(np.abs(our_models - peer_models).max())
-    ratios = [theirs / ours for theirs, ours in zip(peer_times, our_times, strict=True)]
+        return pickle.loads(file.with_suffix(".result").read_bytes())
+
+    samples = in_turns({"peer": ask_peer, "ours": lambda: run_here(spec)[1]}, Turns(repeats))
+    peer_models, peer_times = zip(*samples["peer"], strict=True)
+    difference = float(np.abs(our_models - peer_models[-1]).max())
+    ratio = Ratio.of(peer_times, samples["ours"])
     cells = [
         f"`{case.problem}`",
         f"`{case.algorithm}`",
         f"{case.nodes} x {case.samples:,} x {case.features}",
         str(case.batch_size),
         f"{difference:.0e}",
-        f"{statistics.median(ratios):.0f} ({min(ratios):.0f} to {max(ratios):.0f})",
+        f"{ratio:.0f}",
     ]
     print(f"| {' | '.join(cells)} |", flush=True)
     return difference

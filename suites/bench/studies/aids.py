@@ -1,6 +1,6 @@
 """Tries to break a ranking: does a generic aid, which has no idea of its own, beat every baseline?
 
-    python suites/bench/aids.py [TASK ..] [--plugin FILE --methods a,b] [--no-overhead]
+    python suites/bench/studies/aids.py [TASK ..] [--plugin FILE --methods a,b] [--no-overhead]
 
 Each aid is added to D-SGD and to the task's best baseline. These keep their tuned options and
 graph, and climb once more in the step size, the momentum, the schedule and the aid's values. That

@@ -1,5 +1,5 @@
 """Time D-SGD of decent-bench and of this package: 64 nodes on a ring, 64 features, batches of 16.
-`python suites/bench/peers.py` measures the packages that are installed for this Python.
+`python suites/bench/peers/decent_bench_rates.py` measures those that this Python has.
 
 Logistic regression: decent-bench has two classes and this package ten, whose gradient takes ten
 times as many products. MLP 64-64-10: the same network and batches, with gradients in float32.
@@ -9,11 +9,16 @@ float64. The time is the CPU time of one thread, which depends little on other p
 
 from __future__ import annotations
 
+import functools
 import importlib.util
 import os
-import time
+import sys
 from importlib.metadata import version
+from pathlib import Path
 from typing import Any
+
+sys.path.append(str(Path(__file__).parents[1]))
+from timing import Turns, in_turns, timed
 
 os.environ |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}  # before NumPy is imported
 
@@ -71,9 +76,8 @@ def decent_bench(model: str) -> float:
     method = DGD(step_size=0.01, x0=iop.from_numpy(start))
     network = P2PNetwork(nx.cycle_graph(NODES), agents)
     method.run(network, 5)
-    began = time.process_time()
-    method.run(network, rounds := 300)
-    return NODES * rounds / (time.process_time() - began)
+    rounds = 300
+    return NODES * rounds / timed(lambda: method.run(network, rounds))[0]
 
 
 def teleport_bench(model: str) -> float:
@@ -90,17 +94,16 @@ def teleport_bench(model: str) -> float:
     )
     torch.set_num_threads(1)
     tb.run(spec, compile="on")
-    start = time.process_time()
-    tb.run(spec, compile="on")
-    return NODES * rounds / (time.process_time() - start)
+    return NODES * rounds / timed(lambda: tb.run(spec, compile="on"))[0]
 
 
 if __name__ == "__main__":
-    for package, measure in (("decent-bench", decent_bench), ("teleport-bench", teleport_bench)):
-        if importlib.util.find_spec(package.replace("-", "_")):
-            for model in ("logistic", "mlp"):
-                rates = sorted(measure(model) for _ in range(5))
-                print(
-                    f"{package} {version(package)}, {model}: {rates[2]:,.0f} gradients a CPU "
-                    f"second ({rates[0]:,.0f} to {rates[-1]:,.0f}), one thread"
-                )
+    packages = [f for f in (decent_bench, teleport_bench) if importlib.util.find_spec(f.__name__)]
+    for model in ("logistic", "mlp"):
+        timers = {measure.__name__: functools.partial(measure, model) for measure in packages}
+        for package, rates in in_turns(timers, Turns(5)).items():
+            rates.sort()
+            print(
+                f"{package} {version(package)}, {model}: {rates[2]:,.0f} gradients a CPU "
+                f"second ({rates[0]:,.0f} to {rates[-1]:,.0f}), one thread"
+            )

@@ -1,6 +1,6 @@
 """Compares the time that `--dry-run` expects with the CPU time of short runs on one thread.
 
-    python suites/bench/estimates.py [--torch] [NAME ..]
+    python suites/bench/studies/estimates.py [--torch] [NAME ..]
 
 It takes each built-in model with D-SGD, and each algorithm with an MLP. Run it after a change of
 teleport_bench/execution/duration.py. It needs the data sets of these problems.

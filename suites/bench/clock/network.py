@@ -1,11 +1,11 @@
 """Compare simulated time, `teleport_bench.Network`, with rounds on real nodes.
 
-    python suites/bench/network.py                    # delayed messages: four minutes, no root
-    sudo python suites/bench/network.py --namespaces  # TCP between network namespaces: four minutes
-    sudo python suites/bench/network.py --unequal     # TCP over unequal links: three minutes
-    sudo python suites/bench/network.py --overlap     # TCP, methods that overlap: six minutes
-    sudo python suites/bench/network.py --idle        # TCP with and without slow start after pauses
-    python suites/bench/network.py --report           # the stored measurements, with today's clock
+    python suites/bench/clock/network.py                    # delayed messages: 4 minutes, no root
+    sudo python suites/bench/clock/network.py --namespaces  # TCP between namespaces: four minutes
+    sudo python suites/bench/clock/network.py --unequal     # TCP over unequal links: three minutes
+    sudo python suites/bench/clock/network.py --overlap     # TCP, methods that overlap: six minutes
+    sudo python suites/bench/clock/network.py --idle        # TCP with and without slow start
+    python suites/bench/clock/network.py --report           # stored times, with today's clock
 
 Every node is a thread or a process, and makes the rounds of `teleport-bench launch`. In place of a
 gradient it pauses for the time of the model. A message is delayed until a link of the model would
@@ -57,7 +57,7 @@ from teleport_bench.distributed.rendezvous import Rendezvous
 from teleport_bench.distributed.runs import set_up_run
 from teleport_bench.distributed.threads import Mailboxes
 
-sys.path.append(str(Path(__file__).parents[2] / "tests" / "helpers"))
+sys.path.append(str(Path(__file__).parents[3] / "tests" / "helpers"))
 import events
 
 NODES, ROUNDS = 8, 10
@@ -501,7 +501,7 @@ def report(out: Path) -> None:
     unequal, overlap, idle = (stored.pop(kind, None) for kind in IN_SECONDS)
     parts = [
         "# Simulated time, measured\n",
-        "`suites/bench/network.py` makes this page, and describes the method.\n",
+        "`suites/bench/clock/network.py` makes this page, and describes the method.\n",
         "Unless a table says otherwise, TCP uses reno and `tcp_slow_start_after_idle = 0`.",
         "Linux's default is 1, with which methods that change their peers can take longer.\n",
     ]

@@ -1,0 +1,184 @@
+"""The cases of test_kernels.py: their names, their tensors, and the check of a result.
+
+Users compare saved benchmarks by name, so a case whose work changes must get a new name.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from graphs import graph
+from kernel_rivals import Call
+from torch import Tensor
+
+from teleport_kernels import Mixing
+from teleport_kernels.catalog import OPS, Operands, moving_rows
+
+SHAPES = {
+    # wide; the MLP of the suites; the most nodes of `versus`; a fleet of quadratics; tiny
+    "cpu": [(64, 250_000), (64, 25_450), (1024, 2_900), (20_000, 50), (16, 1_000)],
+    "cuda": [(64, 1_048_576), (1024, 65_536), (1024, 25_450), (20_000, 50), (25, 44_470)],
+    "small": [(8, 1000), (64, 250)],
+}
+SWEPT = {"cpu": 4, "cuda": 6, "small": 2}
+"""Number of further sizes of 64 rows on a ring: from 1 MiB on, each four times the last."""
+BY_NODES = {
+    "cpu": [(n, 25_450) for n in (16, 64, 256, 1024)],
+    "cuda": [(n, 25_450) for n in (16, 64, 256, 1024, 4096)],
+    "small": [(16, 250), (64, 250)],
+}
+"""The shapes at which a round of D-SGD is compared with one of TELEPORTATION."""
+ACTIVE = 16
+LR, BETA = 0.1, 0.9
+
+DIFFERENCES = "differences"
+NEW = "new result"
+"""A call without `out=`."""
+TELEPORT = "teleport"
+"""`sgd_mix` with `source` and `target`, in place."""
+ROUND = f"{ACTIVE} active"
+"""The same as in a round of TELEPORTATION: each call moves the last one's rows to new ones."""
+
+
+class Case(NamedTuple):
+    """What is computed."""
+
+    op: str
+    graph: str
+    shape: tuple[int, int]
+    dtype: torch.dtype = torch.float32
+    variant: str = ""
+    """One of the four above, or nothing."""
+    matrix: Mixing | None = None
+    """That of a topology which the user has chosen. Other graphs come from graphs.py."""
+
+    def name(self) -> str:
+        """Return a name such as gossip_mix-ring-64x250000-float32."""
+        shape, dtype = "x".join(map(str, self.shape)), str(self.dtype).removeprefix("torch.")
+        origin = "" if self.matrix is None else "chosen"
+        parts = origin, self.op, self.graph, shape, dtype, self.variant.replace(" ", "_")
+        return "-".join(part for part in parts if part not in ("", "-"))
+
+
+def raced(sizes: str) -> list[Case]:
+    """List the cases in which the kernels race against torch. sizes: a key of `SHAPES`."""
+    cases = [case for shape in SHAPES[sizes] for case in _raced_at(shape)]
+    cases += [Case("gossip_mix", "ring", (64, 4096 * 4**i)) for i in range(SWEPT[sizes])]
+    for shape, name in itertools.product(BY_NODES[sizes], ("ring", "exponential")):
+        cases += [Case("sgd_mix", name, shape, variant=variant) for variant in ("", ROUND)]
+    return list(dict.fromkeys(cases))
+
+
+def _raced_at(shape: tuple[int, int]) -> Iterator[Case]:
+    rows, _ = shape
+    # a matrix with all its entries stores the square of the rows
+    graphs = ["ring", "exponential", *["complete"] * (rows <= 1024), *["dense"] * (rows <= 64)]
+    for dtype in (torch.float32, torch.bfloat16):
+        for op in ("gossip_mix", "sgd_mix"):
+            for name in (*graphs, *["fleet"] * (rows > 1024)):
+                yield Case(op, name, shape, dtype)
+        yield Case("teleport_mix", "ring", shape, dtype)
+        yield Case("sgd_mix", "ring", shape, dtype, TELEPORT)
+    yield Case("sgd_mix", "exponential", shape, variant=TELEPORT)
+    yield Case("consensus", "-", shape)
+    for op in ("gossip_mix", "sgd_mix"):
+        yield Case(op, "ring", shape, variant=NEW)
+    if rows <= 64:
+        yield Case("gossip_mix", "complete", shape, variant=DIFFERENCES)
+
+
+def unraced(sizes: str) -> Iterator[Case]:
+    """Yield the cases that are only compared with a copy."""
+    for shape in SHAPES[sizes][:3]:
+        for name in ("regular", "base"):
+            yield Case("gossip_mix", name, shape)
+            yield Case("sgd_mix", name, shape)
+        for dtype in (torch.float16, torch.float64):
+            yield Case("gossip_mix", "exponential", shape, dtype)
+
+
+def is_standard(case: Case, sizes: str) -> bool:
+    """Tell whether `pytest --benchmark-only` times a case."""
+    is_usual = case.dtype == torch.float32 and case.variant in ("", TELEPORT)
+    is_sparse = case.graph in ("ring", "exponential", "-")
+    return is_usual and is_sparse and case.shape in SHAPES[sizes][1:3]
+
+
+def chosen(file: Path) -> list[Case]:
+    """Read the cases that `teleport-bench kernels` has made of its options."""
+    return [Case(**fields) for fields in torch.load(file, weights_only=True)]
+
+
+def inputs(case: Case, device: torch.device) -> Operands:
+    """Return the arguments of a case."""
+    rows, _ = case.shape
+    is_fused = case.variant in (TELEPORT, ROUND)
+    k, source, target = rows, None, None
+    if is_fused or case.op == "teleport_mix":
+        k = ACTIVE if case.variant == ROUND else moving_rows(rows)
+        source, target = _draw_nodes(rows, k, 2, device)
+    mixing = case.matrix
+    if mixing is None:
+        mixing = graph("ring" if case.graph == "-" else case.graph, k)
+    x, grad, momentum, out = buffers(case.shape, case.dtype, device)
+    tensors = x, grad[:k], momentum[:k], x if is_fused else out
+    return Operands(*tensors, mixing.to(device), source, target, LR, BETA)
+
+
+def _draw_nodes(n: int, k: int, count: int, device: torch.device) -> list[Tensor]:
+    """Draw k of n nodes `count` times, alike in every process."""
+    generator = torch.Generator().manual_seed(0)
+    return [torch.randperm(n, generator=generator)[:k].to(device) for _ in range(count)]
+
+
+@functools.lru_cache(maxsize=1)
+def buffers(shape: tuple[int, int], dtype: torch.dtype, device: torch.device) -> list[Tensor]:
+    """Return x, grad, momentum and out. They are kept for the next case, since drawing them takes
+    longer than mixing them."""
+    rows = torch.randn(shape, device=device).to(dtype)
+    return [rows.roll(i, 0) for i in range(4)]
+
+
+def kernel(case: Case, i: Operands, **how: Any) -> Callable[[], Any]:
+    """Return the call of our op."""
+    if case.variant == DIFFERENCES:
+        how["differences"] = True
+    return functools.partial(
+        OPS[case.op].call, i._replace(out=None) if case.variant == NEW else i, **how
+    )
+
+
+def with_new_nodes(call: Callable[[], Any], i: Operands) -> Callable[[], Any]:
+    """Let a call move the models on each time, so that its targets are not in the cache."""
+    # each entrant draws its own, or it would find the rows that its rival has just written
+    drawn = torch.rand(1024, len(i.x)).argsort(1)[:, : len(i.target)]
+    targets = itertools.cycle(drawn.to(i.x.device).contiguous().unbind())
+
+    def move() -> Any:
+        i.source.copy_(i.target)
+        i.target.copy_(next(targets))
+        return call()
+
+    return move
+
+
+def check(case: Case, call: Call, i: Operands, *, exact: bool) -> None:
+    """Compare the first and last columns of a result with the reference. exact: bit for bit."""
+    columns = torch.arange(i.x.shape[1], device=i.x.device)
+    columns = torch.cat([columns[:20], columns[20:][-20:]])
+    for rows in (i.x, i.momentum):  # many steps in place have made their values large
+        rows[:, columns] = torch.randn_like(rows[:, columns])
+    part = Operands(*(rows[:, columns].contiguous() for rows in i[:4]), *i[4:])
+    wanted, result = kernel(case, part, backend="reference")(), call(i.out)
+    if isinstance(wanted, tuple):  # the second is a sum over all columns
+        result, wanted = result[0], wanted[0]
+    result = result[..., columns]
+    if i.out is i.x and not exact:  # a rival may overwrite the rows that it reads
+        result, wanted = result[i.target], wanted[i.target]
+    bound = 0 if exact else {torch.bfloat16: 2**-4, torch.float16: 2**-7}.get(case.dtype, 1e-4)
+    torch.testing.assert_close(result, wanted, rtol=bound, atol=bound)
