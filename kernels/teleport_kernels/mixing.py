@@ -401,7 +401,9 @@ class Mixing:
     def __reduce__(self) -> tuple[Any, ...]:
         if self.device.type == "meta":  # there are no values to check
             return _restored, (self.tensors(),)
-        return Mixing, (self.indptr, self.indices, self.weights)
+        # Copies, since multiprocessing moves what it sends to shared memory. It would free the
+        # memory that a kernel is reading, or whose address a prepared call has.
+        return Mixing, (self.indptr.clone(), self.indices.clone(), self.weights.clone())
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Restore a pickle of an earlier release, which stored all attributes."""

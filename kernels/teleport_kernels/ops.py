@@ -7,6 +7,8 @@ with a contiguous last dimension, and may have gaps between rows. A contiguous t
 
 from __future__ import annotations
 
+import functools
+
 import torch
 from torch import Tensor
 
@@ -111,6 +113,10 @@ def teleport_mix(
     call = x, out, None, None, None, source, target
     if backend is None and (mixed := plans.repeat(mixing, call, validate=validate)) is not None:
         return mixed
+    if torch_ops.are_constants(*call):
+        return torch_ops.untransformed(
+            teleport_mix, x, mixing, source, target, out, validate=validate, backend=backend
+        )
     if is_stacked(x):
         rows = as_rows(x, out=out)
         mixed = teleport_mix(
@@ -197,8 +203,10 @@ def sgd_mix(
         mixed = plans.repeat(mixing, call, beta, nesterov, weight_decay, validate=validate)
         if mixed is not None:
             return mixed
-    if is_stacked(x):
-        mixed = sgd_mix(
+    is_constant = torch_ops.are_constants(*call)
+    if is_constant or is_stacked(x):
+        again = functools.partial(
+            sgd_mix,
             mixing=mixing,
             lr=lr,
             beta=beta,
@@ -208,8 +216,10 @@ def sgd_mix(
             target=target,
             validate=validate,
             backend=backend,
-            **as_rows(x, grad=grad, momentum=momentum, out=out),
         )
+        if is_constant:
+            return torch_ops.untransformed(again, x, grad, momentum=momentum, out=out)
+        mixed = again(**as_rows(x, grad=grad, momentum=momentum, out=out))
         return _shaped_like(x, mixed) if out is None else out
     check_tensor("grad", grad)
     check_shapes(x, mixing, source, target, out, grad, momentum)
@@ -273,6 +283,8 @@ def consensus(
         >>> tk.consensus(torch.tensor([[0.0, 1.0], [2.0, 1.0]]))
         (tensor([1., 1.]), tensor(2.))
     """
+    if torch_ops.are_constants(x, groups):
+        return torch_ops.untransformed(consensus, x, groups, backend=backend)
     if is_stacked(x):
         mean, distance = consensus(as_rows(x)["x"], groups, backend=backend)
         return mean.view((*mean.shape[:-1], *x.shape[1:])), distance
@@ -294,6 +306,8 @@ def consensus(
 
 def _mix_differences(x: Tensor, mixing: Mixing, out: Tensor | None, backend: str | None) -> Tensor:
     """Compute `gossip_mix` with differences=True."""
+    if torch_ops.are_constants(x, out):
+        return torch_ops.untransformed(_mix_differences, x, mixing, out, backend)
     if is_stacked(x):
         mixed = _mix_differences(mixing=mixing, backend=backend, **as_rows(x, out=out))
         return _shaped_like(x, mixed) if out is None else out

@@ -11,9 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from torch import Tensor, get_num_threads, is_grad_enabled
-from torch._C import _increment_version
-from torch._C._dynamo.guards import TensorGuards
+from torch import Tensor, get_num_threads, is_grad_enabled, is_inference_mode_enabled
 
 from teleport_kernels import backends
 from teleport_kernels.backends import cpu, is_requested
@@ -21,6 +19,14 @@ from teleport_kernels.backends.reference import Repeat, Step
 from teleport_kernels.mixing import Mixing
 from teleport_kernels.tensors import FLOAT32_MAX, check_memory
 from teleport_kernels.torch_ops import traced
+
+try:
+    from torch._C import _increment_version
+    from torch._C._dynamo.guards import TensorGuards
+except ImportError:  # these names are private; without them every call is checked in full
+    CAN_PLAN = False
+else:
+    CAN_PLAN = True
 
 Call = tuple[Any, ...]
 """The unchecked arguments x, out, grad, momentum, lr, source and target."""
@@ -107,15 +113,19 @@ def remember(
         return
     repeater = backends.repeater(x.device)
     run = repeater and repeater(x, mixing, mixed, step, source, target)
-    if run is None:
+    if run is None or not CAN_PLAN:
         return
     tensors = {place: value for place, value in enumerate(call) if isinstance(value, Tensor)}
     if out is x:
         del tensors[OUT]
+    try:
+        guards = {place: _guard(tensor) for place, tensor in tensors.items()}
+    except (TypeError, AttributeError):  # the private class has changed
+        return
     spans = {place: _span(tensor) for place, tensor in tensors.items()}
     written = {X if out is x else OUT, MOMENTUM} & tensors.keys()
     mixing.plans[_key(call, step is not None and step.nesterov, validate)] = Plan(
-        [(place, t.itemsize, spans[place], _guard(t)) for place, t in tensors.items()],
+        [(place, t.itemsize, spans[place], guards[place]) for place, t in tensors.items()],
         [(a, spans[a], b, spans[b]) for a in written for b in tensors if a != b],
         run,
     )
@@ -125,7 +135,8 @@ def _key(call: Call, nesterov: bool, validate: bool) -> tuple[Any, ...]:
     """Return what tells a matrix's plans apart. It is cheaper than the whole form."""
     x, out, grad, momentum, lr, source, target = call
     kinds = type(x), type(out), type(grad), type(momentum), type(lr), type(source), type(target)
-    return x.nbytes, out is x, kinds, nesterov, validate, get_num_threads(), is_grad_enabled()
+    modes = get_num_threads(), is_grad_enabled(), is_inference_mode_enabled()
+    return x.nbytes, out is x, kinds, nesterov, validate, modes
 
 
 def _guard(tensor: Tensor) -> Callable[[Tensor], bool]:

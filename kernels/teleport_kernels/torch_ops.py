@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
-from torch._C import _len_torch_dispatch_stack
+from torch._C import _are_functorch_transforms_active, _len_torch_dispatch_stack
 from torch._C._functorch import (
     get_unwrapped,
     is_batchedtensor,
@@ -40,7 +40,23 @@ def traced() -> bool:
         torch.compiler.is_compiling()
         or _len_torch_dispatch_stack() > 0
         or forward_ad._current_level >= 0
+        or _are_functorch_transforms_active()
     )
+
+
+def are_constants(*arguments: object) -> bool:
+    """Tell whether a transform of torch.func is active, but concerns none of an op's arguments."""
+    if torch.compiler.is_compiling() or not _are_functorch_transforms_active():
+        return False
+    return not any(isinstance(t, Tensor) and is_functorch_wrapped_tensor(t) for t in arguments)
+
+
+def untransformed(op: Callable[..., Result], *arguments: Any, **options: Any) -> Result:
+    """Call an op outside of torch.func, in whose `grad` a new tensor has no memory to write."""
+    from torch._functorch.pyfunctorch import temporarily_clear_interpreter_stack
+
+    with temporarily_clear_interpreter_stack():
+        return op(*arguments, **options)
 
 
 def needed(*tensors: Tensor | None) -> bool:

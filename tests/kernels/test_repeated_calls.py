@@ -1,11 +1,13 @@
 """A call that repeats the plan of an earlier one gives and refuses what a checked call does."""
 
+import runpy
+
 import pytest
 import torch
 from test_gate import ROWS, VECTORS
 
 import teleport_kernels as tk
-from teleport_kernels import backends
+from teleport_kernels import backends, plans
 from teleport_kernels.backends import cpu
 
 pytestmark = pytest.mark.skipif(not cpu.available(), reason="the C++ was not compiled")
@@ -108,3 +110,64 @@ def test_a_plan_does_not_hide_a_changed_matrix_or_a_derivative():
     mixing.weights[0] = 1
     with pytest.raises(ValueError, match="changed in place"):
         tk.gossip_mix(x.detach(), mixing)
+
+
+def test_a_matrix_that_is_sent_to_another_process_stays_where_it_is():
+    mixing = tk.Mixing.from_dense(W)
+    places = [part.data_ptr() for part in mixing.tensors()]
+    _, parts = mixing.__reduce__()
+    received = tk.Mixing(*(part.share_memory_() for part in parts))  # as multiprocessing does
+    assert [part.data_ptr() for part in mixing.tensors()] == places
+    assert torch.equal(received.dense(), mixing.dense())
+
+
+@pytest.mark.parametrize("part", range(6))
+def test_no_plan_is_used_after_a_part_of_its_matrix_has_moved(part):
+    mixing, x = tk.Mixing.from_dense(W), arguments(0)["grad"]
+    call = x, *[None] * 6
+    expected = tk.gossip_mix(x, mixing)
+    mixing.tensors()[part].share_memory_()
+    assert plans.repeat(mixing, call, validate=True) is None
+    assert torch.equal(tk.gossip_mix(x, mixing), expected)
+    assert torch.equal(plans.repeat(mixing, call, validate=True), expected)
+
+
+@pytest.mark.parametrize("change", ["TensorGuards", "_increment_version", "other arguments"])
+def test_mixing_needs_none_of_the_private_names_that_plans_use(change, monkeypatch):
+    guards = torch._C._dynamo.guards
+    with monkeypatch.context() as patch:
+        if change == "other arguments":
+            patch.setattr(guards, "TensorGuards", lambda: None)
+        else:
+            patch.delattr(guards if change == "TensorGuards" else torch._C, change)
+        monkeypatch.setattr(plans, "remember", runpy.run_path(plans.__file__)["remember"])
+    mixing = tk.Mixing.from_dense(W)
+    for _ in range(2):
+        assert torch.equal(tk.gossip_mix(torch.eye(3), mixing), W)
+    assert not mixing.plans
+
+
+def test_a_plan_from_inference_mode_is_not_used_outside_of_it():
+    mixing, x = tk.Mixing.from_dense(W), torch.eye(3)
+    with torch.inference_mode():
+        frozen = tk.gossip_mix(x, mixing, out=x).clone()
+    with torch.no_grad(), pytest.raises(ValueError, match="inference_mode"):
+        tk.gossip_mix(frozen, mixing, out=frozen)
+
+
+@pytest.mark.parametrize("shape", [(3, 4), (3, 2, 2)])
+@pytest.mark.parametrize(
+    "op",
+    [
+        tk.gossip_mix,
+        lambda x, m: tk.gossip_mix(x, m, differences=True),
+        lambda x, m: tk.sgd_mix(x, x, m, lr=0.5),
+        lambda x, _: tk.consensus(x)[0].expand_as(x),
+    ],
+)
+def test_a_constant_is_mixed_inside_func_grad_with_and_without_a_plan(op, shape):
+    mixing, constant = tk.Mixing.from_dense(W), torch.arange(12.0).view(shape)
+    gradient = torch.func.grad(lambda x: (x * op(constant, mixing)).sum())
+    first = gradient(torch.ones(shape))
+    assert torch.equal(first, op(constant, mixing))
+    assert torch.equal(torch.func.vmap(gradient)(torch.ones(2, *shape))[1], first)

@@ -118,7 +118,8 @@ def prepare(
         pool: How many of the C++ library's own threads to use, or 0 to use torch's threads.
 
     Returns:
-        The C structure of the arguments. It keeps the tensors alive.
+        The C structure of the arguments. It keeps the tensors alive, but has their addresses, so
+        prepare again after one has moved, as by `share_memory_`.
 
     Raises:
         ValueError: If shapes, dtypes, devices or strides do not fit.
@@ -321,7 +322,7 @@ def repeater(
 
     Args:
         x: The rows, (n, P).
-        mixing: The matrix W, (k, k), which the caller keeps alive.
+        mixing: The matrix W, (k, k).
         out: Receives the result, (m, P). It may be x.
         step: The SGD step before the mix, if any.
         source: The rows of x that are read, (k,), or None for all.
@@ -334,10 +335,14 @@ def repeater(
         return None
     plan = ctypes.byref(_Plan(arguments(x, mixing, out, step, source, target), len(x), len(out)))
     call, was_forked = function("repeat"), _forked
+    parts = mixing.tensors()
+    places = [*map(Tensor.data_ptr, parts)]
 
     def repeat(
         _call: object, _out: Tensor, addresses: Sequence[int | None], numbers: Sequence[float]
     ) -> bool:
+        if [*map(Tensor.data_ptr, parts)] != places:  # as after a part was sent to another process
+            return False
         # the C function also fails if it was not compiled for the dtype
         return _forked == was_forked and not call(plan, *addresses, *numbers)
 
