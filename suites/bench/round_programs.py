@@ -18,7 +18,7 @@ from teleport_bench.data.in_memory import dataset_of
 from teleport_bench.engine.fleet import Fleet
 from teleport_kernels.roofline import seconds
 
-SAMPLE_SECONDS = 0.1
+SAMPLE_SECONDS = 0.04
 """A timed run has so many rounds that it takes from one to four times this long."""
 MOST = 2**14
 """Limit on the rounds of a timed run."""
