@@ -10,7 +10,7 @@ Each is given as a function that prepares it, since not every machine can run ev
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -52,9 +52,9 @@ def teleport(i: Operands) -> Rivals:
     m = i.mixing
     chosen, mixed = (torch.empty_like(i.x[: m.n_rows]) for _ in range(2))
 
-    def from_x() -> Call:
-        mix = bag(m, i.x, i.source)
-        return lambda out: out.index_copy_(0, i.target, mix(mixed))
+    def from_x(last: str) -> Call:
+        mix, scatter = bag(m, i.x, i.source), SCATTERS[last](i)
+        return lambda out: scatter(out, mix(mixed))
 
     def compiled() -> Call:
         average = neighbours(m)
@@ -62,16 +62,27 @@ def teleport(i: Operands) -> Rivals:
         return lambda out: program(i.x, i.source, i.target, out)
 
     rivals = on_chosen_rows(products(m, chosen), i, chosen, mixed)
-    return rivals | {"embedding_bag, index_copy": from_x, COMPILED: compiled}
+    rivals |= {f"embedding_bag, {last}": functools.partial(from_x, last) for last in SCATTERS}
+    return rivals | {COMPILED: compiled}
+
+
+def fused_sgd(i: Operands, *lists: Sequence[Tensor]) -> None:
+    """Step parameters, gradients and momenta as SGD(fused=True) does, without its Python."""
+    torch._fused_sgd_(
+        *lists,
+        weight_decay=0.0,
+        momentum=i.beta,
+        lr=i.lr,
+        dampening=0.0,
+        nesterov=False,
+        maximize=False,
+        is_first_step=False,
+    )
 
 
 def step(i: Operands) -> Rivals:
     """Return the rivals of `sgd_mix` with momentum."""
-    options = {"weight_decay": 0.0, "momentum": i.beta, "lr": i.lr, "dampening": 0.0}
-    options |= {"nesterov": False, "maximize": False, "is_first_step": False}
-
-    def fused() -> None:  # what the step of torch.optim.SGD(fused=True) calls, without its Python
-        torch._fused_sgd_([i.x], [i.grad], [i.momentum], **options)
+    fused = functools.partial(fused_sgd, i, [i.x], [i.grad], [i.momentum])
 
     def added() -> None:
         torch.add(i.grad, i.momentum, alpha=i.beta, out=i.momentum)
@@ -114,6 +125,16 @@ def step_and_teleport(i: Operands) -> Rivals:
 
         return call
 
+    def on_views() -> Call:
+        mix, scatter = bag(m, i.x, i.source), copy_rows(i)
+        models, grads, momenta = (each.unbind() for each in (i.x, i.grad, i.momentum))
+
+        def call(out: Tensor) -> Tensor:
+            fused_sgd(i, [models[node] for node in i.source.tolist()], grads, momenta)
+            return scatter(out, mix(mixed))
+
+        return call
+
     def compiled() -> Call:
         average = neighbours(m)
 
@@ -128,24 +149,48 @@ def step_and_teleport(i: Operands) -> Rivals:
         return lambda out: program(i.x, i.grad, i.momentum, i.source, i.target, chosen) or out
 
     rivals = on_chosen_rows(step(i._replace(x=chosen)), i, chosen, mixed)
+    rivals["fused SGD on views, embedding_bag, copies of rows"] = on_views
     return rivals | {"add, index_add, embedding_bag, index_copy": at_source, COMPILED: compiled}
+
+
+def index_copy(i: Operands) -> Callable[[Tensor, Tensor], Tensor]:
+    """Return a function that writes k rows to the targets in `out`."""
+    return lambda out, rows: out.index_copy_(0, i.target, rows)
+
+
+def copy_rows(i: Operands) -> Callable[[Tensor, Tensor], Tensor]:
+    """Return the same by a copy for each row, since `index_copy` moves one value at a time."""
+    if i.x.is_cuda or i.x.shape[1] < COLUMNS:
+        raise NotImplementedError("it would wait for the device, or spend its time in Python")
+    models = i.out.unbind()
+
+    def scatter(out: Tensor, rows: Tensor) -> Tensor:
+        torch._foreach_copy_([models[node] for node in i.target.tolist()], rows.unbind())
+        return out
+
+    return scatter
+
+
+SCATTERS = {"index_copy": index_copy, "copies of rows": copy_rows}
 
 
 def on_chosen_rows(rivals: Rivals, i: Operands, chosen: Tensor, mixed: Tensor) -> Rivals:
     """Surround rivals that read `chosen` and write `mixed`, (k, P), by a gather and a scatter."""
 
-    def around(prepare: Callable[[], Call]) -> Call:
+    def around(prepare: Callable[[], Call], last: str) -> Call:
+        scatter = SCATTERS[last](i)
         mix = prepare()
 
         def call(out: Tensor) -> Tensor:
             torch.index_select(i.x, 0, i.source, out=chosen)
-            return out.index_copy_(0, i.target, mix(mixed))
+            return scatter(out, mix(mixed))
 
         return call
 
     return {
-        f"index_select, {name}, index_copy": functools.partial(around, prepare)
+        f"index_select, {name}, {last}": functools.partial(around, prepare, last)
         for name, prepare in rivals.items()
+        for last in SCATTERS
     }
 
 
