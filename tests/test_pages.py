@@ -179,6 +179,14 @@ def test_the_guide_teleportation(follow):
     assert names["teleportation"].final("consensus") < names["dsgd"].final("consensus")
 
 
+@pytest.mark.extended
+def test_the_guide_benchmarks(follow):
+    """tests/speed runs its commands of pytest, with a made-up clock."""
+    follow("guides/benchmarks", lambda page: re.sub(r"(?m)^pytest .*\n", "", page))
+    (path,) = Path("out/kernels").glob("*-partial/benchmark.csv")
+    assert pd.read_csv(path)["times_ours"].count() == 2 * 2
+
+
 def test_every_guide_has_a_test():
     for page in (DOCS / "guides").glob("*.md"):
         assert f"test_the_guide_{page.stem.replace('-', '_')}" in globals()

@@ -19,6 +19,7 @@ PAPER = " ".join((ROOT / "results/paper/README.md").read_text("utf-8").split())
 
 # the machines that docs/results/speed.md is about
 MACHINE = "amd-epyc-2-threads"
+MACHINE_OF_TELEPORTS = "intel-r-xeon-r-processor-2-00ghz-1-thread"
 MACHINE_OF_KERNELS = "amd-epyc-1-thread"
 
 
@@ -72,9 +73,12 @@ def test_the_speed_of_the_kernels_is_the_measured_one() -> None:
     cases = pd.read_csv(ROOT / f"results/kernels/{MACHINE_OF_KERNELS}/benchmark.csv")
     cases = cases.query("rows == 64 and params >= 25_450 and dtype == 'float32' and not swept")
     on_ring = cases[cases["variant"].isna()].query("graph == 'ring'")
-    leads = on_ring["times_ours"].dropna()
-    assert len(leads) == 3 * 2
-    assert f"are {leads.min():.1f} to {leads.max():.1f} times as fast" in README
+    rounds = pd.read_csv(ROOT / f"results/kernels/{MACHINE_OF_TELEPORTS}/benchmark.csv")
+    rounds = rounds.query("op == 'sgd_mix' and params == 25_450 and who == 'torch'")
+    for of_method in (rounds["variant"].isna(), rounds["variant"] == "16 active"):
+        leads = rounds[of_method]["times_ours"]
+        assert len(leads) == 4 * 2
+        assert f" {leads.min():.1f} to {leads.max():.1f} times " in README
     gossip = on_ring.query("op == 'gossip_mix' and who != 'torch' and params == 250_000")
     assert gossip["times_copy"].item() <= 1
     assert round(1 / cases.query("variant == 'differences'")["times_ours"].min()) == 11
@@ -160,6 +164,7 @@ def test_the_page_on_speed_has_the_numbers_of_the_tables_that_it_links() -> None
     rounded = [[_two_digits(cell) for cell in row] for row in expected]
     rounded += [row[::2] for row in measured("rounds/field_models.md")]
     rounded += measured(f"kernels/{MACHINE_OF_KERNELS}/tables/rivals.md")
+    rounded += measured(f"kernels/{MACHINE_OF_TELEPORTS}/tables/rivals.md")
     assert [row for row in shown if row not in rounded] == []
 
 
