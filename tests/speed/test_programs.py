@@ -33,10 +33,10 @@ PROGRAMS = {
     "studies/traffic.py": (["lenet"], "operations"),
     "studies/tuning.py": (
         ["search", "quadratic-v1", "--methods=dsgd", "--replications=1"],
-        "quadratic",
+        None,
     ),
 }
-"""The arguments of each program, and words of its output."""
+"""The arguments of each program, and words of its output; None if it only stores records."""
 PACKAGES = {"peers/convex_peers.py": "decent_bench", "peers/jax_peer.py": "jax"}
 
 
@@ -60,4 +60,4 @@ def test_a_program_prints_its_result(name, tmp_path, require_data):
     command = [sys.executable, BENCH / name, *arguments]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert words in done.stdout
+    assert words in done.stdout if words else any(tmp_path.rglob("records.jsonl.xz"))
