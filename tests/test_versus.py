@@ -55,7 +55,7 @@ def test_both_methods_get_the_same_graphs_and_budgets(name):
     assert len(cells["allreduce"]) == 3
 
 
-@pytest.mark.parametrize("suite", ["images", "quadratics"])
+@pytest.mark.parametrize("suite", ["images", "quadratics", "trained"])
 def test_no_tuned_step_size_lies_at_an_end_of_its_list(suite):
     steps = json.loads((RESULTS / suite / "suite.json").read_text())["suite"]["tune"]["lr"]
     chosen = pd.read_csv(RESULTS / suite / "runs.csv")["lr"]
@@ -110,3 +110,37 @@ def test_the_pages_have_the_ranges_of_the_differences(name):
     assert f"| local | {local} |" in page
     assert f"| mean | {mean} |" in page
     assert f"| {' | '.join(span_of_factors(name, graph) for graph in GRAPHS)} |" in page
+
+
+@pytest.mark.parametrize(("name", "k"), [("equal-rounds", 16), ("all-active", None)])
+def test_the_differences_of_trained_models_follow_from_the_raw_records(name, k):
+    with lzma.open(RESULTS / "trained" / "records.jsonl.xz", "rt") as lines:
+        runs = pd.json_normalize([json.loads(line) for line in lines])
+    keys = ["problem.data.name", "topology.name", "nodes", "algorithm.name", "active"]
+    cells = runs.groupby([f"spec.{key}" for key in keys])
+
+    def reported(*cell):
+        runs = cells.get_group(cell).sort_values(["spec.lr", "spec.seed"])
+        runs = runs[runs["spec.rounds"] == runs["spec.rounds"].max()]  # not the timed ones
+        trials, runs = runs[runs["spec.seed"] == 100], runs[runs["spec.seed"] < 100]
+        assert len(trials) == 6
+        scores = trials.query("status == 'finished'")["curves.validation_accuracy_rows"].str[-1]
+        assert runs["spec.lr"].tolist() == 5 * [trials["spec.lr"][scores.idxmax()]]
+        return runs["curves.test_accuracy_rows"].str[-1].tolist()
+
+    rows = table("trained", name).query("method == 'difference'")
+    lows = rows.set_index(["problem.data", "topology"]).filter(like="_low").stack().dropna()
+    assert len(lows) >= 4
+    for (data, graph, column), low in lows.items():
+        n = int(column.partition("nodes")[2].removesuffix("_low"))
+        where = data.split()[0], graph.split()[0], n
+        pairs = reported(*where, "teleportation", k or n), reported(*where, "dsgd", n)
+        assert low == pytest.approx(stats.ttest_rel(*pairs).confidence_interval().low)
+
+
+def test_the_accuracies_halfway_are_those_of_the_curves():
+    curves = pd.read_csv(RESULTS / "trained" / "figures" / "curves.csv")
+    curves = curves[curves["problem.data"].str.startswith("mnist")]
+    dsgd, teleportation = curves.query("topology == 'ring' and rounds == 500")["mean"]
+    sentence = f"D-SGD has {dsgd:.1f} % and TELEPORTATION with k = 16 has {teleportation:.1f} %"
+    assert sentence in (RESULTS / "README.md").read_text("utf-8")

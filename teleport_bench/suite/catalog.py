@@ -48,11 +48,12 @@ TOO_LARGE_FOR_GROUPS = frozenset(
         "published/relaysum_2021_cifar10",
         "published/spectral_gap_2022_cifar10",
         "published/unequal_machines_2026",
+        "versus/trained",
     }
 )
-"""The suites that train deep networks or read gigabytes, and reproduce no published number yet.
+"""The suites that train deep networks or read gigabytes.
 
-At full scale they only run if the command names them, so that a laptop can finish `run published`.
+At full scale they only run if the command names them, so that a laptop can finish the others.
 """
 
 

@@ -12,6 +12,7 @@ from teleport_bench.suite.catalog import TOO_LARGE_FOR_GROUPS
 from teleport_bench.suite.sources import of_group
 
 RESULTS = Path(__file__).parents[2] / "results"
+LARGE = {name for name in TOO_LARGE_FOR_GROUPS if name.startswith("published/")}
 REPRODUCED = {f"published/{path.parent.name}" for path in RESULTS.glob("published/*/suite.json")}
 
 
@@ -31,9 +32,9 @@ def executed(monkeypatch):
 def test_the_published_suites_that_run_together_are_the_small_ones(bench, executed, tmp_path):
     done = bench("run", "published", "--out", tmp_path)
     assert done.code == 0
-    assert set(executed) == REPRODUCED - TOO_LARGE_FOR_GROUPS
-    assert set(of_group("published")) == REPRODUCED | TOO_LARGE_FOR_GROUPS
-    assert all(name in done.err for name in TOO_LARGE_FOR_GROUPS)
+    assert set(executed) == REPRODUCED - LARGE
+    assert set(of_group("published")) == REPRODUCED | LARGE
+    assert all(name in done.err for name in LARGE)
     assert "Claims" not in done.out  # these suites have none
 
 
@@ -42,7 +43,7 @@ def test_a_large_suite_runs_by_its_name_and_at_small_scale(bench, executed, tmp_
     bench("run", "published/qg_2021", "--out", tmp_path)
     assert executed == ["published/qg_2021"]
     assert not bench("run", "published", "--scale", "small", "--out", tmp_path).err
-    assert {f"{name}-small" for name in TOO_LARGE_FOR_GROUPS} < set(executed)
+    assert {f"{name}-small" for name in LARGE} < set(executed)
 
 
 @pytest.mark.extended
