@@ -103,6 +103,8 @@ def remember(
         step: The SGD step that was taken, if any.
         validate: Whether the values of `source` and `target` were checked.
     """
+    if not CAN_PLAN:
+        return
     x, out, _, _, lr, source, target = call
     has_indices = source is not None or target is not None
     if is_requested() or not mixed.numel() or (has_indices and validate and not x.is_cpu):
@@ -113,7 +115,7 @@ def remember(
         return
     repeater = backends.repeater(x.device)
     run = repeater and repeater(x, mixing, mixed, step, source, target)
-    if run is None or not CAN_PLAN:
+    if run is None:
         return
     tensors = {place: value for place, value in enumerate(call) if isinstance(value, Tensor)}
     if out is x:

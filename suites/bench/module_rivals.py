@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 
 import torch
-from rivals import now
+from rivals import after_the_first
 from torch import Tensor, nn
 from torch.func import functional_call, grad, replace_all_batch_norm_modules_, vmap
 
@@ -41,12 +41,13 @@ class ModuleRival(ABC):
         return torch.stack(rows).to(self.device)
 
     def advance(self, rounds: int) -> tuple[float, Tensor]:
-        """Make rounds from the start; return their seconds, and the models, (n, P)."""
+        """Make rounds from the start; return the seconds of one, and the models, (n, P)."""
         self.reset()
-        began = now(self.device)
-        for t in range(rounds):
+
+        def make_round(t: int) -> None:
             self.round(self.choices[t % len(self.choices)])
-        return now(self.device) - began, self.models()
+
+        return after_the_first(make_round, rounds, self.device), self.models()
 
     def batches(self, choices: Tensor) -> tuple[Tensor, Tensor]:
         """Return the inputs and the targets of one node's batch, or of all."""

@@ -201,8 +201,6 @@ class CharacterGPT(nn.Module):
 class FieldCase(NamedTuple):
     """A model with the shape of its data."""
 
-    style: str
-    """The repository whose models it resembles."""
     make: Callable[[], nn.Module]
     shape: tuple[int, ...]
     """The shape of a sample."""
@@ -239,57 +237,55 @@ CIFAR = (3, 32, 32)
 FEMNIST = (1, 28, 28)
 
 FIELD = {
-    "logistic regression, FEMNIST": FieldCase(
-        "decentralizepy", lambda: Classifier([], 784, 62), FEMNIST, 62, 16
-    ),
+    # in the style of decentralizepy
+    "logistic regression, FEMNIST": FieldCase(lambda: Classifier([], 784, 62), FEMNIST, 62, 16),
     "CNN, FEMNIST": FieldCase(
-        "decentralizepy",
         lambda: Classifier(stages(1, 32, 64, kernel=5, padding=2), 3136, 512, 62),
         FEMNIST,
         62,
         16,
     ),
     "CNN, CelebA": FieldCase(
-        "decentralizepy",
         lambda: Classifier(stages(3, 32, 32, 32, 32, kernel=3, padding=1), 800, 2),
         (3, 84, 84),
         2,
         8,
     ),
     "LeNet, CIFAR-10": FieldCase(
-        "decentralizepy",
         lambda: Classifier(stages(3, 6, 16, kernel=5), 400, 120, 84, 10),
         CIFAR,
         10,
         8,
     ),
-    "LeNet with GroupNorm": FieldCase("decentralizepy", lenet_with_group_norm, CIFAR, 10, 8),
-    "matrix factorisation": FieldCase("decentralizepy", Factorisation, (2,), 5, 20, 610, "mse"),
-    "LSTM, Shakespeare": FieldCase("decentralizepy", NextCharacter, (80,), 80, 8, 80, nodes=4),
-    "MLP 784-100-10": FieldCase("PFLlib", lambda: Classifier([], 784, 100, 10), FEMNIST, 10, 10),
+    "LeNet with GroupNorm": FieldCase(lenet_with_group_norm, CIFAR, 10, 8),
+    "matrix factorisation": FieldCase(Factorisation, (2,), 5, 20, 610, "mse"),
+    "LSTM, Shakespeare": FieldCase(NextCharacter, (80,), 80, 8, 80, nodes=4),
+    # in the style of PFLlib
+    "MLP 784-100-10": FieldCase(lambda: Classifier([], 784, 100, 10), FEMNIST, 10, 10),
     "CNN of FedAvg": FieldCase(
-        "PFLlib", lambda: Classifier(stages(3, 32, 64, kernel=5), 1600, 512, 10), CIFAR, 10, 10
+        lambda: Classifier(stages(3, 32, 64, kernel=5), 1600, 512, 10), CIFAR, 10, 10
     ),
     "CNN for sensor data": FieldCase(
-        "PFLlib",
         lambda: Classifier(stages(9, 32, 64, kernel=(1, 9), pool=(1, 2)), 1664, 1024, 512, 6),
         (9, 1, 128),
         6,
         10,
     ),
     "wide MLP with BatchNorm": FieldCase(
-        "PFLlib", lambda: mlp_with_batch_norm(5000, 1000, 500, 100, 2), (5000,), 2, 10
+        lambda: mlp_with_batch_norm(5000, 1000, 500, 100, 2), (5000,), 2, 10
     ),
-    "fastText": FieldCase("PFLlib", BagOfWords, (200,), 4, 10, 32_000),
-    "TextCNN": FieldCase("PFLlib", TextCNN, (200,), 4, 10, 8000),
-    "transformer encoder": FieldCase("PFLlib", TextEncoder, (64,), 4, 10, 8000),
-    "MobileNet": FieldCase("PFLlib", mobilenet, CIFAR, 10, 10),
-    "ResNet-8": FieldCase("PFLlib", lambda: resnet(64, 64, 128, 256), CIFAR, 10, 10, nodes=4),
+    "fastText": FieldCase(BagOfWords, (200,), 4, 10, 32_000),
+    "TextCNN": FieldCase(TextCNN, (200,), 4, 10, 8000),
+    "transformer encoder": FieldCase(TextEncoder, (64,), 4, 10, 8000),
+    "MobileNet": FieldCase(mobilenet, CIFAR, 10, 10),
+    "ResNet-8": FieldCase(lambda: resnet(64, 64, 128, 256), CIFAR, 10, 10, nodes=4),
+    # in the style of relaysgd
     "ResNet-20": FieldCase(
-        "relaysgd", lambda: resnet(16, 16, 16, 16, 32, 32, 32, 64, 64, 64), CIFAR, 10, 32, nodes=4
+        lambda: resnet(16, 16, 16, 16, 32, 32, 32, 64, 64, 64), CIFAR, 10, 32, nodes=4
     ),
-    "VGG-11": FieldCase("relaysgd", vgg11, CIFAR, 10, 32, nodes=3),
+    "VGG-11": FieldCase(vgg11, CIFAR, 10, 32, nodes=3),
+    # in the style of nanoGPT
     "GPT of characters": FieldCase(
-        "nanoGPT", lambda: CharacterGPT(GPTConfig()), (64,), 65, 12, 65, "next_token", nodes=4
+        lambda: CharacterGPT(GPTConfig()), (64,), 65, 12, 65, "next_token", nodes=4
     ),
 }

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import torch
 from torch import Tensor, nn
@@ -31,6 +31,15 @@ def now(device: torch.device) -> float:
     return time.perf_counter()
 
 
+def after_the_first(make_round: Callable[[int], None], rounds: int, device: torch.device) -> float:
+    """Make the rounds 0, 1 and so on, and return the mean seconds of all but the first."""
+    make_round(0)
+    began = now(device)
+    for t in range(1, rounds):
+        make_round(t)
+    return (now(device) - began) / (rounds - 1)
+
+
 class Rival(ABC):
     """A run on a ring of at least three active nodes."""
 
@@ -46,17 +55,19 @@ class Rival(ABC):
         self.start = self.problem.initial(spec.seed).to(dtype)
 
     def advance(self, rounds: int) -> tuple[float, Tensor]:
-        """Make rounds from the start; return their seconds, and the (k, P) tokens."""
+        """Make rounds from the start; return the seconds of one, and the (k, P) tokens."""
         self.reset()
-        began = now(self.device)
-        before = None
-        for t in range(rounds):
+        before = holders = ids = None
+
+        def make_round(t: int) -> None:
+            nonlocal before, holders, ids
             if t % BLOCK == 0:
                 holders, ids = self._draw(t // BLOCK)
             here = holders[t % BLOCK]
             self.round(here, here if before is None else before, ids[t % BLOCK])
             before = here
-        return now(self.device) - began, flat(self.tokens(before))
+
+        return after_the_first(make_round, rounds, self.device), flat(self.tokens(before))
 
     def _draw(self, block: int) -> tuple[Tensor, Tensor]:
         """Return the (BLOCK, k) holders and (BLOCK, k, batch) samples of a block."""
@@ -168,12 +179,13 @@ class Products:
                 self._products.append((a, b, a @ b))
 
     def advance(self, rounds: int) -> tuple[float, Tensor]:
-        """Make rounds, and return their seconds and the last product."""
-        began = now(self.device)
-        for _ in range(rounds):
+        """Make rounds, and return the seconds of one and the last product."""
+
+        def multiply(_: int) -> None:
             for a, b, out in self._products:
                 torch.bmm(a, b, out=out)
-        return now(self.device) - began, out
+
+        return after_the_first(multiply, rounds, self.device), self._products[-1][-1]
 
 
 def sgd_mix(

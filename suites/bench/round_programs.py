@@ -32,7 +32,8 @@ class Program(Protocol):
     engine: str
 
     def advance(self, rounds: int) -> tuple[float, Tensor]:
-        """Make rounds from the start, and return their seconds and the (rows, P) tokens."""
+        """Make two or more rounds from the start. Return the mean seconds of those after the first,
+        which allocates memory and draws random choices in advance, and the (rows, P) tokens."""
 
 
 class RoundTimer:
@@ -50,8 +51,7 @@ class RoundTimer:
             self()
 
     def __call__(self) -> float:
-        rounds = self.rounds + isinstance(self.program, Ours)  # whose first one is not timed
-        return self.program.advance(rounds)[0] / rounds
+        return self.program.advance(1 + self.rounds)[0]
 
 
 class Ours:
@@ -76,8 +76,6 @@ class Ours:
         return re.split("[;:,]", self._fleet.problem.backend.plan.describe(self.rows, MOST))[0]
 
     def advance(self, rounds: int) -> tuple[float, Tensor]:
-        """Make at least two rounds. Their seconds are those of all but the first, extrapolated:
-        it allocates the memory that the plain programs have in advance."""
         if rounds != self._fleet.spec.rounds:
             self._fleet = self._build(rounds)
         ticks: dict[int, list[float]] = defaultdict(list)
@@ -85,7 +83,7 @@ class Ours:
         assert self._fleet.made == rounds, "the run has diverged, and ended early"
         # an evaluated round has a tick before its evaluation, and one after it
         taken = ticks[rounds][0] - ticks[1][-1]
-        return taken * rounds / (rounds - 1), self._fleet.final.clone()
+        return taken / (rounds - 1), self._fleet.final.clone()
 
 
 class Compressing:
@@ -99,11 +97,12 @@ class Compressing:
         self._call = native.compress(compressor, x, key, native.Rows(key), self._out)
 
     def advance(self, rounds: int) -> tuple[float, Tensor]:
-        return rounds * seconds(self._call, self._out.device, rounds), self._out
+        self._call()
+        return seconds(self._call, self._out.device, rounds - 1), self._out
 
 
 class Runs:
-    """Fleets of teleport_bench, one after the other; the time to build them is included."""
+    """Fleets of teleport_bench, one after the other. Building them and every round is timed."""
 
     def __init__(self, parts: Sequence[Sequence[RunSpec]], device: torch.device, compiled=True):
         self.parts, self.device, self.compiled = parts, device, compiled
@@ -120,7 +119,7 @@ class Runs:
             fleet.advance()
             tokens.append(fleet.final.clone())
             evaluated += fleet.phases["metric"]
-        return now(self.device) - began - evaluated, torch.cat(tokens)
+        return (now(self.device) - began - evaluated) / rounds, torch.cat(tokens)
 
 
 def lasting(spec: RunSpec, rounds: int) -> RunSpec:

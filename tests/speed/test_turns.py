@@ -7,6 +7,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+import teleport_bench as tb
+
 
 @pytest.fixture
 def load(monkeypatch):
@@ -25,6 +27,22 @@ def test_programs_alternate(load, turns, made):
 
 def test_a_ratio_pairs_the_times_of_one_turn(load):
     assert load("timing").Ratio.of([2, 30, 400], [1, 6, 100]) == (4, 2, 5)
+
+
+@pytest.mark.parametrize("kind", ["Loop", "Vmap", "module"])
+def test_the_first_round_of_a_rival_is_not_timed_since_ours_is_not(load, monkeypatch, kind):
+    rivals, cpu, made = load("rivals"), torch.device("cpu"), []
+    if kind == "module":
+        case = load("modules").MODULES["class"]
+        rival = load("module_rivals").Loop(case.spec(), case.make, cpu)
+    else:
+        problem = {"name": "classification", "model": "logistic", "data": "digits"}
+        spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem=problem, lr=0.1, rounds=4)
+        rival = getattr(rivals, kind)(spec, cpu)
+    monkeypatch.setattr(rival, "round", lambda *_: made.append(2 if made else 100))
+    monkeypatch.setattr(rivals, "now", lambda _: sum(made))
+    assert rival.advance(4)[0] == 2
+    assert len(made) == 4
 
 
 def test_on_cuda_the_rival_that_is_fastest_in_a_graph_is_chosen(load, monkeypatch):
