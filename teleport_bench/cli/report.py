@@ -19,10 +19,11 @@ from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, counted, first_few, suggest_name
 from teleport_bench.execution.progress import Meter
 from teleport_bench.record import Records, Store
-from teleport_bench.record.store import SUITE_FILE
+from teleport_bench.record.store import SUITE_FILE, records_folder
 from teleport_bench.report import folders
+from teleport_bench.report.failures import keeping_the_rest
 from teleport_bench.report.origins import Provenance
-from teleport_bench.report.table import Table
+from teleport_bench.report.table import FLOAT, Table
 from teleport_bench.suite.keys import Scale
 from teleport_bench.suite.sources import is_built_in, suite_name
 from teleport_bench.suite.stored import to_json
@@ -49,19 +50,15 @@ def report(options: argparse.Namespace) -> int:
     chosen = _all_suites(options.out) if everything else _suites_with_results(options)
     code = OK
     for name, scale in chosen:
-        for folder in Store(options.out / suite_name(name, scale)).reports():
-            target = options.to / folder.relative_to(options.out) if options.to else folder
+        for folder, target in _reports_of(name, scale, options):
             if options.check:
                 code = max(code, _check(folder, name, scale, options))
             elif options.only:
                 _write_item(folder, name, scale, options, target)
             else:
-                # With several suites, print no tables; one summary of their claims follows at the
-                # end.
-                table_names = () if len(chosen) > 1 else None
-                code = max(
-                    code, write_and_summarise(folder, name, options, table_names, scale, target)
-                )
+                # The tables of all suites would fill many screens; a summary of claims follows.
+                shown = () if len(chosen) > 1 and everything else None
+                code = max(code, write_and_summarise(folder, name, options, shown, scale, target))
     if options.suite.rstrip("/") in ("all", GROUP) and not options.to:
         code = max(code, leaderboard(options.out, check=options.check))
     if everything and not options.to:
@@ -73,6 +70,31 @@ def report(options: argparse.Namespace) -> int:
     if len(chosen) > 1 and not (options.check or options.only):
         show_claims([options.out / suite_name(*each) for each in chosen], options)
     return code
+
+
+def _results_of(name: str, scale: Scale, out: Path) -> Path:
+    """Return the results folder of a suite, which the command may have named itself."""
+    # lexists: unlike pathlib, it does not raise for a name that is too long
+    is_folder = not is_built_in(name) and os.path.lexists(Path(name, SUITE_FILE))
+    if is_folder and not os.path.lexists(out / name / SUITE_FILE):
+        return Path(name)
+    return out / (name if is_folder else suite_name(name, scale))
+
+
+def _reports_of(name: str, scale: Scale, options: argparse.Namespace) -> list[tuple[Path, Path]]:
+    """Return the folder of each report of a suite, with the one into which it is written."""
+    results = _results_of(name, scale, options.out)
+    # The command may name one report within the results. Opening none says what is missing.
+    if not os.path.isdir(results) or records_folder(results) != results:  # noqa: PTH112
+        return [(results, options.to / results.name if options.to else results)]
+    reports = [*Store(results).reports()]
+    if not options.to:
+        return [(folder, folder) for folder in reports]
+    is_inside = results.is_relative_to(options.out)
+    usual = options.to / (results.relative_to(options.out) if is_inside else results.name)
+    # A paper includes the usual path, so that gets the runs of the suite file as it is now.
+    others = [(folder, usual / folder.relative_to(results)) for folder in reports[1:]]
+    return [(folders.report_of_file(results, name, scale), usual), *others]
 
 
 def _suites_with_results(options: argparse.Namespace) -> list[tuple[str, Scale]]:
@@ -114,7 +136,7 @@ def export(options: argparse.Namespace) -> int:
     from teleport_bench.report.loaded_results import load_results  # loads matplotlib
 
     for name, scale in _suites_with_results(options):
-        for path in load_results(options.out / suite_name(name, scale)).to_parquet():
+        for path in load_results(_results_of(name, scale, options.out)).to_parquet():
             print(path)
     return OK
 
@@ -251,12 +273,13 @@ def write_and_summarise(
     Returns:
         The exit code: `SOME_FAILED` if a run has failed.
     """
-    from teleport_bench.report.build import build_from, terminal_summary  # they load matplotlib
+    # imported late, since they load matplotlib
+    from teleport_bench.report.build import build_from, terminal_summary, warnings_on
     from teleport_bench.report.edges import notes_on_edges
     from teleport_bench.report.results import Results
 
     to = to or folder
-    with Meter() as meter:
+    with keeping_the_rest(to), Meter() as meter:
         meter.stage("drawing")
         suite, records, files = _open_results(folder, name, scale, _styles(options), loaded)
         results = Results.of(suite, records)
@@ -278,6 +301,8 @@ def write_and_summarise(
         print()
     for note in notes_on_edges(suite.planned(), results.choices):
         warn(note.removeprefix("Careful: "))
+    for text in warnings_on(suite, tables):
+        warn(text)
     page = to / folders.PAGE
     if names_page:
         print(f"The page: {page}")
@@ -316,13 +341,15 @@ def _write_item(
     folder: Path, name: str, scale: Scale, options: argparse.Namespace, to: Path
 ) -> None:
     """Write the files of one table or figure of a report, and print their names."""
-    from teleport_bench.report.build import build
+    from teleport_bench.report.build import build, warnings_on
 
     suite, records, _ = _open_results(folder, name, scale, _styles(options))
     warn_of_faults(records)
     only = options.only
-    _, files = build(suite, records, drawn=[only])
-    items = {path: PurePath(path).stem for path in files if "/" in path}
+    tables, files = build(suite, records, drawn=[only])
+    for text in warnings_on(suite, [table for table in tables if table.name == only]):
+        warn(text)
+    items = {path: PurePath(path.replace(FLOAT, ".tex")).stem for path in files if "/" in path}
     if only not in items.values():
         names = {*items.values(), *(item.name for item in suite.spec.items if item.files)}
         raise UserError(f"{folder} has no table or figure {only!r:.80}{suggest_name(only, names)}")

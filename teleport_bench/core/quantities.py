@@ -60,6 +60,18 @@ def quantity(text: str, units: Mapping[str, float]) -> float | None:
     return float(match[1].replace("_", "")) * units[match[2]]
 
 
+def size_of(text: str) -> tuple[str, float] | None:
+    """Return the basic unit of a quantity, such as "s", and its amount; None for another text."""
+    match = QUANTITY.fullmatch(text)
+    if match is None:
+        return None
+    number, unit = float(match[1].replace("_", "")), match[2]
+    for basic, units in {"s": SECONDS, "B": BYTES, "B/s": BYTES_PER_SECOND}.items():
+        if unit in units:
+            return basic, number * units[unit]
+    return unit.removesuffix("s"), number  # "1 epoch" and "2 epochs"
+
+
 def format_seconds(seconds: float) -> str:
     """Write a time with a unit that suits it, as in "20 ms"."""
     return _format(seconds, SECONDS, ("us", "ms", "s")) if seconds else "0 s"

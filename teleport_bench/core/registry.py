@@ -79,6 +79,9 @@ class Choice(dict[str, Any]):
 BUILT_IN = "built_in"
 """The key by which a choice asks for the built-in component, even if a user's has its name."""
 
+LABEL = "label"
+"""The key by which a choice names its component in reports, which is no part of a run."""
+
 
 class BuiltIn(str):
     """A name that stands for the built-in component, even if a user's has that name."""
@@ -105,6 +108,12 @@ class Entry(Generic[C]):
         return (inspect.getdoc(self.component) or "").partition("\n")[0]
 
 
+def _check_name(name: object, subject: str) -> None:
+    text = name if isinstance(name, str) else ""
+    if not text.strip() or not text.isprintable() or len(text) > 64:
+        raise UserError(f"{subject} must have 1 to 64 characters, got {name!r:.80}")
+
+
 _IMPORTING = threading.RLock()
 
 
@@ -121,6 +130,8 @@ class Registry(Generic[C]):
         reserved: The built-in names that users cannot take, since the engines rely on them.
         spell_out: For names that stand for a built-in component with some options: returns that
             choice, given one whose name is not registered, or else None.
+        takes_label: Whether a choice may have a `label` for reports. `resolve` leaves it out,
+            unless the component has an option of that name.
 
     Example:
         >>> "ring" in tb.TOPOLOGIES
@@ -136,8 +147,10 @@ class Registry(Generic[C]):
         gives: str | None = None,
         reserved: Iterable[str] = (),
         spell_out: Callable[[Mapping[str, Any]], dict[str, Any] | None] | None = None,
+        takes_label: bool = False,
     ) -> None:
         self.kind = kind
+        self._takes_label = takes_label
         self._spell_out = spell_out
         self._reserved = {references.NAME, *reserved}
         self._replaced: set[str] = set()
@@ -173,11 +186,7 @@ class Registry(Generic[C]):
         """
 
         def decorate(component: C) -> C:
-            text = name if isinstance(name, str) else ""
-            if not text.strip() or not text.isprintable() or len(text) > 64:
-                raise UserError(
-                    f"the name of a {self.kind} must have 1 to 64 characters, got {name!r:.80}"
-                )
+            _check_name(name, f"the name of a {self.kind}")
             if not of_this_package(component) or self._has(component):
                 self.import_own()  # the built-in components come first
             previous = self._entries.get(name)
@@ -339,7 +348,10 @@ class Registry(Generic[C]):
         if isinstance(choice["name"], BuiltIn) and self[choice["name"]].replaces:
             choice = choice | {BUILT_IN: True}
         entry = self.entry_of(choice)
-        valid = entry.options.model_validate(self.options_of(choice))
+        options = self.options_of(choice)
+        if self._takes_label and LABEL in options and LABEL not in entry.options.model_fields:
+            _check_name(options.pop(LABEL), f"the label of a {self.kind}")
+        valid = entry.options.model_validate(options)
         selection = {"name": entry.name} | (
             {BUILT_IN: True} if self._asks_for_built_in(choice) else {}
         )
@@ -595,7 +607,7 @@ PROBLEMS: Registry[Any] = Registry("problem", "teleport_bench.problems", "Proble
 """The registry of optimisation problems. Each builds a `Problem`."""
 MODELS: Registry[Any] = Registry("model", "teleport_bench.models", "Model")
 """The registry of models that problems can train."""
-DATA: Registry[Any] = Registry("data set", "teleport_bench.data")
+DATA: Registry[Any] = Registry("data set", "teleport_bench.data", takes_label=True)
 """The registry of data sets."""
 LOSSES: Registry[Any] = Registry("loss", "teleport_bench.problems")
 """The registry of loss functions."""

@@ -13,7 +13,7 @@ from tqdm import tqdm
 
 from teleport_bench.core.durations import format_duration
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.errors import TeleportRuntimeWarning, UserError
+from teleport_bench.core.errors import TeleportRuntimeWarning, UserError, counted
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.core.shell import install_extra
 from teleport_bench.engine.fleet import Tick
@@ -31,6 +31,9 @@ SURE_SECONDS = 3.0
 
 SURE_SHARE = 0.02
 """Share of the work before which the remaining time is too uncertain to be shown."""
+
+STALE = 1.25
+"""A metric is hidden once a run has made so many times the rounds after which it was evaluated."""
 
 BAR = "{desc} {percentage:3.0f}%|{bar}| {elapsed}{postfix}"
 """The format of the progress bar, which fills the rest of the line, up to 80 columns."""
@@ -77,10 +80,11 @@ class Meter(AbstractContextManager["Meter"]):
         self._began = time.monotonic()
         self._last_line = self._began
         self._phase = ""
-        self._n_fleets = 0
-        self._fleet_number = 0
+        self._n_runs = 0
+        self._n_begun = 0
         self._fleet_label = ""
         self._metric_text = ""
+        self._metric_round = 0
         self._rounds = 0
         self._stage_timer = Timer(0, print)
         """A timer that logs the name of the current task, such as "reading data", unless the task
@@ -121,16 +125,17 @@ class Meter(AbstractContextManager["Meter"]):
                 total=self._work_total, dynamic_ncols=True, bar_format=BAR, leave=not self._title
             )
 
-    def phase(self, name: str, fleets: int) -> None:
-        """Begin a suite's tuning runs or reported runs, for labels such as "tuning 2 of 5".
+    def phase(self, name: str, runs: int) -> None:
+        """Begin a phase of a suite, for labels such as "tuning runs 7-12 of 30".
 
         Args:
             name: The name of the phase.
-            fleets: The number of its fleets (runs trained together).
+            runs: The number of its runs.
         """
         self._phase = name
-        self._n_fleets = fleets
-        self._fleet_number = 0
+        self._n_runs = runs
+        self._n_begun = 0
+        self._fleet_label = self._title or counted(runs, f"{name} run")
 
     def note(self, text: str) -> None:
         """Print a line above the bar, or before there is one."""
@@ -144,11 +149,13 @@ class Meter(AbstractContextManager["Meter"]):
         self._rounds = specs[0].rounds
         self._metric_text = ""
         self.executed += len(specs)
-        self._fleet_number += 1
+        first = self._n_begun + 1
+        self._n_begun += len(specs)
         self._fleet_label = f"{specs[0].algorithm['name']} ×{len(specs)}"
         if self._phase:
-            out_of = f" of {self._n_fleets}" if self._fleet_number <= self._n_fleets else ""
-            self._fleet_label = f"{self._phase} {self._fleet_number}{out_of}"
+            runs = f"runs {first}-{self._n_begun}" if len(specs) > 1 else f"run {first}"
+            out_of = f" of {self._n_runs}" if self._n_begun <= self._n_runs else ""
+            self._fleet_label = f"{self._phase} {runs}{out_of}"
         self._fleet_label = self._title or self._fleet_label
         if self._bar is not None:
             self._bar.set_description_str(self._fleet_label, refresh=False)
@@ -160,6 +167,9 @@ class Meter(AbstractContextManager["Meter"]):
             name = metric.label.partition(",")[0] if metric else tick.metric
             value = metric.format.format(tick.value) if metric else f"{tick.value:.3g}"
             self._metric_text = f", {name} {value}"
+            self._metric_round = tick.round
+        if tick.round >= STALE * self._metric_round:
+            self._metric_text = ""
         # on a terminal there would be no room for the bar
         rounds = "" if self._bar is not None else f", round {tick.round}/{self._rounds}"
         self.moved(tick.updates, "" if self._title else f"{rounds}{self._metric_text}")

@@ -304,7 +304,7 @@ class _Sweep:
 
     def execute(self, phase: Phase, units: Sequence[Unit]) -> None:
         """Execute these fleets, in any order, and load their records."""
-        self.meter.phase(phase, len(units))
+        self.meter.phase(phase, len(self.left(units)))
         if phase == "reported" and self.setup.keep:
             models = self.store.report.relative_to(self.store.folder) / MODELS_FOLDER
             units = [dataclasses.replace(unit, models=models.as_posix()) for unit in units]

@@ -6,7 +6,7 @@ import functools
 import json
 import math
 import textwrap
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import PurePath
 from typing import Any
 from urllib.parse import quote
@@ -16,10 +16,12 @@ from markupsafe import Markup
 
 from teleport_bench.analysis.outdated import CHANGE_OF_DATA
 from teleport_bench.core.earlier_names import keep_earlier_names
+from teleport_bench.core.errors import escape_controls
 from teleport_bench.core.metrics import AXIS_LABELS, METRICS, setting
 from teleport_bench.record import Record
 from teleport_bench.report.csv_files import with_columns
 from teleport_bench.report.drawing import Drawing, Part
+from teleport_bench.report.failures import Failures
 from teleport_bench.report.folders import PAGE
 from teleport_bench.report.headline import best_row_sentence
 from teleport_bench.report.items import claim_tables, figures, kinds, rates, search, tables
@@ -35,12 +37,22 @@ from teleport_bench.report.results import (
     csv_of,
     grouped,
 )
-from teleport_bench.report.table import Table, clip
-from teleport_bench.suite.items import FigureSpec, Item
+from teleport_bench.report.table import FLOAT, Table, clip
+from teleport_bench.suite.items import FigureSpec, Item, TableSpec
 from teleport_bench.suite.settings import order, show
 from teleport_bench.suite.suite import Suite
 
 CLAIMS = "claims"  # name of the table that has a row for each claim; it is the last one
+
+ADDED_PARTS: dict[str, Callable[[Results], Sequence[Part]]] = {
+    "the table of results": tables.default_tables,
+    "the tables of tuning": tables.tuning_tables,
+    "the tables of the theory": rates.content,
+    "the search for k": search.content,
+}
+"""What a report adds by itself."""
+
+MAX_CLAIM_LINES = 12  # in a terminal
 
 
 def build(
@@ -59,6 +71,9 @@ def build(
 
     Returns:
         The tables, with that of the claims last, and the content of every file by its path.
+
+    Raises:
+        IncompleteReportError: If a table, figure or claim has failed. It has the other files.
     """
     return build_from(Results.of(suite, records), refresh, drawn)
 
@@ -68,9 +83,9 @@ def build_from(
 ) -> tuple[list[Table], dict[str, bytes]]:
     """Do what `build` does, for a caller that needs the joined results too."""
     suite = results.suite
-    verdicts = judge_all(results)
-    case_tables = [claim_tables.case_table(verdict) for verdict in verdicts]
-    parts = parts_of(results, verdicts, drawn)
+    parts, verdicts, failures = parts_of(results, drawn)
+    titles = Titles(results.runs)
+    case_tables = [claim_tables.case_table(verdict, titles) for verdict in verdicts]
     main_tables = [part for part in parts if isinstance(part, Table)]
     drawings = [part for part in parts if isinstance(part, Drawing)]
 
@@ -83,7 +98,10 @@ def build_from(
     for table in (*main_tables, *case_tables):
         if suite.note:
             table.notes.append(suite.note)
-        files |= table.files(points=suite.table_width(table.item))
+        points = suite.table_width(table.item)
+        files |= table.files(points=points)
+        with_caption = table.latex_float(points, f"tab:{suite.name}:{table.name}")
+        files[f"tables/{table.name}{FLOAT}"] = with_caption.encode()
     if warnings := _warning_columns(suite):
         csv_names = [name for name in files if name.endswith(".csv") and name != RUNS_FILE]
         files |= {name: with_columns(files[name], warnings) for name in csv_names}
@@ -109,7 +127,20 @@ def build_from(
         source=to_json(suite.source),
         cells=to_json({results.name_of(run): run.spec.model_dump(mode="json") for run in cells}),
     )
-    return main_tables, files | {PAGE: page.encode()}
+    files[PAGE] = page.encode()
+    failures.raise_if_any(files)
+    return main_tables, files
+
+
+def warnings_on(suite: Suite, tables: Sequence[Table]) -> list[str]:
+    """Say which of a suite's own tables lack a difference, or do not fit a page."""
+    return [
+        f"table '{table.name}': {text}"
+        for table in tables
+        if isinstance(table.item, TableSpec)
+        for text in (*table.warnings, table.misfit(suite.table_width(table.item)))
+        if text
+    ]
 
 
 def _warning_columns(suite: Suite) -> dict[str, str]:
@@ -119,20 +150,23 @@ def _warning_columns(suite: Suite) -> dict[str, str]:
 
 
 def parts_of(
-    results: Results, verdicts: Sequence[Verdict], drawn: Collection[str] | None = None
-) -> list[Part]:
-    """Return the tables, figures and files of a report in page order; `drawn` is as in `build`."""
+    results: Results, drawn: Collection[str] | None = None
+) -> tuple[list[Part], list[Verdict], Failures]:
+    """Return a report's parts in page order, its verdicts, and the items that could not be made."""
+    failures = Failures()
     parts: list[Part] = []
     for item in kinds.in_page_order(results):
-        table, draw = kinds.content_of(results, item)
-        if table:
-            parts.append(table)
-        if draw and (drawn is None or item.name in drawn):
-            parts.append(draw())
-    # The report adds the other parts by itself.
-    parts += [*tables.default_tables(results), *tables.tuning_tables(results)]
-    parts += [*rates.content(results), *search.content(results)]
-    return [*parts, *claim_tables.content(results, verdicts)]
+        with failures.of(f"{item.files[-1]} '{item.name}'"):
+            table, draw = kinds.content_of(results, item)
+            if table:
+                parts.append(table)
+            if draw and (drawn is None or item.name in drawn):
+                parts.append(draw())
+    for name, make in ADDED_PARTS.items():
+        with failures.of(name):
+            parts += make(results)
+    verdicts = judge_all(results, failures.of)
+    return [*parts, *claim_tables.content(results, verdicts)], verdicts, failures
 
 
 @functools.cache
@@ -288,7 +322,7 @@ def result_sentence(tables: Sequence[Table]) -> str:
         tables: The tables that `build` returns.
 
     Returns:
-        The verdict on the first claim or, without claims, the best row of the first table. Empty if
+        The verdict on the first claim or, without claims, who leads in the first table. Empty if
         there is neither.
     """
     if not tables:
@@ -296,7 +330,7 @@ def result_sentence(tables: Sequence[Table]) -> str:
     if any(CHANGE_OF_DATA in note for note in tables[0].notes):
         return "Some runs were made on data that have changed: update them before you compare."
     if not _has_claims(tables):
-        return best_row_sentence(tables[0])
+        return tables[0].headline or best_row_sentence(tables[0])
     return _claim_sentence(tables[-1].rows[0])
 
 
@@ -314,36 +348,37 @@ def _claim_sentence(row: Sequence[object]) -> str:
     return f"{'; '.join([state.capitalize(), *caveats])}: {claim}"
 
 
-def terminal_summary(title: str, tables: Sequence[Table], width: int, most: int = 23) -> list[str]:
-    """Summarise a report on one screen of a terminal.
+def terminal_summary(title: str, tables: Sequence[Table], width: int) -> list[str]:
+    """Summarise a report for a terminal.
 
     Args:
         title: The title of the suite.
         tables: The tables that `build` returns.
         width: The number of characters in a line, which is kept if the table allows it.
-        most: The largest number of lines. The table and the claims are cut to fit.
 
     Returns:
-        The lines: the title, the first table, and a sentence for each claim or, without claims, for
-        the best row.
+        The lines: the title, the first table with its notes, and who leads or which claims hold.
     """
 
     def wrapped(text: str, indent: str = "") -> list[str]:
+        text = escape_controls(" ".join(text.split()))
         return textwrap.wrap(text, width, subsequent_indent=indent, break_on_hyphens=False)
 
     if not tables:
         return wrapped(title)
-    above = wrapped(title)
-    claims = []
+    main = tables[0]
+    # The command prints its warnings itself, and plain text has no bold type.
+    notes = [
+        note for note in main.notes if not note.startswith(("Careful", "Bold", *main.warnings))
+    ]
     if _has_claims(tables):
         claims = [line for row in tables[-1].rows for line in wrapped(_claim_sentence(row), "  ")]
+        result = [*wrapped(main.headline), *clip(claims, MAX_CLAIM_LINES)]
     else:
-        above += wrapped(result_sentence(tables))
-    table = [*wrapped(tables[0].caption), *tables[0].terminal(width).splitlines()]
-    room = most - len(above) - 3  # three lines are blank
-    claims = clip(claims, max(room - len(table), room // 3))
-    below = ["", *claims] if claims else []
-    return [*above, "", *clip(table, room - len(claims)), *below, ""]
+        result = wrapped(result_sentence(tables))
+    table = [*wrapped(main.caption), *main.terminal(width).splitlines()]
+    paragraphs = wrapped(title), table, wrapped(" ".join(notes)), result
+    return [line for lines in paragraphs if lines for line in (*lines, "")]
 
 
 keep_earlier_names(__name__)

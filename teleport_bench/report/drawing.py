@@ -262,8 +262,7 @@ def render(
         text.set(parse_math=False, in_layout=False)
     figure.draw_without_rendering()
     figure.set_layout_engine(None)  # the layout is final: no form repeats it
-    # SVG is always rendered, because the page embeds it.
-    return {form: save(figure, form) for form in FORMS if form in ("svg", *look.formats)}
+    return {form: save(figure, form) for form in FORMS if form in look.written_formats}
 
 
 FORMS = ("svg", "png", "pdf", "pgf")

@@ -25,6 +25,7 @@ from teleport_bench.legacy.dependence import corrects_spaces, rules_as_stored
 from teleport_bench.record import Records, Store
 from teleport_bench.record.store import SUITE_FILE, refuse_link, writing
 from teleport_bench.report.table_checks import check_tables
+from teleport_bench.search.keys import Tune
 from teleport_bench.spec.run import RunSpec, flatten
 from teleport_bench.suite.keys import ITEMS, Scale, depends_on_network
 from teleport_bench.suite.networks import without_notes
@@ -137,7 +138,7 @@ def with_current_items(stored: Suite, name: str, scale: Scale) -> tuple[Suite, s
     current = plan_again(stored, source, where=where)
     stored_ids = {run.spec.id for run in stored.all_runs()}
     current_ids = {run.spec.id for run in current.all_runs()}
-    if stored_ids != current_ids:
+    if stored_ids != current_ids or _other_rules_of_choice(stored.source, current.source):
         change = f"has changed since it was run: {differences(stored.source, current.source)}"
         if is_same_suite(stored.source, current.source):
             change = "gives other runs than it did, since its network is now read differently"
@@ -201,12 +202,48 @@ def place_of(suite: Suite, results: Path) -> tuple[Path, str | None]:
     folder = results
     specs = {run.spec.id: run.spec for run in suite.all_runs()}
     while earlier := _earlier_runs(suite, folder):
-        if earlier.keys() <= specs.keys():
+        if not earlier.keys() <= specs.keys():
+            folder /= _name_subfolder(earlier, specs)
+        elif rules := _other_rules_of_choice(_stored_source(folder), suite.source):
+            folder /= _as_folder_name(rules)
+        else:
             break
-        folder /= _name_subfolder(earlier, specs)
     if folder == results:
         return results, None
     return folder, f"{results} keeps its report, which has other runs; the new one is in {folder}"
+
+
+RULES_OF_CHOICE = ("metric", "max_rise", "whole_runs", "whole_lists")
+"""The keys of [tune] by which the same first trials lead to other reported runs."""
+
+
+def _other_rules_of_choice(was: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
+    """Name the rules by which a tuned suite now chooses otherwise, as `tune.metric=consensus`."""
+    if not (was.get("tune") and now.get("tune")):
+        return []
+    defaults = {key: Tune.model_fields[key].default for key in RULES_OF_CHOICE}
+    old, new = defaults | was["tune"], defaults | now["tune"]
+    return [f"tune.{key}={show(new[key])}" for key in RULES_OF_CHOICE if old[key] != new[key]]
+
+
+def _stored_source(folder: Path) -> dict[str, Any]:
+    """Return the keys of the suite that was run into a folder; none if they cannot be read."""
+    try:
+        return dict(json.loads((folder / SUITE_FILE).read_text("utf-8"))["suite"])
+    except UNREADABLE:
+        return {}
+
+
+def report_of_file(results: Path, name: str, scale: Scale) -> Path:
+    """Return the report in a results folder with the runs that its suite file now has, if any."""
+    reports = [*Store(results).reports()]
+    if len(reports) == 1:
+        return results
+    try:
+        source, _ = read_source(name, (), scale)
+    except UserError:  # the file is gone, or whoever opens the reports names its mistake
+        return results
+    return next((at for at in reports if not differences(_stored_source(at), source)), results)
 
 
 def load_finished(name: str, overrides: Sequence[str], scale: Scale, out: Path) -> Suite | None:
@@ -341,6 +378,10 @@ def _name_subfolder(earlier: Mapping[str, RunSpec | None], now: Mapping[str, Run
     ][:MAX_NAMED]
     if not texts:  # all values also occur in earlier runs
         texts = [f"runs={hashlib.sha256(''.join(sorted(now)).encode()).hexdigest()[:8]}"]
+    return _as_folder_name(texts)
+
+
+def _as_folder_name(texts: Sequence[str]) -> str:
     return re.sub(r"[^\w.,=+-]", "-", ",".join(texts))[:MAX_LENGTH].rstrip(".,=+-")
 
 

@@ -1,14 +1,12 @@
-"""Texts and tables as LaTeX source that needs no package except booktabs."""
+"""Texts as LaTeX source that needs no package."""
 
 from __future__ import annotations
 
 import functools
-import itertools
-import math
 import re
 import unicodedata
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
+from decimal import Decimal
 
 
 def _commands(characters: str, names: str) -> dict[str, str]:
@@ -23,6 +21,8 @@ RELATIONS = {"−": "-", "+": "+", "<": "<", ">": ">", "=": "="} | _commands(
     "Leftarrow Leftrightarrow mapsto uparrow downarrow",
 )
 """The LaTeX source of relations and operators, such as ≤, by their Unicode character."""
+
+THIN = "\u2009"  # a narrow space at which no line ends
 
 SYMBOLS = {
     **RELATIONS,
@@ -44,6 +44,7 @@ SYMBOLS = {
     **{c: rf"\mathbf{{{unicodedata.normalize('NFKC', c)}}}" for c in "ℂℍℕℙℚℝℤ"},
     "‖": r"\|",
     "∥": r"\|",
+    THIN: r"\,",
 }
 """The LaTeX source of mathematical symbols, such as Greek letters, by their Unicode character."""
 
@@ -118,7 +119,7 @@ def _symbols(text: str) -> str:
     """Return the LaTeX source of a formula."""
     text = re.sub(r"(?<=[A-Za-z])\*", "^*", text.replace("x0", "x_0").replace("%", r"\%"))
     text = _TOKEN.sub(lambda token: _symbol(token) or token[0], text)
-    text = re.sub(r"(?<=\d),(?=\d)", "{,}", text)
+    text = re.sub(r"(?<=\d),(?=\d|\\,)", "{,}", text)
     text = re.sub(r"(?<=\d)e\+?(-?)0*(\d+)", r"\\mathrm{e}{\1\2}", text)
     return re.sub(r" +(?=[\])}^,. ]|$)", "", text)
 
@@ -176,188 +177,31 @@ class Formula(str):
         return _symbols(re.sub(r"log|max|min", r"\\\g<0>", text))
 
 
-FONT = 8  # the size of a table's font, in points
-LINE = 9.5  # the distance between its lines, in points
-SPACE = 4  # half the space between its columns, in points
-TITLE = 14.5  # the height of the title of a block of rows with the rule above it, in points
-PAGE = 520  # height of a table on a page, in points; a longer one continues on the next page
+_SCIENTIFIC = re.compile(r"(?<![\w.])(\d+(?:\.(\d+))?)e([+-]\d{1,3})\b")
 
 
-def tabular(
-    table: Any,
-    rows: Sequence[Sequence[str]],
-    stub: int,
-    points: float,
-    titles: Mapping[int, str] = {},
-) -> str:
-    """Typeset a table for documents that load booktabs.
-
-    LaTeX wraps the cells of columns that are too wide. Columns that still do not fit continue in
-    another table below.
+def with_powers(text: str, exact: Sequence[float] = ()) -> str:
+    """Write `3.1e-04` as `3.1·10⁻⁴`.
 
     Args:
-        table: A `report.table.Table`, which gives the headings and the alignment.
-        rows: Its cells as strings.
-        stub: The number of leading columns that identify a row, which each continuation repeats.
-        points: The largest width.
-        titles: The title of each block of rows, by its first row. It takes the place of the
-            columns that make the blocks.
+        text: A cell of a table.
+        exact: Its numbers before rounding: a mean and its spread, or a ratio and the ends of its
+            interval. They then share their power, as in `(3.1 ± 0.6)·10⁻⁴`.
 
     Returns:
-        The LaTeX source.
+        The text, which `latex` can convert.
     """
-    columns = [*zip(table.short or table.columns, *rows, strict=True)]
-    # A heading may always be wrapped, a cell only if necessary.
-    narrowest = [max(map(_unbreakable_width, column)) for column in columns]
-    unwrapped = [
-        max([least, *map(_width, cells)])
-        for least, (_, *cells) in zip(narrowest, columns, strict=True)
-    ]
-    padded = [least + 2 * SPACE for least in narrowest]
-    padded[: table.blocks] = [0.0] * table.blocks
-    stub = max(stub, table.blocks + 1)
-    while stub > table.blocks + 1 and sum(padded[:stub]) > points / 2:
-        # repeat fewer leading columns in each part of a split table, to leave room for the rest
-        stub -= 1
-    parts = []
-    for indices in split(padded, stub, points, table.groups):
-        shown = indices[table.blocks :]
-        room = points - 2 * SPACE * len(shown)
-        parts += _pages(table, rows, _shrink_columns(shown, narrowest, unwrapped, room), titles)
-    setup = rf"{{\fontsize{{{FONT}}}{{{LINE}}}\selectfont\setlength{{\tabcolsep}}{{{SPACE}pt}}"
-    setup += r"\relpenalty10000\binoppenalty10000%"  # no line ends inside of `k = 4` or `1 ± 2`
-    return "\n".join([setup, "\n\\par\\medskip\n".join(parts) + "}"])
+    found = _SCIENTIFIC.findall(text)
+    if len(found) != len(exact) or len(exact) < 2 or max(exact) > 10 * abs(exact[0]):
+        return _SCIENTIFIC.sub(lambda match: match[1] + _power(int(match[3])), text)
+    exponent = int(found[0 if len(exact) == 2 else -1][-1])
+    digits = max(len(decimals) for _, decimals, _ in found)
+    first, *others = (f"{Decimal(number).scaleb(-exponent):.{digits}f}" for number in exact)
+    if len(others) > 1:
+        return f"{first}{THIN}[{others[0]},{THIN}{others[1]}]{_power(exponent)}"
+    return f"({first} ± {others[0]}){_power(exponent)}" if exponent else f"{first} ± {others[0]}"
 
 
-def _shrink_columns(
-    block: Sequence[int], narrowest: Sequence[float], unwrapped: Sequence[float], room: float
-) -> dict[int, float]:
-    """Narrow the widest columns in `block` until all fit into `room`, and return their widths."""
-    # Lower a common cap on the widths in steps of 2.5 %, but never below a column's longest word.
-    for step in range(40, -1, -1):
-        cap = max(unwrapped) * step / 40
-        widths = {i: max(narrowest[i], min(unwrapped[i], cap)) for i in block}
-        if sum(widths.values()) <= room:
-            return widths
-    return {i: narrowest[i] for i in block}
-
-
-def split(
-    widths: Sequence[float], stub: int, room: float, groups: Sequence[str] = ()
-) -> list[list[int]]:
-    """Divide the columns of a wide table among several narrower ones.
-
-    Args:
-        widths: The width of each column.
-        stub: The number of leading columns that every table repeats.
-        room: The largest width of a table. Each gets one further column even if that exceeds it.
-        groups: The heading above each column. Those below one heading stay together if they fit.
-
-    Returns:
-        The indices of the columns of each table.
-    """
-
-    def fits(*columns: int) -> bool:
-        return sum(widths[i] for i in columns) <= room
-
-    tables = [[*range(stub)]]
-    further = range(stub, len(widths))
-    for _, members in itertools.groupby(further, lambda i: (groups and groups[i]) or i):
-        group = [*members]
-        for columns in [group] if fits(*range(stub), *group) else [[i] for i in group]:
-            if len(tables[-1]) > stub and not fits(*tables[-1], *columns):
-                tables.append([*range(stub)])
-            tables[-1] += columns
-    return tables
-
-
-def _pages(
-    table: Any,
-    rows: Sequence[Sequence[str]],
-    widths: Mapping[int, float],
-    titles: Mapping[int, str],
-) -> list[str]:
-    """Split a long table into one `tabular` for each page, with the given column widths."""
-    side = {i: "left" if i in table.texts else "right" for i in widths}
-    heads = table.short or table.columns
-    above = [_row([_cell(heads[i], w, f"b{side[i]}") for i, w in widths.items()])]
-    if any(table.groups):  # headings that columns share, with rules below them
-        groups = []
-        rules = ""
-        first = 1  # the group's first column, as LaTeX counts
-        for name, columns in itertools.groupby(widths, lambda i: table.groups[i]):
-            padded = [widths[i] + 2 * SPACE for i in columns]
-            text = _cell(name, sum(padded) - 2 * SPACE, "bcenter")
-            groups.append(rf"\multicolumn{{{len(padded)}}}{{c}}{{{text}}}")
-            if name:
-                rules += rf"\cmidrule(lr){{{first}-{first + len(padded) - 1}}}"
-            first += len(padded)
-        above = [_row(groups), rules, *above]
-    pages: list[list[str]] = []
-    room = 0.0
-    # LaTeX may need a little more than the width of the text
-    heights = [
-        LINE * max(math.ceil(1.1 * _width(row[i]) / w) if w else 1 for i, w in widths.items())
-        for row in rows
-    ]
-    page_height = PAGE - 2 * len(above) * LINE
-    for r, row in enumerate(rows):
-        needed = heights[r]
-        if r in titles:  # a block begins on the next page if it does not fit on this one
-            after = min((first for first in titles if first > r), default=len(rows))
-            needed = min(page_height, TITLE + sum(heights[r:after]))
-        if needed > room:
-            pages.append([])
-            room = page_height
-        room -= heights[r]
-        if r in titles:
-            room -= TITLE
-            title = rf"\multicolumn{{{len(widths)}}}{{@{{}}l}}{{\emph{{{latex(titles[r])}}}}}"
-            pages[-1].append(("\\midrule\n" if pages[-1] else "") + _row([title]))
-        cells = {i: _cell(row[i], w, f"t{side[i]}") for i, w in widths.items()}
-        cells |= {i: rf"\textbf{{\boldmath {cells[i]}}}" for i in widths if (r, i) in table.bold}
-        pages[-1].append(_row(cells.values()))
-    align = "".join(of[0] for of in side.values())
-    start = [rf"\begin{{tabular}}{{@{{}}{align}@{{}}}}", r"\toprule", *above, r"\midrule"]
-    end = [r"\bottomrule", r"\end{tabular}"]
-    broken = any(r"\parbox" in row for page in pages for row in page)
-    space = "\n\\addlinespace[1.5pt]\n" if broken else "\n"
-    return ["\n".join([*start, space.join(page), *end]) for page in pages or [[]]]
-
-
-def _row(cells: Iterable[str]) -> str:
-    row = " & ".join(cells) + r" \\"
-    # after the end of a row, LaTeX reads these characters as options of the row
-    return "{}" + row if row.startswith(("[", "*")) else row
-
-
-BOX = {"left": r"\raggedright", "right": r"\raggedleft", "center": r"\centering"}
-
-
-def _cell(text: str, width: float, place: str) -> str:
-    """Return the source of a cell, in a box that wraps its lines if it is wider than its column.
-
-    `place` is "t" or "b", to align the top or bottom line with other cells, then a key of `BOX`.
-    """
-    source = f"${text.tex}$" if isinstance(text, Formula) else latex(text)
-    if _width(text) <= width + 0.01:
-        return source
-    if isinstance(text, Formula):  # its lines end after a plus
-        source = rf"\binoppenalty0 {source}"
-    else:
-        source = re.sub(r" (?=\\%|\*)", "~", source).replace(r"\_", r"\_\allowbreak ")
-    return rf"\parbox[{place[0]}]{{{width:.1f}pt}}{{{BOX[place[1:]]} {source}\strut}}"
-
-
-def _unbreakable_width(text: str) -> float:
-    """Return the width of the longest part of a text that LaTeX does not break."""
-    if isinstance(text, Formula):
-        return max(map(_width, re.split(r"(?<= \+) ", text)))
-    glued = re.sub(r" (?=[±−=≥≤<>*%])|(?<=[±−=≥≤<>]) ", "\u00a0", " ".join(text.split()))
-    return max(map(_width, re.split(r" |(?<=[a-z]{3}[-_])(?=[a-z]{3})", glued)))
-
-
-def _width(text: str) -> float:
-    """Return the approximate width of a text in a table, in points."""
-    spaced = re.sub(r"(?<=\w)=(?=\w)", " = ", text)  # with spaces, as in a formula
-    return 0.55 * FONT * len(spaced) + 0.25 * FONT * len(re.findall(r"[A-Zmw]", text))
+def _power(exponent: int) -> str:
+    raised = str(exponent).translate(str.maketrans("0123456789+-", RAISED[:12]))
+    return f"·10{raised}" if exponent else ""

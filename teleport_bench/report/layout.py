@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -9,8 +10,9 @@ from typing import Any
 from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.core.metrics import setting
 from teleport_bench.report.results import ReportedRun, Results, grouped
-from teleport_bench.report.table import equation
+from teleport_bench.report.table import Titled, equation
 from teleport_bench.spec.run import canonical, flatten
+from teleport_bench.suite.pairing import BUDGET, sets_task, varies
 from teleport_bench.suite.points import TABLES
 from teleport_bench.suite.settings import (
     NOT_COMPARED,
@@ -36,12 +38,38 @@ DATA_SETS = {
 """The titles of the built-in data sets that have a name of their own."""
 
 
-def further_settings(view: Results, named: Sequence[str]) -> list[str]:
+NAMED_FIRST = ("problem.data", "nodes", "topology")
+"""Of settings that vary together, an item names the first of these."""
+
+
+def with_written_lengths(view: Results) -> Results:
+    """Replace rounds by their budget, such as "2 epochs", unless they stand for one budget each."""
+    keys = []
+    for key in {key for run in view.runs for key in run.planned.given_lengths}:
+        forms = {(run.planned_settings.get(key), run.written.get(key)) for run in view.runs}
+        if any(len({*values}) < len(forms) for values in zip(*forms, strict=True)):
+            keys.append(key)
+
+    def rewrite(run: ReportedRun) -> ReportedRun:
+        given = run.planned.given_lengths
+        lengths = {key: given[key] for key in keys if key in given and key not in run.tuned}
+        if lengths.items() <= run.planned.budgets.items():
+            return run
+        planned = replace(run.planned, budgets={**run.planned.budgets, **lengths})
+        return replace(run, settings={**run.settings, **lengths}, planned=planned)
+
+    return replace(view, runs=[*map(rewrite, view.runs)])
+
+
+def further_settings(
+    view: Results, named: Sequence[str], preferred: Sequence[str] = NAMED_FIRST
+) -> list[str]:
     """Find the settings that an item must show besides its own, so that it only averages seeds.
 
     Args:
         view: The runs of the item.
         named: The settings that the item names itself, as in `pivot` or `x`.
+        preferred: The settings that stand for all others that vary together with them.
 
     Returns:
         Dotted keys, those of the problem first. A setting that only follows from others, such as
@@ -56,7 +84,7 @@ def further_settings(view: Results, named: Sequence[str]) -> list[str]:
 
     further: list[str] = []
     n_groups = count_groups(named)
-    for key in _candidates(view, runs):
+    for key in _candidates(view, runs, preferred):
         if n_groups == len(runs):
             break
         if (n_with_key := count_groups([*named, *further, key])) > n_groups:
@@ -65,7 +93,7 @@ def further_settings(view: Results, named: Sequence[str]) -> list[str]:
     return sorted(further, key=lambda key: (not is_part(key, "problem"), key))
 
 
-def _candidates(view: Results, runs: Sequence[ReportedRun]) -> list[str]:
+def _candidates(view: Results, runs: Sequence[ReportedRun], preferred: Sequence[str]) -> list[str]:
     """List the settings of runs, beginning with those of the grids, from which others follow."""
     spec = view.suite.spec
     grids = [spec.grid, *(method.get("grid", {}) for method in spec.method)]
@@ -78,7 +106,11 @@ def _candidates(view: Results, runs: Sequence[ReportedRun]) -> list[str]:
         names = {key.removesuffix(".name") for key in keys} - {"seed", TABLES}
         return sorted(names, key=lambda key: (key in NOT_COMPARED, key))
 
-    return [*dict.fromkeys([*by_name(listed), *by_name(in_tables), *by_name(others)])]
+    def preference(key: str) -> list[bool]:
+        return [not (is_part(key, first) or is_part(first, key)) for first in preferred]
+
+    of_grids = sorted([*by_name(listed), *by_name(in_tables)], key=preference)
+    return [*dict.fromkeys([*of_grids, *by_name(others)])]
 
 
 def _planned_values(run: ReportedRun, keys: Sequence[str]) -> Values:
@@ -88,8 +120,9 @@ def _planned_values(run: ReportedRun, keys: Sequence[str]) -> Values:
 def methods_that_vary(runs: Sequence[ReportedRun], key: str) -> list[str]:
     """Return the labels of the methods whose runs differ in a setting that is not tuned."""
     by_label = grouped(runs, lambda run: run.label)
-    values = {label: {_planned_values(run, [key]) for run in of} for label, of in by_label.items()}
-    return [label for label in by_label if len(values[label]) > 1]
+    apart_from = ["nodes"] if key == "active" else []  # k = n is no choice of k
+    planned = {label: [run.planned for run in of] for label, of in by_label.items()}
+    return [label for label in planned if varies(planned[label], key, apart_from)]
 
 
 def with_settings_in_labels(view: Results, keys: Sequence[str]) -> Results:
@@ -134,6 +167,12 @@ def problem_of(run: ReportedRun) -> str:
     return canonical({key: settings[key] for key in settings if changes_problem(key)})
 
 
+def task_of(run: ReportedRun, *, has_budget: bool) -> str:
+    """Return a key that is equal for runs with one problem, one n and, if wanted, one budget."""
+    keys = [key for key in run.written if sets_task(key) and (has_budget or key != BUDGET)]
+    return canonical({key: run.written[key] for key in keys})
+
+
 class Titles:
     """Names the values of the settings of some runs as a paper would: "CIFAR-10", "Base-2"."""
 
@@ -144,7 +183,7 @@ class Titles:
     def of(self, key: str, value: Scalar | None) -> str:
         """Return the title of a value."""
         if key not in self._by_key:
-            self._by_key[key] = self._find(key)
+            self._by_key[key] = self._find(key) | self._labels_of_data(key)
         return self._by_key[key].get(value, show(value))
 
     def equation(self, key: str, value: Scalar | None) -> str:
@@ -156,6 +195,21 @@ class Titles:
         if isinstance(value, str):
             return self.of(key, value)
         return f"{setting(key).label} = {show(value)}" if long else equation(key, value)
+
+    def cell(self, key: str, value: Scalar | None) -> str:
+        """Return a table's cell for a value, which all forms but CSV show by its title."""
+        return Titled(value, self.of(key, value)) if isinstance(value, str) else show(value)
+
+    def _labels_of_data(self, key: str) -> dict[Any, str]:
+        """Return the `label` of each value that stands for one labelled data set."""
+        if key != "problem" and not is_part(key, "problem.data"):
+            return {}
+        labels: dict[Any, set[str | None]] = {}
+        for run in self._runs:
+            labels.setdefault(value_of(run.settings, key), set()).add(run.planned.data_label)
+        single = {value: label for value, (label, *more) in labels.items() if label and not more}
+        uses = Counter(single.values())
+        return {value: label for value, label in single.items() if uses[label] == 1}
 
     def _find(self, key: str) -> dict[Any, str]:
         """Return the titles of a setting's values, where they are not the values themselves."""

@@ -19,10 +19,11 @@ from teleport_bench.core.errors import UserError, counted, suggest_name
 from teleport_bench.core.strict_model import python_values
 from teleport_bench.record import Records
 from teleport_bench.report import folders
-from teleport_bench.report.build import build, parts_of
+from teleport_bench.report.build import build, parts_of, warnings_on
 from teleport_bench.report.drawing import Drawing
+from teleport_bench.report.failures import keeping_the_rest
 from teleport_bench.report.folders import open_report
-from teleport_bench.report.items import claims, kinds
+from teleport_bench.report.items import kinds
 from teleport_bench.report.results import (
     ReportedRun,
     Results,
@@ -126,7 +127,8 @@ class LoadedResults:
     @functools.cached_property
     def tables(self) -> dict[str, Table]:
         """All tables of the report by name."""
-        parts = parts_of(self._results, claims.judge_all(self._results), drawn=())
+        parts, _, failures = parts_of(self._results, drawn=())
+        failures.raise_if_any()
         tables = {part.name: part for part in parts if isinstance(part, Table)}
         if note := self._results.suite.note:
             for table in tables.values():
@@ -220,7 +222,10 @@ class LoadedResults:
             >>> results.to_report("copy").name
             'index.html'
         """
-        _, content = build(self.suite, self.records)
+        with keeping_the_rest(Path(folder)):
+            tables, content = build(self.suite, self.records)
+        for text in warnings_on(self.suite, tables):
+            print(f"{self.suite.name}: {text}", file=sys.stderr)
         folders.write(Path(folder), content, folders.earlier_files(Path(folder)))
         return Path(folder) / folders.PAGE
 

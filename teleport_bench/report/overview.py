@@ -32,7 +32,7 @@ from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.statistics import CONFIDENCE, Result, t_interval
 from teleport_bench.report.table import equation
 from teleport_bench.spec.run import build_algorithm
-from teleport_bench.suite.settings import Scalar, order, value_of, varying
+from teleport_bench.suite.settings import order, value_of, varying
 
 SUBJECTS = {
     "versus": "TELEPORTATION against D-SGD",
@@ -373,17 +373,10 @@ def rank_methods(methods: Sequence[str], tasks: Sequence[Mapping[str, Task]]) ->
 
 def tasks(results: Results, axis: str) -> Iterator[Task]:
     """Yield the tasks of a suite in which two methods or more have records of enough seeds."""
-
     # Each combination of the settings that vary within a method, such as n, is one task.
     # Lengths count as they were given, since methods get other rounds for them.
-    def given(run: ReportedRun, settings: Mapping[str, Scalar]) -> dict[str, Scalar]:
-        return {**settings, **(run.planned.given_lengths if run.planned else {})}
-
-    planned = [given(run, run.planned_settings) for run in results.runs]
-    by = varying([run.label for run in results.runs], planned)
-    cases = grouped(
-        results.runs, lambda r: tuple((k, value_of(given(r, r.settings), k)) for k in by)
-    )
+    by = varying([run.label for run in results.runs], [run.written for run in results.runs])
+    cases = grouped(results.runs, lambda run: tuple((k, value_of(run.written, k)) for k in by))
     for key in sorted(cases, key=lambda key: [order(value) for _, value in key]):
         methods: dict[str, dict[int, ReportedRun]] = {}
         for label, of_method in grouped(cases[key], lambda run: run.label).items():

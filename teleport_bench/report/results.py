@@ -84,7 +84,7 @@ class ReportedRun:
     """The record without its curves and label histogram; None if the run has none."""
     curves: Mapping[str, Sequence[float]] = field(default_factory=dict)
     """The value of every metric and axis at each evaluation."""
-    planned: PlannedRun | None = None
+    planned: PlannedRun = field(kw_only=True)
     """The run as the suite planned it, with placeholders for the settings that are tuned."""
 
     trial: Trial = field(default_factory=Trial)
@@ -110,22 +110,22 @@ class ReportedRun:
     @property
     def method(self) -> str:
         """The label in the suite, to which a table or figure may have appended some settings."""
-        return self.planned.label if self.planned else self.label
+        return self.planned.label
 
     @property
     def tuned(self) -> Sequence[str]:
         """The dotted keys of the settings that tuning chooses for this run."""
-        return self.planned.tuned if self.planned else ()
+        return self.planned.tuned
 
     @property
     def search_key(self) -> str:
         """The key of the search that tunes it."""
-        return self.planned.search_key if self.planned else self.cell
+        return self.planned.search_key
 
     @property
     def tuned_for(self) -> int | None:
         """Its seed, if that has a search of its own."""
-        return self.planned.tuned_for if self.planned else None
+        return self.planned.tuned_for
 
     @property
     def seed_group(self) -> tuple[str, float | None]:
@@ -135,12 +135,17 @@ class ReportedRun:
     @property
     def network(self) -> Mapping[str, Any]:
         """The settings of the network that the suite's grid gives this run."""
-        return self.planned.network if self.planned else {}
+        return self.planned.network
 
     @property
     def planned_settings(self) -> Mapping[str, Scalar]:
         """The run's settings before tuning, so that tuned values do not split a method's runs."""
-        return self.planned.settings if self.planned else self.settings
+        return self.planned.settings
+
+    @property
+    def written(self) -> Mapping[str, Scalar]:
+        """The same with all lengths as the suite gives them, such as "2 epochs"."""
+        return self.planned.written
 
     def value(self, key: str) -> Any:
         """Return the value of a setting, NaN if tuning has not chosen it."""
@@ -182,7 +187,7 @@ class ReportedRun:
 
         None if there are fewer than two, if the run did not finish, or if it reached its target.
         """
-        if not (self.planned and self.record and self.final) or self.record.reached_at is not None:
+        if not (self.record and self.final) or self.record.reached_at is not None:
             return None
         planned = self.planned.limits.get(variant_of(self.trial, self.planned.search))
         budget = self.spec.budget
@@ -305,7 +310,7 @@ class Results:
         Returns:
             The results with only these runs.
         """
-        runs = [run for run in self.runs if item.shows(run.label, run.settings)]
+        runs = item.select(self.runs)
         if item.needs_network(names):
             runs = [self.on_network(run, item.network) for run in runs]
         if MEASURED_TIME in names:
@@ -511,7 +516,7 @@ def settings_table(runs: Sequence[AnyRun]) -> pd.DataFrame:
     columns = None if rows else ["method", *usual]
     table = pd.DataFrame(rows, pd.Index([run.spec.id for run in runs], name="id"), columns)
     planned = (run if isinstance(run, PlannedRun) else run.planned for run in runs)
-    if any(run and "rounds" in run.budgets for run in planned):
+    if any("rounds" in run.budgets for run in planned):
         table = table.rename(columns={"rounds": "budget"})  # "rounds" are those that it paid for
     return table
 

@@ -281,12 +281,14 @@ def compare_choices(
     return replace(counts_only, effect=float(effect), low=float(low), high=float(high))
 
 
-def format_advantage(metric: Metric, comparison: Comparison) -> str:
+def format_advantage(
+    metric: Metric, comparison: Comparison, ratio_format: str | None = None
+) -> str:
     """Format an effect as `+0.012 [0.008, 0.016]` or `×3.1 [2.2, 4.4]`; "" if it is unknown."""
     if comparison.effect is None or comparison.low is None or comparison.high is None:
         return ""
     if comparison.ratio:
-        form = _factor_format(comparison.effect)
+        form = ratio_format or _factor_format(comparison.effect)
         symbol = "×"
         has_low = comparison.low != 0.0
     else:
@@ -522,6 +524,8 @@ def _mean(values: Sequence[float]) -> float:
 
 def _variance(values: Sequence[float]) -> float:
     """Return the sample variance, with n - 1 in the denominator."""
+    if min(values) == max(values) and math.isfinite(sum(values)):
+        return 0.0  # their mean may be rounded to another number
     mean = _mean(values)
     return _sum([(v - mean) * (v - mean) for v in values]) / (len(values) - 1)
 

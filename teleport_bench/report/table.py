@@ -19,13 +19,23 @@ from teleport_bench.core.errors import escape_controls
 from teleport_bench.core.metrics import AXES, METRICS, TO_TARGET, setting
 from teleport_bench.core.pickles import FillsNewFields
 from teleport_bench.report.csv_files import to_csv
-from teleport_bench.report.latex import latex, split, tabular
+from teleport_bench.report.latex import Formula, latex, with_powers
+from teleport_bench.report.latex_tables import (
+    Grid,
+    Typeset,
+    floats,
+    split,
+    typeset,
+    without_repeats,
+)
 from teleport_bench.report.statistics import Result, Summary
 from teleport_bench.suite.items import Item
 from teleport_bench.suite.settings import Scalar, show
+from teleport_bench.suite.styles import StyleSpec
 
 NARROW = 10  # characters to which a heading may be wrapped, even if its column is narrower
 SENTENCE = 40  # a cell longer than this counts as a sentence, and may get lines of its own
+FLOAT = ".float.tex"  # the ending of the file that has a table with its caption
 BLOCK_ROW = '<tr class="block">'  # in HTML, the first row of a block
 
 
@@ -51,7 +61,7 @@ def fit(
     Returns:
         The lines of the table.
     """
-    shown = _without_repeats(rows, blocks)
+    shown = without_repeats(rows, blocks)
     whole = _tabulate("simple", columns, shown, align)
     if max(map(len, whole.splitlines())) <= width:
         return whole
@@ -90,16 +100,6 @@ def identifying(rows: Sequence[Sequence[str]]) -> range:
     return range(1)
 
 
-def _without_repeats(rows: Sequence[Sequence[str]], blocks: int) -> list[list[str]]:
-    """Empty those of the first `blocks` cells of each row that continue the row above."""
-    shown = [[*row] for row in rows]
-    for r in range(1, len(rows)):
-        for i in range(blocks):
-            if rows[r][: i + 1] == rows[r - 1][: i + 1]:
-                shown[r][i] = ""
-    return shown
-
-
 def _list_row(columns: Sequence[str], row: Sequence[str], width: int) -> str:
     """Write a row as its first cell, followed by a line `heading: cell` for each other cell."""
     indents: Any = {"initial_indent": "  ", "subsequent_indent": "    "}
@@ -130,7 +130,7 @@ class Stat(FillsNewFields):
     by_seed: Mapping[int, Result] = field(default_factory=dict, compare=False, repr=False)
     """The result of each seed, by which two cells are compared."""
     problem: str = field(default="", compare=False, repr=False)
-    """A key that is equal for the cells of one problem."""
+    """A key that is equal for the cells of one problem, number of nodes and budget."""
 
     def __str__(self) -> str:
         return self.summary.text(self._number_format, self.scale)
@@ -142,6 +142,8 @@ class Stat(FillsNewFields):
     @property
     def _number_format(self) -> str:
         form = self.form or METRICS[self.metric].format
+        if self.scale < 1 and not self.form and form.endswith("f}"):
+            return "{:,.4g}"  # fixed decimals would turn 0.156 MB into 0
         if self.scale >= 10 and not self.form:
             fixed_point = re.fullmatch(r"\{:\.(\d)f\}", form)
             if fixed_point:  # keep the significant digits: 0.912 becomes 91.2
@@ -178,6 +180,10 @@ class Difference:
     """The upper end."""
     n: int
     """The number of common seeds."""
+    is_ratio: bool = False
+    """Whether the methods are divided, and not subtracted."""
+    leads: bool | None = None
+    """Whether the first method is better; None if the interval does not tell."""
 
     def __str__(self) -> str:
         return self.text
@@ -200,6 +206,16 @@ class Titled(str):
 
 
 Cell = str | int | float | Stat | Difference
+
+
+def _with_powers(cell: Cell, text: str) -> str:
+    """Return the text of a cell with powers of ten, for LaTeX."""
+    if isinstance(cell, Stat):
+        numbers = cell.summary.mean, cell.summary.std
+        return with_powers(text, [cell.scale * number for number in numbers if number is not None])
+    if isinstance(cell, Difference) and cell.is_ratio:
+        return with_powers(text, [cell.mean, cell.low, cell.high])
+    return text if isinstance(cell, Formula) else with_powers(text)
 
 
 @dataclass(frozen=True)
@@ -232,6 +248,10 @@ class Table(FillsNewFields):
     """Further columns by their key, which only the CSV file has."""
     blocks: int = 0
     """The number of leading columns whose equal cells join neighbouring rows to a block."""
+    headline: str = ""
+    """Where the methods of a `difference` lead, in a sentence."""
+    warnings: Sequence[str] = ()
+    """Those of the notes that say why the table lacks something that its suite asks for."""
 
     @classmethod
     def of(
@@ -269,16 +289,23 @@ class Table(FillsNewFields):
         return len({*self.groups}) > 2
 
     @property
-    def _block_titles(self) -> dict[int, str]:
-        """The title of each block, such as "MNIST, n = 8", by the index of its first row."""
-        titles = {}
-        for r, row in enumerate(self.rows if self.blocks else ()):
-            if r == 0 or row[: self.blocks] != self.rows[r - 1][: self.blocks]:
-                titles[r] = ", ".join(
-                    cell.shown if isinstance(cell, Titled) else f"{head} = {cell}"
-                    for head, cell in zip(self.columns, row[: self.blocks], strict=False)
-                )
-        return titles
+    def _block_starts(self) -> list[int]:
+        """The index of the first row of each block."""
+        blocks = [row[: self.blocks] for row in self.rows] if self.blocks else []
+        return [r for r, block in enumerate(blocks) if r == 0 or block != blocks[r - 1]]
+
+    @property
+    def _sections(self) -> dict[str, list[int]]:
+        """The columns that are shown together: those of each metric of a pivot, by its label."""
+        everything = range(len(self.columns))
+        labels = {
+            i: METRICS[cell.metric].label if cell.metric in METRICS else cell.metric
+            for row in self.rows
+            for i, cell in enumerate(row)
+            if isinstance(cell, Stat) and self.groups and self.groups[i]
+        }
+        metrics = dict.fromkeys(labels[i] for i in sorted(labels)) or [""]
+        return {m: [i for i in everything if labels.get(i, m) == m] for m in metrics}
 
     @property
     def remarks(self) -> list[str]:
@@ -319,12 +346,18 @@ class Table(FillsNewFields):
     def markdown(self) -> str:
         """Return the caption, the table and its notes as Markdown."""
         caption = markdown(self.caption, bold=True) or markdown(self.name, bold=True)
-        heads = [markdown(head) for head in self.columns]
-        rows = _without_repeats(self._mark_up(markdown, "**{}**"), self.blocks)
-        grid = _tabulate("pipe", heads, rows, self._align)
+        rows = without_repeats(self._mark_up(markdown, "**{}**"), self.blocks)
+        lines = [f"**{caption}**", ""]
+        sections = self._sections
+        for label, shown in sections.items():
+            if len(sections) > 1:
+                lines += [f"{markdown(label)}:", ""]
+            heads = [markdown(self.columns[i].removeprefix(f"{label}, ")) for i in shown]
+            cells = [[row[i] for i in shown] for row in rows]
+            lines += [_tabulate("pipe", heads, cells, [self._align[i] for i in shown]), ""]
         # escape characters that would start a heading, a list or a quote in a line
         notes = [_BLOCK.sub(r"\1\\", markdown(note)) + "  " for note in self.remarks]
-        return "\n".join([f"**{caption}**", "", grid, "", *notes]).rstrip() + "\n"
+        return "\n".join([*lines, *notes]).rstrip() + "\n"
 
     def terminal(self, width: int) -> str:
         """Return the table as plain text of at most `width` characters a line, if possible.
@@ -365,7 +398,7 @@ class Table(FillsNewFields):
         rows = self._mark_up(escaped, "<b>{}</b>")
         table = _tabulate("unsafehtml", [html.escape(head) for head in heads], rows, self._align)
         # Every row keeps all of its cells, since the page can sort them.
-        starts = self._block_titles
+        starts = self._block_starts
         numbers = itertools.count(-1)  # the first <tr> is that of the headings
         table = re.sub("<tr>", lambda _: BLOCK_ROW if next(numbers) in starts else "<tr>", table)
         if not self._several_groups:
@@ -379,15 +412,68 @@ class Table(FillsNewFields):
         return table.replace("<thead>", f"<thead>\n<tr>{above}</tr>", 1)
 
     def latex(self, points: float = 397) -> str:
-        """Return the table for LaTeX with booktabs, at most `points` wide."""
-        rows = self.format_cells()
+        """Return the table for LaTeX with booktabs, if possible at most `points` wide."""
 
         def comments(*texts: str) -> list[str]:
             lines = [line for text in texts for line in text.splitlines()]
             return [f"% {line if line.isascii() else latex(line)}" for line in lines]
 
-        body = tabular(self, rows, len(identifying(rows)), points, self._block_titles)
+        body = self._typeset(points).source()
         return "\n".join([*comments(self.caption), body, *comments(*self.remarks)]) + "\n"
+
+    def latex_float(self, points: float = 397, label: str = "") -> str:
+        """Return the table for LaTeX as floats, whose captions have the notes.
+
+        Args:
+            points: The width of a column of text. A table that needs more spans both columns.
+            label: The label of the first float, by default "tab:NAME". Later ones append ":2"
+                and so on.
+
+        Returns:
+            The source of a float for each metric.
+        """
+        sections = [self._typeset(points, [name]) for name in self._sections]
+        kind = "table"
+        if any(section.width > points for section in sections):
+            kind = "table*"
+            page = max(points, StyleSpec(column="double").points)
+            sections = [self._typeset(page, [name]) for name in self._sections]
+        return floats(sections, [self.caption, *self.notes], label or f"tab:{self.name}", kind)
+
+    def misfit(self, points: float = 397) -> str:
+        """Say why the LaTeX table does not fit a page of this width, or return "" if it does."""
+        table = self._typeset(points)
+        if table.width > points:
+            return (
+                f"In LaTeX it needs about {table.width:.0f} pt, and a column has {points:g} pt. "
+                "Show fewer columns or digits, shorten labels with rename, or include "
+                f"{self.name}{FLOAT}, which spans two columns."
+            )
+        if table.is_continued:
+            return "In LaTeX it takes several pages. To fit one, select rows with where or methods."
+        return ""
+
+    def _typeset(self, points: float, labels: Sequence[str] = ()) -> Typeset:
+        """Lay out some of the `_sections`, by default all."""
+        texts = zip(self.rows, self.format_cells(), strict=True)
+        cells = [[*map(_with_powers, row, shown)] for row, shown in texts]
+        sections = self._sections
+        grids = []
+        for label in labels or sections:
+            shown = sections[label]
+            rows = [[row[i] for i in shown] for row in cells]
+            grid = Grid(
+                heads=[(self.short or self.columns)[i] for i in shown],
+                groups=[self.groups[i] for i in shown if self.groups],
+                rows=rows,
+                texts=[j for j, i in enumerate(shown) if i in self.texts],
+                bold={(r, shown.index(i)) for r, i in self.bold if i in shown},
+                blocks=self.blocks,
+                stub=max(len(identifying(rows)), self.blocks + 1),
+                is_one_metric=bool(label),
+            )
+            grids.append(grid)
+        return typeset(grids, points)
 
     def csv(self) -> str:
         """Return the table as CSV with all digits; a `Stat` becomes several columns."""

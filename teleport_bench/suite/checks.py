@@ -31,11 +31,12 @@ from teleport_bench.costs.timetable import check_same_machines
 from teleport_bench.spec.components import build_problem
 from teleport_bench.spec.run import RunSpec, canonical, family_of, flatten
 from teleport_bench.steps.rehearsal import SHORT
-from teleport_bench.suite.items import FigureSpec, Item, as_list
+from teleport_bench.suite.items import ClaimSpec, FigureSpec, Item, as_list
 from teleport_bench.suite.keys import ITEMS, SuiteSpec, depends_on_network, merge
 from teleport_bench.suite.method_notes import notes_on_methods
 from teleport_bench.suite.mistakes import Mistakes
 from teleport_bench.suite.networks import networks_of, notes_on_orders
+from teleport_bench.suite.pairing import NO_PAIR, pairs_of_claim
 from teleport_bench.suite.plan import PlannedRun, SuitePlan
 from teleport_bench.suite.settings import Scalar, is_device, keys_of, matches, show, value_of
 from teleport_bench.suite.toml import SourceMap
@@ -224,6 +225,24 @@ class _Checker:
                 for wrong_key, message in item.mistakes_with(labels, settings):
                     wrong_place = (*place, wrong_key) if wrong_key else place
                     raise UserError(self.where.at(wrong_place, message))
+                if isinstance(item, ClaimSpec):
+                    self._check_pairs(item, groups or [], selected, place)
+
+    def _check_pairs(
+        self, claim: ClaimSpec, by: Sequence[str], runs: Sequence[PlannedRun], place: Loc
+    ) -> None:
+        """Refuse a claim whose methods never agree in `by`, and note one without any other pair."""
+        if pairs_of_claim(claim, dict(enumerate(runs))):
+            return
+        cases = [(run.label, tuple(value_of(run.settings, key) for key in by)) for run in runs]
+        better, than = ({at for label, at in cases if claim.sides_of(label)[i]} for i in (0, 1))
+        if better.isdisjoint(than):
+            message = (
+                f"there is nothing to compare: no {claim.better!r} and no {claim.than!r} agree in "
+                f'{", ".join(by)}; list the settings that must agree, as in by = ["nodes"]'
+            )
+            raise UserError(self.where.at(place, message))
+        self.where.note(place, f"the claim cannot be tested, since its methods have {NO_PAIR}")
 
     def check_evaluated(self, metric: str, why: str, place: Loc) -> None:
         """Refuse a metric that has no values during a run."""
@@ -254,7 +273,7 @@ class _Checker:
         for fault in faults if is_plan_complete else ():
             with self.collecting():
                 raise UserError(self.where.at(*fault))
-        selected = [run for run in self.runs if item.shows(run.label, run.settings)]
+        selected = item.select(self.runs)
         if self.runs and is_plan_complete and not faults:
             with self.collecting():
                 self._check_conditions(item, bool(selected), place)
@@ -267,7 +286,8 @@ class _Checker:
 
     def _check_conditions(self, item: Item, met: bool, place: Loc) -> None:
         """Refuse a `where` filter that no run matches, and note listed values that no run has."""
-        actual = {key: {value_of(run.settings, key) for run in self.runs} for key in item.where}
+        forms = [settings for run in self.runs for settings in (run.settings, run.written)]
+        actual = {key: {value_of(settings, key) for settings in forms} for key in item.where}
         if not met:
             values = "; ".join(
                 f"{k} is {', '.join(sorted(map(str, v)))}" for k, v in actual.items()
@@ -383,7 +403,8 @@ class _Checker:
         keys = as_list(figure.columns)
         if self.suite.set.keys() & keys or self.suite.scale_note is not None:
             return
-        values = sorted({show(value_of(run.settings, key)) for run in selected for key in keys})
+        forms = [settings for run in selected for settings in (run.settings, run.written)]
+        values = sorted({show(value_of(settings, key)) for settings in forms for key in keys})
         remedy = f"use one of {', '.join(map(repr, values))}" if keys else "set columns"
         for value in figure.panel_titles:
             if value not in values:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Annotated, Any, ClassVar, Literal, TypeVar
+from typing import Annotated, Any, ClassVar, Literal, Protocol, TypeVar
 
 from pydantic import (
     AfterValidator,
@@ -89,6 +89,20 @@ def as_list(keys: str | Sequence[str] | None) -> list[str]:
 Settings = Annotated[str | list[str], BeforeValidator(_check_keys)]
 Patterns = Annotated[str | list[str], BeforeValidator(_check_patterns)]
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$", max_length=64)]
+
+
+class Labelled(Protocol):
+    """A planned or reported run."""
+
+    @property
+    def label(self) -> str: ...
+    @property
+    def settings(self) -> Mapping[str, Scalar]: ...
+    @property
+    def written(self) -> Mapping[str, Scalar]: ...
+
+
+Selected = TypeVar("Selected", bound=Labelled)
 
 
 class Item(StrictModel):
@@ -189,6 +203,11 @@ class Item(StrictModel):
         """Yield why the item cannot be made of these runs, which are given as for `groups`."""
         yield from ()
 
+    def select(self, runs: Sequence[Selected]) -> list[Selected]:
+        """Return the runs that the item uses. `where` has a budget as written, or its rounds."""
+        as_written = [run for run in runs if self.shows(run.label, run.written)]
+        return as_written or [run for run in runs if self.shows(run.label, run.settings)]
+
     def shows(self, label: str, settings: Mapping[str, Scalar]) -> bool:
         """Tell whether the item uses a run, given its label and its settings by dotted key."""
         patterns = [pattern for _, pattern in self.named("label")]
@@ -273,12 +292,13 @@ class TableSpec(CaptionedItem):
     One setting without a list gives each method a row for each value, one method after another."""
     difference: Annotated[list[str], AfterValidator(distinct)] = []
     """The labels of two methods. Each block gets a row with the first minus the second, paired by
-    seed, with its 95 % interval. For a metric on a logarithmic scale, it is their ratio."""
+    seed, with its 95 % interval. For a metric on a logarithmic scale, it is their ratio. With
+    more labels, each is compared with the last."""
     chosen: str | None = None
     """Shows the value that tuning chose for a setting, such as "lr", "active" or "momentum". It
     needs `pivot`, and takes the place of `values`."""
     best: Literal["bold"] | None = None
-    """Highlights the best value of each column, among the rows with equal settings."""
+    """Highlights the best value of each column, among the runs that are compared."""
     scale: PositiveFloat | dict[MetricName, PositiveFloat] = 1.0
     """A factor on the values, for all metrics or by metric. 100 shows percentages."""
     format: NumberFormat | dict[MetricName, NumberFormat] | None = None
@@ -309,7 +329,7 @@ class TableSpec(CaptionedItem):
         if repeated := [key for key in keys if keys.count(key) > 1]:
             place = "rows" if repeated[0] in as_list(self.rows) else "pivot"
             raise error_at((place, f"rows and pivot name {repeated[0]} twice: remove one"))
-        if self.difference and (len(self.difference) != 2 or self.chosen):
+        if self.difference and (len(self.difference) < 2 or self.chosen):
             message = 'difference needs values, and the labels of two methods, as in ["A", "B"]'
             raise error_at(("difference", message))
         return self
@@ -561,26 +581,13 @@ class ClaimSpec(Item):
         return list(dict.fromkeys([*by, *self.match]))
 
     def mistakes_with(self, labels: Sequence[str], settings: Runs) -> Iterator[Mistake]:
-        """Refuse to compare a method with itself, or methods without common settings."""
+        """Refuse to compare a method with itself."""
         sides = {label: self.sides_of(label) for label in sorted(set(labels))}
         if both := [label for label in sides if all(sides[label])]:
             yield (
                 "than",
                 f"{both[0]!r} is on both sides of the claim: compare it with another method",
             )
-            return
-        by = self.groups(labels, settings)
-        runs = [*zip(labels, settings, strict=True)]
-        better, than = (
-            {tuple(value_of(run, key) for key in by) for label, run in runs if sides[label][side]}
-            for side in (0, 1)
-        )
-        if better.isdisjoint(than):
-            message = (
-                f"there is nothing to compare: no {self.better!r} and no {self.than!r} agree in "
-                f'{", ".join(by)}; list the settings that must agree, as in by = ["nodes"]'
-            )
-            yield None, message
 
     @property
     def measured(self) -> Metric:

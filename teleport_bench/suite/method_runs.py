@@ -12,6 +12,7 @@ from typing import Any
 
 from teleport_bench.core.dotted_keys import has_nested
 from teleport_bench.core.errors import UserError, brief
+from teleport_bench.core.registry import LABEL
 from teleport_bench.core.spaces import Space, is_range_table
 from teleport_bench.core.strict_model import Loc
 from teleport_bench.search.active_nodes import SearchForK, candidate_settings
@@ -230,6 +231,7 @@ class MethodRuns:
             limits={variant: lengths.limit for variant, (_, lengths) in planned.items()},
             has_outdated_length=any(lengths.is_outdated for _, lengths in planned.values()),
             network=with_files(network, self.suite),
+            data_label=_label_of_data(converted.settings, spec),
         )
 
     def _nodes_at(self, point: Point) -> Any:
@@ -307,6 +309,14 @@ class MethodRuns:
             label = extended_label(run.label, run.settings, keys, this)
             cell = label + run.cell.removeprefix(run.label)
             self.runs[index] = dataclasses.replace(run, label=label, cell=cell)
+
+
+def _label_of_data(settings: Mapping[str, Any], spec: RunSpec) -> str | None:
+    """Return the `label` that a run's settings give its data, unless that is an option of these."""
+    path = ["data", LABEL]
+    if has_nested(settings.get("problem"), path) and not has_nested(spec.problem, path):
+        return str(settings["problem"]["data"][LABEL])
+    return None
 
 
 def _with_own_search(run: PlannedRun) -> PlannedRun:

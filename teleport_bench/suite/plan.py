@@ -116,6 +116,8 @@ class PlannedRun(FillsNewFields):
     """The settings of the network that the suite's grid gives it, besides those of `[network]`."""
     tuned_for: int | None = None
     """With `per_seed`: the reported seed to whose search it belongs."""
+    data_label: str | None = field(default=None, compare=False)
+    """The name of its data set in tables and figures, if the suite gives one."""
 
     @property
     def search_key(self) -> str:
@@ -132,6 +134,11 @@ class PlannedRun(FillsNewFields):
         """All settings by dotted key, with budgets in place of the rounds that they pay for."""
         settings = without_copies(self.spec, self.network)
         return {**settings, **self.budgets, **as_settings(self.network)}
+
+    @functools.cached_property
+    def written(self) -> Mapping[str, Scalar]:
+        """Its `settings` with all lengths as the suite gives them, such as "2 epochs"."""
+        return {**self.settings, **self.given_lengths} if self.given_lengths else self.settings
 
     @property
     def tuned(self) -> tuple[str, ...]:

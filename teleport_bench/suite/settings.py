@@ -11,6 +11,7 @@ from typing import Any
 from teleport_bench.core import base_graph_names
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief
+from teleport_bench.core.quantities import size_of
 from teleport_bench.core.registry import TOPOLOGIES
 from teleport_bench.spec.run import RunSpec, flatten
 
@@ -102,9 +103,12 @@ def show(value: Scalar | None) -> str:
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
-def order(value: Scalar | None) -> tuple[bool, bool, Scalar]:
-    """Return a sort key for values of settings: numbers first, then strings, and None last."""
-    return value is None, isinstance(value, str), 0 if value is None else value
+def order(value: Scalar | None) -> tuple[Any, ...]:
+    """Return a sort key: numbers, then quantities such as "2 s" by size, other strings, None."""
+    if not isinstance(value, str):
+        return value is None, False, value or 0
+    sizes = [size_of(limit) for limit in value.split(" or ")]
+    return (False, True, None in sizes, [] if None in sizes else sizes, value)
 
 
 def varying(labels: Sequence[str], settings: Sequence[Mapping[str, Scalar]]) -> list[str]:

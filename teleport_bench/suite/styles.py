@@ -69,7 +69,7 @@ class StyleSpec(StrictModel):
     ("range"), the sample standard deviation ("sd"), or the 95 % confidence interval of the mean
     ("interval")."""
     formats: list[Form] = ["svg", "png"]
-    """The file formats of figures. SVG is always written."""
+    """The file formats of figures. SVG is always written, and PDF too unless this key is set."""
     xscale: Literal["linear", "log"] | None = None
     """The scale of the x axis."""
     xlim: Limits | None = None
@@ -90,6 +90,11 @@ class StyleSpec(StrictModel):
                 f"a logarithmic axis needs positive limits, got xlim = {list(self.xlim)}"
             )
         return self
+
+    @property
+    def written_formats(self) -> set[str]:
+        """The formats in which figures are written; the page embeds the SVG file."""
+        return {"svg", *self.formats} | (set() if "formats" in self.model_fields_set else {"pdf"})
 
     @property
     def inches(self) -> float | None:

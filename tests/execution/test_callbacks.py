@@ -135,7 +135,7 @@ def test_progress_on_a_terminal_counts_later_runs_and_hides_unknown_times(
         meter.start(given)
         shares: list[float] = []
         for phase in ("tuning", "reported"):
-            meter.phase(phase, 1)
+            meter.phase(phase, 5)
             meter.fleet(given)
             for step in range(1, 11):
                 now += 1
@@ -143,8 +143,16 @@ def test_progress_on_a_terminal_counts_later_runs_and_hides_unknown_times(
                 bar: Any = meter._bar
                 shares.append(bar.n / bar.total)
                 assert ("left" in bar.postfix) == (now >= 4), now
-                assert bar.desc == f"{phase} 1 of 1"
+                assert bar.desc == f"{phase} runs 1-3 of 5"
             if phase == "tuning":
                 meter.start(given)
         assert min(shares[10:]) > 0.5  # it does not begin anew
         assert shares[-1] == 1
+
+
+def test_progress_only_shows_a_recent_metric(monkeypatch):
+    meter, shown = Meter(show=False), []
+    monkeypatch.setattr(meter, "moved", lambda _, text: shown.append("accuracy" in text))
+    for t, value in ((0, 0.1), (64, None), (100, 0.9), (110, None), (192, None)):
+        meter.tick(Tick(0, t, "test_accuracy", value))
+    assert shown == [False, False, True, True, False]

@@ -67,8 +67,16 @@ def report(bench, folder, *options):
 REPORT_FILES = [
     "index.html",
     "runs.csv",
-    *(f"tables/{name}.{form}" for name in ("gap", "details") for form in ("md", "csv", "tex")),
-    *(f"figures/{name}.{form}" for name in ("curves", "finals") for form in ("svg", "png", "csv")),
+    *(
+        f"tables/{name}.{form}"
+        for name in ("gap", "details")
+        for form in ("md", "csv", "tex", "float.tex")
+    ),
+    *(
+        f"figures/{name}.{form}"
+        for name in ("curves", "finals")
+        for form in ("svg", "png", "pdf", "csv")
+    ),
 ]
 
 

@@ -524,7 +524,7 @@ WRONG = {
     "rounds to no target": ({"metric": "rounds_to_target"}, "has no target"),
     "a margin that is no factor": ({"margin": 0.0}, "is a factor, so it must be positive"),
     "a condition that nothing meets": ({"where": {"nodes": 5}}, "no run has {'nodes': 5}"),
-    "methods that never agree": ({"match": ["active"]}, "nothing to compare"),
+    "methods that never agree": ({"match": ["algorithm"]}, "nothing to compare"),
     "a source": ({"source": "rumour"}, "source"),
     "no values": (TIME_TO | {"values": []}, "list the values to be reached"),
     "an axis": (TIME_TO | {"x": "minutes"}, "unknown axis 'minutes'"),
@@ -650,7 +650,11 @@ def test_claims_are_written_in_every_form(claim):
     assert tables[-1].name == "claims"
     assert {name for name in files if "claim" in name} == {
         "claims.json",
-        *(f"tables/{n}.{f}" for n in ("claims", "claim-lower") for f in ("md", "csv", "tex")),
+        *(
+            f"tables/{n}.{f}"
+            for n in ("claims", "claim-lower")
+            for f in ("md", "csv", "tex", "float.tex")
+        ),
     }
     (row,) = csv_rows(files["tables/claims.csv"])
     assert row["sentence"] == "TELEPORTATION has a lower gap than D-SGD (f(x̄) − f*)."

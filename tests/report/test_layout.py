@@ -15,7 +15,9 @@ from teleport_bench.report.items import figures, maps, search
 from teleport_bench.report.items.panels import arrange, lines_of
 from teleport_bench.report.items.tables import build_table
 from teleport_bench.report.layout import Titles
+from teleport_bench.report.loaded_results import LoadedResults
 from teleport_bench.report.results import Results
+from teleport_bench.suite.settings import order
 
 GRAPHS = {"ring": 1, "exponential": 2, "base": 3, "complete": 4}
 GRID = {
@@ -103,17 +105,71 @@ def test_lists_give_blocks_and_headings_in_their_order(results):
     cells = [line.split("|")[1].strip() for line in table.markdown().splitlines()[4:8]]
     assert cells == ["4", "", "8", ""]
     latex = table.latex(2000)
-    assert latex.count(r"\midrule") == 2
-    assert r"\emph{$n = 8$}" in latex
+    assert latex.count(r"\addlinespace") == 1
+    assert "\n8 & D-SGD & " in latex
     assert table.html().count('class="block"') == 2
     assert pickle.loads(pickle.dumps(table)).markdown() == table.markdown()
 
 
-def test_a_wide_table_is_split_between_its_metrics(results):
+def test_a_table_is_cut_between_its_metrics_and_never_within_one(results):
     layout = {"values": ["objective_gap", "consensus"], "format": "{:.4f}"}
     grid = GRID | {"nodes": [4, 6, 8], "problem.dim": [2]}
-    parts = table_of(results, table=TABLE | layout, grid=grid).latex().split(r"\par\medskip")
-    assert [part.count("$n = ") for part in parts] == [3, 3]
+    table = table_of(results, table=TABLE | layout, grid=grid)
+    for points in (100, 397, 2000):
+        parts = table.latex(points).split(r"\par\medskip")
+        assert [part.count("$n = ") for part in parts] == [3, 3]
+        assert (
+            bool(table.misfit(points)) == ("table*" in table.latex_float(points)) == (points == 100)
+        )
+    assert table.latex_float().count(r"sample standard deviation over 3 seeds") == 2
+    assert (
+        " ".join(table.markdown().split()).count("| graph | method | n = 4 | n = 6 | n = 8 |") == 2
+    )
+
+
+def test_small_numbers_have_one_notation_and_are_rounded_once(results):
+    def score(run):
+        return (3.1 + 0.546 * (run.spec.seed - 1)) * (1e-4 if run.label == "T" else 1e-2)
+
+    table = table_of(results, score, grid={"nodes": [4], "seed": [0, 1, 2]})
+    assert [str(row[1]) for row in table.rows] == ["3.10e-02 ± 5.46e-03", "3.10e-04 ± 5.46e-05"]
+    short = table_of(results, score, TABLE | {"format": "{:.1e}"})
+    assert r"$(3.1 \pm 0.5)\cdot 10^{-4}$" in short.latex()
+
+
+def test_each_scale_has_its_note_and_keeps_its_digits(results):
+    scale = {"objective_gap": 100, "rounds": 1e-3}
+    table = table_of(results, table=TABLE | {"values": [*scale], "scale": scale})
+    assert table.format_cells()[0][-1] == "0.004 ± 0"
+    assert table.notes[-2:] == ["f(x̄) − f* times 100.", "rounds times 0.001."]
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        ["500 ms", "2 s", "10 s", "1 min"],
+        ["1 epoch", "2 epochs", "10 epochs"],
+        ["20 Mbit/s", "100 Mbit/s", "1 Gbit/s", "unlimited"],
+        [3, "2 s or 5 MB", "10 s or 1 MB", "ring", None],
+    ],
+)
+def test_quantities_are_sorted_by_their_size(values):
+    assert sorted(values[::-1], key=order) == values
+
+
+def test_seeds_with_one_value_can_be_drawn(results):
+    data = results(lambda _: 0.1, grid={"nodes": [4], "seed": [0, 1, 2]}, figure=[FIGURE])
+    point, _ = figures.draw(data, data.suite.spec.figure[0]).points
+    assert point["mean"] > point["max"]
+
+
+def test_a_failed_item_is_named_after_the_others_are_written(results, monkeypatch, tmp_path):
+    data = results(table=[TABLE], figure=[FIGURE])
+    monkeypatch.setattr(figures, "draw", lambda *_: 1 / 0)
+    with pytest.raises(tb.UserError, match=r"figure 'f' was not made \(ZeroDivisionError"):
+        LoadedResults(data.suite, data.records, tmp_path).to_report(tmp_path)
+    assert (tmp_path / "tables/t.csv").read_text("utf-8") == table_of(results).csv()
+    assert (tmp_path / "index.html").is_file()
 
 
 def test_a_table_may_have_its_own_width(results):
@@ -259,10 +315,12 @@ def test_titles_only_have_the_options_that_tell_data_sets_apart():
 
 
 @pytest.mark.parametrize("layout", [{}, {"pivot": None}, {"rows": "problem.dim"}])
-def test_the_headline_names_no_winner_across_problems(results, layout):
-    table = table_of(results, table=TABLE | layout, grid=GRID | {"topology": ["ring"]})
+def test_the_headline_counts_the_winners_of_several_problems(results, layout):
+    spec = TABLE | layout | {"format": "{:.0f}"}
+    table = table_of(results, table=spec, grid=GRID | {"topology": ["ring"]})
     sentence = result_sentence([table])
-    assert sentence == "The table has 2 problems, so compare the methods on each of them."
+    n = 4 if layout == {"pivot": None} else 2
+    assert sentence.endswith(f": D-SGD in {n} of {n} settings.")
 
 
 @pytest.mark.parametrize(

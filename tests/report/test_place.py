@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pandas as pd
 import pytest
 
 import teleport_bench as tb
@@ -183,3 +184,32 @@ def test_outdated_results_of_a_suite_with_a_file_stay_until_an_update_replaces_t
     monkeypatch.setattr("teleport_bench.analysis.outdated.faults_of", faults_of)
     assert run() == (1, True)
     assert run("--update") == (Suite.load("s.toml").planned()[0].spec.rounds, False)
+
+
+SEARCH = """
+title = "Search"
+method = [{ algorithm = "dsgd" }]
+run = { nodes = 4, rounds = 8, problem = "quadratic" }
+table = [{ name = "t", values = ["distance_rows"] }]
+tune = { lr = [0.001, 0.01], seeds = [100], metric = "distance_rows" }
+"""
+
+
+def test_a_paper_gets_the_runs_of_the_suite_file_as_it_is_now(bench, monkeypatch, tmp_path):
+    def chosen(folder):
+        return pd.read_csv(f"{folder}/tables/t.csv").lr.item()
+
+    monkeypatch.chdir(tmp_path)
+    Path("s.toml").write_text(SEARCH)
+    for options in ([], ["--set", "tune.metric=consensus"]):
+        assert bench("run", "s.toml", "--out", "out", *options).code == 0
+    assert (chosen("out/s"), chosen("out/s/tune.metric=consensus")) == (0.01, 0.001)
+
+    Path("s.toml").write_text(SEARCH.replace("0.001, 0.01", "0.01, 0.1"))
+    assert bench("run", "s.toml", "--out", "out").code == 0
+    assert bench("report", "s.toml", "--out", "out", "--to", "paper").code == 0
+    assert (chosen("out/s"), chosen("paper/s")) == (0.01, 0.1)
+
+    assert bench("report", "out/s", "--to", "stored").code == 0
+    assert chosen("stored/s") == 0.01
+    assert bench("report", "out/s/tune.metric=consensus", "--check").code == 0

@@ -13,6 +13,7 @@ from teleport_bench import Suite
 from teleport_bench.record.store import RECORDS_FILE
 from teleport_bench.report.build import build
 from teleport_bench.report.folders import open_report
+from teleport_bench.report.latex import latex
 
 
 def test_a_run_writes_tables_and_figures_in_every_form_and_nothing_else(folder):
@@ -143,7 +144,7 @@ def test_all_results_at_small_scale_are_marked(hand):
     _, files = build(*hand(edit=edit))
     for name, content in files.items():
         if name.endswith((".md", ".tex", ".svg", ".json")):
-            assert SCALE in content.decode(), name
+            assert (latex(SCALE) if ".float." in name else SCALE) in content.decode(), name
     page = Page(files["index.html"].decode())
     shown = [text.strip() for text in page.texts if text.strip()]
     assert shown[shown.index("A tiny suite") + 1] == html.unescape(SCALE)  # after the title

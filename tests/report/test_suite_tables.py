@@ -159,9 +159,9 @@ def test_a_table_can_have_the_form_of_a_paper(hand):
     assert [row[0] for row in wide[2:]] == ["TELEPORTATION, k=1", "TELEPORTATION, k=2", "D-SGD"]
     assert wide[4] == ["D-SGD", "**150.0 ± 70.7**", "**150.0 ± 70.7**"]
     tex = files["tables/wide.tex"].decode()
-    assert r"\multicolumn{1}{c}{} & \multicolumn{2}{c}{$f(\bar{x}) - f^*$} \\" in tex
+    assert r"\multicolumn{1}{c}{} & \multicolumn{2}{c@{}}{$f(\bar{x}) - f^*$} \\" in tex
     assert r"\cmidrule(lr){2-3}" in tex
-    assert r"\textbf{\boldmath $150.0 \pm 70.7$}" in tex
+    assert r"$\textbf{150.0} \pm 70.7$" in tex
     assert files["tables/wide.csv"].decode().splitlines()[3].startswith("D-SGD,1.5,0.70")
     long = rows_of(files["tables/long.md"].decode())
     assert long[0] == ["method", "f(x̄) − f*"]

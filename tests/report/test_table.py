@@ -244,17 +244,18 @@ def test_tex_can_read_every_character_in_use(zetas):
     known |= {"$", "{", "}", "^", "fontsize", "selectfont", "setlength", "tabcolsep"}
     known |= {"addlinespace", "cmidrule", "multicolumn", "relpenalty", "binoppenalty"}
     known |= {"parbox", "raggedright", "raggedleft", "centering", "strut", "allowbreak"}
+    known |= {"medmuskip", "relax", "par", "medskip", "noindent"}
     assert {t[1:] for t, inside in found if not inside and t.startswith("\\")} <= known
     body = "".join(token for token, _ in found).split(r"\midrule")[1].split(r"\bottomrule")[0]
     rows = body.split(r"\\")[:-1]
     assert len(rows) >= 4
     for row in rows:  # `\\` takes what follows in brackets, or a star, as an option
         assert not row.strip().startswith(("[", "*"))
-        assert len(re.findall(r"(?<!\\)&", row)) == 4
+        assert len(re.findall(r"(?<!\\)&", row)) == 2
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_an_answer_fits_a_screen_and_begins_with_the_title(seed):
+def test_an_answer_has_the_whole_table_and_begins_with_the_title(seed):
     draw = random.Random(seed)
     columns = [f"column {i}" for i in range(draw.randint(1, 12))]
     rows = [
@@ -272,10 +273,8 @@ def test_an_answer_fits_a_screen_and_begins_with_the_title(seed):
         tables.append(Table(CLAIMS, "Claims", ["c"] * 6, ["c"] * 6, claims, texts=range(6)))
     lines = terminal_summary("A title", tables, 80)
     assert lines[0] == "A title"
-    assert len(lines) <= 23
     assert max(map(len, lines)) <= 80
     if claims:
         assert f"{verdict.capitalize()}: It is better (gap)." in lines
         assert not any("claim-0" in line for line in lines)
-    if rows:
-        assert any(line.startswith("method 0") for line in lines)
+    assert "".join(lines).count("0.912 ± 0.004") == len(rows) * (len(columns) - 1)

@@ -16,6 +16,7 @@ from teleport_bench.report.drawing import Part
 from teleport_bench.report.edges import notes_on_edges
 from teleport_bench.report.folders import CLAIMS_FILE
 from teleport_bench.report.items.claims import MIN_SEEDS, STATES, Case, Verdict, describe_states
+from teleport_bench.report.layout import Titles
 from teleport_bench.report.results import Results, grouped, mixed_origins
 from teleport_bench.report.statistics import Result, format_advantage, summarise
 from teleport_bench.report.table import Cell, Table, percent
@@ -128,9 +129,9 @@ CASE_HEADS = {
 """The headings of a table of cases, by the key of the column."""
 
 
-def case_table(v: Verdict) -> Table:
+def case_table(v: Verdict, titles: Titles | None = None) -> Table:
     """Return a table with a row for each comparison (case) behind the verdict on a claim."""
-    rows = [_case_row(v, case) for case in v.cases]
+    rows = [_case_row(v, case, titles or Titles([])) for case in v.cases]
     return Table.of(
         f"claim-{v.claim.name}",
         f"{_capitalise(v.verdict)}: {v.claim.sentence}",
@@ -147,14 +148,14 @@ def _capitalise(text: str) -> str:
     return text[0].upper() + text[1:]
 
 
-def _case_row(verdict: Verdict, case: Case) -> dict[str, Cell]:
+def _case_row(verdict: Verdict, case: Case, titles: Titles) -> dict[str, Cell]:
     """Return the row of one case. Its columns depend on the kind of claim."""
     metric = verdict.measured
     comparison = case.comparison
     of_method, of_baseline = case.results
 
     row: dict[str, Cell] = {"better": case.better, "than": case.than}
-    row |= {key: show(value) for key, value in case.settings.items()}
+    row |= {key: titles.cell(key, value) for key, value in case.settings.items()}
     row["seeds"] = comparison.n if comparison else ""
     if verdict.claim.kind == "time_to":
         row["took_better"] = _format_median_cost(of_method)

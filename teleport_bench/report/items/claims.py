@@ -12,6 +12,7 @@ import math
 import statistics
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
@@ -28,7 +29,8 @@ from teleport_bench.search.choice import resamples
 from teleport_bench.search.races import Trial
 from teleport_bench.spec.run import canonical
 from teleport_bench.suite.items import MIN_SEEDS as MIN_SEEDS
-from teleport_bench.suite.items import ClaimSpec
+from teleport_bench.suite.items import ClaimSpec, as_list
+from teleport_bench.suite.pairing import NO_PAIR, is_open, pairs_of_claim
 from teleport_bench.suite.settings import Scalar, order, value_of
 
 CERTAIN_SHARE = 1 - RUNNER_UP
@@ -277,12 +279,6 @@ class _Side:
         return not any(run.status in ("finished", "missing") for run in self.all_runs)
 
 
-_SidesByCase = dict[Key, dict[str, _Side]]
-"""The methods on one side of a claim (the better ones, or the baselines): by the settings of the
-comparison, then by label.
-"""
-
-
 class _Decision(NamedTuple):
     """What the statistics say about one comparison of a method with a baseline."""
 
@@ -292,9 +288,16 @@ class _Decision(NamedTuple):
     """True if the baseline fails with every seed, False if the method does, else None."""
 
 
-def judge_all(results: Results) -> list[Verdict]:
-    """Judge every claim of a suite, once for each of its metrics."""
-    return [judge(results, each) for claim in results.suite.spec.claim for each in claim.each]
+def judge_all(
+    results: Results, guard: Callable[[str], AbstractContextManager[Any]] = nullcontext
+) -> list[Verdict]:
+    """Judge each claim once for each of its metrics, within a `guard` that may keep its error."""
+    verdicts = []
+    for claim in results.suite.spec.claim:
+        for each in claim.each:
+            with guard(f"claim '{each.name}'"):
+                verdicts.append(judge(results, each))
+    return verdicts
 
 
 def judge(results: Results, claim: ClaimSpec) -> Verdict:
@@ -308,26 +311,27 @@ def judge(results: Results, claim: ClaimSpec) -> Verdict:
         The verdict. It has a case for each combination of settings, simulated network, value to be
         reached, baseline and method.
     """
-    methods, baselines = _collect_sides(results, claim)
+    paired = _pair_sides(claim, _collect_sides(results, claim))
 
     @functools.cache  # a run takes part in several cases
     def measure(run: ReportedRun, network_index: int, target: float | None) -> Result:
         return _measure_run(results, claim, run, claim.on_networks[network_index], target)
 
-    common_keys = methods.keys() & baselines.keys()
     targets: Sequence[float | None] = claim.values or [None]
     cases = []
-    for key in sorted(common_keys, key=lambda key: [order(value) for _, value in key]):
-        pairs = [(a, b) for b in baselines[key].values() for a in methods[key].values()]
+    for key in sorted(paired, key=lambda key: [order(value) for _, value in key]):
         for index, network in enumerate(claim.on_networks):
             for target in targets:
                 settings = dict(key) | _network_settings(claim, network)
                 if target is not None:
                     settings["value"] = target
                 measure_here = functools.partial(measure, network_index=index, target=target)
-                for method, baseline in pairs:
+                for method, baseline in paired[key]:
                     case = _judge_case(results, claim, settings, method, baseline, measure_here)
                     cases.append(case)
+    if not cases:
+        better, than = (", ".join(as_list(labels)) for labels in (claim.better, claim.than))
+        cases = [Case({}, better, than, None, "not tested", NO_PAIR)]
 
     tune = results.suite.spec.tune
     labels = {label for case in cases for label in (case.better, case.than)}
@@ -351,36 +355,41 @@ def _network_settings(claim: ClaimSpec, network: Mapping[str, Any]) -> dict[str,
     return settings
 
 
-def _collect_sides(results: Results, claim: ClaimSpec) -> tuple[_SidesByCase, _SidesByCase]:
-    """Group a claim's runs by settings: those of the better methods, then the baselines."""
-    # Each tuple has a reported run, followed by the same run at the runners-up of tuning.
-    variants = zip(results.runs, *(other.runs for other in results.runners_up), strict=True)
-    selected = [runs for runs in variants if claim.shows(runs[0].label, runs[0].settings)]
-    reported = [runs[0] for runs in selected]
-    labels = [run.label for run in reported]
-    case_settings = claim.groups(labels, [run.planned_settings for run in reported])
-
-    methods: _SidesByCase = {}
-    baselines: _SidesByCase = {}
-    for run, *runners_up in selected:
-        key = tuple((name, value_of(run.settings, name)) for name in case_settings)
-        usable = [run, *(other for other in runners_up if not other.untuned)]
-        is_method, is_baseline = claim.sides_of(run.label)
-        if is_method:
-            _add_runs(methods.setdefault(key, {}), usable)
-        if is_baseline:
-            _add_runs(baselines.setdefault(key, {}), usable)
-    return methods, baselines
+def _collect_sides(results: Results, claim: ClaimSpec) -> list[_Side]:
+    """Group a claim's runs by configuration, with those at settings that narrowly lost tuning."""
+    selected = {*claim.select(results.runs)}
+    sides: dict[tuple[Any, ...], _Side] = {}
+    for reported, *others in zip(results.runs, *(r.runs for r in results.runners_up), strict=True):
+        if reported not in selected:
+            continue
+        named = (value_of(reported.written, key) for _, key in claim.named("setting"))
+        key = (reported.seed_group, *named)
+        side = sides.setdefault(key, _Side(reported.label, reported.cell, {}))
+        for run in (reported, *(other for other in others if not other.untuned)):
+            # If each seed has its own choice, they form one sample, with the luck of tuning.
+            trial = run.trial if run.tuned_for is None else Trial()
+            side.runs.setdefault(trial, {})[reported.spec.seed] = run
+    return [*sides.values()]
 
 
-def _add_runs(sides: dict[str, _Side], variants: Sequence[ReportedRun]) -> None:
-    """Add a run to its method's runs, with its variants at settings that narrowly lost tuning."""
-    reported = variants[0]
-    side = sides.setdefault(reported.label, _Side(reported.label, reported.cell, {}))
-    for run in variants:
-        # If each seed has its own choice, they form one sample, which includes the luck of tuning.
-        trial = run.trial if run.tuned_for is None else Trial()
-        side.runs.setdefault(trial, {})[reported.spec.seed] = run
+def _pair_sides(claim: ClaimSpec, sides: Sequence[_Side]) -> dict[Key, list[tuple[_Side, _Side]]]:
+    """Return the method and the baseline of each case, by the settings that name it."""
+    runs = [side.all_runs[0] for side in sides]
+    pairs = pairs_of_claim(claim, {i: run.planned for i, run in enumerate(runs)})
+    keys = claim.groups([run.label for run in runs], [run.planned_settings for run in runs])
+    unequal = {key for key in keys for a, b in pairs if runs[a].value(key) != runs[b].value(key)}
+
+    def value_in(key: str, method: ReportedRun, baseline: ReportedRun) -> Scalar | None:
+        run = baseline if is_open([method.planned], key) else method
+        # A budget is named by its rounds only if these are the same for both methods.
+        is_budget = key in unequal and key in run.planned.given_lengths
+        return value_of(run.written if is_budget else run.settings, key)
+
+    paired: dict[Key, list[tuple[_Side, _Side]]] = {}
+    for a, b in pairs:
+        settings = tuple((key, value_in(key, runs[a], runs[b])) for key in keys)
+        paired.setdefault(settings, []).append((sides[a], sides[b]))
+    return paired
 
 
 def _measure_run(

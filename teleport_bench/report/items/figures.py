@@ -181,7 +181,7 @@ def points(runs: Sequence[ReportedRun], spec: FigureSpec, spread: str = "range")
     else:
         placed = [(run, run.value(spec.x)) for cell in finished_cells for run in cell]
         if any(isinstance(x, str | bool) for _, x in placed):  # a categorical axis
-            placed = sorted(((run, show(x)) for run, x in placed), key=lambda pair: pair[1])
+            placed = sorted(((run, show(x)) for run, x in placed), key=lambda pair: order(pair[1]))
         for run, x in placed:
             _, results = samples.setdefault((run.label, x), ({spec.x: x}, []))
             results.append(run.result(spec.y))
@@ -312,7 +312,8 @@ def _draw_error_bar(ax: Axes, x: float, point: Point, style: Style) -> list[Any]
     """Draw a mean with its spread, and return the artists."""
     y = point["mean"]
     low, high = _spread(point)
-    bar = ax.errorbar([x], [y], [[y - low], [high - y]], capsize=2, **style.marks)
+    # The mean of equal values may be rounded to just beyond them.
+    bar = ax.errorbar([x], [y], [[max(y - low, 0)], [max(high - y, 0)]], capsize=2, **style.marks)
     return list(bar.get_children())
 
 
@@ -382,6 +383,8 @@ def _scale_setting_axis(ax: Axes, spec: FigureSpec, values: Sequence[Any], title
         ax.set_xticks(range(len(values)), [titles.of(spec.x, value) for value in values])
         ax.margins(x=0.2)
     numbers = [v for v in values if not isinstance(v, str)]
+    locator = ax.xaxis.get_major_locator()  # the panels of a column share it
+    earlier_ticks = locator() if isinstance(locator, ticker.FixedLocator) else []
     is_count = spec.x in ("nodes", "active")
     # `frexp` gives the mantissa 0.5 exactly for powers of two.
     powers_of_two = all(v > 0 and math.frexp(v)[0] == 0.5 for v in numbers)
@@ -391,7 +394,7 @@ def _scale_setting_axis(ax: Axes, spec: FigureSpec, values: Sequence[Any], title
     elif numbers and (is_count or spans_decade or (powers_of_two and len(numbers) > 1)):
         ax.set_xscale("log", base=2 if is_count or powers_of_two else 10)
         ax.margins(x=0.12)
-        fixed_ticks(ax.xaxis, numbers)
+        fixed_ticks(ax.xaxis, sorted({*numbers, *earlier_ticks}))
         if not is_count:
             ax.xaxis.set_major_formatter("{x:g}")
         elif numbers[-1] >= 10_000:

@@ -16,7 +16,13 @@ from matplotlib.patches import Rectangle
 from teleport_bench.core.metrics import METRICS, Metric, after_ending
 from teleport_bench.report.drawing import Content, Drawing, canvas, render
 from teleport_bench.report.edges import notes_on_edges
-from teleport_bench.report.layout import Titles, Values, further_settings, problem_of
+from teleport_bench.report.layout import (
+    Titles,
+    Values,
+    further_settings,
+    problem_of,
+    with_written_lengths,
+)
 from teleport_bench.report.ranks import in_words, is_ahead, shared_ranks
 from teleport_bench.report.results import ReportedRun, Results, grouped, mixed_origins
 from teleport_bench.report.statistics import (
@@ -92,6 +98,7 @@ Cells = Mapping[tuple[Values, Values], Contest]
 
 def content(results: Results, spec: MapSpec) -> Content:
     """Return the table and the figure of a `[[map]]`."""
+    results = with_written_lengths(results)
     spec = _with_all_rows(results, spec)
     cells = _contests(results, spec)
     return Content(_table(results, spec, cells), lambda: _draw(results, spec, cells))

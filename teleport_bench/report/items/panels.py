@@ -17,6 +17,7 @@ from teleport_bench.report.layout import (
     problem_of,
     values_of,
     with_settings_in_labels,
+    with_written_lengths,
 )
 from teleport_bench.report.results import ReportedRun, Results
 from teleport_bench.report.style import (
@@ -28,8 +29,8 @@ from teleport_bench.report.style import (
     style_of,
     styles_of,
 )
-from teleport_bench.spec.components import build_algorithm
 from teleport_bench.suite.items import FigureSpec, as_list
+from teleport_bench.suite.pairing import lacks
 from teleport_bench.suite.settings import show
 
 
@@ -60,6 +61,7 @@ class Layout(NamedTuple):
 def arrange(results: Results, spec: FigureSpec) -> Layout:
     """Give every setting that varies in a figure its panels or its lines."""
     view = results.view(spec, [*(AXIS_LABELS if spec.curve else [spec.x]), spec.y])
+    view = with_written_lengths(view)
     further = further_settings(view, spec.keys)
     of_panels = [key for key in further if key == "nodes" or is_part(key, "problem")]
     of_lines = [key for key in further if key not in of_panels]
@@ -99,7 +101,7 @@ def _panel_values(
 
 def _ignores(run: ReportedRun, key: str) -> bool:
     """Tell whether a setting is the topology, and the run's algorithm has its own graph instead."""
-    return is_part(key, "topology") and bool(build_algorithm(run.spec.algorithm).graph)
+    return is_part(key, "topology") and lacks(run.planned, key)
 
 
 def runs_at(runs: Sequence[ReportedRun], at: dict[str, Any]) -> list[ReportedRun]:

@@ -2,27 +2,27 @@
 
 from __future__ import annotations
 
-import itertools
-import math
-from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from teleport_bench.core.metrics import METRICS, setting
+from teleport_bench.report.items import differences
+from teleport_bench.report.items.cells import Configuration, find_best
 from teleport_bench.report.layout import (
     Titles,
     Values,
     further_settings,
     in_order,
     methods_that_vary,
-    problem_of,
     values_of,
     with_settings_in_labels,
+    with_written_lengths,
 )
 from teleport_bench.report.results import ReportedRun, Results, chosen_value, grouped
-from teleport_bench.report.statistics import compare_on_common_seeds, format_advantage, summarise
-from teleport_bench.report.table import Cell, Difference, Stat, Table, Titled
-from teleport_bench.suite.items import TableSpec, as_list, of_metric
-from teleport_bench.suite.settings import show
+from teleport_bench.report.table import Cell, Difference, Table, in_prose
+from teleport_bench.suite.items import TableSpec, as_list
+from teleport_bench.suite.pairing import NO_PAIR, by_method, is_open, pairs, sets_task, varies
+from teleport_bench.suite.plan import PlannedRun
 
 USUAL = ("nodes", "active", "lr", "seed")  # settings whose columns have no _ before the value
 
@@ -36,54 +36,96 @@ class _Column(NamedTuple):
     """The values of the table's `pivot`."""
 
 
-def stat_of(runs: Sequence[ReportedRun], metric: str, spec: TableSpec) -> Stat:
-    """Summarise a metric over the seeds of one configuration."""
-    results = [run.result(metric) for run in runs]
-    return Stat(
-        summarise(results, [run.status for run in runs]),
-        metric,
-        scale=of_metric(spec.scale, metric, 1.0),
-        form=of_metric(spec.format, metric, None),
-        by_seed={run.spec.seed: result for run, result in zip(runs, results, strict=True)},
-        problem=problem_of(runs[0]),
-    )
+class _Place(NamedTuple):
+    """Where a table shows a configuration."""
+
+    block: Values
+    label: str
+    at: Values
+    """The values of the table's `pivot`."""
+
+
+class _Compared(NamedTuple):
+    """A method's configuration against one of the baseline."""
+
+    method: str
+    place: _Place
+    """Its label has only what follows the word "difference" or "ratio"."""
+    cells: dict[str, Cell]
+    """By metric."""
+
+
+_Rows = dict[tuple[Values, str], dict[_Column, Cell]]
+"""The cells of a table, by the block and the label of their row, and then by their column."""
 
 
 def build_pivot(view: Results, spec: TableSpec) -> Table:
     """Tabulate methods and the values of `spec.rows` against metrics and those of `spec.pivot`."""
+    view = with_written_lengths(view)
+    further = further_settings(view, [key for _, key in spec.named("setting")])
+    return _tabulate(view, spec, further, [key for key in further if not sets_task(key)])
+
+
+def build_pivot_as_before(view: Results, spec: TableSpec) -> Table:
+    """Tabulate with the names of 0.5.0, for a suite whose `columns` or `rename` need them."""
+    further = further_settings(view, [key for _, key in spec.named("setting")], preferred=())
+    named = (*spec.columns, *spec.rename)
+    return _tabulate(view, spec, further, [key for key in further if key not in named])
+
+
+def settings_of_one_method(runs: Sequence[ReportedRun], keys: Sequence[str]) -> list[str]:
+    """Select the settings whose blocks would leave the only method that varies them alone."""
+    has_rivals = len({run.label for run in runs}) > 1
+    return [key for key in keys if has_rivals and len(methods_that_vary(runs, key)) == 1]
+
+
+def _tabulate(
+    view: Results, spec: TableSpec, further: list[str], may_join_labels: Sequence[str]
+) -> Table:
+    """Lay out a table in which the `further` settings vary besides those that it names."""
     pivot = as_list(spec.pivot)
-    further = further_settings(view, [*as_list(spec.rows), *pivot])
-    # A setting that only one of the methods varies would leave that method alone in its blocks.
-    has_rivals = len({run.label for run in view.runs}) > 1
-    own = [key for key in further if has_rivals and len(methods_that_vary(view.runs, key)) == 1]
+    own = settings_of_one_method(view.runs, may_join_labels)
     view = with_settings_in_labels(view, own)
-    row_keys = [*(key for key in further if key not in own), *as_list(spec.rows)]
+    shared = [key for key in further if key not in own]
+    row_keys = [*shared, *as_list(spec.rows)]
     by_method_first = isinstance(spec.rows, str) and bool(pivot) and not further + spec.difference
 
+    cells = _configurations(view, spec, row_keys)
     at_values = [values_of(run, pivot) for run in view.runs]
     at_values = in_order(at_values, alphabetical=isinstance(spec.pivot, str))
     names = [spec.chosen] if spec.chosen else spec.values
     columns = [_Column(name, at) for name in names for at in at_values if None not in at]
-    titles = Titles(view.runs)
+    compared = [*_compare(cells, spec, shared)]
+    rows = _rows_of(cells, compared, spec)
+    ordered = _order_rows(view, spec, cells, rows, by_method_first=by_method_first)
+    best = find_best(cells, spec, lambda place: (place.block, place.at), shared)
 
-    stub = {key: setting(key).short for key in row_keys}
-    if by_method_first:
-        stub = {"method": "method"} | stub
-        rows = _rows_by_method(view, spec, columns, titles)
-    else:
-        stub |= {"method": "method"}
-        rows = _rows_in_blocks(view, spec, columns, titles, row_keys)
+    titles = Titles(view.runs)
+    stub = ["method", *row_keys] if by_method_first else [*row_keys, "method"]
+    lines = []
+    bold = set()
+    for r, (block, label) in enumerate(ordered):
+        settings = dict(zip(row_keys, map(titles.cell, row_keys, block), strict=True))
+        results = [rows[block, label].get(column, "") for column in columns]
+        lines.append([*(settings.get(key, label) for key in stub), *results])
+        for i, (name, at) in enumerate(columns, len(stub)):
+            if (_Place(block, label, at), name) in best:
+                bold.add((r, i))
+    heads = [setting(key).short for key in stub]
     headings = [_headings(spec, column, titles) for column in columns]
     return Table(
         spec.name,
         spec.caption or spec.name,
-        [*stub.values(), *(heading.whole for heading in headings)],
+        [*heads, *(heading.whole for heading in headings)],
         [*stub, *(_csv_name(pivot, column) for column in columns)],
-        rows,
+        lines,
         texts=(0,) if by_method_first else range(len(stub)),
-        short=[*stub.values(), *(heading.short for heading in headings)],
+        short=[*heads, *(heading.short for heading in headings)],
         groups=[*[""] * len(stub), *(heading.group for heading in headings)],
+        bold=frozenset(bold),
         blocks=0 if by_method_first else len(row_keys),
+        headline=" ".join(_leads(compared, spec, [*row_keys, *pivot], titles)),
+        warnings=[*_warn_of_unpaired(compared, spec)],
     )
 
 
@@ -114,120 +156,119 @@ def _csv_name(pivot: Sequence[str], column: _Column) -> str:
     return "_".join(parts)
 
 
-def _by_label(
-    view: Results, runs: Sequence[ReportedRun], spec: TableSpec
-) -> dict[str, list[ReportedRun]]:
-    """Group runs by their label, in the order of the table's style."""
-    methods = view.suite.style(spec).sorted(dict.fromkeys(run.method for run in runs))
-    return grouped(sorted(runs, key=lambda run: methods.index(run.method)), lambda run: run.label)
+def _configurations(
+    view: Results, spec: TableSpec, row_keys: Sequence[str]
+) -> dict[_Place, Configuration]:
+    """Group the runs of a table by their cell."""
 
-
-def _setting_cells(keys: Sequence[str], values: Values, titles: Titles) -> list[Cell]:
-    return [
-        Titled(value, titles.of(key, value)) if isinstance(value, str) else show(value)
-        for key, value in zip(keys, values, strict=True)
-    ]
-
-
-def _rows_by_method(
-    view: Results, spec: TableSpec, columns: Sequence[_Column], titles: Titles
-) -> list[list[Cell]]:
-    """Return the rows of one method after the other, with one for each value of `spec.rows`."""
-    keys = as_list(spec.rows)
-    rows: list[list[Cell]] = []
-    for label, runs in _by_label(view, view.runs, spec).items():
-        by_value = grouped(runs, lambda run: values_of(run, keys))
-        for at in in_order(by_value, alphabetical=True):
-            if None not in at:
-                results = _result_cells(by_value[at], spec, columns)
-                rows.append([label, *_setting_cells(keys, at, titles), *results])
-    return rows
-
-
-def _rows_in_blocks(
-    view: Results, spec: TableSpec, columns: Sequence[_Column], titles: Titles, keys: Sequence[str]
-) -> list[list[Cell]]:
-    """Return a block of rows for each combination of the settings `keys`, with all its methods."""
-
-    def place(run: ReportedRun) -> Values:
+    def place(run: ReportedRun) -> _Place:
         # The tuned values of one row differ between its columns, so they cannot make its block.
-        tuned = [key for key in keys if key in run.tuned and key not in as_list(spec.rows)]
-        return tuple("tuned" if key in tuned else run.value(key) for key in keys)
+        tuned = [key for key in row_keys if key in run.tuned and key not in as_list(spec.rows)]
+        block = tuple("tuned" if key in tuned else run.value(key) for key in row_keys)
+        return _Place(block, run.label, values_of(run, as_list(spec.pivot)))
 
-    rows: list[list[Cell]] = []
-    blocks = grouped(view.runs, place)
-    for at in in_order(blocks):
-        by_label = _by_label(view, blocks[at], spec)
-        cells = {label: _result_cells(runs, spec, columns) for label, runs in by_label.items()}
-        block: list[list[Cell]] = [[label, *cells[label]] for label in cells]
-        if spec.difference:
-            methods = {label: runs[0].method for label, runs in by_label.items()}
-            compared = [i for i, label in enumerate(cells) if methods[label] in spec.difference]
-            below = max(compared, default=0) + 1
-            block[below:below] = _difference_rows(cells, methods, spec)
-        rows += [[*_setting_cells(keys, at, titles), *row] for row in block]
+    return {at: Configuration.of(runs, spec) for at, runs in grouped(view.runs, place).items()}
+
+
+def _compare(
+    cells: Mapping[_Place, Configuration], spec: TableSpec, shared: Sequence[str]
+) -> Iterator[_Compared]:
+    """Compare each method of `spec.difference` with the last, where their runs make a pair."""
+    methods = by_method({place: cell.runs[0].planned for place, cell in cells.items()})
+    named = [*as_list(spec.rows), *as_list(spec.pivot)]
+    stems = {method.partition(", ")[0] for method in spec.difference[:-1]}
+    for method in spec.difference[:-1]:
+        baseline = spec.difference[-1]
+        first, second = methods.get(method, {}), methods.get(baseline, {})
+        # A difference stands where the method is, except in settings that only the baseline has.
+        of_baseline = [
+            _hold_on(key, second.values()) > _hold_on(key, first.values())
+            for key in (*shared, *named)
+        ]
+        name = ""
+        if len(spec.difference) > 2:
+            name = ", " + (method.split(", ", 1)[-1] if len(stems) == 1 else method)
+        for a, b in pairs(first, second, same=named, same_if_varied=shared, is_deliberate=True):
+            sides = zip(a.block + a.at, b.block + b.at, of_baseline, strict=True)
+            values = tuple(other if is_others else own for own, other, is_others in sides)
+            label = name + a.label.removeprefix(method) + b.label.removeprefix(baseline)
+            by_metric = {
+                metric: differences.difference_of(cells[a].stats[metric], cells[b].stats[metric])
+                for metric in spec.values
+            }
+            place = _Place(values[: len(a.block)], label, values[len(a.block) :])
+            yield _Compared(method, place, by_metric)
+
+
+def _hold_on(key: str, runs: Collection[PlannedRun]) -> int:
+    """Return 2 if a method varies a setting, 1 if it has one value, and 0 if it has none."""
+    return 0 if is_open(runs, key) else 1 + varies(runs, key, apart_from=["nodes"])
+
+
+def _rows_of(
+    cells: Mapping[_Place, Configuration], compared: Sequence[_Compared], spec: TableSpec
+) -> _Rows:
+    """Put all results and differences into their rows."""
+    rows: _Rows = {}
+    for (block, label, at), (runs, stats) in cells.items():
+        row = rows.setdefault((block, label), {})
+        row.update({_Column(metric, at): stat for metric, stat in stats.items()})
+        if spec.chosen:
+            chosen = chosen_value([run for run in runs if not run.untuned], spec.chosen)
+            row[_Column(spec.chosen, at)] = "none" if chosen is None else chosen
+    labels = {place.label for place in cells}
+    for _, (block, suffix, at), by_metric in compared:
+        for metric, cell in by_metric.items():
+            label = differences.name_of_row(spec.values, cell) + suffix
+            label = f"({label})" if label in labels else label
+            rows.setdefault((block, label), {})[_Column(metric, at)] = cell
     return rows
 
 
-def _result_cells(
-    runs: Sequence[ReportedRun], spec: TableSpec, columns: Sequence[_Column]
-) -> list[Cell]:
-    """Return the results of one row."""
-    by_value = grouped(runs, lambda run: values_of(run, as_list(spec.pivot)))
-    cells: list[Cell] = []
-    for name, at in columns:
-        if at not in by_value:
-            cells.append("")
-        elif spec.chosen:
-            chosen = chosen_value([run for run in by_value[at] if not run.untuned], name)
-            cells.append("none" if chosen is None else chosen)
-        else:
-            cells.append(stat_of(by_value[at], name, spec))
-    return cells
+def _order_rows(
+    view: Results,
+    spec: TableSpec,
+    cells: Mapping[_Place, Configuration],
+    rows: _Rows,
+    *,
+    by_method_first: bool,
+) -> list[tuple[Values, str]]:
+    """Sort the rows by block and method. Differences follow the last method that they compare."""
+    method_of = {place.label: cell.runs[0].method for place, cell in cells.items()}
+    methods = view.suite.style(spec).sorted(dict.fromkeys(method_of.values()))
+    after = max((i for i, method in enumerate(methods) if method in spec.difference), default=0)
+    ordered = in_order((block for block, _ in rows), alphabetical=by_method_first)
+    blocks = {at: i for i, at in enumerate(ordered) if not (by_method_first and None in at)}
+
+    def rank(row: tuple[Values, str]) -> tuple[Any, ...]:
+        block, label = row
+        method = methods.index(method_of[label]) if label in method_of else after + 0.5
+        return (method, blocks[block]) if by_method_first else (blocks[block], method)
+
+    return sorted((row for row in rows if row[0] in blocks), key=rank)
 
 
-def _difference_rows(
-    cells: Mapping[str, Sequence[Cell]], methods: Mapping[str, str], spec: TableSpec
-) -> list[list[Cell]]:
-    """Compare the two methods of `spec.difference`, each of which may have several rows."""
-    first, second = spec.difference
-    sides = ([label for label in cells if methods[label] == method] for method in (first, second))
-    rows: list[list[Cell]] = []
-    for a, b in itertools.product(*sides):
-        label = _name_of_difference(spec) + a.removeprefix(first) + b.removeprefix(second)
-        rows.append([label, *map(_difference, cells[a], cells[b])])
-    return rows
+def _leads(
+    compared: Sequence[_Compared], spec: TableSpec, keys: Sequence[str], titles: Titles
+) -> Iterator[str]:
+    """Yield for each compared method where it leads the baseline in the table's first metric."""
+    for method, of_method in grouped(compared, lambda each: each.method).items():
+        cells = {
+            (*map(titles.phrase, keys, block + at), label.removeprefix(", ")): cell
+            for _, (block, label, at), by_metric in of_method
+            if isinstance(cell := by_metric[spec.values[0]], Difference)
+        }
+        if cells:
+            names = (spec.rename.get(label, label) for label in (method, spec.difference[-1]))
+            yield differences.who_leads(cells, *names)
 
 
-def _difference(a: Cell, b: Cell) -> Cell:
-    """Return a - b, or a / b for a metric on a logarithmic scale, paired by seed."""
-    if not (isinstance(a, Stat) and isinstance(b, Stat)) or a.summary.states or b.summary.states:
-        return ""
-    metric = METRICS[a.metric]
-    # If lower values are better, then a - b is the advantage of b over a.
-    sides = (a.by_seed, b.by_seed) if metric.sign > 0 else (b.by_seed, a.by_seed)
-    paired = compare_on_common_seeds(*sides, metric.better, metric.log)
-    if paired.effect is None or paired.low is None or paired.high is None:
-        return "no interval"
-    text = format_advantage(metric, paired)
-    if not paired.ratio and math.isfinite(half_width := (paired.high - paired.low) / 2):
-        size = a.format(abs(paired.effect))
-        sign = "" if size == a.format(0) else "−" if paired.effect < 0 else "+"
-        text = f"{sign}{size} ± {a.format(half_width)}"
-    return Difference(text, paired.effect, paired.low, paired.high, paired.n)
-
-
-def _name_of_difference(spec: TableSpec) -> str:
-    """Return the label of the rows that compare two methods."""
-    return "ratio" if all(METRICS[name].log for name in spec.values) else "difference"
-
-
-def note_on_differences(spec: TableSpec) -> str:
-    """Explain the rows that compare two methods."""
-    first, second = spec.difference
-    forms = {
-        False: f"{first} minus {second}, ± half of the 95 % interval",
-        True: f"{first} divided by {second} (×), with the 95 % interval in brackets",
-    }
-    used = dict.fromkeys(forms[METRICS[name].log] for name in spec.values)
-    return f"{_name_of_difference(spec)}: {'; or '.join(used)}. Runs are paired by their seed."
+def _warn_of_unpaired(compared: Sequence[_Compared], spec: TableSpec) -> Iterator[str]:
+    """Yield a warning for each method of `spec.difference` that is never compared."""
+    for method in spec.difference[:-1]:
+        if all(each.method != method for each in compared):
+            yield (
+                f"There is no difference between {in_prose(method)} and "
+                f"{in_prose(spec.difference[-1])}, since they have {NO_PAIR} that also agree in "
+                "the table's rows and columns: give them common settings, or remove difference."
+            )

@@ -16,6 +16,7 @@ from matplotlib.ticker import LogLocator, NullLocator, PercentFormatter
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.report.drawing import Content, Drawing, panels, render
 from teleport_bench.report.edges import notes_on_edges
+from teleport_bench.report.layout import with_written_lengths
 from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.style import styles_of
 from teleport_bench.report.table import Cell, Table
@@ -59,8 +60,8 @@ def content(results: Results, spec: ProfileSpec) -> Content:
 
 def profile(results: Results, spec: ProfileSpec) -> Profile:
     """Collect the cost of every method on every problem and seed, for a performance profile."""
-    runs = results.view(spec, [spec.metric]).runs
-    by = spec.groups([run.label for run in runs], [run.planned_settings for run in runs])
+    runs = with_written_lengths(results.view(spec, [spec.metric])).runs
+    by = spec.groups([run.label for run in runs], [run.written for run in runs])
     cases = grouped(runs, lambda run: (*(value_of(run.settings, k) for k in by), run.spec.seed))
     costs = [{run.label: _cost(run, spec.metric) for run in case} for case in cases.values()]
     labels = list(dict.fromkeys(run.label for run in runs))

@@ -9,43 +9,45 @@ import itertools
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import numpy as np
 
 from teleport_bench.analysis.tune import RUNNER_UP
 from teleport_bench.analysis.tuning_costs import costs
+from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.core.errors import UserError, counted, suggest_name
-from teleport_bench.core.metrics import AXES, METRICS, ROUND_TIME, is_simulated, setting
+from teleport_bench.core.metrics import AXES, METRICS, ROUND_TIME, is_simulated
 from teleport_bench.report.drawing import Content
-from teleport_bench.report.edges import edges_of, notes_on_edges
-from teleport_bench.report.items.pivots import build_pivot, note_on_differences, stat_of
+from teleport_bench.report.edges import edges_of
+from teleport_bench.report.items.cells import Configuration, find_best, with_one_notation
+from teleport_bench.report.items.pivots import (
+    build_pivot,
+    build_pivot_as_before,
+    settings_of_one_method,
+)
+from teleport_bench.report.items.table_notes import notes_on
 from teleport_bench.report.items.trials import chosen_trials, notes_on_scores, score_label
-from teleport_bench.report.layout import base_graph_title
+from teleport_bench.report.layout import base_graph_title, methods_that_vary
 from teleport_bench.report.results import (
     ReportedRun,
     Results,
     chosen_value,
     grouped,
-    mixed_origins,
     name_limits,
     other_tuned_keys,
 )
 from teleport_bench.report.statistics import Result, compare, summarise
-from teleport_bench.report.table import Cell, Stat, Table, Titled, equation, percent
+from teleport_bench.report.table import Cell, Table, Titled, equation, percent
 from teleport_bench.search.choice import Tuned
 from teleport_bench.search.keys import Tune
 from teleport_bench.search.races import Trial
 from teleport_bench.suite.checks import TUNED_SETTINGS
-from teleport_bench.suite.items import TableSpec, of_metric
+from teleport_bench.suite.items import TableSpec
 from teleport_bench.suite.keys import format_value
+from teleport_bench.suite.pairing import BUDGET
 from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.settings import Scalar, show, varying
-
-CENSORED = (
-    "Not reached: some runs ended before the target, so the true mean is above the value, which "
-    "counts their rounds."
-)
 
 T = TypeVar("T")
 
@@ -95,29 +97,8 @@ def tuning_tables(results: Results) -> list[Table]:
 def build_table(results: Results, spec: TableSpec) -> Table:
     """Return a table of a suite. With `spec.pivot`, each value of this setting has a column."""
     view = results.view(spec, spec.values)
-    table = _build_whole(view, spec)
-    counts = sorted(Counter(run.cell for run in view.runs).values()) or [0]
-    # "5" if all configurations have five seeds, and "3 to 5" otherwise.
-    n = " to ".join(map(str, dict.fromkeys([counts[0], counts[-1]])))
-    notes = [f"Mean ± sample standard deviation over {n} seeds." if n != "1" else "One seed."]
-    if spec.chosen:
-        notes = [f"The choice of tuning: {setting(spec.chosen).label}."]
-    if spec.difference:
-        notes.append(note_on_differences(spec))
-    if any(isinstance(cell, Stat) and cell.summary.censored for row in table.rows for cell in row):
-        notes.append(CENSORED)
-    if table.csv_only:
-        notes.append(f"The CSV file and the table {TUNED_SETTINGS} have the other tuned settings.")
-    notes += mixed_origins(view)
-    notes += notes_on_edges(view.runs, view.choices)
-    if scaled := [m for m in spec.values if of_metric(spec.scale, m, 1.0) != 1]:
-        names = ", ".join(METRICS[m].label for m in scaled)
-        names = names if len(scaled) < len(spec.values) else "Values"
-        notes.append(f"{names} times {of_metric(spec.scale, scaled[0], 1.0):g}.")
-    if spec.best:
-        notes.append("Bold: the best of its column, among rows with equal settings.")
-        tuned = other_tuned_keys(view.runs) if _lists_details(spec) else []
-        table = replace(table, bold=_find_best_cells(table, tuned))
+    table = _build_whole(view, with_one_notation(spec, view.runs))
+    notes = notes_on(table, view, spec)
     table = _select_and_rename(replace(table, notes=notes, item=spec), spec)
     names_degree = DEGREE in (*spec.columns, *spec.rename)
     return _with_graph_titles(table) if _lists_details(spec) and not names_degree else table
@@ -139,6 +120,8 @@ def unknown_names(results: Results, spec: TableSpec) -> Iterator[tuple[str, str,
 def _unknown_names(table: Table, spec: TableSpec) -> Iterator[tuple[str, str, str]]:
     """Yield what `unknown_names` does, for a table that still has all of its columns."""
     labels = dict.fromkeys(str(row[table.keys.index("method")]) for row in table.rows)
+    # Only the results tell whether there are rows of differences, or of ratios.
+    labels |= dict.fromkeys(("difference", "ratio") if spec.difference else ())
     valid = {"columns": table.keys, "rename": [*table.keys, *labels]}
     for key, names in (("columns", spec.columns), ("rename", spec.rename)):
         for name in names:
@@ -149,39 +132,18 @@ def _unknown_names(table: Table, spec: TableSpec) -> Iterator[tuple[str, str, st
 
 def _build_whole(view: Results, spec: TableSpec) -> Table:
     """Return a table with all of its columns, under their own names."""
-    return _build_details(view, spec) if _lists_details(spec) else build_pivot(view, spec)
+    if _lists_details(spec):
+        return _build_details(view, spec)
+    table = build_pivot(view, spec)
+    if any(_unknown_names(table, spec)):
+        earlier = build_pivot_as_before(view, spec)
+        return table if any(_unknown_names(earlier, spec)) else earlier
+    return table
 
 
 def _lists_details(spec: TableSpec) -> bool:
     """Tell whether a table has no layout of its own, and so lists settings and costs."""
     return not (spec.pivot or spec.rows or spec.difference)
-
-
-def _find_best_cells(table: Table, tuned: Sequence[str]) -> frozenset[tuple[int, int]]:
-    """Return (row, column) of the best means among rows with equal settings.
-
-    The method, the step size and the `tuned` settings may differ. Cells that are printed alike
-    count as equally good.
-    """
-    may_differ = ("method", "lr", "limit", *COST_COLUMNS, *tuned)
-    settings = [i for i, key in enumerate(table.keys) if key not in may_differ]
-    # The (score, row) of the competing cells, by their column and the settings that they share.
-    ranked: dict[Any, list[tuple[float, int]]] = {}
-    for r, row in enumerate(table.rows):
-        row_settings = tuple(row[i] for i in settings if not isinstance(row[i], Stat))
-        if table.blocks:  # its other cells without a result are gaps, not settings
-            row_settings = tuple(row[: table.blocks])
-        for i, cell in enumerate(row):
-            if isinstance(cell, Stat) and cell.summary.mean is not None:
-                score = METRICS[cell.metric].sign * cell.summary.mean
-                ranked.setdefault((i, *row_settings), []).append((score, r))
-    bold: set[tuple[int, int]] = set()
-    for (i, *_), scores in ranked.items():
-        _, best_row = max(scores)
-        # Cells that are printed alike count as equally good.
-        best = str(table.rows[best_row][i])
-        bold |= {(r, i) for _, r in scores if str(table.rows[r][i]) == best}
-    return frozenset(bold)
 
 
 def _select_and_rename(table: Table, spec: TableSpec) -> Table:
@@ -244,21 +206,30 @@ def _build_details(results: Results, spec: TableSpec) -> Table:
     settings = [runs[0].planned_settings for runs in cells]
     tuned_keys = other_tuned_keys(results.runs)
     differ = [key for key in varying([runs[0].label for runs in cells], settings) if key != "nodes"]
-    has_limits = any(run.planned and run.planned.has_several_limits for run in results.runs)
+    has_limits = any(run.planned.has_several_limits for run in results.runs)
     rows = []
-    for runs, columns in zip(cells, setting_columns(differ, settings), strict=True):
+    configurations = dict(enumerate(Configuration.of(runs, spec) for runs in cells))
+    has_budgets = bool(methods_that_vary(results.runs, BUDGET))
+    for r, columns in enumerate(setting_columns(differ, settings)):
+        runs, stats = configurations[r]
         row: dict[str, Cell] = {"method": runs[0].label, "nodes": runs[0].spec.nodes, **columns}
+        if key := next((key for key in columns if is_part(key, "problem.data")), None):
+            row[key] = Titled(columns[key], runs[0].planned.data_label or "")
+        if BUDGET in columns and has_budgets:
+            row[BUDGET] = Titled(columns[BUDGET], show(runs[0].written[BUDGET]))
         if "rounds" in spec.values:  # the rounds that were made, beside those that were set
             row = {"budget" if key == "rounds" else key: cell for key, cell in row.items()}
         for key in ("lr", *tuned_keys):
             is_unchosen = all(run.lacks_choice_of(key) for run in runs)
             row[key] = "none" if is_unchosen else show(chosen_value(runs, key))
-        row |= {metric: stat_of(runs, metric, spec) for metric in spec.values}
+        row |= stats
         row |= dict.fromkeys(COST_COLUMNS, "")
         if finals := [run.final for run in runs if run.status == "finished"]:
             row["gradients"] = round(np.mean([final["gradients"] for final in finals]))
             megabytes = np.mean([final["bytes_per_node"] for final in finals]) / 1e6
             row["megabytes_per_node"] = round(megabytes, 2)  # numpy rounds 0.735 up
+            if megabytes and not row["megabytes_per_node"]:
+                row["megabytes_per_node"] = Titled("0.0", f"{megabytes:.2g}")
         if has_limits:
             row["limit"] = name_limits(runs)
         rows.append(row)
@@ -268,7 +239,13 @@ def _build_details(results: Results, spec: TableSpec) -> Table:
     is_crowded = len(tuned_keys) > MAX_COLUMNS and not spec.columns
     hidden = [key for key in tuned_keys if is_crowded and key not in spec.rename]
     csv_only = {key: [str(row.pop(key)) for row in rows] for key in hidden}
-    return Table.of(spec.name, spec.caption or spec.name, rows, heads, csv_only=csv_only)
+    own = settings_of_one_method(results.runs, differ)
+    shared = [key for key in differ if key not in own]
+    best = find_best(
+        configurations, spec, lambda r: [*map(cells[r][0].written.get, shared)], shared
+    )
+    bold = frozenset((r, [*rows[r]].index(metric)) for r, metric in best)
+    return Table.of(spec.name, spec.caption or spec.name, rows, heads, csv_only=csv_only, bold=bold)
 
 
 def setting_columns(
