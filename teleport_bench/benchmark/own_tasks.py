@@ -84,6 +84,11 @@ class OwnTask(Task):
         return False
 
     @property
+    def charges_all_state(self) -> bool:
+        """False: only our tasks do, from version 3 on."""
+        return False
+
+    @property
     def fixed_update(self) -> None:
         """None: its baselines may have any optimiser, and may clip."""
         return None

@@ -16,7 +16,7 @@ from teleport_bench.algorithms.declarations import as_declared
 from teleport_bench.algorithms.node_momentum import is_buffered
 from teleport_bench.benchmark.contestants import Contestant
 from teleport_bench.benchmark.contests import plan_contests
-from teleport_bench.benchmark.rules import check_run
+from teleport_bench.benchmark.rules import check_moving_state, check_run
 from teleport_bench.benchmark.tasks import choose_tasks
 from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.core.errors import TeleportWarning, UserError
@@ -109,12 +109,17 @@ def check_algorithm(method: Contestant) -> PluginReport:
         warn_of_users_code(specs)
         alone.extend((spec, _alone(spec)) for spec in specs)
 
+    def apply_rules() -> None:
+        task = choose_tasks(["quadratic-v1"])  # whose trials are planned fastest
+        plan_contests([method], task, Path())
+        for spec, _ in alone:
+            check_moving_state(spec)
+
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", TeleportWarning)
         verdicts = [_verdict("a single run", run_alone)]
         if verdicts[0].status == "ok":
-            task = choose_tasks(["quadratic-v1"])  # whose trials are planned fastest
-            verdicts.append(_verdict("the rules of `rank`", plan_contests, [method], task, Path()))
+            verdicts.append(_verdict("the rules of `rank`", apply_rules))
             verdicts += [_verdict(check, _compare, alone, way) for check, way in WAYS.items()]
         if all(verdict.status != "FAILED" for verdict in verdicts):
             for end in _ends(alone[0][0], method.fixed):

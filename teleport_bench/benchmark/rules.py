@@ -63,6 +63,8 @@ def check_rules(task: Task, suite: Suite) -> None:
     }
     for spec in specs.values():
         check_run(spec)
+        if task.charges_all_state:
+            check_moving_state(spec)
     for run in () if of_local_models(task.score) else suite.planned():
         if _may_end_apart(run):
             name = run.spec.algorithm["name"]
@@ -77,6 +79,18 @@ def check_run(spec: RunSpec) -> None:
     """Raise UserError if a run would get something for free, on any task."""
     for violation in _violations(spec.resolve()):
         raise UserError(f"'{spec.algorithm['name']}' cannot be ranked, since {violation}")
+
+
+def check_moving_state(spec: RunSpec) -> None:
+    """Raise UserError if values would travel with the models of a run without being charged."""
+    run = spec.resolve()
+    moves = run.algorithm.activation != "all" and run.algorithm.communication != "server"
+    if moves and run.has_users_code and (variable := run.users_code().hidden_state):
+        raise UserError(
+            f"'{spec.algorithm['name']}' cannot be ranked, since it keeps values in {variable}, "
+            "which travel with its models without being counted: create that tensor in start, and "
+            "return it in the state"
+        )
 
 
 def _may_end_apart(planned: PlannedRun) -> bool:

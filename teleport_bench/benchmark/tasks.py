@@ -67,6 +67,11 @@ class Task:
         return self.version == 1
 
     @property
+    def charges_all_state(self) -> bool:
+        """Whether it refuses moving models that keep values outside of their state."""
+        return self.version >= 3
+
+    @property
     def per_seed(self) -> bool:
         """Whether each seed has a search of its own, so that intervals include its variance."""
         return bool(self.source["tune"].get("per_seed"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Self, get_args
@@ -103,6 +104,21 @@ While it has its default value, it is left out of the run's id, so that stored r
 MAX_UNKNOWN = 20  # limit on the unknown keys of one table that an error names
 
 
+def _interruptible(dump: Callable[..., Any]) -> Callable[..., Any]:
+    """Let a Ctrl-C pass, which pydantic turns into a ValueError that callers would handle."""
+
+    @functools.wraps(dump)
+    def interruptible(*arguments: Any, **options: Any) -> Any:
+        try:
+            return dump(*arguments, **options)
+        except ValueError as error:
+            if "KeyboardInterrupt" in str(error):  # it keeps no cause
+                raise KeyboardInterrupt from None
+            raise
+
+    return interruptible
+
+
 class StrictModel(BaseModel):
     """A frozen pydantic model that refuses input which is probably a mistake.
 
@@ -170,6 +186,10 @@ class StrictModel(BaseModel):
                 return super().model_validate(*args, **options)
             except ValidationError as error:
                 raise SettingsError.of(error) from None
+
+    if not TYPE_CHECKING:
+        model_dump = _interruptible(BaseModel.model_dump)
+        model_dump_json = _interruptible(BaseModel.model_dump_json)
 
     def __setstate__(self, state: dict[Any, Any]) -> None:
         """Unpickle an object. Fields that its release did not have get their defaults."""

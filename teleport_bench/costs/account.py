@@ -15,6 +15,7 @@ from teleport_bench.algorithms.declarations import as_declared
 from teleport_bench.conditions.faults import Placement
 from teleport_bench.conditions.network import Network
 from teleport_bench.conditions.recovery import recovery_of
+from teleport_bench.core.registry import of_this_package
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.costs.all_reduce import halving_steps, ring_steps
 from teleport_bench.costs.machines import routes_on
@@ -568,6 +569,17 @@ class Account:
             counts = counts * repeats
         return Phase(links, before, holders, counts=counts)
 
+    def adds_own_messages(self, gossips: tuple[Gossip, ...], t: int) -> bool:
+        """Whether a fused teleport must send models that these gossips of round t leave out.
+
+        Only a built-in step without compression is known to need nothing but the gossip's result.
+        """
+        algorithm = self.run.algorithm
+        if of_this_package(algorithm.step) and algorithm.compressor is None:
+            return False
+        links = self._links(gossips, t)
+        return bool(np.count_nonzero(links.rows == links.cols) < self._n_models)
+
     @functools.cached_property
     def _fused_links(self) -> Callable[[tuple[Gossip, ...], int, int], Links]:
         """A function that adds the models' state to the links of a deferred gossip."""
@@ -575,6 +587,9 @@ class Account:
         @functools.lru_cache(maxsize=MAX_CACHED if self._links_repeat else 1)
         def fused_links(gossips: tuple[Gossip, ...], t: int, token_size: int) -> Links:
             links = self._links(gossips, t)
+            if self.adds_own_messages(gossips, t):
+                own_links = diagonal(np.zeros(self._n_models, dtype=np.int64))
+                links = join([links, own_links], self._n_models)
             # A model's own message has all of its parameters, even if the gossip is compressed.
             own = np.maximum(links.sizes, self.vector)
             links = links._replace(sizes=np.where(links.rows == links.cols, own, links.sizes))

@@ -17,9 +17,9 @@ from teleport_bench.core.strict_model import StrictModel
 from teleport_bench.costs.account import COUNTED, Account
 from teleport_bench.costs.choice import clock_of
 
-Unit = Literal["time", "bytes", "gradients", "batches"]
+Unit = Literal["time", "bytes", "gradients", "batches", "rounds"]
 """What a budget limits: simulated time, the bytes that the average node sends, or the gradients or
-distinct batches of all nodes together.
+distinct batches of all nodes together. Rounds can be one of several limits.
 """
 
 TOLERANCE = 1e-9
@@ -77,6 +77,8 @@ class Spending:
 
     def after(self, rounds: int) -> float:
         """Return what is spent after so many rounds."""
+        if self._unit == "rounds":
+            return rounds
         while len(self._spent) <= rounds and not self._repeats:
             self._play(rounds)
         if rounds < len(self._spent):

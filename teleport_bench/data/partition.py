@@ -20,7 +20,8 @@ node i, or multiply its movement in several local steps by w_i, and mix models a
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+import warnings
+from collections.abc import Iterator, Mapping
 from typing import Annotated, Any
 
 import numpy as np
@@ -28,7 +29,12 @@ from numpy.typing import NDArray
 from pydantic import Field, PositiveInt
 
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.errors import ComponentError, UserError, suggest_name
+from teleport_bench.core.errors import (
+    ComponentError,
+    TeleportRuntimeWarning,
+    UserError,
+    suggest_name,
+)
 from teleport_bench.core.memo import Memo
 from teleport_bench.core.registry import PARTITIONS, Choice
 from teleport_bench.core.seeds import generator
@@ -38,6 +44,8 @@ Shards = NDArray[np.integer]
 
 NONE = -1  # the value after the last sample of a smaller shard
 MAX_SAMPLES = 2**30  # limit on the samples of all nodes together, which take four bytes each
+MAX_UNUSED = 0.1  # the share of the samples that equal shards may leave out without a warning
+RARE = 0.8  # a class with less than this share of the mean size runs out early
 MAX_KEPT_SAMPLES = 2**17  # so that all remembered partitions take at most 64 MiB
 
 
@@ -76,6 +84,9 @@ def partition_samples(
             raise UserError(f"no column '{name}' to divide the samples by{hint}")
         labels = columns[name]
 
+    for caution in _cautions(choice, labels, n_nodes):
+        warnings.warn(f"teleport_bench: {caution}", TeleportRuntimeWarning, stacklevel=1)
+
     def draw() -> Shards:
         rng = generator(seed, "partition", nodes=n_nodes)
         shards: Shards = PARTITIONS.build(choice, labels, n_nodes, shard_size, rng)
@@ -93,6 +104,28 @@ def partition_samples(
 
 
 _SHARDS: Memo[Shards] = Memo(64)
+
+
+def _cautions(choice: Choice, labels: NDArray[Any], n_nodes: int) -> Iterator[str]:
+    """Describe how a built-in partition into equal shards differs from what users expect."""
+    name = PARTITIONS.built_in_name(choice)
+    if name is None or choice.keys() & {"samples", "weights"}:
+        return
+    n_unused = len(labels) % n_nodes
+    if n_unused > MAX_UNUSED * len(labels):
+        yield (
+            f"equal shards on {n_nodes:,} nodes leave out {n_unused:,} of {len(labels):,} training "
+            f"samples: use {len(labels) // (len(labels) // n_nodes):,} nodes or far fewer, or "
+            'partition = { name = "by_size", shares = [1] } for iid shards of all samples'
+        )
+    if name == "dirichlet" and choice["alpha"] >= 1:  # below it, nodes are meant to lack classes
+        _, counts = np.unique(classes_of(labels, name), return_counts=True)
+        if counts.min() < RARE * counts.mean():
+            yield (
+                "partition 'dirichlet' draws all classes equally often, but the rarest has "
+                f"{counts.min():,} of {len(labels):,} samples, so many nodes lack it at any alpha: "
+                "use 'dirichlet_groups', which keeps the shares of the classes"
+            )
 
 
 def labels_of(targets: Any, n_samples: int) -> NDArray[Any]:

@@ -123,7 +123,7 @@ def group(specs: Sequence[RunSpec], most: int | None = None) -> list[list[RunSpe
             size = spec.n_active * max(run.problem.n_params, period or BLOCK) * spec.dtype.itemsize
             # The graph of an asynchronous run decides which nodes draw batches.
             own = PER_RUN_SETTINGS - {"topology"} if spec.network else PER_RUN_SETTINGS
-            if run.step_facts.reads_size:
+            if run.step_facts.reads_size or run.step_facts.may_hide_late_errors:
                 own = own - {"nodes", "active"}
             shared = canonical({name: settings[name] for name in settings.keys() - own})
             # Large means would keep the other runs' random matrices from being drawn in blocks.
@@ -173,6 +173,8 @@ def _without_coefficients(spec: RunSpec, numbers: Numbers | None) -> dict[str, A
     if not (spec.momentum or numbers):
         return settings
     run = spec.resolve()
+    if not is_built_in(run.algorithm) and run.step_facts.may_hide_late_errors:
+        return settings
     if spec.momentum and (is_built_in(run.algorithm) or not run.step_facts.reads_momentum):
         settings["momentum"] = "any"
     if numbers and not run.placement.itinerary:

@@ -686,6 +686,10 @@ def _validate_coefficient(c: Any, dtype: torch.dtype) -> float | Rate:
     return Rate(rounded, power) if isinstance(c, Rate) else rounded
 
 
+NOT_OF_NUMBERS = (SharedFleetError, MemoryError, torch.OutOfMemoryError)
+"""The errors of a step that have a remedy of their own."""
+
+
 class TorchEngine:
     """Computes each round by calling the algorithm's `step` with PyTorch operations.
 
@@ -753,8 +757,8 @@ class TorchEngine:
                     after = algorithm.step(state, round_)
                 else:
                     after = self.counted.step(algorithm, state, round_, round_._t)
-            except (AttributeError, TypeError, ValueError) as error:
-                if algorithm is context.run.algorithm or isinstance(error, SharedFleetError):
+            except Exception as error:
+                if algorithm is context.run.algorithm or isinstance(error, NOT_OF_NUMBERS):
                     raise
                 # a late round may have used a `PerRun` where only a float works
                 raise SharedFleetError(NEEDS_ONE_VALUE) from error

@@ -65,6 +65,17 @@ class _Trace:
     """The replay that was verified to give exactly the same gradients as an ordinary call."""
 
 
+def _below_autograd() -> Any:
+    """Return a context without autograd; torch's private one makes each operation faster."""
+    return getattr(torch._C, "_AutoDispatchBelowADInplaceOrView", torch.no_grad)()
+
+
+def _without_autocast(device: torch.device) -> Any:
+    """Return a context without autocast; torch's private one is entered faster."""
+    private = getattr(torch._C, "_DisableAutocast", None)
+    return private() if private else torch.autocast(device.type, enabled=False)
+
+
 class TracedGradients:
     """Computes a module's gradients by replaying recorded operations (a trace) where safe.
 
@@ -216,7 +227,7 @@ class TracedGradients:
         """Call a trace. It already has the operations that autograd and autocast have added."""
         seeds = call.seeds
         generators = None if seeds is None else self._make_generators(seeds, call.x.device)
-        with torch._C._AutoDispatchBelowADInplaceOrView(), torch._C._DisableAutocast():
+        with _below_autograd(), _without_autocast(call.x.device):
             return replay(generators, *tensors)
 
     def _give_up(self, error: Exception) -> None:

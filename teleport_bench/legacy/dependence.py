@@ -135,9 +135,9 @@ def _with_misplaced_setting(suite: PlannedSuite) -> set[str]:
 
     def is_misplaced(run: Any) -> bool:
         origin = run.origin
-        # A method's own list may replace the grid's values. With trials, all lists look like that.
-        own = () if run.space.is_sampled else run.strategy.own.by_key
-        if any(sets_key(origin.of_grid, key) for key in run.tuned if key not in own):
+        # A list that the suite wrote may replace the grid's values, but a `search_space` must not.
+        # With trials, the stored suite does not tell them apart.
+        if run.space.is_sampled and any(sets_key(origin.of_grid, key) for key in run.tuned):
             return True
         if any(is_part(key, whole) for key in run.tuned for whole in overrides):
             return True

@@ -102,11 +102,6 @@ class Rules:
         """Order the values of a grid point, of `--set` and of tuning; the last one holds."""
         return [{**point, **trial}, overrides] if self.guesses_spaces else [point, overrides, trial]
 
-    @property
-    def refuses_tuned_tables(self) -> bool:
-        """Whether a setting that `[tune]` chooses must not stand in the tables of a grid."""
-        return not self.guesses_spaces
-
     def with_latency_rule(self, source: dict[str, Any]) -> dict[str, Any]:
         """Note `ADDS_LATENCY` in a suite that has a named network and measured latencies."""
         has_name = has_latencies = False

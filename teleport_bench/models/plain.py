@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -70,6 +70,15 @@ def without_caches(outputs: Any) -> Any:
     return outputs
 
 
+def _copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+    """Copy tensors pairwise, in one call if torch has its private function for that."""
+    if copy := getattr(torch, "_foreach_copy_", None):
+        copy(targets, sources)
+        return
+    for target, source in zip(targets, sources, strict=True):
+        target.copy_(source)
+
+
 class PlainModule:
     """Copies a flat parameter vector into a module, calls it, and calls `backward`.
 
@@ -114,7 +123,7 @@ class PlainModule:
         # cache values computed from them.
         self.set_mode(training=True)
         with torch.no_grad():
-            torch._foreach_copy_(self.parameters, self._layers.split(row))
+            _copy_all(self.parameters, self._layers.split(row))
             for name, value in buffers.items():
                 self.module.get_buffer(name).copy_(value)
         self.set_mode(training=training)
@@ -126,7 +135,7 @@ class PlainModule:
             row: Receives the trained parameters, (parameters,).
         """
         with torch.no_grad():
-            torch._foreach_copy_(self._layers.split(row), self.parameters)
+            _copy_all(self._layers.split(row), self.parameters)
 
     def __call__(self, inputs: Tree) -> Any:
         """Return the module's outputs for a batch, which stays unchanged."""

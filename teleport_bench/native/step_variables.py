@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import dis
 import functools
+import itertools
 import pickle
 import random
 import sys
@@ -46,6 +48,8 @@ class StepVariables:
     Attributes:
         is_complete: Whether every change would be noticed. It would not if a component can reach a
             clock, a file or an unknown library.
+        may_hide_errors: Whether the user's code catches exceptions or asks for types, so that it
+            may go on with a value that it cannot use.
     """
 
     def __init__(self, *components: object) -> None:
@@ -56,6 +60,7 @@ class StepVariables:
         packages = {kind.__module__ for each in components for kind in type(each).__mro__}
         self._search = _StepSearch(roots, {name.partition(".")[0] for name in packages})
         self.is_complete = self._search.is_complete
+        self.may_hide_errors = self._search.may_hide_errors
         self._contents = [list(watched.values) for watched in self._search.watched]
         self._fingerprints = [_fingerprint(value) for _, value in self._search.opaque]
 
@@ -139,6 +144,7 @@ class _StepSearch(Search):
 
     def __init__(self, roots: Mapping[str, object], packages: set[str]) -> None:
         self.is_complete = True
+        self.may_hide_errors = False
         self.opaque: list[tuple[str, object]] = []
         self.undos: list[Callable[[], object]] = []
         self._packages = packages - sys.stdlib_module_names
@@ -182,6 +188,8 @@ class _StepSearch(Search):
         if str(function.__globals__.get("__name__")).partition(".")[0] in NUMERIC_LIBRARIES:
             self._add(function.__name__, [getattr(function, "__wrapped__", None)])
         else:
+            if not of_this_package(function):
+                self.may_hide_errors |= _may_hide_errors(function.__code__)
             super()._visit_function(function)
 
     def _refuse_unseen_reads(self, function: str, names: frozenset[str]) -> None:
@@ -202,6 +210,17 @@ _SEARCHED = (
     *("types", "typing", "weakref", "_functools", "_operator", "teleport_bench"),
 )
 """Packages whose objects `Search` knows, so that it does not enter their code."""
+
+
+@functools.lru_cache(maxsize=1024)
+def _may_hide_errors(code: types.CodeType) -> bool:
+    """Whether some code, or a function inside of it, handles exceptions or asks for a type."""
+    steps = itertools.pairwise(each.opname for each in dis.get_instructions(code))
+    # A `with` block has a handler too, which only calls `__exit__`.
+    handles = any(a == "PUSH_EXC_INFO" and b != "WITH_EXCEPT_START" for a, b in steps)
+    asks = not {"suppress", "isinstance", "type"}.isdisjoint(code.co_names)
+    inner = (each for each in code.co_consts if isinstance(each, types.CodeType))
+    return handles or asks or any(map(_may_hide_errors, inner))
 
 
 def _is_global_generator(value: object) -> bool:

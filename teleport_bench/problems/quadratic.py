@@ -74,7 +74,8 @@ class Quadratic(Problem):
         L: The largest curvature, in these two families.
         draw_optimum: Whether the models start at 0, and all functions are shifted by a vector of
             N(0, I). Otherwise the minimum lies at or near the origin, and a method gains by
-            shrinking its models.
+            shrinking its models. With it, `r.loss` is 0 at the start, so that it tells no more
+            about the minimum than gradients do.
 
     Raises:
         UserError: If mu exceeds L.
@@ -282,6 +283,9 @@ class FleetQuadratic(FleetProblem):
         return exact + (data if self.problem.sigma2 else 0.0)
 
     def batch_loss(self, x: Tensor, node: Tensor, data: Tensor) -> Tensor:
+        if self.problem.draw_optimum:
+            # The integral of the gradient from 0 to x. Any constant that depends on x* reveals it.
+            return (x * self.gradient(x.double() / 2, node, data)).sum(1).to(x.dtype)
         hessian, v, optimum, minimum = (part[node] for part in self._functions)
         offset = x.double() - optimum
         slope = 0.5 * _apply_hessian(hessian, offset) + v + (data if self.problem.sigma2 else 0.0)

@@ -33,6 +33,7 @@ from teleport_bench.spec.checks import check_declared_values
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import RunSpec, canonical
 from teleport_bench.steps.calls import CallsByRound, RoundCalls
+from teleport_bench.steps.rehearsal import PROBED_ROUNDS
 
 NEAR_MINIMUM = 1e-3
 """An earlier rounding error of up to 1e-5 changes a result by a percent or more if the run's gap to
@@ -360,6 +361,8 @@ class _Flaws(NamedTuple):
     """The most gossips of a round that are compressed."""
     varies_moving_state: bool = False
     """Whether the state of a model that moves is not always that of round 2 without `nesterov`."""
+    may_hide_late_errors: bool = False
+    """Whether it may catch an error in a round that is not rehearsed."""
 
 
 def _flaws_of(record: Record) -> _Flaws:
@@ -388,6 +391,7 @@ def _rehearse_flaws(settings: str, n_params: int, _versions: str) -> _Flaws:
     flaws = _Flaws(
         code.mixes_up_runs, code.draws, bool(code.changed_variable), code.shares_variable
     )
+    flaws = flaws._replace(may_hide_late_errors=facts.may_hide_late_errors)
     is_random = run.algorithm.compressor is not None and run.algorithm.compressor.random
     gossips = (gossip for calls in facts.calls.kinds for gossip in calls.gossips)
     flaws = flaws._replace(repeats_choices=is_random and any(g.compression > 0 for g in gossips))
@@ -514,6 +518,35 @@ def _weights_absent_nodes(record: Record) -> bool:
     return method is not None and can_recover(method)
 
 
+def _saw_revealing_losses(record: Record) -> bool:
+    """Whether a user's step asked for losses on a quadratic with a drawn optimum."""
+    if not (record.spec["problem"].get("draw_optimum") and record.made.code.get("plugins")):
+        return False
+    return any(kind.losses for kind in _kinds_of_rounds(record))
+
+
+def _may_have_hidden_an_error(record: Record) -> bool:
+    """Whether a step may have caught the error that asks for a fleet for each run."""
+    is_long = record.spec["rounds"] > PROBED_ROUNDS
+    return is_long and record.made.fleet["runs"] > 1 and _flaws_of(record).may_hide_late_errors
+
+
+def _teleports_for_free(record: Record, network: Mapping[str, Any]) -> bool:
+    """Whether a fused teleport left out models, since the last gossip had no diagonal."""
+    method = _algorithm_of(record) if network.get("form") == "fused" else None
+    if method is None or method.activation == "all" or method.communication != "gossip":
+        return False
+    if not record.made.code.get("plugins"):  # all built-in graphs have a diagonal
+        return False
+    phases = [tuple(kind.phases[-1]) for kind in _kinds_of_rounds(record) if kind.phases]
+    if not phases:
+        return False
+    run = RunSpec.model_validate(record.spec).resolve(record.node_data)
+    n_params = record.problem.get("parameters", 1)
+    account = run.account(run.examine(n_params).calls, n_params)
+    return any(account.adds_own_messages(gossips, 0) for gossips in phases)
+
+
 CORRECTIONS = (
     Correction(1, "the metrics included the models of Byzantine nodes", _counts_byzantine_models),
     Correction(1, "AdamW treated nodes of unequal weights differently", _weights_adamw_wrongly),
@@ -622,6 +655,10 @@ CORRECTIONS = (
         "the budget of a counted step lost a setting that overrides a named network",
         network_faults.loses_override,
     ),
+    Correction(6, "the losses of a quadratic revealed its drawn optimum", _saw_revealing_losses),
+    Correction(
+        6, "a step that catches errors could lose its option in a sweep", _may_have_hidden_an_error
+    ),
 )
 
 CLOCK_CORRECTIONS = (
@@ -635,6 +672,7 @@ CLOCK_CORRECTIONS = (
     ),
     ClockCorrection(5, "messages took the fewest hops, and not the fastest path", _routes_by_hops),
     ClockCorrection(5, "a server had the latency of a pair without a link", _gives_server_a_filler),
+    ClockCorrection(6, "a fused teleport moved models for free", _teleports_for_free),
 )
 
 FILE_CORRECTIONS = (

@@ -317,6 +317,7 @@ WIDTHS = {
     **dict.fromkeys(RAISED + LOWERED, 0.46),
     **dict.fromkeys("BCEFLPTZ", 0.7),
     "⁻": 0.7,
+    **dict.fromkeys("√±", 0.85),
     THIN: 0.17,
 }
 """The widths of characters in Computer Modern, which is wider than Times, in em; else 0.78."""

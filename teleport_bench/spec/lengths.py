@@ -38,6 +38,7 @@ UNITS: dict[Unit, Mapping[str, float]] = {
     "bytes": BYTES,
     "gradients": {"gradient": 1, "gradients": 1},
     "batches": {"epoch": 1, "epochs": 1},
+    "rounds": {"round": 1, "rounds": 1},
 }
 """For each kind of cost, the units in which a length can be given."""
 
@@ -48,7 +49,7 @@ OR = re.compile(r"(?<=\s)or(?=\s)")
 
 SEVERAL_LIMITS = '"300 s or 16384 gradients"'
 
-PLANNING_ORDER: tuple[Unit, ...] = ("gradients", "batches", "bytes", "time")
+PLANNING_ORDER: tuple[Unit, ...] = ("rounds", "gradients", "batches", "bytes", "time")
 """Counting is faster than the clock, which then only plays the rounds that other limits leave."""
 
 Equal = Literal["rounds", "epochs", "time", "bytes"]
@@ -147,7 +148,7 @@ class LengthError(UserError):
 def read_limits(value: Any) -> dict[Unit, float]:
     """Read a string such as "900 s" or "300 s or 10 epochs"; return {} for anything else.
 
-    The amounts are seconds, bytes, gradients, and for "batches" epochs.
+    The amounts are seconds, bytes, gradients, and for "batches" epochs. Rounds alone are no budget.
     """
     parts = OR.split(value) if isinstance(value, str) else []
     limits = {
@@ -156,14 +157,14 @@ def read_limits(value: Any) -> dict[Unit, float]:
         for unit, factors in UNITS.items()
         if (amount := quantity(part, factors)) is not None
     }
-    return limits if len(limits) == len(parts) else {}
+    return limits if len(limits) == len(parts) and [*limits] != ["rounds"] else {}
 
 
 def _explain_unreadable(text: str) -> str:
     """Say why a string that begins with a number is no length, and how to write one."""
     parts = [part.strip() for part in OR.split(text)]
-    unreadable = [part for part in parts if not read_limits(part)]
-    if not unreadable:
+    unreadable = [p for p in parts if all(quantity(p, units) is None for units in UNITS.values())]
+    if not unreadable and len(parts) > 1:
         return f"{brief(text)} limits the same cost twice: keep only the smaller limit"
     if len(parts) > 1:
         return (
@@ -377,6 +378,8 @@ class Converter:
         self, settings: Mapping[str, Any], unit: Unit, amount: float, horizon: float
     ) -> Planned:
         """Return the rounds in which a run spends an amount, or placeholders if it is invalid."""
+        if unit == "rounds":
+            return Planned(amount, amount)
         planned = self._planner.plan(_deciding_costs(settings), unit, amount, horizon)
         if planned is not None:
             return planned

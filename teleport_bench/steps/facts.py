@@ -83,6 +83,12 @@ class StepFacts:
         return "beta" in self.first.used
 
     @functools.cached_property
+    def may_hide_late_errors(self) -> bool:
+        """Whether a round that is not rehearsed may catch the error that asks for lone runs."""
+        may_change = "t" in self.first.used or bool(self.first.changed_variable)
+        return may_change and StepVariables(*components_of(self.step.build())).may_hide_errors
+
+    @functools.cached_property
     def free_numbers(self) -> frozenset[str]:
         """The floats of the algorithm whose values change no call of the first rounds."""
         if self.relative:

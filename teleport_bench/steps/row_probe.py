@@ -63,6 +63,10 @@ class _Values(NamedTuple):
     """The size of the values in the other rows."""
     added: int = 0
     """The number of further rows before the run's own."""
+    past: int = 0
+    """The seed of the rounds before `restart`."""
+    restart: int | None = None
+    """A round that begins with a made-up state, and from which on `past` changes no value."""
 
     def draw(self, like: Tensor, seed: int) -> Tensor:
         """Return values for a tensor (added + rows, ...); those of a row only depend on `seed`."""
@@ -136,6 +140,13 @@ def _outputs(step: Step, width: int, values: _Values) -> Iterator[list[object]]:
     arguments: list[object] = []
 
     def record(state: State) -> State:
+        nonlocal seeds
+        if r.t == values.restart:
+            seeds = itertools.count()
+            state = {name: torch.zeros_like(x) for name, x in state.items()}
+            state["x"] += values.draw(state["x"], next(seeds))
+        elif r.t == 0 and values.past:
+            seeds = itertools.count(values.past)
         recorded = _RecordedRound(r, step, values, seeds)
         after = recorded.step(algorithm, state)
         arguments[:] = recorded.arguments
@@ -182,6 +193,26 @@ def agree_in_rounds(step: Step, other: Step, shape: tuple[int, int], n_rounds: i
     values = _Values(rows)
     outputs = _outputs(step, width, values), _outputs(other, width, values)
     return _all_agree(*outputs, values, 1 + n_rounds)
+
+
+def remembers_values(step: Step, shape: tuple[int, int], n_rounds: int) -> bool:
+    """Tell whether values reach later rounds outside of the state, unlike a counter or a log.
+
+    The step gets two different pasts, and then the same state and the same results of `r`.
+    """
+    rows, width = shape
+    restart = n_rounds // 2 | 1  # odd, so that it seldom is the start of a period
+    values = _Values(rows, restart=restart)
+
+    def agrees_with(past: int) -> bool:
+        outputs = (_outputs(step, width, values._replace(past=seed)) for seed in (0, past))
+        usual, other = (itertools.islice(each, 1 + restart, None) for each in outputs)
+        return _all_agree(usual, other, values, n_rounds - restart)
+
+    try:
+        return not agrees_with(2**30) and agrees_with(0)  # some steps never repeat themselves
+    except Exception:  # a user's code may raise anything
+        return False
 
 
 def probe_rows(step: Step, seen: Seen) -> RowFinding | None:

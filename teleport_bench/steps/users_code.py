@@ -22,8 +22,8 @@ from teleport_bench.native.tape import is_built_in
 from teleport_bench.optimizers import Optimizer
 from teleport_bench.steps.dry_run import StandIn
 from teleport_bench.steps.facts import StepFacts
-from teleport_bench.steps.rehearsal import Doubt, Rehearsal
-from teleport_bench.steps.row_probe import RowFinding
+from teleport_bench.steps.rehearsal import PROBED_ROUNDS, Doubt, Rehearsal
+from teleport_bench.steps.row_probe import RowFinding, remembers_values
 
 PATIENCE = 1024
 """A step that has not used a setting within so many rounds is taken to ignore it."""
@@ -140,6 +140,17 @@ class UsersCode:
         """A Python variable outside of the state that the first rounds change, if there is one."""
         changes = (facts.first.changed_variable for facts in self._facts.values())
         return next(filter(None, changes), None)
+
+    @property
+    def hidden_state(self) -> str | None:
+        """A Python variable by which values of tensors reach later rounds, if there is one."""
+        for facts in self._facts.values():
+            seen = facts.calls.seen(self._spec.rounds)
+            # long enough for its latest operation to take place in both halves
+            n_rounds = min(self._spec.rounds, 2 * seen.last_new_round + PROBED_ROUNDS)
+            if seen.changed_variable and remembers_values(facts.step, seen.shape, n_rounds):
+                return seen.changed_variable
+        return None
 
     @property
     def shares_variable(self) -> bool:

@@ -8,7 +8,6 @@ from teleport_bench.core.dotted_keys import has_nested, is_part
 from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.core.strict_model import Loc
-from teleport_bench.legacy.rules import Rules
 from teleport_bench.search.keys import (
     Search,
 )
@@ -25,6 +24,11 @@ from teleport_bench.suite.points import (
     find_key,
 )
 from teleport_bench.suite.toml import SourceMap
+
+TUNED_IN_TABLES = (
+    "[tune] chooses {key}, so the tuned value holds, and not those of these tables: remove {key} "
+    "in one of the two places"
+)
 
 
 def validate_method(suite: SuiteSpec, index: int, mistakes: Mistakes, removed: set[Loc]) -> Method:
@@ -132,11 +136,12 @@ def note_replaced(
 
 
 def check_tuned_key(
-    suite: SuiteSpec, index: int, method: Method, key: str, rules: Rules, mistakes: Mistakes
+    suite: SuiteSpec, index: int, method: Method, key: str, mistakes: Mistakes
 ) -> bool:
     """Refuse a value for a tuned setting, and tell whether there is none.
 
-    A method's own list of values may override the suite's `[run]` and `[grid]`.
+    A method's own list of values may override the suite's `[run]` and `[grid]`. A value in the
+    tables of a grid only gets a warning.
     """
     of_method: Loc = ("method", index)
     is_own = key in method.tune.by_key
@@ -148,8 +153,8 @@ def check_tuned_key(
     is_free = True
     for place, table in tables.items():
         path = find_key(table, key)
-        if path is None and place[-1] == "grid" and rules.refuses_tuned_tables:
-            path = find_in_values(table, key)
+        if path is None and place[-1] == "grid" and (in_tables := find_in_values(table, key)):
+            mistakes.where.warn((*place, *in_tables), TUNED_IN_TABLES.format(key=key))
         if path is None:
             continue
         message = f"[tune] chooses {key}: remove {key} here"

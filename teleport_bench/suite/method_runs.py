@@ -41,6 +41,7 @@ from teleport_bench.suite.points import (
     METHOD_KEYS,
     TABLES,
     Point,
+    find_in_values,
 )
 from teleport_bench.suite.settings import RECORDED, fill_label
 
@@ -81,9 +82,9 @@ class MethodRuns:
         note_replaced(suite, self.method, self.grid, self.place, self.where)
         check_algorithm(self.method, self.grid, self.place, self.where)
         for key in self.space.keys:
-            if key in self.method.tune.by_key:
+            if key in self.method.tune.by_key or find_in_values(self.grid.lists, key):
                 self.grid = self.grid.without(key)
-            if not check_tuned_key(suite, index, self.method, key, plan.rules, mistakes):
+            if not check_tuned_key(suite, index, self.method, key, mistakes):
                 self.removed.add(tuple(key.split(".")))
 
     @property

@@ -38,6 +38,7 @@ from teleport_bench.spec.lengths import read_limits
 from teleport_bench.spec.on_links import NETWORK, is_walk
 from teleport_bench.spec.run import RunSpec, canonical, check_graph, flatten
 from teleport_bench.suite.keys import has_links, merge
+from teleport_bench.suite.method_checks import TUNED_IN_TABLES
 from teleport_bench.suite.points import MAX_RUNS, MethodGrid, find_in_values
 from teleport_bench.suite.toml import SourceMap
 
@@ -92,11 +93,7 @@ def with_search_spaces(
     run, grid, overrides = tables
     settings = by_dotted_key({key: tune[key] for key in tune if is_tuned_setting(key)})
     # A setting that is both tuned and set stays in [tune], where it is refused.
-    kept = {
-        key: settings[key]
-        for key in settings
-        if sets_key(run, key) or sets_key(grid, key) or find_in_values(grid, key)
-    }
+    kept = {key: settings[key] for key in settings if sets_key(run, key) or sets_key(grid, key)}
     shared = {key: settings[key] for key in settings if key not in kept}
     options = {key: tune[key] for key in tune if not is_tuned_setting(key)}
     on_links = has_links(source)
@@ -108,6 +105,9 @@ def with_search_spaces(
         _warn_of_dropped_options(dropped, overrides, where, only_unknown=is_built_in)
         searched = {key for method in searching for key in by_dotted_key(method["tune"])}
         _warn_of_idle_whole_runs(tune.get("whole_runs"), {*shared, *searched}, where)
+        for key in shared:
+            if key in searched and (path := find_in_values(grid, key)):
+                where.warn(("grid", *path), TUNED_IN_TABLES.format(key=key))
         if not is_built_in:
             for written, method in zip(methods, searching, strict=True):
                 _warn_of_overrides(written, method["tune"], run, where)
@@ -216,7 +216,8 @@ class _Points:
         """Tell whether all points give fewer rounds to a run with more gradients in each."""
         lengths = map(read_limits, self.values("rounds"))
         return all(
-            set(each) != {"bytes"} if each else equal in ("time", "epochs") for each in lengths
+            set(each) - {"rounds"} != {"bytes"} if each else equal in ("time", "epochs")
+            for each in lengths
         )
 
 
@@ -239,27 +240,43 @@ def _with_space(
             build_algorithm(choice)
     except ValueError:  # its runs are refused, with the reason
         return method | {"tune": dict(shared) | own_space}
-    if len({choice["name"] for choice in choices}) > 1:
-        raise UserError(
-            "a search with trials needs the algorithm of each method: make each algorithm a "
-            "[[method]], instead of listing them in a grid"
-        )
     strategy = strategy_of(source["tune"])
     accumulates = strategy.is_wide and points.pay_for_gradients(source.get("equal"))
     if accumulates and points.values("accumulate") == [None]:
         shared = {**shared, "accumulate": shared.get("accumulate", as_written(ACCUMULATE))}
+    if len({choice["name"] for choice in choices}) > 1:
+        # A method has one space: that of the algorithm outside of its grid, if it names one.
+        named = (source.get("run", {}) | method).get("algorithm", "")
+        try:
+            choices = [ALGORITHMS.resolve(with_required_options(named))]
+        except ValueError:
+            return method | {"tune": _without_fixed(shared, points, source, method) | own_space}
     # The grid may vary options of the algorithm, on which its space depends.
     first, *others = (
         _space_of(choice, points, shared, source["tune"], on_links=on_links) for choice in choices
     )
     space = {key: first[key] for key in first if all(key in other for other in others)}
-    space = {key: space[key] for key in space if not points.fixes(key)}
+    space = _without_fixed(space, points, source, method)
     if not _may_have_momentum(space | own_space, points):
         for key, off in WITHOUT_MOMENTUM.items():
             if space.get(key, [off]) != [off]:
                 del space[key]
     space |= own_space
     return method | {"tune": strategy.keys_of_method(choices[0], space, source["tune"]) | space}
+
+
+def _without_fixed(
+    space: Mapping[str, Any], points: _Points, source: Mapping[str, Any], method: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Drop what a method fixes. What `[tune]` itself lists overrides the suite's tables."""
+    listed = by_dotted_key(source["tune"])
+    stronger = (method, method.get("grid", {}), source.get("set", {}))
+
+    def overrides_tables(key: str) -> bool:
+        is_in_both = key in listed and find_in_values(source.get("grid", {}), key) is not None
+        return is_in_both and not any(sets_key(table, key) for table in stronger)
+
+    return {key: space[key] for key in space if overrides_tables(key) or not points.fixes(key)}
 
 
 def _space_of(

@@ -440,7 +440,8 @@ def _parse_edge_list(lines: Iterator[Line]) -> ParsedGraph:
     count = _NODE_COUNT.fullmatch(top[0].text) if top else None
     sample = top[1:] if count else top
     marks = ";\t" if _has_commas_in_names(sample) else ";\t,"
-    rows = [*_with_size_limit(_split_lines(chain(sample, lines), marks))]
+    has_arrows = not _has_separator(sample, marks)
+    rows = [*_with_size_limit(_split_lines(chain(sample, lines), marks, has_arrows=has_arrows))]
     heading = rows.pop(0) if rows and _is_heading(rows) else []
     nodes = {node for row in rows for node in row[:2]}
     if count and int(count[1]) != len(nodes):
@@ -469,14 +470,38 @@ def _has_commas_in_names(lines: Sequence[Line]) -> bool:
         return False
 
     def links_meet(separator: str) -> bool:
-        rows = [_split_cells(text, separator) for text in texts]
-        return not {row[0] for row in rows}.isdisjoint(cell for row in rows for cell in row[1:2])
+        return _links_meet([_split_cells(text, separator) for text in texts])
 
     # A star has no such node, but a plus is how those maps write the blank after a comma.
     return not links_meet(",") and (links_meet(" ") or bool(re.search(r"\w,\+[^\W\d]", texts[0])))
 
 
-def _split_lines(lines: Iterable[Line], marks: str) -> Iterator[list[str]]:
+def _has_separator(lines: Sequence[Line], marks: str) -> bool:
+    """Whether one of the marks divides the names, so that "Paris - Nord" is a name and no link."""
+    texts = [_LEFT_OUT.sub("", line.text).strip(" \t,;") for line in lines]
+    texts = [text for text in texts if text]
+    mark = next((mark for mark in marks if all(mark in text for text in texts)), None)
+    if mark is None:
+        return False
+    links = texts[1:] or texts  # without a heading
+    arrows = [arrow[0] for text in links if (arrow := _ARROW.search(text))]
+    by_mark = [_split_cells(text, mark) for text in texts]
+    if len(arrows) < len(links) or _links_meet(by_mark):
+        return True
+    # With a dash in every line, the mark may belong to the names, or stand before a weight.
+    if any(arrow != " - " for arrow in arrows):
+        return False
+    if not any(_WORD.search(cell) for row in by_mark[-len(links) :] for cell in row[1:2]):
+        return False
+    return not _links_meet([text.split(" - ") for text in texts])
+
+
+def _links_meet(rows: Sequence[Sequence[str]]) -> bool:
+    """Whether some node ends one link and begins another."""
+    return not {row[0] for row in rows}.isdisjoint(cell for row in rows for cell in row[1:2])
+
+
+def _split_lines(lines: Iterable[Line], marks: str, *, has_arrows: bool) -> Iterator[list[str]]:
     """Yield the cells of each line, the two nodes first; refuse a line without two nodes.
 
     The separator is the first of the marks that the first line has, or else the blank.
@@ -489,7 +514,7 @@ def _split_lines(lines: Iterable[Line], marks: str) -> Iterator[list[str]]:
         # needed.
         if re.search(r"^/|[#%}]", text):
             text = _LEFT_OUT.sub("", text)
-        if re.search(r"[-=←→↔]", text):
+        if has_arrows and re.search(r"[-=←→↔]", text):
             text = _ARROW.sub("\t", text)
         text = text.rstrip(" ,;")
         if not text:

@@ -1,6 +1,7 @@
 """Of several limits of a budget, the first that is reached ends the run."""
 
 import random
+import sys
 
 import pytest
 
@@ -134,3 +135,24 @@ def test_a_folder_names_the_limits_without_planning_again(tmp_path, monkeypatch)
     assert results.runs["limit"].tolist() == ["gradients"] * 2 + ["time"] * 2
     assert results.table("results").to_frame()["limit"].tolist() == ["gradients", "time"]
     assert main(["report", folder.name, "--out", str(tmp_path), "--check"]) == 0
+
+
+@pytest.mark.parametrize(("most", "rounds", "limit"), [(5, 5, "rounds"), (20, 12, "gradients")])
+def test_rounds_can_be_one_of_the_limits(most, rounds, limit):
+    (run,) = plan(a_source(f"5 s or {most} rounds or 96 gradients"))
+    assert run.id == plan(a_source(rounds))[0].id
+    assert ReportedRun.of(run, tb.run(run.spec)).limit == limit
+
+
+def test_ctrl_c_while_settings_are_serialised_stays_an_interrupt():
+    def press(frame, event, _):
+        if event == "call" and frame.f_back.f_code.co_name == "model_dump_json":
+            raise KeyboardInterrupt
+
+    (run,) = plan(a_source())
+    sys.setprofile(press)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            run.spec.model_dump_json()
+    finally:
+        sys.setprofile(None)

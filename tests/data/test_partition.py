@@ -263,3 +263,20 @@ def test_a_remembered_partition_follows_its_labels_and_not_what_a_caller_did_to_
             assert np.array_equal(shards, expected)
             shards[:] = 0
         labels.sort()
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(
+    ("choice", "n_nodes", "words", "remedy"),
+    [
+        ({"name": "dirichlet", "alpha": 1000}, 20, "rarest has 200", {"name": "dirichlet_groups"}),
+        ({"name": "iid"}, 1001, "leave out 999 of 2,000", {"name": "by_size", "shares": [1]}),
+    ],
+)
+def test_a_surprising_split_has_a_warning_whose_remedy_works(choice, n_nodes, words, remedy):
+    labels = (np.arange(2000) % 10 == 0).astype(np.int64)
+    with pytest.warns(RuntimeWarning, match=f"{words}.*{remedy['name']}"):
+        partition_samples(PARTITIONS.resolve(choice), labels, n_nodes, 0)
+    shards = partition_samples(PARTITIONS.resolve(choice | remedy), labels, n_nodes, 0)
+    assert sorted(shards[shards >= 0]) == [*range(2000)]
+    assert n_nodes > 20 or labels[shards].any(1).all()

@@ -154,7 +154,7 @@ def test_each_scale_has_its_note_and_keeps_its_digits(results):
     ],
 )
 def test_quantities_are_sorted_by_their_size(values):
-    assert sorted(values[::-1], key=order) == values
+    assert sorted(values[2:] + values[:2], key=order) == values
 
 
 def test_seeds_with_one_value_can_be_drawn(results):

@@ -180,7 +180,7 @@ def test_a_value_that_cancels_a_hidden_mean_does_not_hide_it_for_others():
     assert couples == [False, True, True]
 
 
-@pytest.mark.parametrize("use", [math.sqrt, abs, lambda gamma: min(gamma, 0.5)])
+@pytest.mark.parametrize("use", [math.sqrt, abs, torch.tensor, lambda gamma: min(gamma, 0.5)])
 def test_a_late_use_of_a_value_separates_the_runs(use):
     def update(self, y, r):
         return r.combine((1, y), (use(self.gamma) if r.t > 140 else 1, r.differences(y)))
@@ -188,6 +188,27 @@ def test_a_late_use_of_a_value_separates_the_runs(use):
     register(update)
     with pytest.warns(tb.TeleportWarning, match="one by one"):
         check_same_as_alone(specs_of(rounds=150))
+
+
+def or_else(convert):
+    def use(gamma):
+        try:
+            return convert(gamma)
+        except Exception:
+            return 0.5
+
+    return use
+
+
+@pytest.mark.parametrize(
+    "use", [or_else(float), or_else(torch.tensor), lambda x: x if isinstance(x, float) else 0.5]
+)
+def test_a_step_that_would_hide_a_late_error_gets_a_float(use):
+    def update(self, y, r):
+        return r.combine((1, y), (use(self.gamma) if r.t > 140 else 1, r.differences(y)))
+
+    register(update)
+    check_same_as_alone(specs_of(rounds=150))
 
 
 def test_only_the_run_that_divides_by_zero_fails():

@@ -37,6 +37,8 @@ def suite_with(*arguments, **keywords):
     return tb.Suite.from_source("places", source_with(*arguments, **keywords))
 
 
+CLIP = "clip", {"clip": 3.0}
+WARMUP = "schedule.warmup", {"schedule": {"name": "cosine", "warmup": 3}}
 MOMENTUM = CLIMB | {"momentum": [0.0, 0.9], "nesterov": [False, True]}
 GRAPHS = CLIMB | {"topology": ["ring", "one_peer_exponential"]}
 
@@ -84,10 +86,8 @@ def test_a_method_without_a_budget_gets_no_free_accumulation():
 
 
 @pytest.mark.parametrize("tune", [{"lr": [0.1]}, CLIMB], ids=["grid", "climb"])
-@pytest.mark.parametrize("place", ["run", "grid", "tables", "one of the tables"])
 @pytest.mark.parametrize(
-    ("key", "settings"),
-    [("clip", {"clip": 1.0}), ("schedule.warmup", {"schedule": {"name": "cosine", "warmup": 3}})],
+    ("place", "key", "settings"), [("run", *CLIP), ("grid", *CLIP), ("run", *WARMUP)]
 )
 def test_a_setting_that_is_both_written_and_tuned_is_refused(place, tune, key, settings):
     with pytest.raises(tb.UserError, match=f"chooses {key}: remove {key} here"):
@@ -110,7 +110,22 @@ def test_the_tune_of_a_method_replaces_the_suite_s_grid(grid):
         {"*": [{"algorithm": "dsgd"}, {"algorithm": "extra"}]},
     ],
 )
-def test_a_search_refuses_several_algorithms_in_one_method(grid):
-    source = source_with("run", {"algorithm": "dsgd"}) | {"grid": grid}
-    with pytest.raises(tb.UserError, match="make each algorithm a"):
-        tb.Suite.from_source("several", source)
+@pytest.mark.parametrize("outside", [{}, {"algorithm": "dsgd"}])
+def test_a_search_tunes_several_algorithms_in_one_method(grid, outside):
+    source = source_with("run", outside) | {"grid": grid, "method": [{}]}
+    runs = tb.Suite.from_source("several", source).planned()
+    assert [(run.spec.algorithm["name"], "lr" in run.tuned) for run in runs] == [
+        ("dsgd", True),
+        ("extra", True),
+    ]
+
+
+@pytest.mark.parametrize("tune", [{"lr": [0.1]}, CLIMB], ids=["grid", "climb"])
+@pytest.mark.parametrize(
+    ("place", "key", "settings"),
+    [("tables", *CLIP), ("one of the tables", *CLIP), ("tables", *WARMUP), ("grid", *WARMUP)],
+)
+def test_a_tuned_value_overrides_the_tables_with_a_warning(place, tune, key, settings):
+    suite = suite_with(place, settings, tune=tune | {key: [1, 2]})
+    assert {run.settings[key] for run in suite.all_runs()} <= {1, 2}
+    assert sum(f"chooses {key}, so the tuned value holds" in note for note in suite.notes()) == 1

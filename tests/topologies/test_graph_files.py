@@ -8,6 +8,7 @@ from pathlib import Path
 import networkx as nx
 import pytest
 
+import teleport_bench as tb
 from teleport_bench import UserError
 from teleport_bench.topologies import graph as limits
 from teleport_bench.topologies.graph import links_of
@@ -156,3 +157,21 @@ def test_a_graph_at_the_limit_is_read(
 ) -> None:
     monkeypatch.setattr(limits, "MAX_LINKS", len(LINKS))
     assert links_of(written(tmp_path, SAME[way])) == LINKS
+
+
+@pytest.mark.parametrize(
+    ("text", "degrees"),
+    [
+        *((f"A - N{m}B\nB{m}C--D\nC--D{m}A - N\n", [2, 2, 2]) for m in "\t,;"),
+        ("A - N\tB\nA - N\tC\nA - N\tD\n", [1, 1, 1, 3]),
+        ("A - N,B - N\nB - N,C - N\nC - N,A - N\n", [2, 2, 2]),
+        ("a - b\t5\nb - c\t6\nc - a\t7\n", [2, 2, 2]),
+        ("a\t->\tb\nb\t->\tc\nc\t->\ta\n", [2, 2, 2]),
+        ("a, FR - b, FR\nb, FR - c, FR\nc, FR - a, FR\n", [2, 2, 2]),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:.*have a 'weight'")
+def test_a_dash_is_part_of_a_name_where_a_separator_divides_names(text, degrees, tmp_path):
+    (tmp_path / "links.txt").write_text(text)
+    edges = tb.Network(links=str(tmp_path / "links.txt"), latency=0.01, compute=0).links["edges"]
+    assert sorted(degree for _, degree in nx.Graph([*map(tuple, edges)]).degree) == degrees
