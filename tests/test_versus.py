@@ -112,8 +112,8 @@ def test_the_pages_have_the_ranges_of_the_differences(name):
     assert f"| {' | '.join(span_of_factors(name, graph) for graph in GRAPHS)} |" in page
 
 
-@pytest.mark.parametrize(("name", "k"), [("equal-rounds", 16), ("all-active", None)])
-def test_the_differences_of_trained_models_follow_from_the_raw_records(name, k):
+@pytest.mark.parametrize("k", [16, None])
+def test_the_differences_of_trained_models_follow_from_the_raw_records(k):
     with lzma.open(RESULTS / "trained" / "records.jsonl.xz", "rt") as lines:
         runs = pd.json_normalize([json.loads(line) for line in lines])
     keys = ["problem.data.name", "topology.name", "nodes", "algorithm.name", "active"]
@@ -128,7 +128,7 @@ def test_the_differences_of_trained_models_follow_from_the_raw_records(name, k):
         assert runs["spec.lr"].tolist() == 5 * [trials["spec.lr"][scores.idxmax()]]
         return runs["curves.test_accuracy_rows"].str[-1].tolist()
 
-    rows = table("trained", name).query("method == 'difference'")
+    rows = table("trained", "equal-rounds").query(f"method == 'difference, k={k or 'n'}'")
     lows = rows.set_index(["problem.data", "topology"]).filter(like="_low").stack().dropna()
     assert len(lows) >= 4
     for (data, graph, column), low in lows.items():

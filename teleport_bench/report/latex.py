@@ -22,7 +22,7 @@ RELATIONS = {"−": "-", "+": "+", "<": "<", ">": ">", "=": "="} | _commands(
 )
 """The LaTeX source of relations and operators, such as ≤, by their Unicode character."""
 
-THIN = "\u2009"  # a narrow space at which no line ends
+THIN = "\u2009"  # a narrow space, at which LaTeX ends no line
 
 SYMBOLS = {
     **RELATIONS,

@@ -29,7 +29,7 @@ from teleport_bench.report.latex_tables import (
     without_repeats,
 )
 from teleport_bench.report.statistics import Result, Summary
-from teleport_bench.suite.items import Item
+from teleport_bench.suite.items import Item, TableSpec
 from teleport_bench.suite.settings import Scalar, show
 from teleport_bench.suite.styles import StyleSpec
 
@@ -209,7 +209,7 @@ Cell = str | int | float | Stat | Difference
 
 
 def _with_powers(cell: Cell, text: str) -> str:
-    """Return the text of a cell with powers of ten, for LaTeX."""
+    """Return the text of a cell with powers of ten."""
     if isinstance(cell, Stat):
         numbers = cell.summary.mean, cell.summary.std
         return with_powers(text, [cell.scale * number for number in numbers if number is not None])
@@ -346,7 +346,11 @@ class Table(FillsNewFields):
     def markdown(self) -> str:
         """Return the caption, the table and its notes as Markdown."""
         caption = markdown(self.caption, bold=True) or markdown(self.name, bold=True)
-        rows = without_repeats(self._mark_up(markdown, "**{}**"), self.blocks)
+        # In the results of a wide table, browsers would end a line within "3.1e-04".
+        texts = (
+            self._cells_with_powers() if isinstance(self.item, TableSpec) else self.format_cells()
+        )
+        rows = without_repeats(self._mark_up(texts, markdown, "**{}**"), self.blocks)
         lines = [f"**{caption}**", ""]
         sections = self._sections
         for label, shown in sections.items():
@@ -395,7 +399,7 @@ class Table(FillsNewFields):
             text = html.escape(cell)
             return f'<span class="sentence">{text}</span>' if len(cell) > SENTENCE else text
 
-        rows = self._mark_up(escaped, "<b>{}</b>")
+        rows = self._mark_up(self.format_cells(), escaped, "<b>{}</b>")
         table = _tabulate("unsafehtml", [html.escape(head) for head in heads], rows, self._align)
         # Every row keeps all of its cells, since the page can sort them.
         starts = self._block_starts
@@ -455,8 +459,7 @@ class Table(FillsNewFields):
 
     def _typeset(self, points: float, labels: Sequence[str] = ()) -> Typeset:
         """Lay out some of the `_sections`, by default all."""
-        texts = zip(self.rows, self.format_cells(), strict=True)
-        cells = [[*map(_with_powers, row, shown)] for row, shown in texts]
+        cells = self._cells_with_powers()
         sections = self._sections
         grids = []
         for label in labels or sections:
@@ -507,14 +510,20 @@ class Table(FillsNewFields):
 
         return [[text(cell) for cell in row] for row in self.rows]
 
-    def _mark_up(self, escaped: Callable[[str], str], bold: str) -> list[list[str]]:
+    def _cells_with_powers(self) -> list[list[str]]:
+        texts = zip(self.rows, self.format_cells(), strict=True)
+        return [[*map(_with_powers, row, shown)] for row, shown in texts]
+
+    def _mark_up(
+        self, cells: Sequence[Sequence[str]], escaped: Callable[[str], str], bold: str
+    ) -> list[list[str]]:
         """Return the cells escaped for a markup language, with the best in the format `bold`."""
         return [
             [
                 bold.format(escaped(cell)) if (r, i) in self.bold else escaped(cell)
                 for i, cell in enumerate(row)
             ]
-            for r, row in enumerate(self.format_cells())
+            for r, row in enumerate(cells)
         ]
 
 

@@ -135,6 +135,7 @@ def test_small_numbers_have_one_notation_and_are_rounded_once(results):
     assert [str(row[1]) for row in table.rows] == ["3.10e-02 ± 5.46e-03", "3.10e-04 ± 5.46e-05"]
     short = table_of(results, score, TABLE | {"format": "{:.1e}"})
     assert r"$(3.1 \pm 0.5)\cdot 10^{-4}$" in short.latex()
+    assert "(3.1 ± 0.5)·10⁻⁴" in short.markdown()
 
 
 def test_each_scale_has_its_note_and_keeps_its_digits(results):

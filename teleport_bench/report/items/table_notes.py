@@ -9,7 +9,7 @@ from teleport_bench.core.metrics import METRICS, setting
 from teleport_bench.report.edges import notes_on_edges
 from teleport_bench.report.items import differences
 from teleport_bench.report.results import ReportedRun, Results, chosen_value, grouped, mixed_origins
-from teleport_bench.report.table import Stat, Table, in_prose
+from teleport_bench.report.table import Stat, Table, in_prose, listed
 from teleport_bench.suite.checks import TUNED_SETTINGS
 from teleport_bench.suite.items import TableSpec, of_metric
 from teleport_bench.suite.pairing import lacks, varies
@@ -52,6 +52,7 @@ def notes_on(table: Table, view: Results, spec: TableSpec) -> list[str]:
 
 def _active_nodes(runs: Sequence[ReportedRun], spec: TableSpec) -> Iterator[str]:
     """Yield the k of each method that has active nodes, unless the table shows it anyway."""
+    labels: dict[str, list[str]] = {}
     for method, of_method in grouped(runs, lambda run: run.label).items():
         label = spec.rename.get(method, method)
         planned = [run.planned for run in of_method]
@@ -63,4 +64,7 @@ def _active_nodes(runs: Sequence[ReportedRun], spec: TableSpec) -> Iterator[str]
         k = ", ".join(f"{k} at n = {n}" for n, k in chosen.items())
         if len({*chosen.values()}) == 1:
             k = chosen_value(of_method, "active")
-        yield f"{in_prose(label)} has {'a tuned ' if 'active' in planned[0].tuned else ''}k = {k}"
+        tuned = "a tuned " if "active" in planned[0].tuned else ""
+        labels.setdefault(f"{tuned}k = {k}", []).append(in_prose(label))
+    for k, names in labels.items():
+        yield f"{listed(names, len(names))} {'have' if names[1:] else 'has'} {k}"
