@@ -295,6 +295,7 @@ def _cell(text: str, width: float, place: str, em: float) -> str:
         source = rf"\binoppenalty0 {source}"
     else:
         source = re.sub(r" (?=\\%|\*)", "~", source).replace(r"\_", r"\_\allowbreak ")
+        source = source.replace(" + ", r" +\allowbreak{} ")
     return rf"\parbox[{place[0]}]{{{width:.1f}pt}}{{{BOX[place[1:]]} {source}\strut}}"
 
 
@@ -303,7 +304,9 @@ def _unbreakable_width(text: str) -> float:
     """Return the width of the longest part of a text that LaTeX does not break."""
     if isinstance(text, Formula):
         return max(map(_width, re.split(r"(?<= \+) ", text)))
-    glued = re.sub(r" (?=[±−=≥≤<>*%])|(?<=[±−=≥≤<>]) ", "\u00a0", re.sub(r"[ \t\n]+", " ", text))
+    glued = re.sub(
+        r" (?=[±−=≥≤<>*%]|\+ )|(?<=[±−=≥≤<>]) ", "\u00a0", re.sub(r"[ \t\n]+", " ", text)
+    )
     return max(map(_width, re.split(r" |(?<=[a-z]{3}[-_])(?=[a-z]{3})", glued)))
 
 
