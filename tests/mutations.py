@@ -117,9 +117,9 @@ MUTATIONS = [
     ),
     Mutation(
         "a run of rows without entries crosses the end of a part",
-        f"{KERNELS}/mixing.py",
-        "mixing.blocks[torch.isin(mixing.blocks, mixing.runs)]",
-        "mixing.blocks",
+        f"{KERNELS}/layouts.py",
+        "blocks[torch.isin(blocks, runs)]",
+        "blocks",
         f"{EMULATED}test_a_fleet_is_divided_by_its_runs[step-True]",
     ),
     Mutation(

@@ -151,53 +151,66 @@ def _check_index(name: str, index: Tensor, k: int, device: torch.device) -> None
         )
 
 
-def check_lr(lr: Tensor, k: int, device: torch.device) -> None:
-    """Check step sizes that a user passes as a tensor.
+def for_each_row(name: str, values: Tensor, mixing: Mixing, dtype: torch.dtype) -> Tensor:
+    """Check step sizes or momentum coefficients that a user passes as a tensor, and convert them.
 
     Args:
-        lr: One step size for all rows, as a scalar, or one for each row.
-        k: The number of rows.
-        device: The device of the rows.
+        name: The name of the argument.
+        values: One value for all rows, as a scalar, or one for each row.
+        mixing: The matrix, which has k rows and is on their device.
+        dtype: The dtype in which the kernels read the values.
+
+    Returns:
+        The value of each row, (k,) and contiguous.
 
     Raises:
-        ValueError: If lr has another shape or device, or is not real.
+        ValueError: If the values have another shape or device, or are not real.
     """
-    check_dense("lr", lr)
-    if lr.shape not in ((), (k,)) or lr.device != device:
+    k, device = mixing.n_rows, mixing.device
+    check_dense(name, values)
+    if values.shape not in ((), (k,)) or values.device != device:
         raise ValueError(
-            f"lr must be a number or have shape ({k},) on {device}, "
-            f"got {tuple(lr.shape)} on {lr.device}"
+            f"{name} must be a number or have shape ({k},) on {device}, "
+            f"got {tuple(values.shape)} on {values.device}"
         )
-    if lr.dtype.is_complex or lr.dtype == torch.bool:
-        raise ValueError(f"lr must be real numbers, got {lr.dtype}")
-    if not torch.compiler.is_compiling() and has_memory(lr):
-        check_memory("lr", lr)
+    if values.dtype.is_complex or values.dtype == torch.bool:
+        raise ValueError(f"{name} must be real numbers, got {values.dtype}")
+    if not torch.compiler.is_compiling() and has_memory(values):
+        check_memory(name, values)
+    return (values if values.ndim else values.expand(k)).to(dtype).contiguous()
 
 
-def check_step(x: Tensor, grad: Tensor | None, lr: Tensor | None, k: int) -> None:
-    """Check that a gradient comes with step sizes in the form that the kernels read.
+def check_step(
+    x: Tensor, grad: Tensor | None, lr: Tensor | None, k: int, beta: float | Tensor = 0.0
+) -> None:
+    """Check that a gradient comes with coefficients in the form that the kernels read.
 
     Args:
         x: The rows, which determine the dtype and the device.
         grad: The gradients. If None, there is no step and nothing to check.
         lr: The step sizes.
         k: The number of rows that step.
+        beta: The momentum coefficient, or that of each row.
 
     Raises:
-        ValueError: Unless lr is a contiguous (k,) tensor in the accumulation dtype.
+        ValueError: Unless lr is a contiguous (k,) tensor in the accumulation dtype, and beta is a
+            number or such a tensor in float64.
     """
     if grad is None:
         return
     if lr is None:
         raise ValueError(f"grad needs lr, ({k},) step sizes, got None")
-    check_dense("lr", lr)
-    dtype = accumulation_dtype(x.dtype)
-    if lr.shape != (k,) or lr.dtype != dtype or lr.device != x.device:
-        raise ValueError(
-            f"lr must be ({k},) {dtype} on {x.device}, "
-            f"got {tuple(lr.shape)} {lr.dtype} on {lr.device}"
-        )
-    check_contiguous(lr=lr)
+    vectors = [("lr", lr, accumulation_dtype(x.dtype))]
+    if isinstance(beta, Tensor):
+        vectors.append(("beta", beta, torch.float64))
+    for name, values, dtype in vectors:
+        check_dense(name, values)
+        if values.shape != (k,) or values.dtype != dtype or values.device != x.device:
+            raise ValueError(
+                f"{name} must be ({k},) {dtype} on {x.device}, "
+                f"got {tuple(values.shape)} {values.dtype} on {values.device}"
+            )
+        check_contiguous(**{name: values})
 
 
 def check_contiguous(**tensors: Tensor | None) -> None:

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
 
+from teleport_kernels.layouts import PaddedRows, RowParts, build_table, find_parts
 from teleport_kernels.tensors import as_tensor, check_range, few, shown, size
 
 MAX_ROWS = 2**31
 """The largest number of rows. It keeps row * n + column within int64."""
+
+_owners: weakref.WeakValueDictionary[int, Mixing] = weakref.WeakValueDictionary()
+"""The matrices that exist, by the id of their `indptr`."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -84,9 +89,15 @@ class Mixing:
             indptr=indptr, indices=indices, weights=weights, weights32=weights.float()
         )
         attributes.update(runs=self._find_runs(), blocks=self._find_blocks())
-        attributes["_versions"] = self._count_writes()
+        self._own_tensors()
         if indptr.device.type not in ("cpu", "meta"):
-            self._tables.append(_build_table(self))
+            self._tables.append(build_table(self))
+            attributes["row_parts"] = find_parts(self.blocks, self.runs)
+
+    def _own_tensors(self) -> None:
+        """Notice later writes to the tensors, and let `owner_of` find the matrix by them."""
+        vars(self)["_versions"] = self._count_writes()
+        _owners[id(self.indptr)] = self
 
     @classmethod
     def _from_valid_parts(cls, indptr: Tensor, indices: Tensor, weights: Tensor) -> Mixing:
@@ -315,6 +326,11 @@ class Mixing:
         """The number of rows of the largest diagonal block."""
         return int(self.blocks.diff().max()) if self.n_rows else 0
 
+    @cached_property
+    def row_parts(self) -> RowParts | None:
+        """How a GPU divides the rows. None if finding that out would wait for the device."""
+        return find_parts(self.blocks, self.runs) if self.device.type == "cpu" else None
+
     def dense(self) -> Tensor:
         """Convert the matrix to a dense tensor.
 
@@ -358,6 +374,7 @@ class Mixing:
                 if device.type not in ("cpu", "meta"):
                     table = self.table()
                     moved._tables.append(table.to(device) if table else None)
+                    vars(moved)["row_parts"] = self.row_parts and self.row_parts.to(device)
                 return moved
         except torch.OutOfMemoryError:
             raise
@@ -380,11 +397,12 @@ class Mixing:
         return [self.indptr, self.indices, self.weights, self.weights32, self.runs, self.blocks]
 
     @classmethod
-    def from_tensors(cls, parts: Sequence[Tensor]) -> Mixing:
+    def from_tensors(cls, parts: Sequence[Tensor], row_parts: RowParts | None = None) -> Mixing:
         """Put a matrix together again, without checks or copies.
 
         Args:
             parts: The tensors that store a sparse matrix, from `tensors` or `transposed`.
+            row_parts: Those of a matrix with the same `runs` and `blocks`, to be faster on a GPU.
 
         Returns:
             A matrix that shares these tensors.
@@ -396,6 +414,8 @@ class Mixing:
         mixing = object.__new__(cls)
         names = ("indptr", "indices", "weights", "weights32", "runs", "blocks")
         vars(mixing).update(zip(names, parts, strict=True), _slots={}, _tables=[], _versions=None)
+        if row_parts:
+            vars(mixing)["row_parts"] = row_parts
         return mixing
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -508,7 +528,7 @@ class Mixing:
             [[0, 1], [1, -1]]
         """
         if not self._tables and self.device.type == "cpu":
-            self._tables.append(_build_table(self))
+            self._tables.append(build_table(self))
         return self._tables[0] if self._tables else None
 
     def slots(self, dtype: torch.dtype) -> list[Slot]:
@@ -540,126 +560,6 @@ class Mixing:
 
 
 torch.serialization.add_safe_globals([Mixing])
-
-PADDED = 1.5
-"""The padded layout for the Triton kernel is only built if it enlarges the matrix by at most this
-factor.
-"""
-
-
-PART_ROWS = 64
-"""About how many rows a thread block of a GPU mixes, if it does not mix all of them."""
-
-
-class PaddedRows(NamedTuple):
-    """The distinct rows of a matrix, padded with zeros to the same number of entries.
-
-    A kernel can then compute the address of each entry, and read several at once.
-    """
-
-    columns: Tensor
-    """The column of each entry, or -1 for padding; (runs, slots) of int32."""
-
-    weights: Tensor
-    """The value of each entry, or -0 for padding, which changes no sum; (runs, slots) of float64.
-    """
-
-    pairs: Tensor
-    """Column and float32 weight in one int64, so that one access reads both; (runs, slots).
-
-    The column is in the lower half.
-    """
-
-    unroll: int
-    """The number of entries that a kernel reads at once. It divides the number of slots."""
-
-    closed: bool
-    """Whether each group of equal rows mixes exactly its own rows, so that each row is read once.
-
-    That holds for complete graphs and identities, also as diagonal blocks.
-    """
-
-    full: bool
-    """Whether there is no padding."""
-
-    parts: Tensor
-    """The first row and run of each part, and the ends of the last; (parts + 1, 2) of int32.
-
-    A part is one or more diagonal blocks, so it only reads its own rows.
-    """
-
-    part_rows: int
-    """The number of rows of the largest part."""
-
-    def entries(self, dtype: torch.dtype) -> Tensor:
-        """Return what the kernel reads: columns packed with weights, or for float64 columns."""
-        return self.columns if dtype == torch.float64 else self.pairs
-
-    def to(self, device: torch.device) -> PaddedRows:
-        """Return the table on a device."""
-        fields: list[Any] = [each.to(device) if isinstance(each, Tensor) else each for each in self]
-        return PaddedRows(*fields)
-
-
-def _build_table(mixing: Mixing) -> PaddedRows | None:
-    """Pad the distinct rows of a matrix to equal length, unless that would waste too much."""
-    first = mixing.runs[:-1]
-    begins = mixing.indptr[first]
-    degrees = mixing.degrees[first]
-    entries = int(degrees.sum())
-    if not entries:
-        return None
-    max_degree = int(degrees.max())
-    closed = _is_closed(mixing)
-    unroll = _choose_unroll(max_degree, closed=closed)
-    slots = -(-max_degree // unroll) * unroll
-    if len(first) * slots > min(max(PADDED * entries, 4), MAX_ROWS - 1):  # counted in int32
-        return None
-    positions = torch.arange(slots, device=mixing.device)
-    valid = positions < degrees[:, None]
-    entry = (begins[:, None] + positions).where(valid, 0)
-    columns = mixing.indices[entry].where(valid, -1).int()
-    weights = mixing.weights[entry].where(valid, -0.0)
-    weights[degrees == 0, 0] = 0.0  # the sum of nothing is +0
-    pairs = torch.stack([columns, weights.float().view(torch.int32)], -1).view(torch.int64)
-    parts = _find_parts(mixing)
-    return PaddedRows(
-        *(columns, weights, pairs.squeeze(-1), unroll, closed, bool(valid.all())),
-        *(parts, int(parts[:, 0].diff().max())),
-    )
-
-
-def _find_parts(mixing: Mixing) -> Tensor:
-    """Join diagonal blocks to parts of about `PART_ROWS` rows, as in `PaddedRows.parts`."""
-    # rows without entries are equal, so a run of them may reach into the next block
-    bounds = mixing.blocks[torch.isin(mixing.blocks, mixing.runs)]
-    wanted = torch.arange(0, mixing.n_rows + PART_ROWS, PART_ROWS, device=mixing.device)
-    rows = torch.unique(bounds[torch.searchsorted(bounds, wanted.clamp(max=mixing.n_rows))])
-    return torch.stack([rows, torch.searchsorted(mixing.runs, rows)], 1).int()
-
-
-def _is_closed(mixing: Mixing) -> bool:
-    """Tell whether each group of equal rows only mixes among itself: its columns are its rows."""
-    first = mixing.runs[:-1]
-    if not torch.equal(mixing.degrees[first], mixing.runs.diff()):
-        return False
-    distinct = torch.zeros_like(mixing.degrees, dtype=torch.bool)
-    distinct[first] = True
-    all_rows = torch.arange(mixing.n_rows, device=mixing.device)
-    return torch.equal(mixing.indices[distinct[mixing.rows]], all_rows)
-
-
-def _choose_unroll(max_degree: int, *, closed: bool) -> int:
-    """Return how many of a row's entries to read at once.
-
-    A short row is read whole; for a long one, the number that needs the least padding is chosen.
-    The registers suffice for 14 entries, or for 16 if the matrix is closed. In a closed matrix a
-    number above 8 must be even, since the kernel halves it when it also takes a step.
-    """
-    if max_degree <= (8 if closed else 14):
-        return max_degree
-    candidates = range(16, 8, -2) if closed else range(14, 7, -1)
-    return min(candidates, key=lambda n: -(-max_degree // n) * n)
 
 
 @dataclass(frozen=True, eq=False)
@@ -754,8 +654,18 @@ def block_diag(blocks: Sequence[Mixing]) -> Mixing:
 def _restored(parts: Sequence[Tensor]) -> Mixing:
     """Rebuild a matrix from its tensors when it is unpickled. Pickles refer to this name."""
     mixing = Mixing.from_tensors(parts)
-    vars(mixing)["_versions"] = mixing._count_writes()
+    mixing._own_tensors()
     return mixing
+
+
+def owner_of(parts: Sequence[Tensor]) -> Mixing | None:
+    """Return the unchanged matrix whose `tensors` these are, with its caches, if it exists."""
+    owner = _owners.get(id(parts[0]))
+    if owner is None or owner._count_writes() != owner._versions:
+        return None
+    pairs = zip(parts, owner.tensors(), strict=True)  # torch.compile may pass aliases
+    is_same = all(a is b or (a.data_ptr(), len(a)) == (b.data_ptr(), len(b)) for a, b in pairs)
+    return owner if is_same else None
 
 
 def _validate_csr(

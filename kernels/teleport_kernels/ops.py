@@ -14,7 +14,7 @@ from torch import Tensor
 
 from teleport_kernels import backends, plans, torch_ops
 from teleport_kernels.backends.reference import NO_STEP, Step
-from teleport_kernels.checks import as_rows, check_lr, check_rows, check_shapes, is_stacked
+from teleport_kernels.checks import as_rows, check_rows, check_shapes, for_each_row, is_stacked
 from teleport_kernels.mixing import Mixing
 from teleport_kernels.tensors import (
     accumulation_dtype,
@@ -149,7 +149,7 @@ def sgd_mix(
     *,
     lr: float | Tensor,
     momentum: Tensor | None = None,
-    beta: float = 0.0,
+    beta: float | Tensor = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
     source: Tensor | None = None,
@@ -175,7 +175,7 @@ def sgd_mix(
         mixing: W, (k, k).
         lr: The step size: a number, or a (k,) tensor with one for each row.
         momentum: The buffer m, (k, P), which is updated in place; or None.
-        beta: The momentum coefficient.
+        beta: The momentum coefficient: a number, or a (k,) tensor with one for each row.
         nesterov: Whether to use Nesterov's momentum.
         weight_decay: The factor with which x is added to the gradient.
         source: The rows of x that are read, (k,) of int64. By default x has k rows, and all are.
@@ -203,7 +203,7 @@ def sgd_mix(
         mixed = plans.repeat(mixing, call, beta, nesterov, weight_decay, validate=validate)
         if mixed is not None:
             return mixed
-    is_constant = torch_ops.are_constants(*call)
+    is_constant = torch_ops.are_constants(*call, beta)
     if is_constant or is_stacked(x):
         again = functools.partial(
             sgd_mix,
@@ -225,7 +225,7 @@ def sgd_mix(
     check_shapes(x, mixing, source, target, out, grad, momentum)
     _check_backend(backend)
     validate = bool(validate)
-    if momentum is None and (beta or nesterov):
+    if momentum is None and (isinstance(beta, Tensor) or beta or nesterov):
         raise ValueError(
             f"beta = {beta} and nesterov = {nesterov} need momentum, a buffer kept from one "
             "step to the next: use momentum=torch.zeros_like(grad) at the start"
@@ -233,16 +233,19 @@ def sgd_mix(
     k = mixing.n_rows
     dtype = accumulation_dtype(x.dtype)
     if isinstance(lr, Tensor):
-        check_lr(lr, k, x.device)
-        lr = (lr if lr.ndim else lr.expand(k)).to(dtype).contiguous()
+        lr = for_each_row("lr", lr, mixing, dtype)
     else:
         lr = number("lr", lr, dtype, "a number or a tensor")
         # With torch.full, torch.compile would compile again for each value.
         lr = torch.ones(k, dtype=dtype, device=x.device) * lr
-    beta = number("beta", beta, dtype)
+    tensors = [x, grad, lr, momentum, source, target, out]
+    if isinstance(beta, Tensor):
+        beta = for_each_row("beta", beta, mixing, torch.float64)
+        tensors.append(beta)
+    else:
+        beta = number("beta", beta, dtype, "a number or a tensor")
     weight_decay = number("weight_decay", weight_decay, dtype)
     step = Step(grad, lr, momentum, beta, flag("nesterov", nesterov), weight_decay)
-    tensors = x, grad, lr, momentum, source, target, out
     with torch.no_grad():
         if torch_ops.needed(*tensors):
             remedy = "use gossip_mix(x - lr * grad, mixing)"
@@ -383,6 +386,6 @@ def _mix_into(
     keep = decay = None
     if step is not None:  # as floats, torch.compile would compile again for each value
         one = torch.ones((), dtype=torch.float64, device="cpu")
-        keep, decay = one * beta, one * weight_decay
+        keep, decay = beta if isinstance(beta, Tensor) else one * beta, one * weight_decay
     arguments = x, mixing.tensors(), out, source, target, validate, backend
     torch_ops.dispatched(torch_ops.mix_into, *arguments, grad, lr, momentum, keep, nesterov, decay)

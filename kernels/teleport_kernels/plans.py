@@ -51,7 +51,7 @@ class Plan(NamedTuple):
 def repeat(
     mixing: Mixing,
     call: Call,
-    beta: float = 0.0,
+    beta: float | Tensor = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
     *,
@@ -62,7 +62,7 @@ def repeat(
     Args:
         mixing: The matrix W.
         call: The tensors, and the step size.
-        beta: The momentum coefficient.
+        beta: The momentum coefficient. A call with one for each row has no plan.
         nesterov: Whether to use Nesterov's momentum.
         weight_decay: The factor with which x is added to the gradient.
         validate: Whether the values of `source` and `target` must be checked.
@@ -103,7 +103,7 @@ def remember(
         step: The SGD step that was taken, if any.
         validate: Whether the values of `source` and `target` were checked.
     """
-    if not CAN_PLAN:
+    if not CAN_PLAN or (step is not None and isinstance(step.beta, Tensor)):
         return
     x, out, _, _, lr, source, target = call
     has_indices = source is not None or target is not None

@@ -22,7 +22,7 @@ from torch.autograd import forward_ad
 from teleport_kernels import backends
 from teleport_kernels.backends.reference import Step
 from teleport_kernels.checks import check_shapes, check_starts, check_step
-from teleport_kernels.mixing import Mixing
+from teleport_kernels.mixing import Mixing, owner_of
 from teleport_kernels.tensors import accumulation_dtype
 
 PLAIN = (Tensor, torch.nn.Parameter)
@@ -151,13 +151,20 @@ def dispatched(op: Callable[..., Result], *arguments: Any) -> Result:
         ) from error
 
 
-@torch.library.custom_op("teleport_kernels::teleport_mix", mutates_args=())
+@torch.library.custom_op(
+    "teleport_kernels::teleport_mix",
+    mutates_args=(),
+    # the compiler's CUDA graphs would pass copies of the matrix's tensors, which have no owner
+    tags=(torch.Tag.cudagraph_unsafe,),
+)
 def teleport_mix(
     x: Tensor,
     mixing: Sequence[Tensor],
     source: Tensor | None,
     validate: bool,
     backend: str | None,
+    *,
+    transposed: bool = False,
 ) -> Tensor:
     """Compute `out[a] = sum_b W[a, b] x[source[b]]` into a new tensor, as a custom op.
 
@@ -167,11 +174,14 @@ def teleport_mix(
         source: The rows of x that are read, (k,), or None for all.
         validate: Whether to check the values of `source`.
         backend: The name of a backend, or None for the one that suits the device.
+        transposed: Whether to mix with W^T instead, as derivatives do.
 
     Returns:
         The mixed rows, (k, P).
     """
     W = _rebuild_mixing(mixing)
+    if transposed:
+        W = _transpose(W)
     if x.ndim == 2 and x.stride(1) != 1:  # autograd may pass an expanded gradient
         x = x.contiguous()
     check_shapes(x, W, source, None, None)
@@ -179,7 +189,7 @@ def teleport_mix(
 
 
 @teleport_mix.register_fake
-def _(x: Tensor, mixing: Sequence[Tensor], *_: object) -> Tensor:
+def _(x: Tensor, mixing: Sequence[Tensor], *_: object, **__: object) -> Tensor:
     return x.new_empty(mixing[0].shape[0] - 1, x.shape[1])
 
 
@@ -193,14 +203,19 @@ class Linear(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        x: Tensor, source: Tensor | None, validate: bool, backend: str | None, *mixing: Tensor
+        x: Tensor,
+        source: Tensor | None,
+        validate: bool,
+        backend: str | None,
+        transposed: bool,
+        *mixing: Tensor,
     ) -> Tensor:
-        mixed: Tensor = teleport_mix(x, mixing, source, validate, backend)
+        mixed: Tensor = teleport_mix(x, mixing, source, validate, backend, transposed=transposed)
         return mixed
 
     @staticmethod
     def setup_context(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:  # noqa: ARG004
-        x, source, _, ctx.backend, *mixing = inputs
+        x, source, _, ctx.backend, ctx.transposed, *mixing = inputs
         ctx.n_rows = x.shape[0]
         ctx.save_for_backward(source, *mixing)
         ctx.save_for_forward(source, *mixing)
@@ -209,18 +224,21 @@ class Linear(torch.autograd.Function):
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
         """Return W^T times the gradient of the result, added up if source repeats a row."""
         source, *mixing = ctx.saved_tensors
-        transposed = Mixing.from_tensors(mixing).transposed()
-        gradient = differentiable(grad, transposed, None, False, ctx.backend)
+        gradient = differentiable(
+            grad, mixing, None, False, ctx.backend, transposed=not ctx.transposed
+        )
         if source is not None:
             zeros = gradient.new_zeros(ctx.n_rows, gradient.shape[1])
             gradient = zeros.index_put((source,), gradient, accumulate=True)
-        return gradient, None, None, None, *(None for _ in mixing)
+        return gradient, None, None, None, None, *(None for _ in mixing)
 
     @staticmethod
     def jvp(ctx: Any, tangent: Tensor, *_: None) -> Tensor:
         """Mix the tangent as x was mixed: the op is linear."""
         source, *mixing = ctx.saved_tensors
-        return differentiable(tangent, mixing, source, False, ctx.backend)
+        return differentiable(
+            tangent, mixing, source, False, ctx.backend, transposed=ctx.transposed
+        )
 
 
 def _rebuild_mixing(parts: Sequence[Tensor]) -> Mixing:
@@ -228,11 +246,29 @@ def _rebuild_mixing(parts: Sequence[Tensor]) -> Mixing:
     dtypes = [part.dtype if part.ndim == 1 and part.is_contiguous() else None for part in parts]
     if dtypes != PARTS:
         raise ValueError("mixing must be the result of Mixing.tensors()")
-    return Mixing.from_tensors(parts)
+    return owner_of(parts) or Mixing.from_tensors(parts)
+
+
+def _transpose(W: Mixing) -> Mixing:
+    """Return W^T. If W outlives the call, it is prepared for the kernels, which waits for a GPU."""
+    if "transposed" not in W.plans:
+        is_captured = W.indices.is_cuda and torch.cuda.is_current_stream_capturing()
+        if is_captured or owner_of(W.tensors()) is None:
+            temporary = Mixing.from_tensors(W.tensors())  # W must cache nothing of a capture
+            return Mixing.from_tensors(temporary.transposed())
+        W.plans["transposed"] = Mixing(*W.transposed()[:3])
+    transposed: Mixing = W.plans["transposed"]
+    return transposed
 
 
 def differentiable(
-    x: Tensor, mixing: list[Tensor], source: Tensor | None, validate: bool, backend: str | None
+    x: Tensor,
+    mixing: list[Tensor],
+    source: Tensor | None,
+    validate: bool,
+    backend: str | None,
+    *,
+    transposed: bool = False,
 ) -> Tensor:
     """Call `teleport_mix` so that the compiler, autograd or torch.func finds its derivative.
 
@@ -242,24 +278,28 @@ def differentiable(
         source: The rows of x that are read, (k,), or None for all.
         validate: Whether to check the values of `source`.
         backend: The name of a backend, or None for the one that suits the device.
+        transposed: Whether to mix with W^T instead.
 
     Returns:
         The mixed rows, (k, P).
     """
     if torch.compiler.is_compiling():
-        mixed: Tensor = teleport_mix(x, mixing, source, validate, backend)
+        mixed: Tensor = teleport_mix(x, mixing, source, validate, backend, transposed=transposed)
     else:
-        mixed = Linear.apply(x, source, validate, backend, *mixing)  # type: ignore[no-untyped-call]
+        mixed = Linear.apply(x, source, validate, backend, transposed, *mixing)  # type: ignore[no-untyped-call]
     return mixed
 
 
-def _setup_teleport_mix(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:
+def _setup_teleport_mix(
+    ctx: Any, inputs: tuple[Any, ...], keyword_only_inputs: dict[str, bool], output: Tensor
+) -> None:
     x, mixing, source, validate, backend = inputs
-    Linear.setup_context(ctx, (x, source, validate, backend, *mixing), output)
+    transposed = keyword_only_inputs["transposed"]
+    Linear.setup_context(ctx, (x, source, validate, backend, transposed, *mixing), output)
 
 
 def _backward_teleport_mix(ctx: Any, grad: Tensor) -> tuple[Any, ...]:
-    gradient, _, _, _, *mixing = Linear.backward(ctx, grad)
+    gradient, _, _, _, _, *mixing = Linear.backward(ctx, grad)
     return gradient, mixing, None, None, None
 
 
@@ -275,12 +315,16 @@ def _(
     source: Tensor | None,
     validate: bool,
     backend: str | None,
+    *,
+    transposed: bool = False,
 ) -> tuple[Tensor, int]:
     """Implement vmap: fold the batch dimension of x into its columns, and mix only once."""
     if in_dims[2] is not None or any(dim is not None for dim in in_dims[1]):
         raise ValueError("vmap over the mixing matrix or source is not supported: use block_diag")
     batched = x.movedim(in_dims[0], 1)
-    mixed = teleport_mix(batched.flatten(1), mixing, source, validate, backend)
+    mixed = teleport_mix(
+        batched.flatten(1), mixing, source, validate, backend, transposed=transposed
+    )
     return mixed.unflatten(1, batched.shape[1:]), 1
 
 
@@ -318,16 +362,17 @@ def mix_into(
         grad: The gradients, (k, P), or None for no step.
         lr: The step sizes, (k,) in the accumulation dtype; required with `grad`.
         momentum: The momentum buffer, (k, P), which is updated in place; or None.
-        beta: The momentum coefficient, a scalar on the CPU; None for 0.
+        beta: The momentum coefficient, a scalar on the CPU or (k,) of float64; None for 0.
         nesterov: Whether to use Nesterov's momentum.
-        weight_decay: The factor with which x is added to the gradient, in the form of beta.
+        weight_decay: The factor with which x is added to the gradient, a scalar on the CPU.
     """
     W = _rebuild_mixing(mixing)
     check_shapes(x, W, source, target, out, grad, momentum)
-    check_step(x, grad, lr, W.n_rows)
+    keep = 0.0 if beta is None else beta if beta.ndim else float(beta)
+    check_step(x, grad, lr, W.n_rows, keep)
     step = None
     if grad is not None and lr is not None:
-        keep, decay = (0.0 if value is None else float(value) for value in (beta, weight_decay))
+        decay = 0.0 if weight_decay is None else float(weight_decay)
         step = Step(grad, lr, momentum, keep, nesterov, decay)
     backends.mix(x, W, out, step, source, target, validate=validate, backend=backend)
 
@@ -381,11 +426,10 @@ class Differences(torch.autograd.Function):
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
         """Return (W^T - diag(W 1)) times the gradient of the result."""
         mixing = list(ctx.saved_tensors)
-        transposed = Mixing.from_tensors(mixing).transposed()
         ones = torch.ones(len(grad), 1, dtype=grad.dtype, device=grad.device)
         row_sums = differentiable(ones, mixing, None, False, ctx.backend)
-        gradient = differentiable(grad, transposed, None, False, ctx.backend) - row_sums * grad
-        return gradient, None, *(None for _ in mixing)
+        mixed = differentiable(grad, mixing, None, False, ctx.backend, transposed=True)
+        return mixed - row_sums * grad, None, *(None for _ in mixing)
 
     @staticmethod
     def jvp(ctx: Any, tangent: Tensor, *_: None) -> Tensor:

@@ -11,7 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from ledger import machine
+from ledger import machine, write
 from races import Races
 
 BEGAN = time.monotonic()
@@ -48,6 +48,8 @@ def pytest_configure(config):
         chosen = config.option.markexpr
         config.option.markexpr = f"standard and ({chosen})" if chosen else "standard"
     prepare_torch(config)
+    if (ledger := config.getoption("ledger", None)) and not ledger.exists():
+        write(ledger, machine=machine(cuda=config.option.device != "cpu"))
 
 
 def prepare_torch(config):

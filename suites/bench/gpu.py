@@ -36,7 +36,9 @@ with contextlib.suppress(ModuleNotFoundError):  # without pytest, `main` names w
     import summary
 
 TOGETHER = 8
-"""Number of processes of a step that times nothing: it mostly compiles."""
+"""The most processes of a step that times nothing: it mostly compiles."""
+PROCESS_BYTES = 8 * 10**9
+"""The memory of the device that each of these processes gets."""
 
 KERNELS_NEED = ("pytest", "torch", "triton")
 """Modules that every test needs."""
@@ -165,7 +167,7 @@ class Call(NamedTuple):
 
     def _processes(self, step: Step, *, again: bool) -> set[int] | None:
         """Run a step's tests, and return the exit codes; None if the time is over."""
-        parts = TOGETHER if step.untimed and not (self.small or step.counted) else 1
+        parts = count_processes() if step.untimed and not (self.small or step.counted) else 1
         with (self.out / "log.txt").open("a") as log:
             print(f"==== {step.name}", file=log, flush=True)
             programs = [
@@ -189,6 +191,15 @@ class Call(NamedTuple):
 
     def _seconds_left(self) -> float | None:
         return None if self.deadline == math.inf else max(0, self.deadline - time.monotonic())
+
+
+def count_processes() -> int:
+    """Return how many processes have a core each, and enough of the device's free memory."""
+    probe = "import torch; print(torch.cuda.mem_get_info()[0])"
+    done = subprocess.run([sys.executable, "-c", probe], capture_output=True, check=False)
+    free = 0 if done.returncode else int(done.stdout.split()[-1])
+    cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+    return max(1, min(TOGETHER, cores, free // PROCESS_BYTES))
 
 
 def lacking() -> list[str]:

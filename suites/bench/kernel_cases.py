@@ -168,9 +168,10 @@ def with_new_nodes(call: Callable[[], Any], i: Operands) -> Callable[[], Any]:
 
 
 def check(case: Case, call: Call, i: Operands, *, exact: bool) -> None:
-    """Compare the first and last columns of a result with the reference. exact: bit for bit."""
+    """Compare columns from all over a result with the reference. exact: bit for bit."""
     columns = torch.arange(i.x.shape[1], device=i.x.device)
-    columns = torch.cat([columns[:20], columns[20:][-20:]])
+    gap = len(columns) // (4096 if exact and i.x.is_cuda else 24) | 1  # odd, to meet every lane
+    columns = torch.cat([columns[:20], columns[20:-20:gap], columns[20:][-20:]])
     for rows in (i.x, i.momentum):  # many steps in place have made their values large
         rows[:, columns] = torch.randn_like(rows[:, columns])
     part = Operands(*(rows[:, columns].contiguous() for rows in i[:4]), *i[4:])

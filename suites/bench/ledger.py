@@ -57,13 +57,26 @@ def machine(*, cuda: bool = True) -> dict[str, Any]:
     import torch  # imported here, as it takes seconds
 
     cuda &= torch.cuda.is_available()
-    return {
+    return (_triton() if cuda else {}) | {
         "torch": torch.__version__,
         "threads": torch.get_num_threads(),
         "vectors": torch.backends.cpu.get_cpu_capability(),
         "gpu": torch.cuda.get_device_name() if cuda else None,
         "cuda": torch.version.cuda if cuda else None,
         "capability": torch.cuda.get_device_capability() if cuda else None,
+    }
+
+
+def _triton() -> dict[str, str | None]:
+    """Return Triton's version, and why it cannot be used on the current device, if it cannot."""
+    import torch
+
+    from teleport_kernels.backends.trial import triton_fault
+
+    fault = triton_fault(torch.device("cuda"))
+    return {
+        "triton": getattr(sys.modules.get("triton"), "__version__", None),
+        "triton_fault": fault,
     }
 
 

@@ -90,7 +90,8 @@ def race(
 ) -> Results:
     """Check and time our kernel, a copy, and the rivals among the entrants."""
     i = kernel_cases.inputs(case, device)
-    check(case, lambda _: kernel(case, i)(), i, exact=True)
+    for _ in range(2):  # the second call repeats the first by its plan, as the timed ones do
+        check(case, lambda _: kernel(case, i)(), i, exact=True)
     calls = {OURS: kernel(case, i)}
     facts: dict[str, dict[str, Any]] = {OURS: {"backend": tk.backends.choose(device)}}
     if case.variant == ROUND:

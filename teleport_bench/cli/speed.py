@@ -21,7 +21,7 @@ import teleport_kernels
 from teleport_bench.cli import INTERRUPTED, OK, SOME_FAILED, warn
 from teleport_bench.cli.kernel_cases import CHOICES, chosen_cases
 from teleport_bench.cli.report import show, write
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import UserError, counted
 from teleport_bench.execution.device import pick_device
 from teleport_bench.record.schema import digest_of
 from teleport_bench.report import benchmarks, folders
@@ -31,6 +31,10 @@ from teleport_bench.suite.catalog import suites_folder
 
 PARTIAL = "-partial"
 """Ends the folder's name if only some cases were timed, so that they replace no whole report."""
+LEDGER = "ledger.jsonl"
+"""The temporary file with the machine and the outcome of each case, which survives a crash."""
+FAILURES = "failures.jsonl"
+"""The file of a report with the machine and the cases that failed, if any did."""
 
 
 def kernels(options: argparse.Namespace) -> int:
@@ -83,15 +87,21 @@ def _measure(
         for title, selection in stages.items():
             print(f"{title}. Ctrl-C keeps what has finished.", flush=True)
             arguments = [*selection, "--device", options.device, "--scale", options.scale]
+            arguments.append(f"--step={title}")
             code = _run_pytest(file, arguments, path) or code
             with contextlib.suppress(OSError, ValueError):  # if no case has finished
                 content = _with_later_races(content, json.loads(path.read_bytes()))
             if code == INTERRUPTED or not content["benchmarks"]:
                 break
+        is_partial |= code == INTERRUPTED or not content["benchmarks"]
+        failures = _failures(path.with_name(LEDGER), is_interrupted=code == INTERRUPTED)
+        if failures or content["benchmarks"]:
+            name = benchmarks.machine_name(content.get("machine_info") or failures[0]["machine"])
+            _keep_failures(_place(benchmark, options.out, name + PARTIAL * is_partial), failures)
         if content["benchmarks"]:
             # pytest-benchmark's indentation would be half of what is committed
             path.write_bytes(json.dumps(content, indent=0).encode())
-            _report(benchmark, [path], options.out, is_partial=is_partial or code == INTERRUPTED)
+            _report(benchmark, [path], options.out, is_partial=is_partial)
     if code == INTERRUPTED:
         kept = (
             "these are the cases that had finished"
@@ -100,6 +110,26 @@ def _measure(
         )
         warn(f"stopped: {kept}. The same command starts from the beginning")
     return code
+
+
+def _failures(ledger: Path, *, is_interrupted: bool) -> list[dict[str, Any]]:
+    """Return the ledger's lines of failed or crashed cases after that of the machine, or none."""
+    if not ledger.exists():
+        return []
+    machine, *lines = map(json.loads, ledger.read_bytes().splitlines())
+    last = {(line["step"], line["test"]): line for line in lines}
+    bad = ("failed",) if is_interrupted else ("failed", "begun")
+    failed = [line for line in last.values() if line["outcome"] in bad]
+    return [machine, *failed] if failed else []
+
+
+def _keep_failures(place: Path, lines: Sequence[Mapping[str, Any]]) -> None:
+    """Write the failures of a measurement into its folder, in place of those of an earlier one."""
+    with contextlib.suppress(OSError):  # writing the report explains what is wrong with the folder
+        (place / FAILURES).unlink()
+    if lines:
+        folders.write(place, {FAILURES: "".join(f"{json.dumps(x)}\n" for x in lines).encode()})
+        warn(f"{counted(len(lines) - 1, 'benchmark')} failed: see {place / FAILURES}")
 
 
 def _with_later_races(earlier: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
@@ -121,11 +151,16 @@ def _run_pytest(file: Path, arguments: Sequence[str], path: Path) -> int:
     # with this root, benchmarks have the names that pytest gives them in a checkout
     options = ["-c", str(settings), f"--rootdir={file.parents[2]}", f"--confcutdir={file.parent}"]
     options += ["-q", "-p", "no:cacheprovider", f"--benchmark-json={path}", "--benchmark-quiet"]
+    options += ["-p", "ledger", f"--ledger={path.with_name(LEDGER)}"]
     command = [sys.executable, "-m", "pytest", str(file), *options, *arguments]
     # a test run that started this process has set variables for its own pytest
     environment = {k: v for k, v in os.environ.items() if not k.startswith("PYTEST_")}
     # after `pip install --target`, no .pth file leads to the kernels
-    paths = str(Path(teleport_kernels.__file__).parents[1]), environment.get("PYTHONPATH")
+    paths = (
+        str(Path(teleport_kernels.__file__).parents[1]),
+        str(file.parent),
+        environment.get("PYTHONPATH"),
+    )
     environment["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     is_interrupted = False
     with subprocess.Popen(command, env=environment) as process:
@@ -148,7 +183,7 @@ def _report(
 ) -> int:
     """Write and print the tables and figures of some measurements."""
     tables, files, machine = benchmarks.report(benchmark, paths)
-    place = out / benchmark.__name__.rpartition(".")[2] / (machine + PARTIAL * is_partial)
+    place = _place(benchmark, out, machine + PARTIAL * is_partial)
     write(place, files, folders.stray_files(place, files) if is_partial else ())
     for other in sorted(place.glob("*.json")):
         if other.name not in files:
@@ -156,3 +191,8 @@ def _report(
     show(tables)
     print(f"\nThe report and all samples: {place}")
     return OK
+
+
+def _place(benchmark: ModuleType, out: Path, machine: str) -> Path:
+    """Return the folder of a benchmark's report on a machine."""
+    return out / benchmark.__name__.rpartition(".")[2] / machine

@@ -23,6 +23,7 @@ from teleport_bench.native.tape import SpareMemory
 from teleport_bench.problems.base import FleetProblem
 from teleport_bench.spec.run import Run
 from teleport_bench.steps.per_run import PerRun, joined, per_run
+from teleport_bench.steps.torch_watch import unwatched
 
 MAX_COLUMNS = 256
 """The most columns of numbers that are kept. A step that reads `r.t` may make new ones forever."""
@@ -89,6 +90,14 @@ class Context:
         if all(run.spec.algorithm == self.run.spec.algorithm for run in self.runs):
             return self.run.algorithm
         return joined([run.algorithm for run in self.runs], self.column_of)
+
+    @functools.cached_property
+    def beta_of_rows(self) -> float | Tensor:
+        """The momentum as the kernels take it: (models,) of float64 if the runs differ in it."""
+        if not isinstance(self.beta, PerRun):
+            return self.beta
+        with unwatched():
+            return self.column_of(self.beta, torch.float64).squeeze(1)
 
     def column_of(self, numbers: PerRun, dtype: torch.dtype) -> Tensor:
         """Return the number of each model's run, (models, 1), and keep it if there is room."""

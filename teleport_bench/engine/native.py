@@ -55,19 +55,13 @@ def _gossip(
     step: Step | None = None,
     *,
     differences: bool = False,
-    betas: Tensor | None = None,
 ) -> native.Call:
-    """Prepare a call of the mixing kernel, on operands that `TorchRound` and `Draws` check.
-
-    `betas`, (models, 1) of float64, replaces the step's momentum coefficient.
-    """
+    """Prepare a call of the mixing kernel, on operands that `TorchRound` and `Draws` check."""
     operands = x, mixing, out, step
     arguments = cpu.arguments(*operands, pool=threads, differences=differences)
     if x.dtype == torch.float32:  # see native/csrc/subnormal.hpp
         arguments.least_momentum = torch.finfo(torch.float32).smallest_normal
-    if betas is not None:
-        arguments.betas = betas.data_ptr()
-    return native.Call(cpu.function(), arguments, "mix", (*operands, betas))
+    return native.Call(cpu.function(), arguments, "mix", operands)
 
 
 class NativeRound(TorchRound):
@@ -176,9 +170,6 @@ class NativeRound(TorchRound):
             if (momentum := step.pop("momentum", None)) is not None:
                 checks.check_apart("momentum", momentum, x=x, grad=inputs[1])
                 inputs.append(momentum)
-            if isinstance(step.get("beta"), PerRun):
-                betas = self._context.column_of(step.pop("beta"), torch.float64)
-                gossip = functools.partial(gossip, betas=betas)
             lr = self._context.draws.lr[self._index]
 
             def prepare(*tensors: Tensor) -> native.Call:

@@ -42,8 +42,6 @@ from teleport_bench.steps.per_run import NEEDS_ONE_VALUE, PerRun, SharedFleetErr
 from teleport_bench.steps.rehearsal import Doubt
 from teleport_bench.steps.torch_watch import unwatched
 from teleport_bench.topologies.means import Factored
-from teleport_kernels import checks
-from teleport_kernels.backends.reference import Step, local_step
 
 
 class TorchRound:
@@ -443,7 +441,7 @@ class TorchRound:
                 step["weight_decay"] = 0.0
         elif momentum is not None:
             momentum = context.rows(f"the momentum of r.{name}", momentum)
-            step |= {"momentum": momentum, "beta": context.beta, "nesterov": spec.nesterov}
+            step |= {"momentum": momentum, "beta": context.beta_of_rows, "nesterov": spec.nesterov}
         return self._exchange(x, mixing, grad=grad, **step)
 
     def _optimizer_direction(self, name: str, grad: Tensor, buffers: Tensor | None) -> Tensor:
@@ -563,12 +561,6 @@ class TorchRound:
             if not step:
                 return tk.gossip_mix(x, mixing, out=out)
             lr = entry_of_round(self._context.draws.lr, self._i)
-            if isinstance(step.get("beta"), PerRun):  # the public kernels take one momentum
-                checks.check_apart("momentum", step["momentum"], x=x, grad=step["grad"])
-                step["beta"] = self._context.column_of(step["beta"], x.dtype)
-                y, momentum = local_step(x, Step(lr=lr, **step))
-                step["momentum"].copy_(momentum)
-                return tk.gossip_mix(y, mixing, out=out)
             return tk.sgd_mix(x, mixing=mixing, lr=lr, out=out, **step)
 
     def _differences(self, x: Tensor, mixing: tk.Mixing) -> Tensor:

@@ -120,6 +120,10 @@ class Unit:
         """The estimated seconds of these runs in torch on one core, on any machine."""
         return core_seconds(self.specs)
 
+    def on(self, device: str) -> Unit:
+        """Return the same fleet for another device."""
+        return dataclasses.replace(self, setup=dataclasses.replace(self.setup, device=device))
+
 
 Done = Callable[[Unit, dict[str, Status]], None]
 """A callback for a finished fleet, with the status of each run that was executed, by run id."""
@@ -244,6 +248,13 @@ def perform(
                 raise
         store.save(*records, unit=unit.id)
     return {record.id: record.status for record in records}
+
+
+def device_in_words(units: Sequence[Unit]) -> str:
+    """Say where a cluster executes fleets, since "auto" cannot see the GPUs of its workers."""
+    if all(unit.setup.device == "cpu" for unit in units):
+        return "computing on the CPU (GPUs need --device cuda)"
+    return "computing on CUDA"
 
 
 def perform_here(unit: Unit, folder: Path) -> dict[str, Status]:

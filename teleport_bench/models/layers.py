@@ -28,6 +28,10 @@ since a call costs more there than its arithmetic. On the CPU that is slower: th
 models then take 1.7 to 2.2 times as long for VGG-11, 1.4 to 2 times for ResNet-20, and up to a
 third longer for LeNet.
 """
+MAX_GROUPS = 65_535
+"""The most groups in a call of GroupNorm there: CUDA's backward pass has them in a grid's y."""
+MAX_VALUES = 2**31 - 1
+"""The most values in a tensor of activations there: CUDA's pooling counts them in int32."""
 
 
 def side_by_side(x: Tensor) -> Tensor:
@@ -300,6 +304,13 @@ class Residual(Layer):
         return shape
 
 
+def _most_groups(layers: Sequence[Layer]) -> int:
+    """Return the most groups of a GroupNorm among layers, or 1 if there is none."""
+    own = (layer.groups for layer in layers if isinstance(layer, GroupNorm))
+    nested = (_most_groups(layer.body) for layer in layers if isinstance(layer, Residual))
+    return max([1, *own, *nested])
+
+
 def _parameter_names(layers: Sequence[Layer], prefix: str = "") -> Iterator[str]:
     """Yield the names that `nn.Sequential` gives to the parameters of its layers."""
     for i, layer in enumerate(layers):
@@ -388,6 +399,12 @@ class Chain:
 
     def logits(self, params: Sequence[Tensor], inputs: Tensor) -> Tensor:
         """Return (models, batch, classes) for images (models, batch, channels, height, width)."""
+        if inputs.device.type in GROUPED:
+            values = max(1, inputs.shape[1]) * max(self.activations(inputs.shape[2:]))
+            most = max(1, min(MAX_GROUPS // _most_groups(self.layers), MAX_VALUES // values))
+            if len(inputs) > most:
+                parts = zip(*(each.split(most) for each in (inputs, *params)), strict=True)
+                return torch.cat([applied(self.layers, x, own) for x, *own in parts])
         return applied(self.layers, inputs, params)
 
     def gradients(self, x: Tensor, inputs: Tensor, labels: Tensor) -> Tensor:

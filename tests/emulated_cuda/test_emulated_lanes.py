@@ -72,6 +72,8 @@ def test_many_random_cases() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("capability", ["80", "100"])
+@pytest.mark.parametrize("capability", ["75", "80", "100"])
 def test_ops_for_other_gpus(capability: str) -> None:
-    assert_tests_pass(f"{CHECKS}/test_ops.py", EMULATED_CUDA_SM=capability)
+    assert_tests_pass(
+        f"{CHECKS}/test_ops.py", f"{CHECKS}/test_limits.py", EMULATED_CUDA_SM=capability
+    )

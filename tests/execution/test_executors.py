@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -195,6 +196,7 @@ def test_dask_makes_the_results_of_one_process(go, tmp_path, serial) -> None:
     here = {"protocol": "tcp", "host": "127.0.0.1", "dashboard_address": "127.0.0.1:0"}
     with distributed.LocalCluster(n_workers=1, processes=False, **here) as cluster:
         done = go("run", "--executor", f"dask:{cluster.scheduler_address}")
+    assert "computing on the CPU (GPUs need --device cuda)" in done.err
     assert done.code == 0, done.err
     assert results(tmp_path / "out" / "shared") == serial
 
@@ -262,6 +264,18 @@ def test_ray_makes_the_results_of_one_process(go, tmp_path, serial) -> None:
     done = go("run", "--executor", "ray")
     assert done.code == 0, done.err
     assert results(tmp_path / "out" / "shared") == serial
+
+
+def test_ray_says_that_it_has_no_gpu(suite, tmp_path, monkeypatch, capsys) -> None:
+    ray = mock.Mock(**{"cluster_resources.return_value": {"CPU": 2.0}})
+    ray.wait.side_effect = TimeoutError
+    monkeypatch.setitem(sys.modules, "ray", ray)
+    fleets = units(Suite.load(str(suite)), "tuning", Setup(device="cuda"))
+    with pytest.raises(UserError, match="no GPU on this machine"):
+        ExecutorChoice("ray").build(Meter(show=True)).map(fleets, tmp_path, print)
+    with pytest.raises(TimeoutError):
+        ExecutorChoice("ray", "auto").build(Meter(show=True)).map(fleets, tmp_path, print)
+    assert "waiting for a node with a GPU" in capsys.readouterr().err
 
 
 def test_mistakes_found_by_a_worker_of_ray_are_explained(suite, tmp_path) -> None:

@@ -107,12 +107,15 @@ def test_more_groups_than_the_second_dimension_of_a_grid_work() -> None:
 @pytest.mark.skipif(SMALL, reason="it has no small size")
 def test_more_elements_than_32_bits_can_count_work() -> None:
     k, width = 5, 2**29 + 1000
+    torch.cuda.empty_cache()
+    if torch.cuda.mem_get_info()[0] < 13 * 2**30:
+        pytest.skip("it needs 13 GiB of free memory")
     x = torch.empty(k, width, dtype=torch.bfloat16, device="cuda").normal_()
     mixing = graph("ring", k).to("cuda")
     out = torch.full_like(x, float("nan"))
     tk.gossip_mix(x, mixing, out=out)
-    for first in range(0, width, 2**27):
-        cut = slice(first, first + 2**27)
+    for first in range(0, width, 2**24):
+        cut = slice(first, first + 2**24)
         assert torch.equal(out[:, cut], reference.gossip(x[:, cut], mixing).bfloat16())
 
 

@@ -272,3 +272,19 @@ def test_the_interpreter_rounds_bfloat16_at_most_one_step_away(seed, k, n_params
     found, expected = tk.gossip_mix(x, mix(W)), ordered(W, x, torch.bfloat16)
     steps = bits(found).int() - bits(expected).int()
     assert bool(((steps == 0) | (steps == -1)).all()), "towards zero, by one step"
+
+
+@pytest.mark.parametrize("nesterov", [False, True])
+def test_rows_with_their_own_beta_step_as_they_would_alone(nesterov):
+    x, grad, start = torch.randn(3, 4, 70, generator=torch.Generator().manual_seed(0))
+    W, betas = Mixing.identity(4), [0.0, 0.5, 0.9, 0.99]
+
+    def step(beta):
+        m = start.clone()
+        y = tk.sgd_mix(x, grad, W, lr=0.1, momentum=m, beta=beta, nesterov=nesterov)
+        return torch.cat([y, m], 1)
+
+    for row, beta in enumerate(betas):  # in turns, so that neither uses the plan of the other
+        assert torch.equal(step(torch.tensor(betas))[row], step(beta)[row])
+    with pytest.raises(ValueError, match=r"beta must be a number or have shape \(4,\)"):
+        step(torch.ones(3))

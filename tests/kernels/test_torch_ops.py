@@ -339,3 +339,18 @@ def test_cuda_without_triton_causes_one_warning(monkeypatch: pytest.MonkeyPatch)
     with pytest.warns(RuntimeWarning, match="the package triton is missing"):
         assert backends.choose(torch.device("cuda")) == "reference"
     assert backends.choose(torch.device("cuda")) == "reference"
+
+
+def test_a_compiled_step_takes_a_beta_for_each_row_and_finds_the_matrix(monkeypatch):
+    W, x = tk.Mixing.from_dense(torch.rand(3, 3)), torch.rand(3, 5)
+
+    def step(x, beta):
+        return tk.sgd_mix(x, x * 2, W, lr=0.1, momentum=torch.ones_like(x), beta=beta)
+
+    expected = step(x, x[:, 0])
+    mix, matrices = tk.backends.mix, []
+    monkeypatch.setattr(tk.backends, "mix", lambda *a, **k: matrices.append(a[1]) or mix(*a, **k))
+    how = {"backend": "aot_eager", "fullgraph": True}
+    assert torch.equal(torch.compile(step, **how)(x, x[:, 0].clone()), expected)
+    torch.compile(lambda x: tk.gossip_mix(x, W), **how)(x.requires_grad_()).sum().backward()
+    assert matrices == [W, W, W.plans["transposed"]]

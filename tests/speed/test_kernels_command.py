@@ -1,5 +1,6 @@
 """`teleport-bench kernels` times a user's own cases, and keeps what has finished."""
 
+import json
 import os
 import signal
 import subprocess
@@ -121,3 +122,19 @@ def test_ctrl_c_reports_the_finished_cases(tmp_path):
     assert "the cases that had finished" in said
     (path,) = tmp_path.glob("kernels/*-partial/benchmark.csv")
     assert len(pd.read_csv(path)) >= 6
+
+
+@pytest.mark.extended
+def test_a_wrong_result_is_kept_with_the_machine_and_not_timed(bench, tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text(
+        "from teleport_kernels.backends import cpu\n"
+        "cpu.repeater = lambda *_: lambda *_: True  # only the first call computes anything\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    case = "--shape", "4x1000", "--topology", "ring", "--op", "gossip_mix"
+    done = bench("kernels", *case, "--device", "cpu", "--out", tmp_path)
+    (path,) = tmp_path.glob("kernels/*-partial/*")
+    assert (done.code, str(path) in done.err) == (1, True)
+    machine, failure, *_ = map(json.loads, path.read_text().splitlines())
+    assert machine["machine"]["torch"] == torch.__version__
+    assert "not equal" in failure["error"]

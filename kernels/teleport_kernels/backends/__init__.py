@@ -174,9 +174,13 @@ def mix(
         ValueError: If an index is invalid, or a written tensor overlaps one that is read.
     """
     run = function("mix", x.device, backend)
-    grad, lr, momentum, *_ = step or NO_STEP
+    grad, lr, momentum, beta, *_ = step or NO_STEP
     tensors = {"x": x, "grad": grad, "lr": lr, "source": source, "target": target}
-    tensors |= {"momentum": momentum, "out": out}
+    tensors |= {
+        "beta": beta if isinstance(beta, Tensor) else None,
+        "momentum": momentum,
+        "out": out,
+    }
     memory = checks.check_memories(**tensors)
     source, target = (i if i is None else i.contiguous() for i in (source, target))
     if validate and not (x.is_cuda and torch.cuda.is_current_stream_capturing()):

@@ -124,9 +124,9 @@ def prepare(
     Raises:
         ValueError: If shapes, dtypes, devices or strides do not fit.
     """
-    grad, lr, momentum, *_ = step or NO_STEP
+    grad, lr, momentum, beta, *_ = step or NO_STEP
     checks.check_shapes(x, mixing, source, target, out, grad, momentum)
-    checks.check_step(x, grad, lr, mixing.n_rows)
+    checks.check_step(x, grad, lr, mixing.n_rows, beta)
     vectors = {"lr": lr, "source": source, "target": target}
     checks.check_memories(x=x, out=out, grad=grad, momentum=momentum, **vectors)
     checks.check_contiguous(**vectors)
@@ -192,7 +192,7 @@ def arguments(
         None if momentum is None else momentum.data_ptr(),
         0 if momentum is None else momentum.stride(0),
         None if lr is None else lr.data_ptr(),
-        beta,
+        0.0 if isinstance(beta, Tensor) else beta,
         weight_decay,
         nesterov,
         out.data_ptr(),
@@ -204,6 +204,7 @@ def arguments(
         k * width * x.element_size() >= PAST_CACHE and out.data_ptr() % out.element_size() == 0,
         pool > 0,
         differences,
+        betas=beta.data_ptr() if isinstance(beta, Tensor) else None,
     )
 
 

@@ -39,8 +39,8 @@ class Step(NamedTuple):
     momentum: Tensor | None = None
     """The buffer m, (k, P), which is updated in place; or None."""
 
-    beta: float = 0.0
-    """The momentum coefficient."""
+    beta: float | Tensor = 0.0
+    """The momentum coefficient, or one for each row, (k,) of float64."""
 
     nesterov: bool = False
     """Whether to use Nesterov's momentum."""
@@ -133,8 +133,9 @@ def local_step(x: Tensor, step: Step) -> tuple[Tensor, Tensor | None]:
         d = d + step.weight_decay * x
     m = None
     if step.momentum is not None:
-        m = step.beta * step.momentum.to(dtype) + d
-        d = d + step.beta * m if step.nesterov else m
+        beta = step.beta.to(dtype).unsqueeze(1) if isinstance(step.beta, Tensor) else step.beta
+        m = beta * step.momentum.to(dtype) + d
+        d = d + beta * m if step.nesterov else m
     return x - step.lr.unsqueeze(1) * d, m
 
 

@@ -38,6 +38,9 @@ REGISTERS = 128
 thread together.
 """
 
+BLOCK_REGISTERS = 2**16
+"""The registers that the threads of a thread block share, on every NVIDIA GPU since sm_70."""
+
 STEPPING = 255
 """The largest number of registers per thread if the SGD step is taken while rows are read, which
 needs three loads for each row.

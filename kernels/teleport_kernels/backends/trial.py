@@ -24,7 +24,7 @@ partly filled.
 
 
 def triton_fault(device: torch.device) -> str | None:
-    """Compare one step and mix of the Triton kernel with the reference on the CPU.
+    """Compare two steps and mixes of the Triton kernel with the reference on the CPU.
 
     Args:
         device: A CUDA device on which no graph is being captured.
@@ -52,7 +52,7 @@ def triton_fault(device: torch.device) -> str | None:
 
 
 def _step_and_mix(mix: Callable[..., None], device: torch.device) -> Tensor:
-    """Return parameters, gradients and momentum after a round on a ring, on the CPU."""
+    """Return parameters, gradients and momentum after two rounds on a ring, on the CPU."""
     identity = torch.eye(ROWS, dtype=torch.float32, device="cpu")
     ring = Mixing.from_dense((identity + identity.roll(1, 0) + identity.roll(-1, 0)) / 3)
     # not random, so that the user's generators stay as they are
@@ -60,5 +60,7 @@ def _step_and_mix(mix: Callable[..., None], device: torch.device) -> Tensor:
     tensors = values.view(3, ROWS, COLUMNS).to(device)
     x, grad, momentum = tensors
     lr = torch.full((ROWS,), 0.1, dtype=torch.float32, device=device)
-    mix(x, ring.to(device), x, reference.Step(grad, lr, momentum, 0.9))
+    ring = ring.to(device)
+    for _ in range(2):  # the second is the cached launch, which uses Triton's private interface
+        mix(x, ring, x, reference.Step(grad, lr, momentum, 0.9))
     return tensors.cpu()

@@ -21,7 +21,8 @@ from teleport_kernels.backends.triton_kernels import (
     step_kernel,
 )
 from teleport_kernels.checks import in_place
-from teleport_kernels.mixing import PART_ROWS, Mixing
+from teleport_kernels.layouts import PART_ROWS
+from teleport_kernels.mixing import Mixing
 from teleport_kernels.tensors import accumulation_dtype
 
 HERE = contextlib.nullcontext()
@@ -30,7 +31,7 @@ UNROLL = 4
 padded layout.
 """
 
-Launcher = Callable[[Sequence[Any], float, float], None]
+Launcher = Callable[[Sequence[Any], float | Tensor, float], None]
 """Launches a mix. It takes x, out, grad, momentum, lr, source and target, each a tensor or None,
 and then beta and the weight decay.
 """
@@ -126,10 +127,10 @@ def _cached_launcher(
     target: Tensor | None,
 ) -> Launcher:
     """Return the launcher of a mix, which the matrix keeps for all calls of the same form."""
-    grad, lr, momentum, _, nesterov, weight_decay = step or NO_STEP
+    grad, lr, momentum, beta, nesterov, weight_decay = step or NO_STEP
     forms = [
-        None if t is None else (t.shape, t.stride(), _is_aligned(t))
-        for t in (x, grad, momentum, lr, source, target, out)
+        (t.shape, t.stride(), _is_aligned(t)) if isinstance(t, Tensor) else None
+        for t in (x, grad, momentum, lr, beta, source, target, out)
     ]
     key = x.dtype, in_place(x, out), nesterov, bool(weight_decay), *forms
     if key not in mixing.plans:
@@ -177,7 +178,7 @@ def _launcher(
             table.entries(dtype) if table else mixing.indices,
             table.weights if table else mixing.weights_as(dtype),
             mixing.runs,
-            table.parts if table else mixing.runs,
+            mixing.row_parts.bounds if mixing.row_parts else mixing.runs,
             *_strides(align, x, grad, momentum, out),
             *(k, n_runs, slots, begin // align, end // align, n_parts, part_size),
         )
@@ -203,12 +204,12 @@ def _launcher(
         launches.append(_launch(mix_kernel, programs, matrix, constants, options))
     elements = count * part_size * c.block if staged else 0
 
-    def launcher(tensors: Sequence[Any], beta: float, decay: float) -> None:
+    def launcher(tensors: Sequence[Any], beta: float | Tensor, decay: float) -> None:
         x = tensors[0]  # which stands in for the tensors that the kernel does not read
         _, out, grad, momentum, lr, source, target = (x if t is None else t for t in tensors)
         scratch = x.new_empty(elements, dtype=dtype) if elements else x
         for launch in launches:
-            launch(x, grad, momentum, lr, source, target, out, scratch, beta, decay)
+            launch(x, grad, momentum, lr, source, target, out, scratch, *_betas(beta, x), decay)
 
     return launcher
 
@@ -217,7 +218,7 @@ def _divide(x: Tensor, mixing: Mixing, way: Mapping[str, Any], *, may_divide: bo
     """Divide the rows into parts if that pays off and is safe. way: for `sizes.configuration`."""
     k, n_runs = mixing.n_rows, mixing.runs.numel() - 1
     form = x.shape[1], x.dtype, x.device
-    table, staged = mixing.table(), way["staged"]
+    staged = way["staged"]
     c = sizes.configuration(k, n_runs, *form, **way)
     whole = Division(1, k if staged else n_runs, c)
     if not may_divide or not sizes.wants_parts(c, x.shape[1], x.device, staged=staged):
@@ -225,8 +226,8 @@ def _divide(x: Tensor, mixing: Mixing, way: Mapping[str, Any], *, may_divide: bo
     if not staged:
         rows, runs = PART_ROWS, sizes.floor(max(1, PART_ROWS * n_runs // k))
         parts = triton.cdiv(n_runs, runs)
-    elif table is not None:
-        rows, parts = table.part_rows, len(table.parts) - 1
+    elif mixing.row_parts:
+        rows, parts = mixing.row_parts.most_rows, len(mixing.row_parts.bounds) - 1
         runs = triton.cdiv(n_runs, parts)
     else:
         return whole
@@ -270,24 +271,30 @@ def _two_launches(
         options = _options(c.threads, sizes.REGISTERS)
         launches.append(_launch(step_kernel, programs, numbers, constants, options))
 
-    def launcher(tensors: Sequence[Any], beta: float, decay: float) -> None:
+    def launcher(tensors: Sequence[Any], beta: float | Tensor, decay: float) -> None:
         x, out, *others, target = tensors
         y = new_rows(x)
         for launch in launches:
-            launch(x, *(x if t is None else t for t in others), y, beta, decay)
+            launch(x, *(x if t is None else t for t in others), y, *_betas(beta, x), decay)
         mix_rows((y, out, None, None, None, None, target), 0.0, 0.0)
 
     return launcher
 
 
+def _betas(beta: float | Tensor, unread: Tensor) -> tuple[Tensor, float]:
+    """Return the arguments `betas` and `beta` of a kernel, which reads only one of them."""
+    return (beta, 0.0) if isinstance(beta, Tensor) else (unread, beta)
+
+
 def _step_constants(step: Step | None, source: Tensor | None) -> dict[str, object]:
     """Return what is compiled into a kernel about the way in which it reads and steps rows."""
-    grad, _, momentum, _, nesterov, weight_decay = step or NO_STEP
+    grad, _, momentum, beta, nesterov, weight_decay = step or NO_STEP
     return {
         "HAS_DECAY": bool(weight_decay),
         "NESTEROV": nesterov,
         "HAS_GRAD": grad is not None,
         "HAS_MOMENTUM": momentum is not None,
+        "HAS_BETAS": isinstance(beta, Tensor),
         "HAS_SOURCE": source is not None,
         "ONCE": sizes.ONCE,
     }
@@ -423,6 +430,7 @@ def _cuts(rows: list[Tensor], width: int) -> list[tuple[int, int, int]]:
 def _options(threads: int, registers: int) -> dict[str, int]:
     """Return the compiler options of each launch."""
     options = {"num_warps": threads // sizes.WARP, "enable_fp_fusion": False}
+    registers = min(registers, sizes.BLOCK_REGISTERS // threads)
     return options if torch.version.hip else options | {"maxnreg": registers}
 
 

@@ -46,6 +46,8 @@ def load_rows(
     grad,
     momentum,
     lr,
+    betas,
+    beta,
     source,
     row,
     exists,
@@ -55,12 +57,13 @@ def load_rows(
     momentum_stride,
     HAS_GRAD: tl.constexpr,
     HAS_MOMENTUM: tl.constexpr,
+    HAS_BETAS: tl.constexpr,
     HAS_SOURCE: tl.constexpr,
     ALIGN: tl.constexpr,
     NARROW: tl.constexpr,
     ONCE: tl.constexpr,
 ):
-    """Load some rows with their gradients, momentum and step sizes, and return all four.
+    """Load some rows with their gradients, momentum, step sizes and beta, and return all five.
 
     x, grad and momentum point to the wanted columns of row 0. What the step does not need is
     replaced by the rows themselves.
@@ -70,6 +73,8 @@ def load_rows(
         grad: The gradient of each row.
         momentum: The momentum of each row.
         lr: The step size of each row.
+        betas: The momentum coefficient of each row, in float64, if HAS_BETAS.
+        beta: That of all rows otherwise.
         source: The row of x that each row of W reads.
         row: The numbers of the rows, (ROWS,).
         exists: Which of these rows exist, (ROWS,).
@@ -79,6 +84,7 @@ def load_rows(
         momentum_stride: The distance between rows of momentum, in units of ALIGN.
         HAS_GRAD: Whether there is an SGD step.
         HAS_MOMENTUM: Whether the step has a momentum buffer.
+        HAS_BETAS: Whether each row has its own momentum coefficient.
         HAS_SOURCE: Whether `source` is given.
         ALIGN: The number of elements to which all rows are aligned.
         NARROW: Whether all products of a row number and a stride fit into int32.
@@ -96,7 +102,9 @@ def load_rows(
             m_at = momentum + offset(row, momentum_stride, ALIGN, NARROW)
             m = tl.load(m_at, mask=here, other=0.0, eviction_policy=ONCE)
         rate = tl.load(lr + row, mask=exists, other=0.0)
-    return v, d, m, rate
+    if HAS_BETAS:
+        beta = tl.load(betas + row, mask=exists, other=0.0).to(rate.dtype)[:, None]
+    return v, d, m, rate, beta
 
 
 @triton.jit
@@ -107,7 +115,6 @@ def stepped(
     exists,
     inside,
     momentum_stride,
-    beta,
     decay,
     HAS_DECAY: tl.constexpr,
     NESTEROV: tl.constexpr,
@@ -120,13 +127,12 @@ def stepped(
     """Return some rows after their SGD step, and update their momentum in place.
 
     Args:
-        loaded: The rows, gradients, momentum and step sizes from `load_rows`.
+        loaded: The rows, gradients, momentum, step sizes and beta from `load_rows`.
         momentum: The momentum of each row.
         row: The numbers of the rows, (ROWS,).
         exists: Which of these rows exist, (ROWS,).
         inside: Which of the columns exist, (1, BLOCK).
         momentum_stride: The distance between rows of momentum, in units of ALIGN.
-        beta: The momentum coefficient.
         decay: The coefficient of weight decay.
         HAS_DECAY: Whether that is not zero.
         NESTEROV: Whether to use Nesterov's momentum.
@@ -143,6 +149,7 @@ def stepped(
         if HAS_DECAY:
             d = d + decay * v
         if HAS_MOMENTUM:
+            beta = loaded[4]
             m = beta * loaded[2].to(ACC) + d
             m_at = momentum + offset(row, momentum_stride, ALIGN, NARROW)
             here = exists[:, None] & inside
@@ -162,6 +169,7 @@ def mix_kernel(
     target,
     out,
     scratch,
+    betas,
     beta: tl.float64,
     decay: tl.float64,
     indptr,
@@ -187,6 +195,7 @@ def mix_kernel(
     FUSED: tl.constexpr,
     HAS_GRAD: tl.constexpr,
     HAS_MOMENTUM: tl.constexpr,
+    HAS_BETAS: tl.constexpr,
     HAS_SOURCE: tl.constexpr,
     HAS_TARGET: tl.constexpr,
     TABLE: tl.constexpr,
@@ -215,7 +224,8 @@ def mix_kernel(
         target: The row of out that each row of W writes.
         out: Receives the result.
         scratch: A buffer of part_size x BLOCK values for each thread block, used if STAGED.
-        beta: The momentum coefficient.
+        betas: The momentum coefficient of each row, in float64, if HAS_BETAS.
+        beta: That of all rows otherwise.
         decay: The coefficient of weight decay.
         indptr: Where the entries of each row of W begin.
         indices: The column of each entry of W.
@@ -240,6 +250,7 @@ def mix_kernel(
         FUSED: Whether each row is read only once, and takes its step then.
         HAS_GRAD: Whether there is an SGD step.
         HAS_MOMENTUM: Whether the step has a momentum buffer.
+        HAS_BETAS: Whether each row has its own momentum coefficient.
         HAS_SOURCE: Whether `source` is given.
         HAS_TARGET: Whether `target` is given.
         TABLE: Whether indices and weights are padded to (n_runs, slots), and not in CSR form. In
@@ -303,6 +314,8 @@ def mix_kernel(
                     grad_first,
                     momentum_first,
                     lr,
+                    betas,
+                    beta,
                     source,
                     row,
                     exists,
@@ -312,6 +325,7 @@ def mix_kernel(
                     momentum_stride,
                     HAS_GRAD,
                     HAS_MOMENTUM,
+                    HAS_BETAS,
                     HAS_SOURCE,
                     ALIGN,
                     NARROW,
@@ -324,7 +338,6 @@ def mix_kernel(
                     exists,
                     inside,
                     momentum_stride,
-                    beta,
                     decay,
                     HAS_DECAY,
                     NESTEROV,
@@ -384,6 +397,8 @@ def mix_kernel(
                             grad_first,
                             momentum_first,
                             lr,
+                            betas,
+                            beta,
                             source,
                             j,
                             has & exists,
@@ -393,6 +408,7 @@ def mix_kernel(
                             momentum_stride,
                             HAS_GRAD,
                             HAS_MOMENTUM,
+                            HAS_BETAS,
                             HAS_SOURCE,
                             ALIGN,
                             NARROW,
@@ -422,7 +438,6 @@ def mix_kernel(
                             exists if FULL else (rows[u] >= 0) & exists,
                             inside,
                             momentum_stride,
-                            beta,
                             decay,
                             HAS_DECAY,
                             NESTEROV,
@@ -462,6 +477,7 @@ def step_kernel(
     lr,
     source,
     out,
+    betas,
     beta: tl.float64,
     decay: tl.float64,
     x_stride,
@@ -475,6 +491,7 @@ def step_kernel(
     NESTEROV: tl.constexpr,
     HAS_GRAD: tl.constexpr,
     HAS_MOMENTUM: tl.constexpr,
+    HAS_BETAS: tl.constexpr,
     HAS_SOURCE: tl.constexpr,
     ALIGN: tl.constexpr,
     NARROW: tl.constexpr,
@@ -493,7 +510,8 @@ def step_kernel(
         lr: The step size of each row.
         source: The row of x that each row of W reads.
         out: Receives the rows after their steps.
-        beta: The momentum coefficient.
+        betas: The momentum coefficient of each row, in float64, if HAS_BETAS.
+        beta: That of all rows otherwise.
         decay: The coefficient of weight decay.
         x_stride: The distance between rows of x, in units of ALIGN.
         grad_stride: The distance between rows of grad, in units of ALIGN.
@@ -506,6 +524,7 @@ def step_kernel(
         NESTEROV: Whether to use Nesterov's momentum.
         HAS_GRAD: Whether there is an SGD step.
         HAS_MOMENTUM: Whether the step has a momentum buffer.
+        HAS_BETAS: Whether each row has its own momentum coefficient.
         HAS_SOURCE: Whether `source` is given.
         ALIGN: The number of elements to which all rows are aligned.
         NARROW: Whether all products of a row number and a stride fit into int32.
@@ -525,6 +544,8 @@ def step_kernel(
         grad + column,
         momentum + column,
         lr,
+        betas,
+        tl.full((), beta, ACC),
         source,
         row,
         exists,
@@ -534,6 +555,7 @@ def step_kernel(
         momentum_stride,
         HAS_GRAD,
         HAS_MOMENTUM,
+        HAS_BETAS,
         HAS_SOURCE,
         ALIGN,
         NARROW,
@@ -546,7 +568,6 @@ def step_kernel(
         exists,
         inside,
         momentum_stride,
-        tl.full((), beta, ACC),
         tl.full((), decay, ACC),
         HAS_DECAY,
         NESTEROV,

@@ -6,14 +6,18 @@ import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
-from teleport_bench.core.errors import UserError, first_line
+import torch
+
+from teleport_bench.core.errors import UserError, counted, first_line
 from teleport_bench.core.machine import cores
 from teleport_bench.execution.progress import Meter, importing_extra
 from teleport_bench.execution.work_units import (
     Done,
     Unit,
+    device_in_words,
     perform_here,
 )
+from teleport_bench.record.schema import Status
 
 
 class DaskExecutor:
@@ -22,7 +26,7 @@ class DaskExecutor:
     Args:
         meter: Receives the progress whenever a fleet has finished.
         address: The address of the scheduler. Without one, a cluster with a worker for each core is
-            started on this machine.
+            started on this machine; on CUDA, one worker for each GPU is used.
 
     Raises:
         UserError: If Dask is missing, the cluster does not start, or no scheduler answers.
@@ -68,9 +72,18 @@ class DaskExecutor:
             dask.comm.CommClosedError,
         )
         try:
-            self._meter.note(f"{len(self._client.scheduler_info()['workers'])} workers of Dask")
+            task, names = perform_here, None
+            n_workers = len(self._client.nthreads())
+            devices = {unit.setup.device for unit in units} - {"cpu"}
+            if devices and not self._address:
+                n_gpus = torch.cuda.device_count() if devices == {"cuda"} else 1
+                n_workers = max(1, min(n_workers, n_gpus))
+                task, names = _perform_on_own_gpu, [*range(n_workers)]
+            self._meter.note(f"{counted(n_workers, 'worker')} of Dask, {device_in_words(units)}")
+            if not n_workers:
+                self._meter.note(f"waiting for one: start it with `dask worker {self._address}`")
             futures = {
-                self._client.submit(perform_here, unit, folder.absolute(), pure=False): unit
+                self._client.submit(task, unit, folder.absolute(), pure=False, workers=names): unit
                 for unit in sorted(units, key=lambda unit: -unit.cost)
             }
             for future in dask.as_completed(futures):
@@ -92,3 +105,11 @@ class DaskExecutor:
 
     def close(self) -> None:
         self._resources.close()
+
+
+def _perform_on_own_gpu(unit: Unit, folder: Path) -> dict[str, Status]:
+    """Execute a fleet on the GPU with the number of this local worker, unless it names another."""
+    from distributed import get_worker
+
+    is_any = unit.setup.device == "cuda"
+    return perform_here(unit.on(f"cuda:{get_worker().name}") if is_any else unit, folder)

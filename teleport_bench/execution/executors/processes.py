@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import multiprocessing
 import os
 import signal
@@ -216,7 +215,7 @@ def _work(connection: Connection, folder: Path, gpu: str | None) -> None:
         unreported_work = 0
         if gpu is not None and unit.setup.device != "cpu":
             # it is the only GPU that this process sees, whatever its number
-            unit = dataclasses.replace(unit, setup=dataclasses.replace(unit.setup, device="cuda"))
+            unit = unit.on("cuda")
         try:
             if not is_set_up:
                 unit.setup.apply()

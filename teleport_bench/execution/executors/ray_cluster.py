@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from teleport_bench.core.errors import UserError, first_line
+from teleport_bench.core.errors import UserError, counted, first_line
 from teleport_bench.execution.progress import Meter, importing_extra
 from teleport_bench.execution.work_units import (
     MAX_KILLS,
     Done,
     Unit,
+    device_in_words,
     perform_here,
 )
 
@@ -32,6 +33,7 @@ class RayExecutor:
             import ray
         self._meter = meter
         self._ray = ray
+        self._address = address
         try:
             ray.init(address or "local", include_dashboard=False, log_to_driver=False)
         except Exception as error:  # Ray raises this class itself if a node does not start
@@ -47,7 +49,7 @@ class RayExecutor:
             ) from error
 
     def map(self, units: Sequence[Unit], folder: Path, done: Done) -> None:
-        self._meter.note(f"{self._ray.cluster_resources().get('CPU', 0):.0f} cores of Ray")
+        self._describe(units)
         tasks = {}
         for unit in sorted(units, key=lambda unit: -unit.cost):
             gpus = int(unit.setup.device.startswith("cuda"))
@@ -62,6 +64,18 @@ class RayExecutor:
                 raise error.cause from None
             self._meter.ended(unit.specs, statuses)
             done(unit, statuses)
+
+    def _describe(self, units: Sequence[Unit]) -> None:
+        """Say what the cluster has, and what the fleets use or wait for."""
+        resources = self._ray.cluster_resources()
+        cores, gpus = (int(resources.get(name, 0)) for name in ("CPU", "GPU"))
+        lacks_gpu = not gpus and any(unit.setup.device != "cpu" for unit in units)
+        if lacks_gpu and not self._address:
+            raise UserError("Ray finds no GPU on this machine: use --device cpu")
+        hardware = f"{counted(cores, 'core')} and {counted(gpus, 'GPU')}"
+        self._meter.note(f"{hardware} of Ray, {device_in_words(units)}")
+        if lacks_gpu:  # a cluster may grow on demand
+            self._meter.note("waiting for a node with a GPU: add one, or stop and use --device cpu")
 
     def close(self) -> None:
         self._ray.shutdown()

@@ -213,8 +213,9 @@ def test_a_repeated_step_takes_new_numbers_and_addresses() -> None:
 @pytest.mark.parametrize(
     "op", ["gossip", *(pytest.param(op, marks=pytest.mark.extended) for op in list(OPS)[1:])]
 )
-def test_rows_beyond_32_bits(op: str) -> None:
+def test_rows_beyond_32_bits(op: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The memory between the rows is reserved, but never touched."""
+    monkeypatch.setattr("emulated_cuda.device.memory.MEMORY_BYTES", 80 * 10**9)
     assert_reference_bits(OPS[op], circulant(3, [0, 1]), 70, torch.float16, stride=2**30 + 1)
 
 

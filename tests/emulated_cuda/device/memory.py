@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from emulated_cuda import build
+from emulated_cuda.device.limits import MEMORY_BYTES
 
 library = build.device_library()
 library.new_tensor.restype = library.host_view.restype = ctypes.py_object
@@ -53,6 +54,9 @@ def new_tensor(
     size: Sequence[int], stride: Sequence[int], dtype: torch.dtype, device: int | None
 ) -> Tensor:
     """Allocate a CUDA tensor on a device, or on the current one for None."""
+    span = 1 + sum((n - 1) * step for n, step in zip(size, stride, strict=True))
+    if all(size) and allocated_bytes.value + span * dtype.itemsize > MEMORY_BYTES:
+        raise torch.OutOfMemoryError("CUDA out of memory.")
     array = ctypes.c_int64 * len(size)
     like = _example_of(dtype)._cdata
     index = -1 if device is None else device

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from emulated_cuda.device.graphs import wait_for_device
+from emulated_cuda.device.limits import check_grid
 
 READ_ON_THE_HOST = {
     *("_local_scalar_dense", "equal", "nonzero", "masked_select", "bincount", "histc"),
@@ -17,6 +18,8 @@ READ_ON_THE_HOST = {
 """Operators whose result, or its shape, the host needs."""
 INDEXING = {"index", "index_put_", "_index_put_impl_"}
 FLOATS_ONLY = {"mm", "bmm", "addmm", "baddbmm", "mv", "addmv", "dot", "convolution"}
+COUNT_IN_32_BITS = {"convolution", "max_pool2d_with_indices", "avg_pool2d", "reflection_pad2d"}
+"""Operators of which some CUDA kernels count the values of a tensor in int32."""
 
 
 def tensors_in(value: Any) -> list[Tensor]:
@@ -60,9 +63,22 @@ def enforce(
         wait_for_device(name)
     if name in FLOATS_ONLY and not tensors[0].is_floating_point():
         raise NotImplementedError(f'"{name}_cuda" not implemented for {tensors[0].dtype}')
+    enforce_sizes(name, arguments)
     generator = arguments.get("generator")
     if generator is not None and generator.device.type != "cuda":
         raise RuntimeError("Expected a 'cuda' device type for generator but found 'cpu'")
+
+
+def enforce_sizes(name: str, arguments: Mapping[str, Any]) -> None:
+    """Refuse the shapes that torch's CUDA kernels cannot launch or index; it needs no values."""
+    if name == "native_group_norm_backward":  # group_norm_kernel.cu
+        check_grid(arguments["N"], arguments["group"])
+    if name.startswith("reflection_pad1d"):  # ReflectionPad.cu
+        check_grid(1, *arguments["self"].shape[:-1])
+    if name.removesuffix("_backward") in COUNT_IN_32_BITS:
+        largest = max(tensor.numel() for tensor in tensors_in([*arguments.values()]))
+        if largest >= 2**31:
+            raise RuntimeError(f"integer out of range ({name} of {largest} values)")
 
 
 def _enforce_indexing(arguments: Mapping[str, Any], indices: list[Tensor]) -> None:

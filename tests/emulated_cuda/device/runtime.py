@@ -1,4 +1,4 @@
-"""The functions of `torch.cuda`: two devices that describe themselves like an H100."""
+"""The functions of `torch.cuda`: two devices like an H100 or, as sm_75, like a T4."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from types import SimpleNamespace
 import torch
 
 from emulated_cuda.device import graphs, memory, operators
+from emulated_cuda.device.limits import MEMORY_BYTES
 
 NAME = "Emulated CUDA device"
 CAPABILITY = divmod(int(os.environ.get("EMULATED_CUDA_SM", "90")), 10)
-MULTIPROCESSORS = 132
-MEMORY_BYTES = 2**34
+MULTIPROCESSORS = 40 if CAPABILITY == (7, 5) else 132
 
 
 def install() -> None:

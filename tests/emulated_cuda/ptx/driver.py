@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import ctypes
 import os
+import re
+import subprocess
+import tempfile
 from pathlib import Path
 from typing import Any
 
 from emulated_cuda import build
-from emulated_cuda.device import memory
+from emulated_cuda.device import limits, memory
 from emulated_cuda.ptx.machine import Kernel, error_message
 
 LAUNCH_FAILED = 719
@@ -16,6 +19,8 @@ LAUNCH_FAILED = 719
 
 kernels: dict[int, Kernel] = {}
 """The kernels that Triton has loaded, by the number that it knows as their handle."""
+registers: dict[int, int] = {}
+"""The registers of a thread, for the kernels whose threads are enough to exhaust them."""
 
 
 def install() -> None:
@@ -30,12 +35,25 @@ def install() -> None:
         if compiled.module is None:  # the driver itself only sees the assembled code
             handle = len(kernels) + 1
             kernels[handle] = Kernel(compiled.asm["ptx"])
+            if 256 * kernels[handle].entry.threads > limits.REGISTERS:
+                registers[handle] = _count_registers(compiled.asm["cubin"])
             ctypes.c_uint64.in_dll(library, "loading_kernel").value = handle
         load(compiled)
 
     CompiledKernel._init_handles = translate_and_load
     for name, callback in (("launch_kernel", _launch), ("is_device_memory", _is_device_memory)):
         ctypes.c_void_p.in_dll(library, name).value = ctypes.cast(callback, ctypes.c_void_p).value
+
+
+def _count_registers(machine_code: bytes) -> int:
+    """Return the registers that ptxas has given each thread."""
+    from triton import knobs
+
+    with tempfile.NamedTemporaryFile(suffix=".cubin") as file:
+        file.write(machine_code)
+        file.flush()
+        command = [knobs.nvidia.cuobjdump.path, "--dump-resource-usage", file.name]
+        return int(re.findall(r"REG:(\d+)", subprocess.check_output(command, text=True))[0])
 
 
 def _remember_hash_of_triton() -> None:
@@ -65,6 +83,8 @@ def _launch(configuration: Any, handle: int, pointers: Any) -> int:
         for i, size in enumerate(sizes)
     ]
     try:
+        limits.check_grid(*grid)
+        limits.check_block(block[0], registers.get(handle, 0), shared_bytes)
         assert grid[1:] == [1, 1], "only grids of one dimension are emulated"
         assert block == [kernel.entry.threads, 1, 1], "the kernel requires other threads"
         kernel.launch(parameters, grid[0], shared_bytes)
