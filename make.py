@@ -112,9 +112,15 @@ def try_to_install(arguments: Sequence[str]) -> str | None:
         # modules: where Python may not write bytecode, each process would do so again.
         uv = ["uv", "pip", "install", "--compile-bytecode", "--torch-backend=auto"]
         installers.insert(0, [*uv, "--python", str(PYTHON)])
+    env = {**os.environ, "TELEPORT_KERNELS_COMPILED_APART": "1"}  # see `prepare`
     for installer in installers:
         process = subprocess.run(
-            [*installer, *options], capture_output=True, text=True, errors="replace", check=False
+            [*installer, *options],
+            env=env,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            check=False,
         )
         if not process.returncode:
             return None
@@ -142,15 +148,17 @@ def prepare(extra: str, *, pinned_only: bool) -> None:
         create_environment()
     stamp = VENV / f"{extra}.stamp"
     changed = max((ROOT / name).stat().st_mtime for name in ("pyproject.toml", "constraints.txt"))
-    if not stamp.exists() or stamp.stat().st_mtime < changed:
-        note = install(extra, pinned_only=pinned_only)
-        for path in (stamp, VENV / "run.stamp"):  # each extra has what runs need
-            path.write_text(note, "utf-8")
+    # Compiles what has changed or failed, and prints the reason of a failure. Tests compare the
+    # libraries for different processors.
+    compiler = [str(PYTHON), "kernels/hatch_build.py", *([] if extra == "test" else ["--here"])]
+    with subprocess.Popen(compiler):
+        if not stamp.exists() or stamp.stat().st_mtime < changed:
+            note = install(extra, pinned_only=pinned_only)
+            for path in (stamp, VENV / "run.stamp"):  # each extra has what runs need
+                path.write_text(note, "utf-8")
     note = stamp.read_text("utf-8")
     if note:
         print(note, file=sys.stderr, flush=True)
-    # compiles what has changed or failed, and prints the reason of a failure, which installers hide
-    subprocess.call([str(PYTHON), "kernels/hatch_build.py"])
 
 
 def run_module(*arguments: str, folder: Path = ROOT, env: dict[str, str] | None = None) -> None:

@@ -1,11 +1,13 @@
 """Compiles the C++ of this project: into wheels, and in place for editable installs.
 
-`python kernels/hatch_build.py` compiles what has changed in a checkout.
+`python kernels/hatch_build.py` compiles what has changed in a checkout; with `--here`, only for
+this processor.
 """
 
 from __future__ import annotations
 
 import importlib
+import os
 import subprocess
 import sys
 import sysconfig
@@ -15,15 +17,18 @@ from typing import Any
 KERNELS = Path(__file__).resolve().parent
 """The project of the kernels. The folder above has the project of both packages."""
 
+COMPILED_APART = "TELEPORT_KERNELS_COMPILED_APART"
+"""The variable by which make.py tells an editable install that it compiles at the same time."""
 
-def compile_in(project: Path) -> list[Path]:
+
+def compile_in(project: Path, *, only_here: bool = False) -> list[Path]:
     """Compile the libraries of a project, except those that exist; return their paths."""
     sys.path[:0] = [str(KERNELS), str(project)]
     build = importlib.import_module("teleport_kernels.build")
     libraries = [build.MIX]
     if project != KERNELS:
         libraries.append(importlib.import_module("teleport_bench.core.libraries").ROUNDS)
-    return list(build.compile_all(libraries))
+    return list(build.compile_all(libraries, only_here=only_here))
 
 
 def failure(error: OSError | subprocess.CalledProcessError) -> str:
@@ -37,7 +42,7 @@ def failure(error: OSError | subprocess.CalledProcessError) -> str:
 
 if __name__ == "__main__":
     try:
-        compile_in(KERNELS.parent)
+        compile_in(KERNELS.parent, only_here="--here" in sys.argv)
     except (OSError, subprocess.CalledProcessError) as error:
         remedy = importlib.import_module("teleport_kernels.build").remedy()
         sys.exit(f"{failure(error)}\n{remedy}")
@@ -53,7 +58,8 @@ else:
             if self.target_name != "wheel":
                 return
             try:
-                compile_in(Path(self.root))
+                if version != "editable" or COMPILED_APART not in os.environ:
+                    compile_in(Path(self.root))
             except (OSError, subprocess.CalledProcessError) as error:
                 self.app.display_warning(failure(error))
             # also after a failure: the wheel has its reason, and may have some of the libraries

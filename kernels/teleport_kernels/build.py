@@ -203,11 +203,12 @@ MIX = Library(
 """The mixing kernels."""
 
 
-def compile_all(libraries: Iterable[Library]) -> list[Path]:
+def compile_all(libraries: Iterable[Library], *, only_here: bool = False) -> list[Path]:
     """Compile libraries in parallel, for each instruction set level of this architecture.
 
     Args:
         libraries: The libraries.
+        only_here: Whether to compile only for the level of this processor.
 
     Returns:
         The paths of the compiled files.
@@ -216,8 +217,9 @@ def compile_all(libraries: Iterable[Library]) -> list[Path]:
         OSError: If there is no compiler, or a folder cannot be written.
         subprocess.CalledProcessError: If the compiler fails. The others are compiled first.
     """
+    levels = _levels_here() if only_here else _levels()
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        jobs = [pool.submit(library.compile, level) for library in libraries for level in _levels()]
+        jobs = [pool.submit(library.compile, level) for library in libraries for level in levels]
     return [job.result() for job in jobs]
 
 
@@ -254,6 +256,19 @@ def _levels() -> tuple[str, ...]:
     """Return the instruction set levels for which libraries are compiled on this architecture."""
     x86 = platform.machine().lower() in ("x86_64", "amd64")
     return tuple(LEVELS.values()) if x86 else (ANY,)
+
+
+def _levels_here() -> tuple[str, ...]:
+    """Ask the compiler for `level`, which needs torch. Return all levels if it cannot tell."""
+    if _levels() == (ANY,) or "ATEN_CPU_CAPABILITY" in os.environ:
+        return _levels()
+    try:
+        command = [*_compiler(), "-march=native", "-dM", "-E", "-x", "c++", "-"]
+        macros = subprocess.run(command, input=b"", capture_output=True, check=True).stdout
+    except (OSError, subprocess.CalledProcessError):
+        return _levels()
+    is_wide = all(b"__AVX512%s__" % part in macros for part in (b"VL", b"BW", b"DQ"))
+    return (LEVELS["AVX512" if is_wide else "AVX2"],)
 
 
 def _compiler() -> list[str]:

@@ -16,7 +16,7 @@ def main() -> int:
     """Compile the libraries that are missing, and return the exit code."""
     libraries = [build.MIX]
     libraries += [entry.load() for entry in entry_points(group="teleport_kernels.libraries")]
-    print("Compiling the C++, which takes about a minute.", flush=True)
+    print("Compiling the C++, which takes a few minutes.", flush=True)
     try:
         paths = build.compile_all(libraries)
     except PermissionError as error:

@@ -150,3 +150,10 @@ def test_only_the_scratch_is_local_to_a_thread() -> None:
     """Its header says why: Clang 14 would lose values in registers."""
     files = {path for each in (build.MIX, ROUNDS) for path in (each.source, *each.includes)}
     assert [path.name for path in files if "thread_local" in path.read_text()] == ["scratch.hpp"]
+
+
+def test_the_compiler_finds_the_level_that_torch_will_ask_for(monkeypatch):
+    if shutil.which("g++") and build.level() in build._levels():
+        assert build.level() in build._levels_here()
+    monkeypatch.setenv("CXX", "no-such-compiler")
+    assert build._levels_here() == build._levels()
