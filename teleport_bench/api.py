@@ -95,8 +95,8 @@ def run_suite(
         suite = suite_of_dict(suite, scale, check=check_tables)
     elif not isinstance(suite, Suite):
         name = str(suite)
-        finished = None if rerun or update else folders.load_finished(name, (), scale, Path(out))
-        suite = finished or Suite.load(name, (), scale, check=check_tables)
+        planned = None if rerun or update else folders.load_planned(name, (), scale, Path(out))
+        suite = planned or Suite.load(name, (), scale, check=check_tables)
     else:
         check_tables(suite)
     suite = folders.with_stored_ids(suite.renewed(), Path(out) / suite.name)

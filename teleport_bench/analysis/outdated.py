@@ -12,6 +12,7 @@ from teleport_bench.analysis.tune import choose, tuned_runs, tuning_runs
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, counted, first_few
 from teleport_bench.core.registry import edited_plugins
+from teleport_bench.core.waiting import with_progress
 from teleport_bench.legacy.dependence import faults_of_rules
 from teleport_bench.legacy.rules import Rules
 from teleport_bench.problems.base import checked_description
@@ -155,7 +156,8 @@ def _find_outdated(suite: Suite, records: Mapping[str, Record]) -> Outdated | No
     on_earlier_data = _on_earlier_data(records)
     faults: dict[str, list[str]] = {}
     methods: dict[str, None] = {}
-    for run in (*tuned_runs(suite, records), *tuning_runs(suite, records)):
+    runs = (*tuned_runs(suite, records), *tuning_runs(suite, records))
+    for run in with_progress("checking records", runs):
         record = records.get(run.id)
         if record is None:
             continue
@@ -231,7 +233,7 @@ def _data_versions(records: Iterable[Record]) -> dict[str, dict[str, str]]:
     """For each problem, map the ids of its runs to the version of their data, the oldest first."""
     entries = [
         (record.made.date, record.id, canonical(record.spec["problem"]), version)
-        for record in records
+        for record in with_progress("comparing data", records)
         if (version := _version_of(record.problem))
     ]
     versions: dict[str, dict[str, str]] = {}

@@ -23,6 +23,7 @@ from teleport_bench.cli.parser import build_parser
 from teleport_bench.core import shell
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import DISK_FULL, UserError, show_warnings_as_messages
+from teleport_bench.core.waiting import showing_progress
 
 OK = 0
 """Exit code: the command has succeeded."""
@@ -190,7 +191,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """
     if arguments is None:  # a caller in Python keeps its own setting
         gc.set_threshold(COLLECT_AFTER)
-    with safe_streams() as output, _plain_warnings():
+    with safe_streams() as output, _plain_warnings(), showing_progress():
         try:
             code = _main(arguments)
         except SystemExit as exit_request:  # argparse: --help, and mistakes

@@ -28,6 +28,7 @@ from teleport_bench.core import shell
 from teleport_bench.core.durations import format_duration
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, counted, first_few
+from teleport_bench.core.waiting import with_progress
 from teleport_bench.engine.fleet import has_cpp_precision
 from teleport_bench.execution import memory
 from teleport_bench.execution.duration import core_seconds
@@ -297,7 +298,7 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
         # Runs whose tuning is unfinished have no final settings yet, but will cost about the same.
         phases["reported"] = [*tuned_runs(suite, records), *untuned]
     missing = {
-        phase: [run for run in runs if not records.has_result(run.spec.id)]
+        phase: [run for run in runs if not records.has_result(run.id)]
         for phase, runs in phases.items()
     }
     counts = [Counter(run.label for run in runs) for runs in missing.values()]
@@ -333,13 +334,20 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
     on_cpu = [unit for unit in units if unit.setup.device != setup.device]
     device = torch.device("cpu" if len(on_cpu) == len(units) else setup.device)
     in_cpp = compiled and device.type == "cpu"
-    seconds = sum(core_seconds(unit.specs, compiled=in_cpp) for unit in units) / 2
+    seconds = (
+        sum(
+            core_seconds(unit.specs, compiled=in_cpp)
+            for unit in with_progress("estimating time", units)
+        )
+        / 2
+    )
     # Fleets of equal size, cost and settings need the same memory, so only one is estimated.
     distinct_fleets = {
         (len(unit.specs), unit.cost, family_of(unit.specs[0])): unit.specs for unit in units
     }.values()
     peak_bytes = max(
-        memory.needed_bytes(specs, device, compiled=compiled) for specs in distinct_fleets
+        memory.needed_bytes(specs, device, compiled=compiled)
+        for specs in with_progress("estimating memory", distinct_fleets)
     )
     size = tqdm.format_sizeof(peak_bytes, "iB", 1024)
     free = tqdm.format_sizeof(memory.free(device), "iB", 1024)
@@ -348,7 +356,7 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
         f"cores, estimated from their arithmetic.\nThe largest batch needs about {size} of memory "
         f"besides data sets; {free} are free on {device}.\nResults would go to {folder}."
     )
-    label_by_id = {run.spec.id: run.label for runs in missing.values() for run in runs}
+    label_by_id = {run.id: run.label for runs in missing.values() for run in runs}
     if on_cpu:
         print(
             f"The CPU, not the GPU, would execute {counted(len(on_cpu), 'fleet')}: their gradients "

@@ -122,13 +122,13 @@ def _execute_all(options: argparse.Namespace, build: Build | None = None) -> int
 
 
 def _load(options: argparse.Namespace, name: str, scale: Scale) -> Suite:
-    """Load a suite. If it has nothing left to run, its budgets are not planned again."""
-    finished = None
+    """Load a suite. If its results have valid rounds for its budgets, it takes those."""
+    planned = None
     if os.path.isdir(options.out) and not (options.rerun or options.update):  # noqa: PTH112
-        from teleport_bench.report.folders import load_finished
+        from teleport_bench.report.folders import load_planned
 
-        finished = load_finished(name, options.overrides, scale, options.out)
-    return finished or Suite.load(name, options.overrides, scale, check=check_tables)
+        planned = load_planned(name, options.overrides, scale, options.out)
+    return planned or Suite.load(name, options.overrides, scale, check=check_tables)
 
 
 def _without_large(suites: list[tuple[str, Scale]]) -> list[tuple[str, Scale]]:

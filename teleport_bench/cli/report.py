@@ -341,12 +341,12 @@ def _write_item(
     folder: Path, name: str, scale: Scale, options: argparse.Namespace, to: Path
 ) -> None:
     """Write the files of one table or figure of a report, and print their names."""
-    from teleport_bench.report.build import build, warnings_on
+    from teleport_bench.report.build import build_item, warnings_on
 
     suite, records, _ = _open_results(folder, name, scale, _styles(options))
     warn_of_faults(records)
     only = options.only
-    tables, files = build(suite, records, drawn=[only])
+    tables, files = build_item(suite, records, only)
     for text in warnings_on(suite, [table for table in tables if table.name == only]):
         warn(text)
     items = {path: PurePath(path.replace(FLOAT, ".tex")).stem for path in files if "/" in path}

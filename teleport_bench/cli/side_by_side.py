@@ -13,7 +13,7 @@ from concurrent.futures import CancelledError, Future, ThreadPoolExecutor, wait
 from tqdm import tqdm
 
 from teleport_bench.core.machine import cores
-from teleport_bench.execution.progress import BAR
+from teleport_bench.core.waiting import BAR
 
 PROGRESS = re.compile(r"(\d+)%[,:]|(?:reading data|drawing)$")
 """How the lines begin with which a command logs its progress; with its percentage, if any."""

@@ -205,9 +205,10 @@ def _shrunk(dataset: Dataset, factor: int) -> Dataset:
     """Replace each square of `factor` x `factor` pixels by its rounded mean."""
 
     def shrink(split: Split) -> Split:
-        n, channels, height, width = split.images.shape
-        shape = n, channels, height // factor, factor, width // factor, factor
-        means = split.images.reshape(shape).mean((3, 5), dtype=np.float32)
+        # NumPy's mean over two short axes takes several times as long
+        lines = sum(split.images[:, :, i::factor].astype(np.int32) for i in range(factor))
+        sums = sum(np.asarray(lines)[..., i::factor] for i in range(factor))
+        means = np.divide(sums, factor**2, dtype=np.float32)
         return Split(means.round().astype(np.uint8), split.labels)
 
     if factor == 1:

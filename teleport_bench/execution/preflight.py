@@ -8,6 +8,7 @@ from teleport_bench.core.errors import UserError
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import DATA
 from teleport_bench.core.strict_model import Loc
+from teleport_bench.core.waiting import with_progress
 from teleport_bench.data import load
 from teleport_bench.problems.learning import Learning
 from teleport_bench.spec.checks import check_declared_values, check_signatures
@@ -36,7 +37,7 @@ def mistakes_with_data(specs: Iterable[RunSpec]) -> list[str]:
         A message for each distinct mistake.
     """
     preflight = _Preflight()
-    for spec in specs:
+    for spec in with_progress("reading data", [*specs]):
         preflight.check(spec)
     return list(preflight.messages)
 

@@ -16,6 +16,7 @@ from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import TeleportRuntimeWarning, UserError, counted
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.core.shell import install_extra
+from teleport_bench.core.waiting import BAR
 from teleport_bench.engine.fleet import Tick
 from teleport_bench.execution.callbacks import Callback
 from teleport_bench.record import Record
@@ -34,9 +35,6 @@ SURE_SHARE = 0.02
 
 STALE = 1.25
 """A metric is hidden once a run has made so many times the rounds after which it was evaluated."""
-
-BAR = "{desc} {percentage:3.0f}%|{bar}| {elapsed}{postfix}"
-"""The format of the progress bar, which fills the rest of the line, up to 80 columns."""
 
 METHODS = ("on_point", "on_record")
 """The methods that a callback must have."""
@@ -73,6 +71,10 @@ class Meter(AbstractContextManager["Meter"]):
         self._bar: tqdm[None] | None = None
         self._work_done = 0
         self._work_total = 0
+        self._share = 0.0
+        """The share that is shown. It never falls: new work is spread over the rest of the bar."""
+        self._start = 0.0, 0
+        """That share, and the work that was done, when the total was last set."""
         self._first_step: tuple[float, int] | None = None
         """The time and the work at the first report of progress. The estimate of the remaining time
         starts there, since the first rounds are slower.
@@ -113,8 +115,10 @@ class Meter(AbstractContextManager["Meter"]):
     def start(self, specs: Sequence[RunSpec]) -> None:
         """Add these runs to the total work, and show the progress bar."""
         self._work_total = self._work_done + sum(s.n_active * s.rounds for s in specs)
+        self._start = self._share, self._work_done
         if self._bar is not None:
             self._bar.total = self._work_total
+            self._bar.n = self._bar.last_print_n = int(self._share * self._work_total)
         elif specs and self._show and self._notebook:
             with warnings.catch_warnings(action="ignore"):  # tqdm warns if ipywidgets are missing
                 from tqdm.auto import tqdm as notebook_tqdm
@@ -228,6 +232,9 @@ class Meter(AbstractContextManager["Meter"]):
         """
         self._stage_timer.cancel()
         self._work_done += updates
+        shown, done = self._start
+        left = max(0, self._work_total - self._work_done) / max(1, self._work_total - done)
+        self._share = max(self._share, 1 - (1 - shown) * left)
         now = time.monotonic()
         if self._first_step is None:
             self._first_step = now, self._work_done
@@ -235,11 +242,11 @@ class Meter(AbstractContextManager["Meter"]):
             self._bar.set_postfix_str(
                 f"{self._time_left(now)}{text}".removeprefix(", "), refresh=False
             )
-            self._bar.update(updates)
+            self._bar.update(int(self._share * self._work_total) - self._bar.n)
         elif self._show and now - self._last_line >= max(LOG_SECONDS, (now - self._began) / 20):
             self._last_line = now
-            share = self._work_done / max(self._work_total, self._work_done, 1)
-            print(f"{share:4.0%}{self._time_left(now)}: {self._fleet_label}{text}", file=sys.stderr)
+            line = f"{self._share:4.0%}{self._time_left(now)}: {self._fleet_label}{text}"
+            print(line, file=sys.stderr)
 
     def _time_left(self, now: float) -> str:
         """Return a string such as ", 1:32 left", or "" while the estimate is too uncertain."""

@@ -54,7 +54,7 @@ def phase_counts(
         (at least one). The seconds are None if no run has finished yet.
     """
     trials = tuning_runs(suite, records)
-    is_tuned = all(run.spec.id in records for run in trials)
+    is_tuned = all(run.id in records for run in trials)
     current_phase = "reported" if is_tuned else "tuning"
     n_in_processes = sum(int(worker.facts.get("runs", 0)) for worker in working.values())
     phases: dict[Phase, Sequence[PlannedRun]] = {}
@@ -65,16 +65,16 @@ def phase_counts(
     progress = []
     remaining_work = 0  # in models times rounds
     for phase, runs in phases.items():
-        specs = {run.spec.id: run.spec for run in runs}
-        missing = [spec for run_id, spec in specs.items() if run_id not in records]
-        n_done = sum(records.has_result(run_id) for run_id in specs)
+        by_id = {run.id: run for run in runs}
+        missing = [run.spec for run_id, run in by_id.items() if run_id not in records]
+        n_done = sum(records.has_result(run_id) for run_id in by_id)
         # Workers only publish how many runs they have. These belong to the first unfinished phase.
         n_running = min(n_in_processes, len(missing)) if phase == current_phase else 0
         state = PhaseCounts(
             phase,
             done=n_done,
             running=n_running,
-            failed=len(specs) - len(missing) - n_done,
+            failed=len(by_id) - len(missing) - n_done,
             left=len(missing) - n_running,
             chosen=phase == "tuning" or is_tuned,
         )

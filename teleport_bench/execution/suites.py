@@ -15,6 +15,7 @@ from teleport_bench.analysis.tune import remember_choices, tuned_runs, tuning_ru
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import refresh_versions, replaced
+from teleport_bench.core.waiting import with_progress
 from teleport_bench.data.watched import forget_changed_data
 from teleport_bench.execution.device import pick_engine
 from teleport_bench.execution.kept import MODELS_FOLDER
@@ -220,7 +221,7 @@ def check_runs(suite: Suite) -> None:
     # Only these settings decide whether a problem exists and a method supports its graph.
     keys = ("problem", "nodes", "algorithm", "topology", "active", "weight_decay")
     distinct = {tuple(getattr(run.spec, key) for key in keys): run for run in suite.all_runs()}
-    for run in distinct.values():
+    for run in with_progress("checking runs", distinct.values()):
         try:
             run.spec.check()
         except UserError as error:

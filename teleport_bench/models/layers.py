@@ -403,7 +403,7 @@ class Chain:
             values = max(1, inputs.shape[1]) * max(self.activations(inputs.shape[2:]))
             most = max(1, min(MAX_GROUPS // _most_groups(self.layers), MAX_VALUES // values))
             if len(inputs) > most:
-                parts = zip(*(each.split(most) for each in (inputs, *params)), strict=True)
+                parts = zip(*(torch.split(each, most) for each in (inputs, *params)), strict=True)
                 return torch.cat([applied(self.layers, x, own) for x, *own in parts])
         return applied(self.layers, inputs, params)
 

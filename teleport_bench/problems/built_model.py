@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Callable
+from typing import Any
 
 import torch
 
@@ -28,6 +30,8 @@ class BuiltModel:
         """The pretrained weights and the libraries of the model, once a run has started."""
         self.loss_counts: dict[torch.device, Count | None] = {}
         """How a user's loss averages over training samples, by device, once that is known."""
+        self.subsets: dict[str, tuple[Any, ctypes.Structure]] = {}
+        """The samples of each subset that C++ has evaluated, and its description of them."""
 
     @property
     def model(self) -> Chain | Planner:

@@ -19,8 +19,10 @@ from teleport_bench.problems.scorer import Scorer
 
 def _differ(x: Tensor, mean: Tensor, run: Tensor) -> Tensor:
     """Tell for each model whether it differs from the mean model of its run, (models,)."""
-    if x.is_cpu and x.shape[1] >= 2**16:  # `equal` copies nothing, and stops at a difference
-        return torch.tensor([not row.equal(mean[i]) for row, i in zip(x, run, strict=True)])
+    if x.is_cpu and x.shape[1] >= 2**10:  # `equal` copies nothing, and stops at a difference
+        means = mean.unbind()
+        pairs = zip(x, run.tolist(), strict=True)
+        return torch.tensor([not row.equal(means[i]) for row, i in pairs])
     return (x != mean[run]).any(1)
 
 
@@ -132,7 +134,7 @@ class EvaluatedModels(FleetProblem):
         first = index % step
         part = f"{name}[{first}::{step}]"
         if part not in self.sets.pairs:
-            self.scorer.add_subset(part, name, self.scorer.ids(name)[first::step])
+            self.scorer.add_subset(part, name, slice(first, None, step))
         return part
 
     def _stride(self, name: str, models: int) -> int:

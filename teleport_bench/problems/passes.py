@@ -110,18 +110,24 @@ class Passes:
         """
         return torch.arange(self.sets.size(name), dtype=torch.int32, device=self.device)
 
-    def add_subset(self, name: str, of: str, ids: Tensor) -> None:
+    def add_subset(self, name: str, of: str, ids: Tensor | slice) -> None:
         """Copy some samples of a set into a new set.
 
         Args:
-            name: The name of the new set.
+            name: The name of the new set, which stands for the same samples in every fleet.
             of: The name of the existing set.
             ids: The samples.
         """
-        inputs, targets = (map_leaves(lambda t, _: t[ids], tree) for tree in self.sets.pairs[of])
+        known = self.problem.built.subsets if self.images else {}
+        if name in known:
+            self.sets.pairs[name], self.images[name] = known[name]
+            return
+        chosen = self.ids(of)[ids] if isinstance(ids, slice) else ids
+        inputs, targets = (map_leaves(lambda t, _: t[chosen], tree) for tree in self.sets.pairs[of])
         self.sets.pairs[name] = inputs, targets
-        if self.images and len(ids):
+        if self.images and len(chosen):
             self.images[name] = self.native(self.problem.batch_size).images(inputs, targets)
+            known[name] = (inputs, targets), self.images[name]
 
     def counts(self, name: str, count: Count) -> Tensor:
         """Return the weight of each sample of a data split in the mean of a loss or metric.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import gzip
 import hashlib
 import itertools
@@ -21,6 +22,7 @@ from teleport_bench.core.errors import UserError, counted, first_line
 from teleport_bench.core.files import write_atomically
 from teleport_bench.core.metrics import of_test_set
 from teleport_bench.core.pickles import FillsNewFields
+from teleport_bench.core.waiting import with_progress
 from teleport_bench.record import xz_streams
 from teleport_bench.record.schema import SCHEMA, Made, RealNetwork, Record, digest_of, with_nan
 from teleport_bench.spec.run import RunSpec, id_of
@@ -37,6 +39,7 @@ SETTINGS_BYTES = 2000  # the bytes of a record's settings that decide its place 
 
 MAX_SHOWN = 5  # number of faults that are listed; the others are only counted
 BEGIN = b'{"schema_version":1,"id":"'  # the first bytes of a line that `Record.to_line` wrote
+HISTOGRAM = b'"label_histogram":[['
 
 EDITED = "was changed after it was written: its checksum is wrong"
 
@@ -163,7 +166,9 @@ class Records(FillsNewFields, MutableMapping[str, Record]):
         if size > MAX_PACKED_BYTES:
             raise OSError(f"has more than {MAX_PACKED_BYTES:,} bytes, too many for records")
         numbers = itertools.count(1)
-        for stream in xz_streams.decompress(path.read_bytes()):
+        content = path.read_bytes()
+        n_streams = content.count(xz_streams.MAGIC)
+        for stream in with_progress("reading records", xz_streams.decompress(content), n_streams):
             lines = stream.text.splitlines()
             if not stream.whole:  # damage can change a digit, which is no edit by the user
                 lines = [line for line in lines if _has_correct_digest(line)]
@@ -270,7 +275,7 @@ class Records(FillsNewFields, MutableMapping[str, Record]):
         self._store_line(key, record.to_line().strip())
 
     def __getitem__(self, key: str) -> Record:
-        content = from_json(self._line(key), cache_strings="keys")  # was checked
+        content = _parse_checked(self._line(key))
         content.pop("digest", None)
         content["curves"] = with_nan(content.get("curves", {}))
         provenance = content.pop("made")
@@ -293,6 +298,27 @@ class Records(FillsNewFields, MutableMapping[str, Record]):
 
     def __len__(self) -> int:
         return len(self._lines)
+
+
+def _parse_checked(line: bytes) -> dict[str, Any]:
+    """Parse a valid record. Most of it may be a histogram of labels, which many runs share."""
+    before, found, rest = line.partition(HISTOGRAM)
+    rows, _, after = rest.partition(b"]]")
+    content: dict[str, Any]
+    if found:
+        with contextlib.suppress(LookupError, ValueError):  # a user's key may have the same name
+            content = from_json(before + found + b"null]]" + after, cache_strings="keys")
+            if content["problem"]["label_histogram"] == [[None]]:
+                content["problem"]["label_histogram"] = [*map(list, _parse_rows(rows))]
+                return content
+    content = from_json(line, cache_strings="keys")
+    return content
+
+
+@functools.lru_cache(maxsize=256)
+def _parse_rows(rows: bytes) -> Any:
+    """Parse a matrix without its first two and last two brackets. Callers must not change it."""
+    return from_json(b"[[" + rows + b"]]")
 
 
 def _is_failure(line: bytes) -> bool:

@@ -12,6 +12,8 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from teleport_bench.core.waiting import with_progress
+
 MAGIC = b"\xfd7zXZ\0"  # the first bytes of a stream
 STREAM_HEADER_BYTES = 12
 BLOCK_HEADER_BYTES = 12  # as Python writes it; `xz` with several threads writes longer ones
@@ -70,7 +72,7 @@ def compress(lines: Sequence[bytes], *, sealed: bool) -> bytes:
     count = min(MAX_LINES, max(MIN_LINES, math.ceil(len(lines) / MIN_STREAMS)))
     check = SEAL if sealed else lzma.CHECK_CRC64
     streams = []
-    for first in range(0, max(1, len(lines)), count):
+    for first in with_progress("saving records", range(0, max(1, len(lines)), count)):
         text = b"".join(line + b"\n" for line in lines[first : first + count])
         streams.append(lzma.compress(text, check=check, filters=FILTERS))
     return b"".join(streams)

@@ -18,6 +18,7 @@ from teleport_bench.analysis.outdated import CHANGE_OF_DATA
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import escape_controls
 from teleport_bench.core.metrics import AXIS_LABELS, METRICS, setting
+from teleport_bench.core.waiting import with_progress
 from teleport_bench.record import Record
 from teleport_bench.report.csv_files import with_columns
 from teleport_bench.report.drawing import Drawing, Part
@@ -56,10 +57,7 @@ MAX_CLAIM_LINES = 12  # in a terminal
 
 
 def build(
-    suite: Suite,
-    records: Mapping[str, Record],
-    refresh: int = 0,
-    drawn: Collection[str] | None = None,
+    suite: Suite, records: Mapping[str, Record], refresh: int = 0
 ) -> tuple[list[Table], dict[str, bytes]]:
     """Build the report of a suite in memory.
 
@@ -67,7 +65,6 @@ def build(
         suite: The suite.
         records: Its records by run id. Runs without a record are shown as missing.
         refresh: The seconds after which a browser reloads the page; 0 for never.
-        drawn: The names of the suite's figures to draw; by default all.
 
     Returns:
         The tables, with that of the claims last, and the content of every file by its path.
@@ -75,7 +72,7 @@ def build(
     Raises:
         IncompleteReportError: If a table, figure or claim has failed. It has the other files.
     """
-    return build_from(Results.of(suite, records), refresh, drawn)
+    return build_from(Results.of(suite, records), refresh)
 
 
 def build_from(
@@ -90,21 +87,7 @@ def build_from(
     drawings = [part for part in parts if isinstance(part, Drawing)]
 
     files = {RUNS_FILE: csv_of(results)} if suite.planned() else {}
-    for part in parts:
-        if isinstance(part, Drawing):
-            files |= part.files()
-        elif isinstance(part, dict):
-            files |= part
-    for table in (*main_tables, *case_tables):
-        if suite.note:
-            table.notes.append(suite.note)
-        points = suite.table_width(table.item)
-        files |= table.files(points=points)
-        with_caption = table.latex_float(points, f"tab:{suite.name}:{table.name}")
-        files[f"tables/{table.name}{FLOAT}"] = with_caption.encode()
-    if warnings := _warning_columns(suite):
-        csv_names = [name for name in files if name.endswith(".csv") and name != RUNS_FILE]
-        files |= {name: with_columns(files[name], warnings) for name in csv_names}
+    files |= _files_of(suite, [*parts, *case_tables])
 
     # The table of claims has a section of its own on the page.
     verdict_table = main_tables[-1] if verdicts else None
@@ -132,6 +115,40 @@ def build_from(
     return main_tables, files
 
 
+def build_item(
+    suite: Suite, records: Mapping[str, Record], name: str
+) -> tuple[list[Table], dict[str, bytes]]:
+    """Build a table or figure of a suite; for any other name, all but the suite's figures."""
+    results = Results.of(suite, records)
+    items = [item for item in kinds.in_page_order(results) if item.name == name]
+    if not items:
+        return build_from(results, drawn=())
+    failures = Failures()
+    parts = _parts_of_items(results, items, failures)
+    files = _files_of(suite, parts)
+    failures.raise_if_any(files)
+    return [part for part in parts if isinstance(part, Table)], files
+
+
+def _files_of(suite: Suite, parts: Sequence[Part]) -> dict[str, bytes]:
+    """Return the files of tables, figures and other parts of a report, by their paths."""
+    files: dict[str, bytes] = {}
+    for part in with_progress("writing tables and figures", parts):
+        if isinstance(part, Table):
+            if suite.note:
+                part.notes.append(suite.note)
+            points = suite.table_width(part.item)
+            files |= part.files(points=points)
+            with_caption = part.latex_float(points, f"tab:{suite.name}:{part.name}")
+            files[f"tables/{part.name}{FLOAT}"] = with_caption.encode()
+        else:
+            files |= part.files() if isinstance(part, Drawing) else part
+    if warnings := _warning_columns(suite):
+        csv_names = [name for name in files if name.endswith(".csv")]
+        files |= {name: with_columns(files[name], warnings) for name in csv_names}
+    return files
+
+
 def warnings_on(suite: Suite, tables: Sequence[Table]) -> list[str]:
     """Say which of a suite's own tables lack a difference, or do not fit a page."""
     return [
@@ -154,19 +171,30 @@ def parts_of(
 ) -> tuple[list[Part], list[Verdict], Failures]:
     """Return a report's parts in page order, its verdicts, and the items that could not be made."""
     failures = Failures()
+    parts = _parts_of_items(results, [*kinds.in_page_order(results)], failures, drawn)
+    for name, make in with_progress("summarising", ADDED_PARTS.items()):
+        with failures.of(name):
+            parts += make(results)
+    verdicts = judge_all(results, failures.of)
+    return [*parts, *claim_tables.content(results, verdicts)], verdicts, failures
+
+
+def _parts_of_items(
+    results: Results,
+    items: Sequence[Item],
+    failures: Failures,
+    drawn: Collection[str] | None = None,
+) -> list[Part]:
+    """Return the tables of items, and their figures if these are among the `drawn`."""
     parts: list[Part] = []
-    for item in kinds.in_page_order(results):
+    for item in with_progress("drawing", items):
         with failures.of(f"{item.files[-1]} '{item.name}'"):
             table, draw = kinds.content_of(results, item)
             if table:
                 parts.append(table)
             if draw and (drawn is None or item.name in drawn):
                 parts.append(draw())
-    for name, make in ADDED_PARTS.items():
-        with failures.of(name):
-            parts += make(results)
-    verdicts = judge_all(results, failures.of)
-    return [*parts, *claim_tables.content(results, verdicts)], verdicts, failures
+    return parts
 
 
 @functools.cache

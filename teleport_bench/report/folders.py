@@ -23,6 +23,7 @@ from teleport_bench.core.files import remove, write_atomically
 from teleport_bench.core.registry import used_versions
 from teleport_bench.legacy.dependence import corrects_spaces, rules_as_stored
 from teleport_bench.record import Records, Store
+from teleport_bench.record.provenance import code
 from teleport_bench.record.store import SUITE_FILE, refuse_link, writing
 from teleport_bench.report.table_checks import check_tables
 from teleport_bench.search.keys import Tune
@@ -246,11 +247,11 @@ def report_of_file(results: Path, name: str, scale: Scale) -> Path:
     return next((at for at in reports if not differences(_stored_source(at), source)), results)
 
 
-def load_finished(name: str, overrides: Sequence[str], scale: Scale, out: Path) -> Suite | None:
-    """Load a suite with its stored rounds instead of planning its budgets, if it is finished.
+def load_planned(name: str, overrides: Sequence[str], scale: Scale, out: Path) -> Suite | None:
+    """Load a suite with its stored rounds instead of planning its budgets, if that is safe.
 
-    Stored rounds never decide a new run, since the clock may have been corrected since. The records
-    tell which results such a correction has outdated.
+    The clock may have been corrected since, so stored rounds only decide a new run if the present
+    code made all records. These tell which results such a correction has outdated.
 
     Args:
         name: The name of a built-in suite, or the path of a suite file.
@@ -259,8 +260,8 @@ def load_finished(name: str, overrides: Sequence[str], scale: Scale, out: Path) 
         out: The output folder, as given by `--out`.
 
     Returns:
-        The suite. None if it has no budgets, if it differs from the stored one, or if a run is
-        missing or has failed. Outdated results keep the network as their release has read it.
+        The suite. None if it has no budgets, if it differs from the stored one, or if runs are
+        missing after other code. Outdated results keep the network as their release has read it.
     """
     # a mistake is reported by whoever then loads the suite, or reads the folder
     with contextlib.suppress(UserError, OSError):
@@ -280,7 +281,13 @@ def load_finished(name: str, overrides: Sequence[str], scale: Scale, out: Path) 
                 name, overrides, scale, lengths=lengths, check=check_tables, sort_keys=True
             )
             suite = with_stored_tuning(suite, path.parent)
-            return suite if _is_finished(suite, Store(path.parent).read()) else None
+            records = Store(path.parent).read()
+            if _is_finished(suite, records):
+                return suite
+            if {each.made.code.get("sources") for each in records.values()} != {code()["sources"]}:
+                return None
+            # in the file's order of keys, which forms the fleets that the checkpoints have
+            return Suite.load(name, overrides, scale, lengths=lengths, check=check_tables)
     return None
 
 

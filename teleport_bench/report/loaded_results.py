@@ -17,6 +17,7 @@ from teleport_bench.analysis.tune import tuning_runs
 from teleport_bench.core import html
 from teleport_bench.core.errors import UserError, counted, suggest_name
 from teleport_bench.core.strict_model import python_values
+from teleport_bench.core.waiting import showing_progress
 from teleport_bench.record import Records
 from teleport_bench.report import folders
 from teleport_bench.report.build import build, parts_of, warnings_on
@@ -290,6 +291,7 @@ def _look_up(kind: str, name: str, items: dict[str, T]) -> T:
     return items[name]
 
 
+@showing_progress()
 def load_results(folder: str | Path) -> LoadedResults:
     """Load the stored results of a suite.
 

@@ -23,6 +23,7 @@ from teleport_bench.spec.settings import MAX_COUNT
 from teleport_bench.steps.calls import CallsByRound
 from teleport_bench.steps.facts import FIRST_ROUNDS, StepFacts
 from teleport_bench.steps.rehearsal import PROBED_ROUNDS, Doubt
+from teleport_bench.topologies import needs_labels
 
 MAX_SAVINGS = 100
 """A step whose costs depend on its values gets at most so many times the rounds that its budget
@@ -317,17 +318,21 @@ def _what_decides_costs(account: Account) -> Hashable:
     """Return a key that is equal for runs whose rounds cost the same on one network.
 
     Tuning tries many values of options that only scale vectors. So an option only counts by its
-    effect on the calls, unless it may also decide the graphs or which nodes work.
+    effect on the calls, unless it may also decide the graphs or which nodes work. The same
+    holds for the problem, apart from the size of its vectors.
     """
     run = account.run
     method = run.algorithm
-    settings = run.spec.model_dump_json(exclude={"algorithm", "momentum"})
+    is_plain = account.is_foreseen and not _has_hooks(method)
+    needs_problem = not is_plain or needs_labels(run.spec.topology)
+    ignored = {"algorithm", "momentum"} | (set() if needs_problem else {"problem"})
+    settings = run.spec.model_dump_json(exclude=ignored)
     calls = account.calls
     return (
         hashlib.sha256(settings.encode()).digest(),  # a network may list n^2 latencies
         type(method),
         None if is_built_in(method) else calls,  # the same only within a family of steps
-        run.spec.algorithm if _has_hooks(method) or not account.is_foreseen else None,
+        None if is_plain else run.spec.algorithm,
         (*calls.kinds, *calls.indices(0, len(calls))) if account.is_foreseen else None,
         run.spec.momentum > 0,
         run.carried,

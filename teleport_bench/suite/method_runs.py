@@ -6,6 +6,7 @@ import contextlib
 import copy
 import dataclasses
 import functools
+import itertools
 import operator
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -15,6 +16,7 @@ from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.registry import LABEL
 from teleport_bench.core.spaces import Space, is_range_table
 from teleport_bench.core.strict_model import Loc
+from teleport_bench.core.waiting import with_progress
 from teleport_bench.search.active_nodes import SearchForK, candidate_settings
 from teleport_bench.search.keys import (
     Search,
@@ -99,7 +101,8 @@ class MethodRuns:
 
     def plan_all(self) -> None:
         """Plan the run at every point of the grid, and collect their mistakes."""
-        for index, point in enumerate(self.grid.points()):
+        task = f"planning method {self._index + 1} of {len(self.suite.method)}"
+        for index, point in enumerate(with_progress(task, self.grid.points(), self.grid.n_points)):
             with self.mistakes.collecting(self.removed):
                 self.runs.append(_with_own_search(self._run_at(point)))
             # After a mistake, only so many further points of a large grid are checked for more.
@@ -123,7 +126,8 @@ class MethodRuns:
 
     def tuning_runs(self) -> Iterator[PlannedRun]:
         """Yield the runs of the first race of each of its tuned configurations."""
-        for run in first_of_searches(self.runs) if self.suite.tune else ():
+        searches = first_of_searches(self.runs) if self.suite.tune else ()
+        for run in with_progress(f"planning the trials of method {self._index + 1}", searches):
             assert run.strategy
             race = run.strategy.first_race()
             n_paid = 0
@@ -170,12 +174,13 @@ class MethodRuns:
         varied = {key: point[key] for key in valid if valid[key] and f"{{{key}" not in label}
         others = repr([pair for pair in point.items() if pair[0] not in varied])
         first = self._first.get(others)
+        is_new = first is None
         if first and first.budgets:  # each seed has its own rounds
             others = repr([others, seed])
             first = self._first.get(others)
         if first:
             return dataclasses.replace(first, spec=first.spec.varied(**varied))
-        run = self._validated_run_at(point)
+        run = self._validated_run_at(point, with_variants=is_new)
         self._first[others] = self._first[repr([others, seed])] = run
         return run
 
@@ -187,8 +192,11 @@ class MethodRuns:
         """
         return bool(self.method.search or self.space.keys) and "lr" not in self.space.keys
 
-    def _validated_run_at(self, point: Point) -> PlannedRun:
-        """Validate and label a run, with placeholders for the settings that tuning chooses."""
+    def _validated_run_at(self, point: Point, *, with_variants: bool) -> PlannedRun:
+        """Validate and label a run, with placeholders for the settings that tuning chooses.
+
+        Without variants, only the placeholders are planned now, and the choice once it is made.
+        """
         search = self.method.search
         # Without [tune] nothing is tuned, but a method's lists still stand in for its settings.
         tune = self.suite.tune or Tune(seeds=[MAX_SEED], metric="consensus")
@@ -198,7 +206,9 @@ class MethodRuns:
             variant_of(placeholder | others, search): self.specs.spec_at(
                 point, placeholder | others
             )
-            for others in strategy.space.combinations()
+            for others in itertools.islice(
+                strategy.space.combinations(), None if with_variants else 1
+            )
         }
         spec, converted = next(iter(planned.values()))
         if search:

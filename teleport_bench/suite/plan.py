@@ -100,7 +100,8 @@ class PlannedRun(FillsNewFields):
     """Its values of the tuned settings."""
     variants: dict[Trial, RunSpec] = field(default_factory=dict, compare=False, repr=False)
     """The run's settings for each combination of the tuned values other than the step size and k.
-    Of drawn trials only one is here at the start, since planning each takes a while.
+    Since planning each takes a while, only one is here at the start for drawn trials, and for
+    further seeds with their own rounds.
     """
     origin: Origin | None = field(default=None, compare=False, repr=False)
     """If it is tuned: what is needed to plan its trials, and the run with the best."""

@@ -54,7 +54,10 @@ def warnings_on_tuning(
         A sentence for each such setting, with the methods that tune it and a remedy.
     """
     labels: dict[tuple[str, str], dict[str, None]] = {}
-    for run in {run.cell: run for run in runs}.values():
+    first: dict[str, PlannedRun] = {}  # only the first seed is sure to have all variants
+    for run in runs:
+        first.setdefault(run.cell, run)
+    for run in first.values():
         for found in _unfair_settings(run, metric, equal):
             labels.setdefault(found, {})[run.label] = None
     return [

@@ -98,3 +98,42 @@ def test_a_finished_suite_is_expanded_once_and_has_the_stored_report(monkeypatch
         patch.delattr(folders, "from_json")
         assert main(command) == 0
     assert main(["report", str(path), "--out", str(tmp_path), "--check"]) == 0
+
+
+def test_problems_of_one_size_share_a_plan_unless_their_labels_make_the_graph(monkeypatch):
+    calls = count_calls(monkeypatch, Spending, "rounds_for")
+    problem = {"name": "classification", "data": "digits", "model": "logistic"}
+    for topology, n_plans in (("ring", 1), ("d_cliques", 2)):
+        calls.clear()
+        for partition in ("iid", {"name": "dirichlet", "alpha": 0.1}):
+            run = RUN | {"nodes": 20, "problem": problem | {"partition": partition}}
+            spec = tb.RunSpec(algorithm="dsgd", topology=topology, **run)
+            tb.with_budget(spec, tb.Network(**NETWORK), "100 s")
+        assert len(calls) == n_plans
+
+
+def test_further_seeds_only_plan_the_chosen_k(monkeypatch):
+    calls = count_calls(monkeypatch, Spending, "rounds_for")
+    source = {"title": "k", "network": NETWORK, "grid": {"seed": [0, 1, 2]}}
+    source["run"] = RUN | {"rounds": "5 s"}
+    source["method"] = [{"algorithm": "teleportation", "tune": {"active": [1, 2, 3, 4]}}]
+    source["tune"] = {"seeds": [100], "metric": "objective_gap"}
+    last = tb.Suite.from_source("k", source).planned()[-1]
+    assert len(calls) == 4 + 4 + 2
+    expected = timed("teleportation", active=3, seed=2)
+    assert last.with_choice({"active": 3}).spec.rounds == expected.rounds
+
+
+def test_a_restart_takes_the_stored_rounds_unless_the_code_has_changed(monkeypatch, tmp_path):
+    path = tmp_path / "timed.toml"
+    path.write_text(
+        SUITE.replace("lr = 0.05, ", "")
+        + 'tune = { lr = [0.01, 0.02], seeds = [100], metric = "objective_gap" }'
+    )
+    assert main(["tune", str(path), "--out", str(tmp_path)]) == 0
+    calls = count_calls(monkeypatch, Spending, "rounds_for")
+    command = ["run", str(path), "--out", str(tmp_path), "--dry-run"]
+    assert (main(command), calls) == (0, [])
+    monkeypatch.setattr(folders, "code", lambda: {"sources": "later"})
+    assert main(command) == 0
+    assert calls

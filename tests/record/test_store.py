@@ -380,3 +380,19 @@ def test_a_folder_is_reserved_even_if_other_machines_do_not_see_locks(tmp_path, 
         os.utime(tmp_path / ".owner", (0, 0))  # no sign of life
         with Store(tmp_path) as another:
             another.prepare()
+
+
+def test_all_shipped_records_are_sealed():
+    files = [*(Path(__file__).parents[2] / "results").rglob(RECORDS_FILE)]
+    assert files
+    assert [path for path in files if path.read_bytes()[7] != lzma.CHECK_SHA256] == []
+
+
+@pytest.mark.parametrize("data", [{}, {"label_histogram": [[7]]}, {"label_histogram": [["]]"]]}])
+def test_each_reader_of_a_record_gets_its_own_histogram(data, make_record):
+    spec = RunSpec(algorithm="dsgd", nodes=2, problem="quadratic", lr=0.1, rounds=1)
+    problem = {"data": data, "label_histogram": [[1, 2], [3, 4]]}
+    records = Records()
+    records[spec.id] = make_record(spec).model_copy(update={"problem": problem})
+    records[spec.id].problem["label_histogram"][0].clear()
+    assert records[spec.id].problem == problem

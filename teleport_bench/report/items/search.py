@@ -80,6 +80,8 @@ def content(results: Results) -> list[Part]:
 def find(results: Results) -> list[SearchResult]:
     """Collect the result of each of a suite's searches for k that has finished."""
     suite = results.suite
+    if not any(run.search == "search" for run in suite.planned()):
+        return []  # without planning the tuning runs
     # The key of a cell is the method's label, three characters, and the other settings as JSON.
     separate_by_setting: dict[str, Tuned] = {}
     if exhaustive := suite.exhaustive:  # the same suite, with a separate run for every k
