@@ -255,7 +255,7 @@ COMMANDS = {
     "test": Command("lint, types and the quick tests: what CI runs first", "test", test),
     "quick": Command("only the quick tests", "test", lambda more: run_tests(*more)),
     "extended": Command(
-        "long tests, and those of other backends, installations, terminals and pages",
+        "the tests that tests/quick.txt does not list, except the slow ones",
         "test",
         lambda more: run_tests("-m", "extended and not slow", *more, seconds=1200),
     ),

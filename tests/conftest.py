@@ -14,9 +14,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections import Counter
 from collections.abc import Callable, Iterator
-from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
@@ -42,21 +40,29 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+FOLDER = Path(__file__).resolve().parent
+QUICK = [
+    f"tests/{line}"
+    for line in (FOLDER / "quick.txt").read_text("utf-8").splitlines()
+    if line and not line.startswith("#")
+]
+
+
+@pytest.hookimpl(trylast=True)  # after suites/bench/conftest.py has chosen tests or benchmarks
+def pytest_configure(config: pytest.Config) -> None:
+    """Collect only the quick tests, unless a path, -k or -m selects others."""
+    is_plain = config.option.markexpr == "not slow" and not config.option.keyword
+    if is_plain and config.args_source is pytest.Config.ArgsSource.TESTPATHS:
+        config.args[:] = QUICK
+
+
 @pytest.hookimpl(tryfirst=True)  # before -m selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Give the mark `extended` to the cases of a test that its mark `quick_cases` leaves out."""
-    n_cases = Counter[str]()
+    """Give all other tests the mark `extended`."""
+    quick = set(QUICK)
     for item in items:
-        quick = item.get_closest_marker("quick_cases")
-        if not quick or item.get_closest_marker("extended") or item.get_closest_marker("slow"):
-            continue
-        test, _, case = item.nodeid.removesuffix("]").partition("[")
-        if "every" in quick.kwargs:
-            is_quick = n_cases[test] % quick.kwargs["every"] == 0
-        else:
-            is_quick = any(fnmatchcase(case, pattern) for pattern in quick.args)
-        n_cases[test] += 1
-        if not is_quick:
+        case = item.nodeid
+        if quick.isdisjoint((case, case.partition("[")[0], case.partition("::")[0])):
             item.add_marker(pytest.mark.extended)
 
 
@@ -429,9 +435,8 @@ def sanitized(
         }
         # --capture=sys: the report, which is written past Python, is not captured
         quiet = ("-q", "-x", "--capture=sys", "-p", "no:cacheprovider", "-p", "no:faulthandler")
-        all_cases = ("-m", "not slow and (quick_cases or not extended)")
         return subprocess.run(
-            [sys.executable, "-m", "pytest", *quiet, *all_cases, *map(str, arguments)],
+            [sys.executable, "-m", "pytest", *quiet, *map(str, arguments)],
             cwd=folder,
             env=os.environ | environment | sanitizing,
             capture_output=True,

@@ -1,4 +1,4 @@
-"""Typical bugs of this code: each is planted, and the quick tests must find it.
+"""Typical bugs of this code: each is planted, and a test must find it.
 
 `python tests/mutations.py` first runs the tests without a bug, and then plants all bugs one after
 the other. With words it only plants the bugs that have one of them in their file or name.
@@ -52,7 +52,35 @@ GOSSIP, TELEPORT, STEP, CONSENSUS, DIFFERENCES = (
 )
 IRREGULAR = f"{EMULATED}test_irregular_graph"
 SCRATCH = f"{EMULATED}test_ranges_that_share_a_scratch"
+DRAWS = "teleport_bench/engine/draws.py"
+EQUATIONS = (
+    "algorithms/test_algorithms.py::test_the_main_methods_follow_their_equations_in_later_blocks"
+)
 MUTATIONS = [
+    Mutation(
+        "a teleport ignores its source",
+        TRITON,
+        "origin = tl.load(source + tl.maximum(j, 0))",
+        "origin = tl.maximum(j, 0)",
+        "kernels/test_lanes.py::test_a_handful_of_mixes_has_the_reference_s_bits_in_triton",
+    ),
+    Mutation(
+        "tokens move once in 64 rounds",
+        DRAWS,
+        "holders = [placement.holders(block) for",
+        "holders = [placement.holders(block)[[0] * BLOCK] for",
+        "engine/test_fleet.py",
+    ),
+    Mutation(
+        "the schedule restarts every 64 rounds", DRAWS, "schedule(t)", "schedule(t % 64)", EQUATIONS
+    ),
+    Mutation(
+        "the last local step reuses the first batch",
+        "teleport_bench/algorithms/base.py",
+        "r.gradient(x, last)",
+        "r.gradient(x, 0)",
+        EQUATIONS,
+    ),
     Mutation(
         "a traced gradient outlives a change of the module",
         "teleport_bench/gradients/tracing.py",
@@ -492,7 +520,6 @@ def fails(folder: Path, test: str) -> bool:
         environment = process.environment(PYTHONPATH=str(folder))
         options = [f"--confcutdir={process.HERE}"]  # which saves importing teleport_bench
     command = ["-m", "pytest", "-xq", "-W", "ignore", "-p", "no:cacheprovider"]
-    command += ["-m", "not slow and (quick_cases or not extended)"]  # all cases of quick tests
     command += ["-p", "no:xdist", *options, HERE / test]
     try:
         done = subprocess.run(

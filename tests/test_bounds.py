@@ -149,7 +149,6 @@ def tried(**settings: Any) -> RunSpec | None:
     return spec
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize(("kind", "name", "option"), OPTIONS, ids=lambda part: str(part))
 def test_options_accept_any_number_or_refuse_it_with_a_message(
     kind: str, name: str, option: str

@@ -10,7 +10,6 @@ import torch
 
 import teleport_bench as tb
 
-pytestmark = pytest.mark.extended
 EXAMPLES = Path(__file__).parents[1] / "examples"
 
 

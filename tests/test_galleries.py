@@ -28,9 +28,7 @@ def cells_of(page: str, link_target: str) -> list[str]:
     return [cell.strip() for cell in row.split("|")]
 
 
-@pytest.mark.parametrize(
-    "name", ["methods", "topologies", pytest.param("published", marks=pytest.mark.extended)]
-)
+@pytest.mark.parametrize("name", ["methods", "topologies", "published"])
 def test_the_page_is_up_to_date(name: str) -> None:
     """In a separate process, since other tests register components."""
     call_in_a_process(check_page, name)

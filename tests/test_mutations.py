@@ -1,4 +1,4 @@
-"""The quick tests find every planted bug."""
+"""The tests find every planted bug."""
 
 from __future__ import annotations
 

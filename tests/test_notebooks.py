@@ -15,7 +15,6 @@ ROOT = Path(__file__).parents[1]
 NOTEBOOKS = sorted((ROOT / "examples").glob("*.ipynb"))
 
 
-@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore")  # of Jupyter's own packages
 def test_notebooks_run_and_reproduce_their_stored_outputs() -> None:
     """All of them run in one process, which imports torch.

@@ -85,7 +85,6 @@ def test_a_smaller_tutorial_ends_with_a_latex_table_and_a_pdf(follow):
     assert Path(figure).read_bytes().startswith(b"%PDF")
 
 
-@pytest.mark.extended
 def test_the_tutorial_shows_what_it_says(follow):
     follow("tutorial")
     accuracy = means("my-suite", "test_accuracy_rows", "topology", "nodes", "problem.data.name")
@@ -97,7 +96,6 @@ def test_the_tutorial_shows_what_it_says(follow):
         assert "Overfull" not in Path("paper.log").read_text(errors="replace")
 
 
-@pytest.mark.extended
 @needs_posix
 def test_the_guide_run(follow):
     names = follow("guides/run")
@@ -106,7 +104,6 @@ def test_the_guide_run(follow):
     assert len(list(Path("kept/small/models").glob("*.pt"))) == 2 * 3
 
 
-@pytest.mark.extended
 def test_the_guide_tune(follow):
     follow("guides/tune")
     for table in ("step-sizes", "tuned-settings", "tuning-cost"):
@@ -117,7 +114,6 @@ def test_the_guide_tune(follow):
     assert set(tried) == {1, 2, 4, 8, 16}
 
 
-@pytest.mark.extended
 def test_the_guide_reports(follow):
     follow("guides/reports")
     assert Path("paper/report/figures/curves.pdf").is_file()
@@ -125,7 +121,6 @@ def test_the_guide_reports(follow):
     assert pd.read_csv("results/report/tables/claims.csv")["holds"].item() == "2 of 2"
 
 
-@pytest.mark.extended
 def test_the_guide_network(follow):
     follow("guides/network")
     rounds = means("timed", "rounds")
@@ -136,7 +131,6 @@ def test_the_guide_network(follow):
     assert gradients["AD-PSGD"] > 2 * gradients["D-SGD"]
 
 
-@pytest.mark.extended
 def test_the_guide_models(follow):
     names = follow("guides/models")
     assert names["record"].final("test_rmse") < 0.6 * names["y"].std()
@@ -155,7 +149,6 @@ def test_the_data_of_the_guide_models_are_valid_choices():
         assert tb.DATA.resolve(tomllib.loads(f"data = {choice}")["data"])
 
 
-@pytest.mark.extended
 def test_the_guide_new_method(follow):
     follow("guides/new-method")
     assert means("damping", "bytes_per_node").nunique() == 1
@@ -164,7 +157,6 @@ def test_the_guide_new_method(follow):
     assert "damped" in set(tb.rank("damped", "quadratic").to_frame()["method"])
 
 
-@pytest.mark.extended
 @needs_posix
 def test_the_guide_distributed(follow, bench):
     follow("guides/distributed")
@@ -179,7 +171,6 @@ def test_the_guide_teleportation(follow):
     assert names["teleportation"].final("consensus") < names["dsgd"].final("consensus")
 
 
-@pytest.mark.extended
 def test_the_guide_benchmarks(follow):
     """tests/speed runs its commands of pytest, with a made-up clock."""
     follow("guides/benchmarks", lambda page: re.sub(r"(?m)^pytest .*\n", "", page))

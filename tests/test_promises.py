@@ -182,20 +182,11 @@ for entry in ALGORITHMS:
 ROUNDS = 70
 ENGINES = itertools.cycle([False, True])
 """Each engine, torch and C++, has half of the fleets; only torch has shards of several sizes."""
-RARE = {
-    *("parts of one draw", "tokens of liars, with noise", "models at their nodes"),
-    *("the same, of tokens", "samples in epochs", "graphs that are drawn"),
-}
-"""Fleets whose parts also occur in others: extended tests."""
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize(
     ("name", "compiled"),
-    [
-        pytest.param(name, compiled, marks=[pytest.mark.extended] * (name in RARE))
-        for name, compiled in zip(FLEETS, ENGINES, strict=False)
-    ],
+    [*zip(FLEETS, ENGINES, strict=False)],
 )
 def test_a_run_is_the_same_alone_in_a_fleet_and_in_one_that_was_killed(
     tmp_path: Path, name: str, compiled: bool, monkeypatch: pytest.MonkeyPatch

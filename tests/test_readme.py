@@ -125,7 +125,6 @@ def _fewest_iterations(suite: str) -> pd.DataFrame:
     return arrived.pivot_table("rounds_to_target", [*case, "seed"], "method", "min")
 
 
-@pytest.mark.extended
 def test_the_factors_of_runs_that_are_tuned_on_themselves() -> None:
     fewest = _fewest_iterations("fig2")
     factors = fewest["D-SGD, Base-2"] / fewest["TELEPORTATION, Base-2"]

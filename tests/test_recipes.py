@@ -49,7 +49,6 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.mark.extended
 def test_the_first_algorithm_passes_the_tests_of_algorithms(project: Path) -> None:
     assert list(FILES) == ["teleport_bench/algorithms/two_gossips.py"]
     (command,) = (line for line in COMMANDS if line.startswith("pytest tests/algorithms "))
@@ -71,7 +70,6 @@ def test_the_first_algorithm_passes_the_tests_of_algorithms(project: Path) -> No
     }
 
 
-@pytest.mark.extended
 def test_the_kernel_of_the_recipe_works(project: Path) -> None:
     assert (len(ADDED), len(ENTRIES)) == (3, 2)
     program = """

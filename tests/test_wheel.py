@@ -12,7 +12,6 @@ import pytest
 
 from teleport_kernels.backends import cpu
 
-pytestmark = pytest.mark.extended
 ROOT = Path(__file__).parents[1]
 KERNELS = ROOT / "kernels"
 

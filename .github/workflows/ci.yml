@@ -107,10 +107,7 @@ jobs:
           .venv/bin/python -m pip check
           .venv/bin/python -m pip list
           .venv/bin/teleport-bench run demo --device cpu --compile on --out out
-      - run: .venv/bin/pytest -q -n 2 --dist worksteal
-      # the machine code of the kernels depends on Triton's version
-      - if: ${{ !cancelled() }}
-        run: .venv/bin/pytest -q -m "extended and not slow" tests/kernels/test_lanes.py
+      - run: .venv/bin/pytest -q -n 2 --dist worksteal tests
 
   build:
     name: packages and site

@@ -831,6 +831,15 @@ def test_every_algorithm_follows_its_equation(name: str, settings: Any, compiled
         np.testing.assert_allclose(x, wanted, rtol=1e-4, atol=2e-5)
 
 
+@pytest.mark.parametrize(
+    ("name", "steps"), [("dsgd", 1), ("teleportation", 1), ("teleportation", 3)]
+)
+def test_the_main_methods_follow_their_equations_in_later_blocks(name, steps, compiled):
+    algorithm = {"name": name, "local_steps": steps} if steps > 1 else name
+    settings = {"algorithm": algorithm, "rounds": ROUNDS, "momentum": 0.5}
+    test_every_algorithm_follows_its_equation(name, settings, compiled)
+
+
 @pytest.mark.parametrize("name", IN_ROUNDS)
 def test_algorithms_refuse_unbalanced_graphs_that_their_equations_exclude(name: str) -> None:
     size = {"nodes": 8} | ({"active": 6} if name in PARTIAL else {})
@@ -846,7 +855,6 @@ def test_algorithms_refuse_unbalanced_graphs_that_their_equations_exclude(name: 
     run.check()
 
 
-@pytest.mark.quick_cases(every=7)
 @needs_compiler
 @pytest.mark.parametrize("name", IN_ROUNDS)
 def test_engines_agree_and_rounds_are_replayed_and_captured(name: str) -> None:
@@ -867,7 +875,6 @@ def test_engines_agree_and_rounds_are_replayed_and_captured(name: str) -> None:
         assert replayed[axis] == pytest.approx(values, **{"abs": 1e-6} | loose), axis
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize("name", NAMES)
 def test_a_step_size_of_zero_changes_nothing(name: str) -> None:
     """This needs a compressor without random rounding, which would separate equal rows."""
@@ -895,7 +902,6 @@ def test_settings_that_an_algorithm_does_not_support_are_refused(name: str) -> N
                 spec(name, **asked)
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("name", STEPS)
 def test_local_steps_count_as_gradients_and_one_is_the_default(name: str) -> None:
     run = one_step(name)
@@ -980,7 +986,6 @@ def test_rates_are_factors_of_eta_and_of_one_over_eta() -> None:
 VECTOR = 4 * NOISY["dim"]  # type: ignore[operator]
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("mode", ["synchronous", "barrier_free"])
 def test_simulated_bytes_equal_the_recorded_ones(name: str, mode: str) -> None:
@@ -1056,7 +1061,6 @@ def test_epidemic_nodes_send_to_equally_many_others_in_every_round(nodes: int, d
         assert ((off - share).abs() < 6 * (share * (1 - share) / 64) ** 0.5).all()
 
 
-@pytest.mark.quick_cases(every=4)
 @pytest.mark.parametrize("buffer", BUFFERS)
 def test_momentum_that_stays_is_the_same_in_a_fleet_and_costs_no_message(
     buffer: str, compiled: bool

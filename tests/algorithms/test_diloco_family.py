@@ -123,7 +123,6 @@ def test_a_run_is_the_same_in_a_fleet_that_replays_rounds(algorithm, settings, c
     assert shared.curves["objective_gap"] == pytest.approx(alone.curves["objective_gap"])
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("n_processes", [2, 4])
 @pytest.mark.parametrize(("algorithm", "settings"), CASES)
 def test_real_nodes_make_the_same_rounds(algorithm, settings, n_processes):
@@ -141,7 +140,6 @@ def test_real_nodes_make_the_same_rounds(algorithm, settings, n_processes):
         assert sent == tb.run(run).final("bytes_total")
 
 
-@pytest.mark.extended
 def test_a_run_resumes_during_outages(compiled, tmp_path, monkeypatch):
     monkeypatch.setattr(checkpoint, "EVERY", 0)
     runs = [spec(STREAMING | TOP, away=AWAY, optimizer="adamw", rounds=70, nodes=n) for n in (3, 5)]
@@ -152,7 +150,6 @@ def test_a_run_resumes_during_outages(compiled, tmp_path, monkeypatch):
     assert torch.equal(resumed, advance(runs, compiled)[1])
 
 
-@pytest.mark.extended
 def test_a_node_with_a_torch_optimiser_refuses_outages():
     def train(wire):
         module = torch.nn.Linear(2, 1)

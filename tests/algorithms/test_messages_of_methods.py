@@ -75,7 +75,6 @@ def test_two_trees_share_the_load_of_one() -> None:
     assert busiest == [3 * 24, 2 * 24]
 
 
-@pytest.mark.quick_cases(every=4)
 @pytest.mark.parametrize(
     "settings",
     [

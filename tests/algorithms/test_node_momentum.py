@@ -35,7 +35,6 @@ def test_every_built_in_method_takes_momentum_unless_it_is_accelerated_itself():
     assert without == {*ACCELERATED}
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("algorithm", [SAMPLED, *(n for n in BUFFERED if BUFFERED[n].exact)])
 def test_exact_methods_still_reach_the_minimum(algorithm):
     settings = {"momentum": 0.8, "weight_decay": 0.1, "precision": "float64"}

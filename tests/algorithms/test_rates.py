@@ -31,7 +31,6 @@ NAMES = [e.name for e in ALGORITHMS if e.name not in UNLIKE_SGD and not e.compon
 COMPONENTS = {entry.name: entry.component for entry in ALGORITHMS}
 STEPS = [name for name in NAMES if "local_steps" in ALGORITHMS[name].options.model_fields]
 METHODS = [(name, steps) for name in NAMES for steps in ((1, 4) if name in STEPS else (1,))]
-COMMON = [("dsgd", 1), ("local_sgd", 4), ("teleportation", 1)]
 MOMENTA = [(name, (0.0, 0.5) if COMPONENTS[name].momentum else (0.0,)) for name in NAMES]
 
 ONE_GOSSIP = [n for n in NAMES if COMPONENTS[n].graph is None and n != "accelerated_gossip"]
@@ -129,7 +128,7 @@ def _harmonic(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("_harmonic")
 @pytest.mark.parametrize(
     ("name", "steps"),
-    [pytest.param(*m, marks=[] if m in COMMON else [pytest.mark.extended]) for m in METHODS],
+    METHODS,
 )
 def test_the_error_falls_as_one_over_rounds_and_active_nodes(
     name: str, steps: int, monkeypatch: pytest.MonkeyPatch
@@ -168,7 +167,6 @@ def test_the_error_falls_as_one_over_rounds_and_active_nodes(
     assert in_T == pytest.approx(slopes(promised[0], T)[0] if since else -1, abs=0.2)
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize(("name", "betas"), MOMENTA, ids=NAMES)
 def test_without_noise_algorithms_converge_like_gradient_descent(
     name: str, betas: tuple[float, ...]
@@ -208,7 +206,6 @@ def _lazy(monkeypatch: pytest.MonkeyPatch) -> None:
         return Topology([Mixing.from_dense((1 - gap) * torch.eye(n_nodes) + gap * J)])
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("_lazy")
 @pytest.mark.parametrize(("name", "steps"), [m for m in METHODS if m[0] in ONE_GOSSIP])
 def test_heterogeneity_separates_fixed_nodes_by_1_over_p2_and_redrawn_ones_by_1_over_p(

@@ -698,7 +698,6 @@ def test_a_climb_is_reported_stored_and_resumed_from_any_stage(
         assert chosen_by_method(resumed, partial) == chosen_by_method(suite, records)
 
 
-@pytest.mark.extended
 def test_shards_and_processes_make_the_same_choice(write, run, bench, tmp_path):
     path = write(FILE)
     run(path, out=tmp_path / "whole")

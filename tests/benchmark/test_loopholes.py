@@ -118,7 +118,6 @@ def test_a_counter_a_log_and_values_that_stay_are_ranked(direction, base):
     check_rules(all_tasks()["quadratic-v3"], suite)
 
 
-@pytest.mark.extended
 def test_check_says_how_to_let_values_travel(bench):
     register_direction(in_a_tensor)
     assert "create that tensor in start" in " ".join(bench("check", "--method", "mine").out.split())

@@ -130,7 +130,6 @@ def test_two_tasks_need_two_names():
         read_tasks(["mine.toml", Path("mine.toml")])
 
 
-@pytest.mark.extended
 def test_baselines_are_tuned_once_and_a_method_is_ranked_as_they_were(bench):
     outcome = bench("rank", "mine.toml", "--device", "cpu")
     assert outcome.code == 0, outcome.err
@@ -164,7 +163,6 @@ def test_baselines_are_tuned_once_and_a_method_is_ranked_as_they_were(bench):
     assert 'id="curves-mine"' in Path("ranking/index.html").read_text("utf-8")
 
 
-@pytest.mark.extended
 def test_a_method_waits_for_the_baselines_that_slurm_or_shards_execute(bench):
     command = ("rank", "mine.toml", "--method", "gossip_pga", "--device", "cpu")
     assert bench(*command, "--dry-run").code == 0
@@ -175,7 +173,6 @@ def test_a_method_waits_for_the_baselines_that_slurm_or_shards_execute(bench):
     assert "tune.start.dsgd.lr=" in outcome.out
 
 
-@pytest.mark.extended
 def test_a_task_in_python_brings_its_module_and_data():
     generator = torch.Generator().manual_seed(0)
     inputs = torch.randn(300, 5, generator=generator)

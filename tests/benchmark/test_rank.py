@@ -93,7 +93,6 @@ def test_a_copy_of_dsgd_gets_its_settings_scores_and_rank(bench):
     assert frame["rank"]["copy"] == frame["rank"]["dsgd"]
 
 
-@pytest.mark.extended
 def test_an_edited_method_is_run_again_and_a_missing_space_is_named():
     def rank(factor):
         steps = {
@@ -108,7 +107,6 @@ def test_an_edited_method_is_run_again_and_a_missing_space_is_named():
     assert rank(1) < 0.1 < rank(0)
 
 
-@pytest.mark.extended
 def test_shards_and_processes_reach_the_same_ranking(bench):
     Path("mine.py").write_text(COPY)
     command = ("rank", "--plugin", "mine.py", "quadratic-v1", "--device", "cpu")
@@ -134,7 +132,6 @@ def rank_as_program():
     )
 
 
-@pytest.mark.extended
 def test_tasks_side_by_side_stop_together_and_reach_the_shipped_settings():
     Path("mine.py").write_text(COPY)
     with rank_as_program() as stopped:
@@ -243,7 +240,6 @@ def test_the_command_that_follows_slurm_s_jobs_knows_the_plugin(bench, monkeypat
     assert re.search(r"teleport-bench status \S+quadratic-v1\S? --plugin mine.py\n", outcome.out)
 
 
-@pytest.mark.quick_cases("members[02-7]-*")
 @pytest.mark.parametrize(
     ("members", "message"),
     [
@@ -287,7 +283,6 @@ def test_a_method_that_does_not_pay_is_refused(members, message):
         plan("mine")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", ["scaffold", "client_sampling", "teleportation_ahead", "swift"])
 def test_a_subclass_of_a_baseline_obeys_the_rules(name):
     parent = tb.ALGORITHMS[name].component

@@ -67,7 +67,6 @@ def task(monkeypatch, request, tmp_path):
     tasks.all_tasks.cache_clear()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("task", ["", "per_seed = true"], indirect=True)
 def test_only_missing_baselines_are_tuned_and_need_no_records_of_others(bench, task, tmp_path):
     out = tmp_path / "out"
@@ -95,7 +94,6 @@ def test_only_missing_baselines_are_tuned_and_need_no_records_of_others(bench, t
     assert (folder / "baselines.json").read_text("utf-8") == before
 
 
-@pytest.mark.extended
 def test_shards_wait_for_the_methods_from_which_others_start(bench, task, tmp_path):
     command = ("run", "leaderboard", "--out", tmp_path / "out", "--shard")
     assert (

@@ -61,7 +61,6 @@ def write_table(noise):
     pd.DataFrame(x[:, :3], columns=[*"abc"]).assign(y=y).to_csv("mine/rows.csv", index=False)
 
 
-@pytest.mark.extended
 def test_baselines_follow_a_changed_file_and_are_not_reused_without_it():
     mine = task(TABLE, "validation_accuracy_rows")
     write_table(noise=0)
@@ -89,7 +88,6 @@ def test_a_module_that_changes_in_place_gives_other_runs():
     assert run_ids().isdisjoint(before)
 
 
-@pytest.mark.extended
 def test_baselines_with_other_pretrained_weights_are_refused():
     @tb.MODELS.register("from_file")
     def from_file(_input_shape, n_classes):
@@ -130,7 +128,6 @@ def test_a_task_tunes_and_scores_by_the_models_of_the_nodes(problem, metric, sco
     assert score in suite.planned()[0].spec.resolve().known_metrics()
 
 
-@pytest.mark.extended
 def test_a_method_without_messages_gets_the_score_of_its_own_models():
     register("alone", mixes=False, search_space={"ending": ["none"]})
     frame = tb.rank("alone", task(), progress=False).to_frame().set_index("method")
@@ -151,7 +148,6 @@ def test_a_score_that_only_the_mean_model_has_needs_the_final_average(method):
     assert plan_contests([str(error.value).rpartition("--method ")[2]], tasks, OUT)
 
 
-@pytest.mark.extended
 def test_a_name_may_have_dots_spaces_and_accents():
     name = "tâche 2.v1"
     tb.rank(None, task() | {"name": name}, progress=False)
@@ -188,7 +184,6 @@ def test_a_missing_space_is_named_if_the_baselines_search_more(members, tune, is
     assert ["search_space = {}" in note for note in notes] == [True] * is_less
 
 
-@pytest.mark.extended
 def test_unequal_tuning_is_shown_in_the_summary_and_with_the_row():
     register("mine")
     with pytest.warns(tb.TeleportWarning, match="declares no search_space"):

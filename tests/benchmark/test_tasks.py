@@ -82,7 +82,6 @@ CONTAINS = {
 """The methods that have another one in their space, at the same cost."""
 
 
-@pytest.mark.quick_cases(every=5)
 @each_task
 def test_a_version_never_changes_and_gives_dsgd_300_rounds(task):
     if task.data == "kjv":
@@ -146,7 +145,6 @@ def test_no_method_is_behind_one_that_it_contains(task):
         assert not advantage(task, by_key[CONTAINS[method]], by_key[method]).exceeds(), method
 
 
-@pytest.mark.quick_cases(every=3)
 @each_of(WITH_PARENTS)
 def test_a_new_method_starts_from_all_tuned_settings_of_dsgd(task):
     entries = baselines(task)
@@ -252,7 +250,7 @@ def test_a_listed_variant_is_ranked_with_the_ranges_that_its_task_gives_it():
 
 
 def marked_by_cost(task):
-    mark = pytest.mark.slow if "short_trials" in task.source["tune"] else pytest.mark.extended
+    mark = pytest.mark.slow if "short_trials" in task.source["tune"] else ()
     return pytest.param(task, id=task.name, marks=mark)
 
 
@@ -281,11 +279,10 @@ def test_the_shipped_settings_give_the_shipped_scores(task, require_data):
 
 
 def test_the_shipped_scores_know_the_latest_correction():
-    """Otherwise run the extended tests of this file, and `teleport-bench report leaderboard`."""
+    """Otherwise run all tests of this file, and `teleport-bench report leaderboard`."""
     assert json.loads(baselines_file().read_text("utf-8"))["corrections"] == LATEST
 
 
-@pytest.mark.extended
 def test_the_pages_follow_from_the_shipped_scores():
     assert check(RESULTS, leaderboard_files(RESULTS)) == []
 

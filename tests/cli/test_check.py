@@ -73,9 +73,7 @@ MISTAKES = {
 }
 
 
-@pytest.mark.parametrize(
-    "name", ["counter", *(pytest.param(n, marks=pytest.mark.extended) for n in [*MISTAKES][1:])]
-)
+@pytest.mark.parametrize("name", MISTAKES)
 def test_a_planted_mistake_fails_its_checks_with_a_remedy(check, name):
     line, member, checks, remedy = MISTAKES[name]
     code, output = check(line, member)
@@ -89,7 +87,6 @@ WITH_OPTION = """search_space = {"gamma": tb.Range(0, 1)}
         self.gamma = gamma"""
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("line", "verdicts"),
     [
@@ -108,7 +105,6 @@ def test_the_ends_of_the_search_space_are_tried(check, line, verdicts):
     assert all(verdict in " ".join(output.split()) for verdict in verdicts)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("gamma", "expected"), [(0.5, 0), (0.25, 1)])
 def test_an_option_that_the_command_fixes_is_checked_and_not_varied(check, gamma, expected):
     line = "g = g if self.gamma == 0.5 else g / len(x)"
@@ -117,7 +113,6 @@ def test_an_option_that_the_command_fixes_is_checked_and_not_varied(check, gamma
     assert "with gamma" not in output
 
 
-@pytest.mark.extended
 def test_a_method_with_a_server_has_the_final_average_at_the_ends_too():
     assert main(["check", "--method", "scaffold"]) == 0
 

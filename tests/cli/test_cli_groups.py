@@ -38,7 +38,6 @@ def test_the_published_suites_that_run_together_are_the_small_ones(bench, execut
     assert "Claims" not in done.out  # these suites have none
 
 
-@pytest.mark.extended
 def test_a_large_suite_runs_by_its_name_and_at_small_scale(bench, executed, tmp_path):
     bench("run", "published/qg_2021", "--out", tmp_path)
     assert executed == ["published/qg_2021"]
@@ -46,7 +45,6 @@ def test_a_large_suite_runs_by_its_name_and_at_small_scale(bench, executed, tmp_
     assert {f"{name}-small" for name in LARGE} < set(executed)
 
 
-@pytest.mark.extended
 def test_a_suite_without_its_data_is_named_again_at_the_end(bench, tmp_path):
     done = bench("run", "published", "--dry-run", "--out", tmp_path, "--data", tmp_path)
     assert done.code == 2

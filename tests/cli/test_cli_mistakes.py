@@ -152,7 +152,6 @@ def test_an_output_folder_that_cannot_be_written_is_refused(tmp_path, texts, wri
     assert in_the_way.read_text() == "in the way"
 
 
-@pytest.mark.extended
 def test_bad_input_shows_no_traceback_in_a_separate_process(tmp_path, texts, write):
     path = write(texts["tiny"].replace('"dsgd"', '"dsdg"'))
     done = subprocess.run(

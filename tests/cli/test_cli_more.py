@@ -31,7 +31,6 @@ def test_a_dry_run_prints_the_missing_runs_and_writes_no_file(
     assert done.out.startswith("paper/table2 has only theory, and no runs")
 
 
-@pytest.mark.extended
 def test_a_dry_run_of_a_finished_suite_only_counts_a_new_method(
     texts: dict[str, str], write: Callable[..., Path], run: Callable[..., Any]
 ) -> None:
@@ -58,7 +57,6 @@ def test_compare_prints_changes_and_equal_metrics(
     assert "×" not in same.out.partition("What changed")[0]
 
 
-@pytest.mark.extended
 def test_the_links_of_the_index_lead_to_pages_also_in_a_clone(
     finished: Path, tmp_path: Path, bench: Callable[..., Any]
 ) -> None:
@@ -90,7 +88,6 @@ def test_the_index_links_every_suite_and_its_claims(
     assert "has no results" in done.err
 
 
-@pytest.mark.extended
 def test_a_page_is_updated_until_the_run_has_ended(
     finished: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

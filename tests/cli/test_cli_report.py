@@ -11,7 +11,6 @@ def interrupt(*_, **__):
     raise KeyboardInterrupt
 
 
-@pytest.mark.extended
 def test_a_report_with_failed_runs_has_exit_code_1(tiny, run, bench, out, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(Teleportation, "step", boom)
@@ -21,7 +20,6 @@ def test_a_report_with_failed_runs_has_exit_code_1(tiny, run, bench, out, monkey
     assert "8 runs failed" in done.err
 
 
-@pytest.mark.quick_cases(every=2)
 @pytest.mark.parametrize("command", ["run", "report"])
 def test_an_interrupted_report_has_the_exit_code_of_an_interrupted_run(
     tiny, run, bench, out, monkeypatch, command
@@ -43,7 +41,6 @@ def test_report_of_a_suite_without_results_has_a_remedy(tiny, bench, out):
     assert not out.exists()
 
 
-@pytest.mark.extended
 def test_report_uses_the_present_tables_of_the_file(tiny, run, bench, out, texts):
     assert run(tiny).code == 0
     before = records(out)
@@ -70,7 +67,6 @@ def test_report_uses_the_present_tables_of_the_file(tiny, run, bench, out, texts
     assert f"{tiny}, line 1" in bench("report", tiny, "--out", out).err
 
 
-@pytest.mark.extended
 def test_a_report_keeps_its_runs_and_lists_changes_of_the_file(tiny, run, bench, out, texts):
     assert run(tiny).code == 0
     page = (out / "tiny" / "index.html").read_bytes()
@@ -97,7 +93,6 @@ def test_report_applies_what_set_changed(tiny, run, bench, out):
     assert bench("report", tiny, "--out", out, "--check").code == 0
 
 
-@pytest.mark.extended
 def test_a_report_keeps_its_style(tiny, run, bench, out, texts, monkeypatch):
     tiny.write_text(
         texts["tiny"]
@@ -157,7 +152,6 @@ def test_all_results_of_a_folder_are_rebuilt_and_checked(tiny, run, bench, out):
     assert f"{out / 'tiny'}: tables/old.md: does not belong" in wrong
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("undrawn")
 def test_a_report_in_another_folder_does_not_change_the_results(finished, bench, tmp_path):
     out, suite = finished / "out", finished / "suite.toml"

@@ -54,7 +54,6 @@ def test_a_run_prints_its_answer_and_page_and_the_rest_on_request(tiny, run, out
     assert run(tiny, "--verbose").out.count(note) == 2  # each table has it
 
 
-@pytest.mark.quick_cases(every=2)
 @pytest.mark.parametrize(
     ("target", "attribute", "failing"),
     [(Teleportation, "step", 8), (TorchRound, "gradient", 12)],
@@ -91,7 +90,6 @@ def test_a_run_that_raises_is_recorded_as_failed_and_repeated(
 WILD = '\n[[method]]\nalgorithm = "dsgd"\nlabel = "wild"\nlr = %s\n'
 
 
-@pytest.mark.quick_cases(every=2)
 @pytest.mark.parametrize("lr", ["30.0", "1e39"])  # large, yet finite; and not in float32
 def test_a_diverged_run_has_no_final_value_and_does_not_affect_others(
     texts, write, run, tmp_path, lr
@@ -133,7 +131,6 @@ than = "D-SGD"
 """
 
 
-@pytest.mark.extended
 def test_a_folder_of_suites_continues_after_errors_and_counts_its_claims(
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,

@@ -17,7 +17,6 @@ from written import records
 from teleport_bench.cli import main
 
 
-@pytest.mark.extended
 @needs_posix
 def test_a_closed_pipe_is_not_an_error() -> None:
     with subprocess.Popen(
@@ -46,7 +45,6 @@ def test_other_system_errors_are_not_reported_as_a_full_disk(
 ENCODINGS = ("ascii", "latin-1", "cp1252", "utf-16", "ascii:strict")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "encoding",
     [pytest.param(e, marks=[] if e == "ascii" else pytest.mark.slow) for e in ENCODINGS],
@@ -90,7 +88,6 @@ def in_shell(command: str, folder: Path, **more: str) -> subprocess.CompletedPro
     )
 
 
-@pytest.mark.extended
 @needs_posix
 def test_files_are_utf_8_and_never_receive_the_output_of_closed_streams(
     finished: Path, tmp_path: Path
@@ -107,7 +104,6 @@ def test_files_are_utf_8_and_never_receive_the_output_of_closed_streams(
     assert len(records(tmp_path / "out", "suite")) == 12
 
 
-@pytest.mark.extended
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no /dev/full")
 def test_a_full_disk_behind_a_pipe_stops_no_run(finished: Path, tmp_path: Path) -> None:
     shutil.copy(finished / "suite.toml", tmp_path)
@@ -146,7 +142,6 @@ def test_a_folder_without_write_access_is_refused_with_a_message(monkeypatch, ca
     assert "'results/parquet'; choose another folder" in capsys.readouterr().err
 
 
-@pytest.mark.extended
 @needs_posix
 def test_ctrl_c_during_the_clean_up_ends_a_command_silently():
     script = """if True:

@@ -152,7 +152,6 @@ def test_drawn_losses_never_repeat(what: str) -> None:
     assert not torch.equal(*last)
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("what", AFRESH)
 def test_all_columns_have_equal_weight_over_many_rounds(what: str) -> None:
     """Losses that repeat after 64 rounds would give some columns up to 8 % more weight. Here the
@@ -182,7 +181,6 @@ def test_random_graphs_depend_on_the_run_s_seed_by_default() -> None:
             assert torch.equal(graphs.matrix(), own[0].matrix()), name
 
 
-@pytest.mark.quick_cases(every=4)
 @pytest.mark.skipif(not native.available(), reason="no C++ compiler on this machine")
 @pytest.mark.parametrize(
     ("name", "settings"),
@@ -192,7 +190,7 @@ def test_random_graphs_depend_on_the_run_s_seed_by_default() -> None:
         ("teleportation", {"away": {"share": 0.3, "spell": 10}}),
         ("epidemic", {}),
         *(
-            pytest.param(*case, marks=pytest.mark.extended)
+            case
             for case in (
                 ("teleportation", {}),
                 ("epidemic", {"loss": 0}),

@@ -42,7 +42,6 @@ def spec(**given: Any) -> tb.RunSpec:
     return tb.RunSpec(**usual | given)
 
 
-@pytest.mark.quick_cases(every=3)
 @pytest.mark.parametrize("name", RANDOM)
 def test_no_block_of_rounds_equals_an_earlier_one(name: str) -> None:
     run = spec(**RANDOM[name]).resolve()
@@ -54,7 +53,6 @@ def test_no_block_of_rounds_equals_an_earlier_one(name: str) -> None:
     assert len(drawn) == len(blocks)
 
 
-@pytest.mark.quick_cases(every=4)
 @pytest.mark.parametrize(("share", "spell"), [(0.2, 1), (0.5, 1), (0.3, 10), (0.6, 150)])
 def test_later_outages_have_the_correlations_of_a_markov_chain(share: float, spell: float) -> None:
     """Within blocks and across their ends, at every level of the bisection."""
@@ -68,7 +66,6 @@ def test_later_outages_have_the_correlations_of_a_markov_chain(share: float, spe
         assert abs(both - expected).max() <= 5 * (0.25 / n) ** 0.5
 
 
-@pytest.mark.extended
 def test_every_node_is_away_equally_often_in_the_long_run() -> None:
     run = spec(nodes=16, away={"share": 0.2, "spell": 10}).resolve()
     present = np.concatenate([run.finishing(block) for block in range(600)])
@@ -108,7 +105,6 @@ def test_the_first_samples_are_those_of_earlier_releases(n: int, k: int) -> None
     assert np.array_equal(drawn, np.sort(earlier[np.r_[:BLOCK, -BLOCK:0]]))
 
 
-@pytest.mark.quick_cases(every=4)
 @pytest.mark.parametrize("name", ["away", "away, models move", "bursts", "scaffold"])
 def test_engines_and_fleets_agree_after_the_first_rounds(name: str) -> None:
     run = spec(**RANDOM[name], rounds=4200 if name == "scaffold" else 200)
@@ -135,7 +131,6 @@ def test_the_pattern_of_a_plugin_still_repeats(parent: type[tb.Algorithm]) -> No
     assert tb.run(run).final("gradients") == 3 * steps * pattern.sum()
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize(
     ("settings", "outdated"),
     [

@@ -177,7 +177,6 @@ print(*found, *map(digest_of, (make, networks.Net)))
 """
 
 
-@pytest.mark.extended
 def test_digests_are_equal_in_all_processes_and_folders(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -91,7 +91,6 @@ def test_the_page_lists_every_operation_of_a_round() -> None:
     assert operations == set(re.findall(r"`r\.(\w+)", table))
 
 
-@pytest.mark.quick_cases(every=6)
 @pytest.mark.usefixtures("undrawn")
 @pytest.mark.parametrize("command", COMMANDS)
 def test_every_command_of_the_page_works(folder: Path, bench: Bench, command: str) -> None:
@@ -216,7 +215,6 @@ def forget() -> None:
     plugins.LOADED.clear()
 
 
-@pytest.mark.extended
 def test_runs_of_another_plugin_version_are_outdated_and_update_repeats_them(
     folder: Path, bench: Bench
 ) -> None:
@@ -322,7 +320,6 @@ MISTAKES = {
 }
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize(("name", "content", "message"), MISTAKES.values(), ids=MISTAKES)
 def test_a_mistake_is_explained_in_one_line_and_leaves_nothing_registered(
     tmp_path: Path,
@@ -348,7 +345,6 @@ def test_a_mistake_is_explained_in_one_line_and_leaves_nothing_registered(
         assert bench("list", "--plugin", path).code == 0
 
 
-@pytest.mark.extended
 def test_a_command_says_that_a_plugin_takes_a_name_of_the_package(tmp_path: Path) -> None:
     path = tmp_path / "x.py"
     path.write_text(ALGORITHM.replace('"mine"', '"dsgd"'))

@@ -149,7 +149,6 @@ def test_a_users_problem_does_not_get_the_checks_of_its_namesake() -> None:
     assert run(problem="consensus", weight_decay=0.1).curves == run(weight_decay=0.1).curves
 
 
-@pytest.mark.quick_cases(every=2)
 @pytest.mark.parametrize("first", ["theirs", "ours"])
 def test_a_folder_with_the_runs_of_the_other_one_is_refused_marked_and_updated(
     first: str, bench: Callable[..., Any], capsys: pytest.CaptureFixture[str]
@@ -191,7 +190,6 @@ def test_a_worker_does_not_run_the_built_in_one_instead() -> None:
         setup.apply()
 
 
-@pytest.mark.extended
 def test_workers_run_the_users_component(bench: Callable[..., Any]) -> None:
     Path("s.toml").write_text(SUITE)
     options = ("--plugin", "mine.py", "--executor", "processes:2", "--device", "cpu")

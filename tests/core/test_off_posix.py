@@ -6,8 +6,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 IMPORT_ALL = """\
 import builtins, importlib, os, pkgutil, sys
 
@@ -36,7 +34,6 @@ print(count)
 """
 
 
-@pytest.mark.extended
 def test_every_module_imports_off_posix(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", IMPORT_ALL],

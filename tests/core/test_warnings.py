@@ -69,7 +69,6 @@ method = [{ algorithm = "dsgd" }]
 """
 
 
-@pytest.mark.extended
 def test_the_command_line_prints_warnings_as_messages(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(PLUGIN)
     (tmp_path / "s.toml").write_text(SUITE)

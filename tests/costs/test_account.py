@@ -264,7 +264,6 @@ def test_gossips_that_chance_decides_are_counted_as_they_fall():
     assert record.calls is not None
 
 
-@pytest.mark.quick_cases(every=2)
 @pytest.mark.parametrize(("budget", "axis"), [("30 s", "time"), ("8 kB", "bytes_per_node")])
 def test_a_step_that_decides_stops_before_the_round_that_exceeds_its_budget(budget, axis):
     network = tb.Network(latency=1, compute=0.25)
@@ -279,7 +278,6 @@ def test_a_step_that_decides_stops_before_the_round_that_exceeds_its_budget(budg
     assert record.final("objective_gap") == plain.final("objective_gap")
 
 
-@pytest.mark.quick_cases(every=4)
 @pytest.mark.parametrize(
     ("limits", "first"),
     [
@@ -302,7 +300,6 @@ def test_a_step_that_decides_stops_at_the_first_of_its_limits(limits, first):
     assert tb.RunSpec.model_validate(record.spec).id == planned.id
 
 
-@pytest.mark.extended
 def test_such_a_run_resumes_with_what_it_has_spent(monkeypatch, tmp_path):
     monkeypatch.setattr(Checkpoint, "due", True)
     spec = register(when_moved, start=start_counting).varied(schedule={"name": "cosine"})

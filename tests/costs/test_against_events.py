@@ -43,7 +43,6 @@ def ratios(
 EXACT = pytest.approx([1] * len(SEEDS), rel=1e-9)
 
 
-@pytest.mark.quick_cases(every=6)
 @pytest.mark.parametrize(
     "topology", ["ring", "star", "torus", "complete", "one_peer_exponential", "dynamic_regular"]
 )
@@ -123,7 +122,6 @@ def test_all_reduces_take_the_same_time(n: int) -> None:
         assert times == pytest.approx(reference, rel=1e-9)
 
 
-@pytest.mark.quick_cases(every=6)
 @pytest.mark.parametrize(
     ("algorithm", "run", "fused", "lowest"),
     [
@@ -145,13 +143,10 @@ def test_without_barriers_the_clock_stays_within_bounds(
     assert max(quotients) <= 1.05
 
 
-QUICK = {("momentum that travels", "all"), ("Streaming DiLoCo", "overlap"), ("Moshpit", "all")}
-
-
 @pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize(
     ("method", "settings"),
-    [pytest.param(*case, marks=() if case in QUICK else pytest.mark.extended) for case in CASES],
+    CASES,
 )
 def test_with_barriers_each_setting_follows_the_manual(method: str, settings: str) -> None:
     tb.ALGORITHMS.register("sparse_mean")(SparseMean)

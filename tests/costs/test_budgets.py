@@ -198,7 +198,6 @@ def test_tables_and_figures_group_by_the_budget(tmp_path):
     assert set(results.runs["budget"]) == {"30 s", "100 s"}
 
 
-@pytest.mark.extended
 def test_a_budget_may_pay_for_the_rounds_of_another_grid_point(tmp_path):
     content = source(0, grid={"seed": [0, 1], "rounds": ["30 s"]})
     del content["run"]["rounds"]

@@ -246,7 +246,6 @@ def test_each_step_of_an_all_reduce_has_a_latency():
     assert simulate(served, network, [2]).time[0] == 2 * (4 + 1 + 2 * 0.5) + 1 + 2 * 0.5
 
 
-@pytest.mark.extended
 def test_a_million_nodes_are_counted_by_their_messages():
     spec = a_run(nodes=1_000_000, active=16, rounds=300, eval_every=None)
     costs = simulate(spec, Network(tau=1, mode="barrier_free"), n_params=1)
@@ -262,7 +261,6 @@ def test_rounds_are_counted_from_zero():
         simulate(a_run("dsgd", nodes=3), Network(), [2, -1])
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("form", ["simple", "fused"])
 @pytest.mark.parametrize("mode", ["synchronous", "barrier_free"])
 @pytest.mark.parametrize("algorithm", ["dsgd", "teleportation", "allreduce", "fedavg", "local_sgd"])

@@ -147,16 +147,15 @@ def random_network(random):
     }
 
 
-def every_method(*quick):
+def every_method():
     for entry in tb.ALGORITHMS:
         if not entry.component.asynchronous:
             settings = {"active": 4} if entry.component.partial_participation else {}
             settings |= {"algorithm": entry.name, "momentum": 0.5 * entry.component.momentum}
-            marks = [] if entry.name in quick else [pytest.mark.extended]
-            yield pytest.param(settings, id=entry.name, marks=marks)
+            yield pytest.param(settings, id=entry.name)
 
 
-@pytest.mark.parametrize("settings", [*every_method("teleportation", "scaffold", "extra")])
+@pytest.mark.parametrize("settings", [*every_method()])
 def test_overlap_and_faster_links_cost_no_time_and_no_bytes(settings):
     random = np.random.default_rng(0)
     spec = a_run(**settings)
@@ -174,7 +173,7 @@ def test_overlap_and_faster_links_cost_no_time_and_no_bytes(settings):
         assert overlapped.total_bytes.tolist() == plain.total_bytes.tolist()
 
 
-@pytest.mark.parametrize("settings", [*every_method("teleportation", "gradient_tracking")])
+@pytest.mark.parametrize("settings", [*every_method()])
 @pytest.mark.filterwarnings("ignore:.*all_reduce has no effect with links")
 def test_shortcuts_have_the_times_of_a_clock_that_plays_every_round(settings, monkeypatch):
     def plain_clock(account, network):

@@ -246,7 +246,6 @@ def test_the_users_of_leaf_files_become_the_nodes(folder: Path) -> None:
     assert record.final("test_accuracy") == 1
 
 
-@pytest.mark.extended
 def test_leaf_texts_are_sequences_with_their_next_characters(folder: Path) -> None:
     write(
         folder / "set.json", leaf_file(**dict.fromkeys("uvw", (["abé", "béa"] * 9, ["a", "b"] * 9)))

@@ -45,7 +45,6 @@ pytestmark = pytest.mark.usefixtures("root", "nothing_is_printed")
 BROKEN = {"bytes": GREY["bytes"][:-30], "path": None}
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize(
     ("cell", "message"),
     [
@@ -128,7 +127,6 @@ ODD_NAMES = [
 ]
 
 
-@pytest.mark.extended
 def test_a_folder_with_any_name_is_read_without_its_neighbours(
     make: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -387,7 +385,6 @@ CARDS = {
 }
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("text", CARDS.values(), ids=CARDS)
 def test_hostile_cards_are_refused_with_a_message(make: Make, text: str) -> None:
     folder = make()

@@ -51,7 +51,6 @@ def test_other_columns_have_another_cache_entry(make: Make, decodes: list[Path])
     assert len(decodes) == 2
 
 
-@pytest.mark.quick_cases(every=3)
 @pytest.mark.parametrize("harm", ["pixel", "short", "folder"])
 def test_a_damaged_cache_is_decoded_again(
     make: Make, tmp_path: Path, decodes: list[Path], harm: str
@@ -93,7 +92,6 @@ print(DATA.build(DATA.resolve({"name": "hub", "source": "org/tiny", "validation"
 """
 
 
-@pytest.mark.extended
 def test_two_processes_may_decode_the_same_set_at_once(make: Make, tmp_path: Path) -> None:
     make()
     # both wait inside the decoder until the other is there

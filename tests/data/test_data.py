@@ -136,7 +136,6 @@ def test_mean_and_std_are_over_all_training_images(n, channels, seed):
     np.testing.assert_allclose(std, x.std((0, 2, 3)), rtol=1e-6)
 
 
-@pytest.mark.extended
 def test_mean_and_std_need_no_copy_of_the_images_as_floats():
     images = np.broadcast_to(np.arange(256, dtype=np.uint8), (60_000, 3, 4, 256))
     split = Split(images, np.zeros(60_000, np.int64))

@@ -121,7 +121,6 @@ def test_classes_with_names_keep_the_order_of_the_data_set(folder: Path) -> None
     assert (data.train.inputs[:, 0] == data.train.targets).all()
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize(
     ("options", "message"),
     [

@@ -187,7 +187,6 @@ def test_without_a_copy_the_error_names_both_remedies(
 
 
 @pytest.mark.parametrize("offline", [pytest.param(True, marks=pytest.mark.slow), False])
-@pytest.mark.extended
 def test_an_unreachable_hub_is_reported_at_once(
     offline: bool,
     silent_port: int,
@@ -226,7 +225,6 @@ def test_there_is_a_time_limit_for_the_hub(monkeypatch: pytest.MonkeyPatch) -> N
             tiny()
 
 
-@pytest.mark.extended
 def test_listing_reads_no_data() -> None:
     names = ("mnist", "fashion_mnist", "cifar10", "hub", "dirichlet_groups")
     code = (

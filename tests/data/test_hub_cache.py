@@ -157,7 +157,7 @@ def test_only_the_files_of_the_subset_and_its_splits_are_fetched(
         tiny(subset="other")
 
 
-@pytest.mark.parametrize("has_list", [True, pytest.param(False, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("has_list", [True, False])
 def test_missing_files_are_fetched_or_listed(
     hub: Hub, offline: Callable[..., None], tmp_path: Path, has_list: bool
 ) -> None:

@@ -30,7 +30,6 @@ def books():
     return {name: "\n".join(lines) for name, lines in found.items()}
 
 
-@pytest.mark.extended
 def test_each_book_has_training_validation_and_test_parts_of_equal_size(books):
     data = load({"name": "kjv", "length": 50, "books": 5, "validation": 40})
     alphabet = ["?", *sorted(set("".join(books.values())))]
@@ -66,7 +65,6 @@ def test_a_changed_or_missing_text_is_refused(monkeypatch):
         module.kjv()
 
 
-@pytest.mark.quick_cases(every=3)
 @pytest.mark.parametrize("options", [{"validation": 10}, {"validation": 0.6}, {"length": 30_000}])
 def test_sets_without_a_sequence_of_each_book_are_refused(options, books, monkeypatch):
     monkeypatch.setattr(module, "_read_books", lambda: books)
@@ -74,7 +72,6 @@ def test_sets_without_a_sequence_of_each_book_are_refused(options, books, monkey
         module.kjv(**options)
 
 
-@pytest.mark.extended
 def test_a_gpt_learns_from_one_book_at_each_node():
     spec = tb.RunSpec(
         algorithm="teleportation",

@@ -131,7 +131,6 @@ def test_every_client_keeps_a_sample_for_training(root, name, labels):
         assert data.test.targets.sum() == data.validation.targets.sum() == 3
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("name", ["table", "npz"])
 @pytest.mark.parametrize(
     ("labels", "positive"),

@@ -98,7 +98,6 @@ def test_the_label_histogram_is_a_count_and_sums_to_the_shard_size(
     assert (found.sum(1) == len(labels) // n_nodes).all()
 
 
-@pytest.mark.quick_cases(every=2)
 @pytest.mark.parametrize("alpha", [0.1, 10.0])
 def test_class_shares_have_the_moments_of_a_symmetric_dirichlet(alpha):
     """E q_c = 1/C and E sum_c q_c^2 = (alpha + 1) / (C alpha + 1), measured by m draws per node."""
@@ -132,7 +131,6 @@ def test_with_a_tiny_alpha_every_node_has_one_class_if_shards_fit_the_classes(
     assert (found.max(1) == shard_size).all()
 
 
-@pytest.mark.quick_cases(every=3)
 @pytest.mark.parametrize("choice", [{"name": "iid"}, dirichlet(0.05), groups(1.0)])
 def test_every_sample_is_equally_likely_at_all_nodes(choice):
     n_nodes, labels, trials = 4, np.repeat(np.arange(2), 11), 400  # two samples are left over
@@ -145,7 +143,6 @@ def test_every_sample_is_equally_likely_at_all_nodes(choice):
     assert np.abs(counts - trials * (len(labels) // n_nodes) / len(labels)).max() <= t
 
 
-@pytest.mark.extended
 def test_no_node_is_always_left_with_the_remainder():
     # Seven shards of 50 from classes of 35: who chooses early has few classes, who chooses late
     # gets what is left of many. The order is random, so first and last node win equally often.

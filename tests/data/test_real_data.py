@@ -56,11 +56,10 @@ KNOWN = {
 }
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "name",
     # the others are stored in the same way
-    [pytest.param(n, marks=[pytest.mark.extended] * (n != "mnist")) for n in KNOWN],
+    KNOWN,
 )
 def test_images_and_labels_equal_the_published_ones(
     name: str, monkeypatch: pytest.MonkeyPatch, require_data

@@ -93,7 +93,7 @@ RARE = {
 }
 
 
-@pytest.mark.parametrize("rare", [False, pytest.param(True, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("rare", [False, True])
 def test_a_table_is_read_equally_from_all_formats(place: Path, rare: bool) -> None:
     found, ways = {}, {way: content for way, content in SAVED.items() if (way in RARE) == rare}
     for way, content in (ways | {"plainly": text().encode()}).items():

@@ -143,7 +143,6 @@ problem = { name = "classification", model = "mine", data = { name = "npz", sour
 """
 
 
-@pytest.mark.extended
 def test_launch_refuses_a_machine_with_other_data_weights_and_imports(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]

@@ -117,7 +117,6 @@ def test_a_round_without_gossip_takes_the_time_of_its_gradient(method: type[Own]
     np.testing.assert_allclose(np.diff(time), 2 + np.array(SENT[method]) / WHOLE)
 
 
-@pytest.mark.quick_cases(every=5)
 def test_real_nodes_send_the_simulated_bytes(
     method: type[Own], together: Callable[..., list[Any]]
 ) -> None:

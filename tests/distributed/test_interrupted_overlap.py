@@ -24,7 +24,7 @@ from teleport_bench.distributed.runs import execute
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.record import checkpoint
 
-pytestmark = [needs_linux, pytest.mark.extended]
+pytestmark = needs_linux
 
 SIZE, ROUNDS, EVERY, LOST = 3, 12, 4, 3
 FAILS_IN = 6

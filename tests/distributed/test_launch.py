@@ -59,7 +59,6 @@ def same_as_simulated(folder: Path) -> list[Record]:
     return records
 
 
-@pytest.mark.extended
 def test_the_command_in_the_docs_makes_the_records_of_the_simulator(
     bench: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -147,7 +146,6 @@ def test_a_killed_process_ends_the_run_at_once_and_finished_runs_are_kept(
     assert not multiprocessing.active_children()
 
 
-@pytest.mark.extended
 @needs_posix
 def test_a_run_resumes_after_a_process_was_killed(bench, write, tmp_path, monkeypatch):
     save = checkpoint.Checkpoint.save
@@ -169,7 +167,6 @@ def test_a_run_resumes_after_a_process_was_killed(bench, write, tmp_path, monkey
     assert len(same_as_simulated(tmp_path / "tiny")) == 1
 
 
-@pytest.mark.extended
 @needs_posix
 def test_a_stopped_process_ends_the_run_after_the_silence_and_it_resumes(
     bench, write, tmp_path, monkeypatch

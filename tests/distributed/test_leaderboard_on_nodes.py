@@ -43,7 +43,6 @@ def tiny_spec(task, entry):
     return tb.RunSpec(**settings)
 
 
-@pytest.mark.quick_cases("quadratic-v1-teleportation", "logistic-v1-fedavg")
 @pytest.mark.parametrize(("task", "entry"), [*entries()])
 def test_an_entry_runs_as_it_was_ranked(task, entry, together, monkeypatch):
     spec = tiny_spec(task, entry)
@@ -75,7 +74,6 @@ def test_an_entry_runs_as_it_was_ranked(task, entry, together, monkeypatch):
         assert results[0].network.bytes_sent == tb.simulate(spec, network).total_bytes[-1]
 
 
-@pytest.mark.extended
 def test_launch_reproduces_a_shipped_score_without_tuning(bench, tmp_path):
     task = all_tasks()["quadratic-v1"]
     (entry,) = (each for each in baselines(task) if each.method == "teleportation")

@@ -168,7 +168,6 @@ def test_chosen_runs_keep_their_ids(write):
     assert len({run.label for run in alone}) == 2
 
 
-@pytest.mark.extended
 def test_measure_then_compare_then_launch_the_winner(bench, write, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(measure, "MAX_ROUNDS", 20)
@@ -198,7 +197,6 @@ def test_measure_then_compare_then_launch_the_winner(bench, write, tmp_path, mon
         assert record.curves == simulated[run_id].curves
 
 
-@pytest.mark.extended
 def test_methods_beyond_the_bytes_are_left_out(bench, write, monkeypatch):
     monkeypatch.setattr(measure, "MAX_BYTES", 10)
     suite = write(SUITE)

@@ -124,7 +124,6 @@ EARLIER_STATES: dict[str, Callable[..., dict[str, torch.Tensor]]] = {
 """The tensors that version 0.2 kept, from the present ones."""
 
 
-@pytest.mark.quick_cases(every=4)
 @pytest.mark.parametrize("name", EARLIER_STATES)
 def test_earlier_checkpoints_resume(name: str, together: Together, tmp_path: Path) -> None:
     def train(wire: Any) -> float:

@@ -137,7 +137,6 @@ def test_the_steps_of_an_algorithm_skip_what_sgd_skips(habit):
     torch.testing.assert_close(trained, plain(sgd, habit))
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("habit", HABITS)
 @pytest.mark.parametrize(("algorithm", "optimizer"), [("allreduce", adamw), ("dsgd", sgd)])
 def test_the_complete_graph_is_training_on_all_batches(algorithm, optimizer, habit, together):
@@ -146,7 +145,6 @@ def test_the_complete_graph_is_training_on_all_batches(algorithm, optimizer, hab
         torch.testing.assert_close(trained, plain(optimizer, habit, size=3))
 
 
-@pytest.mark.quick_cases(every=6)
 @pytest.mark.parametrize(
     "settings",
     [
@@ -297,7 +295,6 @@ def scheduled(wire, name, rounds, *, passed=True, **options):
     return vector(module).tolist()
 
 
-@pytest.mark.quick_cases(every=4)
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_a_restart_keeps_the_scheduler_and_the_unfrozen_parameters(name, together, tmp_path):
     whole = together(lambda wire: scheduled(wire, name, ROUNDS), 2)
@@ -338,7 +335,6 @@ def compare_with_ddp():
     torch.testing.assert_close(vector(module), vector(reference))
 
 
-@pytest.mark.extended
 def test_real_processes_train_as_distributed_data_parallel():
     command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--standalone"]
     command += ["--local-addr=127.0.0.1", str(Path(__file__))]

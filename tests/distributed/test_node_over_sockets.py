@@ -85,7 +85,6 @@ def train_for_long() -> None:
         assert sizes[1] - sizes[0] < 25 * MIB, settings  # a process sends 50 MiB or more
 
 
-@pytest.mark.extended
 def test_memory_does_not_grow_with_the_rounds() -> None:
     launch(2, train_for_long)
 
@@ -117,7 +116,6 @@ def train_one_after_the_other() -> None:
     train_to(7.0)
 
 
-@pytest.mark.extended
 def test_a_script_can_make_one_node_after_the_other() -> None:
     launch(2, train_one_after_the_other)
 
@@ -145,7 +143,6 @@ def train_side_by_side(store: Path) -> None:
     dist.destroy_process_group()
 
 
-@pytest.mark.extended
 def test_nodes_work_beside_each_other_and_the_group_of_the_script(tmp_path: Path) -> None:
     launch(2, train_side_by_side, tmp_path / "store")
 
@@ -179,7 +176,6 @@ def train_until_killed(folder, victim, delay):
     signal.raise_signal(signal.SIGKILL)
 
 
-@pytest.mark.extended
 def test_no_finished_round_is_lost_whenever_a_process_is_killed(tmp_path):
     for attempt in range(6):
         launch(3, train_until_killed, tmp_path, attempt % 3, 0.03 * attempt, code=-signal.SIGKILL)

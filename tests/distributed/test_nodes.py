@@ -66,7 +66,6 @@ def sent_as_simulated(together: Together, spec: tb.RunSpec, size: int, form: str
     return sum(together(rounds, size))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "settings", [{"momentum": 0.1}, {"optimizer": {"name": "adamw", "beta1": 0.1, "beta2": 0.1}}]
 )
@@ -81,7 +80,6 @@ def test_nodes_flush_subnormal_numbers_like_the_simulator(
     assert sent_as_simulated(together, spec, 2, "simple")
 
 
-@pytest.mark.quick_cases(every=3)
 @pytest.mark.parametrize("name", ["dsgd", "teleportation", "diloco"])
 def test_nodes_clip_like_the_simulator(together: Together, name: str) -> None:
     spec = a_run(name, problem=DIGITS, clip=0.5)
@@ -89,7 +87,6 @@ def test_nodes_clip_like_the_simulator(together: Together, name: str) -> None:
     assert sent_as_simulated(together, spec, 2, "simple")
 
 
-@pytest.mark.quick_cases(every=4)
 @pytest.mark.parametrize("form", ["simple", "fused"])
 @pytest.mark.parametrize("name", ["fedavg", "local_sgd"])
 def test_local_steps_are_weighted_as_in_the_simulator(
@@ -99,7 +96,6 @@ def test_local_steps_are_weighted_as_in_the_simulator(
     sent_as_simulated(together, a_run(name, problem=problem), 2, form)
 
 
-@pytest.mark.quick_cases("dsgd", "teleportation", "allreduce", "choco_sgd", "fedavg")
 @pytest.mark.parametrize("name", NAMES)
 def test_every_row_of_every_round_equals_the_simulator_s(name: str, together: Together) -> None:
     spec = a_run(name, momentum=0.9 * ALGORITHMS[name].component.momentum)
@@ -122,7 +118,6 @@ WITH_LAYERS: list[dict[str, Any]] = [
 ]
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("settings", WITH_LAYERS, ids=str)
 def test_layers_labels_and_parts_are_the_simulator_s(settings: Any, together: Together) -> None:
     spec = a_run("dsgd", problem=DIGITS | {"model": "mlp"}, **settings)
@@ -138,7 +133,6 @@ def test_groups_reduce_among_their_present_nodes(size: int, together: Together) 
         assert sent == simulate(spec, Network(), [spec.rounds]).total_bytes[0]
 
 
-@pytest.mark.quick_cases(every=4)
 @pytest.mark.parametrize(
     "algorithm", ["proxskip", "d2", "allreduce", {"name": "scaffold", "sampled": 3}], ids=str
 )
@@ -154,7 +148,6 @@ def test_means_of_the_present_in_factors_are_the_simulator_s(name: str, together
     assert sent_as_simulated(together, spec, 2, "simple")
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize("name", NAMES)
 def test_nodes_compute_and_send_float64_like_the_simulator(name: str, together: Together) -> None:
     spec = a_run(name, momentum=0.9 * ALGORITHMS[name].component.momentum, precision="float64")
@@ -181,7 +174,6 @@ OPTIONS: list[dict[str, Any]] = [
 ]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("settings", OPTIONS, ids=lambda settings: str(settings["algorithm"]))
 def test_options_that_change_the_messages(settings: dict[str, Any], together: Together) -> None:
     spec = a_run("dsgd", **settings)
@@ -195,7 +187,6 @@ TELEPORTS: list[dict[str, Any]] = [
 ]
 
 
-@pytest.mark.quick_cases(every=6)
 @pytest.mark.parametrize("form", ["simple", "fused"])
 @pytest.mark.parametrize("given", TELEPORTS, ids=lambda given: next(iter(given)))
 def test_tokens_move_with_their_whole_state(

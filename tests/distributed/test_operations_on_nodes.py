@@ -133,8 +133,7 @@ def test_a_tensor_that_was_compressed_a_round_earlier_arrives_as_it_is(together,
     assert (sent == counted) == (name == "top_k")
 
 
-@pytest.mark.quick_cases(every=5)
-@pytest.mark.parametrize("size", [2, pytest.param(N, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("size", [2, N])
 @pytest.mark.parametrize("step", [parts_and_means, compressed, some_senders, best_neighbour])
 @pytest.mark.parametrize(
     ("members", "settings"),
@@ -148,7 +147,6 @@ def test_results_logs_and_costs_are_the_simulator_s(together, step, members, set
     as_simulated(together, a_run(step, members | random_k(), **settings), size)
 
 
-@pytest.mark.quick_cases(every=3)
 @pytest.mark.parametrize("step", [parts_and_means, some_senders, best_neighbour])
 def test_with_noise_and_layers(together, step):
     as_simulated(together, a_run(step, problem=LOGISTIC, noise=0.01), 3)
@@ -182,7 +180,7 @@ def test_a_narrow_tensor_of_the_state_moves_at_its_size(together, dim):
     assert sent == counted
 
 
-@pytest.mark.parametrize("rounds", [3, pytest.param(140, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("rounds", [3, 140])
 def test_a_node_sends_one_byte_to_say_whether_a_message_follows(together, rounds):
     sent, counted = as_simulated(together, a_run(some_senders, rounds=rounds, eval_every=100), N)
     assert sent == counted + rounds * 2 * 2 * N

@@ -161,9 +161,6 @@ def registered_cases() -> list[Any]:
     return cases
 
 
-@pytest.mark.quick_cases(
-    "dsgd-*", "teleportation-*", "allreduce-plain-*", "choco_sgd-plain-*", "fedavg-plain-*"
-)
 @pytest.mark.parametrize(("algorithm", "settings", "form"), registered_cases())
 def test_every_algorithm_sends_its_account(
     algorithm: Any, settings: dict[str, Any], form: str
@@ -200,7 +197,6 @@ OPTIONS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.quick_cases("adamw that stays-*", "one client-*")
 @pytest.mark.parametrize("form", ["simple", "fused"])
 @pytest.mark.parametrize("name", OPTIONS)
 def test_options_change_the_messages_as_in_the_account(name: str, form: str) -> None:

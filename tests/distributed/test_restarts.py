@@ -103,7 +103,6 @@ def test_idle_nodes_do_not_outrun_the_last_common_round(train, rank):
     assert train(12, **TOKENS) == (5, train(12, None, **TOKENS)[1])
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("settings", [{}, TOKENS])
 def test_nodes_may_be_killed_before_any_operation_on_checkpoints(train, tmp_path, settings):
     _, mean = train(7, None, **settings)
@@ -256,7 +255,7 @@ def launch(together, tmp_path, monkeypatch):
     ("settings", "form"),
     [
         (TOKENS | {"momentum": 0.5}, "fused"),
-        *(pytest.param(each, "simple", marks=pytest.mark.extended) for each in VARIANTS),
+        *((each, "simple") for each in VARIANTS),
     ],
 )
 def test_a_launched_run_resumes_to_the_bit(launch, settings, form):
@@ -357,7 +356,6 @@ def test_the_record_has_all_bytes_that_cross_the_wire(together, tmp_path, monkey
     assert network.total_seconds > 0
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("restored")
 @pytest.mark.filterwarnings("ignore:teleport_bench. (real nodes may end|runs of .* start over)")
 @pytest.mark.parametrize(("decay", "began"), [(1.0, 19), (0.9, 0)])

@@ -91,7 +91,6 @@ def stop_the_last(rank, folder):
     (folder / f"{rank}.error").write_text(str(caught.value))
 
 
-@pytest.mark.extended
 @needs_linux
 def test_a_stopped_process_is_named_once_and_in_the_errors_of_all(tmp_path):
     *others, stopped = start(stop_the_last, tmp_path, range(3), 3)
@@ -120,7 +119,6 @@ def be_slow(rank, folder):
     pass_down(wire)
 
 
-@pytest.mark.extended
 @needs_linux
 def test_a_slow_process_is_named_in_its_first_round_only(tmp_path):
     assert [forked.end(process) for process in start(be_slow, tmp_path, range(3), 3)] == [0] * 3

@@ -29,7 +29,6 @@ def network() -> ModuleType:
 UNIT = 0.01
 
 
-@pytest.mark.extended
 def test_delayed_messages_take_at_least_the_simulated_time(network: ModuleType) -> None:
     """They take longer on a busy machine; results/network shows how much longer."""
     cases = network.cases()
@@ -42,7 +41,6 @@ def test_delayed_messages_take_at_least_the_simulated_time(network: ModuleType) 
         assert network.held(case, UNIT) / UNIT >= network.predicted(case), case.name
 
 
-@pytest.mark.quick_cases(every=3)
 @pytest.mark.parametrize("kind", ["held", "namespaces", "unequal", "overlap"])
 def test_stored_measurements_are_compared_with_today_s_clock(
     kind: str, network: ModuleType, monkeypatch: pytest.MonkeyPatch

@@ -64,7 +64,6 @@ def choco_with(compressor: type[tb.Compressor]) -> tb.RunSpec:
     return tb.RunSpec(algorithm={"name": "choco_sgd", "compressor": "half"}, **SHARED)
 
 
-@pytest.mark.quick_cases(every=2)
 @pytest.mark.parametrize(("compressor", "excess"), [(Half, 2), (PackedHalf, 1)])
 def test_a_compressor_needs_no_packing(
     compressor: type[tb.Compressor], excess: int, together: Callable[..., list[Any]]

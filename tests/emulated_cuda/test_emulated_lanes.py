@@ -31,29 +31,24 @@ def assert_tests_pass(*arguments: str, **variables: str) -> None:
     assert re.search(r"\d+ passed", output), output
 
 
-@pytest.mark.extended
-def test_ops_and_a_few_runs() -> None:
-    assert_tests_pass(CHECKS)
+def test_the_ops() -> None:
+    assert_tests_pass(f"{CHECKS}/test_ops.py")
 
 
-@pytest.mark.extended
 def test_every_algorithm_and_model() -> None:
-    assert_tests_pass(CHECKS, "-m", "extended and not slow")
+    assert_tests_pass(CHECKS, f"--ignore={CHECKS}/test_ops.py")
 
 
-@pytest.mark.extended
 def test_the_examples_of_the_docs() -> None:
     assert_tests_pass(*EXAMPLES, "-m", "not slow", TEST_DEVICE="cuda")
 
 
-@pytest.mark.extended
 def test_the_properties_of_the_ops() -> None:
     """This test has the mark `gpu`, but is not a step of `make gpu`."""
     test = "tests/kernels/test_lanes.py::test_every_property_holds_in_the_lane[cuda]"
     assert_tests_pass(test, "-m", "gpu", TEST_SCALE="small")
 
 
-@pytest.mark.extended
 def test_make_gpu_runs_to_its_end(tmp_path: Path) -> None:
     """Its first steps are the tests marked `gpu`, at small sizes."""
     output = process.run("suites/bench/gpu.py", tmp_path, "--small")

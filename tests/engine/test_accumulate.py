@@ -46,7 +46,7 @@ def register_by_hand(base, n_steps, clip=None):
             return state | {"x": x if base == "swift" else r.mix(x)}
 
 
-@pytest.mark.parametrize("problem", [NOISY, pytest.param(DIGITS, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("problem", [NOISY, DIGITS])
 @pytest.mark.parametrize("clip", [0.0, 0.5])
 def test_a_gradient_is_the_clipped_mean_over_its_own_batches(problem, clip, compiled):
     register_by_hand("local_sgd", 2, clip)
@@ -68,7 +68,6 @@ def test_the_clock_charges_what_local_steps_take(overlap):
     np.testing.assert_allclose(*(tb.simulate(run, network).time for run in runs))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", tb.ALGORITHMS.names())
 def test_every_method_pays_for_each_batch_and_keeps_exact_gradients(name):
     active = 2 if tb.ALGORITHMS[name].component.partial_participation else 4

@@ -65,7 +65,6 @@ def trained(*specs: tb.RunSpec, compiled: bool = True, **options: Any) -> torch.
 # Against the loop
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize(
     ("graph", "sending", "seed"),
@@ -107,7 +106,6 @@ def test_iterates_and_costs_equal_those_of_the_loop(method, graph, sending, seed
         assert idle_share == pytest.approx(1 - computing / (n * time), abs=1e-9)
 
 
-@pytest.mark.quick_cases(every=4)
 @pytest.mark.parametrize("algorithm", [*METHODS, {"name": "swift", "local_steps": 3}], ids=str)
 def test_a_network_on_batches_follows_the_loop(algorithm):
     n, rounds = 6, 66
@@ -162,7 +160,6 @@ def test_only_finishing_nodes_compute_and_many_do_so_together(method, monkeypatc
     assert np.mean(sizes) > 8
 
 
-@pytest.mark.quick_cases(every=6)
 @pytest.mark.skipif(not native.available(), reason="no C++ compiler on this machine")
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize(
@@ -213,7 +210,6 @@ def test_a_resumed_run_has_the_messages_that_were_under_way(method, tmp_path: Pa
     assert rounds[n_ticks] >= 150
 
 
-@pytest.mark.quick_cases(every=3)
 @pytest.mark.parametrize("method", METHODS)
 def test_memory_does_not_grow_and_events_are_simulated_once(method, monkeypatch):
     """Even if nodes compute far faster than they send, and one is very slow."""
@@ -249,7 +245,6 @@ def test_memory_does_not_grow_and_events_are_simulated_once(method, monkeypatch)
 # A user's step
 
 
-@pytest.mark.extended
 def test_the_other_operations_of_r_agree_with_mix():
     def with_neighbours(_, state, r):
         x = state["x"]

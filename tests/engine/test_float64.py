@@ -49,14 +49,12 @@ def test_iterates_are_those_of_a_numpy_loop_to_the_last_digits() -> None:
 
 
 @pytest.mark.parametrize("algorithm", ["gradient_tracking", "exact_diffusion", "relaysgd"])
-@pytest.mark.extended
 def test_exact_methods_get_far_below_the_floor_of_float32(algorithm: str) -> None:
     problem = EXACT | {"mu": 0.8}
     record = tb.run(spec_of(algorithm=algorithm, problem=problem, lr=0.25, rounds=300))
     assert record.final("distance_rows") < 1e-27
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize("name", ALGORITHMS.names())
 def test_every_algorithm_follows_its_run_in_float32_and_sends_more_bytes(name: str) -> None:
     method = ALGORITHMS[name].component
@@ -71,7 +69,6 @@ def test_every_algorithm_follows_its_run_in_float32_and_sends_more_bytes(name: s
 
 
 @pytest.mark.parametrize("name", [name for name in TOPOLOGIES.names() if name != "graph"])
-@pytest.mark.extended
 def test_the_weights_of_every_topology_sum_to_one_in_float64(name: str) -> None:
     nodes = 16 if "hypercube" in name or name in ("torus", "grid") else 12
     draws = Fleet([spec_of(topology=name, nodes=nodes, message_loss=0.2)]).context.draws

@@ -88,7 +88,6 @@ def random_k():
     return {"compressor": tb.COMPRESSORS["random_k"].component(share=0.5)}
 
 
-@pytest.mark.quick_cases(every=4)
 @pytest.mark.parametrize("step", [narrow, with_means, with_noise, compressed_twice])
 def test_results_are_the_same_in_every_engine_and_fleet(step):
     run = a_run(step, random_k(), rounds=70)
@@ -324,7 +323,6 @@ def test_only_senders_cost_bytes_and_time():
         tb.simulate(run, tb.Network())
 
 
-@pytest.mark.extended
 def test_silence_makes_a_budget_last_longer():
     def step(state, r):
         r.log("round", r.t)
@@ -335,7 +333,6 @@ def test_silence_makes_a_budget_last_longer():
     assert record.final("log.round") == 7
 
 
-@pytest.mark.extended
 def test_runs_leave_their_fleet_if_senders_only_appear_late():
     def step(state, r):
         y = descend(state, r)

@@ -61,7 +61,6 @@ def check_bits(specs: list[tb.RunSpec], *, compiled: bool) -> None:
     assert final_models(specs, compiled=compiled) == (b"".join(models), [c for (c,) in costs])
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize("compiled", [False, True])
 @pytest.mark.parametrize("name", METHODS)
 def test_runs_of_all_methods_have_the_bits_that_they_have_alone(name: str, compiled: bool) -> None:

@@ -430,14 +430,7 @@ def start_over(kind: type[Algorithm]) -> None:
     torch.manual_seed(3)
 
 
-RARE = (counting_for_all, counting_in_its_module, late, of_numpy, by_value)
-"""Steps that are recognised like others: extended tests."""
-
-
-@pytest.mark.quick_cases(every=5)
-@pytest.mark.parametrize(
-    "step", [pytest.param(s, marks=[pytest.mark.extended] * (s in RARE)) for s in STEPS]
-)
+@pytest.mark.parametrize("step", STEPS)
 def test_a_step_that_depends_on_more_than_tensors_is_not_replayed(step: Callable[..., Any]) -> None:
     kind = register(step, **STATEFUL.get(step, {}))
     run, found = spec(algorithm="mine", rounds=BLOCK + 20, eval_every=30), []

@@ -74,7 +74,6 @@ COUPLING: dict[str, Change] = {
 }
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize("name", COUPLING)
 def test_a_step_that_couples_rows_runs_alone(name: str) -> None:
     register_changing_gradients(COUPLING[name])
@@ -82,7 +81,6 @@ def test_a_step_that_couples_rows_runs_alone(name: str) -> None:
     assert_alone_and_right("influence each other")
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
@@ -102,7 +100,6 @@ def test_other_steps_run_alone_without_coupling_rows(change: Change, reason: str
     assert_alone_and_right(reason)
 
 
-@pytest.mark.quick_cases(every=2)
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
@@ -149,7 +146,6 @@ def test_a_generator_without_a_seed_is_named() -> None:
         assert len(group([spec(), spec(seed=1)])) == 2
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize(
     ("change", "reason"),
     [

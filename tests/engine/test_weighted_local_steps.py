@@ -26,7 +26,6 @@ def classifier(weights="samples"):
     )
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("compiled", [False, True])
 @pytest.mark.parametrize(
     ("active", "steps", "weights"),
@@ -64,7 +63,6 @@ def test_fedavg_is_the_loop_of_mcmahan(active, steps, weights, compiled):
     assert len(server) == 5
 
 
-@pytest.mark.quick_cases(every=6)
 @pytest.mark.parametrize(
     "algorithm", ["fedavg", "local_sgd", "teleportation", "slowmo", "diloco", "noloco"]
 )
@@ -85,7 +83,6 @@ def test_methods_with_local_steps_find_the_mean_over_all_samples(algorithm):
     assert tb.run(spec, keep="mean").state_dict()["weight"].item() == pytest.approx(0.9, abs=1e-3)
 
 
-@pytest.mark.quick_cases(every=3)
 @pytest.mark.parametrize(
     "settings",
     [

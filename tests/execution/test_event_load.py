@@ -15,7 +15,6 @@ def a_run(algorithm="swift", **settings):
     return tb.RunSpec(algorithm=algorithm, **(shared | settings))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("algorithm", ["swift", "ad_psgd_async"])
 @pytest.mark.parametrize(
     ("topology", "nodes", "latency"), [("complete", 32, 0.1), ("complete", 32, 20), ("ring", 99, 1)]

@@ -104,7 +104,6 @@ def test_shards_make_the_results_of_one_process(go, bench, tmp_path, serial) -> 
     assert not (folder / "checkpoints").exists()
 
 
-@pytest.mark.extended
 def test_other_shards_make_the_remaining_runs_of_a_killed_one(go, suite, tmp_path, serial) -> None:
     killed = Sweep(tmp_path, suite, "--compile", "off", "--shard", "2/3")
     assert killed.run(before_fleet, 2, die) == KILLED
@@ -137,7 +136,6 @@ def test_an_address_without_a_scheduler_is_refused(go, silent_port) -> None:
     assert f"--executor {address} finds no scheduler" in done.err
 
 
-@pytest.mark.extended
 def test_folders_of_several_machines_are_merged(go, bench, tmp_path, serial) -> None:
     """Without a shared folder, each machine makes its tuning runs, receives the others', and
     continues."""
@@ -190,7 +188,6 @@ def test_each_process_has_its_own_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
         processes._assign_gpus("cuda", 3)
 
 
-@pytest.mark.extended
 def test_dask_makes_the_results_of_one_process(go, tmp_path, serial) -> None:
     distributed = pytest.importorskip("distributed")
     here = {"protocol": "tcp", "host": "127.0.0.1", "dashboard_address": "127.0.0.1:0"}
@@ -201,7 +198,6 @@ def test_dask_makes_the_results_of_one_process(go, tmp_path, serial) -> None:
     assert results(tmp_path / "out" / "shared") == serial
 
 
-@pytest.mark.extended
 def test_the_loss_of_a_dask_scheduler_is_explained(suite, tmp_path) -> None:
     dask = pytest.importorskip("dask")
     pytest.importorskip("distributed")
@@ -239,7 +235,6 @@ CODES = {
 """The exit codes of the commands on the page, by section; Dask and Ray have their own tests."""
 
 
-@pytest.mark.extended  # shards and merged folders have tests of their own
 @pytest.mark.parametrize("section", CODES)
 @needs_posix
 def test_the_commands_of_the_page_on_clusters_work(
@@ -299,7 +294,6 @@ wc -l < submitted
 """Executes a script at once, once for each task of its array."""
 
 
-@pytest.mark.extended
 @needs_posix
 def test_slurm_gets_a_chain_of_shards(go, bench, tmp_path, serial, monkeypatch) -> None:
     for name, text in (("sbatch", SBATCH), ("python", '#!/bin/sh\necho "$@" >> made\n')):

@@ -153,7 +153,6 @@ def refuse_files(code: int) -> None:
     tempfile.mkstemp = refuse
 
 
-@pytest.mark.extended
 def test_a_killed_sweep_leaves_complete_fleets_and_an_unlocked_folder(sweep: Sweep) -> None:
     assert sweep.run(before_fleet, 2, die) == KILLED
     assert len(sweep.records) == sum({r.made.fleet["runs"] for r in sweep.records}) > 0
@@ -175,8 +174,7 @@ def die_while_packing(replaced: int) -> None:
     Records.write = write_and_die  # type: ignore[method-assign]
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("replaced", [0, pytest.param(1, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("replaced", [0, 1])
 def test_a_process_killed_while_it_packs_records_loses_nothing(
     sweep: Sweep, undisturbed: Sweep, replaced: int
 ) -> None:
@@ -194,15 +192,11 @@ def test_ctrl_c_reports_finished_and_missing_runs(sweep: Sweep) -> None:
     assert not list(sweep.folder.rglob(".*.part"))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("number", "happens", "words"),
     [
         pytest.param(1, fill, ["File too large", "free some space"], marks=needs_posix),
-        pytest.param(
-            *(2, functools.partial(refuse_files, errno.EROFS), ["Read-only", "--out"]),
-            marks=pytest.mark.extended,
-        ),
+        (2, functools.partial(refuse_files, errno.EROFS), ["Read-only", "--out"]),
     ],
 )
 def test_a_failed_write_ends_a_sweep_with_a_remedy(
@@ -217,7 +211,6 @@ def test_a_failed_write_ends_a_sweep_with_a_remedy(
     assert not list(sweep.folder.rglob(".*.part"))
 
 
-@pytest.mark.extended
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="there is no full device")
 @pytest.mark.parametrize(
     "options", [pytest.param(["--profile", "/dev/full"], marks=pytest.mark.slow), []]
@@ -259,7 +252,6 @@ def wait_for(file: Path) -> None:
         time.sleep(0.01)
 
 
-@pytest.mark.extended
 def test_only_one_of_several_simultaneous_processes_runs(sweep: Sweep) -> None:
     folder, logs = sweep.out.parent, [sweep.log.with_name(f"log{i}") for i in range(3)]
     running: list[BaseProcess] = []
@@ -320,7 +312,6 @@ def set_clock_back() -> None:
     fleets.datetime = clock  # type: ignore[assignment]
 
 
-@pytest.mark.extended
 def test_a_clock_that_is_set_back_changes_nothing(sweep: Sweep) -> None:
     assert sweep.run(set_clock_back) == 0, sweep.said
     made = [record.made for record in sweep.records]

@@ -102,9 +102,9 @@ def check_models(folder: Path) -> None:
     "command",
     [
         ("run",),
-        pytest.param(("run", "--executor", "processes:2"), marks=pytest.mark.extended),
-        pytest.param(("run", "--executor", "dask"), marks=pytest.mark.extended),
-        pytest.param(("launch", "--processes", 2), marks=pytest.mark.extended),
+        ("run", "--executor", "processes:2"),
+        ("run", "--executor", "dask"),
+        ("launch", "--processes", 2),
     ],
     ids=lambda command: "-".join(map(str, command)),
 )
@@ -117,7 +117,6 @@ def test_every_executor_keeps_the_models_of_reported_runs(command, bench, write,
     check_models(tmp_path / "out" / "tiny")
 
 
-@pytest.mark.extended
 def test_shards_keep_their_models_and_merge_collects_them(bench, run, write, tmp_path):
     suite = write(SUITE.replace("tune =", "# tune =").replace("rounds = 4", "rounds = 4, lr = 0.1"))
     for shard in "12":
@@ -126,7 +125,6 @@ def test_shards_keep_their_models_and_merge_collects_them(bench, run, write, tmp
     check_models(tmp_path / "1" / "tiny")
 
 
-@pytest.mark.extended
 def test_the_command_says_which_models_are_missing(run, write):
     assert run(write(SUITE), "--keep", "mean").code == 0
     assert "models of 2 runs were not kept; use --rerun" in run(write(SUITE), "--keep", "rows").err

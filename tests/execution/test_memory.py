@@ -277,17 +277,9 @@ def peak() -> int:
     return 1024 * int(found)
 
 
-OFTEN = ("random choices", True)
-"""The other cases are extended tests, since each needs a separate process."""
-
-
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "compiled"),
-    [
-        pytest.param(*case, marks=[] if case == OFTEN else [pytest.mark.extended])
-        for case in itertools.product(FLEETS, (True, False))
-    ],
+    [*itertools.product(FLEETS, (True, False))],
 )
 @needs_linux
 def test_the_memory_of_a_fleet_is_between_half_and_twice_the_estimate(
@@ -314,7 +306,6 @@ def limited(log: Path) -> None:
     log.write_text("\n".join(r.model_dump_json() for records in made for r in records))
 
 
-@pytest.mark.extended
 @needs_linux
 def test_under_a_memory_limit_fleets_are_split_and_large_runs_refused(tmp_path: Path) -> None:
     log = tmp_path / "records"

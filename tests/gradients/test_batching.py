@@ -63,7 +63,6 @@ RECURRENT = {
 }
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.filterwarnings("ignore:LSTM with projections")
 @pytest.mark.parametrize("kind", RECURRENT)
 @pytest.mark.parametrize(
@@ -124,7 +123,6 @@ ENCODER_CALLS = {
 }
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("name", ENCODER_CALLS)
 @pytest.mark.parametrize("options", [{}, {"dropout": 0.0, "bias": False, "norm_first": True}])
 def test_a_transformer_layer_equals_torch_s(name, options, monkeypatch):

@@ -171,7 +171,6 @@ LOWERED = {
 }
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.filterwarnings("ignore:teleport_bench. computing the models")  # weights with smoothing
 @pytest.mark.parametrize("name", LOWERED)
 def test_a_module_has_the_same_curves_and_models_in_cpp_and_in_torch(name):
@@ -324,7 +323,6 @@ REFUSED = {
 }
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("obstacle", REFUSED)
 def test_the_record_names_what_keeps_a_module_from_cpp(obstacle):
     with warnings.catch_warnings():

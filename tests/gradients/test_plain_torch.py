@@ -192,7 +192,6 @@ HABITS: dict[str, Callable[[], nn.Module]] = {
 }
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize("as_object", [False, True])
 @pytest.mark.parametrize("name", HABITS)
 def test_habits_of_torch_train_as_in_a_plain_loop(name: str, as_object: bool) -> None:
@@ -337,7 +336,6 @@ def noisy(self: Any, x: Tensor) -> Tensor:
     return self.second(x + random.random() + np.random.rand())  # type: ignore[no-any-return]  # noqa: NPY002
 
 
-@pytest.mark.quick_cases(every=4)
 @pytest.mark.parametrize(
     "make", [with_a_frozen_norm, KeepsItsStatistics, backbone, lambda: Calling(noisy)]
 )
@@ -359,7 +357,6 @@ def test_a_frozen_norm_keeps_its_statistics_and_its_mode_is_part_of_the_id() -> 
     assert adapting.state_dict()["0.1.running_mean"].tolist() != [0.5] * 4
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("make", [backbone, network, clipped])  # by vmap, in C++, one by one
 @pytest.mark.parametrize("passed", ["itself", "by a function", "as a part"])
 def test_the_users_module_does_not_change(make: Any, passed: str) -> None:

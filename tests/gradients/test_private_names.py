@@ -1,6 +1,5 @@
 """Training needs neither torch's private shortcuts, nor the memory of the user's tensors."""
 
-import pytest
 import torch
 from torch import nn
 
@@ -19,7 +18,6 @@ def spec_of(module):
     return tb.RunSpec(algorithm="dsgd", nodes=4, problem=problem, lr=0.1, rounds=2000), data
 
 
-@pytest.mark.extended
 def test_a_module_trains_alike_without_the_private_shortcuts(monkeypatch):
     spec, _ = spec_of(Unusual(16, 3))
     usual = tb.run(spec, "cpu")

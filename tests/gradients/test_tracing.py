@@ -184,7 +184,6 @@ PURE = {
 }
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("name", PURE)
 def test_a_trace_gives_the_gradients_of_plain_torch(name):
     training = PURE[name]()

@@ -63,6 +63,7 @@ def mixed(mixing: tk.Mixing, backend: str) -> list[Tensor]:
     x, grad, momentum = (torch.randn(k, 75, generator=rng) for _ in range(3))
     step = {"lr": 0.1, "beta": 0.9, "weight_decay": 0.1, "backend": backend}
     return [
+        tk.teleport_mix(x, mixing, torch.arange(k).roll(1), backend=backend),
         tk.gossip_mix(x, mixing, backend=backend),
         tk.gossip_mix(x, mixing, differences=True, backend=backend),
         tk.sgd_mix(x, grad, mixing, momentum=momentum, **step),

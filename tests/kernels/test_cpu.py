@@ -159,7 +159,6 @@ def expander(n: int) -> tk.Mixing:
 LARGE = [expander(513), tk.block_diag([expander(600), fleet(), expander(531)])]
 
 
-@pytest.mark.quick_cases(every=4)
 @needs_compiler
 @pytest.mark.parametrize("dtype", DTYPES)
 @settings(deadline=None, max_examples=20)

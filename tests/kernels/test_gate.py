@@ -140,7 +140,6 @@ def matrix(rng: torch.Generator, k: int) -> Mixing:
     return Mixing.from_dense(W)
 
 
-@pytest.mark.quick_cases  # none; but unlike `extended`, it lets the sanitizer run them
 @settings(deadline=None, max_examples=120, suppress_health_check=[HealthCheck.too_slow])
 @given(st.data())
 def test_a_step_equals_the_reference_or_is_refused(data: st.DataObject) -> None:

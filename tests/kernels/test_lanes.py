@@ -52,7 +52,6 @@ def in_a_process(
     )
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "lane",
     [
@@ -87,7 +86,6 @@ def test_a_handful_of_mixes_has_the_reference_s_bits_in_triton() -> None:
     call_in_a_process(mix_in_the_interpreter)
 
 
-@pytest.mark.extended
 @needs_triton
 @pytest.mark.parametrize(
     "target",

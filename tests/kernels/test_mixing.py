@@ -114,7 +114,6 @@ def closed(W, begin, end):
     return not W[inside][:, ~inside].any() and not W[~inside][:, inside].any()
 
 
-@pytest.mark.extended
 @settings(deadline=None, max_examples=100)
 @given(st.lists(matrices(max_size=5), min_size=1, max_size=4), st.integers(0, 5))
 def test_blocks_are_the_smallest_ranges_with_all_entries_of_their_rows(parts, cut):

@@ -59,7 +59,6 @@ PLACES: dict[str, Any] = {
 }
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16])
 def test_results_are_the_same_everywhere(place: str, dtype: torch.dtype) -> None:

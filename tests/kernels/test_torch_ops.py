@@ -33,10 +33,7 @@ def normal(*shape: int, dtype: torch.dtype = torch.float64) -> Tensor:
 SOURCE = torch.tensor([3, 3, 0, 1, 7, 3])
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize(
-    ("source", "grad"), [pytest.param(None, False, marks=pytest.mark.extended), (SOURCE, True)]
-)
+@pytest.mark.parametrize(("source", "grad"), [(None, False), (SOURCE, True)])
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # which opcheck itself reads
 def test_the_linear_op_passes_torch_s_checks(source: Tensor | None, grad: bool) -> None:
     x = normal(6 if source is None else 8, 5).requires_grad_(grad)
@@ -227,7 +224,6 @@ def everything(x: Tensor, g: Tensor, m: Tensor, out: Tensor, mixing: tk.Mixing) 
     return [tk.gossip_mix(x, mixing) + 1, mean, distance, mixed, m]
 
 
-@pytest.mark.extended
 def test_one_compiled_graph_has_the_bits_of_eager_calls() -> None:
     torch.compiler.reset()
     compiled = torch.compile(everything, fullgraph=True, backend="aot_eager")

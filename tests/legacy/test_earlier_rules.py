@@ -69,11 +69,14 @@ def test_a_stored_grid_search_keeps_what_replaced_what(keys, make_record):
     source |= keys | {"tune": TUNE | {"schedule.warmup": [1, 2]}}
     stored = from_json(json.dumps({"name": "grid", "suite": source}))
     records = {run.id: make_record(run.spec, objective_gap=1.0) for run in stored.tuning}
-    assert outdated_runs(stored, records).reasons[0].endswith(f"{EARLIER_SPACES}.")
+    today = from_json(to_json(tb.Suite.from_source("grid", source)))
     if "set" in keys:
-        today = from_json(to_json(tb.Suite.from_source("grid", source)))
+        assert outdated_runs(stored, records).reasons[0].endswith(f"{EARLIER_SPACES}.")
         warmups = [{run.spec.schedule["warmup"] for run in s.tuning} for s in (stored, today)]
         assert warmups == [{0}, {1, 2}]
+    else:  # as it does today
+        assert outdated_runs(stored, records) is None
+        assert {run.id for run in today.tuning} == records.keys()
 
 
 def test_every_way_to_plan_again_keeps_the_rules(monkeypatch):

@@ -18,7 +18,6 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated"),
 ]
 
-QUICK = ("gpt_neox", "roberta")
 
 TARGETS = {
     "openai-gpt": ["c_attn"],
@@ -33,11 +32,6 @@ TARGETS = {
     **{kind: ["query"] for kind in ("albert", "camembert")},
 }
 """The adapted modules of architectures for which peft has no choice."""
-
-
-def cases(names):
-    marks = {name: () if name in QUICK else pytest.mark.extended for name in names.split()}
-    return [pytest.param(name, marks=mark) for name, mark in marks.items()]
 
 
 def saved_model(auto_class, kind, folder, **options):
@@ -64,7 +58,7 @@ CAUSAL += " mixtral mamba rwkv"
 
 
 @pytest.mark.parametrize("adapts", [True, False], ids=["lora", "whole"])
-@pytest.mark.parametrize("kind", cases(CAUSAL))
+@pytest.mark.parametrize("kind", CAUSAL.split())
 def test_a_kept_language_model_has_the_recorded_loss(kind, adapts, tmp_path):
     auto_class = transformers.AutoModelForCausalLM
     # with their small default weights, adapters of these two hardly change the loss
@@ -103,9 +97,8 @@ CLASSIFIERS = "bert roberta xlm-roberta camembert electra albert distilbert debe
 CLASSIFIERS += " modernbert xlnet xlm gpt2 gpt_neox llama"
 
 
-@pytest.mark.quick_cases(every=4)
 @pytest.mark.parametrize("n_labels", [None, 2], ids=["no head", "another head"])
-@pytest.mark.parametrize("kind", cases(CLASSIFIERS))
+@pytest.mark.parametrize("kind", CLASSIFIERS.split())
 def test_peft_loads_the_adapter_of_a_classifier(kind, n_labels, tmp_path):
     classifier = transformers.AutoModelForSequenceClassification
     auto_class = classifier if n_labels else transformers.AutoModel

@@ -119,7 +119,6 @@ def test_a_kept_model_has_the_tokenizer_that_the_data_name(transformers, folder,
     assert transformers.AutoTokenizer.from_pretrained(saved)("yonder").input_ids == [7]
 
 
-@pytest.mark.extended
 def test_an_adapter_is_trained_and_saved_in_float64(transformers, folder, tmp_path):
     from peft import PeftModel
 
@@ -142,7 +141,6 @@ def test_texts_have_the_tokens_of_the_model(folder):
     assert "tokenizer" not in tb.DATA.resolve(choice)  # so that earlier runs keep their ids
 
 
-@pytest.mark.extended
 def test_records_tell_when_the_weights_in_a_folder_have_changed(transformers, folder, tmp_path):
     source = shutil.copytree(folder / "decoder", tmp_path / "source")
     before = tb.run(spec_of(source), "cpu")
@@ -154,7 +152,6 @@ def test_records_tell_when_the_weights_in_a_folder_have_changed(transformers, fo
     assert before.curves["test_loss"][0] != after.curves["test_loss"][0]
 
 
-@pytest.mark.extended
 def test_without_lora_the_whole_model_is_trained_and_saved(transformers, folder, tmp_path):
     record, test, saved = trained(spec_of(folder / "decoder", None), tmp_path)
     model = transformers.AutoModelForCausalLM.from_pretrained(saved)
@@ -162,7 +159,6 @@ def test_without_lora_the_whole_model_is_trained_and_saved(transformers, folder,
     assert record.final("test_loss") == pytest.approx(next_token_loss(model, test), rel=1e-5)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", ["encoder", "decoder"])
 def test_the_adapter_of_a_classifier_has_its_new_layers(name, transformers, folder, tmp_path):
     from peft import PeftModel
@@ -228,7 +224,6 @@ def test_a_missing_package_names_the_extra():
         hub_models.require("not_installed")
 
 
-@pytest.mark.extended
 def test_distilgpt2_learns_and_its_adapter_loads_as_in_the_docs(
     transformers, bench, tmp_path, monkeypatch
 ):

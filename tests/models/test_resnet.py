@@ -46,7 +46,6 @@ def test_stored_runs_with_groupnorm_keep_their_ids():
     assert MODELS.resolve({"name": "resnet20", "norm": "group"}) == {"name": "resnet20"}
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("norm", ["batch", "evonorm"])
 def test_the_networks_learn(norm):
     model = {"name": "resnet20", "norm": norm}

@@ -28,7 +28,6 @@ def trained(*specs, compiled):
     return fleet
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize("name", ALGORITHMS.names())
 def test_every_algorithm_follows_the_torch_engine(name):
     takes_part = ALGORITHMS[name].component.partial_participation

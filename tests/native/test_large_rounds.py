@@ -40,7 +40,6 @@ def replayed_as_called(*settings: dict[str, Any], n_threads: int = 1) -> Fleet:
     return replayed
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize("name", ALGORITHMS.names())
 def test_every_algorithm_keeps_its_bits(name: str) -> None:
     kind = ALGORITHMS[name].component
@@ -71,13 +70,11 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("name", CASES)
 def test_graphs_and_settings_keep_their_bits(name: str) -> None:
     assert replayed_as_called(CASES[name]).round_engine.tapes
 
 
-@pytest.mark.quick_cases(every=4)
 @pytest.mark.parametrize("algorithm", ["gradient_tracking", "choco_sgd"])
 @pytest.mark.parametrize(("topology", "staged"), [("ring", True), ("exponential", False)])
 def test_a_run_has_the_same_bits_in_a_fleet_on_threads(

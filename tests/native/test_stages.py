@@ -139,7 +139,6 @@ def staged_as_called(n: int, spec: RunSpec) -> None:
     assert any(tape.staged for tape in fleet.round_engine.tapes.values())
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize(
     ("name", "n", "problem"),
     [
@@ -156,7 +155,6 @@ def test_stages_have_the_bits_of_separate_calls(name: str, problem: Any, n: int)
 MLP = DIGITS | {"model": {"name": "mlp", "hidden": [21, 5]}, "batch_size": 37}
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("n", [1, 3])
 @pytest.mark.parametrize(
     "settings",

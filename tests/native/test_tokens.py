@@ -26,9 +26,7 @@ INPUTS, TARGETS = TEXT[:, :-1], TEXT[:, 1:]
 
 
 @pytest.mark.parametrize("attention", ATTENTIONS)
-@pytest.mark.parametrize(
-    "seeds", [range(4), pytest.param(range(4, 40), marks=pytest.mark.extended)], ids=str
-)
+@pytest.mark.parametrize("seeds", [range(4), range(4, 40)], ids=str)
 def test_random_transformers_have_the_gradients_of_autograd(attention, seeds):
     for seed in seeds:
         module, loss, inputs, targets = random_case(attention, seed)
@@ -132,7 +130,6 @@ RUNS = {
 }
 
 
-@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:teleport_bench. computing the models")
 @pytest.mark.parametrize("name", RUNS)
 def test_a_transformer_has_the_same_curves_in_cpp_and_in_torch(name):
@@ -145,7 +142,6 @@ def test_a_transformer_has_the_same_curves_in_cpp_and_in_torch(name):
         assert in_cpp.curves[metric] == pytest.approx(curve, rel=tolerance, abs=1e-9), metric
 
 
-@pytest.mark.extended
 def test_a_training_ends_at_the_same_loss_in_cpp_and_in_torch():
     spec = spec_of(lambda: GPT(13, 11, 24, 1, 2), rounds=300, lr=0.003)
     curves = [tb.run(spec, "cpu", compile=mode).curves["train_loss"] for mode in ("on", "off")]

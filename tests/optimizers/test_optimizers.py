@@ -108,7 +108,6 @@ def test_all_reduce_with_adamw_steps_along_the_mean_gradient(compiled: bool) -> 
     WatchedFleet([run], on_round, compiled=compiled).advance()
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize("name", [n for n in METHODS if not ALGORITHMS[n].component.asynchronous])
 def test_rounds_with_adamw_are_replayed_and_captured(name: str, compiled: bool) -> None:
     rounds = {"rounds": 80 if compiled else 20}  # a block of 64 is replayed

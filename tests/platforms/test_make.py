@@ -111,7 +111,6 @@ build_wheel = build_editable
 """
 
 
-@pytest.mark.extended
 def test_other_versions_are_installed_with_a_note_if_the_pinned_ones_do_not_exist(
     tmp_path: Path,
 ) -> None:

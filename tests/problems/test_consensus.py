@@ -81,7 +81,6 @@ def test_byzantine_nodes_are_left_out_from_the_start() -> None:
     assert tb.run(spec).curves["distance_rows"][0] == pytest.approx(error_of(honest))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", ALGORITHMS.names())
 def test_every_algorithm_brings_the_nodes_together_or_is_refused(name: str) -> None:
     method = ALGORITHMS.build(ALGORITHMS.resolve(name))

@@ -97,7 +97,6 @@ def test_the_minimum_is_that_of_scikit_learn(
     assert objective.smoothness == pytest.approx(smoothness, rel=1e-9)
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize("name", PROBLEMS)
 @pytest.mark.parametrize("data", [DENSE, SPARSE], ids=["dense", "sparse"])
 @pytest.mark.parametrize("batch_size", ["full", 5])
@@ -146,7 +145,6 @@ def test_iterates_and_metrics_are_those_of_a_loop_with_autograd(
     [{"name": "by_class", "pieces": 1}, UNEVEN | {"weights": "nodes"}, UNEVEN, "overlapping"],
     ids=["sorted", "mean_of_nodes", "mean_of_samples", "overlapping"],
 )
-@pytest.mark.extended
 def test_an_exact_method_reaches_the_solved_minimum(name: str, partition: Any) -> None:
     """Seven nodes leave samples over, and the weight decay moves the minimum."""
     run = {"algorithm": "nids", "nodes": 7, "topology": "complete", "weight_decay": 0.6}
@@ -238,7 +236,6 @@ def test_without_l2_separable_samples_are_refused(n_separable: int) -> None:
         assert fleet.advance()[0].curves["objective_gap"][-1] > 0
 
 
-@pytest.mark.extended
 def test_images_of_several_classes_need_the_positive_ones() -> None:
     with pytest.raises(UserError, match=r"10 labels .0, 1, .*expected two: .* 'positive'"):
         spec_of("logistic_regression", data="digits").check()

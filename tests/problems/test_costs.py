@@ -47,7 +47,7 @@ def evaluated(monkeypatch):
     return sizes
 
 
-@pytest.mark.parametrize("large", [footprint.LARGE, pytest.param(0, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("large", [footprint.LARGE, 0])
 def test_a_footprint_has_the_operations_that_torch_counts(large, monkeypatch):
     monkeypatch.setattr(footprint, "LARGE", large)
     module = nn.Sequential(nn.Conv2d(2, 6, 3, groups=2), nn.ReLU(), nn.Flatten(), nn.Linear(96, 5))
@@ -61,7 +61,6 @@ def test_a_footprint_has_the_operations_that_torch_counts(large, monkeypatch):
     assert costs.peak == 4 * (72 + 2 * 96)  # the images, and the input and output of ReLU
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("reads_values", [False, True])
 def test_a_large_module_only_computes_if_it_needs_values(reads_values, monkeypatch):
     monkeypatch.setattr(footprint, "LARGE", 0)

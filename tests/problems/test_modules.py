@@ -104,7 +104,6 @@ def test_a_registered_model_may_be_a_module_of_torch() -> None:
 # Every algorithm, the same in any company, and as a loop
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize("name", ALGORITHMS.names())
 def test_every_algorithm_trains_a_module(name: str) -> None:
     active = {"active": 2} if ALGORITHMS[name].component.partial_participation else {}
@@ -123,7 +122,6 @@ def test_a_run_has_the_same_results_in_any_fleet(make: Any) -> None:
             assert curve == pytest.approx(together.curves[name], rel=1e-5), name
 
 
-@pytest.mark.extended  # torch's compiler takes seconds
 @pytest.mark.filterwarnings("ignore")  # of torch's compiler
 def test_compiled_gradients_train_the_same_models() -> None:
     plain, compiled = (tb.run(spec(posed(compile=on), rounds=20)) for on in (False, True))

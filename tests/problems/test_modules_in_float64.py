@@ -184,7 +184,6 @@ CASES: dict[str, tuple[Callable[[], nn.Module], Any, Any, Loss]] = {
 }
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("name", CASES)
 def test_a_module_follows_a_plain_loop_with_the_batches_of_float32(name: str) -> None:
     make, data, loss, plain_loss = CASES[name]
@@ -207,7 +206,6 @@ def test_a_module_follows_a_plain_loop_with_the_batches_of_float32(name: str) ->
     assert largest_difference(record, [module] * NODES) > 1e-3
 
 
-@pytest.mark.quick_cases(every=3)
 @pytest.mark.parametrize("name", ["dropout", "class weights", "targets that the loss casts"])
 def test_a_trace_keeps_all_digits(name: str) -> None:
     make, data, loss, plain_loss = CASES[name]
@@ -224,7 +222,6 @@ def test_a_trace_keeps_all_digits(name: str) -> None:
     )
 
 
-@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:teleport_bench. computing the models")
 def test_a_module_that_is_computed_node_by_node_keeps_all_digits() -> None:
     module = built(lambda: mlp(nn.Tanh()))
@@ -249,7 +246,6 @@ def test_torch_compile_keeps_all_digits() -> None:
     )
 
 
-@pytest.mark.extended
 def test_the_weights_of_uneven_shards_are_not_rounded() -> None:
     module = built(mlp)
     partition = {"name": "by_size", "shares": [1, 2, 4, 5]}
@@ -260,7 +256,6 @@ def test_the_weights_of_uneven_shards_are_not_rounded() -> None:
     assert largest_difference(finished(spec, keep="rows"), expected) < 1e-13
 
 
-@pytest.mark.quick_cases(every=3)
 @pytest.mark.parametrize("name", ["built-in layers", "batch norm", "class weights"])
 def test_metrics_are_those_of_the_kept_model(name: str) -> None:
     make, data, loss, plain_loss = CASES[name]
@@ -292,11 +287,7 @@ def test_metrics_are_those_of_the_kept_model(name: str) -> None:
         ({"model": "mlp", "augment": "crop"}, 2),
         ({"name": "supervised", "model": "mlp", "metrics": ["accuracy", "loss"]}, 2),
         # Rounding flips some of its many ReLUs, and a second round can multiply that by ten.
-        pytest.param(
-            {"model": {"name": "resnet20", "norm": "batch"}, "eval_samples": 64},
-            1,
-            marks=pytest.mark.extended,
-        ),
+        ({"model": {"name": "resnet20", "norm": "batch"}, "eval_samples": 64}, 1),
     ],
     ids=["layers", "layers as a module", "resnet"],
 )
@@ -329,7 +320,6 @@ def test_runs_in_float32_are_not_affected_by_one_in_float64() -> None:
     assert finished(single).curves == before
 
 
-@pytest.mark.extended
 def test_checkpoints_and_saved_models_keep_all_digits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -349,7 +339,6 @@ def test_checkpoints_and_saved_models_keep_all_digits(
     torch.testing.assert_close(saved, record.state_dict(), rtol=0, atol=0)
 
 
-@pytest.mark.quick_cases(every=2)
 @pytest.mark.parametrize("name", ["built-in layers", "batch norm"])
 def test_real_nodes_have_the_simulator_s_models(name: str) -> None:
     make, data, loss, _ = CASES[name]

@@ -79,7 +79,6 @@ def shards_of(spec):
     return [torch.from_numpy(shard[shard >= 0]).long() for shard in shards]
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("partition", PARTITIONS)
 @pytest.mark.parametrize("model", MODELS)
 def test_objective_and_gradient_norm_are_those_of_the_nodes_functions(model, partition):

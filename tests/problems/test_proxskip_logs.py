@@ -20,7 +20,6 @@ from teleport_bench.problems.convex.linear import LinearProblem
 FOLDER = os.environ.get(DATA_VARIABLE, "")
 
 pytestmark = [
-    pytest.mark.extended,
     pytest.mark.skipif(
         not FOLDER or not Path(FOLDER, "a9a").is_file(), reason=f"a9a is not in {DATA_VARIABLE}"
     ),

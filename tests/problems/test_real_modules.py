@@ -1,6 +1,6 @@
 """Models of transformers and peft train as in a plain loop, which uses their own losses.
 
-The quick tests build tiny models from configs, and the extended ones load them from the hub. With
+Some tests build tiny models from configs, and others load them from the hub. With
 `-s`, they print their differences, of which docs/results/speed.md has the largest.
 """
 
@@ -145,7 +145,6 @@ def report(name: str, compared: Compared) -> None:
     print(f"\n| {name} | {way} | {compared.movement:.1e} | {compared.difference:.1e} |")
 
 
-@pytest.mark.quick_cases("gpt2, tied weights")
 @pytest.mark.parametrize("name", CASES)
 def test_tiny_models_train_as_in_a_plain_loop(name: str, transformers: Any) -> None:
     family, change = CASES[name]
@@ -161,7 +160,6 @@ def test_tiny_models_train_as_in_a_plain_loop(name: str, transformers: Any) -> N
 MINUTES_EACH = ("resnet, batch norm", "dinov2, attention", "gpt2, tied weights")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "name",
     [pytest.param(name, marks=[pytest.mark.slow] * (name in MINUTES_EACH)) for name in CASES],
@@ -193,7 +191,6 @@ def run(module: nn.Module, data: Any, **options: Any) -> tb.Record:
     return record
 
 
-@pytest.mark.quick_cases(every=3)
 @pytest.mark.parametrize("data", [(TEXTS, LABELS), TEXTS | {"labels": LABELS}, TEXTS])
 def test_a_language_model_has_the_loss_of_transformers(data: Any, transformers: Any) -> None:
     model = tiny(transformers, GPT2).eval()
@@ -211,7 +208,6 @@ def test_a_users_loss_may_shift_the_labels_of_a_model_with_a_cache(transformers:
     assert record.curves["test_loss"][0] == pytest.approx(model_loss(model, TEXTS, LABELS).item())
 
 
-@pytest.mark.quick_cases(every=2)
 @pytest.mark.parametrize(
     "loss", [nn.CrossEntropyLoss(), lambda out, y: nn.functional.cross_entropy(out.logits, y)]
 )

@@ -65,7 +65,6 @@ WAYS = {
 """For the description of a way to compute gradients: a layer, and options, that lead to it."""
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("way", WAYS)
 def test_a_module_may_change_its_inputs(way):
     if way == "C++" and not native.available():
@@ -76,7 +75,6 @@ def test_a_module_may_change_its_inputs(way):
     assert_same_curves(in_place, run(lambda: Net(lambda x: x / 2 + 1, layer()), **options))
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("way", WAYS)
 def test_a_loss_may_change_outputs_and_targets(way):
     def in_place(outputs, targets):
@@ -127,7 +125,6 @@ BRANCHES = {
 }
 
 
-@pytest.mark.quick_cases(every=6)
 @pytest.mark.skipif(not native.available(), reason="no C++ compiler on this machine")
 @pytest.mark.parametrize("name", BRANCHES)
 def test_a_branch_on_the_batch_size_is_taken_as_in_torch(name):
@@ -213,7 +210,6 @@ def test_classes_of_all_samples_against_all_targets_are_still_refused(batch_size
         run(Net, metrics=[all_pairs], batch_size=batch_size)
 
 
-@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore")  # of torch's compiler
 def test_a_compiled_module_may_change_its_inputs():
     in_place = run(lambda: Net(lambda x: x.div_(2), nn.ELU()), compile=True)

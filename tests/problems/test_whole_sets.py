@@ -78,7 +78,6 @@ REFERENCES = {
 }
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.usefixtures("_memory")
 @pytest.mark.parametrize("function", REFERENCES)
 def test_a_metric_that_is_no_mean_has_the_value_of_the_whole_set(function):
@@ -100,7 +99,6 @@ class Wrapping(nn.Linear):
         return self.wrap(super().forward(x))
 
 
-@pytest.mark.quick_cases(every=6)
 @pytest.mark.usefixtures("_memory")
 @pytest.mark.parametrize(
     ("wrap", "unwrap"),
@@ -136,7 +134,6 @@ def test_built_in_metrics_leave_padding_out():
     assert record.final("train_loss") == pytest.approx(loss, rel=1e-5)
 
 
-@pytest.mark.quick_cases(every=3)
 @pytest.mark.parametrize("padding", [-100, 0, 9])
 def test_large_logits_are_not_kept_for_a_mean_over_tokens(padding, monkeypatch):
     monkeypatch.setattr(chunks, "CHUNK", 40 * 5 * 10)

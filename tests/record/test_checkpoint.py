@@ -85,7 +85,6 @@ def test_a_checkpoint_is_not_larger_than_the_state(tmp_path: Path) -> None:
     assert sizes[0] < 4 * rows * tensors * 1000 + 20_000
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.usefixtures("always")
 @pytest.mark.parametrize("saved_at", [1, 5, 64, 67])
 @pytest.mark.parametrize(
@@ -125,7 +124,6 @@ def test_slow_rounds_resume_from_any_round_with_the_same_bits(
     assert torch.equal(resumed, final)
 
 
-@pytest.mark.quick_cases(every=3)
 @pytest.mark.parametrize("at", [0, 100, -1])
 def test_a_damaged_checkpoint_is_ignored_with_one_note(kept: Path, at: int) -> None:
     content, specs = kept.read_bytes(), SPECS

@@ -77,7 +77,6 @@ def test_affected_runs_are_marked_everywhere_until_they_are_updated(bench, tmp_p
     assert "4 runs, 0 of them new" in bench(*command, "--update").err
 
 
-@pytest.mark.extended
 def test_an_earlier_search_keeps_its_candidates_until_it_is_updated(bench, tmp_path):
     (tmp_path / "s.toml").write_text(SEARCH)
     earlier = tb.Suite.load(str(tmp_path / "s.toml")).with_candidates("powers_of_two")

@@ -127,7 +127,6 @@ def test_a_topology_is_drawn_unless_it_is_too_large_to_see() -> None:
     assert tb.topology("ring", torch.tensor(1000))._repr_svg_() is None
 
 
-@pytest.mark.extended
 def test_a_suite_is_shown_with_its_methods() -> None:
     suite = tb.Suite.load("demo")
     assert repr(suite) == "<Suite demo: 200 runs, 240 that tune>"

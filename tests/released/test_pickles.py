@@ -87,7 +87,6 @@ def missing_attributes(today: Any, loaded: Any, seen: set[int]) -> Iterator[str]
             yield from missing_attributes(*pair, seen)
 
 
-@pytest.mark.quick_cases("a7cd79ad-*")
 @pytest.mark.parametrize("name", USES)
 def test_a_pickle_of_a_release_is_complete_and_works(
     name: str, objects: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

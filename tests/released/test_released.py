@@ -69,19 +69,9 @@ PROMISES = read_expected()
 VALUES = {release: promises.pop("values") for release, promises in PROMISES.items()}
 PINNED = [(release, name) for release, values in VALUES.items() for name in values]
 MARKS = {
-    "budgets_folder": pytest.mark.extended,
-    "budgets_anew": pytest.mark.extended,
-    "ranking_folder": pytest.mark.extended,
-    "budget_pickles": (pytest.mark.extended, needs_posix),  # they have a PosixPath
-    "climb_pickles": (pytest.mark.extended, needs_posix),
-    "per_seed_pickles": (pytest.mark.extended, needs_posix),
-    "clocks": pytest.mark.extended,
-    "climb_folder": pytest.mark.extended,
-    "short_trials": pytest.mark.extended,
-    "own_task_folder": pytest.mark.extended,
-    "more_node_checkpoints": pytest.mark.extended,
-    "measured_files": pytest.mark.extended,
-    "launch_checkpoint": pytest.mark.extended,
+    "budget_pickles": needs_posix,  # they have a PosixPath
+    "climb_pickles": needs_posix,
+    "per_seed_pickles": needs_posix,
 }
 
 
@@ -151,16 +141,6 @@ def test_a_run_keeps_its_id_and_its_results(run: str) -> None:
             assert_as_released(release, run, today)
 
 
-@pytest.mark.quick_cases(
-    "9f1a6881-finished",
-    "*-mixings",
-    "*-networks",
-    "*-kept_models",
-    "*-node_checkpoints",
-    "*-own_module",
-    "*-search_spaces",
-    "*-tasks",
-)
 @pytest.mark.parametrize(
     ("release", "use"),
     [

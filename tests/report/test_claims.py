@@ -238,7 +238,6 @@ def test_only_common_seeds_are_compared(claim):
     assert {case.comparison.n for case in found.cases} == {5}
 
 
-@pytest.mark.quick_cases(every=4)
 @pytest.mark.parametrize("margin", [None, 1.5])
 @pytest.mark.parametrize("status", ["diverged", "failed"])
 def test_a_method_that_fails_with_every_seed_loses(claim, status, margin):
@@ -453,7 +452,6 @@ def test_a_diverged_run_reaches_nothing(time_to, make_record):
     assert {case.comparison.wins for case in found.cases} == {5}
 
 
-@pytest.mark.extended
 def test_a_claim_on_several_networks_lists_where_it_holds(time_to):
     """TELEPORTATION needs a third of the rounds of D-SGD. In time, D-SGD on a ring is faster by the
     factor tau if TELEPORTATION's partners are not neighbours."""

@@ -17,20 +17,15 @@ from teleport_bench.suite.suite import Suite
 
 RESULTS = Path(__file__).parents[2] / "results"
 SUITES = [path.relative_to(RESULTS).as_posix() for path in overview.suite_folders(RESULTS)]
-QUICK = {"compression"}
-"""A suite with tables, figures, tuning and a claim, which is checked each time."""
-
 EXTENDED = {
-    *("byzantine", "conditions", "demo", "directed", "paper/table2"),
+    *("byzantine", "compression", "conditions", "demo", "directed", "paper/table2"),
     *("paper/fig3_cifar10", "paper/fig3_fashion_mnist", "scale/million"),
 }
 """Suites with all other kinds of tables, figures and claims. The rest takes two minutes more."""
 
 
 def _marks(suite: str) -> list[pytest.MarkDecorator]:
-    if suite in QUICK:
-        return []
-    return [pytest.mark.extended if suite in EXTENDED else pytest.mark.slow]
+    return [] if suite in EXTENDED else [pytest.mark.slow]
 
 
 Opened = tuple[Suite, Records]
@@ -46,7 +41,7 @@ def committed(request: pytest.FixtureRequest) -> Opened:
 
 
 def test_results_are_committed() -> None:
-    assert set(SUITES) > QUICK | EXTENDED
+    assert set(SUITES) > EXTENDED
 
 
 def test_every_run_of_today_s_suite_has_a_committed_record(committed: Opened) -> None:

@@ -128,7 +128,6 @@ UNREAD: dict[str, Damage] = {
 }
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("damage", UNREAD.values(), ids=UNREAD)
 def test_invalid_records_count_as_missing(
     hostile: Path, bench: Callable[..., Any], damage: Damage

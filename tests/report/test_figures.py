@@ -31,7 +31,6 @@ USER_SETTINGS = {
 }
 
 
-@pytest.mark.extended
 def test_a_figure_and_a_user_s_matplotlib_settings_do_not_change_each_other(finished):
     folder = finished / "out" / "suite"
     data = Results.of(*open_report(folder))
@@ -112,7 +111,6 @@ def test_a_metric_that_is_zero_all_along_can_be_drawn(hand, make_record):
     assert_image(draw(suite, records)["png"])
 
 
-@pytest.mark.quick_cases(every=2)
 @pytest.mark.parametrize("label", ["$\\frac$ -- b", "_private"])
 def test_any_label_can_be_drawn(hand, label):
     def edit(source):
@@ -124,7 +122,6 @@ def test_any_label_can_be_drawn(hand, label):
     assert label.encode() in svg.replace(b"- -", b"--")
 
 
-@pytest.mark.quick_cases(every=2)
 @pytest.mark.parametrize(
     ("seeds", "words", "others"),
     [([0, 1], b"mean of 2 seeds", b"one seed"), ([0], b"one seed", b"mean of")],
@@ -139,7 +136,6 @@ def test_a_figure_shows_its_number_of_seeds(hand, seeds, words, others):
     assert others not in svg
 
 
-@pytest.mark.extended
 def test_step_sizes_of_a_grid_do_not_count_as_seeds(hand):
     def edit(source):
         source["figure"] = [ONE_FIGURE | {"columns": "lr"}]
@@ -168,11 +164,10 @@ GRAPHS = [
 ]
 
 
-@pytest.mark.quick_cases(every=2)
 @pytest.mark.parametrize(
     "methods",
     [
-        pytest.param(GRAPHS, marks=pytest.mark.extended),
+        GRAPHS,
         many(40),
         [{"algorithm": "dsgd", "momentum": 0.5, "label": "W" * 200}, *many(3)],
     ],
@@ -254,7 +249,6 @@ def axes_of(suite, records, spec):
     return ax
 
 
-@pytest.mark.quick_cases(every=6)
 @pytest.mark.parametrize(
     ("values", "scale"),
     [
@@ -414,7 +408,6 @@ def test_each_file_name_belongs_to_one_item():
     assert set(re.findall(r"#([a-z][0-9]+)\b", svg)) == set(names)
 
 
-@pytest.mark.extended
 def test_a_figure_takes_labels_a_scale_and_a_height(hand):
     def drawn(**keys):
         return draw(*hand(edit=lambda source: source.update(figure=[ONE_FIGURE | keys])))

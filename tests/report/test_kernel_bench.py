@@ -56,7 +56,6 @@ def measured(tmp_path_factory: pytest.TempPathFactory, bench: Callable[..., Any]
     return place
 
 
-@pytest.mark.extended
 def test_a_run_leaves_tables_a_figure_and_all_samples(measured: Path) -> None:
     names = {p.relative_to(measured).as_posix() for p in measured.rglob("*") if p.is_file()}
     tables = {
@@ -80,7 +79,6 @@ def test_a_run_leaves_tables_a_figure_and_all_samples(measured: Path) -> None:
         assert facts["who"] != "eager"
 
 
-@pytest.mark.quick_cases(every=2)
 @pytest.mark.parametrize(
     ("command", "key", "value"),
     [
@@ -103,10 +101,9 @@ def test_the_results_of_an_interrupted_run_are_drawn(
     assert ("Time of each op, divided by" in done.out) == (key == "dtype")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "path",
-    [pytest.param(p, marks=[pytest.mark.extended] * (p.parts[-3] != "kernels")) for p in MACHINES],
+    MACHINES,
     ids=lambda path: "-".join(path.parts[-3:-1]),
 )
 def test_committed_tables_and_figures_follow_from_the_samples(path: Path) -> None:
@@ -312,7 +309,6 @@ def test_the_files_of_all_steps_exist(gpu: ModuleType) -> None:
     assert all((ROOT / step.file).is_file() for step in gpu.STEPS)
 
 
-@pytest.mark.extended
 def test_a_missing_device_is_reported(
     gpu: ModuleType, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -331,7 +327,6 @@ def test_comes_last(): pass
 """
 
 
-@pytest.mark.extended
 def test_no_test_runs_twice_for_any_end_of_its_process(gpu: ModuleType, tmp_path: Path) -> None:
     path, out = tmp_path / "test_x.py", tmp_path / "out"
     path.write_text(TESTS.format(tmp_path))
@@ -429,7 +424,6 @@ def test_missing_torch_or_triton_is_reported(
     assert not (tmp_path / "out").exists()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "name",
     ["tests/kernels/test_gpu.py", "suites/bench/test_kernels.py", "suites/bench/test_sizes.py"],

@@ -53,7 +53,6 @@ def test_settings_that_differ_within_a_method_have_a_column(hand: Any, tmp_path:
     assert stored[:4] == ["best", "0.5", "True", "3"]
 
 
-@pytest.mark.extended
 def test_tables_and_figures_equal_those_of_the_report(results: Any, finished: Path) -> None:
     folder = finished / "out" / "suite"
     for path in (folder / "tables").glob("*.csv"):
@@ -69,7 +68,6 @@ def test_tables_and_figures_equal_those_of_the_report(results: Any, finished: Pa
         results.figure("x")
 
 
-@pytest.mark.extended
 def test_a_report_is_written_into_any_folder(results: Any, tmp_path: Path) -> None:
     folder, page = results.folder, results.to_report(tmp_path / "paper")
     assert page.read_bytes() == (folder / "index.html").read_bytes()

@@ -152,7 +152,6 @@ def test_methods_that_the_seeds_cannot_tell_apart_share_a_rank():
     assert list(ranks.items()) == [("best", 1), ("lucky", 1), ("worse", 3), ("diverged", 4)]
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize(
     ("changes", "message"),
     [

@@ -48,7 +48,6 @@ def report(suite: Suite, folder: Path) -> Path:
     return place
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize(("option", "was", "now", "name"), CHANGES)
 def test_an_option_and_an_edited_file_lead_to_the_same_folder(
     option: str, was: str, now: str, name: str, tiny: Path, tmp_path: Path
@@ -64,7 +63,6 @@ def test_an_option_and_an_edited_file_lead_to_the_same_folder(
     assert ((results / SUITE_FILE).read_bytes() == before) == (results != results / name)
 
 
-@pytest.mark.extended
 def test_no_configuration_replaces_the_report_of_another(tiny: Path, tmp_path: Path) -> None:
     """For any order of runs, an earlier report keeps all its runs."""
     text, results = tiny.read_text(), tmp_path / "out" / "tiny"

@@ -34,7 +34,6 @@ def test_two_builds_have_the_same_bytes_for_any_order_of_records(finished_tables
     assert "tables/gap.md" in again
 
 
-@pytest.mark.extended
 def test_another_process_with_another_hash_seed_makes_the_same_bytes(folder):
     command = [sys.executable, "-m", "teleport_bench", "report", "suite", "--check"]
     environment = os.environ | {"PYTHONHASHSEED": "12345", "TZ": "Asia/Tokyo", "LC_ALL": "C"}

@@ -20,7 +20,6 @@ METHODS = {
 }
 
 
-@pytest.mark.extended
 def test_the_style_of_a_method_does_not_depend_on_other_methods(hand):
     own = {
         "D-SGD": style_of("dsgd", 4, "ring").colour.lower(),
@@ -140,7 +139,6 @@ def test_methods_that_would_look_alike_differ_in_their_markers(hand):
     assert styles_of(few) == {"beta 0.9": looks["beta 0.9"]}  # whatever else is shown
 
 
-@pytest.mark.quick_cases(every=2)
 @pytest.mark.parametrize("x", ["nodes", "active"])  # against k, one line joins the methods
 def test_the_style_of_a_figure_overrides_the_suite_s_in_that_figure_alone(hand, x):
     def edit(source):

@@ -80,7 +80,6 @@ WRITTEN = [
 ]
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("text", WRITTEN)
 def test_markdown_shows_a_text_unchanged(hand, text):
     def edit(source):

@@ -41,7 +41,6 @@ def test_idle_time_and_staleness(run, idle_share, staleness):
     assert costs.staleness[1] == staleness
 
 
-@pytest.mark.extended
 def test_nodes_without_a_model_are_idle_and_late_messages_are_stale():
     network = tb.Network(latency=0, compute=1)
     assert tb.simulate(spec("teleportation", active=1), network).idle_share[-1] == 0.75
@@ -93,7 +92,6 @@ SUITE = {
 }
 
 
-@pytest.mark.extended
 def test_a_report_has_them(tmp_path):
     results = tb.run_suite(tb.Suite.from_source("slow", SUITE), tmp_path, progress=False)
     table = pd.read_csv(tmp_path / "slow/tables/end.csv")

@@ -8,8 +8,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 import teleport_bench as tb
 from teleport_bench.report.overview import leaderboard
 
@@ -39,7 +37,6 @@ than = "C"
 """
 
 
-@pytest.mark.extended
 def test_every_file_is_marked(bench: Callable[..., Any], tmp_path: Path) -> None:
     (tmp_path / "s.toml").write_text(SUITE + CLAIM.format("A") + CLAIM.format("B"))
     done = bench("run", tmp_path / "s.toml", "--out", tmp_path, "--device", "cpu")

@@ -4,7 +4,6 @@ import json
 import lzma
 import math
 
-import pytest
 import torch
 from torch import nn
 
@@ -13,7 +12,6 @@ from teleport_bench.core.metrics import METRICS
 from teleport_bench.problems.losses import MEASURES
 
 
-@pytest.mark.extended
 def test_a_suite_with_a_metric_that_is_nan(tmp_path, monkeypatch):
     def precision(outputs, targets):
         said = outputs.argmax(1)

@@ -150,7 +150,6 @@ def test_the_rules_of_earlier_releases_keep_theirs(name, make_record):
     assert pin_of(suite, make_record) == PINS[f"{name}, earlier"] != PINS[name]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", SEARCHES)
 def test_a_built_in_search_keeps_its_spaces_its_trials_and_its_choice(name, make_record):
     assert pin_of_built_in(name, make_record) == PINS[name]

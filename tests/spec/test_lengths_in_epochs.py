@@ -52,7 +52,6 @@ def test_an_epoch_counts_the_samples_of_all_gradients(settings, rounds):
     assert spec_of(rounds="1 epoch", **settings).rounds == rounds
 
 
-@pytest.mark.extended
 def test_a_run_ends_at_its_epochs_on_the_axis_of_its_record():
     spec = spec_of(rounds="2 epochs", problem=DIGITS, algorithm="teleportation", active=3)
     record = tb.run(spec, device="cpu", compile="off")

@@ -83,7 +83,6 @@ def test_a_wrong_case_is_refused_at_once(bench, tmp_path, words, message):
     assert message in done.err
 
 
-@pytest.mark.extended
 def test_own_cases_have_a_time_a_bandwidth_and_two_ratios(bench, tmp_path):
     cases = "--shape", "40x33", "1x1", "--topology", "star", "--dtype", "float64", "float16"
     done = bench("kernels", *cases, "--scale", "small", "--out", tmp_path)
@@ -105,7 +104,6 @@ def test_only_a_whole_race_replaces_an_earlier_one():
 
 
 @needs_posix
-@pytest.mark.extended
 def test_ctrl_c_reports_the_finished_cases(tmp_path):
     command = [sys.executable, "-m", "teleport_bench", "kernels", "--out", tmp_path]
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
@@ -124,7 +122,6 @@ def test_ctrl_c_reports_the_finished_cases(tmp_path):
     assert len(pd.read_csv(path)) >= 6
 
 
-@pytest.mark.extended
 def test_a_wrong_result_is_kept_with_the_machine_and_not_timed(bench, tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text(
         "from teleport_kernels.backends import cpu\n"

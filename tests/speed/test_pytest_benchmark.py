@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.extended
 ROOT = Path(__file__).parents[2]
 CASE = "gossip_mix-ring-64x25450-float32"
 
@@ -96,9 +95,12 @@ def test_disabled_benchmarks_are_only_checked(start):
     assert "Median" not in text
 
 
-def test_plain_pytest_collects_no_benchmark(start):
-    code, text = start("--collect-only", "--ignore-glob=tests/*")
-    assert code == pytest.ExitCode.NO_TESTS_COLLECTED, text
+def test_plain_pytest_collects_the_quick_tests_and_no_benchmark(start):
+    code, text = start("--collect-only")
+    assert code == 0, text
+    assert "tests/kernels/test_ops.py" in text
+    assert "suites/bench" not in text
+    assert "tests/test_wheel.py" not in text
 
 
 def test_a_numbered_gpu_has_the_cases_of_any_gpu(start):

@@ -85,7 +85,6 @@ def test_independent_mistakes_are_each_reported_once(write):
     assert reported_lines(write, MISTAKES) == [line_of(old) for old, _ in MISTAKES]
 
 
-@pytest.mark.extended
 def test_no_mistake_hides_another_or_causes_a_false_one(write):
     for pair in itertools.combinations(MISTAKES, 2):
         assert reported_lines(write, pair) == [line_of(old) for old, _ in pair], pair
@@ -271,13 +270,11 @@ def test_a_dry_run_reports_mistakes_of_all_kinds_at_once(dry_run):
     assert f"line {line}: table 'details', rename: 'gardients' does not exist" in errors
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("mistake", MIXED)
 def test_one_mistake_causes_no_other_complaint(dry_run, mistake):
     dry_run([mistake])
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("first", MIXED)
 def test_a_mistake_only_hides_those_that_depend_on_it(dry_run, first):
     for second in MIXED:

@@ -16,7 +16,6 @@ import pytest
 SUITES = sorted((Path(__file__).parents[1] / "bad_suites").glob("*.toml"))
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize("path", SUITES, ids=lambda path: path.stem)
 def test_a_bad_suite_is_refused_with_a_remedy_and_leaves_nothing_behind(
     path: Path, run: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -53,7 +53,6 @@ def test_the_folder_paper_has_the_items_of_the_paper_with_their_runs_first():
     assert of_group("paper") == [f"paper/{item}" for item in items]
 
 
-@pytest.mark.quick_cases(every=7)
 @pytest.mark.parametrize("name", suite_files())
 def test_only_the_papers_own_experiments_are_attributed_to_it(name):
     source = tomllib.loads(suite_files()[name].read_text("utf-8"))
@@ -64,7 +63,6 @@ def test_only_the_papers_own_experiments_are_attributed_to_it(name):
         assert "Section" in item.get("section", item.get("paper", ""))
 
 
-@pytest.mark.quick_cases(every=2)
 @pytest.mark.usefixtures("undrawn")
 @pytest.mark.parametrize("scale", ["full", "small"])
 def test_runs_from_takes_the_runs_and_records_of_another_suite(bench, tmp_path, scale):
@@ -82,7 +80,6 @@ def test_runs_from_takes_the_runs_and_records_of_another_suite(bench, tmp_path, 
         assert [cell.summary.mean for cell in errors[2:]] == of_row["distance_rows"].tolist()
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("undrawn")
 def test_a_report_reads_the_records_that_only_the_other_suite_has(bench, tmp_path):
     out, second = ("--out", tmp_path / "out"), tmp_path / "second.toml"
@@ -114,7 +111,6 @@ def test_mistakes_of_runs_from_are_refused(tmp_path, text, message):
         tb.Suite.load(str(tmp_path / "second.toml"))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", EARLIER_NAMES)
 def test_every_earlier_name_loads(name):
     assert tb.Suite.load(name).planned()

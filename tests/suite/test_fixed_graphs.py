@@ -146,7 +146,6 @@ def test_directed_links_work_in_both_directions():
     assert ((W > 0) == (directed + directed.T > 0)).all()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("links", [GRAPH, "star"], ids=["file", "star"])
 @pytest.mark.parametrize("name", tb.ALGORITHMS.names())
 def test_every_method_runs_on_a_graph_within_its_budget(name, links):

@@ -92,7 +92,6 @@ SUITES: dict[str, tuple[str, str]] = {
 }
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize(("text", "words"), SUITES.values(), ids=SUITES)
 def test_suites_beyond_the_limits_are_refused(
     write: Callable[..., Path], text: str, words: str

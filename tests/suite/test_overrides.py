@@ -175,7 +175,6 @@ SMALL = {
 }
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("scale", ["full", "small"])
 @pytest.mark.parametrize(("table", "words"), SMALL.values(), ids=SMALL)
 def test_a_mistake_under_small_is_refused_at_any_scale(

@@ -152,7 +152,6 @@ def documents(draw: st.DrawFn) -> tuple[str, Lines]:
     return writer.text, writer.lines
 
 
-@pytest.mark.extended
 @settings(deadline=None)
 @given(documents())
 def test_every_key_is_found_at_its_line(document: tuple[str, Lines]) -> None:

@@ -20,7 +20,6 @@ ROUNDS = {
 """The length of each experiment, from its epochs, images, nodes and batch size."""
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("scale", ["full", "small"])
 @pytest.mark.parametrize("name", ROUNDS)
 def test_the_suite_passes_all_checks_that_need_no_data(name, scale, monkeypatch):

@@ -271,7 +271,6 @@ def test_a_stage_waits_for_the_one_before(write, run, tmp_path):
     assert choose(suite, partial) == {}
 
 
-@pytest.mark.extended
 def test_shards_reach_the_same_runs_as_one_process(write, run, bench, tmp_path):
     path = write(FILE)
     run(path, out=tmp_path / "whole")

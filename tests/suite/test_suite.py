@@ -205,29 +205,14 @@ def test_a_suite_comes_back_from_json_with_the_same_runs(texts):
         assert to_json(back) == to_json(suite)
 
 
-LARGE = ("paper/fig2", "paper/fig2_other_settings", "paper/table1", "scale/synthetic")
-"""Suites of thousands of runs, which take up to seconds to plan."""
-
 WITH_MANY_BUDGETS = ("versus/images", "versus/quadratics")
 """Suites that take a minute to plan. tests/test_versus.py loads a part of each."""
 
 
-@pytest.mark.quick_cases(
-    "beyond/*",
-    "published/*",
-    "paper/fig3*",
-    "byzantine",
-    "compression",
-    "conditions",
-    "directed",
-    "lora",
-)
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param(n, marks=[pytest.mark.extended] if n in LARGE else [])
-        for n in built_in()
-        if not n.startswith("leaderboard/") and n not in WITH_MANY_BUDGETS
+        n for n in built_in() if not n.startswith("leaderboard/") and n not in WITH_MANY_BUDGETS
     ],  # tests/benchmark loads these
 )
 def test_every_built_in_suite_loads_by_its_name(name):

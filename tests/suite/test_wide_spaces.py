@@ -51,7 +51,6 @@ STORED_SPACES = {
 """A hash of the methods with their spaces, as release 0.3.0 stored them with its results."""
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("task", STORED_SPACES)
 def test_the_leaderboard_keeps_its_stored_spaces(task):
     written = tomllib.loads((ROOT / f"suites/leaderboard/{task}.toml").read_text("utf-8"))
@@ -126,7 +125,6 @@ def test_a_start_has_its_decay_however_it_is_written(written):
     assert with_search_spaces(source)["tune"]["start"]["dsgd"]["schedule.decay"] == 0.5
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", tb.ALGORITHMS.names())
 def test_all_trials_of_a_wide_space_are_valid_and_have_the_aids(name):
     trials = [run.spec for run in tb.Suite.from_source("wide", source_of(name, wide=True)).tuning]

@@ -240,7 +240,6 @@ def test_drawn_factors_give_the_results_of_whole_matrices(parent: Any, options: 
     assert tb.run(factored).curves["bytes_total"] == tb.run(whole).curves["bytes_total"]
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("compiled", sorted({False, native.available()}))
 @pytest.mark.parametrize("algorithm", ["proxskip", SCAFFOLD, "d2", "dsgd"], ids=str)
 def test_runs_with_and_without_factors_share_a_fleet(algorithm: Any, compiled: bool) -> None:

@@ -80,7 +80,6 @@ def J(n):  # noqa: N802 - as in the paper
     return torch.full((n, n), 1 / n, dtype=torch.float64)
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("name", NAMES)
 def test_every_matrix_is_doubly_stochastic(name):
     for n in N[:9] if name == "matcha" else N:  # which searches for the best probabilities
@@ -193,7 +192,6 @@ def test_the_gap_of_a_symmetric_graph_follows_from_its_second_eigenvalue(name, n
     assert t.spectral_gap() == spectral(1 - eigenvalues[-2] ** 2, n)
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("name", [name for name in NAMES if name != "matcha"])
 @settings(deadline=None, max_examples=10)
 @given(n=st.integers(2, 20), seed=st.integers(0, 2**32 - 1))
@@ -279,7 +277,6 @@ def product(matrices):
     return result
 
 
-@pytest.mark.quick_cases(every=5)
 @pytest.mark.parametrize("degree", [1, 2, 3, 4])
 @pytest.mark.parametrize("name", FINITE_TIME)
 def test_finite_time_graphs_agree_exactly_after_one_period_for_every_n(name, degree):
@@ -497,7 +494,6 @@ def test_an_erdos_renyi_graph_is_connected_with_weights_by_degree(n, options):
         assert torch.equal(links, by_degree(links))
 
 
-@pytest.mark.quick_cases(every=3)
 @pytest.mark.parametrize(
     ("options", "degree"), [({}, 2 * math.log(200)), ({"p": 0.1}, 19.9), ({"degree": 12}, 12)]
 )

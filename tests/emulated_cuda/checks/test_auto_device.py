@@ -28,7 +28,6 @@ def test_a_convex_problem_only_gets_the_gpu_on_request(device):
     assert on_gpu(tb.run_fleet(specs, device)) == expected
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("undrawn")
 @pytest.mark.parametrize("executor", ["local", "processes"])
 def test_a_suite_says_so_and_does_the_same(executor, bench, write, tmp_path):

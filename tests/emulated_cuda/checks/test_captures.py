@@ -56,7 +56,6 @@ def test_an_optimiser_keeps_counting_in_python() -> None:
     assert_like_the_cpu(small_run(optimizer="counting"), engine="torch")
 
 
-@pytest.mark.extended
 def test_a_subclass_of_a_built_in_compressor_is_not_captured() -> None:
     @tb.COMPRESSORS.register("noisy")
     class Noisy(Sign):
@@ -68,7 +67,6 @@ def test_a_subclass_of_a_built_in_compressor_is_not_captured() -> None:
     assert_like_the_cpu(small_run({"name": "choco_sgd", "compressor": "noisy"}), engine="torch")
 
 
-@pytest.mark.extended
 def test_a_problem_is_captured_if_it_declares_it() -> None:
     example = runpy.run_path(str(ROOT / "examples" / "my_problem.py"))
     spec = small_run(problem={"name": "robust_mean", "dim": 12})
@@ -153,7 +151,6 @@ def test_rounds_that_cannot_be_captured_run_one_by_one() -> None:
     assert torch.cuda.current_stream() is stream, "where a later capture can begin"
 
 
-@pytest.mark.extended
 def test_a_fleet_whose_capture_lacks_memory_advances_by_halves() -> None:
     class Large(Plain):
         """Only fits into a graph with one run."""

@@ -21,7 +21,7 @@ from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.work_units import Setup, units
 from teleport_bench.record import Record, Store
 
-pytestmark = [pytest.mark.gpu, pytest.mark.extended]
+pytestmark = pytest.mark.gpu
 
 PAGE = (ROOT / "docs/reference/extending.md").read_text()
 RUNS = re.findall(r"^teleport-bench (run .*)$", PAGE, re.MULTILINE)

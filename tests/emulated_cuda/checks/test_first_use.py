@@ -123,7 +123,6 @@ for warning in warned:
 """
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("machine", "cause"), [("no compiler", "C compiler"), ("sm_61", "requires .target sm_70")]
 )
@@ -159,7 +158,6 @@ print(rounds[0])
 """
 
 
-@pytest.mark.extended
 def test_the_second_fleet_of_a_process_resumes_in_another(tmp_path: Path) -> None:
     assert process.run("-c", TWO_FLEETS, tmp_path) == "0\n"
     assert int(process.run("-c", TWO_FLEETS, tmp_path)) >= 64

@@ -34,14 +34,12 @@ def test_built_in_layers_are_replayed() -> None:
     assert_all_digits_agree(run_of(module, IMAGES, LABELS, run=settings), "graph")
 
 
-@pytest.mark.extended
 def test_batch_norm_of_a_module_on_the_gpu() -> None:
     module = cnn(nn.BatchNorm2d(4)).cuda()
     assert_all_digits_agree(run_of(module, IMAGES, LABELS, run=FLOAT64), "torch")
     assert module[0].weight.dtype == torch.float32
 
 
-@pytest.mark.extended
 def test_dropout_and_class_weights_on_the_cpu() -> None:
     module = nn.Sequential(nn.Linear(8, 8), nn.Dropout(0.2), nn.Linear(8, 3))
     loss = nn.CrossEntropyLoss(torch.tensor([1.0, 2.0, 3.0]))

@@ -14,7 +14,6 @@ def test_an_unmarked_test_runs_on_the_cpu() -> None:
     assert torch.cuda.device_count() == 0
 
 
-@pytest.mark.extended
 def test_its_processes_do_too() -> None:
     program = "import torch; assert not torch.cuda.is_available()"
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -123,12 +123,11 @@ CASES: dict[str, Callable[[], tb.RunSpec]] = {
     "dropout of channels": lambda: run_of(lambda: cnn(nn.Dropout2d()), IMAGES, LABELS),
     "gradient norm of a recurrent network": lambda: language(Recurrent, metrics=["gradient_norm2"]),
 }
-QUICK = ("dropout", "gpt")
 
 
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=[] if name in QUICK else pytest.mark.extended) for name in CASES],
+    CASES,
 )
 def test_module(name: str) -> None:
     """The emulated generators draw the CPU's numbers, so even dropout gives the same curves.
@@ -147,7 +146,6 @@ def test_a_trace_has_the_bits_of_the_calls_that_it_replaces(
     assert traced.curves == untraced.curves
 
 
-@pytest.mark.extended
 def test_a_module_that_only_works_on_the_gpu() -> None:
     class OnlyOnTheGpu(nn.Linear):
         def forward(self, x: Tensor) -> Tensor:
@@ -157,7 +155,6 @@ def test_a_module_that_only_works_on_the_gpu() -> None:
     assert record.status == "finished", record.error
 
 
-@pytest.mark.extended
 def test_a_transformer_layer_with_dropout() -> None:
     assert_like_the_cpu(language(lambda: transformer(0.1)), engine=None)
 

@@ -119,7 +119,6 @@ def test_differences_in_place() -> None:
     assert_reference_bits(OPS["differences"], circulant(6, [0, 1, 3]), 72, in_place=True)
 
 
-@pytest.mark.extended
 def test_a_step_on_a_complete_graph_of_more_rows_than_a_thread_reads_at_once() -> None:
     k = 2 * sizes.STREAMED
     assert_reference_bits(OPS["step"], torch.full((k, k), 1 / k), 72, in_place=True)
@@ -131,7 +130,6 @@ def test_tensors_on_another_device_than_the_current_one(op: str) -> None:
     assert torch.cuda.current_device() == 0
 
 
-@pytest.mark.extended
 def test_the_registered_consensus_can_be_captured() -> None:
     """Its checks would wait for the device if they read where the groups start."""
     x = torch.randn(6, 72)
@@ -164,15 +162,14 @@ def fleet() -> Tensor:
     ("op", "in_place"),
     [
         ("step", True),
-        *(pytest.param(op, False, marks=pytest.mark.extended) for op in ("gossip", "teleport")),
-        pytest.param("teleport", True, marks=pytest.mark.extended),
+        *((op, False) for op in ("gossip", "teleport")),
+        ("teleport", True),
     ],
 )
 def test_a_fleet_is_divided_by_its_runs(op: str, in_place: bool) -> None:
     assert_reference_bits(OPS[op], fleet(), 50, in_place=in_place)
 
 
-@pytest.mark.extended
 def test_complete_graphs_are_divided_by_their_runs() -> None:
     W = torch.block_diag(*[torch.full((4, 4), 0.25)] * 40)
     assert_reference_bits(OPS["step"], W, 50, in_place=True)
@@ -182,9 +179,9 @@ def test_complete_graphs_are_divided_by_their_runs() -> None:
     ("op", "dtype"),
     [
         ("step", torch.float32),
-        pytest.param("step", torch.bfloat16, marks=pytest.mark.extended),
-        pytest.param("gossip", torch.float64, marks=pytest.mark.extended),
-        pytest.param("teleport", torch.float32, marks=pytest.mark.extended),
+        ("step", torch.bfloat16),
+        ("gossip", torch.float64),
+        ("teleport", torch.float32),
     ],
 )
 def test_a_tall_graph_takes_two_launches(
@@ -210,9 +207,7 @@ def test_a_repeated_step_takes_new_numbers_and_addresses() -> None:
         assert torch.equal(*results)
 
 
-@pytest.mark.parametrize(
-    "op", ["gossip", *(pytest.param(op, marks=pytest.mark.extended) for op in list(OPS)[1:])]
-)
+@pytest.mark.parametrize("op", OPS)
 def test_rows_beyond_32_bits(op: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The memory between the rows is reserved, but never touched."""
     monkeypatch.setattr("emulated_cuda.device.memory.MEMORY_BYTES", 80 * 10**9)
@@ -221,10 +216,7 @@ def test_rows_beyond_32_bits(op: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize(
     "seed",
-    [
-        pytest.param(seed, marks=pytest.mark.extended if seed < 4 else pytest.mark.slow)
-        for seed in range(150)
-    ],
+    [pytest.param(seed, marks=() if seed < 4 else pytest.mark.slow) for seed in range(150)],
 )
 def test_random_case(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     choose = random.Random(seed).choice

@@ -13,7 +13,6 @@ from emulated_cuda.checks.comparison import assert_like_the_cpu
 
 pytestmark = [
     pytest.mark.gpu,
-    pytest.mark.extended,
     pytest.mark.filterwarnings("ignore:teleport_bench. computing the models"),
 ]
 

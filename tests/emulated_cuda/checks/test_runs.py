@@ -13,7 +13,6 @@ from emulated_cuda.checks.comparison import assert_like_the_cpu, small_run
 from teleport_bench.core.seeds import BLOCK
 
 pytestmark = pytest.mark.gpu
-extended = pytest.mark.extended
 
 DIGITS = {"name": "classification", "model": "logistic", "data": "digits", "batch_size": 4}
 SHORT = {"nodes": 2, "rounds": 5, "eval_every": 5}
@@ -23,19 +22,16 @@ def test_graphs_are_replayed_with_the_random_choices_of_a_second_block() -> None
     assert_like_the_cpu(small_run("teleportation", rounds=BLOCK + 6, eval_every=35))
 
 
-@extended
 @pytest.mark.parametrize("algorithm", tb.ALGORITHMS.names())
 def test_algorithm(algorithm: str) -> None:
     assert_like_the_cpu(small_run(algorithm), engine=None)
 
 
-@extended
 def test_algorithms_with_options_that_change_their_messages() -> None:
     assert_like_the_cpu(small_run({"name": "scaffold", "sampled": 3}))
     assert_like_the_cpu(small_run({"name": "relaysgd", "trees": 2}, topology="double_binary_trees"))
 
 
-@extended
 @pytest.mark.parametrize(
     "settings",
     [
@@ -71,20 +67,17 @@ NOT_REPLAYED: dict[str, dict[str, Any]] = {
 }
 
 
-@extended
 @pytest.mark.parametrize("name", REPLAYED | NOT_REPLAYED)
 def test_setting(name: str) -> None:
     spec = small_run("teleportation", **(REPLAYED | NOT_REPLAYED)[name])
     assert_like_the_cpu(spec, engine="graph" if name in REPLAYED else "torch")
 
 
-@extended
 @pytest.mark.parametrize("name", tb.COMPRESSORS.names())
 def test_compressor(name: str) -> None:
     assert_like_the_cpu(small_run({"name": "choco_sgd", "compressor": name}))
 
 
-@extended
 def test_a_fleet_of_different_runs() -> None:
     specs = [small_run("teleportation", seed=s, active=k) for s in (0, 1) for k in (1, 3)]
     records = assert_like_the_cpu(*specs)
@@ -102,7 +95,6 @@ def test_the_default_device_of_torch_does_not_change_a_run() -> None:
         assert tb.run(small_run()).curves == expected.curves
 
 
-@extended
 @pytest.mark.parametrize(
     ("problem", "settings"),
     [
@@ -119,7 +111,6 @@ def test_classification(problem: dict[str, Any], settings: dict[str, Any]) -> No
     assert_like_the_cpu(small_run(problem=DIGITS | problem, **SHORT, **settings), keep="rows")
 
 
-@extended
 @pytest.mark.parametrize(
     "model", ["mlp", "lenet", "resnet20", {"name": "vgg11", "width": 8}], ids=str
 )
@@ -131,7 +122,6 @@ def test_model_of_images(model: Any) -> None:
     assert_like_the_cpu(small_run(problem=problem, lr=0.002, **SHORT), keep="mean")
 
 
-@extended
 @pytest.mark.parametrize(
     "algorithm", ["ad_psgd_async", {"name": "swift", "local_steps": 2}], ids=str
 )
