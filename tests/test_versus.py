@@ -57,9 +57,11 @@ def test_both_methods_get_the_same_graphs_and_budgets(name):
 
 @pytest.mark.parametrize("suite", ["images", "quadratics", "trained"])
 def test_no_tuned_step_size_lies_at_an_end_of_its_list(suite):
-    steps = json.loads((RESULTS / suite / "suite.json").read_text())["suite"]["tune"]["lr"]
-    chosen = pd.read_csv(RESULTS / suite / "runs.csv")["lr"]
-    assert min(steps) < chosen.min() <= chosen.max() < max(steps)
+    source = json.loads((RESULTS / suite / "suite.json").read_text())["suite"]
+    own = {method.get("label"): method.get("tune", {}).get("lr") for method in source["method"]}
+    for label, chosen in pd.read_csv(RESULTS / suite / "runs.csv").groupby("method")["lr"]:
+        steps = own.get(label) or source["tune"]["lr"]
+        assert min(steps) < chosen.min() <= chosen.max() < max(steps)
 
 
 def test_the_cells_at_equal_rounds_follow_from_the_raw_records():
