@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
-
-if TYPE_CHECKING:
-    from teleport_kernels.mixing import Mixing
 
 PADDED = 1.5
 """The padded layout for the Triton kernel is only built if it enlarges the matrix by at most this
@@ -18,6 +15,23 @@ factor.
 
 PART_ROWS = 64
 """About how many rows a thread block of a GPU mixes, if it does not mix all of them."""
+
+
+class Matrix(Protocol):
+    """What this module reads of a `Mixing`, which imports it."""
+
+    @property
+    def indptr(self) -> Tensor: ...
+    @property
+    def indices(self) -> Tensor: ...
+    @property
+    def weights(self) -> Tensor: ...
+    @property
+    def runs(self) -> Tensor: ...
+    @property
+    def degrees(self) -> Tensor: ...
+    @property
+    def rows(self) -> Tensor: ...
 
 
 class RowParts(NamedTuple):
@@ -75,7 +89,7 @@ class PaddedRows(NamedTuple):
         return PaddedRows(*fields)
 
 
-def build_table(mixing: Mixing) -> PaddedRows | None:
+def build_table(mixing: Matrix) -> PaddedRows | None:
     """Pad the distinct rows of a matrix to equal length, unless that would waste too much."""
     first = mixing.runs[:-1]
     begins = mixing.indptr[first]
@@ -89,7 +103,7 @@ def build_table(mixing: Mixing) -> PaddedRows | None:
     slots = -(-max_degree // unroll) * unroll
     if len(first) * slots > min(max(PADDED * entries, 4), 2**31 - 1):  # counted in int32
         return None
-    positions = torch.arange(slots, device=mixing.device)
+    positions = torch.arange(slots, device=first.device)
     valid = positions < degrees[:, None]
     entry = (begins[:, None] + positions).where(valid, 0)
     columns = mixing.indices[entry].where(valid, -1).int()
@@ -110,14 +124,14 @@ def find_parts(blocks: Tensor, runs: Tensor) -> RowParts:
     return RowParts(torch.stack([rows, torch.searchsorted(runs, rows)], 1).int(), most_rows)
 
 
-def _is_closed(mixing: Mixing) -> bool:
+def _is_closed(mixing: Matrix) -> bool:
     """Tell whether each group of equal rows only mixes among itself: its columns are its rows."""
     first = mixing.runs[:-1]
     if not torch.equal(mixing.degrees[first], mixing.runs.diff()):
         return False
     distinct = torch.zeros_like(mixing.degrees, dtype=torch.bool)
     distinct[first] = True
-    all_rows = torch.arange(mixing.n_rows, device=mixing.device)
+    all_rows = torch.arange(len(distinct), device=first.device)
     return torch.equal(mixing.indices[distinct[mixing.rows]], all_rows)
 
 

@@ -297,7 +297,7 @@ def test_tables_have_the_values_of_the_functions(built: Built) -> None:
     tables, files = built
     named = {table.name: table for table in tables}
     assert list(named) == ["rates", "exponents", "spectral-gaps", "best-k", "theorem-2"]
-    figures = {f"figures/best-k.{form}" for form in ("svg", "png")}
+    figures = {f"figures/best-k.{form}" for form in ("svg", "png", "pdf")}
     paths = {f"tables/{name}.{form}" for name in named for form in ("md", "csv", "tex")}
     assert set(files) == paths | figures
     for name in ("rates", "exponents", "best-k"):

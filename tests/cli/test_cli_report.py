@@ -54,8 +54,11 @@ def test_report_uses_the_present_tables_of_the_file(tiny, run, bench, out, texts
     assert done.code == 0, done.err
     assert "Today" in done.out
     assert "removed files" in done.err
-    assert "tables/gap.csv, tables/gap.md, tables/gap.tex" in done.err
-    assert {p.stem for p in (out / "tiny" / "tables").iterdir()} == {"final", "details"}
+    assert "tables/gap.csv, tables/gap.float.tex, tables/gap.md, tables/gap.tex" in done.err
+    assert {p.name.split(".")[0] for p in (out / "tiny" / "tables").iterdir()} == {
+        "final",
+        "details",
+    }
     assert records(out) == before
     assert bench("report", tiny, "--out", out, "--check").code == 0
     tiny.unlink()

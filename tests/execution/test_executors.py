@@ -49,7 +49,9 @@ def suite(tmp_path_factory: pytest.TempPathFactory, texts: dict[str, str]) -> Pa
 def results(folder: Path) -> dict[str, Any]:
     """Return the results that settings decide, of every run and every table."""
     found: dict[str, Any] = {record.id: record.result() for record in Store(folder).every()}
-    return found | {path.name: path.read_bytes() for path in (folder / "tables").iterdir()}
+    label = f"tab:{folder.name}:".encode()  # of a LaTeX float, which names its suite
+    tables = (folder / "tables").iterdir()
+    return found | {path.name: path.read_bytes().replace(label, b"") for path in tables}
 
 
 @pytest.fixture(scope="module")

@@ -38,7 +38,7 @@ def test_a_figure_and_a_user_s_matplotlib_settings_do_not_change_each_other(fini
         before = dict(mpl.rcParams)
         forms = figures.draw(data, data.suite.spec.figure[1]).forms
         assert dict(mpl.rcParams) == before
-    assert set(forms) == {"svg", "png", "csv"}
+    assert set(forms) == {"svg", "pdf", "png", "csv"}
     for form, content in forms.items():
         assert content == (folder / "figures" / f"finals.{form}").read_bytes(), form
 

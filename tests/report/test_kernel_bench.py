@@ -66,7 +66,7 @@ def test_a_run_leaves_tables_a_figure_and_all_samples(measured: Path) -> None:
     figures = {
         f"figures/{name}.{f}"
         for name in ("roofline", "bandwidth", "step-and-mixing")
-        for f in ("svg", "png")
+        for f in ("svg", "png", "pdf")
     }
     assert names == tables | figures | {"benchmark.csv", "benchmark.json"}
     content = json.loads((measured / "benchmark.json").read_text())
@@ -113,7 +113,8 @@ def test_committed_tables_and_figures_follow_from_the_samples(path: Path) -> Non
     pinned = "matplotlib==" + version("matplotlib") in (ROOT / "constraints.txt").read_text()
     for name, content in files.items():
         drawn = name.startswith("figures/")
-        if not name.endswith((".tex", ".png")) and (pinned or not drawn):  # those are not committed
+        is_committed = not name.endswith((".tex", ".png", ".pdf"))
+        if is_committed and (pinned or not drawn):
             assert (path.parent / name).read_bytes() == content, name
 
 

@@ -41,7 +41,7 @@ def test_a_run_leaves_tables_a_figure_and_all_samples(measured: Path) -> None:
         for name in ("updates", "graphs", "few-tokens", "fleets", "algorithms", "modules", "models")
         for form in ("md", "tex")
     }
-    figures = {"figures/updates.svg", "figures/updates.png"}
+    figures = {"figures/updates.svg", "figures/updates.png", "figures/updates.pdf"}
     assert names == tables | figures | {"benchmark.csv", "benchmark.json"}
     content = json.loads((measured / "benchmark.json").read_text())
     facts = [entry["extra_info"] for entry in content["benchmarks"]]
