@@ -79,7 +79,7 @@ MUTATIONS = [
         "teleport_bench/algorithms/base.py",
         "r.gradient(x, last)",
         "r.gradient(x, 0)",
-        EQUATIONS,
+        "engine/test_fleet.py",
     ),
     Mutation(
         "a traced gradient outlives a change of the module",

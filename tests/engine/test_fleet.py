@@ -114,6 +114,12 @@ def test_a_single_token_is_sgd_on_the_data_of_its_holders(
 
 
 @pytest.mark.usefixtures("restored")
+def test_each_local_step_gets_a_new_batch(gradients: list[Any]) -> None:
+    method = {"name": "teleportation", "local_steps": 3}
+    curves(spec(algorithm=method, active=2, problem=DIGITS, lr=0.05))
+    assert len({data.numpy().tobytes() for _, _, data, _ in gradients}) == 3 * ROUNDS
+
+
 def test_a_step_fetches_the_whole_state_or_only_its_parameters() -> None:
     class Parameters(Teleportation):
         def step(self, state: State, r: Round) -> State:
