@@ -132,9 +132,17 @@ MUTATIONS = [
     ),
     Mutation(
         "rows are summed as they lie also where they are overwritten",
-        f"{KERNELS}/csrc/cpu_mix.cpp",
-        "!p.grad && p.apart() && width",
-        "!p.grad && width",
+        f"{KERNELS}/csrc/whole.hpp",
+        "if (p.grad || !p.apart()) {",
+        "if (p.grad) {",
+        "kernels/test_cpu.py",
+    ),
+    Mutation(
+        "a missing entry of a nearly dense matrix counts as a zero",
+        f"{KERNELS}/csrc/dense.hpp",
+        "if (padded && has_doubt(s, n))",
+        "if (false)",
+        "kernels/test_cpu.py",
     ),
     Mutation(
         "source and target swapped",

@@ -7,8 +7,6 @@ with a contiguous last dimension, and may have gaps between rows. A contiguous t
 
 from __future__ import annotations
 
-import functools
-
 import torch
 from torch import Tensor
 
@@ -118,28 +116,22 @@ def teleport_mix(
             teleport_mix, x, mixing, source, target, out, validate=validate, backend=backend
         )
     if is_stacked(x):
-        rows = as_rows(x, out=out)
-        mixed = teleport_mix(
-            mixing=mixing, source=source, target=target, validate=validate, backend=backend, **rows
-        )
-        return _shaped_like(x, mixed) if out is None else out
+        x, out = as_rows(x, out=out).values()
     check_shapes(x, mixing, source, target, out)
     _check_backend(backend)
     validate = bool(validate)
     if not torch_ops.needed(x, source, target, out):
-        mixed = backends.mix(
-            x, mixing, out, None, source, target, validate=validate, backend=backend
-        )
+        out = backends.mix(x, mixing, out, None, source, target, validate=validate, backend=backend)
         if backend is None:
-            plans.remember(mixing, call, mixed, validate=validate)
-        return mixed
-    if out is None:
-        return torch_ops.dispatched(
+            plans.remember(mixing, call, out, validate=validate)
+    elif out is None:
+        out = torch_ops.dispatched(
             torch_ops.differentiable, x, mixing.tensors(), source, validate, backend
         )
-    _check_untracked(x, out, source, target)
-    _mix_into(x, mixing, out, None, source, target, validate, backend)
-    return out
+    else:
+        _check_untracked(x, out, source, target)
+        _mix_into(x, mixing, out, None, source, target, validate, backend)
+    return _result_for(*call[:2], out)
 
 
 def sgd_mix(
@@ -203,24 +195,25 @@ def sgd_mix(
         mixed = plans.repeat(mixing, call, beta, nesterov, weight_decay, validate=validate)
         if mixed is not None:
             return mixed
-    is_constant = torch_ops.are_constants(*call, beta)
-    if is_constant or is_stacked(x):
-        again = functools.partial(
+    if torch_ops.are_constants(*call, beta):
+        return torch_ops.untransformed(
             sgd_mix,
-            mixing=mixing,
+            x,
+            grad,
+            mixing,
             lr=lr,
+            momentum=momentum,
             beta=beta,
             nesterov=nesterov,
             weight_decay=weight_decay,
             source=source,
             target=target,
+            out=out,
             validate=validate,
             backend=backend,
         )
-        if is_constant:
-            return torch_ops.untransformed(again, x, grad, momentum=momentum, out=out)
-        mixed = again(**as_rows(x, grad=grad, momentum=momentum, out=out))
-        return _shaped_like(x, mixed) if out is None else out
+    if is_stacked(x):
+        x, grad, momentum, out = as_rows(x, grad=grad, momentum=momentum, out=out).values()
     check_tensor("grad", grad)
     check_shapes(x, mixing, source, target, out, grad, momentum)
     _check_backend(backend)
@@ -253,13 +246,13 @@ def sgd_mix(
             if out is None:
                 out = torch_ops.dispatched(Tensor.new_empty, x, (k, x.shape[1]))
             _mix_into(x, mixing, out, step, source, target, validate, backend)
-            return out
+            return _result_for(*call[:2], out)
         mixed = backends.mix(
             x, mixing, out, step, source, target, validate=validate, backend=backend
         )
     if backend is None:
         plans.remember(mixing, call, mixed, step, validate=validate)
-    return mixed
+    return _result_for(*call[:2], mixed)
 
 
 def consensus(
@@ -313,7 +306,7 @@ def _mix_differences(x: Tensor, mixing: Mixing, out: Tensor | None, backend: str
         return torch_ops.untransformed(_mix_differences, x, mixing, out, backend)
     if is_stacked(x):
         mixed = _mix_differences(mixing=mixing, backend=backend, **as_rows(x, out=out))
-        return _shaped_like(x, mixed) if out is None else out
+        return _result_for(x, out, mixed)
     check_shapes(x, mixing, None, None, out)
     _check_backend(backend)
     if not torch_ops.needed(x, out):
@@ -324,9 +317,11 @@ def _mix_differences(x: Tensor, mixing: Mixing, out: Tensor | None, backend: str
     return result if out is None else out.copy_(result)
 
 
-def _shaped_like(x: Tensor, rows: Tensor) -> Tensor:
-    """Give each of some flat rows the shape that a row of x has."""
-    return rows.view(rows.shape[0], *x.shape[1:])
+def _result_for(x: Tensor, out: Tensor | None, rows: Tensor) -> Tensor:
+    """Return the caller's out, or else the flat rows of the result in the shape of those of x."""
+    if out is not None:
+        return out
+    return rows.view(rows.shape[0], *x.shape[1:]) if is_stacked(x) else rows
 
 
 def _check_untracked(x: Tensor, out: Tensor, *indices: Tensor | None) -> None:

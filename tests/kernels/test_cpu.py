@@ -65,8 +65,9 @@ def scattered(n: int) -> tk.Mixing:
     return tk.Mixing.from_edges(n, row, column, torch.linspace(0.1, 0.9, len(row)))
 
 
-def dense(n: int) -> tk.Mixing:
-    return tk.Mixing.from_dense(torch.randn(n, n, generator=torch.Generator().manual_seed(n)))
+def dense(n: int, least: float = 0) -> tk.Mixing:
+    W = torch.randn(n, n, generator=torch.Generator().manual_seed(n))
+    return tk.Mixing.from_dense(W * (W.abs() >= least))
 
 
 GRAPHS = {
@@ -175,6 +176,56 @@ def test_narrow_tiles_of_large_graphs_have_the_reference_s_bits(
     check_a_mix(mixing, width, dtype, kind, data, past_cache=[0])
 
 
+KINDS = {
+    "tall": (expander, st.integers(512, 1100), st.integers(500, 700)),
+    "short rows": (expander, st.integers(3000, 9000), st.integers(1, 140)),
+    "long rows": (expander, st.integers(2, 40), st.integers(1000, 20_000)),
+    "equal rows": (
+        lambda n: tk.Mixing.from_dense(torch.linspace(0.1, 1, n).expand(n, n)),
+        st.integers(1, 19),
+        st.integers(500, 20_000),
+    ),
+    "nearly dense": (
+        lambda n: tk.block_diag([dense(n, 0.2), dense(9), dense(n + 1, 0.1)]),
+        st.integers(9, 40),
+        st.integers(100, 1200),
+    ),
+}
+"""Graphs, with the rows and columns at which they take another way through the C++."""
+
+
+@needs_compiler
+@pytest.mark.parametrize("graph", KINDS)
+@settings(deadline=None, max_examples=30)
+@given(st.sampled_from(DTYPES), st.sampled_from(sorted(STEPS)), st.sampled_from([0, 5]), st.data())
+def test_random_shapes_have_the_reference_s_bits(graph, dtype, kind, gap, data):
+    build, rows, columns = KINDS[graph]
+    mixing = build(data.draw(rows))
+    check_a_mix(mixing, data.draw(columns), dtype, kind, data, past_cache=[2**40, 0], gap=gap)
+
+
+@needs_compiler
+def test_many_short_rows_are_mixed_in_place():
+    mixing, (x, _, _) = expander(3000), inputs(3000, 50, torch.float32)
+    expected = tk.gossip_mix(x, mixing, backend="reference")
+    assert equal_bits(tk.gossip_mix(x, mixing, out=x), expected)
+
+
+@needs_compiler
+@pytest.mark.parametrize("dtype", DTYPES)
+@pytest.mark.parametrize("value", [0.0, torch.inf, torch.nan])
+@pytest.mark.parametrize("column", [0, 77, 299])
+def test_a_missing_entry_of_a_nearly_dense_matrix_adds_nothing(dtype, value, column):
+    W = torch.rand(13, 13, generator=torch.Generator().manual_seed(0)) + 1
+    W[::2, 5] = 0
+    mixing = tk.block_diag([tk.Mixing.identity(1), tk.Mixing.from_dense(W)])
+    x, _, _ = inputs(14, 300, dtype)
+    x[:, column] = -0.0
+    x[6, column] = value
+    expected = tk.gossip_mix(x, mixing, backend="reference")
+    assert equal_bits(tk.gossip_mix(x, mixing, out=x)[1::2], expected[1::2])
+
+
 def check_a_mix(
     mixing: tk.Mixing,
     width: int,
@@ -196,6 +247,7 @@ def check_a_mix(
     step = twin = None
     if how := STEPS[kind]:
         lr = torch.rand(k, dtype=reference.accumulation_dtype(dtype), generator=rng)
+        lr = lr[torch.arange(k) // data.draw(st.sampled_from([1, 100]), label="rows of a rate")]
         momenta = [wide.clone()[:, cut] if "beta" in how else None for _ in range(2)]
         step, twin = (Step(grad, lr, momentum, **how) for momentum in momenta)
     expected = torch.empty_like(out)

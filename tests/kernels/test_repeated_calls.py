@@ -2,6 +2,7 @@
 
 import runpy
 
+import numpy as np
 import pytest
 import torch
 from test_gate import ROWS, VECTORS
@@ -35,6 +36,10 @@ def outcome(given, mixing, **how):
     return [t.tolist() for t in (result, given["momentum"]) if t is not None]
 
 
+def stacked(given, *names):
+    return {name: given[name].view(-1, 7, 10) for name in names}
+
+
 FORMS = {
     "a teleport": lambda _: {},
     "in place": lambda given: {"out": given["x"]},
@@ -44,6 +49,16 @@ FORMS = {
     "Nesterov": lambda _: {"nesterov": True},
     "no momentum": lambda _: {"momentum": None, "beta": 0},
     "a step size for each row": lambda given: {"lr": torch.linspace(0, given["lr"], 3).float()},
+    "numbers of NumPy": lambda given: {
+        "lr": np.cos(given["lr"]),
+        "beta": np.float32(given["beta"]),
+    },
+    "a scalar tensor": lambda given: {"lr": torch.tensor(given["lr"], dtype=torch.float64)},
+    "in place through a view": lambda given: {"out": given["x"].data},
+    "stacked": lambda given: stacked(given, "x", "grad", "momentum", "out"),
+    "stacked, a new result": lambda given: (
+        stacked(given, "x", "grad", "momentum") | {"out": None, "target": None}
+    ),
     "parameters": lambda given: {"x": torch.nn.Parameter(given["x"])},
     "rows apart": lambda given: {"x": ROWS["rows apart"](given["x"])},
 }
@@ -91,14 +106,37 @@ def changes():
 
 
 @pytest.mark.filterwarnings("ignore:.*nested tensors")
-def test_a_plan_changes_nothing_about_any_other_call():
+@pytest.mark.parametrize("form", ["a teleport", "in place through a view", "the same rows"])
+def test_a_plan_changes_nothing_about_any_other_call(form):
     for change in changes():
-        planned = tk.Mixing.from_dense(W)
-        outcome(arguments(0), planned)
+        planned, first = tk.Mixing.from_dense(W), arguments(0)
+        outcome(first | FORMS[form](first), planned)
         assert planned.plans
         given, twin = arguments(1), arguments(1)
         expected = outcome(twin | change(twin), tk.Mixing.from_dense(W))
         assert outcome(given | change(given), planned) == expected
+
+
+def test_layers_of_one_size_keep_their_plans(monkeypatch):
+    mixing, x = tk.Mixing.from_dense(W), torch.arange(36.0).view(3, 12)
+    layers = [x, x.view(3, 3, 4), x.view(3, 4, 3), x.double(), x[:, 0]]
+    expected = [tk.gossip_mix(layer, mixing) for layer in layers]
+    monkeypatch.delattr(backends, "mix")
+    assert all(map(torch.equal, (tk.gossip_mix(layer, mixing) for layer in layers), expected))
+
+
+@pytest.mark.parametrize("k", [2, 64, 2500])
+def test_a_repeated_teleport_refuses_any_target_that_occurs_twice(k):
+    generator = torch.Generator().manual_seed(k)
+    mixing, x, out = tk.Mixing.identity(k), torch.ones(k, 1), torch.zeros(8 * k, 1)
+    for _ in range(20):
+        target = torch.randperm(len(out), generator=generator)[:k]
+        tk.teleport_mix(x, mixing, target=target, out=out)
+        assert plans.repeat(mixing, (x, out, *[None] * 4, target), validate=True) is out
+        a, b = torch.randperm(k, generator=generator)[:2]
+        target[a] = target[b]
+        with pytest.raises(ValueError, match="twice"):
+            tk.teleport_mix(x, mixing, target=target, out=out)
 
 
 def test_a_plan_does_not_hide_a_changed_matrix_or_a_derivative():
@@ -124,6 +162,7 @@ def test_a_matrix_that_is_sent_to_another_process_stays_where_it_is():
 @pytest.mark.parametrize("part", range(6))
 def test_no_plan_is_used_after_a_part_of_its_matrix_has_moved(part):
     mixing, x = tk.Mixing.from_dense(W), arguments(0)["grad"]
+    x = x.double() if mixing.tensors()[part] is mixing.weights else x  # which then reads that part
     call = x, *[None] * 6
     expected = tk.gossip_mix(x, mixing)
     mixing.tensors()[part].share_memory_()

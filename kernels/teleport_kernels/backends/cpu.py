@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import functools
 import os
+import struct
 import warnings
 from collections.abc import Sequence
 from typing import Any
@@ -81,6 +82,8 @@ if hasattr(os, "register_at_fork"):
 
 
 _Mix, _Plan = MIX.structures("Mix", "Plan")
+_pack_call = struct.Struct("8P3d").pack
+"""Returns the bytes of a `Call` of cpu_mix.cpp."""
 
 
 def available() -> bool:
@@ -334,25 +337,27 @@ def repeater(
     """
     if not available():
         return None
-    plan = ctypes.byref(_Plan(arguments(x, mixing, out, step, source, target), len(x), len(out)))
+    plan = _Plan(arguments(x, mixing, out, step, source, target), len(x), len(out))
     call, was_forked = function("repeat"), _forked
-    parts = mixing.tensors()
-    places = [*map(Tensor.data_ptr, parts)]
+    parts = mixing.indptr, mixing.indices, mixing.weights_as(x.dtype), mixing.runs, mixing.blocks
+    indptr, indices, weights, runs, blocks = (part.data_ptr for part in parts)
+    places = indptr(), indices(), weights(), runs(), blocks()
 
     def repeat(
-        _call: object, _out: Tensor, addresses: Sequence[int | None], numbers: Sequence[float]
+        _call: object, _out: Tensor, addresses: Sequence[int], numbers: Sequence[float]
     ) -> bool:
-        if [*map(Tensor.data_ptr, parts)] != places:  # as after a part was sent to another process
+        # a part of the matrix moves if it is sent to another process
+        if (indptr(), indices(), weights(), runs(), blocks()) != places or _forked != was_forked:
             return False
         # the C function also fails if it was not compiled for the dtype
-        return _forked == was_forked and not call(plan, *addresses, *numbers)
+        return not call(_pack_call(ctypes.addressof(plan), *addresses, *numbers))
 
     return repeat
 
 
 def new_rows(x: Tensor, rows: int) -> Tensor:
     """Allocate a result of so many rows like those of x, in huge pages if it is large."""
-    result = x.new_empty(rows, x.shape[1])
+    result = x.new_empty(rows, *x.shape[1:])
     if result.nbytes >= HUGE and result.is_cpu and available():
         function("advise_huge_pages")(result.data_ptr(), result.nbytes)
     return result
@@ -403,7 +408,6 @@ def _library() -> ctypes.CDLL | None:
     library.teleport_kernels_mix.restype = ctypes.c_int
     word = ctypes.c_int64
     pointer = ctypes.c_void_p
-    library.teleport_kernels_repeat.argtypes = (*[pointer] * 8, *[ctypes.c_double] * 3)
     library.teleport_kernels_repeat.restype = ctypes.c_int
     library.teleport_kernels_advise_huge_pages.argtypes = (pointer, word)
     library.teleport_kernels_advise_huge_pages.restype = None

@@ -52,11 +52,11 @@ class Step(NamedTuple):
 NO_STEP = (None, None, None, 0.0, False, 0.0)
 """The values that stand in for the fields of a `Step` if a mix has no SGD step."""
 
-Repeat = Callable[[Sequence[Any], Tensor, Sequence[int | None], Sequence[float]], bool]
+Repeat = Callable[[Sequence[Any], Tensor, Sequence[int], Sequence[float]], bool]
 """A function with which a backend repeats a checked mix, as `plans.py` asks it to.
 
 It takes the arguments x, out, grad, momentum, lr, source and target; the tensor for the result;
-their addresses, with that tensor's for out and None for what is no tensor; and the numbers lr, beta
+their addresses, with that tensor's for out and 0 for None and scalars; and the numbers lr, beta
 and weight_decay. It returns False if it has written nothing.
 """
 

@@ -102,15 +102,17 @@ def repeater(
     k, dtype = mixing.n_rows, accumulation_dtype(x.dtype)
 
     def repeat(
-        call: Sequence[Any], out: Tensor, addresses: Sequence[int | None], numbers: Sequence[float]
+        call: Sequence[Any], out: Tensor, addresses: Sequence[int], numbers: Sequence[float]
     ) -> bool:
         x, _, grad, momentum, lr, *indices = call
         rate, beta, decay = map(float, numbers)
-        is_aligned = [not address or not address % VECTOR_BYTES for address in addresses]
+        is_aligned = [not address % VECTOR_BYTES for address in addresses]
         if is_aligned != aligned or bool(decay) != bool(weight_decay):  # these are compiled in
             return False
         if grad is not None and not isinstance(lr, Tensor):
             lr = x.new_full((k,), rate, dtype=dtype)
+        elif grad is not None and not lr.ndim:
+            lr = x.new_empty(k, dtype=dtype).copy_(lr.detach())
         with _on(x):
             launch((x, out, grad, momentum, lr, *indices), beta, decay)
         return True

@@ -1,5 +1,5 @@
-// The library of mixing on a CPU: the choice among the ways of pass.hpp, narrow.hpp and
-// dense.hpp, and the functions that Python calls.
+// The library of mixing on a CPU: the choice among the ways of pass.hpp, whole.hpp, narrow.hpp,
+// equal.hpp and dense.hpp, and the functions that Python calls.
 
 #ifndef _WIN32
 #include <dlfcn.h>
@@ -9,9 +9,11 @@
 #include "consensus.hpp"
 #include "dense.hpp"
 #include "differences.hpp"
+#include "equal.hpp"
 #include "mixing.hpp"
 #include "narrow.hpp"
 #include "pass.hpp"
+#include "whole.hpp"
 
 namespace {
 
@@ -69,27 +71,15 @@ template <class T, class A> Pass<T, A> pass(const Mix* a) {
 
 constexpr int64_t NEAR = 8 * 1024 * 1024;  // most bytes of rows that are summed without tiles
 constexpr int64_t SPARSE = 16;             // most neighbours of a row, on average, for that
-constexpr int64_t FAR = 256 * 1024;        // least bytes of rows that take their steps in an order
+constexpr int64_t FAR = 256 * 1024;        // least bytes of rows that step in an order, or as a whole
 constexpr int64_t FEW = 32;                // most y that an order may keep, of many rows
-constexpr int64_t MANY = 32;               // least equal rows that are added in wide tiles
 constexpr int64_t TALL = 512;              // least rows of a part whose tiles are narrow
 constexpr int64_t WIDE = 512;              // least columns for an order, or for narrow tiles
-
-// Sum whole rows as they lie, without a step: each thread takes some of the results.
-template <class T, class A> void run_near(Pass<T, A> p, int threads, teleport::Run how) {
-    std::vector<int64_t> sources(p.source ? p.indptr[p.k] : 0);  // the row of x of each entry
-    for (size_t e = 0; e < sources.size(); ++e) sources[e] = p.source[p.indices[e]];
-    if (p.source) p.indices = sources.data();
-    teleport::in_pieces(how, threads, p.k, [&](int64_t, int64_t first, int64_t last) {
-        p.template sum<false>({p.out, p.out_stride, p.target, 0, p.width}, p.x, p.x_stride, first,
-                              last);
-    });
-}
 
 // Choose the way that suits the matrix and the size of the rows, and mix.
 template <class T, class A> void run(const Mix* a) {
     using P = Pass<T, A>;
-    const P p = pass<T, A>(a);
+    P p = pass<T, A>(a);
     const int64_t k = p.k, width = p.width, bytes = k * width * sizeof(T);
     const int threads = int(a->threads);
     const bool past = a->past != 0;
@@ -103,8 +93,9 @@ template <class T, class A> void run(const Mix* a) {
     if (!equal && (p.n_blocks == 1 || !all_first) && Dense<T, A>::suits(p))
         return Dense<T, A>::run(p, a->rows, threads, how);
     if (!equal && sparse && !p.grad && p.apart() && width >= P::V && bytes <= NEAR)
-        return run_near(p, threads, how);
-    if (p.n_runs == 1 && k >= MANY && width >= WIDE) return p.run_equal(threads, past, how);
+        return run_whole(p, threads, how);
+    if (p.n_runs == 1 && p.indptr[1] == k && width >= WIDE)
+        return (p.grad ? Equal<true, T, A>::run : Equal<false, T, A>::run)(p, threads, past, how);
     // Looking for an order takes as long as mixing some columns.
     if (sparse && width >= WIDE && !all_first) {
         const bool tall = k >= 128 * p.n_blocks;
@@ -120,7 +111,20 @@ template <class T, class A> void run(const Mix* a) {
             if (o.size) return (p.*in_order)(o, threads, past && p.apart(), how);
         }
     }
-    if (past && !equal && a->rows >= TALL && width >= WIDE)
+    // Tiles are of no use if there is only one, or if even a narrow one exceeds the cache.
+    const bool one_tile = a->rows == k && width <= a->tile && bytes >= FAR;
+    const bool too_tall = !past && a->rows * a->tile * int64_t(sizeof(A)) > 4 * CACHE;
+    if (!equal && width >= P::V && (one_tile || too_tall)) return run_whole(p, threads, how);
+    const bool narrow = !equal && a->rows >= TALL && width >= WIDE;
+    // Narrow tiles of four tensors touch more pages than the processor keeps track of. So if out can
+    // hold y without rounding, it gets the steps of whole rows, and is then mixed in place.
+    if constexpr (std::is_same_v<T, A>)
+        if (narrow && p.grad && !p.source && !p.target) {
+            step_whole(p, p.out, p.out_stride, threads, how);
+            p.x = p.out, p.x_stride = p.out_stride, p.grad = p.momentum = nullptr;
+            return p.template run_with<T>(a->tile, a->rows, threads, false, how);
+        }
+    if (narrow && past)
         return (p.grad ? Narrow<A, T, A>::run : Narrow<T, T, A>::run)(p, a->rows, threads, how);
     const auto all = p.grad ? &P::template run_with<A> : &P::template run_with<T>;
     (p.*all)(a->tile, a->rows, threads, past, how);
@@ -132,11 +136,20 @@ inline bool are_rows(const int64_t* numbers, int64_t k, int64_t rows) {
     return !numbers || std::all_of(numbers, numbers + k, is_row);
 }
 
+// Tell whether k rows differ, by a hash table: sorting them takes longer than mixing short rows.
 inline bool are_distinct(const int64_t* numbers, int64_t k) {
     if (!numbers) return true;
-    std::vector<int64_t> sorted(numbers, numbers + k);
-    std::sort(sorted.begin(), sorted.end());
-    return std::adjacent_find(sorted.begin(), sorted.end()) == sorted.end();
+    const int bits = 66 - __builtin_clzll(k | 1);  // at most a quarter of the slots is taken
+    const uint64_t size = uint64_t(1) << bits;
+    int64_t* const slots = (int64_t*)scratch(size * sizeof(int64_t));
+    std::fill(slots, slots + size, -1);
+    for (const int64_t* number = numbers; number < numbers + k; ++number) {
+        uint64_t slot = uint64_t(*number) * 0x9e3779b97f4a7c15 >> (64 - bits);  // Fibonacci hashing
+        for (; slots[slot] >= 0; slot = (slot + 1) & (size - 1))
+            if (slots[slot] == *number) return false;
+        slots[slot] = *number;
+    }
+    return true;
 }
 
 // Return this thread's memory with k copies of a step size.
@@ -152,6 +165,14 @@ template <class A> const void* copies(double lr, int64_t k) {
 struct Plan {
     Mix mix;
     int64_t x_rows, out_rows;
+};
+
+// What changes from call to call. Python packs it, since ctypes converts single arguments slowly.
+struct Call {
+    const Plan* plan;
+    void *x, *out, *grad, *momentum, *lr;
+    const int64_t *source, *target;
+    double rate, beta, decay;
 };
 
 extern "C" {
@@ -177,15 +198,14 @@ int teleport_kernels_mix(const Mix* a) {
 
 // The same for a plan with other tensors and numbers. Without lr, all rows have the step size `rate`.
 // Return 2, with nothing written, for an invalid source or target. Threads may share a plan.
-int teleport_kernels_repeat(const Plan* plan, const void* x, void* out, const void* grad,
-                            void* momentum, const void* lr, const int64_t* source,
-                            const int64_t* target, double rate, double beta, double decay) {
+int teleport_kernels_repeat(const Call* call) {
+    const auto [plan, x, out, grad, momentum, lr, source, target, rate, beta, decay] = *call;
     Mix a = plan->mix;
     if (!are_rows(source, a.k, plan->x_rows) || !are_rows(target, a.k, plan->out_rows)) return 2;
     if (!are_distinct(target, a.k)) return 2;
-    if (grad && !lr) lr = a.dtype == 1 ? copies<double>(rate, a.k) : copies<float>(rate, a.k);
     a.x = x, a.out = out, a.grad = grad, a.momentum = momentum, a.lr = lr;
     a.source = source, a.target = target, a.beta = beta, a.decay = decay;
+    if (grad && !lr) a.lr = a.dtype == 1 ? copies<double>(rate, a.k) : copies<float>(rate, a.k);
     return teleport_kernels_mix(&a);
 }
 

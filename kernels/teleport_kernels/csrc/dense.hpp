@@ -1,8 +1,11 @@
-// Mixing by a matrix whose diagonal blocks have all their entries, which is a product of matrices.
+// Mixing by a matrix whose diagonal blocks have most of their entries, as a product of matrices.
 //
 // Arithmetic takes the time here, not memory. Several rows are summed at once, so that a load of y
 // serves all of them. Each sum still adds its neighbours in ascending order, without fused
 // multiply-adds, and so has the bits of pass.hpp.
+//
+// A missing entry gets the weight zero. Its term can only change the sign of a zero, or make a NaN of
+// a y that is not finite. So rows in which a sum is zero or NaN are summed again without these terms.
 
 #pragma once
 
@@ -18,12 +21,29 @@ template <class T, class A> class Dense {
     static constexpr int64_t V = Wide<A>::size, STRIP = M * V;
     static constexpr int64_t COLUMNS = 1024 / sizeof(A);  // the most that a tile has
 
+    // Tell whether a sum is zero or NaN, among the first n columns of a strip.
+    template <int R> TK_INLINE static bool has_doubt(const Vector (&sums)[R][M], int64_t n) {
+        Vector column;
+        for (int lane = 0; lane < V; ++lane) column[lane] = A(lane);
+        auto sure = Vector{} == 0;
+        TK_UNROLL for (int v = 0; v < M; ++v) {
+            auto of_all = sure;
+            TK_UNROLL for (int r = 0; r < R; ++r) of_all &= (sums[r][v] < 0) | (sums[r][v] > 0);
+            sure &= of_all | (column >= A(n - v * V));
+        }
+        auto all = sure[0];
+        for (int lane = 1; lane < V; ++lane) all &= sure[lane];
+        return !all;
+    }
+
     // Write the rows i .. i + R - 1 of a tile, and fetch the inputs of these rows for the next one.
     // Not inline: among the variables of its caller, GCC keeps a sum in memory.
     template <int R>
-    __attribute__((noinline)) static void sum(const P& p, const A* y, const Tile& t, int64_t i) {
+    __attribute__((noinline)) static void sum(const P& p, const A* block, const A* y, const Tile& t,
+                                              int64_t i) {
         const int64_t size = t.end - t.begin;
-        const A* const weights = p.weights + p.indptr[i];
+        const A* const weights = block + (i - t.begin) * size;
+        const bool padded = p.indptr[i + R] - p.indptr[i] < R * size;
         const bool continued = t.from + t.n < p.width;
         for (int64_t c = 0; c < t.n; c += STRIP) {
             TK_UNROLL for (int r = 0; r < R; ++r) {
@@ -43,13 +63,33 @@ template <class T, class A> class Dense {
             }
             const int64_t n = t.n - c;
             alignas(64) T strips[R][STRIP];  // for a last strip that is not whole
+            const auto to = [&](int r) { return n < STRIP ? strips[r] : p.result(i + r) + t.from + c; };
             TK_UNROLL for (int r = 0; r < R; ++r) {
-                T* const to = n < STRIP ? strips[r] : p.result(i + r) + t.from + c;
-                TK_UNROLL for (int v = 0; v < M; ++v) store(to + v * V, s[r][v], V);
+                T* const row = to(r);
+                TK_UNROLL for (int v = 0; v < M; ++v) store(row + v * V, s[r][v], V);
             }
+            if (padded && has_doubt(s, n))
+                for (int r = 0; r < R; ++r) {
+                    const typename P::Neighbours of{p.indptr[i + r], p.indptr[i + r + 1], p.indices,
+                                                    p.weights, STRIP};
+                    P::template sum_strip<false, M / P::SUMS>(to(r), of, y - t.end * STRIP, STRIP);
+                }
             for (int r = 0; n < STRIP && r < R; ++r)
                 copy(p.result(i + r) + t.from + c, strips[r], n);
         }
+    }
+
+    // Return the weights of a tile's block, (size, size), with zeros for its missing entries.
+    static const A* block_of(const P& p, const Tile& t) {
+        const int64_t size = t.end - t.begin;
+        if (p.indptr[t.end] - p.indptr[t.begin] == size * size) return p.weights + p.indptr[t.begin];
+        A* const block = (A*)teleport::scratch<struct Padded>(size * size * sizeof(A));
+        if (t.continues) return block;
+        std::fill(block, block + size * size, A{});
+        for (int64_t i = t.begin; i < t.end; ++i)
+            for (int64_t e = p.indptr[i]; e < p.indptr[i + 1]; ++e)
+                block[(i - t.begin) * size + p.indices[e] - t.begin] = p.weights[e];
+        return block;
     }
 
     // Mix a tile. y has its strips one after the other.
@@ -69,18 +109,20 @@ template <class T, class A> class Dense {
             std::fill(rest, rest + STRIP, A{});  // what is left there could be slow subnormals
             copy(rest, row + whole, t.n - whole);
         }
+        const A* const block = block_of(p, t);
         int64_t i = t.begin;
-        for (; i + ROWS <= t.end; i += ROWS) sum<ROWS>(p, y, t, i);
-        for (; i < t.end; ++i) sum<1>(p, y, t, i);
+        for (; i + ROWS <= t.end; i += ROWS) sum<ROWS>(p, block, y, t, i);
+        for (; i < t.end; ++i) sum<1>(p, block, y, t, i);
     }
 
   public:
-    // Tell whether all blocks have all their entries, and on average enough rows to gain from this.
+    // Tell whether the blocks have enough of their entries, and on average enough rows, to gain from this.
     static bool suits(const P& p) {
         int64_t entries = 0;
         for (int64_t b = 0; b < p.n_blocks; ++b)
             entries += (p.blocks[b + 1] - p.blocks[b]) * (p.blocks[b + 1] - p.blocks[b]);
-        return p.indptr[p.k] == entries && entries >= 2 * ROWS * p.k;
+        const bool pads = p.width >= COLUMNS && 4 * p.indptr[p.k] >= 3 * entries;
+        return (p.indptr[p.k] == entries || pads) && entries >= 2 * ROWS * p.k;
     }
 
     // Mix all tiles, block by block. rows: the most that a block has.

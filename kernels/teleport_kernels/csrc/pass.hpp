@@ -31,15 +31,21 @@
 namespace {
 
 constexpr int64_t AHEAD = 8;    // rows between the one at work and the one that is prefetched
-constexpr int64_t FURTHER = 256;  // the same for columns, where a step reads along a row
+constexpr int64_t FURTHER = 256;  // the same for columns, where a loop goes along a row
+constexpr int64_t LATER = 32;   // the same for entries of the matrix, where rows are short
 constexpr int64_t LONG = 4096;  // bytes of a row in a tile that the processor prefetches by itself
 constexpr int64_t CACHE = 400 * 1024;  // most bytes of y and of the next tile's inputs together
-constexpr int64_t EQUAL = 4096;  // most columns at a time of rows with equal results
 // Of rows that are mixed in an order: most columns at a time, and most bytes of y that are kept.
 constexpr int64_t IN_ORDER = 12 * 1024, PLACES = 128 * 1024;
 
 // Return this thread's memory for y.
 inline char* scratch(size_t bytes) { return teleport::scratch<struct Steps>(bytes); }
+
+// Prefetch n values that are soon read or written. Inline, since GCC takes a function that only
+// prefetches for one without effect, and drops it.
+template <bool written = false, class T> TK_INLINE void fetch_lines(const T* values, int64_t n) {
+    for (int64_t c = 0; c < n; c += 64 / sizeof(T)) __builtin_prefetch(values + c, written);
+}
 
 struct Tile {
     int64_t begin, end, from, n;  // rows, first column, number of columns
@@ -123,17 +129,29 @@ template <class T, class A> struct Pass {
             return v - eta * d;
         }
 
+        // Begin n columns later.
+        TK_INLINE void move(int64_t n) {
+            x += n, grad += n;
+            if (momentum) momentum += n;
+        }
+
         // Prefetch the lines of memory that hold column c of the inputs.
         TK_INLINE void fetch(int64_t c) const {
             __builtin_prefetch(x + c), __builtin_prefetch(grad + c);
             if (momentum) __builtin_prefetch(momentum + c, 1);
         }
 
+        // Write the momentum of at most a register of columns, and return their y.
+        TK_INLINE Vector taken(int64_t c, int64_t count) const {
+            Vector after{};
+            const Vector y = stepped(c, count, after);
+            if (momentum) store(momentum + c, after, count);
+            return y;
+        }
+
         // Write y and the momentum of these columns.
         TK_INLINE void take(A* y, int64_t c, int64_t count = V) const {
-            Vector after{};
-            store(y + c, stepped(c, count, after), count);
-            if (momentum) store(momentum + c, after, count);
+            store(y + c, taken(c, count), count);
         }
 
         // The same for n >= V columns, in so many registers and a last one. That may overlap the one
@@ -157,9 +175,13 @@ template <class T, class A> struct Pass {
     // Compute y of row b, for the columns from .. from + n - 1.
     void local_step(A* y, int64_t b, int64_t from, int64_t n) const {
         if (!grad) return widen(y, input(b) + from, n);
-        const Step step = step_of(b, from);
+        Step step = step_of(b, from);
         constexpr int64_t V = Step::V;
         if (n < V) return step.take(y, 0, n);
+        for (; n * sizeof(T) > LONG; n -= LINE, y += LINE, step.move(LINE)) {
+            step.fetch(FURTHER), fetch_lines<true>(y + FURTHER, LINE);
+            TK_UNROLL for (int64_t c = 0; c < LINE; c += V) step.take(y, c);
+        }
         step.take_all(y, n, (n - 1) / V);
     }
 
@@ -234,6 +256,7 @@ template <class T, class A> struct Pass {
         bool moved_from = false, moved_to = false;
         Tile next = {};  // with row i the inputs of row i + offset of this tile are fetched
         int64_t offset = 0;
+        bool from_memory = false;  // y is too large for the cache, so the sums prefetch it
 
         TK_INLINE T* row(int64_t i) const { return data + (target ? target[i] : i) * stride; }
         // Tell whether these are all columns of rows that lie one after the other.
@@ -247,16 +270,24 @@ template <class T, class A> struct Pass {
     };
 
     // Sum whole rows of at most a strip, as fleets of small problems have. They follow each other in
-    // memory, so the processor prefetches them, and all need the same number of registers.
+    // memory, and all need the same number of registers.
     template <int M = N, class Y>
-    TK_INLINE void sum_short(T* to, const Y* y, int64_t pitch, int64_t begin, int64_t end) const {
+    TK_INLINE void sum_short(T* to, const Y* y, int64_t pitch, int64_t begin, int64_t end,
+                             bool from_memory) const {
         const int64_t n = width;
         if constexpr (M > 1)
-            if (n <= (M - 1) * V) return sum_short<M - 1>(to, y, pitch, begin, end);
+            if (n <= (M - 1) * V) return sum_short<M - 1>(to, y, pitch, begin, end, from_memory);
+        // The loads of more neighbours keep the memory busy by themselves.
+        const int64_t fetched = indptr[k] <= 8 * k ? indptr[k] : 0;
         const int64_t* const ends = indptr + 1;
         Neighbours of{indptr[begin], 0, indices, weights, pitch};
         for (int64_t i = begin; i < end; ++i, of.first = of.last) {
             of.last = ends[i];
+            if (from_memory) {
+                fetch_lines<true>(to + (i + AHEAD) * n, M * V);
+                for (int64_t e = of.first + LATER; e < std::min(of.last + LATER, fetched); ++e)
+                    fetch_lines(y + of.indices[e] * pitch, M * V);
+            }
             sum_strip<false, M>(to + i * n, of, y, n);
         }
     }
@@ -276,16 +307,18 @@ template <class T, class A> struct Pass {
             step.eta = rates[b];
             if (keeps) step.keep = A(keeps[b]);
             step.take_all(y, n, M - 1);
-            step.x += n, step.grad += n;
-            if (step.momentum) step.momentum += n;
+            step.move(n);
         }
     }
 
-    // Tell whether `step_short` applies.
-    bool has_short_steps() const {
-        const bool adjacent = x_stride == width && grad_stride == width && !source;
-        return grad && V <= width && width <= STRIP && adjacent && (!momentum || momentum_stride == width);
+    // Tell whether the inputs of each row begin where those of the row before end.
+    bool has_adjacent_inputs() const {
+        const bool of_step = (!grad || grad_stride == width) && (!momentum || momentum_stride == width);
+        return !source && x_stride == width && of_step;
     }
+
+    // Tell whether `step_short` applies.
+    bool has_short_steps() const { return grad && V <= width && width <= STRIP && has_adjacent_inputs(); }
 
     // Sum rows begin .. end - 1. y points to column 0 of row 0. Not inline, since its callers would
     // each have all that it is made of, and take twice as long to compile.
@@ -294,7 +327,7 @@ template <class T, class A> struct Pass {
                                        int64_t begin, int64_t end) const {
         if constexpr (!past)
             if (V <= width && width <= STRIP && results.are_whole(width))
-                return sum_short(results.data, y, pitch, begin, end);
+                return sum_short(results.data, y, pitch, begin, end, results.from_memory);
         const Results r = results;
         Neighbours of{indptr[begin], 0, indices, weights, pitch};
         for (int64_t i = begin; i < end; ++i, of.first = of.last) {
@@ -317,6 +350,11 @@ template <class T, class A> struct Pass {
             if (past && line < from) less(std::min(line + LINE, to) - from);
             for (; from + STRIP <= to; from += STRIP) {
                 if (then) fetch_inputs(b, r.next.from + from, STRIP);
+                if (r.from_memory) {
+                    if (!past) fetch_lines<true>(row + from + FURTHER, STRIP);
+                    for (int64_t e = of.first; e < of.last; ++e)
+                        fetch_lines(y + of.indices[e] * pitch + from + FURTHER, STRIP);
+                }
                 sum_strip<past, N>(row + from, of, y + from, STRIP);
             }
             if (then && from < r.next.n) fetch_inputs(b, r.next.from + from, r.next.n - from);
@@ -336,10 +374,9 @@ template <class T, class A> struct Pass {
     }
 
     // Prefetch a row that is soon read or written, unless it is so long that the processor does.
-    // Inline, since GCC takes a function that only prefetches for one without effect and drops it.
     template <bool written = false> TK_INLINE static void fetch(const T* row, int64_t n) {
         if (n * sizeof(T) >= LONG) return;
-        for (int64_t c = 0; c < n; c += LINE) __builtin_prefetch(row + c, written);
+        fetch_lines<written>(row, n);
         __builtin_prefetch(row + n - 1, written);  // where a row begins within a line
     }
     TK_INLINE void fetch_inputs(int64_t b, int64_t from, int64_t n) const {
@@ -526,37 +563,6 @@ template <class T, class A> struct Pass {
             Y* const y = (Y*)scratch((o.size * pitch + 64) * sizeof(Y));
             for (int64_t i = first; i < last; ++i)
                 (this->*mix)(o, y, pitch, {0, k, i * n, std::min(n, width - i * n), false, true});
-        };
-        teleport::in_pieces(how, threads, (width + n - 1) / n, range);
-    }
-
-    // Mix where all results are equal, as on the complete graph: add up y one after the other,
-    // over wide tiles.
-    void run_equal(int threads, bool past, teleport::Run how) const {
-        const int64_t n = even(width, EQUAL, threads);
-        const auto range = [&](int64_t, int64_t first, int64_t last) {
-            A* const y = (A*)scratch(n * (2 * sizeof(A) + sizeof(T)));
-            A* __restrict const total = y + n;
-            T* const line = (T*)(total + n);
-            for (int64_t i = first; i < last; ++i) {
-                const Tile t{0, k, i * n, std::min(n, width - i * n), false, false};
-                std::fill(total, total + t.n, indptr[1] ? -A{} : A{});
-                for (int64_t b = 0, e = 0; b < k; ++b) {
-                    const A* row = y;
-                    if (grad)
-                        local_step(y, b, t.from, t.n);
-                    else
-                        row = wide(input(b) + t.from, y, t.n);
-                    if (e == indptr[1] || indices[e] != b) continue;
-                    const A w = weights[e++];
-                    for (int64_t c = 0; c < t.n; ++c) total[c] = total[c] + w * row[c];
-                }
-                constexpr int64_t V = Wide<A>::size;
-                for (int64_t c = 0; c < t.n; c += V) store(line + c, load<A>(total + c, V), V);
-                for (int64_t b = 0; b < k; ++b)
-                    (past ? stream<T> : copy<T>)(result(b) + t.from, line, t.n);
-            }
-            TK_STREAMED();
         };
         teleport::in_pieces(how, threads, (width + n - 1) / n, range);
     }

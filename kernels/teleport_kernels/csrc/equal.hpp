@@ -1,0 +1,76 @@
+// Mixing where all results are equal, as on the complete graph: one sum, which every row gets.
+//
+// Only the sum has to stay in the cache, so tiles are wide. The loop that adds some rows of a tile
+// also writes their results of the tile before, so that memory is read and written at the same time.
+
+#pragma once
+
+#include "pass.hpp"
+
+namespace {
+
+template <bool steps, class T, class A> class Equal {
+    using P = Pass<T, A>;
+    using Vector = typename Wide<A>::Vector;
+    static constexpr int ROWS = steps ? 2 : 4;  // that are added at a time
+    static constexpr int64_t COLUMNS = 4096;    // the most that a tile has
+    static constexpr int64_t V = Wide<A>::size, LINE = P::LINE;
+
+    // Add the rows b .. b + R - 1 of a tile to its total, and give them the sum of the tile before.
+    template <int R>
+    static void add(const P& p, int64_t b, const Tile& t, A* total, const Tile& before,
+                    const T* sum, bool past) {
+        typename P::Step rows[R];
+        T* results[R];
+        A w[R];
+        TK_UNROLL for (int r = 0; r < R; ++r) {
+            if (steps) rows[r] = p.step_of(b + r, t.from);
+            rows[r].x = p.input(b + r) + t.from;
+            results[r] = p.result(b + r) + before.from, w[r] = p.weights[b + r];
+        }
+        const auto add_at = [&](int64_t c, int64_t n) __attribute__((always_inline)) {
+            Vector s = load<A>(total + c, V);
+            TK_UNROLL for (int r = 0; r < R; ++r)
+                s = s + w[r] * (steps ? rows[r].taken(c, n) : load<A>(rows[r].x + c, n));
+            store(total + c, s, V);
+        };
+        const int64_t read = t.n / LINE * LINE, written = past ? 0 : std::min(read, before.n);
+        for (int64_t c = 0; c < read; c += LINE) {
+            TK_UNROLL for (int r = 0; r < R; ++r)
+                steps ? rows[r].fetch(c + FURTHER) : fetch_lines(rows[r].x + c + FURTHER, LINE);
+            TK_UNROLL for (int64_t v = 0; v < LINE; v += V) add_at(c + v, V);
+            if (c >= written) continue;
+            TK_UNROLL for (int r = 0; r < R; ++r) {
+                fetch_lines<true>(results[r] + c + FURTHER, LINE);
+                copy(results[r] + c, sum + c, LINE);
+            }
+        }
+        for (int64_t c = read; c < t.n; c += V) add_at(c, std::min(V, t.n - c));
+        for (int r = 0; r < R && written < before.n; ++r)
+            (past ? stream<T> : copy<T>)(results[r] + written, sum + written, before.n - written);
+    }
+
+  public:
+    // Mix all tiles. The first row of the matrix has all its entries.
+    static void run(const P& p, int threads, bool past, teleport::Run how) {
+        const Tiles tiles{{0, p.k}, p.width, even(p.width, COLUMNS, threads)};
+        teleport::in_pieces(how, threads, threads, [&](int64_t, int64_t from, int64_t to) {
+            const int64_t first = tiles.size() * from / threads, last = tiles.size() * to / threads;
+            A* const total = (A*)scratch(tiles.columns * (sizeof(A) + sizeof(T)));
+            T* const sum = (T*)(total + tiles.columns);
+            Tile before{};
+            for (int64_t i = first; i <= last; ++i) {  // the last tile is empty
+                const Tile t = tiles.at(i, first, last);
+                for (int64_t c = 0; c < t.n; c += V) store(total + c, -Vector{}, V);
+                int64_t b = 0;
+                for (; b + ROWS <= p.k; b += ROWS) add<ROWS>(p, b, t, total, before, sum, past);
+                for (; b < p.k; ++b) add<1>(p, b, t, total, before, sum, past);
+                for (int64_t c = 0; c < t.n; c += V) store(sum + c, load<A>(total + c, V), V);
+                before = t;
+            }
+            if (past) TK_STREAMED();
+        });
+    }
+};
+
+}  // namespace
