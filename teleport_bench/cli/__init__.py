@@ -14,6 +14,7 @@ import io
 import os
 import signal
 import sys
+import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -74,6 +75,18 @@ def run_command(
         if value != default:
             words += [f"--{name}", str(value)]
     return shell.join(words)
+
+
+class Stopwatch:
+    """Measures the CPU time of a command's parts, which leaves out downloads."""
+
+    def __init__(self) -> None:
+        self._began = time.process_time()
+
+    def lap(self) -> float:
+        """Return the seconds since the start or the last call."""
+        before, self._began = self._began, time.process_time()
+        return self._began - before
 
 
 class SafeStream:
@@ -215,6 +228,7 @@ def _main(arguments: Sequence[str] | None) -> int:
     options = build_parser().parse_args(arguments)
     options.arguments = list(sys.argv[1:] if arguments is None else arguments)
     options.is_program = arguments is None
+    options.stopwatch = Stopwatch()
     try:
         if plugins := getattr(options, "plugins", ()):
             from teleport_bench.core.registry import load_plugin

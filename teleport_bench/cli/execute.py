@@ -224,10 +224,10 @@ def execute_suite(
     choice = ExecutorChoice.parse(options.executor)
     meter = Meter(title=title)
     if options.dry_run or options.shard or choice.name == "slurm":
-        from teleport_bench.cli import cluster
+        from teleport_bench.cli import cluster, dry_run
 
         if options.dry_run:
-            return cluster.plan(options, setup, suite, folder)
+            return dry_run.plan(options, setup, suite, folder)
         if options.shard:
             return cluster.shard(options, setup, suite, folder)
         return cluster.submit(options, suite, folder)

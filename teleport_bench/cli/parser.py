@@ -109,7 +109,7 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     },
     "--dry-run": {
         "action": "store_true",
-        "help": "train nothing; count the missing runs, and estimate their time and memory",
+        "help": "store nothing; count the missing runs, and estimate their time and memory",
     },
     "--watch": {
         "action": "store_true",

@@ -102,6 +102,7 @@ MODULES: dict[str, tuple[str, ...]] = {
         "execution.executors.dask_cluster",
         "execution.executors.ray_cluster",
     ),
+    "cli.cluster": ("cli.dry_run",),
     "execution.executors.clusters": (
         "execution.executors.choice",
         "execution.executors.local",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
+import threading
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from typing import TypeVar
@@ -15,6 +16,8 @@ BAR = "{desc} {percentage:3.0f}%|{bar}| {elapsed}{postfix}"
 
 DELAY = 0.5
 """The seconds after which a loop gets its bar."""
+REFRESH = 0.25
+"""The seconds between two drawings of that bar."""
 
 _is_shown = ContextVar("teleport_bench.waiting", default=False)
 
@@ -34,11 +37,31 @@ def showing_progress() -> Iterator[None]:
 
 def with_progress(task: str, items: Iterable[T], total: int | None = None) -> Iterable[T]:
     """Return the items for a loop, with a bar that is removed at its end."""
-    if not _is_shown.get():
-        return items
+    return _with_bar(task, items, total) if _is_shown.get() else items
+
+
+def _with_bar(task: str, items: Iterable[T], total: int | None) -> Iterator[T]:
+    """Yield the items, while a thread draws their bar: its clock also runs during a slow item."""
     from tqdm import tqdm  # imported late, so that --help is quick
 
-    bar: Iterable[T] = tqdm(
-        items, task, total, leave=False, dynamic_ncols=True, miniters=1, bar_format=BAR, delay=DELAY
+    bar = tqdm(
+        items, task, total, leave=False, dynamic_ncols=True, miniters=0, bar_format=BAR, delay=DELAY
     )
-    return bar
+    n_done = 0
+    ended = threading.Event()
+
+    def draw() -> None:
+        while not ended.wait(REFRESH):
+            bar.miniters = 0  # tqdm raises it by itself
+            bar.update(n_done - bar.n)
+
+    thread = threading.Thread(target=draw, daemon=True)
+    thread.start()
+    try:
+        for item in items:
+            yield item
+            n_done += 1
+    finally:
+        ended.set()
+        thread.join()
+        bar.close()

@@ -69,12 +69,13 @@ BATCHES = 4
 """The assumed batches of independent updates in an asynchronous round."""
 
 
-def core_seconds(specs: Sequence[RunSpec], *, compiled: bool = False) -> float:
+def core_seconds(specs: Sequence[RunSpec], *, compiled: bool = False, rounds: int = 0) -> float:
     """Estimate the time of a fleet's rounds and evaluations on one core.
 
     Args:
         specs: The runs of the fleet. All their rounds count, also if they have a target.
         compiled: Whether C++ computes the problems that it supports.
+        rounds: If not 0, only so many rounds count, with an evaluation before and after them.
 
     Returns:
         Seconds.
@@ -124,6 +125,8 @@ def core_seconds(specs: Sequence[RunSpec], *, compiled: bool = False) -> float:
         round_seconds += TORCH_ROUND_SECONDS * (
             BATCHES if as_declared(run.algorithm).asynchronous else 1
         )
+    if rounds:
+        return rounds * round_seconds + 2 * evaluation_seconds
     seconds = run.spec.rounds * round_seconds + len(run.evaluations()) * evaluation_seconds
     if as_declared(run.algorithm).asynchronous:
         for nodes, spec in {spec.nodes: spec for spec in specs}.items():

@@ -34,6 +34,11 @@ class Backend(OfBackend, ABC):
         """Whether a CUDA graph may replay `gradients`, which then must not use the host."""
         return True
 
+    @property
+    def starts_quickly(self) -> bool:
+        """Whether an estimate may compute the model. Examining a large module takes minutes."""
+        return True
+
     def native_program(self) -> Program | None:
         """Translate the model and its loss for the C++ library; None if that is not possible."""
         return None

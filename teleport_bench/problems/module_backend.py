@@ -76,8 +76,12 @@ class ModuleBackend(Backend):
     def capturable(self) -> bool:
         return self._device.type != "cpu" and isinstance(self.in_torch, AsLayers)
 
+    @property
+    def starts_quickly(self) -> bool:
+        return self._planner.can_plan_quickly(self._device)
+
     def native_program(self) -> Program | None:
-        if not self._planner.can_plan_quickly(self._device):  # only estimates ask that early
+        if not self.starts_quickly:  # only estimates ask that early
             return None
         self._plan = self._planner.plan(self._device, cpp=True)
         return self._plan.way.program if isinstance(self._plan.way, Lowering) else None

@@ -23,7 +23,7 @@ def test_a_dry_run_prints_the_missing_runs_and_writes_no_file(
     assert done.code == 0
     assert [line.split()[-1] for line in done.out.splitlines() if line.startswith("all ")] == ["12"]
     assert "iB of memory" in done.out
-    assert "00:00 on two cores" in done.out
+    assert "from a few timed rounds" in done.out
     assert not out.exists()
     done = bench("run", finished / "suite.toml", "--out", finished / "out", "--dry-run")
     assert "All runs are finished" in done.out

@@ -30,3 +30,4 @@ def test_a_dry_run_computes_no_gradient_of_a_large_module(run, write, monkeypatc
     done = run(write(SUITE), "--dry-run")
     assert done.code == 0
     assert "of memory" in done.out
+    assert "from the arithmetic alone" in done.out

@@ -2,8 +2,10 @@
 
 import re
 import sys
+import threading
 
 import pytest
+import tqdm
 
 from teleport_bench import RunSpec
 from teleport_bench.cli import main
@@ -19,6 +21,15 @@ def test_only_a_terminal_gets_bars(is_terminal, finished_tables, tmp_path, monke
     assert main(["report", str(finished_tables / "out/suite"), "--to", str(tmp_path)]) == 0
     shown = capsys.readouterr().err
     assert {task in shown for task in ("planning", "reading records", "drawing")} == {is_terminal}
+
+
+def test_a_bar_is_drawn_again_and_again_during_one_slow_item(monkeypatch):
+    drawn = threading.Semaphore(0)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    monkeypatch.setattr(tqdm.tqdm, "display", lambda *_, **__: drawn.release())
+    with waiting.showing_progress():
+        for is_slow in waiting.with_progress("drawing", [False, True]):
+            assert not is_slow or all(drawn.acquire(timeout=60) for _ in range(3))
 
 
 def test_one_item_is_built_alone(bench, finished_tables, tmp_path, monkeypatch):

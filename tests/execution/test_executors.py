@@ -92,7 +92,7 @@ def test_shards_make_the_results_of_one_process(go, bench, tmp_path, serial) -> 
     folder = tmp_path / "out" / "shared"
     first = go("run", "--shard", "1/2")
     assert first.code == 3
-    assert "since shard 2/2 (4 batches) has not finished" in first.err
+    assert "since shard 2/2 (4 fleets) has not finished" in first.err
     assert bench("status", folder).out.startswith(
         "tuning   4 runs done, 0 running, 0 failed, 4 left\n"
         "reported 0 runs done, 0 running, 0 failed, 4 left (once tuning has finished)"
