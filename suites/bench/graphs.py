@@ -7,6 +7,7 @@ import functools
 import networkx as nx
 import torch
 
+from teleport_bench import topology
 from teleport_kernels import Mixing, block_diag
 
 
@@ -17,7 +18,9 @@ def graph(name: str, n: int) -> Mixing:
     The degree, with the node itself, is 3 in "ring", log2 n + 1 in "exponential", 9 in "regular", a
     random graph, and n in "complete". "base" has components of four, three, two and one nodes in
     turn, like the phases of a base graph. "fleet" stacks rings of 25 nodes, or of 16 if 25 does not
-    divide n. "dense" has random weights everywhere, and only its rows sum to 1.
+    divide n. "dense" has random weights everywhere, and only its rows sum to 1; "nearly-dense"
+    lacks a tenth of them. "base-2" is the middle round of that graph. "irregular" is a graph of
+    Barabási and Albert with a mean degree of about 5, and has Metropolis-Hastings weights.
     """
     i = torch.arange(n)
     if name == "fleet":
@@ -25,9 +28,16 @@ def graph(name: str, n: int) -> Mixing:
         return block_diag([graph("ring", nodes)] * (n // nodes))
     if name == "complete":
         return regular(i.expand(n, n))
-    if name == "dense":
+    if name in ("dense", "nearly-dense"):
         W = torch.rand(n, n, generator=torch.Generator().manual_seed(0)) + 0.01
+        if name == "nearly-dense":
+            W[W < 0.11] = 0
         return Mixing.from_dense(W / W.sum(1, keepdim=True))
+    if name == "irregular":
+        return Mixing.from_networkx(nx.barabasi_albert_graph(n, 2, seed=0))
+    if name == "base-2":
+        rounds = topology(name, n)
+        return rounds.mixing(rounds.period // 2)
     if name == "regular":
         d = min(8, n - 2)
         neighbours = nx.random_regular_graph(d, n, seed=0).adj

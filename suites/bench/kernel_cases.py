@@ -77,7 +77,8 @@ def raced(sizes: str) -> list[Case]:
 def _raced_at(shape: tuple[int, int]) -> Iterator[Case]:
     rows, _ = shape
     # a matrix with all its entries stores the square of the rows
-    graphs = ["ring", "exponential", *["complete"] * (rows <= 1024), *["dense"] * (rows <= 64)]
+    graphs = ["ring", "exponential", "base-2", "irregular"]
+    graphs += ["complete"] * (rows <= 1024) + ["dense"] * (rows <= 64)
     for dtype in (torch.float32, torch.bfloat16):
         for op in ("gossip_mix", "sgd_mix"):
             for name in (*graphs, *["fleet"] * (rows > 1024)):
@@ -89,6 +90,7 @@ def _raced_at(shape: tuple[int, int]) -> Iterator[Case]:
     for op in ("gossip_mix", "sgd_mix"):
         yield Case(op, "ring", shape, variant=NEW)
     if rows <= 64:
+        yield Case("gossip_mix", "nearly-dense", shape)
         yield Case("gossip_mix", "complete", shape, variant=DIFFERENCES)
 
 

@@ -37,6 +37,10 @@ SWEPT_ROWS = 64
 COLOURS = dict(zip(OPS, itertools.cycle((BLUE, GREEN, VERMILION, MAGENTA)), strict=False))
 MARKERS = {"ring": "o", "exponential": "s", "regular": "D", "base": "v", "complete": "*"}
 MARKERS |= {"dense": "^", "fleet": "h", "-": "P"}
+MARKERS |= {"base-2": "<", "irregular": "p", "nearly-dense": ">"}
+GRAPHS = {"fleet": "many small rings", "base": "small components", "nearly-dense": "nearly dense"}
+"""What tables and figures call a graph, if not by its name in the benchmarks, which stays."""
+VARIANTS = {"new result": "without out="}
 SOURCE = "test_kernels.py"
 
 NEEDS = ("times_copy", "who")
@@ -130,7 +134,8 @@ def _by_shape(data: pd.DataFrame, keys: Sequence[str], cells: Iterable[str]) -> 
     rows = rows.loc[
         (2 * rows["op"].map(OPS.index) + (rows["variant"] != "")).argsort(kind="stable")
     ]
-    variant = rows.pop("variant")
+    variant = rows.pop("variant").replace(VARIANTS)
+    rows["graph"] = rows["graph"].replace(GRAPHS)
     rows["op"] = rows["op"].where(variant == "", rows["op"] + ", " + variant)
     return rows.to_dict("records")
 
@@ -144,8 +149,8 @@ def _times_copy(ours: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
     bandwidth = ", ".join(f"{rate:.0f} for {shape}" for shape, rate in copies.items())
     notes = [
         f"{machine_line(machine)}. Copies, GB/s read and written: {bandwidth}.",
-        "bound: bytes that the op must move over those of the copy. Each number is a median over "
-        "rounds, each next to a copy timed just before. sgd_mix is with momentum.",
+        "bound: the bytes that the op reads and writes, over those of the copy. Each number is a "
+        "median over rounds, each next to a copy timed just before. sgd_mix is with momentum.",
         f"~ the rounds of this case differ by more than {MAX_SPREAD:.0%}.",
     ]
     if "host_seconds" in ours:  # on a GPU, where the times are of the device
@@ -272,13 +277,17 @@ def _roofline(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, bytes
         ax.set_xscale("log", base=2)  # few octaves: ticks only at 1/4, 1/2, 1, 2
         ax.xaxis.set_minor_locator(NullLocator())
         ax.xaxis.set_major_formatter("{x:g}")
-        ax.set(xlabel="operations for each byte that must move", ylabel="operations per second")
+        ax.set(xlabel="operations per byte read or written", ylabel="operations per second")
         ax.set_title(machine_line(machine), fontsize=9)
         graphs = {*data["graph"]} - {"-"}
         marks = [
-            *((op, COLOURS[op], "o") for op in OPS),
+            *((op, COLOURS[op], "o") for op in OPS if op in {*data["op"]}),
             (_rival_label(data), OCHRE, "x"),
-            *((name, "#777777", marker) for name, marker in MARKERS.items() if name in graphs),
+            *(
+                (GRAPHS.get(name, name), "#777777", marker)
+                for name, marker in MARKERS.items()
+                if name in graphs
+            ),
         ]
         plain: dict[str, Any] = {"linestyle": "", "markersize": 6}
         handles = [Line2D([], [], color=c, marker=m, label=name, **plain) for name, c, m in marks]

@@ -193,7 +193,8 @@ def test_a_tall_graph_takes_two_launches(
     assert counts["triton launches"] == launches + 2
 
 
-def test_a_repeated_step_takes_new_numbers_and_addresses() -> None:
+@pytest.mark.parametrize("as_in_a_loop", [False, True])
+def test_a_repeated_step_takes_new_numbers_and_addresses(as_in_a_loop) -> None:
     mixing = tk.Mixing.from_dense(circulant(6, [0, 1, 3]))
     on_device = mixing.to("cuda")
     for number, offset in ((0.1, 0), (0.3, 0), (0.0, 0), (0.7, 1)):
@@ -202,6 +203,9 @@ def test_a_repeated_step_takes_new_numbers_and_addresses() -> None:
         for W, values in ((on_device, memory.cuda()), (mixing, memory)):
             x, out, grad, momentum = values[offset:].view(4, 6, 72)
             numbers = {"lr": number + 0.1, "beta": number, "weight_decay": number}
+            if as_in_a_loop:
+                x, grad, momentum = (rows.view(6, 8, 9) for rows in (x, grad, momentum))
+                out, numbers["lr"] = x.data, x.new_full((), number + 0.1, dtype=torch.float64)
             tk.sgd_mix(x, grad, W, momentum=momentum, out=out, **numbers)
             results.append(_bits(values))
         assert torch.equal(*results)
