@@ -64,5 +64,8 @@ class Teleportation(Algorithm):
         self.momentum_buffer = momentum_buffer
 
     def step(self, state: State, r: Round) -> State:
+        # The teleport. The simulator has one row for each token, so `fetch` copies nothing: the row
+        # gets the minibatch of its new holder, whom engine/draws.py draws, and the message is
+        # counted. In distributed mode, `fetch` receives the model from the last holder.
         state = r.fetch(state)
         return state | {"x": self.descend(state["x"], state.get("momentum"), r)}

@@ -61,7 +61,7 @@ def _standing(standings: Standings, key: str) -> str:
     if dsgd is None or dsgd is entry:
         return text
     if are_same_algorithm(standings.task, entry, dsgd):
-        return f"{text}, tuned into D-SGD"
+        return f"{text}, the same as D-SGD after tuning"
     return f"{text}, {RELATIONS[is_ahead(advantage(standings.task, entry, dsgd))]} D-SGD"
 
 

@@ -8,7 +8,7 @@ import itertools
 import math
 import re
 import textwrap
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -276,7 +276,9 @@ class Table(FillsNewFields):
         """
         headings = {key: METRICS[key].label for key in METRICS if key not in AXES} | dict(heads)
         keys = [*rows[0]] if rows else ["method"]
-        columns = [headings.get(key) or setting(key).short for key in keys]
+        columns = [
+            headings.get(key) or heading_of(key, (row.get(key) for row in rows)) for key in keys
+        ]
         return cls(name, caption, columns, keys, [[*row.values()] for row in rows], **more)
 
     @property
@@ -570,9 +572,15 @@ def listed(names: Sequence[str], most: int = 3) -> str:
     return " and ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
 
 
+def heading_of(key: str, values: Iterable[object]) -> str:
+    """Return the short label of a setting with these values; "40 s" is no number of rounds."""
+    has_unit = key == "rounds" and any(re.search(r"\d ?[^\W\d]+$", str(v)) for v in values)
+    return "budget" if has_unit else setting(key).short
+
+
 def equation(key: str, value: Scalar | None) -> str:
     """Return a setting as `n = 8`."""
-    return f"{setting(key).short} = {show(value)}"
+    return f"{heading_of(key, [value])} = {show(value)}"
 
 
 def percent(share: float) -> str:

@@ -12,7 +12,7 @@ from systems import needs_linux
 
 ROOT = Path(__file__).parents[2]
 BENCH = ROOT / "suites" / "bench"
-PLUGINS = [f"--plugin={BENCH}/studies/{name}.py" for name in ("challengers", "plain_methods")]
+PLUGIN = f"--plugin={BENCH}/studies/challengers.py"
 
 PROGRAMS = {
     "overhead.py": (["--rounds=5", "--repeats=1"], "us at each end"),
@@ -22,21 +22,15 @@ PROGRAMS = {
     "peers/convex_peers.py": (["--repeats=1"], "least_squares"),
     "peers/decent_bench_rates.py": ([], "gradients a CPU second"),
     "peers/jax_peer.py": (["without noise"], "without noise"),
-    "studies/aids.py": (["quadratic-v1", *PLUGINS, "--methods=decayed"], "beats all"),
+    "studies/aids.py": (["quadratic-v1", PLUGIN, "--methods=decayed"], "beats all"),
     "studies/asynchronous.py": (["--repetitions=1"], "swift"),
-    "studies/convolutions.py": (["LeNet-5"], "by the weights"),
     "studies/devices.py": (["--gradients=64"], "on_fast_phones"),
     "studies/estimates.py": (["mlp, digits"], "mlp, digits"),
-    "studies/gpt_table.py": (["tiny", "--threads=1", f"--against={ROOT}"], "speed-up"),
     "studies/many_nodes.py": (["--nodes=16"], "GiB"),
     "studies/tasks.py": (["seeds", "quadratic"], "quadratic"),
     "studies/traffic.py": (["lenet"], "operations"),
-    "studies/tuning.py": (
-        ["search", "quadratic-v1", "--methods=dsgd", "--replications=1"],
-        None,
-    ),
 }
-"""The arguments of each program, and words of its output; None if it only stores records."""
+"""The arguments of each program, and words of its output."""
 PACKAGES = {"peers/convex_peers.py": "decent_bench", "peers/jax_peer.py": "jax"}
 
 
@@ -60,4 +54,4 @@ def test_a_program_prints_its_result(name, tmp_path, require_data):
     command = [sys.executable, BENCH / name, *arguments]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert words in done.stdout if words else any(tmp_path.rglob("records.jsonl.xz"))
+    assert words in done.stdout

@@ -29,7 +29,6 @@ from typing import Any
 import numpy as np
 from scipy.stats import kendalltau
 from tabulate import tabulate
-from tuning import verdicts
 
 import teleport_bench as tb
 from teleport_bench.benchmark.entries import Entry, baselines, entries_of
@@ -144,6 +143,12 @@ def central(task: Task, _: Path) -> list[list[Any]]:
 def families_of(task: Task) -> list[dict[str, Any]]:
     """Return the `[[method]]` of each of the `FAMILIES` that a task lists."""
     return [method for method in task.source["method"] if method in FAMILIES]
+
+
+def verdicts(task: Task, entries: dict[str, Entry]) -> set[tuple[str, str]]:
+    """Return the pairs of methods whose first is ahead, by the paired 95 % interval."""
+    pairs = itertools.permutations(entries, 2)
+    return {(a, b) for a, b in pairs if is_ahead(advantage(task, entries[a], entries[b]))}
 
 
 def compare_orders(task: Task, first: Sequence[Entry], second: Sequence[Entry]) -> list[Any]:

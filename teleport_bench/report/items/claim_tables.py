@@ -19,7 +19,7 @@ from teleport_bench.report.items.claims import MIN_SEEDS, STATES, Case, Verdict,
 from teleport_bench.report.layout import Titles
 from teleport_bench.report.results import Results, grouped, mixed_origins
 from teleport_bench.report.statistics import Result, format_advantage, summarise
-from teleport_bench.report.table import Cell, Table, percent
+from teleport_bench.report.table import Cell, Table, equation, percent
 from teleport_bench.suite.settings import show
 from teleport_bench.suite.toml import SourceMap, check_plain
 
@@ -295,7 +295,7 @@ def network_table(v: Verdict) -> Table | None:
         f"claim-{claim.name}-networks",
         f"Where it holds: {claim.sentence}",
         rows,
-        {head: f"{setting(across).short} = {show(at)}" for head, at in heads.items()},
+        {head: equation(across, at) for head, at in heads.items()},
         notes=[f"{v.measured.label}: {note}"],
         item=claim,
         texts=range(len(rows[0])),

@@ -19,7 +19,7 @@ from teleport_bench.report.layout import (
     with_written_lengths,
 )
 from teleport_bench.report.results import ReportedRun, Results, chosen_value, grouped
-from teleport_bench.report.table import Cell, Difference, Table, in_prose
+from teleport_bench.report.table import Cell, Difference, Table, heading_of, in_prose
 from teleport_bench.suite.items import TableSpec, as_list
 from teleport_bench.suite.pairing import NO_PAIR, by_method, is_open, pairs, sets_task, varies
 from teleport_bench.suite.plan import PlannedRun
@@ -111,7 +111,7 @@ def _tabulate(
         for i, (name, at) in enumerate(columns, len(stub)):
             if (_Place(block, label, at), name) in best:
                 bold.add((r, i))
-    heads = [setting(key).short for key in stub]
+    heads = [heading_of(key, (line[i] for line in lines)) for i, key in enumerate(stub)]
     headings = [_headings(spec, column, titles) for column in columns]
     return Table(
         spec.name,
