@@ -69,7 +69,7 @@ template <class T, class A> Pass<T, A> pass(const Mix* a) {
             A(a->least_momentum), a->betas};
 }
 
-constexpr int64_t NEAR = 8 * 1024 * 1024;  // most bytes of rows that are summed without tiles
+constexpr int64_t NEAR = 4 * 1024 * 1024;  // most bytes of rows that never need tiles for a gossip
 constexpr int64_t SPARSE = 16;             // most neighbours of a row, on average, for that
 constexpr int64_t FAR = 256 * 1024;        // least bytes of rows that step in an order, or as a whole
 constexpr int64_t FEW = 32;                // most y that an order may keep, of many rows
@@ -92,10 +92,12 @@ template <class T, class A> void run(const Mix* a) {
     const bool all_first = (p.source || p.target) && !p.apart();
     if (!equal && (p.n_blocks == 1 || !all_first) && Dense<T, A>::suits(p))
         return Dense<T, A>::run(p, a->rows, threads, how);
-    if (!equal && sparse && !p.grad && p.apart() && width >= P::V && bytes <= NEAR)
+    // A gossip needs no tiles while the neighbours of a row fit into the cache.
+    const bool is_near = !past && (bytes <= NEAR || p.indptr[k] * (bytes / k) <= CACHE * k);
+    if (!equal && sparse && !p.grad && p.apart() && width >= P::V && is_near)
         return run_whole(p, threads, how);
     if (p.n_runs == 1 && p.indptr[1] == k && width >= WIDE)
-        return (p.grad ? Equal<true, T, A>::run : Equal<false, T, A>::run)(p, threads, past, how);
+        return (p.grad ? Equal<true, T, A>::run : Equal<false, T, A>::run)(p, threads, how);
     // Looking for an order takes as long as mixing some columns.
     if (sparse && width >= WIDE && !all_first) {
         const bool tall = k >= 128 * p.n_blocks;
@@ -126,6 +128,7 @@ template <class T, class A> void run(const Mix* a) {
         }
     if (narrow && past)
         return (p.grad ? Narrow<A, T, A>::run : Narrow<T, T, A>::run)(p, a->rows, threads, how);
+    if (narrow && p.grad) return run_whole(p, threads, how);
     const auto all = p.grad ? &P::template run_with<A> : &P::template run_with<T>;
     (p.*all)(a->tile, a->rows, threads, past, how);
 }

@@ -18,8 +18,7 @@ template <bool steps, class T, class A> class Equal {
 
     // Add the rows b .. b + R - 1 of a tile to its total, and give them the sum of the tile before.
     template <int R>
-    static void add(const P& p, int64_t b, const Tile& t, A* total, const Tile& before,
-                    const T* sum, bool past) {
+    static void add(const P& p, int64_t b, const Tile& t, A* total, const Tile& before, const T* sum) {
         typename P::Step rows[R];
         T* results[R];
         A w[R];
@@ -28,31 +27,43 @@ template <bool steps, class T, class A> class Equal {
             rows[r].x = p.input(b + r) + t.from;
             results[r] = p.result(b + r) + before.from, w[r] = p.weights[b + r];
         }
-        const auto add_at = [&](int64_t c, int64_t n) __attribute__((always_inline)) {
-            Vector s = load<A>(total + c, V);
-            TK_UNROLL for (int r = 0; r < R; ++r)
-                s = s + w[r] * (steps ? rows[r].taken(c, n) : load<A>(rows[r].x + c, n));
-            store(total + c, s, V);
-        };
-        const int64_t read = t.n / LINE * LINE, written = past ? 0 : std::min(read, before.n);
-        for (int64_t c = 0; c < read; c += LINE) {
-            TK_UNROLL for (int r = 0; r < R; ++r)
-                steps ? rows[r].fetch(c + FURTHER) : fetch_lines(rows[r].x + c + FURTHER, LINE);
-            TK_UNROLL for (int64_t v = 0; v < LINE; v += V) add_at(c + v, V);
-            if (c >= written) continue;
-            TK_UNROLL for (int r = 0; r < R; ++r) {
-                fetch_lines<true>(results[r] + c + FURTHER, LINE);
-                copy(results[r] + c, sum + c, LINE);
+        // The loop leaves a line or more, since a part of a register is slow to read and write.
+        const auto in_loop = [](int64_t n) { return std::max<int64_t>(n / LINE - 1, 0) * LINE; };
+        const int64_t read = in_loop(t.n), written = in_loop(before.n);
+        // Near the end of a tile, prefetch where the next rows usually lie.
+        const int64_t next_input = R * p.x_stride - t.n, next_result = R * p.out_stride - before.n;
+        for (int64_t c = 0; c < std::max(read, written); c += LINE) {
+            if (c < read) {
+                const int64_t ahead = c + FURTHER + (c + FURTHER < t.n ? 0 : next_input);
+                TK_UNROLL for (int r = 0; r < R; ++r)
+                    steps ? rows[r].fetch(ahead) : fetch_lines(rows[r].x + ahead, LINE);
+                TK_UNROLL for (int64_t v = c; v < c + LINE; v += V) {
+                    Vector s = load<A>(total + v, V);
+                    TK_UNROLL for (int r = 0; r < R; ++r)
+                        s = s + w[r] * (steps ? rows[r].taken(v, V) : load<A>(rows[r].x + v, V));
+                    store(total + v, s, V);
+                }
+            }
+            if (c < written) {
+                const int64_t ahead = c + FURTHER + (c + FURTHER < before.n ? 0 : next_result);
+                TK_UNROLL for (int r = 0; r < R; ++r) {
+                    fetch_lines<true>(results[r] + ahead, LINE);
+                    copy(results[r] + c, sum + c, LINE);
+                }
             }
         }
-        for (int64_t c = read; c < t.n; c += V) add_at(c, std::min(V, t.n - c));
+        alignas(64) A rest[R][2 * LINE] = {};
+        for (int r = 0; r < R && t.n; ++r) p.local_step(rest[r], b + r, t.from + read, t.n - read);
+        for (int r = 0; r < R; ++r)
+            for (int64_t c = read; c < t.n; c += V)
+                store(total + c, load<A>(total + c, V) + w[r] * load<A>(rest[r] + c - read, V), V);
         for (int r = 0; r < R && written < before.n; ++r)
-            (past ? stream<T> : copy<T>)(results[r] + written, sum + written, before.n - written);
+            copy(results[r] + written, sum + written, before.n - written);
     }
 
   public:
     // Mix all tiles. The first row of the matrix has all its entries.
-    static void run(const P& p, int threads, bool past, teleport::Run how) {
+    static void run(const P& p, int threads, teleport::Run how) {
         const Tiles tiles{{0, p.k}, p.width, even(p.width, COLUMNS, threads)};
         teleport::in_pieces(how, threads, threads, [&](int64_t, int64_t from, int64_t to) {
             const int64_t first = tiles.size() * from / threads, last = tiles.size() * to / threads;
@@ -63,12 +74,11 @@ template <bool steps, class T, class A> class Equal {
                 const Tile t = tiles.at(i, first, last);
                 for (int64_t c = 0; c < t.n; c += V) store(total + c, -Vector{}, V);
                 int64_t b = 0;
-                for (; b + ROWS <= p.k; b += ROWS) add<ROWS>(p, b, t, total, before, sum, past);
-                for (; b < p.k; ++b) add<1>(p, b, t, total, before, sum, past);
+                for (; b + ROWS <= p.k; b += ROWS) add<ROWS>(p, b, t, total, before, sum);
+                for (; b < p.k; ++b) add<1>(p, b, t, total, before, sum);
                 for (int64_t c = 0; c < t.n; c += V) store(sum + c, load<A>(total + c, V), V);
                 before = t;
             }
-            if (past) TK_STREAMED();
         });
     }
 };

@@ -352,7 +352,8 @@ template <class T, class A> struct Pass {
                 if (then) fetch_inputs(b, r.next.from + from, STRIP);
                 if (r.from_memory) {
                     if (!past) fetch_lines<true>(row + from + FURTHER, STRIP);
-                    for (int64_t e = of.first; e < of.last; ++e)
+                    // Wider values take fewer instructions, so their loads run ahead by themselves.
+                    for (int64_t e = of.first; sizeof(Y) == 2 && e < of.last; ++e)
                         fetch_lines(y + of.indices[e] * pitch + from + FURTHER, STRIP);
                 }
                 sum_strip<past, N>(row + from, of, y + from, STRIP);
@@ -502,10 +503,10 @@ template <class T, class A> struct Pass {
 
     // Sum result i of a tile, and take the step of row b in the same loop, so that memory is read
     // and written at the same time. The y of b goes to a place that the sum may still have to read,
-    // so each column is summed first.
+    // so each column is summed first. Towards its end, it prefetches the inputs of the next step.
     template <bool past>
-    void sum_and_step(int64_t i, const A* y, int64_t pitch, int64_t b, A* place,
-                      const Tile& t) const {
+    void sum_and_step(int64_t i, const A* y, int64_t pitch, int64_t b, A* place, const Tile& t,
+                      int64_t next_b) const {
         // The two ends have a strip or more each, so that the loop writes whole lines.
         const auto end = [&](int64_t from, int64_t to) {
             sum<past>({out + t.from, out_stride, target, from, to}, y, pitch, i, i + 1);
@@ -516,15 +517,17 @@ template <class T, class A> struct Pass {
         if (c + STRIP > t.n) return end(0, t.n);
         end(0, c);
         const Neighbours of{indptr[i], indptr[i + 1], indices, weights, pitch};
-        const Step step = step_of(b, t.from);
+        const Step step = step_of(b, t.from), next = step_of(next_b, t.from);
         for (; c + 2 * STRIP <= t.n; c += STRIP) {
             for (int64_t ahead = c + FURTHER; ahead < c + FURTHER + STRIP; ahead += LINE) {
-                step.fetch(ahead);
-                if (!past) __builtin_prefetch(row + ahead, 1);
+                ahead < t.n ? step.fetch(ahead) : next.fetch(ahead - t.n);
+                if (!past && ahead < t.n) __builtin_prefetch(row + ahead, 1);
             }
             sum_strip<past, N>(row + c, of, y + c, STRIP);
             TK_UNROLL for (int64_t v = 0; v < STRIP; v += Step::V) step.take(place, c + v);
         }
+        for (int64_t ahead = c + FURTHER - t.n; ahead < FURTHER + STRIP + LINE; ahead += LINE)
+            next.fetch(ahead);
         end(c, t.n);
     }
 
@@ -542,7 +545,7 @@ template <class T, class A> struct Pass {
             if (a + AHEAD < k) fetch<true>(to.row(o.rows[a + AHEAD]), past ? 1 : t.n);
             if constexpr (std::is_same_v<Y, A>)
                 if (grad && reads) {
-                    sums.template sum_and_step<past>(i, y, pitch, b, place(b), t);
+                    sums.template sum_and_step<past>(i, y, pitch, b, place(b), t, o.next(a + 1));
                     continue;
                 }
             to.offset = b - i;
