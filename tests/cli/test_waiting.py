@@ -1,8 +1,10 @@
 """A terminal shows what a command is waiting for, and its bar only moves forward."""
 
+import itertools
 import re
 import sys
 import threading
+from types import SimpleNamespace
 
 import pytest
 import tqdm
@@ -11,6 +13,7 @@ from teleport_bench import RunSpec
 from teleport_bench.cli import main
 from teleport_bench.core import waiting
 from teleport_bench.execution import progress
+from teleport_bench.execution.executors import local
 from teleport_bench.report import build
 
 
@@ -30,6 +33,21 @@ def test_a_bar_is_drawn_again_and_again_during_one_slow_item(monkeypatch):
     with waiting.showing_progress():
         for is_slow in waiting.with_progress("drawing", [False, True]):
             assert not is_slow or all(drawn.acquire(timeout=60) for _ in range(3))
+
+
+@pytest.mark.parametrize(("cores", "busy", "n_notes"), [(4, 1, 1), (4, 3, 0), (2, 0.5, 0)])
+def test_many_idle_cores_get_one_suggestion(cores, busy, n_notes, run, write, monkeypatch):
+    wall, cpu = itertools.count(0, 30), itertools.count(0, 30 * busy)
+    clocks = SimpleNamespace(monotonic=lambda: next(wall), process_time=lambda: next(cpu))
+    monkeypatch.setattr(local, "time", clocks)
+    monkeypatch.setattr(local, "torch", SimpleNamespace(get_num_threads=lambda: cores))
+    suite = """
+    title = "Six fleets"
+    method = [{ algorithm = "dsgd" }]
+    run = { nodes = 4, lr = 0.1, problem = "quadratic" }
+    grid = { rounds = [1, 2, 3, 4, 5, 6] }
+    """
+    assert run(write(suite)).err.count("--executor processes") == n_notes
 
 
 def test_one_item_is_built_alone(bench, finished_tables, tmp_path, monkeypatch):
