@@ -191,7 +191,7 @@ def test_tables_and_figures_group_by_the_budget(tmp_path):
     results = tb.run_suite(suite, out=tmp_path, progress=False)
     frame = results.table("t").to_frame()
     assert len(frame) == 2
-    assert (tmp_path / "budgets/tables/t.md").read_text().count("T = 30 s") == 2
+    assert (tmp_path / "budgets/tables/t.md").read_text().count("budget = 30 s") == 2
     points = (tmp_path / "budgets/figures/f.csv").read_text().splitlines()
     assert sum("TELEPORTATION" in line for line in points) >= 40
     assert results.runs["rounds"].to_dict() == {r.spec.id: r.spec.rounds for r in suite.planned()}

@@ -254,7 +254,9 @@ def test_rivals_without_their_output_are_left_out_of_the_tables(tmp_path):
     assert b"sparse CSR" in files["benchmark.csv"]
 
 
-@pytest.mark.parametrize("name", ["ring", "exponential", "regular", "base", "fleet"])
+@pytest.mark.parametrize(
+    "name", ["ring", "exponential", "regular", "base", "fleet", "base-2", "irregular"]
+)
 def test_the_compiled_rival_averages_on_any_sparse_graph(name, graph):
     rivals = module(ROOT / "suites" / "bench" / "kernel_rivals.py")
     x, mixing = torch.randn(32, 5), graph(name, 32)

@@ -122,7 +122,8 @@ def test_a_budget_is_shown_and_selected_as_it_was_written(results, budgets, equa
     keys = {"grid": {"rounds": budgets}, "equal": equal}
     figure = {"name": "f", "y": GAP, "columns": "rounds"}
     data = results(table={"pivot": "rounds"}, figure=[figure], claim=[CLAIM], **keys)
-    assert table_of(data).columns[1:] == [f"T = {budget}" for budget in budgets]
+    heading = "budget" if isinstance(budgets[0], str) else "T"
+    assert table_of(data).columns[1:] == [f"{heading} = {budget}" for budget in budgets]
     assert [case.settings["rounds"] for case in judge_all(data)[0].cases] == budgets
     assert [p.at["rounds"] for p in arrange(data, data.suite.spec.figure[0]).panels] == budgets
     second = table_of(results(table={"where": {"rounds": budgets[1]}}, **keys))
