@@ -93,7 +93,7 @@ def create_environment() -> None:
     check_machine()
     print(
         "Installing PyTorch and what else is needed into .venv, once: 1.6 GB, or more than 5 GB\n"
-        "with PyTorch for CUDA, which pip takes on Linux. It takes about four minutes with pip,\n"
+        "with PyTorch for CUDA, which pip takes on Linux. It takes about three minutes with pip,\n"
         "less with uv.",
         flush=True,
     )

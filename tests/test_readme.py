@@ -17,10 +17,7 @@ ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text("utf-8")
 PAPER = " ".join((ROOT / "results/paper/README.md").read_text("utf-8").split())
 
-# the machines that docs/results/speed.md is about
-MACHINE = "amd-epyc-2-threads"
-MACHINE_OF_TELEPORTS = "intel-r-xeon-r-processor-2-00ghz-1-thread"
-MACHINE_OF_KERNELS = "amd-epyc-1-thread"
+MACHINE = "intel-r-xeon-r-processor-2-00ghz-1-thread"  # of docs/results/speed.md
 
 
 def blocks(language: str) -> list[str]:
@@ -28,7 +25,7 @@ def blocks(language: str) -> list[str]:
 
 
 def test_the_python_example_prints_what_the_readme_says(capsys: pytest.CaptureFixture[str]) -> None:
-    example, _ = blocks("python")
+    _, example = blocks("python")
     exec(compile(example, "README.md", "exec"), {})
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines] == ["dsgd", "teleportation"]
@@ -40,7 +37,7 @@ def test_the_python_example_prints_what_the_readme_says(capsys: pytest.CaptureFi
 
 
 def test_the_example_of_the_kernels_is_a_round_of_teleportation() -> None:
-    _, example = blocks("python")
+    example, _ = blocks("python")
     names: dict = {}
     exec(compile(example, "README.md", "exec"), names)
     x, source, target = names["x"], names["source"], names["target"]
@@ -70,18 +67,16 @@ def test_the_number_of_methods_is_that_of_the_registry() -> None:
 
 
 def test_the_speed_of_the_kernels_is_the_measured_one() -> None:
-    cases = pd.read_csv(ROOT / f"results/kernels/{MACHINE_OF_KERNELS}/benchmark.csv")
-    cases = cases.query("rows == 64 and params >= 25_450 and dtype == 'float32' and not swept")
-    on_ring = cases[cases["variant"].isna()].query("graph == 'ring'")
-    rounds = pd.read_csv(ROOT / f"results/kernels/{MACHINE_OF_TELEPORTS}/benchmark.csv")
-    rounds = rounds.query("op == 'sgd_mix' and params == 25_450 and who == 'torch'")
+    cases = pd.read_csv(ROOT / f"results/kernels/{MACHINE}/benchmark.csv")
+    cases = cases.query("dtype == 'float32' and graph in ('ring', 'exponential')")
+    rounds = cases.query("op == 'sgd_mix' and params == 25_450 and who == 'torch'")
     for of_method in (rounds["variant"].isna(), rounds["variant"] == "16 active"):
         leads = rounds[of_method]["times_ours"]
         assert len(leads) == 4 * 2
         assert f" {leads.min():.1f} to {leads.max():.1f} times " in README
+    on_ring = cases[cases["variant"].isna()].query("graph == 'ring'")
     gossip = on_ring.query("op == 'gossip_mix' and who != 'torch' and params == 250_000")
-    assert gossip["times_copy"].item() <= 1
-    assert round(1 / cases.query("variant == 'differences'")["times_ours"].min()) == 11
+    assert f" {gossip['times_copy'].item():.1f} times as long as a copy" in README
 
 
 def test_the_largest_factors_compare_methods_on_the_same_graph() -> None:
@@ -137,12 +132,10 @@ def test_the_factors_of_runs_that_are_tuned_on_themselves() -> None:
 
 
 def test_the_speed_of_each_kind_of_module_is_the_measured_one() -> None:
-    lines = (ROOT / "results/rounds/field_models.md").read_text().splitlines()[2:]
-    factors: dict[str, list[str]] = {"C++": [], "torch": []}
-    for cells in map(_cells, lines):
-        factors["C++" if cells[5] == "C++" else "torch"].append(cells[7])
-    for of_kind in factors.values():
-        assert f" {min(of_kind, key=float)} to {max(of_kind, key=float)} times " in README
+    cases = pd.read_csv(ROOT / f"results/rounds/{MACHINE}/benchmark.csv").query("kind == 'module'")
+    factors = cases.set_index("model")["over_best"]
+    assert f" {factors['LeNet, CIFAR-10']:.1f} times as fast" in README
+    assert f"{len(factors)} models, that is {factors.min():.1f} to {factors.max():.1f} " in README
 
 
 def test_the_page_on_speed_has_the_numbers_of_the_tables_that_it_links() -> None:
@@ -156,14 +149,14 @@ def test_the_page_on_speed_has_the_numbers_of_the_tables_that_it_links() -> None
         return rows((results / name).read_text())
 
     rounds = measured(f"rounds/{MACHINE}/tables/updates.md")
-    expected = [[row[0], row[2], row[3], *row[7:9]] for row in rounds if row[1] == "64"]
-    tables = page.partition("### Agreement")[0]
+    expected = [[row[0], row[2], row[3], row[8]] for row in rounds if row[1] == "64"]
+    expected += measured(f"kernels/{MACHINE}/tables/rivals.md")
+    tables = re.sub(r"(?s)### Agreement.*?\n## ", "", page.partition("## Large experiments")[0])
     shown = [row for row in rows(tables) if row[0] not in ("model", "op")]
     assert len(shown) >= 21
     rounded = [[_two_digits(cell) for cell in row] for row in expected]
-    rounded += [row[::2] for row in measured("rounds/field_models.md")]
-    rounded += measured(f"kernels/{MACHINE_OF_KERNELS}/tables/rivals.md")
-    rounded += measured(f"kernels/{MACHINE_OF_TELEPORTS}/tables/rivals.md")
+    modules = measured(f"rounds/{MACHINE}/tables/modules.md")
+    rounded += [[row[0], row[9], row[3], _two_digits(row[7])] for row in modules]
     assert [row for row in shown if row not in rounded] == []
 
 
@@ -177,6 +170,4 @@ def _two_digits(cell: str) -> str:
         return cell
     number = float(cell.replace(",", ""))
     rounded = float(f"{number:.2g}")
-    if rounded == number and number < 10:
-        return cell
-    return f"{rounded:,.10g}"
+    return f"{rounded:,.0f}" if rounded >= 10 else f"{rounded:#.2g}"

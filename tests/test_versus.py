@@ -3,6 +3,7 @@
 import functools
 import json
 import lzma
+from fractions import Fraction
 from pathlib import Path
 
 import numpy as np
@@ -102,13 +103,12 @@ def test_the_cells_at_equal_rounds_follow_from_the_raw_records():
 
 
 @pytest.mark.parametrize("name", BUDGETS)
-def test_the_pages_have_the_ranges_of_the_differences(name):
-    readme, page = ((folder / "README.md").read_text("utf-8") for folder in (ROOT, RESULTS))
+def test_the_page_has_the_ranges_of_the_differences(name):
+    page = (RESULTS / "README.md").read_text("utf-8")
     local, mean = (
         " | ".join(span_in_points(name, graph, metric) for graph in GRAPHS)
         for metric in ("test_accuracy_rows", "test_accuracy")
     )
-    assert f"| {local} |" in readme
     assert f"| local | {local} |" in page
     assert f"| mean | {mean} |" in page
     assert f"| {' | '.join(span_of_factors(name, graph) for graph in GRAPHS)} |" in page
@@ -125,7 +125,7 @@ def test_the_differences_of_trained_models_follow_from_the_raw_records(k):
         runs = cells.get_group(cell).sort_values(["spec.lr", "spec.seed"])
         runs = runs[runs["spec.rounds"] == runs["spec.rounds"].max()]  # not the timed ones
         trials, runs = runs[runs["spec.seed"] == 100], runs[runs["spec.seed"] < 100]
-        assert len(trials) == 6
+        assert len(trials) == (7 if "dsgd" in cell else 6)
         scores = trials.query("status == 'finished'")["curves.validation_accuracy_rows"].str[-1]
         assert runs["spec.lr"].tolist() == 5 * [trials["spec.lr"][scores.idxmax()]]
         return runs["curves.test_accuracy_rows"].str[-1].tolist()
@@ -146,3 +146,18 @@ def test_the_accuracies_halfway_are_those_of_the_curves():
     dsgd, teleportation = curves.query("topology == 'ring' and rounds == 500")["mean"]
     sentence = f"D-SGD has {dsgd:.1f} % and TELEPORTATION with k = 16 has {teleportation:.1f} %"
     assert sentence in (RESULTS / "README.md").read_text("utf-8")
+
+
+@pytest.mark.parametrize("method", ["D-SGD", "TELEPORTATION, k=16"])
+@pytest.mark.parametrize(
+    ("graph", "title", "n"), [("ring", "ring", 16), ("base (degree 1)", "Base-2", 64)]
+)
+def test_the_readme_has_the_accuracies_of_the_runs(method, graph, title, n):
+    runs = pd.read_csv(RESULTS / "trained" / "runs.csv").groupby(["method", "topology", "nodes"])
+    runs = runs.get_group((method, graph, n))
+    means = 100 * runs.groupby("problem.data.name")["test_accuracy_rows"].mean()
+    names = "mnist", "fashion_mnist", "cifar10"
+    cells = " | ".join(f"{means[name]:.1f}" if name in means else "not run" for name in names)
+    share = Fraction(runs["active"].iloc[0], n)
+    row = f"| {method}, {title} | {n} | {share} | {cells} |"
+    assert row in (ROOT / "README.md").read_text("utf-8")

@@ -105,7 +105,8 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
     specs = (run.spec for runs in missing.values() for run in runs)
     if mistakes := mistakes_with_data(specs):
         raise UserError("\n".join(f"{suite.name}: {text}" for text in mistakes))
-    units, repeats = [], []
+    units: list[Unit] = []
+    repeats: list[float] = []
     for phase, runs in missing.items():
         units += group_into_units(runs, setup, alone=suite.spec.alone)
         repeats += [growth if phase == "tuning" else 1.0] * (len(units) - len(repeats))

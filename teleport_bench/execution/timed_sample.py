@@ -16,7 +16,7 @@ from teleport_bench.engine.fleet import Fleet, Tick
 from teleport_bench.execution import memory
 from teleport_bench.execution.duration import core_seconds
 from teleport_bench.native.calls import CPU
-from teleport_bench.problems.learning import Learning
+from teleport_bench.problems.classification import Supervised
 from teleport_bench.spec.run import RunSpec
 
 N_SAMPLES = 6
@@ -71,7 +71,7 @@ def timed_seconds(
 def _sample_of(specs: Sequence[RunSpec], *, compiled: bool) -> Sequence[RunSpec]:
     """Return as many runs of a fleet as are timed quickly, which may be none."""
     problem = specs[0].resolve().problem
-    if isinstance(problem, Learning) and not problem.model_backend.starts_quickly:
+    if isinstance(problem, Supervised) and not problem.model_backend.starts_quickly:
         return []
     least = core_seconds(specs, compiled=compiled, rounds=1)
     if least > MOST_SECONDS * len(specs):
