@@ -5,9 +5,9 @@ from __future__ import annotations
 import functools
 
 import networkx as nx
+import pytest
 import torch
 
-from teleport_bench import topology
 from teleport_kernels import Mixing, block_diag
 
 
@@ -36,7 +36,8 @@ def graph(name: str, n: int) -> Mixing:
     if name == "irregular":
         return Mixing.from_networkx(nx.barabasi_albert_graph(n, 2, seed=0))
     if name == "base-2":
-        rounds = topology(name, n)
+        # the other cases also run where only the kernels are installed
+        rounds = pytest.importorskip("teleport_bench.topologies").topology(name, n)
         return rounds.mixing(rounds.period // 2)
     if name == "regular":
         d = min(8, n - 2)
