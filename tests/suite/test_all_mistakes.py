@@ -339,6 +339,7 @@ def test_a_dry_run_keeps_the_samples_of_a_convex_problem_sparse(run, write, tmp_
     """
     done = run(write(text), "--dry-run", "--data", tmp_path)
     assert done.code == 0, done.err
+    assert "from the arithmetic alone" in done.out
 
 
 def test_python_refuses_an_unknown_column_before_anything_runs(write, tmp_path):
