@@ -16,8 +16,6 @@ from teleport_bench.engine.fleet import Fleet, Tick
 from teleport_bench.execution import memory
 from teleport_bench.execution.duration import core_seconds
 from teleport_bench.native.calls import CPU
-from teleport_bench.problems.classification import Supervised
-from teleport_bench.problems.convex.linear import LinearProblem
 from teleport_bench.spec.run import RunSpec
 
 N_SAMPLES = 6
@@ -25,8 +23,6 @@ SAMPLE_SECONDS = 0.2
 """The `core_seconds` that a sample spends on rounds, and as much again on evaluations."""
 MOST_SECONDS = 4.0
 """A run is not timed if its first round and two evaluations have more `core_seconds`."""
-MOST_VALUES = 10**6
-"""Nor is a convex problem with more parameters and data, since a run first solves it exactly."""
 
 
 def timed_seconds(
@@ -73,13 +69,7 @@ def timed_seconds(
 
 def _sample_of(specs: Sequence[RunSpec], *, compiled: bool) -> Sequence[RunSpec]:
     """Return as many runs of a fleet as are timed quickly, which may be none."""
-    problem = specs[0].resolve().problem
-    if isinstance(problem, Supervised) and not problem.model_backend.starts_quickly:
-        return []
-    if (
-        isinstance(problem, LinearProblem)
-        and problem.n_params + problem.train.inputs.size > MOST_VALUES
-    ):
+    if not specs[0].resolve().problem.starts_quickly:
         return []
     least = core_seconds(specs, compiled=compiled, rounds=1)
     if least > MOST_SECONDS * len(specs):

@@ -249,7 +249,8 @@ class Problem(ABC):
 
     - for methods that use the model's layers or the nodes' labels: `parameter_layers` and
       `count_samples`;
-    - for estimates and budgets: `operations_at`, `drawn`, `memory` and `planned_n_params`;
+    - for estimates and budgets: `operations_at`, `drawn`, `memory`, `planned_n_params` and
+      `starts_quickly`;
     - for the record: `describe_gradients` and `model_origin`.
     """
 
@@ -262,6 +263,11 @@ class Problem(ABC):
     def planned_n_params(self) -> int:
         """`n_params` for planning budgets. Override it if that is possible without the data."""
         return self.n_params
+
+    @property
+    def starts_quickly(self) -> bool:
+        """Whether a run reaches its first round within seconds, so that `--dry-run` may time it."""
+        return True
 
     @property
     @abstractmethod

@@ -64,6 +64,10 @@ class Supervised(Learning):
         """The interface to the model for estimates, which is the same for layers and modules."""
         return choose_backend(self, CPU)
 
+    @property
+    def starts_quickly(self) -> bool:
+        return self.model_backend.starts_quickly
+
     def operations(self) -> int:
         return self.batch_size * self.model_backend.operations()
 

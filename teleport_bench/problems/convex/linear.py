@@ -37,6 +37,9 @@ MAX_OBJECTIVES = 64
 MAX_KEPT_IDS = 2**21
 """The number of sample ids in the partitions that a problem keeps, besides the latest one."""
 
+MAX_QUICK_VALUES = 10**6
+"""With more parameters and data, it takes long to find the exact solution that a run needs."""
+
 
 class LinearProblem(Problem):
     """The base of problems with f_i(x) = mean of loss(a^T x, b) on node i's samples + l2/2 ||x||^2.
@@ -110,6 +113,10 @@ class LinearProblem(Problem):
     def entries_per_sample(self) -> int:
         """The average number of features that are stored for a sample, rounded up."""
         return -(-int(self.train.inputs.size) // len(self.train.targets))
+
+    @property
+    def starts_quickly(self) -> bool:
+        return bool(self.n_params + self.train.inputs.size <= MAX_QUICK_VALUES)
 
     def check(self, n_nodes: int) -> None:
         smallest_shard = int(shard_sizes(self.shards(0, n_nodes)).min())
