@@ -157,7 +157,10 @@ def _compiled_once() -> None:
 
 @pytest.fixture(autouse=True, scope="session")
 def _quick_collections() -> Iterator[None]:
-    """Exclude imported objects from garbage collections, which would check them again and again."""
+    """Collect garbage as rarely as the command line does, and leave out imported objects."""
+    from teleport_bench.cli import COLLECT_AFTER
+
+    gc.set_threshold(COLLECT_AFTER)
     gc.freeze()
     yield
     gc.unfreeze()

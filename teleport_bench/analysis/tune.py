@@ -16,6 +16,7 @@ from teleport_bench.analysis.stored_choices import Stages, from_stored, to_store
 from teleport_bench.analysis.track import Track
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import first_few
+from teleport_bench.core.waiting import with_progress
 from teleport_bench.record import Record, Records
 from teleport_bench.search.choice import Tuned, best_of
 from teleport_bench.search.keys import Tune
@@ -142,7 +143,7 @@ def _decide(suite: Suite, tune: Tune, records: Mapping[str, Record]) -> _Search:
     n_later = max((track.strategy.n_heats - 1 for track in tracks.values()), default=0)
     later_stages: Stages = [[] for _ in range((1 + max(waits.values(), default=0)) * n_later)]
     choices: dict[str, Tuned] = {}
-    for key in sorted(tracks, key=waits.__getitem__):
+    for key in with_progress("comparing trials", sorted(tracks, key=waits.__getitem__)):
         start = sources[key]
         if isinstance(start, Entrant):
             if start.search_key not in choices:

@@ -107,8 +107,7 @@ class Sets:
 
     def size(self, name: str) -> int:
         """Return the number of samples of a set."""
-        inputs, _ = pair = self.pairs[name]
-        return len(inputs if isinstance(inputs, Tensor) else tree_leaves(pair)[0])
+        return len(tree_leaves(self.pairs[name])[0])
 
     def first_ids(self, count: int) -> Tensor:
         """Return the ids of the first training samples, which repeat if there are too few."""

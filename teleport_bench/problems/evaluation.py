@@ -95,10 +95,14 @@ class EvaluatedModels(FleetProblem):
         # at the start, or after an exact average, all models equal their mean, whose score is known
         differs_from_mean = _differ(x, mean, run)
         rows_per_run = torch.bincount(run, minlength=len(mean))
-        for part, scored in self._parts(split, run, rows_per_run, differs_from_mean).items():
+        parts = self._parts(split, run, rows_per_run, differs_from_mean)
+        by_part = []
+        for part, scored in parts.items():
             are_adjacent = scored[-1] - scored[0] < len(scored)  # then they need no copy
             models = x[scored[0] : scored[-1] + 1] if are_adjacent else x[scored]
-            row_scores[:, scored] = self.scores(models, {part: names})[part]
+            by_part.append(self.scores(models, {part: names})[part])
+        if parts:
+            row_scores[:, [*itertools.chain(*parts.values())]] = torch.cat(by_part, 1)
         sums = (torch.zeros_like(known[0]).index_add_(0, run, scores) for scores in row_scores)
         return [of_metric / rows_per_run for of_metric in sums]
 

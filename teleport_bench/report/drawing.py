@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import matplotlib as mpl
-import seaborn as sns
 from matplotlib.axes import Axes
 from matplotlib.axis import Axis
 from matplotlib.backends.backend_agg import FigureCanvasAgg
@@ -121,6 +120,8 @@ def canvas(name: str, width: float, height: float, look: StyleSpec = PLAIN) -> I
     Raises:
         UserError: If the font is not installed.
     """
+    import seaborn as sns  # it takes seconds, which reading results and tables should not pay
+
     if look.font not in ("sans-serif", "serif", "monospace") and not _has_font(look.font):
         message = "use serif, sans-serif or monospace, which always exist, or install it"
         raise UserError(f"this machine has no font {look.font!r}: {message}")

@@ -160,6 +160,11 @@ def test_importing_the_package_loads_nothing_heavy():
     assert done.stdout.splitlines() == ["[]", "[]"]
 
 
+def test_reading_results_does_not_import_seaborn():
+    code = "import sys, teleport_bench as tb; tb.load_results; assert 'seaborn' not in sys.modules"
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
 def test_an_unknown_name_of_the_package_is_an_attribute_error():
     import teleport_bench
 

@@ -7,6 +7,7 @@ import io
 import tempfile
 from pathlib import Path
 
+import seaborn  # noqa: F401 - the first figure would import it
 import torch
 
 from teleport_bench.cli import main

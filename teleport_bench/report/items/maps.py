@@ -9,7 +9,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import seaborn as sns
 from matplotlib.axes import Axes
 from matplotlib.patches import Rectangle
 
@@ -241,7 +240,7 @@ def _label_grid(ax: Axes, rows: Sequence[str], columns: Sequence[str]) -> None:
     ax.xaxis.tick_top()
     ax.tick_params(length=0)
     ax.grid(visible=False)
-    sns.despine(ax=ax, left=True, bottom=True)
+    ax.spines[:].set_visible(False)
 
 
 def _heading(spec: MapSpec, keys: Sequence[str], values: Values, titles: Titles) -> str:
