@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from teleport_bench.analysis.tune import choose, tuned_runs, tuning_runs
 from teleport_bench.core.earlier_names import keep_earlier_names
@@ -153,17 +153,20 @@ def _tuned_otherwise(suite: Suite, rules: Rules, records: Mapping[str, Record]) 
 def _find_outdated(suite: Suite, records: Mapping[str, Record]) -> Outdated | None:
     """Check each stored run of the suite against the list of later corrections."""
     of_rules = _faults_by_cell(suite, records)
-    on_earlier_data = _on_earlier_data(records)
-    faults: dict[str, list[str]] = {}
-    methods: dict[str, None] = {}
+    checked: list[tuple[PlannedRun, str, list[str]]] = []
+    uses: dict[str, _DataUse] = {}  # gathered on the way, so that no record is parsed twice
     runs = (*tuned_runs(suite, records), *tuning_runs(suite, records))
     for run in with_progress("checking records", runs):
-        record = records.get(run.id)
-        if record is None:
-            continue
-        run_faults = _faults_of_code(record, run.id, *_networks_of(suite, run))
-        run_faults += of_rules.get(run.cell, ())
-        if record.id in on_earlier_data:
+        if (record := records.get(run.id)) is not None:
+            of_code = _faults_of_code(record, run.id, *_networks_of(suite, run))
+            checked.append((run, record.id, of_code + of_rules.get(run.cell, [])))
+            uses[record.id] = _DataUse.of(record)
+
+    on_earlier_data = _on_earlier_data(records, uses)
+    faults: dict[str, list[str]] = {}
+    methods: dict[str, None] = {}
+    for run, stored_id, run_faults in checked:
+        if stored_id in on_earlier_data:
             run_faults.append(CHANGED_DATA)
         if run_faults:
             faults[run.id] = run_faults
@@ -197,7 +200,7 @@ def note_changed_data(suite: Suite, records: Records) -> None:
     specs = {run.spec.problem: run.spec for run in suite.all_runs() if "data" in run.spec.problem}
     if not specs:
         return
-    versions = _data_versions(records.values())
+    versions = _data_versions(records)
     for spec in specs.values():
         version_by_run = versions.get(canonical(spec.model_dump(mode="json")["problem"]))
         if not version_by_run:
@@ -211,7 +214,25 @@ def note_changed_data(suite: Suite, records: Records) -> None:
     records.derived.clear()
 
 
-def _on_earlier_data(records: Mapping[str, Record]) -> set[str]:
+class _DataUse(NamedTuple):
+    """When a run read which version of its problem's data; without data, both are ""."""
+
+    date: str
+    run_id: str
+    problem: str
+    version: str
+
+    @classmethod
+    def of(cls, record: Record) -> _DataUse:
+        """Take these facts from a run's record."""
+        version = _version_of(record.problem)
+        problem = canonical(record.spec["problem"]) if version else ""
+        return cls(record.made.date, record.id, problem, version)
+
+
+def _on_earlier_data(
+    records: Mapping[str, Record], known: Mapping[str, _DataUse] | None = None
+) -> set[str]:
     """Return the ids of the records whose data are known to have changed.
 
     Either `note_changed_data` has found that, or a later run of the same problem read other data,
@@ -219,7 +240,7 @@ def _on_earlier_data(records: Mapping[str, Record]) -> set[str]:
     """
     noted = getattr(records, "changed_data", {})
     run_ids: set[str] = set()
-    for version_by_run in _data_versions(records.values()).values():
+    for version_by_run in _data_versions(records, known).values():
         others = {
             key: version for key, version in version_by_run.items() if noted.get(key) != version
         }
@@ -229,16 +250,20 @@ def _on_earlier_data(records: Mapping[str, Record]) -> set[str]:
     return run_ids
 
 
-def _data_versions(records: Iterable[Record]) -> dict[str, dict[str, str]]:
-    """For each problem, map the ids of its runs to the version of their data, the oldest first."""
-    entries = [
-        (record.made.date, record.id, canonical(record.spec["problem"]), version)
-        for record in with_progress("comparing data", records)
-        if (version := _version_of(record.problem))
+def _data_versions(
+    records: Mapping[str, Record], known: Mapping[str, _DataUse] | None = None
+) -> dict[str, dict[str, str]]:
+    """For each problem, map the ids of its runs to the version of their data, the oldest first.
+
+    The records whose ids are in `known` are not parsed.
+    """
+    uses = [
+        known[key] if known and key in known else _DataUse.of(records[key])
+        for key in with_progress("comparing data", records)
     ]
     versions: dict[str, dict[str, str]] = {}
-    for _, run_id, problem, version in sorted(entries):
-        versions.setdefault(problem, {})[run_id] = version
+    for use in sorted(use for use in uses if use.version):
+        versions.setdefault(use.problem, {})[use.run_id] = use.version
     return versions
 
 
