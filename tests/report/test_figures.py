@@ -296,6 +296,16 @@ def test_names_can_be_an_axis(hand, drawn):
     assert b">ring</text>" in svg
 
 
+def test_the_note_on_a_missing_line_lies_below_the_other_lines(hand, drawn):
+    def edit(source):
+        source["figure"] = [ONE_FIGURE | {"x": "nodes"}]
+
+    draw(*hand(of("D-SGD", 4, 1, "diverged"), edit=edit))
+    ax, _ = drawn[0]
+    (note,) = ax.texts
+    assert note.get_window_extent().ymax < ax.transData.transform(ax.dataLim.min)[1]
+
+
 def test_a_method_without_a_line_is_named_with_the_setting_on_the_axis(zetas):
     def edit(source):
         source["grid"]["problem.sigma2"] = [0.0]

@@ -148,6 +148,9 @@ def draw_panel(
     for i, line in enumerate(_explain_gaps(runs, spec)):
         note = ax.text(0.02, 0.02 + 0.07 * i, line, transform=ax.transAxes, fontsize=7)
         note.set(color="#a00000", parse_math=False, in_layout=False)
+        if not spec.curve:  # curves fill the whole range of their metric
+            for sibling in ax.get_shared_y_axes().get_siblings(ax):
+                sibling.set_ymargin(0.15)  # room for one note below the error bars
     return panel_points
 
 
