@@ -70,6 +70,8 @@ class Summary:
             runs are censored; `diverged (2 of 5)` if runs have no result.
         """
         if self.bound is not None:
+            if math.isinf(self.bound):  # runs that diverged or failed count as infinitely bad
+                return f"no result ({self.censored} of {self.n})"
             missed = f"{self.censored} of {self.n} " if self.censored < self.n else ""
             return f"> {form.format(scale * self.bound)} ({missed}not reached)"
         if self.mean is None:

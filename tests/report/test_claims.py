@@ -15,7 +15,7 @@ from teleport_bench.conditions.network import Network
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.report.build import build
 from teleport_bench.report.folders import write
-from teleport_bench.report.items.claim_tables import summary
+from teleport_bench.report.items.claim_tables import case_table, summary
 from teleport_bench.report.items.claims import cost_to_reach, judge, largest_drop
 from teleport_bench.report.results import Results
 from teleport_bench.search.races import Trial
@@ -258,6 +258,15 @@ def test_a_method_that_fails_with_every_seed_loses(claim, status, margin):
         if status == "diverged":
             assert states(few, many, seeds=[3]) == states(few)
             assert states(few, many, seeds=[1, 3]) == {"open"}
+
+
+@pytest.mark.parametrize("keys", [{"kind": "drop"}, {"kind": "equal", "margin": 1.1}])
+def test_a_diverged_seed_is_not_shown_as_a_missed_target(claim, keys):
+    def score(run):
+        return "diverged" if (run.label, run.spec.seed) == ("D-SGD", 3) else gap(0.5)(run)
+
+    first, *_ = case_table(verdict(*claim(score, **keys))).rows
+    assert "no result (1 of 5)" in first
 
 
 def test_a_margin_is_part_of_the_claim(claim):
