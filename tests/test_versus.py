@@ -125,7 +125,7 @@ def test_the_differences_of_trained_models_follow_from_the_raw_records(k):
         runs = cells.get_group(cell).sort_values(["spec.lr", "spec.seed"])
         runs = runs[runs["spec.rounds"] == runs["spec.rounds"].max()]  # not the timed ones
         trials, runs = runs[runs["spec.seed"] == 100], runs[runs["spec.seed"] < 100]
-        assert len(trials) == (7 if "dsgd" in cell else 6)
+        assert len(trials) == 7
         scores = trials.query("status == 'finished'")["curves.validation_accuracy_rows"].str[-1]
         assert runs["spec.lr"].tolist() == 5 * [trials["spec.lr"][scores.idxmax()]]
         return runs["curves.test_accuracy_rows"].str[-1].tolist()
