@@ -63,7 +63,9 @@ def test_make_has_the_commands_in_the_readme() -> None:
 
 
 def test_the_number_of_methods_is_that_of_the_registry() -> None:
-    assert f"and {len(tb.ALGORITHMS.names()) - 2} related methods" in README
+    modules = [(entry.replaces or entry).component.__module__ for entry in tb.ALGORITHMS]
+    built_in = sum(module.startswith("teleport_bench.") for module in modules)
+    assert f"and {built_in - 2} related methods" in README
 
 
 def test_the_speed_of_the_kernels_is_the_measured_one() -> None:
