@@ -269,6 +269,20 @@ def test_a_diverged_seed_is_not_shown_as_a_missed_target(claim, keys):
     assert "no result (1 of 5)" in first
 
 
+def test_a_small_advantage_is_not_shown_as_zero(claim):
+    def on_digits(source):
+        source["run"]["problem"] = {"name": "classification", "model": "logistic", "data": "digits"}
+        source["figure"] = []
+
+    suite, records = claim(gap(1.0), on_digits, metric="test_accuracy")
+    for run in suite.planned():
+        curves = {axis: [0.0, 1.0] for axis in records[run.spec.id].curves}
+        curves["test_accuracy"] = [0.1, 0.99 if run.label == "D-SGD" else 0.9902]
+        records[run.spec.id] = records[run.spec.id].model_copy(update={"curves": curves})
+    found = verdict(suite, records)
+    assert "+0.00020 [0.00020, 0.00020]" in case_table(found).rows[0]
+
+
 def test_a_margin_is_part_of_the_claim(claim):
     assert verdict(*claim(gap(0.5), margin=1.5)).verdict == "holds"
     found = verdict(*claim(gap(0.5), margin=3.0))

@@ -257,6 +257,16 @@ def test_only_the_panels_of_one_problem_share_their_y_axis(results, drawn):
     assert files["index.html"].count(b'"y_axis":3') == 3
 
 
+@pytest.mark.parametrize(("rounds", "is_shared"), [(20, True), (100, False)])
+def test_curves_share_their_x_axis_only_if_they_are_equally_long(results, drawn, rounds, is_shared):
+    problems = [{"problem": {"dim": 2}, "rounds": 20}, {"problem": {"dim": 3}, "rounds": rounds}]
+    curves = FIGURE | {"x": "rounds", "rows": "problem.dim"}
+    data = results(figure=[curves], grid={"*": problems, "nodes": [4]})
+    figures.draw(data, data.suite.spec.figure[0])
+    (upper, _), (lower, _) = drawn
+    assert upper.get_shared_x_axes().joined(upper, lower) == is_shared
+
+
 def test_a_method_has_one_colour_in_all_figures(results, drawn):
     by_lines = FIGURE | {"where": {"problem.dim": 2}}
     by_panels = by_lines | {"name": "g", "columns": "topology", "methods": ["T"]}

@@ -7,6 +7,7 @@ import math
 import statistics
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -150,7 +151,7 @@ def _capitalise(text: str) -> str:
 
 def _case_row(verdict: Verdict, case: Case, titles: Titles) -> dict[str, Cell]:
     """Return the row of one case. Its columns depend on the kind of claim."""
-    metric = verdict.measured
+    metric = _with_enough_decimals(verdict.measured, case)
     comparison = case.comparison
     of_method, of_baseline = case.results
 
@@ -416,8 +417,16 @@ def summary(folders: Sequence[Path]) -> Table:
     return Table("summary", "Claims of all suites", columns, columns, rows, notes)
 
 
+def _with_enough_decimals(metric: Metric, case: Case) -> Metric:
+    """Give a metric five decimals if its own would show the case's effect as zero."""
+    effect = abs(case.comparison.effect or 0.0) if case.comparison else 0.0
+    is_hidden = round(effect, 5) and metric.format.format(effect) == metric.format.format(0.0)
+    return replace(metric, format="{:.5f}") if is_hidden else metric
+
+
 def _format_effect(metric: Metric, case: Case) -> str:
     """Format an effect with its interval: `×3.1 [2.2, 4.4]`, or `at least ×3.1 [≥ 2.2]`."""
+    metric = _with_enough_decimals(metric, case)
     comparison = case.comparison
     if comparison is None or not (effect := format_advantage(metric, comparison)):
         return ""

@@ -57,7 +57,8 @@ def draw(results: Results, spec: FigureSpec) -> Drawing:
     options: dict[str, Any] = {"sharey": False}
     if layout.n_columns:
         # Only the panels of a column share their x axis: other numbers of nodes send other bytes.
-        options |= {"columns": layout.n_columns, "sharex": "col"}
+        is_shared = not spec.curve or _rows_are_equally_long(layout)
+        options |= {"columns": layout.n_columns, "sharex": "col" if is_shared else "none"}
     points: list[Point] = []
     in_csv: list[Point] = []  # which has a reference line of several panels only once
     drawn: set[ReportedRun] = set()
@@ -80,6 +81,16 @@ def draw(results: Results, spec: FigureSpec) -> Drawing:
         handles, title = _legend(view, spec, look)
         forms = render(figure, results.suite.note, look, handles, title) | {"csv": _csv(in_csv)}
         return Drawing(spec.name, spec.caption or spec.name, forms, spec, points)
+
+
+def _rows_are_equally_long(layout: Layout) -> bool:
+    """Tell whether all panels of a column have the same rounds or budgets in the suite."""
+    lengths = [
+        frozenset(run.written.get("rounds") for run in runs_at(layout.view.runs, panel.at))
+        for panel in layout.panels
+    ]
+    columns = (lengths[i :: layout.n_columns] for i in range(layout.n_columns))
+    return all(len({*filter(None, column)}) <= 1 for column in columns)
 
 
 def _share_y_axes(grid: Sequence[Axes], layout: Layout, n_columns: int) -> None:
