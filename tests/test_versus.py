@@ -119,7 +119,7 @@ def test_the_differences_of_trained_models_follow_from_the_raw_records(k):
     with lzma.open(RESULTS / "trained" / "records.jsonl.xz", "rt") as lines:
         runs = pd.json_normalize([json.loads(line) for line in lines])
     keys = ["problem.data.name", "topology.name", "nodes", "algorithm.name", "active"]
-    cells = runs.groupby([f"spec.{key}" for key in keys])
+    cells = runs[runs["spec.momentum"] > 0].groupby([f"spec.{key}" for key in keys])
 
     def reported(*cell):
         runs = cells.get_group(cell).sort_values(["spec.lr", "spec.seed"])
@@ -140,12 +140,29 @@ def test_the_differences_of_trained_models_follow_from_the_raw_records(k):
         assert low == pytest.approx(stats.ttest_rel(*pairs).confidence_interval().low)
 
 
-def test_the_accuracies_halfway_are_those_of_the_curves():
+def test_the_page_has_the_leads_of_trained_models():
+    page = (RESULTS / "README.md").read_text("utf-8").replace("−", "-")
+    rows = table("trained", "equal-rounds").query("method.str.startswith('difference')")
+    for title, graph in GRAPHS.items():
+        for method, block in rows[rows["topology"] == graph].groupby("method"):
+            means, lows = (100 * block[f"test_accuracy_rows_nodes64_{x}"] for x in ("mean", "low"))
+            cells = " | ".join(
+                "a seed of D-SGD diverges" if np.isnan(mean) else f"{mean:+.2f} ± {mean - low:.2f}"
+                for mean, low in zip(means, lows, strict=True)
+            )
+            k_and_share = "16 | 1/4" if method.endswith("16") else "n | 1"
+            assert f"| {title} | {k_and_share} | {cells} |" in page
+
+
+@pytest.mark.parametrize("graph", ["ring", "Base-2"])
+def test_the_accuracies_halfway_are_those_of_the_curves(graph):
     curves = pd.read_csv(RESULTS / "trained" / "figures" / "curves.csv")
-    curves = curves[curves["problem.data"].str.startswith("mnist")]
-    dsgd, teleportation = curves.query("topology == 'ring' and rounds == 500")["mean"]
+    curves = curves[curves["problem.data"].str.startswith("cifar10")]
+    dsgd, teleportation, *_ = curves.query(f"topology == '{GRAPHS[graph]}' and rounds == 2500")[
+        "mean"
+    ]
     sentence = f"D-SGD has {dsgd:.1f} % and TELEPORTATION with k = 16 has {teleportation:.1f} %"
-    assert sentence in (RESULTS / "README.md").read_text("utf-8")
+    assert f"{graph}, {sentence}" in (RESULTS / "README.md").read_text("utf-8")
 
 
 @pytest.mark.parametrize("method", ["D-SGD", "TELEPORTATION, k=16"])
@@ -157,7 +174,7 @@ def test_the_readme_has_the_accuracies_of_the_runs(method, graph, title, n):
     runs = runs.get_group((method, graph, n))
     means = 100 * runs.groupby("problem.data.name")["test_accuracy_rows"].mean()
     names = "mnist", "fashion_mnist", "cifar10"
-    cells = " | ".join(f"{means[name]:.1f}" if name in means else "not run" for name in names)
+    cells = " | ".join(f"{means[name]:.1f}" for name in names)
     share = Fraction(runs["active"].iloc[0], n)
     row = f"| {method}, {title} | {n} | {share} | {cells} |"
     assert row in (ROOT / "README.md").read_text("utf-8")
