@@ -158,9 +158,8 @@ def test_the_page_has_the_leads_of_trained_models():
 def test_the_accuracies_halfway_are_those_of_the_curves(graph):
     curves = pd.read_csv(RESULTS / "trained" / "figures" / "curves.csv")
     curves = curves[curves["problem.data"].str.startswith("cifar10")]
-    dsgd, teleportation, *_ = curves.query(f"topology == '{GRAPHS[graph]}' and rounds == 2500")[
-        "mean"
-    ]
+    halfway = curves.query(f"topology == '{GRAPHS[graph]}' and rounds == 2500").set_index("method")
+    dsgd, teleportation = halfway.loc[["D-SGD", "TELEPORTATION, k=16"], "mean"]
     sentence = f"D-SGD has {dsgd:.1f} % and TELEPORTATION with k = 16 has {teleportation:.1f} %"
     assert f"{graph}, {sentence}" in (RESULTS / "README.md").read_text("utf-8")
 
