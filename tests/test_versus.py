@@ -140,18 +140,22 @@ def test_the_differences_of_trained_models_follow_from_the_raw_records(k):
         assert low == pytest.approx(stats.ttest_rel(*pairs).confidence_interval().low)
 
 
-def test_the_page_has_the_leads_of_trained_models():
+@pytest.mark.parametrize(
+    ("n", "graph"), [*((64, graph) for graph in GRAPHS), (256, "ring"), (256, "Base-2")]
+)
+def test_the_page_has_the_leads_of_trained_models(n, graph):
     page = (RESULTS / "README.md").read_text("utf-8").replace("−", "-")
     rows = table("trained", "equal-rounds").query("method.str.startswith('difference')")
-    for title, graph in GRAPHS.items():
-        for method, block in rows[rows["topology"] == graph].groupby("method"):
-            means, lows = (100 * block[f"test_accuracy_rows_nodes64_{x}"] for x in ("mean", "low"))
-            cells = " | ".join(
-                "a seed of D-SGD diverges" if np.isnan(mean) else f"{mean:+.2f} ± {mean - low:.2f}"
-                for mean, low in zip(means, lows, strict=True)
-            )
-            k_and_share = "16 | 1/4" if method.endswith("16") else "n | 1"
-            assert f"| {title} | {k_and_share} | {cells} |" in page
+    if n == 256:
+        rows = rows[~rows["problem.data"].str.startswith("cifar10")]
+    for method, block in rows.groupby("topology").get_group(GRAPHS[graph]).groupby("method"):
+        means, lows = (100 * block[f"test_accuracy_rows_nodes{n}_{x}"] for x in ("mean", "low"))
+        cells = " | ".join(
+            "a seed of D-SGD diverges" if np.isnan(mean) else f"{mean:+.2f} ± {mean - low:.2f}"
+            for mean, low in zip(means, lows, strict=True)
+        )
+        k_and_share = f"16 | {Fraction(16, n)}" if method.endswith("16") else "n | 1"
+        assert f"| {n} | {graph} | {k_and_share} | {cells} |" in page
 
 
 @pytest.mark.parametrize("graph", ["ring", "Base-2"])
