@@ -151,7 +151,7 @@ def test_the_page_has_the_leads_of_trained_models(n, graph):
     for method, block in rows.groupby("topology").get_group(GRAPHS[graph]).groupby("method"):
         means, lows = (100 * block[f"test_accuracy_rows_nodes{n}_{x}"] for x in ("mean", "low"))
         cells = " | ".join(
-            "a seed of D-SGD diverges" if np.isnan(mean) else f"{mean:+.2f} ± {mean - low:.2f}"
+            "a seed diverges" if np.isnan(mean) else f"{mean:+.2f} ± {mean - low:.2f}"
             for mean, low in zip(means, lows, strict=True)
         )
         k_and_share = f"16 | {Fraction(16, n)}" if method.endswith("16") else "n | 1"
