@@ -208,7 +208,7 @@ def compile_all(libraries: Iterable[Library], *, only_here: bool = False) -> lis
 
     Args:
         libraries: The libraries.
-        only_here: Whether to compile only for the level of this processor.
+        only_here: Whether to compile only for the levels that this processor runs.
 
     Returns:
         The paths of the compiled files.
@@ -259,7 +259,7 @@ def _levels() -> tuple[str, ...]:
 
 
 def _levels_here() -> tuple[str, ...]:
-    """Ask the compiler for `level`, which needs torch. Return all levels if it cannot tell."""
+    """Ask the compiler which levels this processor runs. Return all if it cannot tell."""
     if _levels() == (ANY,) or "ATEN_CPU_CAPABILITY" in os.environ:
         return _levels()
     try:
@@ -268,7 +268,8 @@ def _levels_here() -> tuple[str, ...]:
     except (OSError, subprocess.CalledProcessError):
         return _levels()
     is_wide = all(b"__AVX512%s__" % part in macros for part in (b"VL", b"BW", b"DQ"))
-    return (LEVELS["AVX512" if is_wide else "AVX2"],)
+    # With AVX-512, small batches take the layers for AVX2.
+    return _levels() if is_wide else (LEVELS["AVX2"],)
 
 
 def _compiler() -> list[str]:

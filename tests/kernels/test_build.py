@@ -155,5 +155,7 @@ def test_only_the_scratch_is_local_to_a_thread() -> None:
 def test_the_compiler_finds_the_level_that_torch_will_ask_for(monkeypatch):
     if shutil.which("g++") and build.level() in build._levels():
         assert build.level() in build._levels_here()
+        if build.level() != build.ANY:  # with AVX-512, small batches take it too
+            assert build.LEVELS["AVX2"] in build._levels_here()
     monkeypatch.setenv("CXX", "no-such-compiler")
     assert build._levels_here() == build._levels()
