@@ -95,8 +95,7 @@ class _Translation(OperationList):
             case ReLU():
                 return self.add("relu", [value], shape, shape)
             case MaxPool2d():
-                window = {"size": layer.size, "stride": layer.size}
-                return self.add("tiled_max_pool", [value], shape, output_shape, **window)
+                return self.add("tiled_max_pool", [value], shape, output_shape, size=layer.size)
             case GroupNorm():
                 options = {"size": layer.groups} | self._parameters(layer)
                 return self.add("group_norm", [value], shape, shape, shift=EPSILON, **options)
