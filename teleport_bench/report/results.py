@@ -232,7 +232,8 @@ class ReportedRun:
         code = self.record.made.code
         data = self.record.problem.get("data", {})
         facts = [code.get(key) for key in ("commit", "dirty", "plugins")]
-        facts += [data.get("sha256"), code.get("version")]
+        # In a checkout, the version only tells when it was installed.
+        facts += [data.get("sha256"), None if code.get("commit") else code.get("version")]
         return tuple(f if f is None or type(f) is str else canonical(f) for f in facts)
 
 

@@ -30,6 +30,18 @@ def test_the_page_warns_of_runs_with_different_code_or_data(hand):
         assert words in page
 
 
+@pytest.mark.parametrize("commit", ["a" * 40, None])
+@pytest.mark.usefixtures("undrawn")
+def test_the_installed_version_only_counts_without_a_commit(hand, commit):
+    suite, records = hand()
+    for i, key in enumerate(records):
+        content = records[key].model_dump()
+        content["made"]["code"] |= {"version": f"1.dev{i}", "commit": commit}
+        records[key] = Record.model_validate(content)
+    page = build(suite, records)[1]["index.html"].decode()
+    assert ("different versions of the package" in page) == (commit is None)
+
+
 @pytest.mark.parametrize(
     ("change", "words"),
     [
