@@ -146,7 +146,7 @@ def test_the_differences_of_trained_models_follow_from_the_raw_records(k):
 def test_the_page_has_the_leads_of_trained_models(n, graph):
     page = (RESULTS / "README.md").read_text("utf-8").replace("−", "-")
     rows = table("trained", "equal-rounds").query("method.str.startswith('difference')")
-    if n == 256:
+    if (n, graph) == (256, "Base-2"):
         rows = rows[~rows["problem.data"].str.startswith("cifar10")]
     for method, block in rows.groupby("topology").get_group(GRAPHS[graph]).groupby("method"):
         means, lows = (100 * block[f"test_accuracy_rows_nodes{n}_{x}"] for x in ("mean", "low"))
