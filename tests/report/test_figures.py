@@ -95,6 +95,26 @@ def test_a_step_size_that_diverges_leaves_the_others_in_a_figure_against_step_si
     assert {p["lr"] for p in points} == {0.1, 0.2}
 
 
+@pytest.mark.parametrize(
+    ("key", "values"), [("nodes", [4, 6, 8]), ("topology.name", ["complete", "ring", "star"])]
+)
+@pytest.mark.parametrize("middle", [1.0, "diverged", None])
+@pytest.mark.usefixtures("undrawn")
+def test_a_line_does_not_cross_a_setting_without_a_result(hand, drawn, key, values, middle):
+    def edit(source):
+        source["grid"] = {"nodes": [4], "seed": [0], key.removesuffix(".name"): values}
+        source["method"] = [{"algorithm": "dsgd"}]
+        source["table"] = []
+        source["figure"] = [ONE_FIGURE | {"x": key}]
+
+    def score(run):
+        return middle if values[1] in (run.spec.nodes, run.spec.topology["name"]) else 1.0
+
+    draw(*hand(score, edit=edit))
+    ((ax, _),) = drawn
+    assert [y == 1 for y in ax.lines[0].get_ydata()] == [True, middle == 1, True]
+
+
 def test_a_metric_that_is_zero_all_along_can_be_drawn(hand, make_record):
     def edit(source):
         source["method"] = [{"algorithm": "teleportation", "active": 1}]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -121,9 +122,10 @@ def draw_panel(
     runs = runs_at(results.runs, at)
     panel_points = points(runs, spec, look.spread)
     by_method = grouped(panel_points, lambda point: str(point["method"]))
+    styled = lines_of(results, spec).values()
     lines: list[Line] = [
         (style, [point for label in labels for point in by_method.get(label, ())])
-        for style, labels in lines_of(results, spec).values()
+        for style, labels in styled
     ]
     low, high = spec.ylim or (0, math.inf)
     spans_decade = low >= 0 and high >= 10 * low  # log ticks of less than that are hard to read
@@ -134,7 +136,11 @@ def draw_panel(
         ax.set_yscale("log")
 
     if not spec.curve:
-        _draw_against_setting(ax, spec, lines, Titles(results.runs))
+        unfinished = [run for run in runs if run.status != "finished"]
+        gaps = [
+            [run.value(spec.x) for run in unfinished if run.label in labels] for _, labels in styled
+        ]
+        _draw_against_setting(ax, spec, lines, gaps, Titles(results.runs))
     elif max(map(len, by_method.values()), default=0) < MIN_CURVE:
         _draw_final_values(ax, spec, lines)
     else:
@@ -332,21 +338,22 @@ def _draw_error_bar(ax: Axes, x: float, point: Point, style: Style) -> list[Any]
 
 
 def _draw_against_setting(
-    ax: Axes, spec: FigureSpec, lines: Sequence[Line], titles: Titles
+    ax: Axes, spec: FigureSpec, lines: Sequence[Line], gaps: Sequence[Sequence[Any]], titles: Titles
 ) -> None:
     """Draw final values against a setting, with a line for each method and bars for the spread.
 
     Where runs missed their target, the bound is drawn as a hollow marker with an arrow up.
+    `gaps` has, for each line, the values of the setting at which it lacks a result.
     """
     values = sorted({point[spec.x] for _, curve in lines for point in curve}, key=order)
     place = {v: i if isinstance(v, str) else v for i, v in enumerate(values)}
-    lines = [
-        (style, sorted(curve, key=lambda p: order(p[spec.x]))) for style, curve in lines if curve
-    ]
+    lines = [(style, sorted(curve, key=lambda p: order(p[spec.x]))) for style, curve in lines]
     artists_by_line = [
-        ax.plot([place[p[spec.x]] for p in curve], [*map(height, curve)], **style.line)
-        for style, curve in lines
+        ax.plot(*_broken_line(curve, spec.x, place, missing), **style.line)
+        for (style, curve), missing in zip(lines, gaps, strict=True)
+        if curve
     ]
+    lines = [(style, curve) for style, curve in lines if curve]
     for i, ((style, curve), artists) in enumerate(zip(lines, artists_by_line, strict=True)):
         # Shift the lines sideways by a few points, so that no bar hides another.
         offset = (i - (len(lines) - 1) / 2) * min(2.5, 20 / len(lines))
@@ -367,6 +374,20 @@ def _draw_against_setting(
         for artist in artists:
             artist.set_transform(shifted)  # only now, as the axes take their limits from data
     _scale_setting_axis(ax, spec, values, titles)
+
+
+def _broken_line(
+    curve: Sequence[Point], key: str, place: Mapping[Any, float], gaps: Sequence[Any]
+) -> tuple[list[float], list[float]]:
+    """Return the x and y of a line through sorted points, with NaN where it would cross a gap."""
+    xs, ys = [place[curve[0][key]]], [height(curve[0])]
+    for before, point in pairwise(curve):
+        if any(order(before[key]) < order(gap) < order(point[key]) for gap in gaps):
+            xs.append(math.nan)
+            ys.append(math.nan)
+        xs.append(place[point[key]])
+        ys.append(height(point))
+    return xs, ys
 
 
 def targets(runs: Sequence[ReportedRun], spec: FigureSpec) -> list[float]:
