@@ -232,8 +232,10 @@ class ReportedRun:
         code = self.record.made.code
         data = self.record.problem.get("data", {})
         facts = [code.get(key) for key in ("commit", "dirty", "plugins")]
-        # In a checkout, the version only tells when it was installed.
-        facts += [data.get("sha256"), None if code.get("commit") else code.get("version")]
+        version = code.get("version")
+        if code.get("commit"):  # in a checkout, the version only tells when it was installed
+            version = code.get("sources") if code.get("dirty") else None
+        facts += [data.get("sha256"), version]
         return tuple(f if f is None or type(f) is str else canonical(f) for f in facts)
 
 

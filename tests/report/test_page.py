@@ -30,16 +30,19 @@ def test_the_page_warns_of_runs_with_different_code_or_data(hand):
         assert words in page
 
 
-@pytest.mark.parametrize("commit", ["a" * 40, None])
+@pytest.mark.parametrize(
+    ("commit", "differing", "warns"),
+    [(None, "version", True), ("a" * 40, "version", False), ("a" * 40, "sources", True)],
+)
 @pytest.mark.usefixtures("undrawn")
-def test_the_installed_version_only_counts_without_a_commit(hand, commit):
+def test_in_a_checkout_the_sources_count_and_not_the_version(hand, commit, differing, warns):
     suite, records = hand()
     for i, key in enumerate(records):
         content = records[key].model_dump()
-        content["made"]["code"] |= {"version": f"1.dev{i}", "commit": commit}
+        content["made"]["code"] |= {differing: str(i), "commit": commit, "dirty": bool(commit)}
         records[key] = Record.model_validate(content)
     page = build(suite, records)[1]["index.html"].decode()
-    assert ("different versions of the package" in page) == (commit is None)
+    assert ("different versions of the package" in page) == warns
 
 
 @pytest.mark.parametrize(
