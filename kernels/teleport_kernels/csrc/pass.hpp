@@ -172,13 +172,14 @@ template <class T, class A> struct Pass {
                 nesterov, decay != 0, least_momentum != 0};
     }
 
-    // Compute y of row b, for the columns from .. from + n - 1.
-    void local_step(A* y, int64_t b, int64_t from, int64_t n) const {
+    // Compute y of row b, for the columns from .. from + n - 1. Prefetching along a long row
+    // only costs time if the row is in the cache, as right after its gradient.
+    template <bool fetches = true> void local_step(A* y, int64_t b, int64_t from, int64_t n) const {
         if (!grad) return widen(y, input(b) + from, n);
         Step step = step_of(b, from);
         constexpr int64_t V = Step::V;
         if (n < V) return step.take(y, 0, n);
-        for (; n * sizeof(T) > LONG; n -= LINE, y += LINE, step.move(LINE)) {
+        for (; fetches && n * sizeof(T) > LONG; n -= LINE, y += LINE, step.move(LINE)) {
             step.fetch(FURTHER), fetch_lines<true>(y + FURTHER, LINE);
             TK_UNROLL for (int64_t c = 0; c < LINE; c += V) step.take(y, c);
         }
@@ -454,7 +455,7 @@ template <class T, class A> struct Pass {
     // The same in two passes over whole rows, with y of all rows in memory. A row then needs only
     // the y of its neighbours from other cores, and waits for no other row.
     int64_t pitch() const { return (width + 63) / 64 * 64 + 16; }  // no multiple of a page
-    void step_row(A* y, int64_t b) const { local_step(y + b * pitch(), b, 0, width); }
+    void step_row(A* y, int64_t b) const { local_step<false>(y + b * pitch(), b, 0, width); }
     void sum_row(const A* y, int64_t i) const {
         sum<false>({out, out_stride, nullptr, 0, width}, y, pitch(), i, i + 1);
     }
@@ -469,7 +470,7 @@ template <class T, class A> struct Pass {
             return;
         }
         const A w = weights[indptr[i]];
-        if (w == 1) return local_step(to, i, 0, width);
+        if (w == 1) return local_step<false>(to, i, 0, width);
         for (int64_t from = 0; from < width; from += STRIP) {
             const int64_t n = std::min(STRIP, width - from);
             local_step(line, i, from, n);
