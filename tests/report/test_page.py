@@ -31,15 +31,20 @@ def test_the_page_warns_of_runs_with_different_code_or_data(hand):
 
 
 @pytest.mark.parametrize(
-    ("commit", "differing", "warns"),
-    [(None, "version", True), ("a" * 40, "version", False), ("a" * 40, "sources", True)],
+    ("code", "differing", "warns"),
+    [
+        ({"commit": None}, "version", True),
+        ({"commit": "a" * 40, "dirty": False}, "version", False),
+        ({"commit": "a" * 40, "dirty": True}, "version", False),
+        ({"commit": "a" * 40, "dirty": True}, "sources", True),
+    ],
 )
 @pytest.mark.usefixtures("undrawn")
-def test_in_a_checkout_the_sources_count_and_not_the_version(hand, commit, differing, warns):
+def test_in_a_checkout_the_sources_count_and_not_the_version(hand, code, differing, warns):
     suite, records = hand()
     for i, key in enumerate(records):
         content = records[key].model_dump()
-        content["made"]["code"] |= {differing: str(i), "commit": commit, "dirty": bool(commit)}
+        content["made"]["code"] |= code | {differing: str(i)}
         records[key] = Record.model_validate(content)
     page = build(suite, records)[1]["index.html"].decode()
     assert ("different versions of the package" in page) == warns

@@ -347,16 +347,14 @@ def _draw_against_setting(
     """
     values = sorted({point[spec.x] for _, curve in lines for point in curve}, key=order)
     place = {v: i if isinstance(v, str) else v for i, v in enumerate(values)}
-    lines = [(style, sorted(curve, key=lambda p: order(p[spec.x]))) for style, curve in lines]
-    artists_by_line = [
-        ax.plot(*_broken_line(curve, spec.x, place, missing), **style.line)
-        for (style, curve), missing in zip(lines, gaps, strict=True)
-        if curve
-    ]
-    lines = [(style, curve) for style, curve in lines if curve]
-    for i, ((style, curve), artists) in enumerate(zip(lines, artists_by_line, strict=True)):
+    drawn = []
+    for (style, unsorted), missing in zip(lines, gaps, strict=True):
+        if curve := sorted(unsorted, key=lambda p: order(p[spec.x])):
+            artists = ax.plot(*_broken_line(curve, spec.x, place, missing), **style.line)
+            drawn.append((style, curve, artists))
+    for i, (style, curve, artists) in enumerate(drawn):
         # Shift the lines sideways by a few points, so that no bar hides another.
-        offset = (i - (len(lines) - 1) / 2) * min(2.5, 20 / len(lines))
+        offset = (i - (len(drawn) - 1) / 2) * min(2.5, 20 / len(drawn))
         figure: Any = ax.figure
         shifted = ax.transData + ScaledTranslation(offset / 72, 0, figure.dpi_scale_trans)
         artists[0].set_marker("")  # each point gets its marker together with its bar
