@@ -132,7 +132,7 @@ def test_the_differences_of_trained_models_follow_from_the_raw_records(k):
 
     rows = table("trained", "equal-rounds").query(f"method == 'difference, k={k or 'n'}'")
     lows = rows.set_index(["problem.data", "topology"]).filter(like="_low").stack().dropna()
-    assert len(lows) >= 4
+    assert len(lows) == (22 if k else 15)
     for (data, graph, column), low in lows.items():
         n = int(column.partition("nodes")[2].removesuffix("_low"))
         where = data.split()[0], graph.split()[0], n
@@ -146,8 +146,6 @@ def test_the_differences_of_trained_models_follow_from_the_raw_records(k):
 def test_the_page_has_the_leads_of_trained_models(n, graph):
     page = (RESULTS / "README.md").read_text("utf-8").replace("−", "-")
     rows = table("trained", "equal-rounds").query("method.str.startswith('difference')")
-    if (n, graph) == (256, "Base-2"):
-        rows = rows[~rows["problem.data"].str.startswith("cifar10")]
     for method, block in rows.groupby("topology").get_group(GRAPHS[graph]).groupby("method"):
         means, lows = (100 * block[f"test_accuracy_rows_nodes{n}_{x}"] for x in ("mean", "low"))
         cells = " | ".join(
@@ -170,7 +168,7 @@ def test_the_accuracies_halfway_are_those_of_the_curves(graph):
 
 @pytest.mark.parametrize("method", ["D-SGD", "TELEPORTATION, k=16"])
 @pytest.mark.parametrize(
-    ("graph", "title", "n"), [("ring", "ring", 16), ("base (degree 1)", "Base-2", 64)]
+    ("graph", "title", "n"), [("ring", "ring", 16), ("base (degree 1)", "Base-2", 256)]
 )
 def test_the_readme_has_the_accuracies_of_the_runs(method, graph, title, n):
     runs = pd.read_csv(RESULTS / "trained" / "runs.csv").groupby(["method", "topology", "nodes"])
