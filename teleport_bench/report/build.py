@@ -27,13 +27,14 @@ from teleport_bench.report.folders import PAGE
 from teleport_bench.report.headline import best_row_sentence
 from teleport_bench.report.items import claim_tables, figures, kinds, rates, search, tables
 from teleport_bench.report.items.claims import Verdict, judge_all
-from teleport_bench.report.items.panels import arrange, lines_of
+from teleport_bench.report.items.panels import arrange, lines_of, runs_at
 from teleport_bench.report.layout import Titles
 from teleport_bench.report.origins import Provenance, problems, to_json
 from teleport_bench.report.results import (
     OUTDATED,
     RUNS_FILE,
     TUNED_ON_TEST,
+    ReportedRun,
     Results,
     csv_of,
     grouped,
@@ -289,12 +290,19 @@ def _dump_figure(results: Results, drawing: Drawing) -> dict[str, Any]:
         return setting(name).label
 
     panels = []
-    for index, points in grouped(drawing.points, lambda point: point["panel"]).items():
-        by_line = grouped(points, lambda point: line_index[point["method"]])
-        dumped = [{"method": i} | _dump_line(by_line[i], spec.x, titles) for i in sorted(by_line)]
-        panel = layout.panels[index]
-        title = ", ".join(filter(None, [panel.row_title, panel.column_title]))
-        panels.append({"title": title, "y_axis": panel.y_axis, "lines": dumped})
+    by_panel = grouped(drawing.points, lambda point: point["panel"])
+    for index, panel in enumerate(layout.panels):
+        runs = runs_at(layout.view.runs, panel.at)
+        runs_by_line = grouped(runs, lambda run: line_index.get(run.label))
+        by_line = grouped(by_panel.get(index, ()), lambda point: line_index[point["method"]])
+        dumped = [
+            {"method": i} | _dump_line(by_line[i], runs_by_line[i], spec, titles)
+            for i in sorted(by_line)
+        ]
+        notes = figures.explain_gaps(runs, spec)
+        if dumped or notes:
+            title = ", ".join(filter(None, [panel.row_title, panel.column_title]))
+            panels.append({"title": title, "y_axis": panel.y_axis, "lines": dumped, "notes": notes})
     axes = drawing.points[0]["axes"] if drawing.points else ()
     return {
         "methods": [
@@ -311,12 +319,18 @@ def _dump_figure(results: Results, drawing: Drawing) -> dict[str, Any]:
     }
 
 
-def _dump_line(points: Sequence[Mapping[str, Any]], x: str, titles: Titles) -> dict[str, Any]:
+def _dump_line(
+    points: Sequence[Mapping[str, Any]],
+    runs: Sequence[ReportedRun],
+    spec: FigureSpec,
+    titles: Titles,
+) -> dict[str, Any]:
     """Convert one curve of a figure to JSON lists, for the report's interactive plots.
 
-    They are x on each available axis, y, and the range of y (null if y is only a bound).
+    They are x on each available axis, y, the range of y (null if y is only a bound), and the
+    indices of the points before which the line is interrupted.
     """
-    points = sorted(points, key=lambda point: order(point[x]))
+    points = sorted(points, key=lambda point: order(point[spec.x]))
 
     def positions(axis: str) -> list[Any]:
         values = (point["axes"][axis] for point in points)
@@ -327,6 +341,7 @@ def _dump_line(points: Sequence[Mapping[str, Any]], x: str, titles: Titles) -> d
         "y": [_shorten(figures.height(point)) for point in points],
         "low": [_shorten(point["min"]) for point in points],
         "high": [_shorten(point["max"]) for point in points],
+        "breaks": figures.breaks([point[spec.x] for point in points], runs, spec),
     }
 
 

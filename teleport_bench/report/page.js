@@ -1,5 +1,5 @@
 // Figures on any axis, tables that sort and can be copied, and an address that keeps all of that.
-// The page is complete without it. Data: see `_data` in build.py.
+// The page is complete without it. Data: see `_dump_page_data` in build.py.
 "use strict";
 const data = JSON.parse(document.getElementById("data").textContent);
 const WIDTH = 400, HEIGHT = 290, LEFT = 56, RIGHT = 18, TOP = 24, BOTTOM = 40; // of a panel
@@ -131,7 +131,7 @@ function makeFigure(name, figure) {
   }
   function draw() {
     const shown = figure.panels.map((panel) => ({
-      title: panel.title, axis: panel.y_axis,
+      title: panel.title, axis: panel.y_axis, notes: panel.notes,
       lines: panel.lines.filter((line) => !chosen.off.has(line.method))
         .map((line) => ({ ...line, method: figure.methods[line.method], x: line.x[chosen.x] })),
     }));
@@ -162,7 +162,7 @@ function extent(values, log) {
   return log ? [low / 1.1, high * 1.1] : [low - 0.03 * (high - low), high + 0.03 * (high - low)];
 }
 
-function drawPanel({ title, lines }, range, log, xLabel, yLabel, curve) {
+function drawPanel({ title, lines, notes }, range, log, xLabel, yLabel, curve) {
   const names = [...new Set(lines.flatMap((line) => line.x).filter((v) => typeof v === "string"))];
   const number = (v) => (typeof v === "string" ? names.indexOf(v) : v);
   const xs = lines.flatMap((line) => line.x.map(number)).filter((v) => !log.x || v > 0);
@@ -187,12 +187,12 @@ function drawPanel({ title, lines }, range, log, xLabel, yLabel, curve) {
   const inside = element("svg", { x: LEFT, y: TOP - 6, width: WIDTH - LEFT, height: HEIGHT - BOTTOM - TOP + 12, viewBox: `${LEFT} ${TOP - 6} ${WIDTH - LEFT} ${HEIGHT - BOTTOM - TOP + 12}` });
   svg.append(inside); // an inner svg cuts off what lies outside of it
   for (const line of lines) drawLine(inside, line, (v) => x(number(v)), y, log, curve);
-  const panel = element("div", { class: "panel" }, svg);
+  const panel = element("div", { class: "panel" }, svg, ...notes.map((note) => element("p", {}, note)));
   hover(panel, svg, lines, (v) => x(number(v)), xLabel);
   return panel;
 }
 
-function drawLine(svg, { method, x: xs, y: ys, low, high }, x, y, log, curve) {
+function drawLine(svg, { method, x: xs, y: ys, low, high, breaks }, x, y, log, curve) {
   const seen = xs.map((_, i) => i).filter((i) => ys[i] !== null && !(log.x && xs[i] <= 0) && !(log.y && ys[i] <= 0));
   const at = (i, v) => `${x(xs[i]).toFixed(1)} ${Math.min(y(v), 2 * HEIGHT).toFixed(1)}`;
   const floor = (v) => (log.y && v <= 0 ? Number.MIN_VALUE : v);
@@ -202,7 +202,8 @@ function drawLine(svg, { method, x: xs, y: ys, low, high }, x, y, log, curve) {
     svg.append(element("path", { d: `M${band.join("L")}Z`, fill: method.colour, opacity: 0.14 }));
   }
   const look = { stroke: method.colour, "stroke-width": 1.6, fill: "none" };
-  svg.append(element("path", { d: `M${seen.map((i) => at(i, ys[i])).join("L")}`, "stroke-dasharray": dashes(method), ...look }));
+  const steps = seen.map((i, n) => (n === 0 || breaks.includes(i) ? "M" : "L") + at(i, ys[i]));
+  svg.append(element("path", { d: steps.join(""), "stroke-dasharray": dashes(method), ...look }));
   const every = curve ? Math.ceil(seen.length / 6) : 1;
   seen.forEach((i, n) => {
     if (n % every) return;
@@ -285,7 +286,7 @@ async function copy(button, text) {
   setTimeout(() => (button.textContent = label), 1500);
 }
 
-for (const [name, figure] of Object.entries(data.figures)) if (figure.panels.length) makeFigure(name, figure);
+for (const [name, figure] of Object.entries(data.figures)) if (figure.panels.some((panel) => panel.lines.length)) makeFigure(name, figure);
 for (const box of document.querySelectorAll(".table[data-name]")) {
   makeSortable(box.querySelector("table"), box.dataset.name);
   const files = data.tables[box.dataset.name];

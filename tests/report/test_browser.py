@@ -12,6 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from pages import ONE_FIGURE
+
+from teleport_bench.report.build import build
 
 NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable", "chrome")
 PROGRAM = next((path for name in NAMES if (path := shutil.which(name))), "")
@@ -27,11 +30,11 @@ FRAME = """<iframe src="page.html%s" width="%d" height="900"></iframe>
 
 @pytest.fixture
 def ask(finished: Path, tmp_path: Path) -> Callable[..., Any]:
-    """Open the page of a finished suite at an anchor, run the body of a function in it, and return
-    its value, as JSON has it."""
+    """Open a page, by default that of a finished suite, at an anchor, run the body of a function in
+    it, and return its value, as JSON has it."""
 
-    def ask(script: str, anchor: str = "", width: int = 1280, *flags: str) -> Any:
-        text = (finished / "out" / "suite" / "index.html").read_text("utf-8")
+    def ask(script: str, anchor: str = "", width: int = 1280, *flags: str, page: str = "") -> Any:
+        text = page or (finished / "out" / "suite" / "index.html").read_text("utf-8")
         text = text.replace("<head>", f"<head>{LISTEN}").replace("</body>", ANSWER % script)
         (tmp_path / "page.html").write_text(text, "utf-8")
         (tmp_path / "frame.html").write_text(FRAME % (anchor, width))
@@ -95,6 +98,28 @@ def test_pointing_at_a_figure_shows_the_values_of_all_methods(ask: Callable[...,
     """)
     assert tip.startswith("4 rounds")
     assert tip.count("[") == 3  # methods, each with its range over seeds
+
+
+@pytest.mark.usefixtures("undrawn")
+def test_a_figure_names_diverged_runs_and_draws_no_line_across_them(ask, hand):
+    def edit(source):
+        source["grid"] = {"nodes": [4, 6, 8, 10], "topology": ["ring", "star"], "seed": [0]}
+        source["method"] = [{"algorithm": "dsgd", "label": "D-SGD"}]
+        source["table"] = []
+        source["figure"] = [ONE_FIGURE | {"x": "nodes", "columns": ["topology"]}]
+
+    def score(run):
+        return "diverged" if run.spec.nodes == 6 or run.spec.topology["name"] == "star" else 1.0
+
+    script = """
+        return [...document.querySelectorAll(".panel")].map((panel) => [
+          panel.querySelector("path")?.getAttribute("d").replace(/[^ML]/g, ""),
+          [...panel.querySelectorAll("p")].map((note) => note.textContent)]);
+    """
+    _, files = build(*hand(score, edit=edit))
+    ring, star = ask(script, page=files["index.html"].decode())
+    assert ring == ["MML", ["D-SGD, n = 6: 1 of 1 diverged"]]
+    assert star == [None, [f"D-SGD, n = {n}: 1 of 1 diverged" for n in (4, 6, 8, 10)]]
 
 
 def test_a_table_is_copied_with_the_content_of_its_files(

@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import xml.etree.ElementTree as ET
 from collections import Counter
+from types import SimpleNamespace
 
 import matplotlib as mpl
 import pytest
@@ -113,6 +114,12 @@ def test_a_line_does_not_cross_a_setting_without_a_result(hand, drawn, key, valu
     draw(*hand(score, edit=edit))
     ((ax, _),) = drawn
     assert [y == 1 for y in ax.lines[0].get_ydata()] == [True, middle == 1, True]
+
+
+def test_a_line_does_not_cross_a_missing_number_on_an_axis_that_also_has_words():
+    diverged = SimpleNamespace(status="diverged", value=lambda _: 4)
+    spec = FigureSpec(**ONE_FIGURE | {"x": "problem.batch_size"})
+    assert figures.breaks(["2", "8", "full"], [diverged], spec) == [1]
 
 
 def test_a_metric_that_is_zero_all_along_can_be_drawn(hand, make_record):

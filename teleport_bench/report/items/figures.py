@@ -136,11 +136,8 @@ def draw_panel(
         ax.set_yscale("log")
 
     if not spec.curve:
-        unfinished = [run for run in runs if run.status != "finished"]
-        gaps = [
-            [run.value(spec.x) for run in unfinished if run.label in labels] for _, labels in styled
-        ]
-        _draw_against_setting(ax, spec, lines, gaps, Titles(results.runs))
+        runs_of_lines = [[run for run in runs if run.label in labels] for _, labels in styled]
+        _draw_against_setting(ax, spec, lines, runs_of_lines, Titles(results.runs))
     elif max(map(len, by_method.values()), default=0) < MIN_CURVE:
         _draw_final_values(ax, spec, lines)
     else:
@@ -162,7 +159,7 @@ def draw_panel(
         ax.yaxis.set_major_locator(ticker.LogLocator(subs=(1, 2, 5)))
         ax.yaxis.set_minor_locator(ticker.NullLocator())
         ax.yaxis.set_major_formatter("{x:,.0f}" if spec.scale >= 1 else "{x:g}")
-    for i, line in enumerate(_explain_gaps(runs, spec)):
+    for i, line in enumerate(explain_gaps(runs, spec)):
         note = ax.text(0.02, 0.02 + 0.07 * i, line, transform=ax.transAxes, fontsize=7)
         note.set(color="#a00000", parse_math=False, in_layout=False)
         if not spec.curve:  # curves fill the whole range of their metric
@@ -338,19 +335,24 @@ def _draw_error_bar(ax: Axes, x: float, point: Point, style: Style) -> list[Any]
 
 
 def _draw_against_setting(
-    ax: Axes, spec: FigureSpec, lines: Sequence[Line], gaps: Sequence[Sequence[Any]], titles: Titles
+    ax: Axes,
+    spec: FigureSpec,
+    lines: Sequence[Line],
+    runs_of_lines: Sequence[Sequence[ReportedRun]],
+    titles: Titles,
 ) -> None:
     """Draw final values against a setting, with a line for each method and bars for the spread.
 
     Where runs missed their target, the bound is drawn as a hollow marker with an arrow up.
-    `gaps` has, for each line, the values of the setting at which it lacks a result.
     """
     values = sorted({point[spec.x] for _, curve in lines for point in curve}, key=order)
     place = {v: i if isinstance(v, str) else v for i, v in enumerate(values)}
     drawn = []
-    for (style, unsorted), missing in zip(lines, gaps, strict=True):
+    for (style, unsorted), runs in zip(lines, runs_of_lines, strict=True):
         if curve := sorted(unsorted, key=lambda p: order(p[spec.x])):
-            artists = ax.plot(*_broken_line(curve, spec.x, place, missing), **style.line)
+            path = np.array([(place[point[spec.x]], height(point)) for point in curve], float)
+            gaps = breaks([point[spec.x] for point in curve], runs, spec)
+            artists = ax.plot(*np.insert(path, gaps, math.nan, axis=0).T, **style.line)
             drawn.append((style, curve, artists))
     for i, (style, curve, artists) in enumerate(drawn):
         # Shift the lines sideways by a few points, so that no bar hides another.
@@ -374,18 +376,27 @@ def _draw_against_setting(
     _scale_setting_axis(ax, spec, values, titles)
 
 
-def _broken_line(
-    curve: Sequence[Point], key: str, place: Mapping[Any, float], gaps: Sequence[Any]
-) -> tuple[list[float], list[float]]:
-    """Return the x and y of a line through sorted points, with NaN where it would cross a gap."""
-    xs, ys = [place[curve[0][key]]], [height(curve[0])]
-    for before, point in pairwise(curve):
-        if any(order(before[key]) < order(gap) < order(point[key]) for gap in gaps):
-            xs.append(math.nan)
-            ys.append(math.nan)
-        xs.append(place[point[key]])
-        ys.append(height(point))
-    return xs, ys
+def breaks(values: Sequence[Any], runs: Sequence[ReportedRun], spec: FigureSpec) -> list[int]:
+    """Find where a line against a setting would cross a value that has no result.
+
+    Args:
+        values: The x of the line's points, ascending.
+        runs: All runs of the line.
+        spec: The figure's entry in the suite.
+
+    Returns:
+        The indices of the points that are not joined to the one before.
+    """
+    if spec.curve:
+        return []
+    gaps = [run.value(spec.x) for run in runs if run.status != "finished"]
+    if isinstance(values[0], str):  # a categorical axis also has its numbers as text
+        gaps = [show(gap) for gap in gaps]
+    return [
+        i
+        for i, (before, value) in enumerate(pairwise(values), start=1)
+        if any(order(before) < order(gap) < order(value) for gap in gaps)
+    ]
 
 
 def targets(runs: Sequence[ReportedRun], spec: FigureSpec) -> list[float]:
@@ -439,7 +450,7 @@ def _csv(points: Sequence[Point]) -> bytes:
     return to_csv(names, ([point.get(name) for name in names] for point in points))
 
 
-def _explain_gaps(runs: Sequence[ReportedRun], spec: FigureSpec) -> list[str]:
+def explain_gaps(runs: Sequence[ReportedRun], spec: FigureSpec) -> list[str]:
     """Return the reasons why configurations have no line: `D-SGD, n = 8: 2 of 5 diverged`."""
     lines = []
     key = "nodes" if spec.curve or spec.x == "seed" else spec.x
