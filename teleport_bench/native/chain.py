@@ -95,7 +95,8 @@ class _Translation(OperationList):
             case ReLU():
                 return self.add("relu", [value], shape, shape)
             case MaxPool2d():
-                return self.add("tiled_max_pool", [value], shape, output_shape, size=layer.size)
+                window = {"size": layer.size, "stride": layer.size}
+                return self.add("tiled_max_pool", [value], shape, output_shape, **window)
             case GroupNorm():
                 options = {"size": layer.groups} | self._parameters(layer)
                 return self.add("group_norm", [value], shape, shape, shift=EPSILON, **options)

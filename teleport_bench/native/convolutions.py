@@ -33,6 +33,14 @@ AVX-512 they would leave most lanes of its products empty, which the fits above 
 SLICES = 4
 """How many registers of samples share one transform of the weights, if the batch has as many."""
 
+KERNEL_ROW = 16
+"""The most weights in a row of a kernel, over all channels, for csrc/pooled_convolution.hpp."""
+
+SMALLEST_POOLED = 12_000
+"""A convolution with fewer outputs times input channels stays apart from its pooling, since one
+step for both would be slower with AVX-512.
+"""
+
 
 def algorithm_of(convolution: Operation) -> str:
     """Return the name of the fastest algorithm that can compute a convolution."""
@@ -40,6 +48,24 @@ def algorithm_of(convolution: Operation) -> str:
     if DIRECT in times and convolution.input_shape[0] <= FEW_CHANNELS:
         times = {name: time for name, time in times.items() if name not in WINOGRAD}
     return min(times, key=times.__getitem__)
+
+
+def can_pool(convolution: Operation, pooling: Operation) -> bool:
+    """Tell whether one step should compute a first convolution and the max pooling after it."""
+    channels = convolution.input_shape[0]
+    sides = zip(pooling.input_shape[1:], pooling.output_shape[1:], strict=True)
+    are_inside = all((out - 1) * pooling.stride + pooling.size <= side for side, out in sides)
+    return (
+        algorithm_of(convolution) == DIRECT
+        and convolution.size in (3, 5)
+        and convolution.size * channels <= KERNEL_ROW
+        and channels * math.prod(convolution.output_shape) >= SMALLEST_POOLED
+        and pooling.size in (2, 3)
+        and pooling.stride > 1  # otherwise, there are as many maxima as places
+        and are_inside
+        and not pooling.padding
+        and not pooling.across
+    )
 
 
 def times_of(convolution: Operation, slices: int) -> dict[str, float]:

@@ -72,6 +72,8 @@ class Operation:
     """Whether the ReLU after it is fused into this operation."""
     across: Window | None = None
     """The size, stride and padding from left to right, if they differ from those above."""
+    pooling: int = 0
+    """The side of the windows of a max pooling that is fused into this operation."""
 
     @property
     def windows(self) -> tuple[Window, Window]:

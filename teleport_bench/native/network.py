@@ -47,7 +47,7 @@ _BUFFERS = ("x", "other", "y", "dy", "dx", "saved", "spare")
 
 _OPTIONS = (
     *("size", "stride", "padding", "weight", "bias", "mask"),
-    *("relu_before", "relu_after", "factor", "shift"),
+    *("relu_before", "relu_after", "pooling", "factor", "shift"),
 )
 """The fields that `Layer` of csrc/layer.hpp has in common with `Operation`."""
 

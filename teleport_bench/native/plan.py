@@ -101,6 +101,7 @@ NEEDS = {
     "token_linear": _LINEAR,
     "transposed_linear": _LINEAR,
     "convolution": Needs(("x",), _nothing, in_place=False),
+    "pooled_convolution": Needs(("x", "y"), in_place=False),
     "tiled_max_pool": _MAXIMUM,
     "max_pool": _MAXIMUM,
     "average_pool": _SHRINKING,
@@ -227,7 +228,7 @@ def plan_of(graph: Graph, *, backward: bool) -> Plan:
         backward_steps = _backward_steps(forward, differentiated, {graph.output: d_output})
         backward_steps += _unused_parameters(graph, operations)
     registers = _place_buffers([*forward.values(), loss, *backward_steps])
-    only_write_gradients = ("convolution", "position_embedding")
+    only_write_gradients = ("convolution", "pooled_convolution", "position_embedding")
     can_step = not any(s.again or s.operation.kind in only_write_gradients for s in backward_steps)
     return Plan(
         list(forward.values()),
@@ -292,21 +293,28 @@ def _fuse_relus(operations: dict[int, Operation], output: int) -> dict[int, Oper
 
 
 def _fuse_poolings(operations: dict[int, Operation], output: int) -> dict[int, Operation]:
-    """Join each group normalisation with a max pooling after it, whose windows cover the image."""
+    """Join each max pooling with a group normalisation or a first convolution before it."""
     uses = _count_uses(operations, output)
+    differentiated = _depending_on_parameters(operations)
     fused = dict(operations)
     for number, pooling in operations.items():
         source = pooling.inputs[0]
-        norm = operations.get(source)
-        if pooling.kind != "tiled_max_pool" or norm is None or norm.kind != "group_norm":
+        layer = operations.get(source)
+        if not pooling.kind.endswith("max_pool") or layer is None:
             continue
-        is_covered = not any(side % pooling.size for side in pooling.input_shape[1:])
-        if is_covered and uses[source] == 1 and norm.output_shape == pooling.input_shape:
+        if layer.kind == "convolution":  # the fused step gives no gradient by its input
+            fits = differentiated.isdisjoint(layer.inputs) and convolutions.can_pool(layer, pooling)
+        elif layer.kind == "group_norm" and pooling.kind == "tiled_max_pool":
+            fits = not any(side % pooling.size for side in pooling.input_shape[1:])
+        else:
+            continue
+        if fits and uses[source] == 1 and layer.output_shape == pooling.input_shape:
             fused[number] = dataclasses.replace(
                 fused.pop(source),
-                kind="pooled_group_norm",
+                kind=f"pooled_{layer.kind}",
                 output_shape=pooling.output_shape,
-                stride=pooling.size,
+                pooling=pooling.size,
+                stride=pooling.stride,
                 relu_before=pooling.relu_before,
             )
     return fused

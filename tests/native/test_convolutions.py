@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from teleport_bench import native
-from teleport_bench.native import convolutions, network
+from teleport_bench.native import convolutions, network, plan
 from teleport_bench.native.graph import Operation, Prediction, Program, Window
 from teleport_bench.native.module_graph import trace
 
@@ -61,8 +61,10 @@ def in_cpp(module, inputs, targets, x):
 
 def check(layer, shape, batch):
     """Compare the outputs, and the gradients of the layer and of one before it, with float64."""
-    module = nn.Sequential(nn.Linear(shape[2], shape[2]), layer)
-    inputs = torch.randn(batch, *shape)
+    check_module(nn.Sequential(nn.Linear(shape[2], shape[2]), layer), torch.randn(batch, *shape))
+
+
+def check_module(module, inputs):
     targets = torch.randn_like(module(inputs))
     x = nn.utils.parameters_to_vector(module.parameters()).detach()[None]
     outputs, gradient = in_cpp(module, inputs, targets, x)
@@ -72,7 +74,7 @@ def check(layer, shape, batch):
     actual = outputs[0], *gradient[0].split([each.numel() for each in parameters])
     for ours, right in zip(actual, expected, strict=True):
         error = (ours.flatten() - right.flatten()).abs().max()
-        assert error <= 3e-5 * right.abs().max() + 1e-7, (layer, shape, batch)
+        assert error <= 3e-5 * right.abs().max() + 1e-7, (module, inputs.shape)
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
@@ -87,6 +89,74 @@ def test_random_shapes_agree_with_float64(algorithm, seeds, forced):
         sides = zip(layer.kernel_size, layer.padding, strict=True)
         height, width = (max(1, size - 2 * padding) + rng.randrange(9) for size, padding in sides)
         check(layer, (channels, height, width), rng.choice((1, 7, 16, 35, 70)))
+
+
+@pytest.fixture
+def pooled_at_any_size(monkeypatch):
+    monkeypatch.setattr(convolutions, "SMALLEST_POOLED", 0)
+    yield
+    plan.plan_of.cache_clear()
+    network._network_of.cache_clear()
+
+
+def is_pooled(module, inputs):
+    graph = trace(module, F.mse_loss, inputs[[0, -1]], module(inputs[[0, -1]]).detach()).loss
+    steps = plan.plan_of(graph, backward=True).forward
+    return any(step.operation.kind == "pooled_convolution" for step in steps)
+
+
+@pytest.mark.parametrize(("shape", "gains"), [((3, 32, 32), True), ((1, 28, 28), False)])
+def test_the_first_stage_of_lenet_is_one_step_where_that_gains(shape, gains):
+    module = nn.Sequential(nn.Conv2d(shape[0], 6, 5), nn.ReLU(), nn.MaxPool2d(2))
+    assert is_pooled(module, torch.zeros(2, *shape)) == gains
+
+
+@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.usefixtures("pooled_at_any_size")
+def test_a_first_convolution_with_its_pooling_agrees_with_float64(seed):
+    rng = random.Random(seed)
+    torch.manual_seed(seed)
+    channels, filters, size = rng.randint(1, 3), rng.choice((1, 6, 8, 17, 32)), rng.choice((3, 5))
+    layer = nn.Conv2d(channels, filters, size, 1, rng.randrange(size), bias=rng.random() < 0.7)
+    side, stride = rng.randint(2, 3), rng.randint(2, 3)
+    relu = [nn.ReLU()] if side == stride and rng.random() < 0.5 else []
+    module = nn.Sequential(layer, *relu, nn.MaxPool2d(side, stride))
+    # Small integers give exact outputs, and many equal maxima, of which the first must be taken.
+    for parameter in module.parameters():
+        parameter.data = torch.randint_like(parameter, -2, 3)
+    shape = rng.choice((1, 7, 16, 35, 70)), channels, rng.randint(7, 20), rng.randint(7, 20)
+    inputs = torch.randint(-1, 2, shape).float()
+    assert is_pooled(module, inputs)
+    check_module(module, inputs)
+
+
+@pytest.mark.usefixtures("pooled_at_any_size")
+def test_a_pooled_convolution_adds_to_the_gradient_of_its_later_use():
+    torch.manual_seed(0)
+    layer, inputs = nn.Conv2d(4, 4, 3), torch.randn(9, 4, 14, 14)
+    module = nn.Sequential(layer, nn.MaxPool2d(2), layer, nn.MaxPool2d(2))
+    assert is_pooled(module, inputs)
+    check_module(module, inputs)
+
+
+@pytest.mark.parametrize(
+    ("channels", "size", "pooling"),
+    [
+        (4, 5, nn.MaxPool2d(2)),
+        (3, 4, nn.MaxPool2d(2)),
+        (3, 3, nn.MaxPool2d(4)),
+        (3, 3, nn.MaxPool2d((2, 3))),
+        (3, 3, nn.MaxPool2d(2, 3, padding=1)),
+        (3, 3, nn.MaxPool2d(2, ceil_mode=True)),
+    ],
+)
+@pytest.mark.usefixtures("pooled_at_any_size")
+def test_other_convolutions_and_poolings_stay_apart(channels, size, pooling):
+    torch.manual_seed(0)
+    module = nn.Sequential(nn.Conv2d(channels, 6, size), pooling)
+    inputs = torch.randn(5, channels, 13, 13)
+    assert not is_pooled(module, inputs)
+    check_module(module, inputs)
 
 
 @pytest.mark.parametrize("side", [2, 9])

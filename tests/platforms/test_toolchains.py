@@ -87,11 +87,15 @@ class EveryLayer(nn.Module):
             *(nn.Conv2d(4, 6, 1, stride=2), nn.SiLU(), nn.MaxPool2d(2, 1, 1), nn.AvgPool2d(2, 1)),
             *(nn.Flatten(), nn.Dropout(0.2), nn.Linear(24, 21), nn.GELU()),
         )
+        self.pooled = nn.Sequential(
+            *(nn.Conv2d(1, 84, 5, padding=4), nn.MaxPool2d(3, 2)),
+            *(nn.AvgPool2d(5), nn.Flatten(), nn.Linear(84, 21)),
+        )
         self.block = nn.Sequential(nn.LayerNorm(21), nn.Tanh(), nn.Linear(21, 21), nn.Sigmoid())
         self.scores = nn.Sequential(nn.LeakyReLU(), nn.Linear(21, 5), nn.LogSoftmax(1))
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        x = self.images(x)
+        x = self.images(x) + self.pooled(x)
         return self.scores(x - self.block(x).softmax(1))
 
 
@@ -145,6 +149,7 @@ def planned_network() -> str:
     of_images = as_source("images", trace(EveryLayer(), F.cross_entropy, *images).loss)
     assert "forward_winograd_4_3" in of_images
     assert "forward_winograd_4_5" in of_images
+    assert "forward_pooled_convolution" in of_images
     lines = [
         f"constexpr int SEED = {SEED};",
         'extern "C" void teleport_learn(Learner&, int64_t, const float*, float*, const float*);',

@@ -73,7 +73,7 @@ struct Layer {
     int64_t size, stride, padding;           // down the image
     int64_t size_across, stride_across, padding_across;
     int64_t weight, bias, mask;
-    int64_t relu_before, relu_after;
+    int64_t relu_before, relu_after, pooling;
     int64_t again;        // another layer has already written a gradient of the same parameters
     int64_t x, other, y;  // offsets in the memory: the input, a second one, and the output
     int64_t dy, dx;       // the gradients by output and input; dx is NONE if nothing needs it

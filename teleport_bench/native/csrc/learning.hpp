@@ -13,6 +13,7 @@
 #include "linear.hpp"
 #include "losses.hpp"
 #include "normalisation.hpp"
+#include "pooled_convolution.hpp"
 #include "pooling.hpp"
 #include "rows.hpp"
 #include "samples.hpp"

@@ -113,7 +113,7 @@ BACKWARD(group_norm) {
     groups.backward([&](int64_t g) { return p.at(l.dy) + g * groups.n; });
 }
 
-// Group normalisation, and then a max pooling whose windows of side `stride` cover the image. What lies
+// Group normalisation, and then a max pooling whose windows of side `pooling` cover the image. What lies
 // between them is only ever held for one group, which stays in the cache. The backward step repeats it.
 struct PooledGroupNorm : GroupNorm {
     Layer pooling = l;  // of one group
@@ -121,7 +121,7 @@ struct PooledGroupNorm : GroupNorm {
     Vector* const between = p.at(l.spare) + 2 * l.channels;
 
     PooledGroupNorm(const Layer& l, const Pass& p) : GroupNorm{l, p} {
-        pooling.channels = each, pooling.size = l.stride;
+        pooling.channels = each, pooling.size = l.pooling;
     }
 };
 
