@@ -138,6 +138,13 @@ MUTATIONS = [
         "kernels/test_cpu.py",
     ),
     Mutation(
+        "a chunk's place is used again while a distant row still needs it",
+        f"{KERNELS}/csrc/chunks.hpp",
+        "std::abs(read - c) > 1",
+        "std::abs(read - c) > 2",
+        "kernels/test_cpu.py",
+    ),
+    Mutation(
         "a missing entry of a nearly dense matrix counts as a zero",
         f"{KERNELS}/csrc/dense.hpp",
         "if (padded && has_doubt(s, n))",

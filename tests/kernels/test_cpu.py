@@ -176,7 +176,18 @@ def test_narrow_tiles_of_large_graphs_have_the_reference_s_bits(
     check_a_mix(mixing, width, dtype, kind, data, past_cache=[0])
 
 
+def banded(n: int) -> tk.Mixing:
+    """Draw nearby neighbours on a circle, a few distant ones, and 600 rows without any."""
+    rng = torch.Generator().manual_seed(n)
+    row = torch.arange(600, n).repeat(3)
+    hop = torch.randint(-40, 41, row.shape, generator=rng)
+    hop[torch.randint(len(row), (4,), generator=rng)] = torch.tensor([-512, 128, 512, n // 2])
+    row, column = torch.stack([row, (row + hop) % n]).unique(dim=1)
+    return tk.Mixing.from_edges(n, row, column, torch.rand(len(row), generator=rng))
+
+
 KINDS = {
+    "banded": (banded, st.integers(15_000, 20_000), st.integers(40, 120)),
     "tall": (expander, st.integers(512, 1100), st.integers(500, 700)),
     "short rows": (expander, st.integers(3000, 9000), st.integers(1, 140)),
     "long rows": (expander, st.integers(2, 40), st.integers(1000, 20_000)),
@@ -205,10 +216,13 @@ def test_random_shapes_have_the_reference_s_bits(graph, dtype, kind, gap, data):
 
 
 @needs_compiler
-def test_many_short_rows_are_mixed_in_place():
-    mixing, (x, _, _) = expander(3000), inputs(3000, 50, torch.float32)
+@pytest.mark.parametrize(("graph", "rows"), [(expander, 3000), (banded, 30_000)])
+@pytest.mark.parametrize("n_threads", [1, 3])
+def test_many_short_rows_are_mixed_in_place(graph, rows, n_threads):
+    mixing, (x, _, _) = graph(rows), inputs(rows, 50, torch.float32)
     expected = tk.gossip_mix(x, mixing, backend="reference")
-    assert equal_bits(tk.gossip_mix(x, mixing, out=x), expected)
+    with threads(n_threads):
+        assert equal_bits(tk.gossip_mix(x, mixing, out=x), expected)
 
 
 @needs_compiler

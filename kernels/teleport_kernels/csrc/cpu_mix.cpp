@@ -139,20 +139,12 @@ inline bool are_rows(const int64_t* numbers, int64_t k, int64_t rows) {
     return !numbers || std::all_of(numbers, numbers + k, is_row);
 }
 
-// Tell whether k rows differ, by a hash table: sorting them takes longer than mixing short rows.
-inline bool are_distinct(const int64_t* numbers, int64_t k) {
+// Tell whether k of so many rows differ, by marking them: sorting takes longer than mixing short rows.
+inline bool are_distinct(const int64_t* numbers, int64_t k, int64_t rows) {
     if (!numbers) return true;
-    const int bits = 66 - __builtin_clzll(k | 1);  // at most a quarter of the slots is taken
-    const uint64_t size = uint64_t(1) << bits;
-    int64_t* const slots = (int64_t*)scratch(size * sizeof(int64_t));
-    std::fill(slots, slots + size, -1);
-    for (const int64_t* number = numbers; number < numbers + k; ++number) {
-        uint64_t slot = uint64_t(*number) * 0x9e3779b97f4a7c15 >> (64 - bits);  // Fibonacci hashing
-        for (; slots[slot] >= 0; slot = (slot + 1) & (size - 1))
-            if (slots[slot] == *number) return false;
-        slots[slot] = *number;
-    }
-    return true;
+    char* const seen = scratch(rows);
+    for (int64_t i = 0; i < k; ++i) seen[numbers[i]] = 0;
+    return std::none_of(numbers, numbers + k, [seen](int64_t row) { return seen[row]++; });
 }
 
 // Return this thread's memory with k copies of a step size.
@@ -205,7 +197,7 @@ int teleport_kernels_repeat(const Call* call) {
     const auto [plan, x, out, grad, momentum, lr, source, target, rate, beta, decay] = *call;
     Mix a = plan->mix;
     if (!are_rows(source, a.k, plan->x_rows) || !are_rows(target, a.k, plan->out_rows)) return 2;
-    if (!are_distinct(target, a.k)) return 2;
+    if (!are_distinct(target, a.k, plan->out_rows)) return 2;
     a.x = x, a.out = out, a.grad = grad, a.momentum = momentum, a.lr = lr;
     a.source = source, a.target = target, a.beta = beta, a.decay = decay;
     if (grad && !lr) a.lr = a.dtype == 1 ? copies<double>(rate, a.k) : copies<float>(rate, a.k);

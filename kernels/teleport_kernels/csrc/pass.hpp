@@ -179,7 +179,8 @@ template <class T, class A> struct Pass {
         Step step = step_of(b, from);
         constexpr int64_t V = Step::V;
         if (n < V) return step.take(y, 0, n);
-        for (; fetches && n * sizeof(T) > LONG; n -= LINE, y += LINE, step.move(LINE)) {
+        const bool is_long = fetches && n * sizeof(T) > LONG;
+        for (; is_long && n >= 2 * LINE; n -= LINE, y += LINE, step.move(LINE)) {
             step.fetch(FURTHER), fetch_lines<true>(y + FURTHER, LINE);
             TK_UNROLL for (int64_t c = 0; c < LINE; c += V) step.take(y, c);
         }
@@ -257,39 +258,39 @@ template <class T, class A> struct Pass {
         bool moved_from = false, moved_to = false;
         Tile next = {};  // with row i the inputs of row i + offset of this tile are fetched
         int64_t offset = 0;
-        bool from_memory = false;  // y is too large for the cache, so the sums prefetch it
+        bool to_memory = false;    // these rows are not in the cache, so the sums prefetch them
+        bool from_memory = false;  // nor is y
 
         TK_INLINE T* row(int64_t i) const { return data + (target ? target[i] : i) * stride; }
-        // Tell whether these are all columns of rows that lie one after the other.
-        TK_INLINE bool are_whole(int64_t width) const {
-            return !target && stride == width && from == 0 && to == width;
-        }
         TK_INLINE int64_t first(const T* row) const {
             return moved_from ? line_of(row, from) : from;
         }
         TK_INLINE int64_t last(const T* row) const { return moved_to ? line_of(row, to) : to; }
     };
 
-    // Sum whole rows of at most a strip, as fleets of small problems have. They follow each other in
-    // memory, and all need the same number of registers.
-    template <int M = N, class Y>
-    TK_INLINE void sum_short(T* to, const Y* y, int64_t pitch, int64_t begin, int64_t end,
-                             bool from_memory) const {
+    // Sum whole rows of at most a strip, as fleets of small problems have. They all need the same number
+    // of registers. adjacent: they follow each other in memory. Not inline, since among the variables of
+    // its caller the loop is slower.
+    template <bool adjacent, int M = N, class Y>
+    __attribute__((noinline)) void sum_short(const Results& results, const Y* y, int64_t pitch,
+                                             int64_t begin, int64_t end) const {
         const int64_t n = width;
         if constexpr (M > 1)
-            if (n <= (M - 1) * V) return sum_short<M - 1>(to, y, pitch, begin, end, from_memory);
+            if (n <= (M - 1) * V) return sum_short<adjacent, M - 1>(results, y, pitch, begin, end);
+        const Results to = results;  // which no store can change
         // The loads of more neighbours keep the memory busy by themselves.
-        const int64_t fetched = indptr[k] <= 8 * k ? indptr[k] : 0;
+        const int64_t fetched = to.from_memory && indptr[k] <= 8 * k ? indptr[k] : 0;
+        const auto row = [&](int64_t i) { return adjacent ? to.data + i * n : to.row(i); };
         const int64_t* const ends = indptr + 1;
         Neighbours of{indptr[begin], 0, indices, weights, pitch};
         for (int64_t i = begin; i < end; ++i, of.first = of.last) {
             of.last = ends[i];
-            if (from_memory) {
-                fetch_lines<true>(to + (i + AHEAD) * n, M * V);
+            if (to.to_memory) {
+                if (adjacent || i + AHEAD < end) fetch_lines<true>(row(i + AHEAD), M * V);
                 for (int64_t e = of.first + LATER; e < std::min(of.last + LATER, fetched); ++e)
                     fetch_lines(y + of.indices[e] * pitch, M * V);
             }
-            sum_strip<false, M>(to + i * n, of, y, n);
+            sum_strip<false, M>(row(i), of, y, n);
         }
     }
 
@@ -326,10 +327,13 @@ template <class T, class A> struct Pass {
     template <bool past, class Y>
     __attribute__((noinline)) void sum(const Results& results, const Y* y, int64_t pitch,
                                        int64_t begin, int64_t end) const {
-        if constexpr (!past)
-            if (V <= width && width <= STRIP && results.are_whole(width))
-                return sum_short(results.data, y, pitch, begin, end, results.from_memory);
         const Results r = results;
+        if constexpr (!past)
+            if (V <= width && width <= STRIP && r.from == 0 && r.to == width) {
+                if (!r.target && r.stride == width) return sum_short<true>(results, y, pitch, begin, end);
+                // A tile of scattered rows needs the loop below, which fetches the next tile.
+                if (r.to_memory) return sum_short<false>(results, y, pitch, begin, end);
+            }
         Neighbours of{indptr[begin], 0, indices, weights, pitch};
         for (int64_t i = begin; i < end; ++i, of.first = of.last) {
             of.last = indptr[i + 1];
@@ -351,8 +355,8 @@ template <class T, class A> struct Pass {
             if (past && line < from) less(std::min(line + LINE, to) - from);
             for (; from + STRIP <= to; from += STRIP) {
                 if (then) fetch_inputs(b, r.next.from + from, STRIP);
+                if (!past && r.to_memory) fetch_lines<true>(row + from + FURTHER, STRIP);
                 if (r.from_memory) {
-                    if (!past) fetch_lines<true>(row + from + FURTHER, STRIP);
                     // Wider values take fewer instructions, so their loads run ahead by themselves.
                     for (int64_t e = of.first; sizeof(Y) == 2 && e < of.last; ++e)
                         fetch_lines(y + of.indices[e] * pitch + from + FURTHER, STRIP);

@@ -1,27 +1,35 @@
 // Mixing of whole rows, for matrices that gain nothing from tiles: small ones, and large graphs of
-// short rows. Threads divide the rows. A step, or a mix in place, needs a first pass that keeps all y.
+// short rows. Threads divide the rows. A step, or a mix in place, needs a first pass that keeps all y,
+// unless the graph suits chunks.hpp.
 
 #pragma once
 
+#include "chunks.hpp"
 #include "pass.hpp"
 
 namespace {
 
-// Take the steps of all rows, whose y lie `pitch` apart. Rows that follow each other
-// in memory and have the same coefficients are one long row.
+// Take the steps of rows first .. last - 1, whose y begin at `y` and lie `pitch` apart. Rows that follow
+// each other in memory and have the same coefficients are one long row.
 template <class T, class A>
-void step_whole(const Pass<T, A>& p, A* y, int64_t pitch, int threads, teleport::Run how) {
+void step_rows(const Pass<T, A>& p, A* y, int64_t pitch, int64_t first, int64_t last) {
     const bool adjacent = p.has_adjacent_inputs() && pitch == p.width;
     const auto same = [](const auto* values, int64_t a, int64_t b) {  // 0 and -0 differ
         return !values || !std::memcmp(values + a, values + b, sizeof *values);
     };
+    for (int64_t b = first, end; b < last; b = end) {
+        end = b + 1;
+        while (adjacent && end < last && same(p.lr, b, end) && same(p.betas, b, end)) ++end;
+        if (!adjacent && b + AHEAD < last) p.fetch_inputs(b + AHEAD, 0, p.width);
+        p.local_step(y + (b - first) * pitch, b, 0, (end - b) * p.width);
+    }
+}
+
+// The same for all rows.
+template <class T, class A>
+void step_whole(const Pass<T, A>& p, A* y, int64_t pitch, int threads, teleport::Run how) {
     teleport::in_pieces(how, threads, p.k, [&](int64_t, int64_t first, int64_t last) {
-        for (int64_t b = first, end; b < last; b = end) {
-            end = b + 1;
-            while (adjacent && end < last && same(p.lr, b, end) && same(p.betas, b, end)) ++end;
-            if (!adjacent && b + AHEAD < last) p.fetch_inputs(b + AHEAD, 0, p.width);
-            p.local_step(y + b * pitch, b, 0, (end - b) * p.width);
-        }
+        step_rows(p, y + first * pitch, pitch, first, last);
     });
 }
 
@@ -29,16 +37,57 @@ void step_whole(const Pass<T, A>& p, A* y, int64_t pitch, int threads, teleport:
 template <class T, class A, class Y>
 void sum_whole(const Pass<T, A>& p, const Y* y, int64_t pitch, int threads, teleport::Run how) {
     typename Pass<T, A>::Results results{p.out, p.out_stride, p.target, 0, p.width};
-    results.from_memory = p.k * p.width * int64_t(sizeof(Y)) > 2 * CACHE * threads;
+    const bool is_large = p.k * p.width * int64_t(sizeof(Y)) > 2 * CACHE * threads;
+    results.from_memory = results.to_memory = is_large || p.target;
     teleport::in_pieces(how, threads, p.k, [&](int64_t, int64_t first, int64_t last) {
         p.template sum<false>(results, y, pitch, first, last);
+    });
+}
+
+// Sum the rows of chunk c from the places of y.
+template <class T, class A> void sum_chunk(Pass<T, A> p, const Chunks& chunks, const A* y, int64_t c) {
+    const int64_t begin = chunks.row(c), end = chunks.row(c + 1);
+    const int64_t first = p.indptr[begin], entries = p.indptr[end] - first;
+    // One more than needed, so that a chunk without entries has an address too.
+    const auto places = (int64_t*)teleport::scratch<Chunks>((entries + 1) * sizeof(int64_t));
+    for (int64_t e = 0; e < entries; ++e) places[e] = chunks.place_of(p.indices[first + e]);
+    p.indices = places - first;
+    typename Pass<T, A>::Results results{p.out, p.out_stride, nullptr, 0, p.width};
+    results.to_memory = true;
+    p.template sum<false>(results, y, p.width, begin, end);
+}
+
+// Step and sum in one pass over memory, chunk after chunk.
+template <class T, class A>
+void run_chunks(const Pass<T, A>& p, const Chunks& chunks, int threads, teleport::Run how) {
+    A* const y = (A*)scratch(chunks.places * p.width * sizeof(A));
+    const auto step = [&](int64_t c) {
+        const int64_t begin = chunks.row(c);
+        step_rows(p, y + chunks.place_of(begin) * p.width, p.width, begin, chunks.row(c + 1));
+    };
+    teleport::in_pieces(how, threads, chunks.size(), [&](int64_t, int64_t first, int64_t last) {
+        for (int64_t c = first; c < last; ++c)
+            if (chunks.is_early[c]) step(c);
+    });
+    teleport::in_pieces(how, threads, chunks.ranges, [&](int64_t, int64_t first, int64_t last) {
+        for (int64_t c = chunks.first_of(first); c < chunks.first_of(last); ++c) {
+            if (c + 1 < chunks.size() && !chunks.is_early[c + 1]) step(c + 1);
+            sum_chunk(p, chunks, y, c);
+        }
     });
 }
 
 // Mix rows of at least a register.
 template <class T, class A> void run_whole(Pass<T, A> p, int threads, teleport::Run how) {
     if (p.grad || !p.apart()) {
-        A* const y = (A*)scratch(p.k * p.width * sizeof(A));
+        const int64_t row_bytes = p.width * sizeof(A);
+        // Chunks save traffic to memory, but must read the matrix once more.
+        const bool is_large = row_bytes >= 128 && p.k * row_bytes > 4 * CACHE * threads;
+        if (is_large && !p.source && !p.target) {
+            const Chunks chunks(p.k, p.indptr, p.indices, row_bytes, threads);
+            if (chunks.places) return run_chunks(p, chunks, threads, how);
+        }
+        A* const y = (A*)scratch(p.k * row_bytes);
         step_whole(p, y, p.width, threads, how);
         return sum_whole(p, y, p.width, threads, how);
     }
