@@ -134,6 +134,7 @@ DASHES: dict[str, tuple[float, ...]] = {
     "od_equi_dyn": (5, 1, 3, 1),
     "dynamic_regular": (2, 3),
     "d_cliques": (4, 3),
+    "one_peer_ring": (3, 1),
 }
 """Dash patterns, as lengths of dashes and gaps in line widths. Each is short enough to repeat
 within a legend entry.

@@ -39,6 +39,26 @@ def ring(n_nodes: int, *, self_weight: Annotated[Weight | None, ADDED] = None) -
     return static(Mixing.from_edges(n_nodes, W.rows, W.indices, weights))
 
 
+@TOPOLOGIES.register("one_peer_ring")
+def one_peer_ring(n_nodes: int) -> Topology:
+    """A ring whose nodes average with their left and their right neighbour in turn, weights 1/2.
+
+    It has the links of the ring, and sends half as much. Even rounds pair the nodes (0, 1), (2, 3),
+    .., and odd rounds (1, 2), (3, 4), .., (n - 1, 0). Two matchings cannot cover a ring with an odd
+    n, so the link (n - 1, 0) then has a third round to itself; that rule is ours.
+
+    Source: the name is from Wang et al. 2025, "From promise to practice".
+    """
+    if n_nodes <= 2:
+        return ring(n_nodes)
+    check_size(n_nodes, 6 * n_nodes, FROM_PAIRS)
+    links = [(i, (i + 1) % n_nodes) for i in range(n_nodes)]
+    matchings = [links[::2], links[1::2]]
+    if n_nodes % 2:
+        matchings.append([matchings[0].pop()])
+    return Topology([metropolis_hastings(n_nodes, pairs) for pairs in matchings])
+
+
 @TOPOLOGIES.register("chain")
 def chain(n_nodes: int) -> Topology:
     """A line: node i is linked to i + 1; weights 1/3 (Metropolis-Hastings)."""
