@@ -630,6 +630,12 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
     momentum_buffer: MomentumBuffer = "travels"
     """What happens to the momentum of a model that moves: it "travels", "stays" or is "reset"."""
 
+    tb_gossips_momentum: bool = False
+    """Whether the step averages the momentum buffers of neighbours, as it does their parameters.
+
+    Runs then need SGD with a momentum, and real nodes gossip before they teleport.
+    """
+
     momentum: ClassVar[bool] = True
     """Whether the step uses the run's `momentum`. If not, that setting is refused."""
 
@@ -998,8 +1004,8 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
 
         If nodes have different weights in the objective, a node's weight multiplies its whole
         movement. Applied to each gradient, it would only change how fast the node approaches its
-        own minimum. The exception is a momentum that travels: it sums gradients of several nodes,
-        so each gradient keeps its weight.
+        own minimum. The exception is a momentum that travels or is gossiped: it sums gradients of
+        several nodes, so each gradient keeps its weight.
 
         Args:
             x: The parameters, (models, parameters).
@@ -1019,7 +1025,8 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
             ...         return state | {"x": self.descend(x, state.get("momentum"), r)}
         """
         momentum_travels = self.activation != "all" and self.momentum_buffer == "travels"
-        if r.uneven and (momentum is None or not momentum_travels):
+        is_shared = momentum_travels or self.tb_gossips_momentum
+        if r.uneven and (momentum is None or not is_shared):
             return r.mix(train_locally(x, momentum, r, self.local_steps))
         last = self.local_steps - 1
         for h in range(last):

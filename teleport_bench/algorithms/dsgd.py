@@ -1,7 +1,10 @@
 """Decentralized SGD."""
 
+from typing import Annotated
+
 from teleport_bench.algorithms.base import Algorithm, Round, State
 from teleport_bench.core.registry import ALGORITHMS
+from teleport_bench.core.strict_model import ADDED
 
 
 @ALGORITHMS.register("dsgd")
@@ -10,18 +13,28 @@ class DSGD(Algorithm):
 
         x_i <- sum_j W_ij (x_j - eta grad F_j(x_j))
 
-    This order is known as "adapt then combine". A momentum buffer (heavy ball or Nesterov) stays at
-    its node; only parameters are mixed.
+    This order is known as "adapt then combine". By default a momentum buffer (heavy ball or
+    Nesterov) stays at its node, and only parameters are mixed.
 
     Source: Lian et al. 2017, "Can decentralized algorithms outperform centralized algorithms?",
     https://arxiv.org/abs/1705.09056.
+
+    Args:
+        gossip_momentum: Whether neighbours average their momentum too, which doubles each message:
+            d = beta m + g, x <- W (x - eta d), m <- W d. It needs SGD with a momentum.
     """
 
     label = "D-SGD"
     optimizers = True  # the gradient goes through sgd_mix once
     search_space = {}  # only the settings that all methods share
 
+    def __init__(self, *, gossip_momentum: Annotated[bool, ADDED] = False) -> None:
+        self.tb_gossips_momentum = gossip_momentum
+
     def step(self, state: State, r: Round) -> State:
         x = r.fetch(state["x"])  # every node keeps its own token, so nothing moves
         g = r.gradient(x)
-        return state | {"x": r.sgd_mix(x, g, state.get("momentum"))}
+        x = r.sgd_mix(x, g, state.get("momentum"))  # also updates the momentum, in place
+        if self.tb_gossips_momentum:
+            return state | {"x": x, "momentum": r.mix(state["momentum"])}
+        return state | {"x": x}

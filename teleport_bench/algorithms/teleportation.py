@@ -7,6 +7,7 @@ from pydantic import Field
 from teleport_bench.algorithms.base import Algorithm, LocalSteps, MomentumBuffer, Round, State
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS
+from teleport_bench.core.strict_model import ADDED
 
 
 @ALGORITHMS.register("teleportation")
@@ -36,6 +37,9 @@ class Teleportation(Algorithm):
             buffer of zero, so that momentum only acts within the local steps of one round. With a
             single local step, "reset" is SGD without momentum; with Nesterov's, its step size is (1
             + beta) eta.
+        gossip_momentum: Whether the tokens average their momentum too, which doubles each message
+            of the gossip: d = beta m + g, x <- W (x - eta d), m <- W d. It needs SGD with a
+            momentum that travels.
     """
 
     label = "TELEPORTATION"
@@ -53,7 +57,13 @@ class Teleportation(Algorithm):
         momentum_buffer: Annotated[
             MomentumBuffer, Field(exclude_if=lambda buffer: buffer == "travels")
         ] = "travels",
+        gossip_momentum: Annotated[bool, ADDED] = False,
     ) -> None:
+        if gossip_momentum and momentum_buffer != "travels":
+            raise UserError(
+                "gossip_momentum needs a momentum that travels with its token, got "
+                f'momentum_buffer = "{momentum_buffer}": remove one of them'
+            )
         if holders == "fixed" and momentum_buffer != "travels":
             raise UserError(
                 f'momentum_buffer = "{momentum_buffer}" has no effect with holders = "fixed", '
@@ -62,10 +72,14 @@ class Teleportation(Algorithm):
         self.activation = "uniform" if holders == "uniform" else "all"
         self.local_steps = local_steps
         self.momentum_buffer = momentum_buffer
+        self.tb_gossips_momentum = gossip_momentum
 
     def step(self, state: State, r: Round) -> State:
         # The teleport. The simulator has one row for each token, so `fetch` copies nothing: the row
         # gets the minibatch of its new holder, whom engine/draws.py draws, and the message is
         # counted. In distributed mode, `fetch` receives the model from the last holder.
         state = r.fetch(state)
-        return state | {"x": self.descend(state["x"], state.get("momentum"), r)}
+        x = self.descend(state["x"], state.get("momentum"), r)  # the local step and the gossip
+        if self.tb_gossips_momentum:
+            return state | {"x": x, "momentum": r.mix(state["momentum"])}
+        return state | {"x": x}

@@ -74,7 +74,8 @@ class Moves:
         ends_with_gossip = algorithm.supports_outages or (
             self.is_built_in and algorithm.sends_ahead
         )
-        self.fused = form == "fused" and self.moves and ends_with_gossip
+        can_defer = ends_with_gossip and not algorithm.tb_gossips_momentum
+        self.fused = form == "fused" and self.moves and can_defer
         if self.fused and self.has_server:  # its answer cannot bring the rest of the state
             self.fused = not any(map(self._templates, facts.states(self.spec.rounds)))
 

@@ -165,6 +165,10 @@ def _check_steps(spec: Settings, method: Algorithm) -> Mistakes:
     ):
         buffer = f'momentum_buffer = "{method.momentum_buffer}"'
         yield "algorithm", f"{buffer} needs momentum > 0, got momentum = 0"
+    if method.tb_gossips_momentum and optimizer != "sgd":
+        yield "algorithm", f"gossip_momentum only works with SGD, got '{optimizer}': remove one"
+    elif method.tb_gossips_momentum and not spec.momentum:
+        yield "algorithm", "gossip_momentum needs momentum > 0, got momentum = 0: set one, as 0.9"
     if spec.nesterov and not spec.momentum:
         yield "nesterov", "nesterov = true needs momentum > 0, got momentum = 0"
 
