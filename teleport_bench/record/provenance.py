@@ -48,12 +48,15 @@ def environment(device: torch.device) -> dict[str, Any]:
         device: The device of the runs.
 
     Returns:
-        The system, processor, device, threads and package versions, with their hash as "id".
+        The system, processor, vector instructions in use (such as "AVX2" or "AVX512"), device,
+        threads and package versions, with their hash as "id".
     """
     facts: dict[str, Any] = {
         "system": platform.system(),
         "machine": platform.machine(),
         "processor": _processor(),
+        # It chooses torch's kernels and our C++ library, whose sums round differently with each.
+        "instructions": torch.backends.cpu.get_cpu_capability(),
         "cores": native.cores(),
         "threads": torch.get_num_threads(),
         "device": torch.cuda.get_device_name(device) if device.type == "cuda" else "cpu",
