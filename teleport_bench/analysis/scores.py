@@ -13,7 +13,7 @@ from teleport_bench.costs.account import Account
 from teleport_bench.costs.budgets import Spending, Unit
 from teleport_bench.record import Record
 from teleport_bench.search.keys import Tune
-from teleport_bench.search.races import Loss, Score, Trial
+from teleport_bench.search.races import Loss, Score, Trial, with_ties_equal
 from teleport_bench.spec.lengths import read_limits
 from teleport_bench.spec.run import RunSpec
 from teleport_bench.steps.calls import CallsByRound
@@ -36,6 +36,7 @@ class Judge:
         self, suite: Suite, tune: Tune, run: PlannedRun, records: Mapping[str, Record]
     ) -> None:
         self.metric = tune.metric
+        self.tie_tolerance = suite.plan.rules.tie_tolerance
         self._max_rise = tune.max_rise
         self._n_seeds = len(tune.seeds)
         self._rules = suite.plan.rules
@@ -60,12 +61,12 @@ class Judge:
     def losses(self, runs: Mapping[Trial, Sequence[PlannedRun]], n_seeds: int) -> dict[Trial, Loss]:
         """Return how each trial did in a race on so many seeds, given its valid runs."""
         sign = METRICS[self.metric].sign
-        losses = {}
-        for trial, scores in self.scores(runs).items():
-            finished = [*filter(None, scores)]
-            mean = Score.mean(finished)
-            losses[trial] = Loss(n_seeds - len(finished), -sign * mean.value, -mean.closeness)
-        return losses
+        finished = {trial: [*filter(None, each)] for trial, each in self.scores(runs).items()}
+        means = {trial: Score.mean(scores) for trial, scores in finished.items()}
+        return {
+            trial: Loss(n_seeds - len(finished[trial]), -sign * mean.value, -mean.closeness)
+            for trial, mean in with_ties_equal(means, self.tie_tolerance).items()
+        }
 
     def scores(self, runs: Mapping[Trial, Sequence[PlannedRun]]) -> dict[Trial, list[Score | None]]:
         """Score the runs of some trials; None unless one finished and the metric has a value."""

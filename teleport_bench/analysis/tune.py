@@ -200,7 +200,7 @@ def _choose_finalist(
     tried = judge.scores(track.runs_by_trial())
     return Tuned(
         finalists=finalists,
-        best=best_of(finalists, judge.metric),
+        best=best_of(finalists, judge.metric, judge.tie_tolerance),
         metric=judge.metric,
         space=track.strategy.space,
         given_lr=track.first_runs[0].spec.lr,

@@ -70,6 +70,8 @@ def stored_rules(suite: PlannedSuite) -> dict[str, Any]:
         keys["tuning_rules"] = rules.tuning_version
     if not rules.guesses_spaces and _with_misplaced_setting(suite):
         keys["spaces"] = "points"
+    if rules.tie_tolerance and "tune" in suite.source:  # only the records tell whether it matters
+        keys["tie_tolerance"] = rules.tie_tolerance
     return keys
 
 
@@ -80,10 +82,15 @@ def rules_as_stored(suite: PlannedSuite, content: Mapping[str, Any]) -> Rules:
         "tuning_rules": "tuning_version",
         "spaces": "guesses_spaces",
     }
-    lacking = [fields[key] for key in stored_rules(suite) if key not in content]
+    lacking = [fields[key] for key in stored_rules(suite) if key in fields and key not in content]
     earlier = Rules.of_stored({})
-    rules: Rules = suite.plan.rules
+    rules = with_ties_as_stored(suite.plan.rules, content)
     return replace(rules, **{name: getattr(earlier, name) for name in lacking})
+
+
+def with_ties_as_stored(rules: Rules, content: Mapping[str, Any]) -> Rules:
+    """Return rules that decide ties as they were decided when `content` was stored."""
+    return replace(rules, tie_tolerance=Rules.of_stored(content).tie_tolerance)
 
 
 def with_epochs_of(rules: Rules, other: Rules) -> Rules:

@@ -39,6 +39,7 @@ def upgrade_plan(suite_state: dict[str, Any]) -> bool:
         counts_idle_nodes=not plan["lengths"],  # as in suite.json, which omits empty ones
         adds_named_latency=True,
         guesses_spaces=True,
+        tie_tolerance=0.0,
     )
     return True
 

@@ -5,6 +5,7 @@ Today's code calls its methods, and never asks which release a suite is from.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -14,6 +15,7 @@ from teleport_bench.core.spaces import DIGITS, Range, read_range
 from teleport_bench.core.strict_model import walk_nested
 from teleport_bench.costs.budgets import Unit
 from teleport_bench.legacy.epochs import EarlierConverter
+from teleport_bench.search.races import TIE_TOLERANCE
 from teleport_bench.spec.lengths import Converter
 
 Candidates = Literal["paper", "powers_of_two"]
@@ -25,6 +27,9 @@ EARLIER_RULES, RULES = 1, 2
 By the earlier rules, of 0.3.0, all ranges had three digits, and the way to a target was compared in
 rounds even if these differed between trials.
 """
+
+WITH_EXACT_TIES = re.compile(r"leaderboard/\w+-v[123]")
+"""The tasks whose baselines were tuned without a tolerance for ties. A version never changes."""
 
 Lengths = Mapping[str, list[Any]]
 """The rounds that each budget pays for, as `Planner` remembers them."""
@@ -50,23 +55,45 @@ class Rules:
     """Whether a named network adds its latency to measured ones, unless the suite says."""
     guesses_spaces: bool = False
     """Whether tuning may replace the values of a grid's tables, and `--set` those of tuning."""
+    tie_tolerance: float = TIE_TOLERANCE
+    """The relative difference up to which the scores of two trials are equal. It was 0 until 0.6.0.
+    """
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Unpickle the rules. Those of 0.6.0 have no tolerance for ties."""
+        vars(self).update({"tie_tolerance": 0.0} | state)
 
     @classmethod
     def of_arguments(
-        cls, candidates: Candidates, lengths: Lengths | None, tuning_rules: int, *, is_stored: bool
+        cls,
+        name: str,
+        candidates: Candidates,
+        lengths: Lengths | None,
+        tuning_rules: int,
+        *,
+        is_stored: bool,
     ) -> Rules:
         """Return the rules that the arguments of `Suite.from_source` ask for."""
-        return cls(candidates, tuning_rules, lengths is None, adds_named_latency=is_stored)
+        return cls(
+            candidates,
+            tuning_rules,
+            counts_idle_nodes=lengths is None,
+            adds_named_latency=is_stored,
+            tie_tolerance=0.0 if WITH_EXACT_TIES.fullmatch(name) else TIE_TOLERANCE,
+        )
 
     @classmethod
     def of_stored(cls, content: Mapping[str, Any]) -> Rules:
         """Return the rules of a parsed suite.json, which names each later rule that it needs."""
+        has_tuned = "tune" in content.get("suite", {})
         return cls(
             candidates="paper" if "candidates" in content else "powers_of_two",
             tuning_version=int(content.get("tuning_rules", EARLIER_RULES)),
             counts_idle_nodes=content.get("lengths") is None,
             adds_named_latency=True,
             guesses_spaces="spaces" not in content,
+            # A suite that was stored without tuning has no choices to keep.
+            tie_tolerance=float(content.get("tie_tolerance", 0.0 if has_tuned else TIE_TOLERANCE)),
         )
 
     def largest_k(self, n_nodes: int) -> int:

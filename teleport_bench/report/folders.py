@@ -21,7 +21,7 @@ from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import UserError, brief, first_few
 from teleport_bench.core.files import remove, write_atomically
 from teleport_bench.core.registry import used_versions
-from teleport_bench.legacy.dependence import corrects_spaces, rules_as_stored
+from teleport_bench.legacy.dependence import corrects_spaces, rules_as_stored, with_ties_as_stored
 from teleport_bench.record import Records, Store
 from teleport_bench.record.provenance import code
 from teleport_bench.record.store import SUITE_FILE, refuse_link, writing
@@ -325,19 +325,23 @@ def with_stored_tuning(suite: Suite, folder: Path) -> Suite:
     """Make the suite tune as it did when it was stored in this folder.
 
     It gets the stored rules and choices, which leaves the results valid until the user updates
-    them. Any other suite is returned unchanged.
+    them. A suite that was edited since only keeps the rule for ties, so that no choice changes by
+    adding seeds or methods.
     """
     if not suite.spec.tune:
         return suite
     try:
         stored = json.loads((folder / SUITE_FILE).read_text("utf-8"))
-        if not is_same_suite(stored["suite"], suite.source):
-            return suite
+        is_same = is_same_suite(stored["suite"], suite.source)
+        rules = with_ties_as_stored(suite.plan.rules, stored)
     except UNREADABLE:  # nothing is stored
         return suite
-    if (rules := rules_as_stored(suite, stored)) != suite.plan.rules:
+    if is_same:
+        rules = rules_as_stored(suite, stored)
+    if rules != suite.plan.rules:
         suite = plan_again(suite, rules=rules)
-    adopt_choices(suite, stored)
+    if is_same:
+        adopt_choices(suite, stored)
     return suite
 
 

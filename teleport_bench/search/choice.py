@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.core.seeds import generator
-from teleport_bench.search.races import Score, Trial
+from teleport_bench.search.races import TIE_TOLERANCE, Score, Trial, with_ties_equal
 from teleport_bench.search.space import SearchSpace
 
 MAX_RESAMPLES = 2000
@@ -159,10 +159,10 @@ class Tuned:
         return [(self.settings(trial), mean.value) for trial, mean in means.items()]
 
 
-def best_of(finalists: Finalists, metric: str) -> Trial | None:
+def best_of(finalists: Finalists, metric: str, tolerance: float = TIE_TOLERANCE) -> Trial | None:
     """Return the trial with the best mean among those that finished with every seed."""
     sign = METRICS[metric].sign
-    means = _mean_scores(finalists)
+    means = with_ties_equal(_mean_scores(finalists), tolerance)
     return max(
         means, key=lambda trial: (sign * means[trial].value, means[trial].closeness), default=None
     )
@@ -210,7 +210,7 @@ def resamples(n_seeds: int) -> tuple[NDArray[np.float64], tuple[float, ...]]:
 def _is_largest(values: NDArray[np.float64]) -> NDArray[np.bool_]:
     """Mark the largest values of each row, up to the rounding of sums."""
     maximum = values.max(1, keepdims=True)
-    is_largest: NDArray[np.bool_] = values >= maximum - 1e-12 * np.abs(maximum)
+    is_largest: NDArray[np.bool_] = values >= maximum - TIE_TOLERANCE * np.abs(maximum)
     return is_largest
 
 

@@ -59,6 +59,21 @@ class Score(NamedTuple):
         return cls(total / max(1, len(scores)), math.fsum(score.closeness for score in scores))
 
 
+TIE_TOLERANCE = 1e-12
+"""The relative difference up to which two scores are equal: it is the rounding of their sums."""
+
+
+def with_ties_equal(means: Mapping[Trial, Score], tolerance: float) -> dict[Trial, Score]:
+    """Give one value to scores within a relative tolerance, so that rounding decides no tie."""
+    merged: dict[float, float] = {}
+    lowest = math.nan  # of the present group of equal values
+    for value in sorted({mean.value for mean in means.values()}):
+        if not math.isclose(value, lowest, rel_tol=tolerance):
+            lowest = value
+        merged[value] = lowest
+    return {trial: mean._replace(value=merged[mean.value]) for trial, mean in means.items()}
+
+
 class Loss(NamedTuple):
     """How a trial did in a race. Better ones sort first."""
 

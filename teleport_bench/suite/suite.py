@@ -234,7 +234,7 @@ class Suite(FillsNewFields):
             <Suite one: 1 run>
         """
         where = where or locator or SourceMap(name, "")
-        rules = Rules.of_arguments(candidates, lengths, tuning_rules, is_stored=where.stored)
+        rules = Rules.of_arguments(name, candidates, lengths, tuning_rules, is_stored=where.stored)
         return plan_suite(
             name, source, where, SuitePlan.empty(rules, epoch_lengths, lengths), check
         )
