@@ -6,13 +6,17 @@ from typing import Annotated, Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
-from pydantic import Field, PositiveFloat, PositiveInt
+from pydantic import Field, NonNegativeInt, PositiveFloat, PositiveInt
 
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import PARTITIONS
-from teleport_bench.data.partition import MAX_SAMPLES, NONE, Shards, dirichlet_shares
+from teleport_bench.core.strict_model import ADDED
+from teleport_bench.data.partition import MAX_SAMPLES, NONE, Shards, classes_of, dirichlet_shares
 
 Weights = Literal["samples", "nodes"]  # how the nodes' functions are weighted: see `partition`
+
+Classes = Annotated[list[NonNegativeInt], Field(min_length=1)]
+PIECES = 2  # of a node in "by_class", by default
 
 
 @PARTITIONS.register("by_class")
@@ -22,7 +26,8 @@ def by_class(
     shard_size: int,
     rng: np.random.Generator,
     *,
-    pieces: PositiveInt = 2,
+    pieces: PositiveInt = PIECES,
+    classes: Annotated[list[Classes] | None, ADDED] = None,
 ) -> Shards:
     """Samples are sorted by class and cut into equal pieces, of which each node gets a few.
 
@@ -36,13 +41,21 @@ def by_class(
         rng: The source of randomness.
         pieces: The number of pieces at each node. With few pieces, a node has few classes, or few
             ranges of a regression target.
+        classes: The classes of each node in place of random pieces, as in [[0, 1], [1, 2]]. A class
+            is divided equally among the nodes that list it, and all shards are then cut to the size
+            of the smallest, as in the code of Takezawa et al. 2023.
 
     Returns:
-        Disjoint sample ids, (n_nodes, shard_size).
+        Disjoint sample ids, (n_nodes, shard_size). With `classes`, they may end with padding.
 
     Raises:
-        UserError: If a target is not a single number, or a shard has fewer samples than pieces.
+        UserError: If a target is not a single number, a shard has fewer samples than pieces, or
+            `classes` does not fit the nodes or the data.
     """
+    if classes is not None:
+        if pieces != PIECES:
+            raise UserError("partition 'by_class' takes pieces or classes, got both: remove one")
+        return _deal_listed_classes(classes_of(labels, "by_class"), classes, n_nodes, rng)
     if labels.ndim != 1:
         raise UserError(
             "partition 'by_class' needs one number as the target of each sample, which these do "
@@ -59,6 +72,34 @@ def by_class(
     node, piece = np.divmod(rng.permutation(n_nodes * pieces), pieces)
     sizes = shard_size // pieces + (piece < shard_size % pieces)
     return ids[np.argsort(np.repeat(node, sizes), kind="stable")].reshape(n_nodes, shard_size)
+
+
+def _deal_listed_classes(
+    labels: NDArray[Any], classes: list[list[int]], n_nodes: int, rng: np.random.Generator
+) -> Shards:
+    """Return equal shards of each node's classes, padded to (n_nodes, N // n_nodes)."""
+    if len(classes) != n_nodes:
+        raise UserError(
+            f"partition 'by_class' lists the classes of {len(classes)} nodes, but the run has "
+            f"{n_nodes}: give one list for each node"
+        )
+    parts: list[list[NDArray[np.int64]]] = [[] for _ in range(n_nodes)]
+    for label in sorted(set().union(*classes)):
+        owners = [node for node in range(n_nodes) if label in classes[node]]
+        ids = rng.permutation(np.flatnonzero(labels == label))
+        if len(ids) < len(owners):
+            raise UserError(
+                f"partition 'by_class' gives class {label} to {len(owners)} of the nodes, but it "
+                f"has {len(ids)} training samples: list classes from 0 to {labels.max()} that have "
+                "a sample for each of their nodes"
+            )
+        for node, part in zip(owners, np.array_split(ids, len(owners)), strict=True):
+            parts[node].append(part)
+    shuffled = [rng.permutation(np.concatenate(of_node)) for of_node in parts]
+    size = min(map(len, shuffled))
+    shards = np.full((n_nodes, len(labels) // n_nodes), NONE)
+    shards[:, :size] = [ids[:size] for ids in shuffled]
+    return shards
 
 
 @PARTITIONS.register("by_column")

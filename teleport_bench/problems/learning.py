@@ -451,7 +451,7 @@ class Learning(Problem):
         description: dict[str, Any] = {
             "data": self.dataset.describe(),
             "parameters": self.n_params,
-            "shard_size": shards.shape[1],
+            "shard_size": int(shard_sizes(shards).max()),
         }
         if len(set(sizes)) > 1:
             description["shard_sizes"] = sizes
