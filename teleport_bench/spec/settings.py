@@ -157,6 +157,8 @@ def explain_key(key: str, settings: Mapping[str, Any] | None = None) -> str:
     """
     if key == "epochs":
         return "; did you mean 'rounds'? It takes epochs too, as in rounds = \"300 epochs\""
+    if key == "exclude":
+        return ", which belongs to a grid: write grid.exclude"
     if key in NAMES_ELSEWHERE:
         return f"; did you mean '{NAMES_ELSEWHERE[key]}'?"
     owners = [

@@ -38,6 +38,7 @@ from teleport_bench.suite.mistakes import Mistakes
 from teleport_bench.suite.networks import networks_of, notes_on_orders
 from teleport_bench.suite.pairing import NO_PAIR, pairs_of_claim
 from teleport_bench.suite.plan import PlannedRun, SuitePlan
+from teleport_bench.suite.points import EXCLUDE
 from teleport_bench.suite.settings import Scalar, is_device, keys_of, matches, show, value_of
 from teleport_bench.suite.toml import SourceMap
 from teleport_bench.topologies import topology
@@ -488,7 +489,7 @@ def notes_on(suite: SuiteSpec, plan: SuitePlan, source: dict[str, Any]) -> Itera
                 yield f"{key} has no effect without a [[method]]: add one"
     else:
         for key in suite.grid:
-            if all(
+            if key != EXCLUDE and all(
                 key in raw.get("grid", ()) or has_nested(raw, key.split("."))
                 for raw in suite.method
             ):

@@ -18,6 +18,7 @@ from teleport_bench.search.keys import (
 )
 from teleport_bench.search.strategies import strategy_of
 from teleport_bench.spec.run import canonical, flatten
+from teleport_bench.suite.exclusions import Exclusion, check_exclusions, read_exclusions
 from teleport_bench.suite.keys import SuiteSpec
 from teleport_bench.suite.method_runs import MethodRuns
 from teleport_bench.suite.mistakes import Mistakes
@@ -43,10 +44,11 @@ def expand(suite: SuiteSpec, plan: SuitePlan, mistakes: Mistakes) -> None:
     """
     where = mistakes.where
     _check_size(suite, where)
+    exclusions = read_exclusions(suite.grid, (), mistakes)
     methods = []
     for index in range(len(suite.method)):
         with mistakes.collecting():
-            method = MethodRuns(suite, index, mistakes, plan)
+            method = MethodRuns(suite, index, mistakes, plan, exclusions)
             method.plan_all()
             methods.append(method)
     if len(methods) < len(suite.method):
@@ -55,11 +57,27 @@ def expand(suite: SuiteSpec, plan: SuitePlan, mistakes: Mistakes) -> None:
     plan.reported = [run for method in methods for run in method.runs]
     if where.stored and plan.choices:
         return  # it was checked when it was run, and with its choices it opens without its trials
+    _check_excluded(exclusions, methods, plan, mistakes)
     plan.tuning = _plan_tuning(methods, MAX_RUNS - len(plan.reported), mistakes)
     for message in _find_repetitions([m for m in methods if not m.has_own_mistakes], where):
         mistakes.add(message)
     _check_short_trials(methods, plan, mistakes)
     _check_tuning(suite, plan, mistakes)
+
+
+def _check_excluded(
+    shared: Sequence[Exclusion], methods: Sequence[MethodRuns], plan: SuitePlan, mistakes: Mistakes
+) -> None:
+    """Check the `exclude` of every grid, and that some run is left."""
+    check_exclusions(shared, plan.reported, mistakes)
+    for method in methods:
+        check_exclusions(method.own_exclusions, method.runs, mistakes)
+        if not method.runs and mistakes.has_all_labels:
+            message = "exclude leaves this method no run: remove the method, or exclude less"
+            if plan.reported:
+                mistakes.where.note(method.place, message)
+            else:
+                mistakes.add(mistakes.where.at(method.place, message))
 
 
 def _plan_tuning(methods: Sequence[MethodRuns], limit: int, mistakes: Mistakes) -> list[PlannedRun]:

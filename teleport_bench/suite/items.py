@@ -35,7 +35,13 @@ from teleport_bench.core.metrics import (
     is_simulated,
 )
 from teleport_bench.core.strict_model import StrictModel, error_at
-from teleport_bench.suite.settings import Scalar, matches, value_of, varying, with_full_graph_names
+from teleport_bench.suite.settings import (
+    Scalar,
+    matches,
+    meets,
+    varying,
+    with_full_graph_names,
+)
 from teleport_bench.suite.styles import Limits, StyleSpec
 
 T = TypeVar("T")
@@ -89,6 +95,10 @@ def as_list(keys: str | Sequence[str] | None) -> list[str]:
 Settings = Annotated[str | list[str], BeforeValidator(_check_keys)]
 Patterns = Annotated[str | list[str], BeforeValidator(_check_patterns)]
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$", max_length=64)]
+Filter = Annotated[
+    dict[str, Annotated[Scalar | list[Scalar], BeforeValidator(_check_scalars)]],
+    AfterValidator(with_full_graph_names),
+]
 
 
 class Labelled(Protocol):
@@ -114,10 +124,7 @@ class Item(StrictModel):
 
     name: Name
     """The name of the item's files in the report."""
-    where: Annotated[
-        dict[str, Annotated[Scalar | list[Scalar], BeforeValidator(_check_scalars)]],
-        AfterValidator(with_full_graph_names),
-    ] = {}
+    where: Filter = {}
     """A filter: settings by dotted key, each with a value or a list of allowed values. Only runs
     that match all of them are used."""
     network: dict[str, Any] = {}
@@ -213,11 +220,7 @@ class Item(StrictModel):
         patterns = [pattern for _, pattern in self.named("label")]
         if patterns and not any(matches(label, pattern) for pattern in patterns):
             return False
-        for key, condition in self.where.items():
-            allowed = condition if isinstance(condition, list) else [condition]
-            if value_of(settings, key) not in allowed:
-                return False
-        return True
+        return meets(settings, self.where)
 
 
 class CaptionedItem(Item):

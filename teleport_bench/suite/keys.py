@@ -65,7 +65,8 @@ class Method(StrictModel):
     search: Search | None = None
     """How tuning chooses k; it follows from `active = "search"` or `active = "best"`."""
     grid: dict[str, Values] = {}
-    """Lists of values by setting, like the suite's `[grid]`. The method runs every combination."""
+    """Lists of values by setting, like the suite's `[grid]`. The method runs every combination.
+    Its `exclude` applies in addition to the suite's."""
     tune: MethodTune = MethodTune()
     """The values that tuning tries for this method, as in `tune = { lr = [0.5, 1.0] }`. Each list
     replaces that of the same setting in `[tune]`, or is added to them."""
@@ -92,7 +93,10 @@ class SuiteSpec(StrictModel):
     """The settings that all runs share: the keys of `[run]`."""
     grid: dict[str, Values] = {}
     """Lists of values by setting. Every combination is run. To vary several settings together, list
-    them as tables under the key "*". Keys of `[network]` can be varied too, as "network.upload"."""
+    them as tables under the key "*". Keys of `[network]` can be varied too, as "network.upload".
+    The key `exclude` lists filters like the `where` of a table, as in `exclude = [{ nodes = 256,
+    topology = ["ring", "torus"] }]`; a run that matches any of them is left out. A method with its
+    own graph, such as all-reduce SGD, runs once for all listed topologies."""
     method: Items[dict[str, Any]] = []
     """The methods to compare. Their settings and grids override `[run]` and `[grid]`."""
     set: dict[str, Any] = {}

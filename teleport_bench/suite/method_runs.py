@@ -32,6 +32,12 @@ from teleport_bench.spec.lengths import (
 )
 from teleport_bench.spec.run import RunSpec, canonical, flatten, is_plain_lr
 from teleport_bench.spec.settings import ALL_NODES, MAX_SEED, has_all_active
+from teleport_bench.suite.exclusions import (
+    Exclusion,
+    excludes_run,
+    excludes_settings,
+    read_exclusions,
+)
 from teleport_bench.suite.keys import SuiteSpec, set_nested
 from teleport_bench.suite.labels import Namesake, distinguishing_keys, extended_label
 from teleport_bench.suite.method_checks import check_algorithm, check_tuned_key, note_replaced
@@ -43,7 +49,10 @@ from teleport_bench.suite.points import (
     METHOD_KEYS,
     TABLES,
     Point,
+    PointError,
+    applied,
     find_in_values,
+    part_of,
 )
 from teleport_bench.suite.settings import RECORDED, fill_label
 
@@ -58,12 +67,20 @@ class MethodRuns:
         specs: Makes their settings.
         grid: The sources of these settings.
         space: The values that tuning may try.
+        own_exclusions: The entries of `exclude` in its own grid.
         runs: Its reported runs, once `plan_all` has been called.
         removed: The paths of its invalid settings, which its runs lack.
         lacks_short_trials: Whether, at some point of the grid, none of them pays for a round.
     """
 
-    def __init__(self, suite: SuiteSpec, index: int, mistakes: Mistakes, plan: SuitePlan) -> None:
+    def __init__(
+        self,
+        suite: SuiteSpec,
+        index: int,
+        mistakes: Mistakes,
+        plan: SuitePlan,
+        shared_exclusions: Sequence[Exclusion] = (),
+    ) -> None:
         self.suite = suite
         self.mistakes = mistakes
         self.where = mistakes.where
@@ -74,7 +91,11 @@ class MethodRuns:
         self.place = self.specs.place
         self.removed = self.specs.removed
         self.grid = self.specs.grid
+        self.own_exclusions = read_exclusions(self.method.grid, self.place, mistakes)
+        self._exclusions = [*shared_exclusions, *self.own_exclusions]
         self.runs: list[PlannedRun] = []
+        self._points: list[Point] = []  # of `runs`
+        self._topology_of_run: dict[str, str] = {}  # as first written, if the algorithm ignores it
         self.lacks_short_trials = False
         self._index = index
         self._plan = plan
@@ -102,26 +123,45 @@ class MethodRuns:
     def plan_all(self) -> None:
         """Plan the run at every point of the grid, and collect their mistakes."""
         task = f"planning method {self._index + 1} of {len(self.suite.method)}"
+        n_valid = 0
         for index, point in enumerate(with_progress(task, self.grid.points(), self.grid.n_points)):
             with self.mistakes.collecting(self.removed):
-                self.runs.append(_with_own_search(self._run_at(point)))
+                self._add_run_at(point)
+                n_valid += 1
             # After a mistake, only so many further points of a large grid are checked for more.
-            if index >= MAX_CHECKED_POINTS and (self.removed or len(self.runs) <= index):
+            if index >= MAX_CHECKED_POINTS and (self.removed or n_valid <= index):
                 break
         label_has_settings = "{" in (self.method.label or "{")
-        if len(self.runs) < self.grid.n_points or (self.has_own_mistakes and label_has_settings):
+        if n_valid < self.grid.n_points or (self.has_own_mistakes and label_has_settings):
             self.mistakes.has_all_labels = False
         elif self._placeholder and len({run.trial for run in self.runs}) > 1:
             # tables would take differing placeholders for settings of the grid
-            self.runs, self._first = [], {}
+            self.runs, self._points, self._first = [], [], {}
             self.plan_all()
+
+    def _add_run_at(self, point: Point) -> None:
+        """Plan the run at a grid point, unless it is excluded or repeats one for another graph."""
+        if self._exclusions:
+            # First as written, since an excluded point need not be a valid run.
+            with contextlib.suppress(PointError):  # which `_run_at` reports with its line
+                if excludes_settings(self._exclusions, self.grid.settings_at(point)):
+                    return
+        run = _with_own_search(self._run_at(point))
+        if not (excludes_run(self._exclusions, run) or self._only_has_other_graph(run, point)):
+            self.runs.append(run)
+            self._points.append(point)
+
+    def _only_has_other_graph(self, run: PlannedRun, point: Point) -> bool:
+        """Tell whether a method with its own graph has this run already, for another topology."""
+        if not build_algorithm(run.spec.algorithm).graph:
+            return False
+        topology = canonical(applied({}, part_of(point, "topology")).get("topology"))
+        identity = canonical([run.cell, run.id])
+        return self._topology_of_run.setdefault(identity, topology) != topology
 
     def labels_with_all_active(self) -> set[str]:
         """Return the labels of its runs that say `active = "all"`."""
-        if len(self.runs) < self.grid.n_points:  # after a mistake, runs and points do not match
-            return set()
-        pairs = zip(self.runs, self.grid.points(), strict=True)
-        points = {run.label: point for run, point in pairs}
+        points = {run.label: point for run, point in zip(self.runs, self._points, strict=True)}
         return {label for label in points if has_all_active(self.grid.settings_at(points[label]))}
 
     def tuning_runs(self) -> Iterator[PlannedRun]:

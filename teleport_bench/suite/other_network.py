@@ -9,7 +9,7 @@ from typing import Any
 from teleport_bench.core.strict_model import walk_nested
 from teleport_bench.spec.lengths import UNITS, read_limits
 from teleport_bench.suite.keys import ITEMS, OF_RUNS
-from teleport_bench.suite.points import TABLES
+from teleport_bench.suite.points import EXCLUDE, TABLES
 
 KEPT = ("mode", "form", "links", "forward")
 """The keys of `[network]` that are the user's choice, or that `measure` cannot find."""
@@ -42,6 +42,10 @@ def without_machines(source: Mapping[str, Any]) -> tuple[dict[str, Any], list[st
                 removed.append(f"the networks of the grid's {TABLES!r}")
                 rest = [_without_network(table) for table in values]
                 grid[key] = [table for i, table in enumerate(rest) if table not in rest[:i]]
+            elif key == EXCLUDE and isinstance(values, list) and any(map(_has_network, values)):
+                removed.append("the entries of exclude that name a network")
+                if others := [entry for entry in values if not _has_network(entry)]:
+                    grid[key] = others
             elif _is_of_machines(key):
                 removed.append(f"the grid's {key}")
             else:

@@ -21,6 +21,7 @@ from teleport_bench.suite.keys import merge, set_nested
 
 MAX_RUNS = 100_000  # upper limit on the runs of a suite
 TABLES = "*"  # the key of a grid whose values are tables of settings that go together
+EXCLUDE = "exclude"  # the key of a grid that lists filters, whose runs are left out
 
 METHOD_KEYS = ("label", "grid", "tune")
 """The keys of a `[[method]]` that are not settings of its runs."""
@@ -62,7 +63,7 @@ class MethodGrid:
         lists = {
             key: values if isinstance(values, list) and values else [values]
             for key, values in lists.items()
-            if not any(is_part(key, overridden) for overridden in overrides)
+            if key != EXCLUDE and not any(is_part(key, overridden) for overridden in overrides)
         }
         return cls(suite.get("run", {}), own, lists, overrides)
 
@@ -72,7 +73,7 @@ class MethodGrid:
         return math.prod(map(len, self.lists.values()))
 
     def points(self) -> Iterator[dict[str, Any]]:
-        """Yield every combination of the lists."""
+        """Yield every combination of the lists, also those that `exclude` leaves out."""
         for values in itertools.product(*self.lists.values()):
             yield dict(zip(self.lists, values, strict=True))
 

@@ -62,6 +62,14 @@ def value_of(settings: Mapping[str, Scalar], key: str) -> Scalar | None:
     return component_text(options_of(settings, key))
 
 
+def meets(settings: Mapping[str, Scalar], conditions: Mapping[str, Any]) -> bool:
+    """Tell whether a run has the value, or one of the list of values, of each key of a filter."""
+    return all(
+        value_of(settings, key) in (allowed if isinstance(allowed, list) else [allowed])
+        for key, allowed in conditions.items()
+    )
+
+
 def options_of(settings: Mapping[str, Scalar], key: str) -> dict[str, Scalar]:
     """Return the options of a component of a run, such as "topology", with its "name"."""
     return {k.removeprefix(f"{key}."): v for k, v in settings.items() if k.startswith(f"{key}.")}
