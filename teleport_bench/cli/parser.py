@@ -337,6 +337,28 @@ LAUNCH_KEEP: Option = (
 )
 """A training on real nodes is too dear to lose its model for want of a flag."""
 
+CHECK_SECONDS = 40.0
+"""How long `run --check` trains; with reading records and data, it takes about a minute."""
+
+CHECK_OPTIONS: list[Option] = [
+    (
+        "--check",
+        ARGUMENTS["--check"]
+        | {
+            "help": "write nothing; train a sample of the reported runs again, and exit with 1 if "
+            "their curves differ from the records"
+        },
+    ),
+    (
+        "--seconds",
+        ARGUMENTS["--seconds"]
+        | {
+            "default": None,
+            "help": f"with --check: about how long to train (default: {CHECK_SECONDS:g})",
+        },
+    ),
+]
+
 SIMULATION_OPTIONS = [
     *_named("--dry-run", "--watch", "--device"),
     *RUN_OPTIONS,
@@ -426,6 +448,7 @@ COMMANDS = {
             _suite(ANY_SUITES),
             *SIMULATION_OPTIONS,
             *_named("--profile"),
+            *CHECK_OPTIONS,
             *SUITE_OPTIONS,
         ],
     ),

@@ -47,7 +47,7 @@ def report(options: argparse.Namespace) -> int:
             "results in a folder"
         )
     everything = options.suite == "all"
-    chosen = _all_suites(options.out) if everything else _suites_with_results(options)
+    chosen = _all_suites(options.out) if everything else suites_with_results(options)
     code = OK
     for name, scale in chosen:
         for folder, target in _reports_of(name, scale, options):
@@ -72,7 +72,7 @@ def report(options: argparse.Namespace) -> int:
     return code
 
 
-def _results_of(name: str, scale: Scale, out: Path) -> Path:
+def results_of(name: str, scale: Scale, out: Path) -> Path:
     """Return the results folder of a suite, which the command may have named itself."""
     # lexists: unlike pathlib, it does not raise for a name that is too long
     is_folder = not is_built_in(name) and os.path.lexists(Path(name, SUITE_FILE))
@@ -83,7 +83,7 @@ def _results_of(name: str, scale: Scale, out: Path) -> Path:
 
 def _reports_of(name: str, scale: Scale, options: argparse.Namespace) -> list[tuple[Path, Path]]:
     """Return the folder of each report of a suite, with the one into which it is written."""
-    results = _results_of(name, scale, options.out)
+    results = results_of(name, scale, options.out)
     # The command may name one report within the results. Opening none says what is missing.
     if not os.path.isdir(results) or records_folder(results) != results:  # noqa: PTH112
         return [(results, options.to / results.name if options.to else results)]
@@ -97,7 +97,7 @@ def _reports_of(name: str, scale: Scale, options: argparse.Namespace) -> list[tu
     return [(folders.report_of_file(results, name, scale), usual), *others]
 
 
-def _suites_with_results(options: argparse.Namespace) -> list[tuple[str, Scale]]:
+def suites_with_results(options: argparse.Namespace) -> list[tuple[str, Scale]]:
     """Return the suites that the command names; of a folder, skip and name those never run."""
     named = suites_of(options)
     if [name for name, _ in named] == [options.suite]:
@@ -135,8 +135,8 @@ def export(options: argparse.Namespace) -> int:
     """Write the data frames of a suite's results, or of each suite in a folder."""
     from teleport_bench.report.loaded_results import load_results  # loads matplotlib
 
-    for name, scale in _suites_with_results(options):
-        for path in load_results(_results_of(name, scale, options.out)).to_parquet():
+    for name, scale in suites_with_results(options):
+        for path in load_results(results_of(name, scale, options.out)).to_parquet():
             print(path)
     return OK
 
@@ -236,11 +236,11 @@ def compare(options: argparse.Namespace) -> int:
             provenance.code(),
             *(environment["title"] for environment in provenance.environments()),
         ]
-        _print_wrapped(f"{name}: {folder}: {' '.join(texts)}")
+        print_wrapped(f"{name}: {folder}: {' '.join(texts)}")
         for text in filter(None, [results.suite.warning, results.suite.test_set_warning]):
             warn(f"{folder}: {text}")
     if differences := folders.differences(first.suite.source, second.suite.source):
-        _print_wrapped(f"Their suites differ: {differences}")
+        print_wrapped(f"Their suites differ: {differences}")
     show(comparison(first, second))
     return OK
 
@@ -362,13 +362,13 @@ def show(tables: Sequence[Table]) -> None:
     """Print tables with their captions and notes, in the width of the terminal (or `COLUMNS`)."""
     for table in tables:
         print()
-        _print_wrapped(table.caption)
+        print_wrapped(table.caption)
         print(table.terminal(shutil.get_terminal_size().columns))
         for note in table.notes:
-            _print_wrapped(note)
+            print_wrapped(note)
 
 
-def _print_wrapped(text: str) -> None:
+def print_wrapped(text: str) -> None:
     """Print a text in lines that fit the terminal."""
     print(textwrap.fill(text, shutil.get_terminal_size().columns))
 

@@ -316,8 +316,8 @@ class Recorder:
         diverged: NDArray[np.bool_] = ~np.isfinite(objective) | (objective > limit)
         return diverged
 
-    def outcomes(self) -> list[RunOutcome]:
-        """Return the outcome of each run, in order."""
+    def outcomes(self, *, is_over: bool = True) -> list[RunOutcome]:
+        """Return the outcome of each run, in order; unless it is over, without its ending."""
         curves = self._curves()
         has_point = np.array([evaluation.has_point for evaluation in self.evaluations])
         reached_at = self._target.reached_at if self._target else np.full(len(self._specs), -1)
@@ -327,7 +327,7 @@ class Recorder:
         for run, active in enumerate(self._active):
             points = has_point[:, run]
             run_curves = {name: values[points, run].tolist() for name, values in curves.items()}
-            if self._diverged_at[run] < 0 and (ending := self.tally.ending_bytes(run)):
+            if is_over and self._diverged_at[run] < 0 and (ending := self.tally.ending_bytes(run)):
                 run_curves["bytes_total"][-1] += ending
                 run_curves["bytes_per_node"][-1] = (
                     run_curves["bytes_total"][-1] / self._specs[run].nodes

@@ -35,6 +35,10 @@ from teleport_bench.spec.run import Run, RunSpec, family_of
 from teleport_bench.steps.per_run import SharedFleetError
 
 
+class EnoughError(Exception):
+    """Raised by `on_tick` to end a fleet early. Its runs are "interrupted", with their curves."""
+
+
 @default_settings()
 def execute_fleet(
     specs: Sequence[RunSpec],
@@ -99,6 +103,8 @@ class FleetResult:
     """For each run, the state dicts of its trained models; None unless they are kept."""
     error: str | None = None
     """The message of the error that ended the fleet."""
+    is_interrupted: bool = False
+    """Whether `on_tick` has ended the fleet early."""
     short_of_memory: bool = False
     """Whether that error was a lack of memory, so that a smaller fleet may succeed."""
     engine: str | None = None
@@ -140,6 +146,10 @@ def _advance(
         result.outcomes = list(zip(runs, outcomes, strict=True))
         if checkpoint:
             checkpoint.mark_used()
+    except EnoughError:
+        assert fleet is not None
+        result.is_interrupted = True
+        result.outcomes = list(zip(runs, fleet.recorder.outcomes(is_over=False), strict=True))
     except SharedFleetError:
         assert fleet is not None
         if checkpoint:  # no fleet could resume from it
@@ -216,7 +226,11 @@ def records_of(
     for i, spec in enumerate(specs):
         run_and_outcome = result.outcomes[i] if result.outcomes else None
         of_code = copy.deepcopy(versions[family_of(spec)])
+        if result.engine == "compiled":  # compilers may round the same sources differently
+            of_code["build"] = " ".join(native.identity())
         record = _build_record(spec, run_and_outcome, result.error, provenance, of_code)
+        if result.is_interrupted and record.status == "finished":
+            record = record.model_copy(update={"status": "interrupted"})
         if result.models and record.status == "finished":
             record._models = Models(result.models[i])
         records.append(record)

@@ -15,6 +15,7 @@ from teleport_bench.core.waiting import with_progress
 from teleport_bench.engine.fleet import Fleet, Tick
 from teleport_bench.execution import memory
 from teleport_bench.execution.duration import core_seconds
+from teleport_bench.execution.fleets import EnoughError
 from teleport_bench.native.calls import CPU
 from teleport_bench.spec.run import RunSpec
 
@@ -77,10 +78,6 @@ def _sample_of(specs: Sequence[RunSpec], *, compiled: bool) -> Sequence[RunSpec]
     return specs[:: math.ceil(least / SAMPLE_SECONDS)]
 
 
-class _EnoughError(Exception):
-    """Ends the training of a sample."""
-
-
 def _extrapolate(specs: Sequence[RunSpec], rounds: int, *, compiled: bool) -> float:
     """Train a fleet for some rounds, and return the seconds that all of them would take."""
     whole = specs[0].resolve()
@@ -94,9 +91,9 @@ def _extrapolate(specs: Sequence[RunSpec], rounds: int, *, compiled: bool) -> fl
     def on_tick(tick: Tick) -> None:
         without_metrics[fleet.made] = time.perf_counter() - began - fleet.phases["metric"]
         if tick.round >= rounds:
-            raise _EnoughError
+            raise EnoughError
 
-    with contextlib.suppress(_EnoughError):
+    with contextlib.suppress(EnoughError):
         fleet.advance(on_tick)
     of_round = (without_metrics[fleet.made] - without_metrics[0]) / max(1, fleet.made)
     stops = {*whole.evaluations(), *whole.target_checks()}

@@ -88,6 +88,8 @@ class Code(TypedDict, total=False):
     """Whether the code differed from that commit."""
     sources: str
     """A hash of the package's source files, C++ included."""
+    build: str
+    """The names and hashes of the C++ libraries, if they computed the rounds."""
     plugins: dict[str, str]
     """The version of each plugin that the run used."""
     own: list[str]

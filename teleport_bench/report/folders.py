@@ -235,13 +235,13 @@ def _stored_source(folder: Path) -> dict[str, Any]:
         return {}
 
 
-def report_of_file(results: Path, name: str, scale: Scale) -> Path:
+def report_of_file(results: Path, name: str, scale: Scale, overrides: Sequence[str] = ()) -> Path:
     """Return the report in a results folder with the runs that its suite file now has, if any."""
     reports = [*Store(results).reports()]
     if len(reports) == 1:
         return results
     try:
-        source, _ = read_source(name, (), scale)
+        source, _ = read_source(name, overrides, scale)
     except UserError:  # the file is gone, or whoever opens the reports names its mistake
         return results
     return next((at for at in reports if not differences(_stored_source(at), source)), results)

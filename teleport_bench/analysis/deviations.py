@@ -1,0 +1,196 @@
+"""Compares the record of a run with that of its repetition, and tells if rounding explains it."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from teleport_bench.core.metrics import AXES
+from teleport_bench.record import Record
+
+# docs/guides/check.md has the measurements behind these bounds.
+ROUNDING = 0.01
+"""The deviation that rounding may cause in any run: a point of accuracy, or 1 % of other values."""
+
+OF_END = 0.1
+"""The same for the round in which a run ends, since a target is only checked from time to time."""
+
+NUDGE = 1e-5
+"""The relative change of the learning rate that shows how much a run amplifies rounding. It is
+about a hundred errors of float32, so that it also tips what rounding only tips by chance."""
+
+AMPLIFIED = 10.0
+"""Rounding may move a run so many times as far as the nudge does."""
+
+OF_SUMS = 1e-12
+"""The deviation that remains with equal code: metrics are summed in float64, in an order that
+depends on the other runs of the fleet."""
+
+SMALLEST = 1e-6
+"""Smaller values deviate relative to this one, since a zero may come out as 1e-11."""
+
+OF_CONSENSUS = 0.01
+"""The same for the consensus distance, as a share of its largest value in the run. It subtracts
+nearly equal models, so its rounding error grows with them."""
+
+Verdict = Literal["identical", "rounding", "different"]
+
+
+@dataclass(frozen=True)
+class Deviation:
+    """A stored value, and the one that training it again has given."""
+
+    name: str
+    """The metric or axis."""
+    round: int
+    """The round of the evaluation."""
+    stored: float
+    """The value in the record."""
+    repeated: float
+    """The new value."""
+    smallest: float
+    """Smaller values deviate relative to this one."""
+
+    @property
+    def is_absolute(self) -> bool:
+        """Whether its size is a difference, as for an accuracy, and not a relative one."""
+        return "accuracy" in self.name
+
+    @property
+    def scale(self) -> float:
+        """The value to which its size is relative."""
+        return 1.0 if self.is_absolute else max(abs(self.stored), abs(self.repeated), self.smallest)
+
+    @property
+    def size(self) -> float:
+        """The difference divided by `scale`; 1 if only one of the values is NaN."""
+        if math.isnan(self.stored) or math.isnan(self.repeated):
+            return float(math.isnan(self.stored) != math.isnan(self.repeated))
+        return abs(self.stored - self.repeated) / self.scale
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """The stored record of a run, and the records of training it again."""
+
+    stored: Record
+    """The record in the results folder."""
+    repeated: Record
+    """The new record; "interrupted" if the run was stopped early."""
+    nudged: Record | None = None
+    """That of the same rounds with a learning rate that is larger by `NUDGE`, if it was needed."""
+
+    @functools.cached_property
+    def deviations(self) -> list[Deviation]:
+        """Each stored value of the evaluations that both records have, also if it is equal."""
+        return list(_deviations(self.stored, self.repeated))
+
+    @property
+    def rounds(self) -> int:
+        """The number of rounds that were compared."""
+        return min(last_round(self.stored), last_round(self.repeated))
+
+    @property
+    def has_final_value(self) -> bool:
+        """Whether both runs have finished, so that the values in tables were compared."""
+        return self.stored.status == self.repeated.status == "finished"
+
+    @property
+    def ends_otherwise(self) -> bool:
+        """Whether one run has failed, diverged or reached its target, and the other has not."""
+        stored, repeated = self.stored, self.repeated
+        if repeated.status == "interrupted":
+            return last_round(repeated) > last_round(stored)
+        before, now = ((r.status, last_round(r), r.reached_at) for r in (stored, repeated))
+        return before != now
+
+    @functools.cached_property
+    def changes(self) -> dict[str, tuple[Any, Any]]:
+        """What differs in how the two runs were made: the stored and the new value, by name."""
+        before, now = _circumstances(self.stored), _circumstances(self.repeated)
+        pairs = {name: (before.get(name), now.get(name)) for name in before | now}
+        return {name: pair for name, pair in pairs.items() if pair[0] != pair[1]}
+
+    @property
+    def must_be_identical(self) -> bool:
+        """Whether both ran in C++, with the same code, data, build and instructions."""
+        return self.stored.made.engine == "compiled" and self.changes.keys() <= {"processor"}
+
+    @functools.cached_property
+    def excess(self) -> float:
+        """The largest deviation as a multiple of its bound; infinite if it cannot be rounding."""
+        if self.repeated.status == "failed":
+            return math.inf
+        excesses = [self.excess_of(deviation) for deviation in self.deviations]
+        if self.ends_otherwise:
+            ends = last_round(self.stored), last_round(self.repeated)
+            excesses.append(abs(ends[0] - ends[1]) / max(*ends, 1) / OF_END)
+            if (self.stored.status == "diverged") != (self.repeated.status == "diverged"):
+                excesses.append(AMPLIFIED)  # passes only if the nudge exceeds the bound too
+        return max(excesses, default=0.0)
+
+    def excess_of(self, deviation: Deviation) -> float:
+        """Return one deviation as a multiple of its bound."""
+        # Costs are counted, unless values decide the calls, or only one run has had its ending.
+        if deviation.name in AXES and self.stored.calls is None and not self.ends_otherwise:
+            return math.inf if deviation.size > OF_SUMS else 0.0
+        if deviation.round == 0 and deviation.size > ROUNDING:  # nothing was amplified yet
+            return math.inf
+        return deviation.size / ROUNDING
+
+    @property
+    def needs_nudge(self) -> bool:
+        """Whether the verdict depends on how much the run amplifies rounding."""
+        return not self.must_be_identical and 1 < self.excess < math.inf
+
+    @functools.cached_property
+    def verdict(self) -> Verdict:
+        """Whether the runs are identical, differ as rounding can explain, or differ by more."""
+        largest = max((deviation.size for deviation in self.deviations), default=0.0)
+        if not self.ends_otherwise and largest <= OF_SUMS:
+            return "identical"
+        if self.must_be_identical or math.isinf(self.excess):
+            return "different"
+        sensitivity = Comparison(self.repeated, self.nudged).excess if self.nudged else 0.0
+        return "rounding" if self.excess <= max(1.0, AMPLIFIED * sensitivity) else "different"
+
+
+def last_round(record: Record) -> int:
+    """Return the round in which a run has ended or was stopped; 0 if it has failed."""
+    if record.diverged_at is not None:
+        return record.diverged_at
+    return round(record.curves["rounds"][-1]) if record.curves else 0
+
+
+def _deviations(stored: Record, repeated: Record) -> Iterator[Deviation]:
+    """Pair the values of common evaluations. Metrics that a later release has added are skipped."""
+    position = {t: i for i, t in enumerate(repeated.curves.get("rounds", ()))}
+    consensus = filter(math.isfinite, stored.curves.get("consensus", ()))
+    smallest = {"consensus": max(SMALLEST, OF_CONSENSUS * max(consensus, default=0.0))}
+    for i, t in enumerate(stored.curves.get("rounds", ())):
+        if t not in position:
+            continue
+        for name, values in stored.curves.items():
+            value = repeated.curves[name][position[t]] if name in repeated.curves else math.nan
+            yield Deviation(name, round(t), values[i], value, smallest.get(name, SMALLEST))
+
+
+def _circumstances(record: Record) -> dict[str, Any]:
+    """Return what can change the result of a run besides its settings, by name."""
+    code = record.made.code
+    environment: dict[str, Any] = {**record.made.environment}
+    packages = environment.get("packages", {})
+    return {
+        "code": code.get("sources"),
+        **{f"plugin {name}": version for name, version in code.get("plugins", {}).items()},
+        "data": record.problem.get("data", {}).get("sha256"),
+        "weights": code.get("weights"),
+        "engine": record.made.engine,
+        "build": code.get("build"),
+        **{name: packages.get(name) for name in ("torch", "numpy")},
+        **code.get("libraries", {}),
+        **{name: environment.get(name) for name in ("device", "processor", "instructions")},
+    }
