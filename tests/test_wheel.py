@@ -9,7 +9,10 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from hatchling.builders.sdist import SdistBuilder
 
+from teleport_bench.record.store import RECORDS_FILE, SUITE_FILE
+from teleport_bench.suite.published import SHIPPED
 from teleport_kernels.backends import cpu
 
 ROOT = Path(__file__).parents[1]
@@ -30,6 +33,14 @@ def build(project: Path, folder: Path) -> Path:
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build(ROOT, tmp_path_factory.mktemp("wheel"))
+
+
+@pytest.fixture(scope="module")
+def site(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The unpacked wheel, whose bytecode the tests share."""
+    folder = tmp_path_factory.mktemp("site")
+    zipfile.ZipFile(wheel).extractall(folder)
+    return folder
 
 
 def package(path: Path, folder: str) -> dict[str, bytes]:
@@ -60,9 +71,37 @@ def test_the_wheel_only_has_the_package_and_the_suites(wheel: Path) -> None:
     assert {"teleport_bench/report/page.html.j2", "teleport_bench/py.typed"} <= set(names)
 
 
-def test_the_installed_wheel_times_the_kernels(wheel: Path, tmp_path: Path) -> None:
-    site = tmp_path / "site"
-    zipfile.ZipFile(wheel).extractall(site)
+def test_the_wheel_and_the_sdist_have_the_published_records(wheel: Path) -> None:
+    expected = {f"{name}/{file}" for name in SHIPPED for file in (SUITE_FILE, RECORDS_FILE)}
+    # one table has no runs, and the other has those of paper/fig2
+    expected -= {f"paper/table{number}/{RECORDS_FILE}" for number in (1, 2)}
+    assert set(package(wheel, "teleport_bench/published/")) == expected
+    in_sdist = SdistBuilder(str(ROOT)).recurse_included_files()
+    assert {f"results/{name}" for name in expected} <= {
+        Path(file.relative_path).as_posix() for file in in_sdist
+    }
+
+
+def test_the_installed_wheel_reports_published_records_and_stays_as_it_is(
+    site: Path, tmp_path: Path
+) -> None:
+    published = site / "teleport_bench" / "published"
+    before = sorted(published.rglob("*"))
+    done = subprocess.run(
+        [sys.executable, "-m", "teleport_bench", "report", "paper/table2"],
+        cwd=tmp_path,
+        env={**os.environ, "PYTHONPATH": str(site)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    assert "using the published records" in done.stderr
+    assert (tmp_path / "results/paper/table2/index.html").is_file()
+    assert sorted(published.rglob("*")) == before
+
+
+def test_the_installed_wheel_times_the_kernels(site: Path, tmp_path: Path) -> None:
     (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = --an-option-of-another-project\n")
     done = subprocess.run(
         [
@@ -86,9 +125,7 @@ def test_the_installed_wheel_times_the_kernels(wheel: Path, tmp_path: Path) -> N
     assert len([*tmp_path.glob("results/kernels/*/benchmark.json")]) == 1
 
 
-def test_the_installed_wheel_runs_a_built_in_suite(wheel: Path, tmp_path: Path) -> None:
-    site = tmp_path / "site"
-    zipfile.ZipFile(wheel).extractall(site)
+def test_the_installed_wheel_runs_a_built_in_suite(site: Path, tmp_path: Path) -> None:
     away = tmp_path / "away"
     away.mkdir()
     small = ["--set", "rounds=2", "--set", "grid.nodes=[4]", "--set", "grid.seed=[0]"]

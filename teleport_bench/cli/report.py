@@ -25,6 +25,7 @@ from teleport_bench.report.failures import keeping_the_rest
 from teleport_bench.report.origins import Provenance
 from teleport_bench.report.table import FLOAT, Table
 from teleport_bench.suite.keys import Scale
+from teleport_bench.suite.published import shipped_results, where_published
 from teleport_bench.suite.sources import is_built_in, suite_name
 from teleport_bench.suite.stored import to_json
 from teleport_bench.suite.styles import Styles, given_style, users_style
@@ -52,7 +53,7 @@ def report(options: argparse.Namespace) -> int:
     for name, scale in chosen:
         for folder, target in _reports_of(name, scale, options):
             if options.check:
-                code = max(code, _check(folder, name, scale, options))
+                code = max(code, _check(folder, name, scale, options, target))
             elif options.only:
                 _write_item(folder, name, scale, options, target)
             else:
@@ -72,8 +73,17 @@ def report(options: argparse.Namespace) -> int:
     return code
 
 
+def _published_in_place_of(name: str, scale: Scale, out: Path) -> Path | None:
+    """Return the folder of a suite's results that come with the package, if the user has none."""
+    if scale != "full" or os.path.lexists(out / name / SUITE_FILE):
+        return None
+    return shipped_results(name)
+
+
 def results_of(name: str, scale: Scale, out: Path) -> Path:
-    """Return the results folder of a suite, which the command may have named itself."""
+    """Return the results folder to read: the user's, the one that is named, or the published."""
+    if published := _published_in_place_of(name, scale, out):
+        return published
     # lexists: unlike pathlib, it does not raise for a name that is too long
     is_folder = not is_built_in(name) and os.path.lexists(Path(name, SUITE_FILE))
     if is_folder and not os.path.lexists(out / name / SUITE_FILE):
@@ -83,6 +93,8 @@ def results_of(name: str, scale: Scale, out: Path) -> Path:
 
 def _reports_of(name: str, scale: Scale, options: argparse.Namespace) -> list[tuple[Path, Path]]:
     """Return the folder of each report of a suite, with the one into which it is written."""
+    if published := _published_in_place_of(name, scale, options.out):
+        return [(published, (options.to or options.out) / name)]
     results = results_of(name, scale, options.out)
     # The command may name one report within the results. Opening none says what is missing.
     if not os.path.isdir(results) or records_folder(results) != results:  # noqa: PTH112
@@ -100,19 +112,28 @@ def _reports_of(name: str, scale: Scale, options: argparse.Namespace) -> list[tu
 def suites_with_results(options: argparse.Namespace) -> list[tuple[str, Scale]]:
     """Return the suites that the command names; of a folder, skip and name those never run."""
     named = suites_of(options)
+    published = [suite for suite in named if _published_in_place_of(*suite, options.out)]
+    if published:
+        names = ", ".join(name for name, _ in published)
+        warn(f"using the published records, since {options.out} has no results of {names}")
     if [name for name, _ in named] == [options.suite]:
         return named
     # lexists: a link is refused with its own reason later, and a name too long does not raise
-    chosen = [s for s in named if os.path.lexists(options.out / suite_name(*s) / SUITE_FILE)]
+    chosen = [
+        suite
+        for suite in named
+        if suite in published or os.path.lexists(options.out / suite_name(*suite) / SUITE_FILE)
+    ]
     if options.suite.rstrip("/") == GROUP and (options.out / GROUP / BASELINES).is_file():
         return chosen  # its pages only need the stored scores
     if not chosen:
         raise UserError(
             f"{options.out / options.suite} has no results: run the suites first, or choose their "
-            "--out folder and --scale"
+            f"--out folder and --scale{where_published(Path(options.suite))}"
         )
     if skipped := [name for name, scale in named if (name, scale) not in chosen]:
-        warn(f"skipped, since {options.out} has no results of them: {', '.join(skipped)}")
+        ours = where_published(Path(options.suite)) if published else ""
+        warn(f"skipped, since {options.out} has no results of them: {', '.join(skipped)}{ours}")
     return chosen
 
 
@@ -133,10 +154,12 @@ def _all_suites(out: Path) -> list[tuple[str, Scale]]:
 
 def export(options: argparse.Namespace) -> int:
     """Write the data frames of a suite's results, or of each suite in a folder."""
-    from teleport_bench.report.loaded_results import load_results  # loads matplotlib
+    from teleport_bench.report.loaded_results import PARQUET, load_results  # loads matplotlib
 
     for name, scale in suites_with_results(options):
-        for path in load_results(results_of(name, scale, options.out)).to_parquet():
+        is_published = _published_in_place_of(name, scale, options.out)
+        folder = options.out / name / PARQUET if is_published else None
+        for path in load_results(results_of(name, scale, options.out)).to_parquet(folder):
             print(path)
     return OK
 
@@ -397,16 +420,21 @@ def write(folder: Path, files: Mapping[str, bytes], old: Iterable[str] = ()) -> 
         warn(f"{first_few(strays)} in {folder} do not belong to this report: remove them")
 
 
-def _check(folder: Path, name: str, scale: Scale, options: argparse.Namespace) -> int:
-    """Compare a report with one rebuilt from its records, in its stored style or --style."""
+def _check(folder: Path, name: str, scale: Scale, options: argparse.Namespace, report: Path) -> int:
+    """Compare a report with one rebuilt from a folder's records, in its stored style or --style."""
     from teleport_bench.report.build import build
 
+    if report != folder and not report.is_dir():
+        raise UserError(
+            f"{report} has no report to compare with the published records: remove --check to "
+            "write one, or use `run --check` to train a sample again"
+        )
     styles = _styles(options) if options.styles else None
     suite, records, files = _open_results(folder, name, scale, styles)
-    files |= build(suite, records)[1]
+    files = (files if report == folder else {}) | build(suite, records)[1]
     faults = [f"{name}: {fault.why}" for name, fault in records.faults.items()]
     faults += [f"{SUITE_FILE}: {text}" for text in check_choices(suite, records)]
-    return _compare(folder, files, counted(len(records), "record"), faults)
+    return _compare(report, files, counted(len(records), "record"), faults)
 
 
 def _open_results(

@@ -30,6 +30,7 @@ from teleport_bench.search.keys import Tune
 from teleport_bench.spec.run import RunSpec, flatten
 from teleport_bench.suite.keys import ITEMS, Scale, depends_on_network
 from teleport_bench.suite.networks import without_notes
+from teleport_bench.suite.published import where_published
 from teleport_bench.suite.settings import settings_of, show
 from teleport_bench.suite.sources import find, read_source, suite_name
 from teleport_bench.suite.stored import from_json, is_stored_as, to_json
@@ -73,7 +74,7 @@ def open_report(folder: Path, loaded: Suite | None = None) -> tuple[Suite, Recor
     refuse_link(path)
     if not os.path.isfile(path):  # noqa: PTH113 - pathlib raises for a name too long
         inside = sorted(folder.glob(f"*/{SUITE_FILE}")) if os.path.isdir(folder) else []  # noqa: PTH112
-        remedy = "run the suite first, or choose its --out folder"
+        remedy = f"run the suite first, or choose its --out folder{where_published(folder)}"
         if inside:
             remedy = f"choose that of one suite, such as {inside[0].parent}"
         raise UserError(f"{folder} has no results: {remedy}")

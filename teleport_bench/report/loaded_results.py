@@ -40,6 +40,8 @@ from teleport_bench.suite.toml import SourceMap
 
 T = TypeVar("T")
 
+PARQUET = "parquet"  # the subfolder for exported tables
+
 FIGURE_KEYS = ("xlabel", "ylabel", "scale", "ylim")
 """The keys of a `[[figure]]` that `LoadedResults.figure` can change besides its style."""
 
@@ -247,7 +249,7 @@ class LoadedResults:
             >>> [path.name for path in results.to_parquet()]
             ['runs.parquet', 'curves.parquet']
         """
-        folder = Path(folder or self.folder / "parquet")
+        folder = Path(folder or self.folder / PARQUET)
         frames = {"runs": self.runs, "curves": self.curves, "tuning": self.tuning}
         folder.mkdir(parents=True, exist_ok=True)
         paths = []
