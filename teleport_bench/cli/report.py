@@ -22,6 +22,7 @@ from teleport_bench.record import Records, Store
 from teleport_bench.record.store import SUITE_FILE, records_folder
 from teleport_bench.report import folders
 from teleport_bench.report.failures import keeping_the_rest
+from teleport_bench.report.menu_costs import MENU_FILE, MenuCosts
 from teleport_bench.report.origins import Provenance
 from teleport_bench.report.table import FLOAT, Table
 from teleport_bench.suite.keys import Scale
@@ -307,13 +308,14 @@ def write_and_summarise(
         suite, records, files = _open_results(folder, name, scale, _styles(options), loaded)
         results = Results.of(suite, records)
         tables, content = build_from(results)
+    files |= results.menu_costs.files()
     warn_of_faults(records)
     if outdated := results.outdated:
         command = run_command(options, name, scale or options.scale, suite.overrides)
         warn_of_outdated(outdated, command)
     if suite.test_set_warning:
         warn(suite.test_set_warning)
-    # a changed suite file belongs with the records, so it is not written to another folder
+    # these files belong with the records, so they are not written to another folder
     write(to, content if to != folder else files | content, folders.earlier_files(to))
     if shown is None and not options.verbose:
         width = shutil.get_terminal_size().columns
@@ -422,7 +424,8 @@ def write(folder: Path, files: Mapping[str, bytes], old: Iterable[str] = ()) -> 
 
 def _check(folder: Path, name: str, scale: Scale, options: argparse.Namespace, report: Path) -> int:
     """Compare a report with one rebuilt from a folder's records, in its stored style or --style."""
-    from teleport_bench.report.build import build
+    from teleport_bench.report.build import build_from
+    from teleport_bench.report.results import Results
 
     if report != folder and not report.is_dir():
         raise UserError(
@@ -431,9 +434,12 @@ def _check(folder: Path, name: str, scale: Scale, options: argparse.Namespace, r
         )
     styles = _styles(options) if options.styles else None
     suite, records, files = _open_results(folder, name, scale, styles)
-    files = (files if report == folder else {}) | build(suite, records)[1]
+    results = dataclasses.replace(Results.of(suite, records), menu_costs=MenuCosts())
+    files = (files if report == folder else {}) | build_from(results)[1]
     faults = [f"{name}: {fault.why}" for name, fault in records.faults.items()]
     faults += [f"{SUITE_FILE}: {text}" for text in check_choices(suite, records)]
+    if MenuCosts.of(records).contradicts(results.menu_costs):
+        faults.append(f"{MENU_FILE}: differs: remove it, and write the report again")
     return _compare(report, files, counted(len(records), "record"), faults)
 
 

@@ -25,6 +25,7 @@ from teleport_bench.legacy.dependence import corrects_spaces, rules_as_stored, w
 from teleport_bench.record import Records, Store
 from teleport_bench.record.provenance import code
 from teleport_bench.record.store import SUITE_FILE, refuse_link, writing
+from teleport_bench.report.menu_costs import MENU_FILE, MenuCosts
 from teleport_bench.report.table_checks import check_tables
 from teleport_bench.search.keys import Tune
 from teleport_bench.spec.run import RunSpec, flatten
@@ -97,6 +98,7 @@ def load_records(suite: Suite, store: Store) -> Records:
     # A search for k is compared with separate runs of every k, if the store has those too.
     if len(records) < len(stored) and (exhaustive := suite.exhaustive):
         records.take(stored.of(run.spec.id for run in exhaustive.tuning))
+    records.derived[MENU_FILE] = MenuCosts(store.report)
     return records
 
 

@@ -33,13 +33,14 @@ from teleport_bench.core.spaces import has_order
 from teleport_bench.costs.budgets import Limits, Unit
 from teleport_bench.record import Record
 from teleport_bench.report.csv_files import frame_to_csv
+from teleport_bench.report.menu_costs import MenuCosts
 from teleport_bench.report.statistics import NO_STEP_SIZE, Result
 from teleport_bench.report.table import equation
 from teleport_bench.search.choice import Tuned
 from teleport_bench.search.races import Trial
 from teleport_bench.spec.run import RunSpec, canonical
 from teleport_bench.steps.facts import UnknownCostError
-from teleport_bench.suite.items import BYTES, Item
+from teleport_bench.suite.items import BYTES, FigureSpec, Item
 from teleport_bench.suite.networks import as_settings
 from teleport_bench.suite.plan import PlannedRun, variant_of
 from teleport_bench.suite.settings import Scalar, settings_of, show, value_of, varying
@@ -262,6 +263,8 @@ class Results:
     """The runs that a later correction of the code affects, if any."""
     _simulated: dict[tuple[str, str], dict[str, list[float]]] = field(default_factory=dict)
     """A cache of the simulated metrics, such as the time, by messages and network."""
+    menu_costs: MenuCosts = field(default_factory=MenuCosts)
+    """The simulated costs that only the page's menu of axes shows."""
 
     @classmethod
     def of(cls, suite: Suite, records: Mapping[str, Record]) -> Results:
@@ -295,7 +298,8 @@ class Results:
             return replace(results, runs=[*map(results._with_hops, runs)])
 
         others = [join_all(settings) for settings in runners_up(suite, choices)]
-        return replace(join_all(step_sizes(choices)), runners_up=others, outdated=outdated)
+        results = replace(join_all(step_sizes(choices)), menu_costs=MenuCosts.of(records))
+        return replace(results, runners_up=others, outdated=outdated)
 
     @property
     def reported(self) -> list[ReportedRun]:
@@ -315,7 +319,9 @@ class Results:
         """
         runs = item.select(self.runs)
         if item.needs_network(names):
-            runs = [self.on_network(run, item.network) for run in runs]
+            is_for_menu = isinstance(item, FigureSpec) and not item.simulated
+            with_costs = self._for_menu if is_for_menu else self.on_network
+            runs = [with_costs(run, item.network) for run in runs]
         if MEASURED_TIME in names:
             runs = [_with_time(run) for run in runs]
         return replace(self, runs=runs)
@@ -348,6 +354,20 @@ class Results:
         curves = self._simulated_curves(run, self.network(own, run))
         simulated = {name: v for name, v in curves.items() if is_simulated(name) or name in BYTES}
         return replace(run, curves={**run.curves, **simulated})
+
+    def _for_menu(self, run: ReportedRun, own: Mapping[str, Any]) -> ReportedRun:
+        """Add the simulated axes of the page's menu to a run, from a file if that has them."""
+        network = self.network(own, run)
+        # Links also change the bytes, which the figure itself may show.
+        if run.record is None or run.status != "finished" or network.get("links"):
+            return self.on_network(run, own)
+        costs = self.menu_costs.curves(
+            run.record,
+            list(run.curves["rounds"]),
+            [run.messages, network],
+            lambda: self._simulated_curves(run, network),
+        )
+        return replace(run, curves={**run.curves, **costs})
 
     def _with_hops(self, run: ReportedRun) -> ReportedRun:
         """Count a run's bytes on each of the suite's `links` that they pass, unlike its record."""
