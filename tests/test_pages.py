@@ -121,6 +121,12 @@ def test_the_guide_reports(follow):
     assert pd.read_csv("results/report/tables/claims.csv")["holds"].item() == "2 of 2"
 
 
+def test_the_guide_check(follow):
+    """tests/cli/test_published.py has the check of published records."""
+    follow("guides/check", lambda page: re.sub(r"(?m)^teleport-bench run versus.*\n", "", page))
+    assert len(means("mine", "objective_gap")) == 2
+
+
 def test_the_guide_network(follow):
     follow("guides/network")
     rounds = means("timed", "rounds")

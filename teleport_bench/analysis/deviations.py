@@ -18,12 +18,13 @@ ROUNDING = 0.01
 OF_END = 0.1
 """The same for the round in which a run ends, since a target is only checked from time to time."""
 
-NUDGE = 1e-5
-"""The relative change of the learning rate that shows how much a run amplifies rounding. It is
-about a hundred errors of float32, so that it also tips what rounding only tips by chance."""
+NUDGES = (1e-4, -1e-4)
+"""The relative changes of the learning rate that show how much a run amplifies rounding. They are
+a thousand errors of float32, so that they also tip what rounding only tips by chance. The second
+is only tried if the first has moved the run too little."""
 
 AMPLIFIED = 10.0
-"""Rounding may move a run so many times as far as the nudge does."""
+"""Rounding may move a run so many times as far as a nudge does."""
 
 OF_SUMS = 1e-12
 """The deviation that remains with equal code: metrics are summed in float64, in an order that
@@ -81,7 +82,7 @@ class Comparison:
     repeated: Record
     """The new record; "interrupted" if the run was stopped early."""
     nudged: Record | None = None
-    """That of the same rounds with a learning rate that is larger by `NUDGE`, if it was needed."""
+    """That of the same rounds after one of the `NUDGES`, if it was needed."""
 
     @functools.cached_property
     def deviations(self) -> list[Deviation]:
@@ -143,8 +144,9 @@ class Comparison:
 
     @property
     def needs_nudge(self) -> bool:
-        """Whether the verdict depends on how much the run amplifies rounding."""
-        return not self.must_be_identical and 1 < self.excess < math.inf
+        """Whether it differs, unless a nudge shows that the run amplifies rounding that much."""
+        is_open = not self.must_be_identical and math.isfinite(self.excess)
+        return is_open and self.verdict == "different"
 
     @functools.cached_property
     def verdict(self) -> Verdict:
@@ -154,7 +156,9 @@ class Comparison:
             return "identical"
         if self.must_be_identical or math.isinf(self.excess):
             return "different"
-        sensitivity = Comparison(self.repeated, self.nudged).excess if self.nudged else 0.0
+        sensitivity = 0.0
+        if self.nudged and self.nudged.status != "failed":
+            sensitivity = Comparison(self.repeated, self.nudged).excess
         return "rounding" if self.excess <= max(1.0, AMPLIFIED * sensitivity) else "different"
 
 

@@ -19,7 +19,7 @@ from pathlib import Path
 import torch
 from torch.backends.cpu import get_cpu_capability
 
-from teleport_bench.analysis.deviations import NUDGE, Comparison, last_round
+from teleport_bench.analysis.deviations import NUDGES, Comparison, last_round
 from teleport_bench.analysis.spot_sample import LONGEST, Stretch
 from teleport_bench.core.errors import UserError, show_warnings_as_messages
 from teleport_bench.core.global_settings import default_settings
@@ -154,11 +154,12 @@ def _compare(stretch: Stretch, setup: Setup, deadline: float) -> Comparison | No
     if is_interrupted and not last_round(repeated):
         return None
     comparison = Comparison(stretch.stored, repeated)
-    if not comparison.needs_nudge:
-        return comparison
     until = last_round(repeated) if is_interrupted else stretch.until
-    nudged = _train_one(spec.varied(lr=spec.lr * (1 + NUDGE)), setup, until, math.inf)
-    return dataclasses.replace(comparison, nudged=nudged)
+    for nudge in NUDGES:
+        if comparison.needs_nudge:
+            nudged = _train_one(spec.varied(lr=spec.lr * (1 + nudge)), setup, until, math.inf)
+            comparison = dataclasses.replace(comparison, nudged=nudged)
+    return comparison
 
 
 def _train_one(spec: RunSpec, setup: Setup, until: int | None, deadline: float) -> Record:
