@@ -8,8 +8,5 @@ PAPER = Paper(
     url="https://arxiv.org/abs/2209.15505",
     suites=("momentum_tracking_2023",),
     state="runs",
-    missing=(
-        "The authors' lists of each node's classes, and their random erasing of patches, are "
-        "missing."
-    ),
+    missing="The authors' random erasing of patches is missing.",
 )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 
 from teleport_bench import Suite
@@ -12,7 +14,7 @@ ROUNDS = {
     "base_graph_2023_cifar10": 500 * 45_000 / (25 * 32),
     "dadam_2025": 600_000,
     "epidemic_2023": 80,
-    "momentum_tracking_2023": 500 * 45_000 / (8 * 100),
+    "momentum_tracking_2023": 500 * math.ceil((2 * 4500 / 4 + 2 * 4500 / 3) / 100),
     "qg_2021": 300 * (45_000 // 16) / 32,
     "relaysum_2021_cifar10": 200 * 50_000 / (16 * 32),
     "spectral_gap_2022_cifar10": 25 * 97,
