@@ -39,7 +39,7 @@ class Teleportation(Algorithm):
             + beta) eta.
         gossip_momentum: Whether the tokens average their momentum too, which doubles each message
             of the gossip: d = beta m + g, x <- W (x - eta d), m <- W d. It needs SGD with a
-            momentum that travels.
+            momentum that travels, and always takes the network's form "simple".
     """
 
     label = "TELEPORTATION"

@@ -119,7 +119,7 @@ class Tune(TunedValues):
 
     The combination with the best mean final metric is chosen, unless one of its runs diverges. Ties
     go to the smaller number of active nodes, then to the smaller step size, and then to the value
-    that is listed first.
+    that is listed first. Scores within a relative 1e-12 of each other are tied.
     """
 
     seeds: Annotated[list[NonNegativeInt], AfterValidator(distinct)] = Field(min_length=1)

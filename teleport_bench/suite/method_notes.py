@@ -36,8 +36,10 @@ def notes_on_methods(
     """
     examples = {(spec.algorithm, spec.message_losses, spec.clip): spec for spec in specs}.values()
     some_use_topology = any(not build_algorithm(spec.algorithm).graph for spec in examples)
-    requested = _shared_topologies(suite, are_used=some_use_topology)
     for spec in examples:
+        # Nobody expects an all-reduce or a server to follow the graphs that others are compared on.
+        is_central = some_use_topology and build_algorithm(spec.algorithm).communication != "gossip"
+        requested = _shared_topologies(suite, skip_default=some_use_topology, skip_grid=is_central)
         notes = describe_ignored_topologies(spec, requested), describe_missed_minimum(spec)
         yield from filter(None, (*notes, describe_clipping(spec)))
     for settings in networks:
@@ -46,20 +48,20 @@ def notes_on_methods(
             yield from {describe_waiting(spec, network) or "" for spec in examples} - {""}
 
 
-def _shared_topologies(suite: SuiteSpec, *, are_used: bool) -> list[str]:
+def _shared_topologies(suite: SuiteSpec, *, skip_default: bool, skip_grid: bool) -> list[str]:
     """Return the names of the topologies that a suite gives to several algorithms at once.
 
-    If some method uses them, a ring in [run] and the graphs of [grid] do not count: comparisons
-    with all-reduce usually have these. A topology for a single algorithm gets its note when the
-    method is expanded.
+    With `skip_default`, a ring in [run] does not count: comparisons with all-reduce usually spell
+    out that default. With `skip_grid`, the graphs of [grid] do not. A topology for a single
+    algorithm gets its note when the method is expanded.
     """
     if overrides := topology_names(_topologies_in(suite.set)):
         return overrides
     choices: list[Any] = []
     if any("topology" not in method for method in suite.method):
         in_run = topology_names(_topologies_in(suite.run))
-        choices += [name for name in in_run if name != "ring" or not are_used]
-        choices += [] if are_used else _topologies_in_grid(suite.grid)
+        choices += [name for name in in_run if name != "ring" or not skip_default]
+        choices += [] if skip_grid else _topologies_in_grid(suite.grid)
     for method in suite.method:
         grid = method.get("grid", {})
         if any("algorithm" in table for table in (suite.grid, suite.set, grid)):

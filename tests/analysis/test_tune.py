@@ -1,5 +1,6 @@
 """The choice of step sizes, from records made by hand and in whole runs."""
 
+import json
 import math
 import re
 import tomllib
@@ -13,14 +14,18 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from teleport_bench import Suite
+from teleport_bench.analysis.scores import Judge
 from teleport_bench.analysis.tune import choose, step_sizes
 from teleport_bench.analysis.tuning_costs import costs
+from teleport_bench.benchmark.tasks import all_tasks
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.record import Store
 from teleport_bench.report.build import build
+from teleport_bench.report.folders import with_stored_tuning
 from teleport_bench.search.choice import Tuned, resamples
 from teleport_bench.search.races import Score, Trial
 from teleport_bench.search.space import SearchSpace
+from teleport_bench.suite.stored import from_json, to_json
 
 pytestmark = pytest.mark.usefixtures("undrawn")
 
@@ -79,6 +84,37 @@ def test_ties_go_to_the_smaller_value_in_any_order(tuned, metric, order):
     worse = 9.0 if metric == LOWER else 0.0
     suite, records = tuned(lambda _, lr, __: worse if lr == 0.1 else 0.5, metric, lr=order)
     assert {choice.lr for choice in choose(suite, records).values()} == {0.2}
+
+
+ROUNDED = {0.1: 0.9915999999999999, 0.2: 0.9899999999999999, 0.4: 0.9916000000000001}
+"""Accuracies of which the first and the last both mean 4,958 of 5,000 images."""
+
+
+def test_rounding_decides_no_tie_of_the_final_or_of_a_race(tuned):
+    suite, records = tuned(lambda _, lr, __: ROUNDED[lr], HIGHER)
+    assert {choice.lr for choice in choose(suite, records).values()} == {0.1}
+    runs = {run.trial: [run] for run in suite.tuning if run.label == "D-SGD"}
+    judge = Judge(suite, suite.spec.tune, suite.tuning[0], records)
+    first, _, last = judge.losses(runs, 1).values()
+    assert first == last
+
+
+def test_a_folder_keeps_its_rule_for_ties_even_if_its_suite_grows(tuned, tmp_path):
+    suite, records = tuned(lambda _, lr, __: ROUNDED[lr], HIGHER)
+    grown = Suite.from_source("hand", suite.source | {"grid": {"nodes": [4], "seed": [0, 1, 2]}})
+    today = json.loads(to_json(suite))
+    earlier = {key: today[key] for key in today if key != "tie_tolerance"}
+    for content, lr in ((today, 0.1), (earlier, 0.4)):
+        (tmp_path / "suite.json").write_text(text := json.dumps(content))
+        kept = [with_stored_tuning(each, tmp_path) for each in (suite, grown)]
+        for each in (from_json(text), *kept, from_json(to_json(kept[1]))):
+            assert {choice.lr for choice in choose(each, records).values()} == {lr}
+
+
+def test_the_tasks_of_the_leaderboard_compare_scores_exactly(texts):
+    source = make_suite(texts).source
+    for task in all_tasks().values():
+        assert Suite.from_source(task.suite, source).plan.rules.tie_tolerance == 0
 
 
 @pytest.mark.parametrize("status", ["diverged", "failed"])

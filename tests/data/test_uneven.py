@@ -24,6 +24,7 @@ labels_of_any_kind = st.one_of(
     st.integers(1, 80).map(lambda n: np.empty((n, 0))),
 )
 QUANTITIES = np.linspace(0, 1, 40)
+CLASSES = np.arange(40) % 2
 TEXTS = labels_of(np.zeros((40, 7), int), 40)
 
 
@@ -80,6 +81,15 @@ def test_shards_by_class_are_equal_and_have_few_neighbouring_targets(labels, see
     assert largest < pieces
 
 
+def test_listed_classes_are_shared_equally_and_shards_are_cut_to_the_smallest():
+    labels = np.repeat(np.arange(4), 60)
+    shards = partition_samples(choice("by_class", classes=[[0, 1], [1], [2, 1]]), labels, 3, 0)
+    counts = label_histogram(labels, shards, 4)
+    assert counts.sum(1).tolist() == [20, 20, 20]  # the second node has a third of class 1
+    assert (counts > 0).tolist() == [[1, 1, 0, 0], [0, 1, 0, 0], [0, 1, 1, 0]]
+    assert len(set(held(shards))) == 60
+
+
 def test_by_class_is_the_partition_of_mcmahan():
     labels = np.repeat(np.arange(10), 600)
     found = label_histogram(labels, partition_samples(choice("by_class"), labels, 100, 0), 10)
@@ -115,6 +125,10 @@ def test_samples_of_one_value_of_a_column_are_at_one_node(owner, seed, data):
             QUANTITIES,
             r"the 10 samples of a node into 11 pieces",
         ),
+        ({"name": "by_class", "classes": [[0]] * 4}, QUANTITIES, r"needs classes"),
+        ({"name": "by_class", "classes": [[0]] * 3}, CLASSES, r"of 3 nodes, but the run has 4"),
+        ({"name": "by_class", "classes": [[0, 7]] * 4}, CLASSES, r"class 7 .* from 0 to 1"),
+        ({"name": "by_class", "classes": [[0]] * 4, "pieces": 3}, CLASSES, r"pieces or classes"),
         ({"name": "by_size"}, QUANTITIES, r"either shares or alpha"),
         ({"name": "by_size", "alpha": 1.0, "shares": [1]}, TEXTS, r"either shares or alpha"),
         ({"name": "by_column", "column": "writer"}, TEXTS, r"column 'writer'.*did you mean 'wri"),

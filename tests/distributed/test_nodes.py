@@ -102,6 +102,15 @@ def test_every_row_of_every_round_equals_the_simulator_s(name: str, together: To
     assert sent_as_simulated(together, spec, 5, "simple")
 
 
+@pytest.mark.parametrize("form", ["simple", "fused"])
+@pytest.mark.parametrize("name", ["dsgd", "teleportation"])
+def test_a_gossiped_momentum_on_the_one_peer_ring_is_the_simulator_s(name, form, together):
+    algorithm = {"name": name, "gossip_momentum": True}
+    spec = a_run(name, algorithm=algorithm, momentum=0.9, topology="one_peer_ring")
+    sent = sent_as_simulated(together, spec, 5, form)
+    assert sent == simulate(spec, Network(form=form), [spec.rounds]).total_bytes[0]
+
+
 @pytest.mark.parametrize("name", ["dsgd", "teleportation"])
 def test_later_outages_are_the_simulator_s(name: str, together: Together) -> None:
     outages = {"share": 0.3, "spell": 3}

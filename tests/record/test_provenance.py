@@ -27,6 +27,16 @@ def test_the_id_of_an_environment_is_a_hash_of_its_facts(monkeypatch):
     }
 
 
+def test_avx2_and_avx512_are_different_environments(monkeypatch):
+    ids = set()
+    for level in ("AVX2", "AVX512"):
+        monkeypatch.setattr(torch.backends.cpu, "get_cpu_capability", lambda level=level: level)
+        facts = environment(torch.device("cpu"))
+        assert facts["instructions"] == level
+        ids.add(facts["id"])
+    assert len(ids) == 2
+
+
 def test_an_environment_lists_everything_that_may_change_a_float():
     facts = environment(torch.device("cpu"))
     # the metadata of PyPI's wheels has no "+cpu"

@@ -95,6 +95,17 @@ def test_every_matrix_is_doubly_stochastic(name):
                 assert abs(math.fsum(line) - 1) <= (n + 1) * UNIT
 
 
+@pytest.mark.parametrize("n", range(2, 12))
+def test_the_one_peer_ring_uses_each_link_of_the_ring_once_in_matchings(n):
+    t = topology("one_peer_ring", n)
+    assert t.period == (1 if n == 2 else 2 + n % 2)
+    rounds = [support(t.matrix(r)) for r in range(t.period)]
+    assert sorted(link for links in rounds for link in links) == sorted(edges(nx.cycle_graph(n)))
+    for r, links in enumerate(rounds):
+        assert nx.is_matching(nx.cycle_graph(n), {(i, j) for i, j in links if i < j})
+        assert all(t.matrix(r)[link] == 0.5 for link in links)
+
+
 @pytest.mark.parametrize("name", SYMMETRIC)
 def test_undirected_graphs_have_symmetric_matrices(name):
     for n in N:

@@ -30,6 +30,8 @@ def test_algorithm(algorithm: str) -> None:
 def test_algorithms_with_options_that_change_their_messages() -> None:
     assert_like_the_cpu(small_run({"name": "scaffold", "sampled": 3}))
     assert_like_the_cpu(small_run({"name": "relaysgd", "trees": 2}, topology="double_binary_trees"))
+    gossiped = {"name": "dsgd", "gossip_momentum": True}
+    assert_like_the_cpu(small_run(gossiped, momentum=0.9, topology="one_peer_ring"))
 
 
 @pytest.mark.parametrize(
