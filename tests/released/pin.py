@@ -44,11 +44,12 @@ from pinned_results import (
     train_nodes,
     write_suites,
 )
+from pinned_speed import OWN_CASES, report_in
 from pinned_uses import USES
 
 import teleport_bench as tb
 import teleport_kernels as tk
-from teleport_bench.cli import WAITING
+from teleport_bench.cli import WAITING, speed
 from teleport_bench.record import checkpoint
 from teleport_bench.suite.catalog import suites_folder
 
@@ -118,6 +119,13 @@ def store_per_seed(release: Path) -> None:
     pickles.store_pickles(release / pickles.PER_SEED_FILE, pickles.per_seed_objects())
 
 
+def store_labels(release: Path) -> None:
+    """Store a suite with a data set's label and several budgets, and pickles."""
+    command("run", "labels.toml", "--out", "made", "--device", "cpu")
+    keep(release, "labels")
+    pickles.store_pickles(release / pickles.LABELS_FILE, pickles.label_objects())
+
+
 def store_timings(release: Path) -> None:
     """Store what pytest-benchmark writes for a few small cases of the kernels."""
     file = suites_folder() / "bench" / "test_kernels.py"
@@ -125,6 +133,25 @@ def store_timings(release: Path) -> None:
     options = ["--scale", "small", "-k", cases, "--benchmark-json=timings.json"]
     subprocess.run([sys.executable, "-m", "pytest", file, *options], check=True)
     (release / TIMINGS).write_bytes(lzma.compress(Path("timings.json").read_bytes()))
+
+
+def store_speed(release: Path) -> None:
+    """Store the samples and the ledger of `kernels` with chosen cases, and samples of rounds."""
+    read_failures = speed._failures
+
+    def copy_and_read(ledger: Path, **options: Any) -> Any:
+        shutil.copy(ledger, "ledger.jsonl")  # the command deletes it when it ends
+        return read_failures(ledger, **options)
+
+    with mock.patch.object(speed, "_failures", copy_and_read):
+        command("kernels", *OWN_CASES, "--out", "made")
+    test = f"{suites_folder() / 'bench' / 'test_rounds.py'}::test_methods"
+    options = ["--scale", "small", "--device", "cpu", "--benchmark-json=rounds.json"]
+    subprocess.run([sys.executable, "-m", "pytest", test, *options], check=True)
+    samples = report_in("made", "kernels") / "benchmark.json"
+    (release / "speed").mkdir()
+    for path in (samples, Path("ledger.jsonl"), Path("rounds.json")):
+        (release / "speed" / f"{path.name}.xz").write_bytes(lzma.compress(path.read_bytes()))
 
 
 def store_launch(release: Path) -> None:
@@ -178,7 +205,9 @@ READERS = {
     store_climbs: {"climb_folder", "own_task_folder", "climb_pickles"},
     store_half_finished: {"half_finished"},
     store_per_seed: {"per_seed_folder", "per_seed_ranking", "blocks_folder", "per_seed_pickles"},
+    store_labels: {"labels_folder", "label_pickles"},
     store_timings: {"benchmark_json"},
+    store_speed: {"speed_files"},
     store_launch: {"launch_checkpoint"},
     store_measured: {"measured_files"},
     store_generator: {"node_generators"},

@@ -28,6 +28,7 @@ FILE = "objects.pickle.xz"
 BUDGET_FILE = "budgets.pickle.xz"
 CLIMB_FILE = "climbs.pickle.xz"
 PER_SEED_FILE = "per-seed.pickle.xz"
+LABELS_FILE = "labels.pickle.xz"
 
 
 def public_objects(release: Path) -> dict[str, Any]:
@@ -99,6 +100,18 @@ def per_seed_objects() -> dict[str, Any]:
     }
 
 
+def label_objects() -> dict[str, Any]:
+    """Make objects with `active = "all"`, rounds as a limit and labels, from the folder `made`."""
+    spec = tb.RunSpec(**BASE | {"algorithm": "teleportation", "active": "all"})
+    network = tb.Network(**LIMITED_NETWORKS["phones"])
+    results = tb.load_results("made/labels")
+    return {
+        "spec": tb.with_budget(spec, network, "30 s or 7 rounds"),
+        "results": results,
+        "table": results.table("gap"),
+    }
+
+
 def store_pickles(path: Path, objects: dict[str, Any]) -> None:
     """Pickle each object by itself, so that one that cannot be loaded does not hide the others."""
     pickles = {name: pickle.dumps(value) for name, value in objects.items()}
@@ -147,4 +160,14 @@ def per_seed_pickles(release: Path) -> Values:
         "results": results.runs["objective_gap"].to_dict() | {"trials": len(results.tuning)},
         "table": cells(table.to_frame()),
         "ranking": places(ranking),
+    }
+
+
+def label_pickles(release: Path) -> Values:
+    """Use each of the pickled `label_objects`."""
+    spec, results, table = map(pickle.loads, stored_pickles(release, LABELS_FILE).values())
+    return {
+        "spec": tb.run(spec, "cpu").final("objective_gap"),
+        "results": results.runs["objective_gap"].to_dict() | {"trials": len(results.tuning)},
+        "table": cells(table.to_frame()) | {"float": "\\caption" in table.latex_float()},
     }

@@ -234,6 +234,42 @@ chosen = "lr"
 pivot = "nodes"
 rows = ["topology.name"]
 """
+LABELS = """title = "Labels"
+network = { name = "home-v2", compute = "21 ms" }
+tune = { lr = [0.1, 0.3], seeds = [100], metric = "objective_gap" }
+figure = [{ name = "curves", y = "objective_gap", columns = ["nodes"], where.rounds = "2 epochs" }]
+method = [
+  { label = "all", algorithm = "teleportation", active = "all" },
+  { label = "central", algorithm = "allreduce" },
+  { label = "gossip", algorithm = "dsgd" },
+]
+[run]
+precision = "float64"
+problem = { name = "logistic_regression", l2 = 0.1, batch_size = 2 }
+[grid]
+nodes = [4, 5]
+rounds = ["2 epochs", "10 s or 7 rounds"]
+"problem.data" = [{ name = "libsvm", source = "tiny", label = "Tiny, 24 samples" }]
+seed = [0, 1, 2]
+[[table]]
+name = "gap"
+values = ["objective_gap", "time"]
+rows = ["problem.data", "rounds"]
+pivot = "nodes"
+difference = ["all", "central", "gossip"]
+best = "bold"
+"""
+ALGORITHMS_IN_GRID = """title = "Algorithms in a grid"
+run = { nodes = 6, rounds = 6, precision = "float64", problem = { name = "quadratic", dim = 3 } }
+grid."*" = [{ algorithm = "dsgd", lr = 0.1 }, { algorithm = "fedavg", active = "all", lr = 0.05 }]
+method = [{}]
+[tune]
+trials = 4
+seeds = [100]
+metric = "objective_gap"
+lr = { low = 0.02, high = 0.5, log = true }
+"""
+DASHES = "Paris - Nord,Lille\nLille,Gent - Zuid\nGent - Zuid,Breda\nBreda,Lille\n"
 REAL = """title = "Real"
 run = { nodes = 4, lr = 0.05, rounds = 20, problem = { name = "quadratic", dim = 4 } }
 table = [{ name = "gap", values = ["objective_gap", "bytes_per_node"] }]
@@ -406,6 +442,18 @@ RUNS |= {
     | AWAY
     | {"algorithm": "diloco", "problem": BY_SIZE, "rounds": 4},
 }
+RUNS |= {
+    f"float64 {name}, all": FLOAT64 | {"algorithm": name, "active": "all"}
+    for name in ("teleportation", "fedavg")
+}
+RUNS |= {
+    "labelled data": {"problem": DIGITS | {"data": {"name": "digits", "label": "Digits 8×8"}}},
+    "rounds first": {"rounds": "600 gradients or 5 rounds"},
+    "rounds last": {"rounds": "60 gradients or 50 rounds"},
+    "diverges between evaluations": {"lr": 1e6, "rounds": 200, "eval_every": 200},
+    "float64 losses, draw_optimum": FLOAT64 | {"algorithm": "own_peers", "problem": DRAWN},
+    "dashes in names": {"nodes": 4, "topology": {"name": "graph", "edges": "dashes.csv"}},
+}
 
 NETWORKS: dict[str, Values] = {
     "table": {"latencies": "ping.csv", "latencies_unit": "ms", "compute": 0.001},
@@ -510,6 +558,9 @@ def write_suites() -> None:
     Path("real.toml").write_text(REAL)
     Path("per_seed.toml").write_text(PER_SEED)
     Path("blocks.toml").write_text(BLOCKS)
+    Path("labels.toml").write_text(LABELS)
+    Path("algorithms.toml").write_text(ALGORITHMS_IN_GRID)
+    Path("dashes.csv").write_text(DASHES)
 
 
 def command(*words: object, code: int = 0) -> str:
@@ -526,6 +577,11 @@ def final_values(settings: Values) -> Values:
     record = tb.run(tb.RunSpec(**BASE | settings), device="cpu")
     ends = {metric: curve[-1] for metric, curve in record.curves.items() if metric != "seconds"}
     return {"id": record.id, "status": record.status, "reached_at": record.reached_at} | ends
+
+
+def files_in(folder: Path) -> Values:
+    """Return the relative paths of a folder's files as keys, so that more files are an addition."""
+    return {path.relative_to(folder).as_posix(): True for path in sorted(folder.rglob("[!.]*.*"))}
 
 
 def content_of(folder: Path) -> Values:
@@ -755,6 +811,32 @@ def own_module(_: Path) -> Values:
     pair = (x, x[:, :1] / 2)
     make = functools.partial(torch.nn.Linear, 4, 1)
     return final_values({"problem": tb.from_module(make, pair, pair, loss="mse", batch_size=4)})
+
+
+def pooled_convolution(_: Path) -> Values:
+    """Train a first convolution of colour images, which C++ computes together with its pooling."""
+
+    def build() -> torch.nn.Module:
+        return torch.nn.Sequential(
+            torch.nn.Conv2d(3, 6, 5),
+            torch.nn.MaxPool2d(2),
+            torch.nn.Tanh(),
+            torch.nn.Flatten(),
+            torch.nn.Linear(6 * 14 * 14, 2),
+        )
+
+    pixels = (torch.arange(64 * 3 * 32 * 32).double() ** 1.5).sin()
+    pair = (pixels.float().reshape(64, 3, 32, 32), torch.arange(64) % 2)
+    problem = tb.from_module(build, pair, pair, batch_size=16)
+    ends = final_values({"problem": problem, "nodes": 2, "rounds": 3})
+    # not the id, which depends on the bytecode of `build`
+    return {name: ends[name] for name in ("status", "train_loss", "consensus")}
+
+
+def algorithms_in_grid(_: Path) -> Values:
+    """Tune a grid whose entries name different algorithms, and also set the tuned step size."""
+    results = tb.run_suite("algorithms.toml", "anew", device="cpu", progress=False)
+    return results.runs[["objective_gap", "lr"]].to_dict("index") | {"trials": len(results.tuning)}
 
 
 def by_position(values: list[float]) -> Values:

@@ -6,6 +6,7 @@ import pinned_kernels as kernels
 import pinned_pickles as pickles
 import pinned_real_nodes as real_nodes
 import pinned_results as results
+import pinned_speed as speed
 import pinned_tables as tables
 
 USES = {
@@ -23,5 +24,8 @@ USES = {
         *(results.two_limits, climbs.per_seed_folder, tables.blocks_folder),
         *(benchmark.shipped_scores_v3, benchmark.repeated_baselines, benchmark.per_seed_ranking),
         *(kernels.stacked_kernels, kernels.benchmark_json, pickles.per_seed_pickles),
+        *(tables.labels_folder, pickles.label_pickles, results.algorithms_in_grid),
+        *(results.pooled_convolution, kernels.beta_of_rows),
+        *(speed.benchmark_ids, speed.own_kernel_cases, speed.speed_files),
     )
 }
