@@ -74,9 +74,6 @@ MARKS = {
     "per_seed_pickles": needs_posix,
     "label_pickles": needs_posix,
     "algorithms_in_grid": pytest.mark.filterwarnings("ignore:.*the tuned value holds"),
-    # Each starts another pytest. Between slow runs, tests/speed checks the standard set's names.
-    "benchmark_ids": pytest.mark.slow,
-    "own_kernel_cases": pytest.mark.slow,
 }
 
 
