@@ -72,6 +72,8 @@ MARKS = {
     "budget_pickles": needs_posix,  # they have a PosixPath
     "climb_pickles": needs_posix,
     "per_seed_pickles": needs_posix,
+    "label_pickles": needs_posix,
+    "algorithms_in_grid": pytest.mark.filterwarnings("ignore:.*the tuned value holds"),
 }
 
 
