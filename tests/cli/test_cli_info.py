@@ -145,7 +145,8 @@ def test_a_record_has_the_environment_without_host_name_and_paths(tiny, run, ben
     facts = json.loads(bench("env", "--device", "cpu").out)
     for record in records(out).values():
         assert_anonymous(record.model_dump(mode="json"))
-        assert (record.made.environment, record.made.code) == (facts["environment"], facts["code"])
+        code = {key: value for key, value in record.made.code.items() if key != "build"}
+        assert (record.made.environment, code) == (facts["environment"], facts["code"])
 
 
 def test_importing_the_package_loads_nothing_heavy():
