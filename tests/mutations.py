@@ -243,7 +243,7 @@ MUTATIONS = [
         "columns of two registers take the step twice",
         CPU,
         "store(y + n - V, last, V);",
-        "store(y + n - V, step.stepped(n - V, V, last_after), V);",
+        "store(y + n - V, stepped(n - V, V, last_after), V);",
     ),
     Mutation(
         "the rows of a part are counted from the matrix's first",
@@ -272,6 +272,13 @@ MUTATIONS = [
         "begins[1:] = crossing == 0",
         "begins[1:] = crossing <= 1",
         "kernels/test_cpu.py",
+    ),
+    Mutation(
+        "without the C++, every second tile is left out",
+        f"{KERNELS}/backends/cpu.py",
+        "for first in range(0, width, tile)]",
+        "for first in range(0, width, 2 * tile)]",
+        "kernels/test_lanes.py::test_every_property_holds_in_the_lane[cpu without a compiler]",
     ),
     Mutation(
         "products and sums rounded once",

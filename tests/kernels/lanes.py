@@ -2,7 +2,7 @@
 
 TELEPORT_KERNELS_BACKEND chooses the backend, as for users; TRITON_INTERPRET=1 runs Triton's kernels
 on CPU tensors; TEST_DEVICE=cuda moves every argument there and every result back.
-TEST_SCALE=small shrinks the tests of a device.
+TEST_SCALE=small shrinks the tests of a device. TEST_CPP=missing hides the compiled C++.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 import teleport_kernels
-from teleport_kernels import Mixing
+from teleport_kernels import Mixing, build
+from teleport_kernels.backends import cpu
 from teleport_kernels.catalog import OPS
 
 if TYPE_CHECKING:
@@ -25,6 +26,12 @@ if TYPE_CHECKING:
 DEVICE = os.environ.get("TEST_DEVICE", "cpu")
 INTERPRETED = os.environ.get("TRITON_INTERPRET") == "1"
 SMALL = os.environ.get("TEST_SCALE") == "small"
+
+if os.environ.get("TEST_CPP") == "missing":
+    # The C++ was compiled at installation, so hiding the compiler would change nothing.
+    build.level = lambda: "another processor"
+    # tiles of 24 columns, so that the narrow rows of tests have several, and a shorter last one
+    cpu.RUN, cpu.EAGER_TILE = 24, 0
 
 DTYPES = [torch.float32, torch.float64, torch.float16, torch.bfloat16]
 if INTERPRETED:  # which cuts bfloat16 off where devices round: see test_triton.py

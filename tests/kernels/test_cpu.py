@@ -337,7 +337,7 @@ def test_results_may_begin_at_any_address_of_a_buffer(monkeypatch: pytest.Monkey
 @pytest.mark.usefixtures("no_compiler")
 def test_without_a_compiler_results_are_the_same_and_a_warning_is_given_once() -> None:
     mixing = topology("star", 6).mixing(0)
-    x, grad, m = inputs(6, 40, torch.float32)
+    x, grad, m = inputs(6, cpu.EAGER_TILE // 2 + 40, torch.float32)  # three tiles and a rest
     momentum = m.clone()
     with pytest.warns(RuntimeWarning, match="torch computes instead.* a processor with AVX2"):
         found = tk.sgd_mix(x, grad, mixing, lr=0.1, momentum=momentum, beta=0.9)
@@ -347,7 +347,8 @@ def test_without_a_compiler_results_are_the_same_and_a_warning_is_given_once() -
     assert torch.equal(momentum, after)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        tk.gossip_mix(x, mixing)
+        differences = tk.gossip_mix(x, mixing, differences=True)
+    assert torch.equal(differences, tk.gossip_mix(x, mixing, differences=True, backend="reference"))
 
 
 @needs_compiler

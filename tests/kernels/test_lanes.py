@@ -31,11 +31,18 @@ needs_interpreter = pytest.mark.skipif(
 needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")
 
 LANES = {
-    "cpu without a compiler": {"TELEPORT_KERNELS_BACKEND": "cpu", "CXX": "", "PATH": ""},
+    "cpu without a compiler": {"TELEPORT_KERNELS_BACKEND": "cpu", "TEST_CPP": "missing"},
     "reference": {"TELEPORT_KERNELS_BACKEND": "reference"},
     "interpreter": {"TELEPORT_KERNELS_BACKEND": "triton", "TRITON_INTERPRET": "1"},
     "cuda": {"TEST_DEVICE": "cuda"},
 }
+BACKENDS = {
+    "cpu without a compiler": "cpu reference",
+    "reference": "reference",
+    "interpreter": "triton",
+    "cuda": "triton",
+}
+"""The backends that a call passes through in each lane."""
 
 
 def in_a_process(
@@ -63,7 +70,8 @@ def in_a_process(
 )
 def test_every_property_holds_in_the_lane(lane: str) -> None:
     quiet = ("-W", "ignore::RuntimeWarning", "-p", "no:cacheprovider", "-p", "no:xdist")
-    done = in_a_process("-m", "pytest", "-q", *quiet, HERE / "test_ops.py", lane=lane)
+    command = "-m", "pytest", "-q", *quiet, HERE / "test_ops.py"
+    done = in_a_process(*command, lane=lane, TEST_BACKENDS=BACKENDS[lane])
     assert done.returncode == 0, done.stdout[-5000:] + done.stderr
 
 

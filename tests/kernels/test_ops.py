@@ -3,6 +3,8 @@
 Every lane runs this file: see lanes.py and test_lanes.py.
 """
 
+import importlib
+import os
 import re
 from pathlib import Path
 
@@ -11,9 +13,9 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from lanes import DTYPES, INTERPRETED, examples, tk
+from lanes import DEVICE, DTYPES, INTERPRETED, examples, tk
 
-from teleport_kernels import Mixing
+from teleport_kernels import Mixing, backends
 
 SIZES = [0, 1, 63, 64, 65]
 NAN = float("nan")
@@ -91,6 +93,37 @@ def regular(rng, k, kind):
     W = sum(np.diag(rng.standard_normal(k))[:, (np.arange(k) + d) % k] for d in range(degree))
     W[0, (W[0] != 0).argmax()] = 0  # one row has fewer, perhaps none
     return W
+
+
+CALLS = {
+    "mix": lambda x: tk.gossip_mix(x, Mixing.identity(3)),
+    "differences": lambda x: tk.gossip_mix(x, Mixing.identity(3), differences=True),
+    "consensus": tk.consensus,
+}
+"""A call of each function that the backends have."""
+
+
+@pytest.mark.parametrize("function", CALLS)
+def test_the_backend_of_the_lane_computes(function, monkeypatch):
+    """The CPU backend only calls the reference if its C++ does not compute."""
+    expected = os.environ.get("TEST_BACKENDS", "").split()
+    if not expected:  # not started by test_lanes.py
+        expected = [backends.choose(torch.device(DEVICE))]
+        if expected == ["cpu"] and not backends.cpu.available():
+            expected.append("reference")
+    CALLS[function](torch.ones(3, 5))  # a device's first call compares Triton with the reference
+    called = set()
+    for name in {"cpu", "reference", *expected}:
+        module = importlib.import_module(f"teleport_kernels.backends.{name}")
+        original = getattr(module, function)
+
+        def watched(*arguments, name=name, original=original, **options):
+            called.add(name)
+            return original(*arguments, **options)
+
+        monkeypatch.setattr(module, function, watched)
+    CALLS[function](torch.ones(3, 5))
+    assert called == set(expected)
 
 
 @pytest.mark.parametrize("width", [64, 200, 3000])
