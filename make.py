@@ -153,6 +153,10 @@ def prepare(extra: str, *, pinned_only: bool) -> None:
     compiler = [str(PYTHON), "kernels/hatch_build.py", *([] if extra == "test" else ["--here"])]
     with subprocess.Popen(compiler):
         if not stamp.exists() or stamp.stat().st_mtime < changed:
+            packages = "the dependencies" if extra == "run" else f'the extra "{extra}"'
+            print(
+                f"Installing {packages} and compiling the C++: this may take minutes.", flush=True
+            )
             note = install(extra, pinned_only=pinned_only)
             for path in (stamp, VENV / "run.stamp"):  # each extra has what runs need
                 path.write_text(note, "utf-8")
@@ -187,7 +191,8 @@ def run_tests(*arguments: str, seconds: int = 600) -> None:
         env["PYTHONUTF8"] = "1"  # tests read the files of the checkout without an encoding
     limit = f"faulthandler_timeout={os.environ.get('LIMIT') or seconds}"
     options = ("-o", limit, "-o", "faulthandler_exit_on_timeout=true")
-    run_module("pytest", "-n", "2", "--dist", "worksteal", "-q", *options, *arguments, env=env)
+    # tests/conftest.py counts the workers
+    run_module("pytest", "-n", "auto", "--dist", "worksteal", "-q", *options, *arguments, env=env)
 
 
 def check_style() -> None:
@@ -303,8 +308,8 @@ COMMANDS = {
 }
 
 
-def main() -> int:
-    """Run the command of the command line, and return its exit code."""
+def build_parser() -> argparse.ArgumentParser:
+    """Return the parser of this file's command line."""
     parser = argparse.ArgumentParser(
         prog="python make.py",
         description="\n".join(f"{name:14}{command.summary}" for name, command in COMMANDS.items()),
@@ -315,6 +320,12 @@ def main() -> int:
     )
     parser.add_argument("command", nargs="?", choices=COMMANDS, metavar="COMMAND")
     parser.add_argument("arguments", nargs=argparse.REMAINDER, help="for teleport-bench or pytest")
+    return parser
+
+
+def main() -> int:
+    """Run the command of the command line, and return its exit code."""
+    parser = build_parser()
     options = parser.parse_args()
     if options.command is None:
         parser.print_help()

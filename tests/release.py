@@ -26,14 +26,20 @@ x = torch.arange(8.0).reshape(4, 2)
 assert tk.gossip_mix(x, tk.Mixing.from_dense(W)).tolist() == [[3.0, 4.0]] * 4
 """
 SHORT = ["nodes=8", "rounds=5", "lr=0.1", "grid.seed=[0]", "grid.nodes=[8]"]
+SHORT_DEMO = ["run", "demo", "--device", "cpu", "--out", "out", *(f"--set={s}" for s in SHORT)]
+
+
+def build_parser() -> argparse.ArgumentParser:
+    """Return the parser of this script's command line."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("dist", type=Path)
+    parser.add_argument("--python", nargs="+", default=[sys.executable], metavar="VERSION")
+    return parser
 
 
 def main() -> None:
     """Check all distributions in all environments; the first failure ends it."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("dist", type=Path)
-    parser.add_argument("--python", nargs="+", default=[sys.executable], metavar="VERSION")
-    options = parser.parse_args()
+    options = build_parser().parse_args()
     for i, python in enumerate(options.python):
         for suffix in (".whl", ".tar.gz")[: 1 if i else 2]:
             bench, kernels = (
@@ -70,9 +76,7 @@ def check(python: str, bench: Path, kernels: Path, folder: Path) -> None:
     )
     run("python", "-c", MIX)
     size = sum(file.lstat().st_size for file in (folder / "env").rglob("*")) / 1e6
-    settings = [word for setting in SHORT for word in ("--set", setting)]
-    settings += ["--compile", "on" if bench.suffix == ".whl" else "auto"]
-    run("teleport-bench", "run", "demo", "--device", "cpu", "--out", "out", *settings)
+    run("teleport-bench", *SHORT_DEMO, "--compile", "on" if bench.suffix == ".whl" else "auto")
     run("teleport-bench", "report", "demo", "--out", "out", "--check")
     shutil.copytree(ROOT / "results" / "demo", folder / "results" / "demo")
     run("teleport-bench", "report", "demo", "--check")

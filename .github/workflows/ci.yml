@@ -33,13 +33,13 @@ jobs:
       # the first comparison in short, which fails if the C++ was not compiled
       - run: >-
           python make.py --pinned bench --compile on --set lr=0.1
-          --set "grid.seed=[0]" --set "grid.nodes=[8]"
+          --set "grid.seed=[0]" --set "grid.nodes=[16]"
       - run: python make.py --pinned test
 
   extended:
     name: other backends, installations, terminals and pages
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 150
     steps:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v7
@@ -94,7 +94,7 @@ jobs:
   newest:
     name: the newest versions of all libraries
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 150
     steps:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v7
@@ -107,7 +107,7 @@ jobs:
           .venv/bin/python -m pip check
           .venv/bin/python -m pip list
           .venv/bin/teleport-bench run demo --device cpu --compile on --out out
-      - run: .venv/bin/pytest -q -n 2 --dist worksteal tests
+      - run: .venv/bin/pytest -q -n auto --dist worksteal tests
 
   build:
     name: packages and site

@@ -76,6 +76,21 @@ def test_the_index_has_the_wheels_that_are_expected(machine: Machine) -> None:
         assert resolves() == (machine.installs == "unpinned")
 
 
+@pytest.mark.parametrize(
+    ("cores", "gib", "workers"), [(2, 24, 2), (16, 64, 16), (16, 13, 4), (8, 1, 1)]
+)
+def test_the_workers_fit_the_cores_and_the_memory(
+    cores: int, gib: int, workers: int, pytestconfig: pytest.Config, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("teleport_bench.core.machine.cores", lambda: cores)
+    monkeypatch.setattr("teleport_bench.core.machine.free_memory", lambda: gib * 2**30)
+    count_workers = pytestconfig.hook.pytest_xdist_auto_num_workers
+    monkeypatch.delenv("PYTEST_XDIST_AUTO_NUM_WORKERS", raising=False)
+    assert count_workers(config=pytestconfig) == workers
+    monkeypatch.setenv("PYTEST_XDIST_AUTO_NUM_WORKERS", "5")
+    assert count_workers(config=pytestconfig) == 5
+
+
 def test_the_makefile_has_every_command() -> None:
     (names,) = re.findall(r"^COMMANDS := (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)
     assert names.split() == list(make.COMMANDS)
@@ -143,5 +158,7 @@ def test_other_versions_are_installed_with_a_note_if_the_pinned_ones_do_not_exis
         assert process.returncode == 7, process.stderr
         assert process.stdout.endswith("ran\n")
         assert make.UNPINNED in process.stderr
+    assert "Installing the dependencies and compiling the C++" in first.stdout
+    assert "Installing" not in second.stdout
     assert "trying others" in first.stdout
     assert "trying others" not in second.stdout
