@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import importlib.util
+import inspect
 import io
 import json
 import lzma
@@ -47,6 +48,9 @@ QUICK = [
     if line and not line.startswith("#")
 ]
 
+WORKER_BYTES = 3 * 2**30
+"""The memory to allow for a worker of pytest-xdist, with the processes that its tests start."""
+
 
 @pytest.hookimpl(trylast=True)  # after suites/bench/conftest.py has chosen tests or benchmarks
 def pytest_configure(config: pytest.Config) -> None:
@@ -54,6 +58,16 @@ def pytest_configure(config: pytest.Config) -> None:
     is_plain = config.option.markexpr == "not slow" and not config.option.keyword
     if is_plain and config.args_source is pytest.Config.ArgsSource.TESTPATHS:
         config.args[:] = QUICK
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers() -> int | None:
+    """Give `-n auto` a worker for each core, as far as the memory allows."""
+    from teleport_bench.core.machine import cores, free_memory
+
+    if os.environ.get("PYTEST_XDIST_AUTO_NUM_WORKERS"):
+        return None  # xdist reads it
+    return max(1, min(cores(), free_memory() // WORKER_BYTES))
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects
@@ -168,7 +182,7 @@ def _quick_collections() -> Iterator[None]:
 
 @pytest.fixture(autouse=True, scope="session")
 def _one_thread() -> Iterator[None]:
-    """Use one thread, since tests run in two processes, whose threads would wait for each other."""
+    """Use one thread, since the threads of several workers would wait for each other."""
     import torch
 
     threads = torch.get_num_threads()
@@ -256,23 +270,34 @@ def silent_port() -> Iterator[int]:
         yield held.getsockname()[1]
 
 
-@pytest.fixture
-def restored() -> Iterator[None]:
-    """Remove everything that a test registers."""
-    from teleport_bench.core import registry
+@pytest.fixture(autouse=True)
+def restored(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Remove the components, metrics and plugins that a test adds, and the modules it wrote."""
+    from teleport_bench.core import plugins, registry
     from teleport_bench.core.metrics import METRICS
     from teleport_bench.problems.losses import MEASURES
 
-    before = [(kind, kind.names() and kind.entries()) for kind in registry.KINDS]
-    metrics, replaceable = dict(METRICS), set(METRICS._replaceable)
-    measures = dict(MEASURES)
+    plugins.load_installed(registry.registering)  # they stay, as built-in components do
+    components = [(kind, kind.entries()) for kind in registry.KINDS]
+    tables = [(table, dict(table)) for table in (METRICS, MEASURES, plugins.LOADED)]
+    replaceable = set(METRICS._replaceable)
+    modules = set(sys.modules)
     yield
-    for kind, entries in before:
-        kind.restore(entries)
-    for table, content in ((MEASURES, measures), (METRICS, metrics)):
+    if any(kind.entries() != entries for kind, entries in components):
+        for kind, entries in components:
+            kind.restore(entries)
+        registry.clear_component_caches()  # the next test may give the same names to others
+    for table, content in tables:
         dict.clear(table)
         dict.update(table, content)
     METRICS._replaceable = replaceable
+    folder = request.node.funcargs.get("tmp_path")
+    for name in sys.modules.keys() - modules:
+        # not getattr, at which a lazy module would be imported
+        file = inspect.getattr_static(sys.modules[name], "__file__", None)
+        is_written = folder and isinstance(file, str) and Path(file).is_relative_to(folder)
+        if is_written or name.startswith("plugin "):
+            del sys.modules[name]
 
 
 @pytest.fixture

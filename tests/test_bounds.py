@@ -34,7 +34,6 @@ def test_a_component_needs_a_name_that_can_be_written(name: Any) -> None:
         registry.TOPOLOGIES.register(name)(raw)
 
 
-@pytest.mark.usefixtures("restored")
 def test_an_option_cannot_be_called_name() -> None:
     def mine(n_nodes: int, *, name: str = "x") -> None: ...
 
@@ -54,7 +53,6 @@ def hidden(n_nodes: int, *, _values: int = 1) -> None: ...
 def more(n_nodes: int, k: int) -> None: ...
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize(
     ("component", "words"),
     [
@@ -82,7 +80,6 @@ GIVEN = {
 }
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize("kind", GIVEN)
 @pytest.mark.parametrize("gives", [None, 3, "text", 1.5])
 def test_the_error_for_a_wrong_result_names_the_component(kind: str, gives: Any) -> None:
@@ -99,7 +96,6 @@ def test_the_error_for_a_wrong_result_names_the_component(kind: str, gives: Any)
         RunSpec(**settings | {kind: "mine"}).resolve()
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize(
     ("gives", "words"),
     [

@@ -14,7 +14,6 @@ import torch
 import teleport_bench as tb
 import teleport_kernels as tk
 from teleport_bench.algorithms import State
-from teleport_bench.core import plugins
 
 PREDEFINED = {"tb": tb, "tk": tk, "torch": torch, "np": np}
 """The names that an example may use without importing them."""
@@ -35,13 +34,11 @@ def modules_with_examples() -> list[str]:
     return names
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize("name", modules_with_examples())
 def test_the_examples_of_a_module_run(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each docstring starts in an empty folder, with torch's global generator seeded."""
-    monkeypatch.setattr(plugins, "LOADED", {})
     docstrings = doctest.DocTestFinder().find(importlib.import_module(name), globs=PREDEFINED)
     with_examples = [docstring for docstring in docstrings if docstring.examples]
     assert with_examples, f"{name} has an example in a place where doctest does not look"
@@ -60,7 +57,6 @@ def test_the_examples_of_a_module_run(
         pytest.fail("".join(failures), pytrace=False)
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize("docstring", ROUND_EXAMPLES, ids=lambda d: d.name)
 def test_the_steps_in_the_examples_of_a_round_train(docstring: doctest.DocTest) -> None:
     """These examples only define a function `step`, which doctest never calls."""

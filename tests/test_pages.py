@@ -19,7 +19,6 @@ import torch
 from systems import needs_posix
 
 import teleport_bench as tb
-from teleport_bench.core import plugins
 from teleport_bench.suite.catalog import built_in
 
 DOCS = Path(__file__).parents[1] / "docs"
@@ -29,9 +28,8 @@ FILE = re.compile(r"# (more of )?([\w-]+\.(?:py|toml))\n")
 
 
 @pytest.fixture
-def follow(tmp_path, monkeypatch, bench, restored):  # noqa: ARG001
+def follow(tmp_path, monkeypatch, bench):
     """Return a function that follows a page in an empty folder, and returns its Python names."""
-    monkeypatch.setattr(plugins, "LOADED", {})
     monkeypatch.chdir(tmp_path)
     mpl.use("agg")
 

@@ -269,7 +269,6 @@ def test_the_stub_lists_the_public_names():
     assert tb.__version__ == importlib.metadata.version("teleport-bench")
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize("problem", ["classification", "supervised"])
 def test_a_chain_still_takes_its_start_and_its_load(problem, compiled):
     @tb.MODELS.register("ones")

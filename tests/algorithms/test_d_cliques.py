@@ -82,9 +82,7 @@ def test_each_seed_has_cliques_for_its_labels_which_its_record_keeps(monkeypatch
     assert [tb.simulate(record, network).time.tolist() for record in records] == times
 
 
-def test_a_users_topology_gets_the_labels(monkeypatch) -> None:
-    tb.TOPOLOGIES.names()
-    monkeypatch.setattr(tb.TOPOLOGIES, "_entries", tb.TOPOLOGIES._entries.copy())
+def test_a_users_topology_gets_the_labels() -> None:
     seen = []
 
     @tb.TOPOLOGIES.register("by_class")

@@ -39,7 +39,6 @@ def outcome_of(algorithm):
     return tb.run(spec).curves, tb.simulate(spec, tb.Network()).time.tolist()
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize("base", ["dsgd", "ad_psgd"])
 @pytest.mark.parametrize(
     ("where", "value"),

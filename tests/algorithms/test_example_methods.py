@@ -10,8 +10,6 @@ from torch import nn
 
 import teleport_bench as tb
 
-pytestmark = pytest.mark.usefixtures("restored")
-
 EXAMPLES = Path(__file__).parents[2] / "examples"
 N, SHARD, T, LR = 6, 4, 8, 0.1
 VECTOR = 8 * (2 * 3 + 2)

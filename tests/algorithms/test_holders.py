@@ -11,8 +11,6 @@ from scipy import stats
 import teleport_bench as tb
 from teleport_bench.problems.learning import Learning
 
-pytestmark = pytest.mark.usefixtures("restored")
-
 UNEVEN = {
     "name": "classification",
     "model": "logistic",

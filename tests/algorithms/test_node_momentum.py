@@ -10,7 +10,6 @@ from teleport_bench.benchmark.rules import _uses_gradients_of_idle_nodes
 from teleport_bench.engine.fleet import Fleet
 
 pytestmark = [
-    pytest.mark.usefixtures("restored"),
     pytest.mark.filterwarnings("ignore:.*does not declare whether it supports"),
 ]
 

@@ -42,7 +42,6 @@ class IllConditioned(Quadratic):
         return QuadraticInstance(hessians, usual.v, usual.optimum)
 
 
-@pytest.mark.usefixtures("restored")
 def test_its_gradients_grow_with_the_root_of_the_condition_number_and_not_with_the_ring():
     tb.PROBLEMS.register("ill_conditioned")(IllConditioned)
     rounds = rounds_to_converge(nodes=8, kappa=100)

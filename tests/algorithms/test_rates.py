@@ -111,10 +111,7 @@ class Promise:
 
 
 @pytest.fixture
-def _harmonic(monkeypatch: pytest.MonkeyPatch) -> None:
-    SCHEDULES.names()  # the built-in ones are there before the copy is made
-    monkeypatch.setattr(SCHEDULES, "_entries", SCHEDULES._entries.copy())
-
+def _harmonic() -> None:
     @SCHEDULES.register("harmonic")
     def harmonic(rounds: int, *, steps: int, since: int = 0) -> Factor:  # noqa: ARG001
         """Step sizes of about 1 / (H (t + 1)): H steps reduce the distance to the minimum by the
@@ -194,10 +191,7 @@ def test_without_noise_algorithms_converge_like_gradient_descent(
 
 
 @pytest.fixture
-def _lazy(monkeypatch: pytest.MonkeyPatch) -> None:
-    TOPOLOGIES.names()
-    monkeypatch.setattr(TOPOLOGIES, "_entries", TOPOLOGIES._entries.copy())
-
+def _lazy() -> None:
     @TOPOLOGIES.register("lazy")
     def lazy(n_nodes: int, *, gap: float) -> Topology:
         """W = (1 - gap) I + gap J: all eigenvalues are 1 - gap, except that of the mean, which is

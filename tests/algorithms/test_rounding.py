@@ -47,9 +47,7 @@ class RelaySum(Quadratic):
 
 
 @pytest.fixture(autouse=True)
-def _registered(monkeypatch: pytest.MonkeyPatch) -> None:
-    PROBLEMS.names()
-    monkeypatch.setattr(PROBLEMS, "_entries", PROBLEMS._entries.copy())
+def _registered() -> None:
     PROBLEMS.register("relaysum")(RelaySum)
 
 

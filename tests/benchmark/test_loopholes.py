@@ -9,8 +9,6 @@ from teleport_bench.benchmark.rules import check_rules
 from teleport_bench.benchmark.tasks import all_tasks
 from teleport_bench.record.corrections import faults_of
 
-pytestmark = pytest.mark.usefixtures("restored")
-
 RUN = {"nodes": 64, "active": 4, "problem": {"name": "quadratic", "dim": 5}}
 RUN |= {"lr": 0.1, "rounds": 20}
 

@@ -38,7 +38,6 @@ def test_the_needs_of_built_in_methods(algorithm, settings, expected):
 
 
 @pytest.mark.parametrize("members", [{"graph": "complete"}, {"averages_at": 30}])
-@pytest.mark.usefixtures("restored")
 def test_a_plugin_with_the_complete_graph_or_a_rare_mean_needs_all_nodes(members):
     def step(_, state, r):
         x = r.sgd_mix(state["x"], r.gradient(state["x"]), None)

@@ -12,7 +12,6 @@ import teleport_bench as tb
 from teleport_bench.benchmark.contestants import Contestant
 from teleport_bench.benchmark.contests import plan_contests
 from teleport_bench.benchmark.own_tasks import read_tasks
-from teleport_bench.core import plugins
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.report.ranks import Place, places
 from teleport_bench.report.statistics import Result
@@ -42,8 +41,7 @@ active = [2, 4]
 
 
 @pytest.fixture(autouse=True)
-def _elsewhere(monkeypatch, restored, tmp_path):  # noqa: ARG001
-    monkeypatch.setattr(plugins, "LOADED", {})
+def _elsewhere(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     Path("mine.toml").write_text(TASK)
 

@@ -25,7 +25,6 @@ from teleport_bench.benchmark.tasks import all_tasks, choose_tasks, newest
 from teleport_bench.cli.execute import stoppable
 from teleport_bench.cli.parser import build_parser
 from teleport_bench.cli.side_by_side import run_side_by_side
-from teleport_bench.core import plugins
 from teleport_bench.execution.executors.slurm import JobChain
 
 SMALL_TASKS = ["quadratic-v1", "logistic-v1"]
@@ -46,8 +45,7 @@ class Copy(tb.Algorithm):
 
 
 @pytest.fixture(autouse=True)
-def _elsewhere(monkeypatch, restored, tmp_path):  # noqa: ARG001
-    monkeypatch.setattr(plugins, "LOADED", {})
+def _elsewhere(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
 
 

@@ -12,7 +12,6 @@ import torch
 import teleport_bench as tb
 from teleport_bench.benchmark.contests import notes_on, notes_on_versions, plan_contests
 from teleport_bench.benchmark.own_tasks import read_tasks
-from teleport_bench.core import plugins
 
 OUT = Path("ranking")
 DIGITS = {"name": "classification", "model": "logistic", "data": "digits"}
@@ -20,8 +19,7 @@ TABLE = DIGITS | {"data": {"name": "table", "source": "mine", "target": "y"}}
 
 
 @pytest.fixture(autouse=True)
-def _elsewhere(monkeypatch, restored, tmp_path):  # noqa: ARG001
-    monkeypatch.setattr(plugins, "LOADED", {})
+def _elsewhere(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("TELEPORT_BENCH_DATA", str(tmp_path))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))

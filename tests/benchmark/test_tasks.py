@@ -158,7 +158,6 @@ def test_a_new_method_starts_from_all_tuned_settings_of_dsgd(task):
 
 
 @each_of(SECOND)
-@pytest.mark.usefixtures("restored")
 def test_a_method_without_a_search_space_searches_the_schedules_of_the_baselines(task):
     members = {"search_space": None}
     tb.ALGORITHMS.register("bare")(type("Bare", (tb.ALGORITHMS["dsgd"].component,), members))

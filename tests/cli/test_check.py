@@ -4,9 +4,6 @@ import pytest
 
 import teleport_bench as tb
 from teleport_bench.cli import main
-from teleport_bench.core import plugins
-
-pytestmark = pytest.mark.usefixtures("restored")
 
 PLUGIN = """
 import torch
@@ -27,9 +24,7 @@ class Mine(tb.Algorithm):
 
 
 @pytest.fixture
-def check(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(plugins, "LOADED", {})
-
+def check(tmp_path, capsys):
     def run(line="", member="", *words):
         path = tmp_path / "mine.py"
         path.write_text(PLUGIN.format(line=line, member=member))

@@ -23,7 +23,6 @@ problem = { name = "classification", data = "digits", model = "smooth" }
 
 
 @pytest.mark.parametrize("conversion", [nn.Module.float, nn.Module.double])
-@pytest.mark.usefixtures("restored")
 def test_a_dry_run_says_how_gradients_are_computed(run, write, conversion):
     @MODELS.register("smooth")
     def smooth(input_shape, n_classes):

@@ -114,7 +114,6 @@ def test_engines_and_fleets_agree_after_the_first_rounds(name: str) -> None:
         assert together.curves[metric] == pytest.approx(alone.curves[metric], rel=1e-4)
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize("parent", [DSGD, ClientSampling, Scaffold])
 def test_the_pattern_of_a_plugin_still_repeats(parent: type[tb.Algorithm]) -> None:
     pattern = np.random.default_rng(0).random((2 * BLOCK, 8)) < 0.5

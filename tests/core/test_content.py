@@ -196,7 +196,6 @@ def test_digests_are_equal_in_all_processes_and_folders(
     )
     monkeypatch.syspath_prepend(scripts[1].parent)
     runpy.run_path(str(scripts[1]), run_name="__main__")
-    del sys.modules["networks"]
     printed = done.stdout.split()
     assert printed == capsys.readouterr().out.split()
     assert len(set(printed)) == 5

@@ -6,8 +6,6 @@ import pydoc
 from collections.abc import Callable
 from typing import Any
 
-import pytest
-
 import teleport_bench as tb
 from teleport_bench.core.docstrings import Docstring, describe_arguments
 
@@ -81,7 +79,6 @@ def test_list_describes_the_component_that_is_named_in_full(bench: Callable[...,
     assert "The fraction" not in bench("list", "cosin").out
 
 
-@pytest.mark.usefixtures("restored")
 def test_list_keeps_equations_and_accepts_components_without_a_docstring(
     bench: Callable[..., Any],
 ) -> None:

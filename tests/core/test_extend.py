@@ -8,7 +8,7 @@ import re
 import shlex
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from importlib.metadata import EntryPoint
 from pathlib import Path
 from typing import Any
@@ -50,12 +50,9 @@ class Mine(Algorithm):
 
 
 @pytest.fixture(autouse=True)
-def _as_before(monkeypatch: pytest.MonkeyPatch, restored: None) -> Iterator[None]:  # noqa: ARG001
-    monkeypatch.setattr(plugins, "LOADED", {})
+def _no_installed_plugins(monkeypatch: pytest.MonkeyPatch) -> None:
+    plugins.LOADED.clear()
     monkeypatch.setattr(plugins, "_installed", True)
-    yield
-    for name in [name for name in sys.modules if name.startswith("plugin ")]:
-        del sys.modules[name]
 
 
 @pytest.fixture
@@ -421,7 +418,7 @@ def test_a_plugin_may_have_data_classes_and_annotations_that_are_strings(tmp_pat
 
 
 @pytest.fixture
-def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], None]]:
+def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
     """Install a package "my-package" 1.2 with this content and an entry point on the import
     path."""
 
@@ -437,8 +434,7 @@ def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callabl
         monkeypatch.syspath_prepend(site)
         monkeypatch.setattr(plugins, "_installed", False)
 
-    yield install
-    sys.modules.pop("my_package_of_a_test", None)
+    return install
 
 
 def test_an_installed_package_registers_its_components(
@@ -503,7 +499,6 @@ def test_all_entry_points_of_a_package_count_as_one_plugin(
         points.write("others = another_of_a_test\n")
     assert {"mine", "yours"} <= set(registry.ALGORITHMS.names())
     assert plugins.LOADED["my-package"].components == {"mine", "yours"}
-    sys.modules.pop("another_of_a_test", None)
 
 
 # What a problem and a metric of one's own say

@@ -41,15 +41,13 @@ table = [{ name = "gap", values = ["objective_gap"] }]
 BASE = {"nodes": 4, "rounds": 5, "lr": 0.1, "problem": {"name": "quadratic", "dim": 3}}
 DIGITS = {"model": "logistic", "data": "digits"}
 
-pytestmark = [
-    pytest.mark.usefixtures("restored"),
-    pytest.mark.filterwarnings("ignore:teleport_bench. your .* takes the place of the built-in"),
-]
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:teleport_bench. your .* takes the place of the built-in"
+)
 
 
 @pytest.fixture(autouse=True)
-def _no_plugins(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(plugins, "LOADED", {})
+def _plugin_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
     Path("mine.py").write_text(PLUGIN)
 

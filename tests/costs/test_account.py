@@ -15,8 +15,6 @@ from teleport_bench.record.checkpoint import Checkpoint
 from teleport_bench.record.corrections import faults_of
 from teleport_bench.report.results import ReportedRun
 
-pytestmark = pytest.mark.usefixtures("restored")
-
 VECTOR = 4 * 50
 RING = 16 * VECTOR
 """The bytes of a gossip on a ring of 8 nodes."""

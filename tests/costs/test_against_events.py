@@ -71,7 +71,6 @@ def test_with_barriers_messages_of_unequal_size_take_at_least_the_clock_s_time()
     assert max(quotients) <= 1 + 1e-9
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize("depend", [True, False])
 def test_with_barriers_several_gossips_take_the_same_time(depend: bool) -> None:
     @tb.ALGORITHMS.register("own")
@@ -143,7 +142,6 @@ def test_without_barriers_the_clock_stays_within_bounds(
     assert max(quotients) <= 1.05
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize(
     ("method", "settings"),
     CASES,

@@ -51,7 +51,6 @@ def test_a_budget_pays_for_the_ending_and_the_most_rounds_before_it(method, budg
     assert spent(spec.rounds) <= amount < spent(spec.rounds + 1)
 
 
-@pytest.mark.usefixtures("restored")
 def test_a_step_that_decides_by_its_values_stops_in_time_for_the_ending():
     @tb.ALGORITHMS.register("sometimes")
     class Sometimes(tb.Algorithm):

@@ -17,7 +17,6 @@ from teleport_bench.costs.routes import Routes
 from teleport_bench.costs.spans import SpanLog
 
 pytestmark = [
-    pytest.mark.usefixtures("restored"),
     pytest.mark.filterwarnings("ignore:.*ad_psgd has rounds that wait"),
 ]
 

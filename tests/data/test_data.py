@@ -290,7 +290,6 @@ def test_one_sample_in_each_split_is_enough():
 
 
 @pytest.mark.parametrize("given", [None, "mine", Dataset], ids=repr)
-@pytest.mark.usefixtures("restored")
 def test_the_error_names_a_function_that_returns_no_data_set(given):
     name = f"returns_{type(given).__name__.lower()}"
     DATA.register(name)(lambda: given)

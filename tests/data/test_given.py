@@ -167,7 +167,6 @@ def test_a_single_sample_cannot_be_split():
     ],
     ids=["tensors", "torch", "pairs", "two", "three", "named", "whole"],
 )
-@pytest.mark.usefixtures("restored")
 def test_registered_functions_can_return_all_supported_types(given):
     DATA.register("plain")(lambda: given)
     data = load({"name": "plain"})

@@ -81,7 +81,6 @@ def test_tuning_by_a_validation_metric_is_refused_without_the_data():
         tb.Suite.from_source("none", source)
 
 
-@pytest.mark.usefixtures("restored")
 def test_an_empty_validation_set_that_nobody_asked_for_is_refused():
     samples = Samples(np.zeros((8, 2)), np.arange(8) % 2)
     empty = Samples(np.zeros((0, 2)), np.zeros(0, int))

@@ -74,7 +74,6 @@ class Scaled(tb.Algorithm):
 '''
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize(
     ("edited", "named"),
     [

@@ -93,7 +93,7 @@ SENT: dict[type[Own], list[int]] = {
 
 
 @pytest.fixture(params=SENT, ids=lambda kind: kind.__name__)
-def method(request: pytest.FixtureRequest, restored: None) -> type[Own]:  # noqa: ARG001
+def method(request: pytest.FixtureRequest) -> type[Own]:
     ALGORITHMS.register("own")(request.param)
     return request.param
 

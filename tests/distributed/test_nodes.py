@@ -221,11 +221,7 @@ def test_differences_under_conditions_are_the_simulator_s(
     assert sent_as_simulated(together, a_run("gradient_tracking", **given), 3, "simple")
 
 
-def test_differences_in_an_all_reduce_and_in_the_fused_form(
-    together: Together, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(ALGORITHMS, "_entries", ALGORITHMS._entries.copy())
-
+def test_differences_in_an_all_reduce_and_in_the_fused_form(together: Together) -> None:
     @ALGORITHMS.register("reduced")
     class Reduced(D2):
         """D^2 by an all-reduce."""

@@ -11,8 +11,6 @@ from teleport_bench.core.errors import UserError
 from teleport_bench.distributed.runs import execute
 from teleport_bench.engine.fleet import Fleet
 
-pytestmark = pytest.mark.usefixtures("restored")
-
 N, T = 5, 7
 LOGISTIC = {"name": "classification", "model": "logistic", "data": "digits", "batch_size": 4}
 MOVING = {"partial_participation": True, "activation": "uniform"}

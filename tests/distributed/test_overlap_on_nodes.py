@@ -23,8 +23,6 @@ from teleport_bench.distributed.runs import execute, set_up_run
 from teleport_bench.distributed.threads import Mailboxes
 from teleport_bench.engine.fleet import Fleet
 
-pytestmark = pytest.mark.usefixtures("restored")
-
 N, PATIENCE = 3, 60
 STREAMING = {"name": "streaming_diloco", "local_steps": 2, "fragments": 2, "delay": 1}
 AHEAD = {"algorithm": "teleportation_ahead", "active": 2}

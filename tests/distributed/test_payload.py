@@ -230,7 +230,6 @@ def moves(spec: tb.RunSpec) -> Bytes:
     return count * all_pairs(N)
 
 
-@pytest.mark.usefixtures("restored")
 class TestOwnAlgorithms:
     def test_a_server_answers_the_same_clients_unless_the_form_is_fused(self) -> None:
         ALGORITHMS.register("own")(type("Own", (FedAvg,), {"__doc__": "FedAvg."}))

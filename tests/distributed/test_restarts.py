@@ -356,7 +356,6 @@ def test_the_record_has_all_bytes_that_cross_the_wire(together, tmp_path, monkey
     assert network.total_seconds > 0
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.filterwarnings("ignore:teleport_bench. (real nodes may end|runs of .* start over)")
 @pytest.mark.parametrize(("decay", "began"), [(1.0, 19), (0.9, 0)])
 def test_a_users_step_resumes_unless_it_changes_a_variable(launch, decay, began):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -49,14 +49,6 @@ class Noisy(tb.Algorithm):
     def step(self, state: Any, r: Any) -> Any:
         x = r.mix(state["x"] + torch.randn_like(state["x"]))
         return {"x": x + torch.randn_like(x)}
-
-
-@pytest.fixture(autouse=True)
-def _forget_components() -> Iterator[None]:
-    before = [(kind, kind.entries()) for kind in (tb.ALGORITHMS, tb.COMPRESSORS) if kind.names()]
-    yield
-    for kind, entries in before:
-        kind.restore(entries)
 
 
 def choco_with(compressor: type[tb.Compressor]) -> tb.RunSpec:

@@ -11,8 +11,6 @@ from teleport_bench.distributed.threads import Mailboxes
 from teleport_bench.engine.cuda_graphs import GraphEngine
 from teleport_bench.engine.fleet import Fleet
 
-pytestmark = pytest.mark.usefixtures("restored")
-
 NOISY = {"name": "quadratic", "dim": 6, "sigma2": 4.0}
 DIGITS = {"name": "classification", "model": "mlp", "data": "digits", "batch_size": 4}
 STRAGGLERS = {"compute": 1, "stragglers": {"share": 0.3, "factor": 4}}

@@ -41,7 +41,7 @@ class GossipLearning(tb.Algorithm):
 
 
 @pytest.fixture(autouse=True)
-def _gossip_learning(restored: None) -> None:  # noqa: ARG001
+def _gossip_learning() -> None:
     tb.ALGORITHMS.register("gossip_learning")(GossipLearning)
 
 

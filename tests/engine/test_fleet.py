@@ -113,7 +113,6 @@ def test_a_single_token_is_sgd_on_the_data_of_its_holders(
         x = x - 0.05 * g
 
 
-@pytest.mark.usefixtures("restored")
 def test_each_local_step_gets_a_new_batch(gradients: list[Any]) -> None:
     method = {"name": "teleportation", "local_steps": 3}
     curves(spec(algorithm=method, active=2, problem=DIGITS, lr=0.05))
@@ -141,7 +140,6 @@ def test_a_step_fetches_the_whole_state_or_only_its_parameters() -> None:
     assert Whole().tensors(momentum=True) == ("x", "momentum")
 
 
-@pytest.mark.usefixtures("restored")
 def test_a_relay_without_all_rows_is_refused() -> None:
     class Short(Teleportation):
         def relays(self, graphs: AnyTopology) -> dict[str, Mixing]:

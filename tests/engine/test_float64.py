@@ -129,7 +129,6 @@ def test_checkpoints_and_kept_models_keep_all_digits(
     assert torch.equal(tb.run(spec, keep="rows").state_dict(2)["x"], expected[2])
 
 
-@pytest.mark.usefixtures("restored")
 def test_a_problem_that_does_not_declare_float64_is_refused() -> None:
     @PROBLEMS.register("single")
     class Single(Quadratic):
@@ -139,7 +138,6 @@ def test_a_problem_that_does_not_declare_float64_is_refused() -> None:
         spec_of(problem="single")
 
 
-@pytest.mark.usefixtures("restored")
 def test_a_compressor_that_does_not_declare_float64_is_refused() -> None:
     @COMPRESSORS.register("half")
     class Half(tb.Compressor):

@@ -15,8 +15,6 @@ from teleport_bench.problems.quadratic import FleetQuadratic, Quadratic
 from teleport_bench.record.checkpoint import Checkpoint
 from teleport_bench.record.corrections import faults_of
 
-pytestmark = pytest.mark.usefixtures("restored")
-
 N, P, T = 6, 10, 5
 RING = (np.eye(N) + np.roll(np.eye(N), 1, 1) + np.roll(np.eye(N), -1, 1)) / 3
 MLP = {"name": "classification", "model": "mlp", "data": "digits"}

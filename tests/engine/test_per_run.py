@@ -105,7 +105,6 @@ def test_numbers_of_runs_only_do_arithmetic() -> None:
 
 
 @pytest.mark.parametrize(("first_read", "n_fleets"), [(0, 3), (130, 1), (999, 1)])
-@pytest.mark.usefixtures("restored")
 def test_a_plugin_gets_its_own_momentum_as_a_float(first_read: int, n_fleets: int) -> None:
     @ALGORITHMS.register("reads_beta")
     class ReadsBeta(Algorithm):

@@ -44,7 +44,7 @@ QUADRATIC = {"name": "quadratic", "dim": WIDTH}
 
 
 @pytest.fixture(autouse=True)
-def _as_before(restored: None) -> None:  # noqa: ARG001
+def _as_before() -> None:
     _forget()
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 import dataclasses
 import random
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,6 @@ import pytest
 import torch
 
 import teleport_bench as tb
-from teleport_bench.core import registry
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.engine.groups import group
 from teleport_bench.models.seeding import generator_states
@@ -25,14 +24,6 @@ from teleport_bench.record.corrections import faults_of
 
 Change = Callable[[Any, Any], Any]
 CPU = torch.device("cpu")
-
-
-@pytest.fixture(autouse=True)
-def _forget_components() -> Iterator[None]:
-    before = [(kind, kind.entries()) for kind in registry.KINDS if kind.names()]
-    yield
-    for kind, entries in before:
-        kind.restore(entries)
 
 
 def register(step: Callable[..., Any], **members: Any) -> None:

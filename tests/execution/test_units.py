@@ -14,7 +14,6 @@ from forked import call_in_a_process
 from pydantic import TypeAdapter
 
 from teleport_bench import RunSpec, load_plugin
-from teleport_bench.core import plugins
 from teleport_bench.execution.executors.local import LocalExecutor
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.shards import Shard
@@ -51,11 +50,7 @@ def made_by(folder: Path, unit: Unit) -> list[Record]:
     return [found[spec.id] for spec in unit.specs if spec.id in found]
 
 
-@pytest.mark.usefixtures("restored")
-def test_a_unit_has_the_same_records_in_a_new_process(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(plugins, "LOADED", {})
+def test_a_unit_has_the_same_records_in_a_new_process(tmp_path: Path) -> None:
     given = []
     for compiled in (True, False):
         plugin = tmp_path / f"halved_{compiled}.py"

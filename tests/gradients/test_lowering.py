@@ -418,7 +418,6 @@ problem.model.smooth = true
 """
 
 
-@pytest.mark.usefixtures("restored")
 def test_a_dry_run_says_how_each_module_would_be_computed(run, write, tmp_path):
     (tmp_path / "plugin.py").write_text(PLUGIN)
     printed = run(write(SUITE), "--plugin", tmp_path / "plugin.py", "--dry-run").out

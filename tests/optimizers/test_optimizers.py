@@ -161,7 +161,6 @@ def test_settings_without_effect_on_an_optimiser_are_refused() -> None:
             spec(name, active=5)
 
 
-@pytest.mark.usefixtures("restored")
 def test_your_own_optimiser_is_registered_like_any_component(compiled: bool) -> None:
     @OPTIMIZERS.register("sign")
     class Sign(Optimizer):

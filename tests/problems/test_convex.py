@@ -211,7 +211,6 @@ def test_test_metrics_are_those_of_scikit_learn() -> None:
         Fleet([spec_of("logistic_regression", run)]).advance()
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize("convert", [np.asarray, sparse.csr_matrix])
 def test_dependent_features_and_an_intercept_give_the_solution_of_least_norm(convert: Any) -> None:
     inputs, targets = samples_of(SPARSE)
@@ -222,7 +221,6 @@ def test_dependent_features_and_an_intercept_give_the_solution_of_least_norm(con
     np.testing.assert_allclose(problem.objective(0, 4).minimiser, expected, rtol=1e-6, atol=1e-6)
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize("n_separable", [0, 1, 240])
 def test_without_l2_separable_samples_are_refused(n_separable: int) -> None:
     inputs, targets = samples_of(DENSE)

@@ -188,7 +188,6 @@ def test_a_module_that_takes_samples_without_channels_gets_them_unchanged() -> N
     assert F.cross_entropy(module(PIXELS.long()), CLASSES).item() == first_loss(record)
 
 
-@pytest.mark.usefixtures("restored")
 def test_built_in_models_take_registered_images_without_channels() -> None:
     @DATA.register("grey")
     def grey() -> Any:

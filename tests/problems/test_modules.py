@@ -32,7 +32,7 @@ from teleport_bench.gradients.loop import Loop
 from teleport_bench.gradients.module import ModuleRows
 from teleport_bench.models import Chain
 from teleport_bench.models.seeding import seeded
-from teleport_bench.problems.losses import MEASURES, check_shapes
+from teleport_bench.problems.losses import check_shapes
 from teleport_bench.problems.module_backend import ModuleBackend
 from teleport_bench.record import Record
 from teleport_bench.spec.run import build_problem
@@ -76,14 +76,9 @@ def spec(problem: Any, algorithm: Any = "dsgd", **settings: Any) -> tb.RunSpec:
 
 
 @pytest.fixture(autouse=True)
-def _as_before(monkeypatch: pytest.MonkeyPatch, restored: None) -> Any:  # noqa: ARG001
+def _as_before(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(references, "_KEPT", {})
     build_problem.cache_clear()  # a problem says once how its module is computed
-    metrics, measures = dict(METRICS), dict(MEASURES)
-    yield
-    for table, content in ((METRICS, metrics), (MEASURES, measures)):
-        for name in [name for name in table if name not in content]:
-            del table[name]
 
 
 # Three walls

@@ -212,7 +212,6 @@ class Shifted(Quadratic):
         return type(world)(world.hessian, world.v, world.optimum + 2)
 
 
-@pytest.mark.usefixtures("restored")
 def test_exact_gradients_reach_the_minimum_of_a_subclass_with_weight_decay():
     PROBLEMS.register("shifted")(Shifted)
     problem = {"name": "shifted", "dim": 3, "sigma2": 0.0}
@@ -226,7 +225,6 @@ def test_exact_gradients_reach_the_minimum_of_a_subclass_with_weight_decay():
     assert record.final("objective") == pytest.approx(expected, rel=1e-6)
 
 
-@pytest.mark.usefixtures("restored")
 def test_a_plugin_keeps_its_own_metric_of_that_name():
     class OwnFleet(FleetQuadratic):
         def evaluate(self, x, mean, run, world):

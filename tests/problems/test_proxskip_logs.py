@@ -40,7 +40,6 @@ def test_the_initial_gap_is_the_logged_one(spec: tb.RunSpec) -> None:
     assert objective.gap(np.zeros(123)) == pytest.approx(0.3676989841781558, rel=0, abs=1e-15)
 
 
-@pytest.mark.usefixtures("restored")
 def test_with_the_authors_coin_the_communications_are_the_logged_ones(
     spec: tb.RunSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:

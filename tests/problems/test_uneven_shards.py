@@ -98,7 +98,6 @@ def test_a_record_has_the_sizes_of_the_shards():
         ({"partition": {"name": "by_class", "pieces": 10**6}}, r"into 1000000 pieces"),
     ],
 )
-@pytest.mark.usefixtures("restored")
 def test_options_that_do_not_fit_the_data_are_refused_before_anything_runs(change, message):
     DATA.register("rows")(lambda: (np.eye(40), np.arange(40) % 2))
     with pytest.raises(UserError, match=message):

@@ -13,7 +13,6 @@ import teleport_bench as tb
 from teleport_bench import native
 
 pytestmark = [
-    pytest.mark.usefixtures("restored"),
     pytest.mark.filterwarnings("ignore:teleport_bench. computing the models"),
 ]
 

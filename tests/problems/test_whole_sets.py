@@ -22,9 +22,6 @@ LENGTHS = torch.cat([LENGTHS, torch.zeros(256), torch.ones(88)])  # a pass of on
 PADDING = torch.arange(5) >= LENGTHS[:, None]
 
 
-pytestmark = pytest.mark.usefixtures("restored")
-
-
 @pytest.fixture(params=["held", "too large"])
 def _memory(request, monkeypatch):
     if request.param == "too large":

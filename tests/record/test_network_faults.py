@@ -108,7 +108,6 @@ class MeanWhileMoving(tb.Algorithm):
         return state | {"x": r.mean(y) if float(gradient.abs().max()) > 1e-6 else y}
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize(
     "settings", [{"all_reduce": "ring"}, {"latency": None, "compute": 1}, {"links": "ring"}]

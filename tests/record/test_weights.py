@@ -6,8 +6,6 @@ from torch import nn
 
 import teleport_bench as tb
 
-pytestmark = pytest.mark.usefixtures("restored")
-
 
 @pytest.fixture(params=["frozen", "trained"])  # computed by torch, and in C++
 def suite(request, tmp_path):

@@ -5,7 +5,6 @@ import pytest
 import teleport_bench as tb
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize(
     ("key", "registry", "like", "name"),
     [("optimizer", tb.OPTIMIZERS, "adamw", "average"), ("mixing", tb.MIXINGS, "median", "sgd")],

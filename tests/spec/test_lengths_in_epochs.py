@@ -71,7 +71,6 @@ def test_a_milestone_beyond_the_end_is_noted():
     assert "400 rounds end before the milestones 30000" in note
 
 
-@pytest.mark.usefixtures("restored")
 def test_a_stored_suite_opens_without_its_data():
     is_available = True
 

@@ -140,7 +140,6 @@ def test_errors_can_be_caught_as_those_of_pydantic() -> None:
     )
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize("rounds", [3, "1 s"])
 @pytest.mark.parametrize(
     ("members", "right"),

@@ -19,8 +19,6 @@ from teleport_bench.steps.flow import Job, Part
 from teleport_bench.steps.operations import OPERATIONS, Result
 from teleport_bench.steps.rehearsal import Rehearsal
 
-pytestmark = pytest.mark.usefixtures("restored")
-
 DIM = 50
 RING = 8 * 4 * DIM
 """The bytes of a gossip on a ring of 4 nodes."""

@@ -9,8 +9,6 @@ import teleport_bench as tb
 from teleport_bench.core.digests import digest_of
 from teleport_bench.engine.groups import group
 
-pytestmark = pytest.mark.usefixtures("restored")
-
 VALUES = (1.0, 0.3, 0.8)
 OUTSIDE = {"gamma": 1.0}
 

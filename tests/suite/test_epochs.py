@@ -137,7 +137,6 @@ def test_equal_epochs_warn_of_different_batch_sizes():
     assert small_rounds == pytest.approx(4 * large_rounds, abs=2)
 
 
-@pytest.mark.usefixtures("restored")
 def test_your_own_component_declares_which_options_count_rounds():
     def warm(rounds: int, *, until: Annotated[int, ROUNDS] = 5, scale: int = 5):  # noqa: ARG001
         return lambda t: 0.5 if t < until else 1.0

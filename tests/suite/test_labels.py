@@ -69,7 +69,6 @@ def test_methods_that_do_not_differ_are_refused():
 
 
 @pytest.mark.parametrize("text", [r"Mine, $\beta_{max}$", r"$x^{2}_{i,j}$", "{}", "a { b"])
-@pytest.mark.usefixtures("restored")
 def test_braces_in_the_label_of_an_algorithm_are_kept(text):
     @tb.ALGORITHMS.register("mine")
     class Mine(tb.ALGORITHMS["teleportation"].component):

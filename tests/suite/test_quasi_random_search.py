@@ -17,7 +17,7 @@ from teleport_bench.report.folders import open_report
 from teleport_bench.search.box import draw
 from teleport_bench.search.space import SampledSpace
 
-pytestmark = pytest.mark.usefixtures("undrawn", "restored")
+pytestmark = pytest.mark.usefixtures("undrawn")
 
 SOURCE = {
     "title": "Search",

@@ -123,7 +123,6 @@ def test_only_a_length_in_epochs_is_recommended_for_batch_sizes(equal):
     assert "give rounds in epochs, or list" in warning
 
 
-@pytest.mark.usefixtures("restored")
 def test_the_options_of_a_plugin_are_judged_by_their_costs_and_not_their_names():
     @tb.ALGORITHMS.register("mine")
     class Mine(tb.Algorithm):

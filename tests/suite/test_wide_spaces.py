@@ -9,8 +9,6 @@ import teleport_bench as tb
 from teleport_bench.spec.run import id_of
 from teleport_bench.suite.spaces import with_search_spaces
 
-pytestmark = pytest.mark.usefixtures("restored")
-
 ROOT = Path(__file__).parents[2]
 MOMENTA = [0.0, 0.9]
 TUNE = {

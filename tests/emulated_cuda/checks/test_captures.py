@@ -14,7 +14,7 @@ from emulated_cuda.device import graphs
 from emulated_cuda.process import ROOT
 from teleport_bench.compressors.sign import Sign
 
-pytestmark = [pytest.mark.gpu, pytest.mark.usefixtures("restored")]
+pytestmark = pytest.mark.gpu
 
 
 class Plain(tb.Algorithm):

@@ -15,7 +15,6 @@ import torch
 
 from emulated_cuda.process import ROOT
 from teleport_bench import Suite
-from teleport_bench.core import plugins
 from teleport_bench.execution.executors import dask_cluster
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.work_units import Setup, units
@@ -34,12 +33,11 @@ def finished_on_the_device(folder: Path) -> dict[str, Record]:
     return records
 
 
-@pytest.mark.usefixtures("restored", "undrawn")
+@pytest.mark.usefixtures("undrawn")
 @pytest.mark.parametrize("command", RUNS)
 def test_the_plugins_of_the_docs(
     command: str, bench: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(plugins, "LOADED", {})
     monkeypatch.chdir(tmp_path)
     shutil.copy(ROOT / "examples" / "my_problem.py", tmp_path)
     for block, name in re.findall(r"```\w+\n(# (\w+\.(?:py|toml))\n.*?)```", PAGE, re.DOTALL):

@@ -38,7 +38,6 @@ def test_more_processes_than_gpus(
     assert f"3 processes need a GPU each, but there are {gpus}" in done.err
 
 
-@pytest.mark.usefixtures("restored")
 def test_a_topology_whose_matrix_is_on_the_gpu() -> None:
     @tb.TOPOLOGIES.register("on_the_gpu")
     def on_the_gpu(n_nodes: int) -> tb.Topology:
