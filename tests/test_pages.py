@@ -73,6 +73,13 @@ def means(suite, metric, *by):
     return runs.groupby(["method", *by])[metric].mean()
 
 
+def assert_the_paper_fits():
+    """Typeset the tutorial's document, if LaTeX is installed."""
+    if shutil.which("pdflatex"):
+        subprocess.run(["pdflatex", "-interaction=batchmode", "paper.tex"], check=True)
+        assert "Overfull" not in Path("paper.log").read_text(errors="replace")
+
+
 def test_a_smaller_tutorial_ends_with_a_latex_table_and_a_pdf(follow):
     smaller = "--set rounds=4 --set grid.nodes=[8] --set grid.seed=[0,1] --set tune.lr=[0.2]"
     follow(
@@ -81,17 +88,17 @@ def test_a_smaller_tutorial_ends_with_a_latex_table_and_a_pdf(follow):
     table, figure = re.findall(r"\{(results/\S+)\}", Path("paper.tex").read_text())
     assert "TELEPORTATION" in Path(table).read_text()
     assert Path(figure).read_bytes().startswith(b"%PDF")
+    assert_the_paper_fits()
 
 
+@pytest.mark.slow
 def test_the_tutorial_shows_what_it_says(follow):
     follow("tutorial")
     accuracy = means("my-suite", "test_accuracy_rows", "topology", "nodes", "problem.data.name")
     lead = accuracy["TELEPORTATION"] - accuracy["D-SGD"]
     assert lead["ring", 128].min() > 0.1
     assert lead.drop("ring").abs().max() < 0.03
-    if shutil.which("pdflatex"):
-        subprocess.run(["pdflatex", "-interaction=batchmode", "paper.tex"], check=True)
-        assert "Overfull" not in Path("paper.log").read_text(errors="replace")
+    assert_the_paper_fits()
 
 
 @needs_posix

@@ -249,7 +249,9 @@ def test_a_listed_variant_is_ranked_with_the_ranges_that_its_task_gives_it():
 
 
 def marked_by_cost(task):
-    mark = pytest.mark.slow if "short_trials" in task.source["tune"] else ()
+    # version 3 trains on the same images, and the convex tasks cover the protocol of version 2
+    is_repeated = task.needs_download and task not in THIRD
+    mark = pytest.mark.slow if is_repeated or "short_trials" in task.source["tune"] else ()
     return pytest.param(task, id=task.name, marks=mark)
 
 

@@ -20,10 +20,27 @@ COUNTS_OF_NODES = ("active", "algorithm.sampled", "algorithm.group_size", "algor
 
 
 def entries():
-    for task in all_tasks().values():
+    """Yield all entries. Those of earlier versions are slow if they only bring other numbers."""
+    tasks = sorted(all_tasks().values(), key=lambda task: -task.version)
+    covered = set()
+    for task in tasks:
         for entry in baselines(task):
             if not tb.ALGORITHMS[entry.method].component.asynchronous:
-                yield pytest.param(task, entry, id=f"{task.name}-{entry.key}")
+                choices = choices_of(task, entry)
+                is_repeated = task.version < tasks[0].version and choices <= covered
+                covered |= choices
+                marks = pytest.mark.slow if is_repeated else ()
+                yield pytest.param(task, entry, id=f"{task.name}-{entry.key}", marks=marks)
+
+
+def choices_of(task, entry):
+    """Return what an entry sets for its method. Of a number, only whether it is 0, 1 or another."""
+    settings = {key: task.source["run"].get(key) for key in ("topology", "ending")}
+    settings |= entry.settings | {"form": task.source["network"]["form"]}
+    for key, value in settings.items():
+        if isinstance(value, int | float) and value not in (0, 1):
+            settings[key] = "another number"
+    return {(entry.key, key, str(value)) for key, value in settings.items()}
 
 
 def tiny_spec(task, entry):

@@ -157,12 +157,13 @@ def test_tiny_models_train_as_in_a_plain_loop(name: str, transformers: Any) -> N
     assert compared.difference < 1e-3 * compared.movement
 
 
-MINUTES_EACH = ("resnet, batch norm", "dinov2, attention", "gpt2, tied weights")
+SMALLEST = "bert, dropout"
+"""The only case that is not slow at its full size. The test above has a tiny model of each."""
 
 
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=[pytest.mark.slow] * (name in MINUTES_EACH)) for name in CASES],
+    [pytest.param(name, marks=[pytest.mark.slow] * (name != SMALLEST)) for name in CASES],
 )
 def test_models_of_the_hub_train_as_in_a_plain_loop(name: str, transformers: Any) -> None:
     family, change = CASES[name]
