@@ -158,7 +158,6 @@ def test_a_new_method_starts_from_all_tuned_settings_of_dsgd(task):
 
 
 @each_of(SECOND)
-@pytest.mark.usefixtures("restored")
 def test_a_method_without_a_search_space_searches_the_schedules_of_the_baselines(task):
     members = {"search_space": None}
     tb.ALGORITHMS.register("bare")(type("Bare", (tb.ALGORITHMS["dsgd"].component,), members))
@@ -250,7 +249,9 @@ def test_a_listed_variant_is_ranked_with_the_ranges_that_its_task_gives_it():
 
 
 def marked_by_cost(task):
-    mark = pytest.mark.slow if "short_trials" in task.source["tune"] else ()
+    # version 3 trains on the same images, and the convex tasks cover the protocol of version 2
+    is_repeated = task.needs_download and task not in THIRD
+    mark = pytest.mark.slow if is_repeated or "short_trials" in task.source["tune"] else ()
     return pytest.param(task, id=task.name, marks=mark)
 
 
