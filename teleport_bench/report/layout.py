@@ -12,6 +12,7 @@ from teleport_bench.core.metrics import setting
 from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.table import Titled, equation
 from teleport_bench.spec.run import canonical, flatten
+from teleport_bench.suite.effects import changes_problem
 from teleport_bench.suite.pairing import BUDGET, sets_task, varies
 from teleport_bench.suite.points import TABLES
 from teleport_bench.suite.settings import (
@@ -23,7 +24,6 @@ from teleport_bench.suite.settings import (
     show,
     value_of,
 )
-from teleport_bench.suite.tuning_notes import changes_problem
 
 Values = tuple[Any, ...]
 """The values of several settings, which together make a row, a column or a panel."""

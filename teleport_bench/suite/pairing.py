@@ -1,8 +1,9 @@
 """Decides which runs a report compares.
 
-Two runs are compared only if they have the same problem, the same n, and the same budget as it was
-written. If both methods vary the graph, it is the same too. A method that lacks a setting is
-compared with each of its values.
+The conditions of two runs must agree: their problem, n, budget as it was written, target, faults
+and objective. The exception is a condition of which each method fixes its own value, if the suite
+asks for that very comparison. A setting that both methods vary, such as the graph, agrees too. A
+method that lacks a setting is compared with each of its values.
 """
 
 from __future__ import annotations
@@ -13,15 +14,18 @@ from typing import TypeVar
 
 from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.spec.components import build_algorithm
+from teleport_bench.suite.effects import Condition, changes_problem, condition_of
 from teleport_bench.suite.items import ClaimSpec
 from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.settings import Scalar, value_of
-from teleport_bench.suite.tuning_notes import changes_problem
 
 Key = TypeVar("Key")
 
 BUDGET = "rounds"
-NO_PAIR = "no runs with the same problem, number of nodes and budget"
+NO_PAIR = "no runs with the same problem, number of nodes, budget, target, faults and objective"
+
+OF_METHOD = ("weight_decay",)
+"""Conditions that are also hyperparameters, so that any method may fix its own value."""
 
 
 def sets_task(key: str) -> bool:
@@ -37,7 +41,8 @@ def lacks(run: PlannedRun, key: str) -> bool:
         return not build_algorithm(run.spec.algorithm).partial_participation
     if key in ("momentum", "nesterov"):
         return not build_algorithm(run.spec.algorithm).momentum
-    return is_part(key, "algorithm") and value_of(run.settings, key) is None
+    is_optional = is_part(key, "algorithm") or is_part(key, "network")
+    return is_optional and value_of(run.settings, key) is None
 
 
 def varies(runs: Iterable[PlannedRun], key: str, apart_from: Sequence[str] = ()) -> bool:
@@ -57,6 +62,7 @@ def pairs(
     same: Collection[str] = (),
     same_if_varied: Collection[str] = (),
     is_deliberate: bool = False,
+    may_differ: Collection[str] = (),
 ) -> list[tuple[Key, Key]]:
     """Find the configurations of two methods that are compared.
 
@@ -66,16 +72,16 @@ def pairs(
         same: Further settings that must agree, since the table or claim names them.
         same_if_varied: Settings that must agree if both methods vary them, like the graph.
         is_deliberate: Whether the suite asks for this very comparison. Methods that each fix their
-            own budget are then compared too.
+            own value of a condition are then compared too.
+        may_differ: Conditions of which each method may fix its own value in any case.
 
     Returns:
         The keys of each pair, in the order of the first method.
     """
     sides = [*first.values()], [*second.values()]
-    names = sorted({key for side in sides for run in side for key in run.written})
-    keys = [key for key in names if sets_task(key) and key != BUDGET]
-    if not is_deliberate or any(varies(side, BUDGET, apart_from=keys) for side in sides):
-        keys.append(BUDGET)
+    names = differing_keys([*sides[0], *sides[1]])
+    exempt = names if is_deliberate else (*OF_METHOD, *may_differ)
+    keys = _common_conditions(sides, names, exempt)
     of_graph = [key for key in names if is_part(key, "topology")]
     varied_parts = [[key for key in of_graph if varies(side, key)] for side in sides]
     if all(varied_parts) and first is not second:
@@ -87,6 +93,33 @@ def pairs(
     for name, run in second.items():
         partners[_values(run, keys)].append(name)
     return [(name, other) for name, run in first.items() for other in partners[_values(run, keys)]]
+
+
+def differing_keys(runs: Sequence[PlannedRun]) -> list[str]:
+    """Return the sorted dotted keys whose written values are not the same in all runs."""
+    keys = {key for run in runs[1:] for key, _ in run.written.items() ^ runs[0].written.items()}
+    return sorted(keys)
+
+
+def _common_conditions(
+    sides: Sequence[Sequence[PlannedRun]], names: Sequence[str], exempt: Collection[str]
+) -> list[str]:
+    """Select the conditions that must agree: all but the `exempt` ones that each method fixes."""
+    conditions = [key for key in names if condition_of(key)]
+    # A method fixes a setting if it has one value for each problem and n.
+    index = [key for key in conditions if condition_of(key) in (Condition.PROBLEM, Condition.NODES)]
+    # Settings of the index may vary together, as a model does with its data. One of them must stay,
+    # so they leave it one by one, and those that name the problem are the last to be tried.
+    for key in sorted(conditions, key=lambda key: (key in index, _names_problem(key))):
+        others = [other for other in index if other != key]
+        if key in exempt and not any(varies(side, key, apart_from=others) for side in sides):
+            conditions.remove(key)
+            index = others
+    return conditions
+
+
+def _names_problem(key: str) -> bool:
+    return key == "problem.name" or is_part(key, "problem.data")
 
 
 def is_open(runs: Iterable[PlannedRun], key: str) -> bool:

@@ -10,34 +10,21 @@ from teleport_bench.core.errors import first_few
 from teleport_bench.core.metrics import TO_TARGET, of_test_set
 from teleport_bench.spec.lengths import Equal
 from teleport_bench.spec.run import RunSpec, canonical, flatten
+from teleport_bench.suite.effects import Condition, condition_of
 from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.settings import RECORDED
 from teleport_bench.suite.tuned_costs import describe_unpaid, variants_along
 
-OBJECTIVE = (
-    "changes the objective, so each value is measured on a function of its own: tune it by a "
-    "validation metric, or list it in [grid]"
-)
-PROBLEM = "changes the problem, so the easiest one wins: list it in [grid]"
-FAULTS = "changes the faults that a run meets, so the mildest ones win: list it in [grid]"
-TARGET = "changes the target, so the easiest one wins: list it in [grid]"
-LENGTH = "changes the budget, so the longest run has an advantage: list it in [grid]"
-
-EFFECTS: dict[str, str | None] = {
-    "weight_decay": OBJECTIVE,
-    "problem.l2": OBJECTIVE,
-    "problem.augment": OBJECTIVE,
-    "problem.batch_size": None,
-    "problem.batches": None,
-    "problem.compile": None,
-    "problem.metrics": None,
-    "problem": PROBLEM,
-    **dict.fromkeys(("loss", "bursts", "away", "noise", "byzantine"), FAULTS),
-    **dict.fromkeys(("algorithm.slow", "algorithm.slow_by"), FAULTS),
-    "stop": TARGET,
-    "rounds": LENGTH,
+WARNINGS = {
+    Condition.OBJECTIVE: "changes the objective, so each value is measured on a function of its "
+    "own: tune it by a validation metric, or list it in [grid]",
+    Condition.PROBLEM: "changes the problem, so the easiest one wins: list it in [grid]",
+    Condition.FAULTS: "changes the faults that a run meets, so the mildest ones win: list it in "
+    "[grid]",
+    Condition.TARGET: "changes the target, so the easiest one wins: list it in [grid]",
+    Condition.BUDGET: "changes the budget, so the longest run has an advantage: list it in [grid]",
 }
-"""How a setting, and all under it, changes the task. The first matching key decides."""
+"""What follows from tuning each condition. The number of nodes cannot be tuned."""
 
 
 def warnings_on_tuning(
@@ -69,21 +56,12 @@ def warnings_on_tuning(
 def _unfair_settings(run: PlannedRun, metric: str, equal: Equal) -> Iterator[tuple[str, str]]:
     """Yield the tuned keys of a run that change its task or budget, each with its effect."""
     for tuned in run.space.others:
-        effects = {key: effect for key in _changed_by(run, tuned) if (effect := _effect_of(key))}
+        effects = {key: effect for key in _changed_by(run, tuned) if (effect := condition_of(key))}
         for key, effect in effects.items():
-            if effect != OBJECTIVE or _is_measured(key, run.spec, metric):
-                yield tuned, effect
+            if effect is not Condition.OBJECTIVE or _is_measured(key, run.spec, metric):
+                yield tuned, WARNINGS[effect]
         if not effects and (unpaid := describe_unpaid(run, tuned, equal)):
             yield tuned, f"changes the budget, since {unpaid}, or list it in [grid]"
-
-
-def changes_problem(key: str) -> bool:
-    """Tell whether a setting changes what is minimised, unlike the batch size, for example."""
-    return is_part(key, "problem") and _effect_of(key) is not None
-
-
-def _effect_of(key: str) -> str | None:
-    return next((text for whole, text in EFFECTS.items() if is_part(key, whole)), None)
 
 
 def _changed_by(run: PlannedRun, tuned: str) -> list[str]:

@@ -13,7 +13,7 @@ from teleport_bench.report.results import ReportedRun, grouped
 from teleport_bench.report.statistics import summarise
 from teleport_bench.report.table import Stat
 from teleport_bench.suite.items import TableSpec, of_metric
-from teleport_bench.suite.pairing import Key, by_method, pairs
+from teleport_bench.suite.pairing import BUDGET, Key, by_method, pairs
 
 SMALL = 1e-3
 """Below this, a number is written with a power of ten."""
@@ -83,14 +83,14 @@ def find_best(
     for metric in spec.values if spec.best else ():
         rivals: dict[Key, set[Key]] = defaultdict(set)
         for first, second in itertools.combinations_with_replacement(methods, 2):
-            # For the cost of reaching a target, the budget only says when to give up.
-            is_deliberate = metric in TO_TARGET or {first, second} <= {*spec.difference}
             for a, b in pairs(
                 methods[first],
                 methods[second],
                 same=same,
                 same_if_varied=same_if_varied,
-                is_deliberate=is_deliberate,
+                is_deliberate={first, second} <= {*spec.difference},
+                # For the cost of reaching a target, the budget only says when to give up.
+                may_differ=[BUDGET] if metric in TO_TARGET else [],
             ):
                 if a != b:
                     rivals[a].add(b)
