@@ -22,6 +22,7 @@ from teleport_bench.record import Records, Store
 from teleport_bench.record.store import SUITE_FILE, records_folder
 from teleport_bench.report import folders
 from teleport_bench.report.failures import keeping_the_rest
+from teleport_bench.report.notes import Audience, read_by
 from teleport_bench.report.origins import Provenance
 from teleport_bench.report.table import FLOAT, Table
 from teleport_bench.suite.keys import Scale
@@ -299,8 +300,8 @@ def write_and_summarise(
         print(suite.spec.title)
         show([table for table in tables if shown is None or table.name in shown])
         print()
-    for note in notes_on_edges(suite.planned(), results.choices):
-        warn(note.removeprefix("Careful: "))
+    for note in read_by(Audience.AUTHOR, notes_on_edges(suite.planned(), results.choices)):
+        warn(note)
     for text in warnings_on(suite, tables):
         warn(text)
     page = to / folders.PAGE
@@ -364,7 +365,7 @@ def show(tables: Sequence[Table]) -> None:
         print()
         _print_wrapped(table.caption)
         print(table.terminal(shutil.get_terminal_size().columns))
-        for note in table.notes:
+        for note in read_by(Audience.TERMINAL, table.notes):
             _print_wrapped(note)
 
 

@@ -249,7 +249,8 @@ def _build_record(
 
     run, outcome = run_and_outcome
     versions |= run.problem.model_origin()
-    origin = Made(phases=outcome.phases, code=versions, **provenance)
+    ignored = run.users_code().ignored_settings if run.has_users_code else []
+    origin = Made(phases=outcome.phases, code=versions, ignored=ignored, **provenance)
     try:
         problem = checked_description(run.problem, spec.seed, spec.nodes)
     except UserError as fault:  # raised by a problem from outside the package

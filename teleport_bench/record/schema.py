@@ -173,6 +173,8 @@ class Made(StrictModel):
     """The machine and its software."""
     code: Code
     """The version of this package and of plugins."""
+    ignored: list[str] = Field(default=[], exclude_if=lambda keys: not keys)
+    """The settings, such as "momentum", that the run has but the step of a plugin never applied."""
 
 
 class Record(StrictModel):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import json
 import math
+import re
 import textwrap
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import PurePath
@@ -24,11 +25,12 @@ from teleport_bench.report.csv_files import with_columns
 from teleport_bench.report.drawing import Drawing, Part
 from teleport_bench.report.failures import Failures
 from teleport_bench.report.folders import PAGE
-from teleport_bench.report.headline import best_row_sentence
 from teleport_bench.report.items import claim_tables, figures, kinds, rates, search, tables
 from teleport_bench.report.items.claims import Verdict, judge_all
 from teleport_bench.report.items.panels import arrange, lines_of, runs_at
 from teleport_bench.report.layout import Titles
+from teleport_bench.report.limits import notes_of_suite
+from teleport_bench.report.notes import Audience, Limit, read_by
 from teleport_bench.report.origins import Provenance, problems, to_json
 from teleport_bench.report.results import (
     OUTDATED,
@@ -54,7 +56,7 @@ ADDED_PARTS: dict[str, Callable[[Results], Sequence[Part]]] = {
 }
 """What a report adds by itself."""
 
-MAX_CLAIM_LINES = 12  # in a terminal
+MAX_CLAIM_LINES = 12  # in the result of a suite; the table of claims has all
 
 
 def build(
@@ -82,8 +84,7 @@ def build_from(
     """Do what `build` does, for a caller that needs the joined results too."""
     suite = results.suite
     parts, verdicts, failures = parts_of(results, drawn)
-    titles = Titles(results.runs)
-    case_tables = [claim_tables.case_table(verdict, titles) for verdict in verdicts]
+    case_tables = [claim_tables.case_table(verdict) for verdict in verdicts]
     main_tables = [part for part in parts if isinstance(part, Table)]
     drawings = [part for part in parts if isinstance(part, Drawing)]
 
@@ -96,7 +97,12 @@ def build_from(
     cells = {run.cell: run for run in suite.planned()}.values()
     page = template("page.html.j2").render(
         suite=suite,
-        result=result_sentence(main_tables),
+        result=result_sentence(main_tables).splitlines(),
+        tones={
+            sentence: _tone(verdict.verdict)
+            for sentence, verdict in zip(_claim_sentences(main_tables), verdicts, strict=True)
+        },
+        main=main_table(main_tables) if main_tables else None,
         refresh=refresh,
         data=Markup(_dump_page_data(results, drawings, other_tables, files)),
         has_records=bool(results.records),
@@ -136,8 +142,7 @@ def _files_of(suite: Suite, parts: Sequence[Part]) -> dict[str, bytes]:
     files: dict[str, bytes] = {}
     for part in with_progress("writing tables and figures", parts):
         if isinstance(part, Table):
-            if suite.note:
-                part.notes.append(suite.note)
+            part.notes.extend(notes_of_suite(suite))
             points = suite.table_width(part.item)
             files |= part.files(points=points)
             with_caption = part.latex_float(points, f"tab:{suite.name}:{part.name}")
@@ -151,14 +156,13 @@ def _files_of(suite: Suite, parts: Sequence[Part]) -> dict[str, bytes]:
 
 
 def warnings_on(suite: Suite, tables: Sequence[Table]) -> list[str]:
-    """Say which of a suite's own tables lack a difference, or do not fit a page."""
-    return [
-        f"table '{table.name}': {text}"
-        for table in tables
-        if isinstance(table.item, TableSpec)
-        for text in (*table.warnings, table.misfit(suite.table_width(table.item)))
-        if text
-    ]
+    """Say what the author should change about a suite's own tables, or that they do not fit."""
+    warnings = []
+    for table in tables:
+        is_own = isinstance(table.item, TableSpec)
+        misfit = table.misfit(suite.table_width(table.item)) if is_own else ""
+        warnings += [f"table '{table.name}': {text}" for text in (*table.warnings, misfit) if text]
+    return warnings
 
 
 def _warning_columns(suite: Suite) -> dict[str, str]:
@@ -208,6 +212,8 @@ def template(name: str) -> jinja2.Template:
         keep_trailing_newline=True,
     )
     environment.filters |= {"tone": _tone, "data_url": _data_url}
+    environment.filters["on_page"] = functools.partial(read_by, Audience.PAGE)
+    environment.tests["limit"] = lambda note: isinstance(note, Limit)
     return environment.get_template(name)
 
 
@@ -358,23 +364,37 @@ def _shorten(value: Any) -> Any:
     return int(short) if short.is_integer() else short
 
 
+def main_table(tables: Sequence[Table]) -> Table:
+    """Return the first table with a `difference`, or else the first one."""
+    return next(filter(_has_difference, tables), tables[0])
+
+
+def _has_difference(table: Table) -> bool:
+    return isinstance(table.item, TableSpec) and bool(table.item.difference)
+
+
 def result_sentence(tables: Sequence[Table]) -> str:
-    """State the result of a suite in one sentence.
+    """State the result of a suite, for the terminal and for the page.
 
     Args:
         tables: The tables that `build` returns.
 
     Returns:
-        The verdict on the first claim or, without claims, who leads in the first table. Empty if
-        there is neither.
+        The lines of the verdict on the main table, and a line for each claim. Claims come first
+        if no table has a `difference`. Empty if there is neither.
     """
     if not tables:
         return ""
     if any(CHANGE_OF_DATA in note for note in tables[0].notes):
         return "Some runs were made on data that have changed: update them before you compare."
-    if not _has_claims(tables):
-        return tables[0].headline or best_row_sentence(tables[0])
-    return _claim_sentence(tables[-1].rows[0])
+    main = main_table(tables)
+    verdict = main.headline.splitlines()
+    claims = clip(_claim_sentences(tables), MAX_CLAIM_LINES)
+    return "\n".join([*verdict, *claims] if _has_difference(main) else [*claims, *verdict])
+
+
+def _claim_sentences(tables: Sequence[Table]) -> list[str]:
+    return [*map(_claim_sentence, tables[-1].rows)] if tables and _has_claims(tables) else []
 
 
 def _has_claims(tables: Sequence[Table]) -> bool:
@@ -388,7 +408,7 @@ def _claim_sentence(row: Sequence[object]) -> str:
     state, *caveats = verdict.split("; ")
     if " in " not in state and cases != "1" and not deciding.startswith(claim_tables.BEST_CASE):
         state += " in both cases" if cases == "2" else f" in all {cases} cases"
-    return f"{'; '.join([state.capitalize(), *caveats])}: {claim}"
+    return f"{'; '.join([state.capitalize(), *caveats])}: {' '.join(claim.split())}"
 
 
 def terminal_summary(title: str, tables: Sequence[Table], width: int) -> list[str]:
@@ -400,28 +420,31 @@ def terminal_summary(title: str, tables: Sequence[Table], width: int) -> list[st
         width: The number of characters in a line, which is kept if the table allows it.
 
     Returns:
-        The lines: the title, the first table with its notes, and who leads or which claims hold.
+        The lines: the title, the main table with its notes, who is ahead, and which claims hold.
     """
 
-    def wrapped(text: str, indent: str = "") -> list[str]:
+    def wrapped(text: str) -> list[str]:
         text = escape_controls(" ".join(text.split()))
-        return textwrap.wrap(text, width, subsequent_indent=indent, break_on_hyphens=False)
+        return textwrap.wrap(text, width, break_on_hyphens=False)
 
     if not tables:
         return wrapped(title)
-    main = tables[0]
-    # The command prints its warnings itself, and plain text has no bold type.
-    notes = [
-        note for note in main.notes if not note.startswith(("Careful", "Bold", *main.warnings))
-    ]
-    if _has_claims(tables):
-        claims = [line for row in tables[-1].rows for line in wrapped(_claim_sentence(row), "  ")]
-        result = [*wrapped(main.headline), *clip(claims, MAX_CLAIM_LINES)]
-    else:
-        result = wrapped(result_sentence(tables))
+    main = main_table(tables)
+    notes = read_by(Audience.TERMINAL, main.notes)
+    lines = result_sentence(tables).splitlines()
+    result = [part for line in lines for part in _with_hanging_indent(line, width)]
     table = [*wrapped(main.caption), *main.terminal(width).splitlines()]
     paragraphs = wrapped(title), table, wrapped(" ".join(notes)), result
     return [line for lines in paragraphs if lines for line in (*lines, "")]
+
+
+def _with_hanging_indent(line: str, width: int) -> list[str]:
+    """Wrap a line of a result. An indented one continues below the text after its name."""
+    name = re.match(r"  .*?:  +", line)
+    indent = " " * min(name.end() if name else 2, width // 2)
+    return textwrap.wrap(
+        escape_controls(line), width, subsequent_indent=indent, break_on_hyphens=False
+    )
 
 
 keep_earlier_names(__name__)

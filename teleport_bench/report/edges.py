@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from teleport_bench.core.errors import counted, first_few
+from teleport_bench.report.notes import Audience, Limit, Note
 from teleport_bench.report.results import AnyRun
 from teleport_bench.report.table import in_prose, listed
 from teleport_bench.search.choice import Tuned
@@ -20,8 +21,8 @@ def edges_of(run: AnyRun, choices: Mapping[str, Tuned]) -> dict[str, str]:
     return choice.space.edges(choice.chosen, run.spec.nodes, run.spec.algorithm)
 
 
-def notes_on_edges(runs: Iterable[AnyRun], choices: Mapping[str, Tuned]) -> list[str]:
-    """Return a warning if tuning chose a value at an end of its grid for some of these runs."""
+def notes_on_edges(runs: Iterable[AnyRun], choices: Mapping[str, Tuned]) -> list[Note]:
+    """Return a note and advice if tuning chose a value at an end of its grid for some runs."""
     tuned = {run.search_key: run for run in runs if run.search_key in choices}.values()
     at_edge = [(run.label, edges) for run in tuned if (edges := edges_of(run, choices))]
     if not at_edge:
@@ -35,8 +36,11 @@ def notes_on_edges(runs: Iterable[AnyRun], choices: Mapping[str, Tuned]) -> list
         for key, edge in sorted(labels, key=lambda pair: (pair[0] != "lr", pair))
     ]
     noun = "configuration" if all(run.tuned_for is None for run in tuned) else "search"
-    return [
-        f"Careful: in {len(at_edge)} of {counted(len(tuned), noun)}, tuning chose a "
-        f"value at an end of its grid: {first_few(findings)}. A better value may lie beyond, so "
-        "extend the values in [tune]."
-    ]
+    advice = (
+        f"in {len(at_edge)} of {counted(len(tuned), noun)}, tuning chose a value at an end of its "
+        f"grid: {first_few(findings)}. A better value may lie beyond, so extend the values in "
+        "[tune]."
+    )
+    cases = f"{len(at_edge)} of {counted(len(tuned), 'case')}"
+    limit = Limit(f"In {cases} a tuned value lies at an end of its range.")
+    return [limit, Note(advice, Audience.AUTHOR)]

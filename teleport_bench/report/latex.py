@@ -99,9 +99,14 @@ def latex(text: str) -> str:
     """Convert a string to LaTeX source, with formulas in math mode: `k = 4` becomes `$k = 4$`."""
     parts = _ALIKE.split(unicodedata.normalize("NFC", text))
     return "".join(
-        f"${_symbols(part)}$" if i % 2 and _FORMULA.search(part) else _plain(part)
+        f"${_symbols(part)}$" if i % 2 and _is_formula(part) else _plain(part)
         for i, part in enumerate(parts)
     )
+
+
+def _is_formula(words: str) -> bool:
+    """Tell whether words that `_ALIKE` has found are a formula, and not a tag such as `<b>`."""
+    return bool(_FORMULA.search(words)) and not re.search(r"</?[A-Za-z]\d?/?>", words)
 
 
 _TOKEN = re.compile(
@@ -194,12 +199,14 @@ def with_powers(text: str, exact: Sequence[float] = ()) -> str:
     found = _SCIENTIFIC.findall(text)
     if len(found) != len(exact) or len(exact) < 2 or max(exact) > 10 * abs(exact[0]):
         return _SCIENTIFIC.sub(lambda match: match[1] + _power(int(match[3])), text)
-    exponent = int(found[0 if len(exact) == 2 else -1][-1])
+    if len(found) > 2:  # with the least power, each number keeps its digits
+        exponent = min(int(power) for *_, power in found)
+        ratio, low, high = (Decimal(n).scaleb(int(power) - exponent) for n, _, power in found)
+        return f"{ratio:f}{THIN}[{low:f},{THIN}{high:f}]{_power(exponent)}"
+    exponent = int(found[0][-1])
     digits = max(len(decimals) for _, decimals, _ in found)
-    first, *others = (f"{Decimal(number).scaleb(-exponent):.{digits}f}" for number in exact)
-    if len(others) > 1:
-        return f"{first}{THIN}[{others[0]},{THIN}{others[1]}]{_power(exponent)}"
-    return f"({first} ± {others[0]}){_power(exponent)}" if exponent else f"{first} ± {others[0]}"
+    mean, spread = (f"{Decimal(number).scaleb(-exponent):.{digits}f}" for number in exact)
+    return f"({mean} ± {spread}){_power(exponent)}" if exponent else f"{mean} ± {spread}"
 
 
 def _power(exponent: int) -> str:

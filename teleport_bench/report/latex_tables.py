@@ -91,14 +91,19 @@ def typeset(grids: Sequence[Grid], points: float) -> Typeset:
     return min(tried, key=faults)
 
 
-def floats(tables: Sequence[Typeset], caption: Sequence[str], label: str, kind: str) -> str:
-    """Return a float of a kind such as "table*" for each part, given its caption's sentences."""
-    sentences = [" ".join(text.split()) for text in caption]
-    text = " ".join(each if each.endswith((".", "?", "!")) else f"{each}." for each in sentences)
+def floats(
+    tables: Sequence[Typeset], captions: Sequence[Sequence[str]], label: str, kind: str
+) -> str:
+    """Return a float of a kind such as "table*" for each part, given each table's sentences."""
     label = re.sub(r"[^A-Za-z0-9:/_.-]", "-", label)
+    sources = []
+    for table, caption in zip(tables, captions, strict=True):
+        sentences = [" ".join(text.split()) for text in caption]
+        text = " ".join(s if s.endswith((".", "?", "!")) else f"{s}." for s in sentences)
+        sources.append((text, table.source(table.parts[:1])))
+        sources += [(f"{text} (Continued.)", table.source([part])) for part in table.parts[1:]]
     lines = []
-    sources = [table.source([part]) for table in tables for part in table.parts]
-    for number, source in enumerate(sources, 1):
+    for number, (text, source) in enumerate(sources, 1):
         lines += [
             rf"\begin{{{kind}}}[tp]\centering",
             rf"\caption{{{latex(text)}}}",

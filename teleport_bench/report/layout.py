@@ -13,7 +13,7 @@ from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.table import Titled, equation
 from teleport_bench.spec.run import canonical, flatten
 from teleport_bench.suite.effects import changes_problem
-from teleport_bench.suite.pairing import BUDGET, sets_task, varies
+from teleport_bench.suite.pairing import varies
 from teleport_bench.suite.points import TABLES
 from teleport_bench.suite.settings import (
     NOT_COMPARED,
@@ -119,7 +119,7 @@ def _planned_values(run: ReportedRun, keys: Sequence[str]) -> Values:
 
 def methods_that_vary(runs: Sequence[ReportedRun], key: str) -> list[str]:
     """Return the labels of the methods whose runs differ in a setting that is not tuned."""
-    by_label = grouped(runs, lambda run: run.label)
+    by_label = grouped(runs, lambda run: run.method)
     apart_from = ["nodes"] if key == "active" else []  # k = n is no choice of k
     planned = {label: [run.planned for run in of] for label, of in by_label.items()}
     return [label for label in planned if varies(planned[label], key, apart_from)]
@@ -133,7 +133,7 @@ def with_settings_in_labels(view: Results, keys: Sequence[str]) -> Results:
     varied_by = {key: methods_that_vary(view.runs, key) for key in keys}
 
     def relabel(run: ReportedRun) -> ReportedRun:
-        own = [key for key in keys if run.label in varied_by[key]]
+        own = [key for key in keys if run.method in varied_by[key]]
         names = map(titles.phrase, own, _planned_values(run, own))
         return replace(run, label=", ".join([run.label, *names]))
 
@@ -167,12 +167,6 @@ def problem_of(run: ReportedRun) -> str:
     return canonical({key: settings[key] for key in settings if changes_problem(key)})
 
 
-def task_of(run: ReportedRun, *, has_budget: bool) -> str:
-    """Return a key that is equal for runs with one problem, one n and, if wanted, one budget."""
-    keys = [key for key in run.written if sets_task(key) and (has_budget or key != BUDGET)]
-    return canonical({key: run.written[key] for key in keys})
-
-
 class Titles:
     """Names the values of the settings of some runs as a paper would: "CIFAR-10", "Base-2"."""
 
@@ -189,6 +183,13 @@ class Titles:
     def equation(self, key: str, value: Scalar | None) -> str:
         """Return a setting with the title of its value, as in `graph = Base-2`."""
         return equation(key, self.of(key, value))
+
+    def equations(self, settings: Mapping[str, Scalar | None]) -> list[str]:
+        """Return an equation for each setting that has a value; a Base graph has only one."""
+        shown = {key: value for key, value in settings.items() if value is not None}
+        if shown.get("topology.name") == "base" and "topology.degree" in shown:
+            shown["topology.name"] = base_graph_title(int(shown.pop("topology.degree")))
+        return [self.equation(key, value) for key, value in shown.items()]
 
     def phrase(self, key: str, value: Scalar | None, *, long: bool = False) -> str:
         """Return `Base-2` for a name, and `n = 8` for a number, or `nodes n = 8` if `long`."""
@@ -215,6 +216,10 @@ class Titles:
         """Return the titles of a setting's values, where they are not the values themselves."""
         if key == "problem.data.name":
             return dict(DATA_SETS)
+        if key == "topology.name":
+            bases = (run.settings for run in self._runs if run.settings.get(key) == "base")
+            degrees = {int(settings["topology.degree"]) for settings in bases}
+            return {"base": base_graph_title(*degrees)} if len(degrees) == 1 else {}
         components = {
             value_of(run.settings, key): options_of(run.settings, key)
             for run in self._runs

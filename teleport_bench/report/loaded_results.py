@@ -25,6 +25,7 @@ from teleport_bench.report.drawing import Drawing
 from teleport_bench.report.failures import keeping_the_rest
 from teleport_bench.report.folders import open_report
 from teleport_bench.report.items import kinds
+from teleport_bench.report.limits import notes_of_suite
 from teleport_bench.report.results import (
     ReportedRun,
     Results,
@@ -131,9 +132,8 @@ class LoadedResults:
         parts, _, failures = parts_of(self._results, drawn=())
         failures.raise_if_any()
         tables = {part.name: part for part in parts if isinstance(part, Table)}
-        if note := self._results.suite.note:
-            for table in tables.values():
-                table.notes.append(note)
+        for table in tables.values():
+            table.notes.extend(notes_of_suite(self._results.suite))
         return tables
 
     def table(self, name: str) -> Table:

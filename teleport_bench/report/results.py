@@ -18,7 +18,6 @@ from teleport_bench.analysis.tune import choose, runners_up, step_sizes
 from teleport_bench.conditions.network import Network, is_in_seconds
 from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.errors import first_few
 from teleport_bench.core.metrics import (
     ACTIVITY,
     AXIS_LABELS,
@@ -50,18 +49,6 @@ K = TypeVar("K")
 
 NOT_SENT = {"problem", "lr", "schedule", "weight_decay", "eval_every", "eval_at", "stop"}
 """Settings that do not change which messages a run sends, given its rounds and parameters."""
-
-
-ORIGINS = (
-    "commits",
-    "code with and without uncommitted changes",
-    "versions of plugins",
-    "versions of the data",
-    "versions of the package",
-)
-"""What runs that differ only in their seed should have in common, such as the data and the code
-version, in the words of the warning if they do not.
-"""
 
 
 @dataclass(frozen=True, eq=False)
@@ -225,18 +212,16 @@ class ReportedRun:
         return self.record.problem.get("parameters") if self.record else None
 
     @functools.cached_property
-    def origin(self) -> tuple[str | None, ...]:
-        """The facts, such as data and code version, in which all seeds should agree."""
+    def origin(self) -> dict[str, str]:
+        """The versions of the code and the data that made the run; empty without a record."""
         if self.record is None:
-            return ()
+            return {}
         code = self.record.made.code
-        data = self.record.problem.get("data", {})
-        facts = [code.get(key) for key in ("commit", "dirty", "plugins")]
-        version = code.get("version")
+        facts = {key: code.get(key) for key in ("commit", "dirty", "plugins", "version")}
         if code.get("commit"):  # in a checkout, the version only tells when it was installed
-            version = code.get("sources") if code.get("dirty") else None
-        facts += [data.get("sha256"), version]
-        return tuple(f if f is None or type(f) is str else canonical(f) for f in facts)
+            facts["version"] = code.get("sources") if code.get("dirty") else None
+        facts["data"] = self.record.problem.get("data", {}).get("sha256")
+        return {key: canonical(fact) for key, fact in facts.items()}
 
 
 AnyRun = PlannedRun | ReportedRun
@@ -430,20 +415,6 @@ def grouped(items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
     for item in items:
         groups.setdefault(key(item), []).append(item)
     return groups
-
-
-def mixed_origins(results: Results) -> list[str]:
-    """Warn about configurations whose seeds were run with different data or code."""
-    mixed_cells: dict[str, list[str]] = {}
-    recorded = [run for run in results.runs if run.origin]
-    for first, *others in grouped(recorded, lambda run: run.cell).values():
-        for i, what in enumerate(ORIGINS):
-            if any(run.origin[i] != first.origin[i] for run in others):
-                mixed_cells.setdefault(what, []).append(results.name_of(first))
-    return [
-        f"Careful: seeds of different {what} in one cell: {first_few(names)}."
-        for what, names in mixed_cells.items()
-    ]
 
 
 OUTDATED = "outdated"

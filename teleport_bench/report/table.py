@@ -28,6 +28,7 @@ from teleport_bench.report.latex_tables import (
     typeset,
     without_repeats,
 )
+from teleport_bench.report.notes import Audience, Legend, caption_of, read_by
 from teleport_bench.report.statistics import Result, Summary
 from teleport_bench.suite.items import Item, TableSpec
 from teleport_bench.suite.settings import Scalar, show
@@ -129,8 +130,6 @@ class Stat(FillsNewFields):
     """The format of values; None for the metric's, with fewer decimals for scaled values."""
     by_seed: Mapping[int, Result] = field(default_factory=dict, compare=False, repr=False)
     """The result of each seed, by which two cells are compared."""
-    problem: str = field(default="", compare=False, repr=False)
-    """A key that is equal for the cells of one problem, number of nodes and budget."""
 
     def __str__(self) -> str:
         return self.summary.text(self._number_format, self.scale)
@@ -182,8 +181,6 @@ class Difference:
     """The number of common seeds."""
     is_ratio: bool = False
     """Whether the methods are divided, and not subtracted."""
-    leads: bool | None = None
-    """Whether the first method is better; None if the interval does not tell."""
 
     def __str__(self) -> str:
         return self.text
@@ -233,7 +230,7 @@ class Table(FillsNewFields):
     rows: Sequence[Sequence[Cell]]
     """The cells, row by row."""
     notes: list[str] = field(default_factory=list)
-    """Explanations and warnings below it."""
+    """Explanations and warnings below it. A `Note` may be meant for only some readers."""
     item: Item | None = None
     """Its entry in the suite; None for a table that the report adds by itself."""
     texts: Sequence[int] = (0,)
@@ -249,9 +246,11 @@ class Table(FillsNewFields):
     blocks: int = 0
     """The number of leading columns whose equal cells join neighbouring rows to a block."""
     headline: str = ""
-    """Where the methods of a `difference` lead, in a sentence."""
+    """The verdict on its comparisons: who is ahead, where, and by how much."""
     warnings: Sequence[str] = ()
-    """Those of the notes that say why the table lacks something that its suite asks for."""
+    """Those of the notes that tell the suite's author what to change."""
+    legends: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """If each metric has a float of its own: its title and legend there, by the metric's label."""
 
     @classmethod
     def of(
@@ -309,11 +308,25 @@ class Table(FillsNewFields):
         metrics = dict.fromkeys(labels[i] for i in sorted(labels)) or [""]
         return {m: [i for i in everything if labels.get(i, m) == m] for m in metrics}
 
+    def _filled_rows(self, columns: Sequence[int]) -> list[int]:
+        """Return the rows of one of the `_sections`, without those that only others fill."""
+        results = [i for i in columns if i not in self.texts]
+        rows = range(len(self.rows))
+        if len(columns) == len(self.columns):
+            return [*rows]
+        return [r for r in rows if any(self.rows[r][i] != "" for i in results)]
+
     @property
     def remarks(self) -> list[str]:
         """The sentences below the table: its notes, and what comes from the paper."""
         tags = self.item.tags if self.item else []
-        return [*self.notes, *(f"{tag.capitalize()}: {text}" for tag, text in tags)]
+        notes = read_by(Audience.PAGE, self.notes)
+        return [*notes, *(f"{tag.capitalize()}: {text}" for tag, text in tags)]
+
+    @property
+    def advice(self) -> list[str]:
+        """The notes for the suite's author."""
+        return read_by(Audience.AUTHOR, self.notes)
 
     def files(self, *forms: str, points: float = 397) -> dict[str, bytes]:
         """Render the table's files.
@@ -342,7 +355,8 @@ class Table(FillsNewFields):
 
     def _repr_html_(self) -> str:
         """Show the table in a notebook, with its notes."""
-        notes = "".join(f"<div><small>{html.escape(note)}</small></div>" for note in self.remarks)
+        texts = [*self.remarks, *self.advice]
+        notes = "".join(f"<div><small>{html.escape(note)}</small></div>" for note in texts)
         return f"<div><em>{html.escape(self.caption)}</em>{self.html()}{notes}</div>"
 
     def markdown(self) -> str:
@@ -352,14 +366,15 @@ class Table(FillsNewFields):
         texts = (
             self._cells_with_powers() if isinstance(self.item, TableSpec) else self.format_cells()
         )
-        rows = without_repeats(self._mark_up(texts, markdown, "**{}**"), self.blocks)
+        rows = self._mark_up(texts, markdown, "**{}**")
         lines = [f"**{caption}**", ""]
         sections = self._sections
         for label, shown in sections.items():
             if len(sections) > 1:
                 lines += [f"{markdown(label)}:", ""]
             heads = [markdown(self.columns[i].removeprefix(f"{label}, ")) for i in shown]
-            cells = [[row[i] for i in shown] for row in rows]
+            cells = [[rows[r][i] for i in shown] for r in self._filled_rows(shown)]
+            cells = without_repeats(cells, self.blocks)
             lines += [_tabulate("pipe", heads, cells, [self._align[i] for i in shown]), ""]
         # escape characters that would start a heading, a list or a quote in a line
         notes = [_BLOCK.sub(r"\1\\", markdown(note)) + "  " for note in self.remarks]
@@ -419,16 +434,12 @@ class Table(FillsNewFields):
 
     def latex(self, points: float = 397) -> str:
         """Return the table for LaTeX with booktabs, if possible at most `points` wide."""
-
-        def comments(*texts: str) -> list[str]:
-            lines = [line for text in texts for line in text.splitlines()]
-            return [f"% {line if line.isascii() else latex(line)}" for line in lines]
-
         body = self._typeset(points).source()
-        return "\n".join([*comments(self.caption), body, *comments(*self.remarks)]) + "\n"
+        below = _comments([*self.remarks, *self.advice])
+        return "\n".join([*_comments([self.caption]), body, *below]) + "\n"
 
     def latex_float(self, points: float = 397, label: str = "") -> str:
-        """Return the table for LaTeX as floats, whose captions have the notes.
+        """Return the table for LaTeX as floats, with captions for the reader of a paper.
 
         Args:
             points: The width of a column of text. A table that needs more spans both columns.
@@ -436,7 +447,7 @@ class Table(FillsNewFields):
                 and so on.
 
         Returns:
-            The source of a float for each metric.
+            The source of a float for each metric. The other notes stand above them as comments.
         """
         sections = [self._typeset(points, [name]) for name in self._sections]
         kind = "table"
@@ -444,7 +455,17 @@ class Table(FillsNewFields):
             kind = "table*"
             page = max(points, StyleSpec(column="double").points)
             sections = [self._typeset(page, [name]) for name in self._sections]
-        return floats(sections, [self.caption, *self.notes], label or f"tab:{self.name}", kind)
+        captions = [self._caption_of(name) for name in self._sections]
+        printed = read_by(Audience.PAPER, self.notes)
+        comments = _comments([note for note in self.notes if note not in printed])
+        return "\n".join([*comments, floats(sections, captions, label or f"tab:{self.name}", kind)])
+
+    def _caption_of(self, section: str) -> list[str]:
+        """Return the sentences of the caption for one of the `_sections`."""
+        if section not in self.legends:
+            return caption_of(self.caption, self.notes)
+        title, *legend = self.legends[section]
+        return caption_of(title, [*legend, *(n for n in self.notes if not isinstance(n, Legend))])
 
     def misfit(self, points: float = 397) -> str:
         """Say why the LaTeX table does not fit a page of this width, or return "" if it does."""
@@ -466,13 +487,14 @@ class Table(FillsNewFields):
         grids = []
         for label in labels or sections:
             shown = sections[label]
-            rows = [[row[i] for i in shown] for row in cells]
+            filled = self._filled_rows(shown)
+            rows = [[cells[r][i] for i in shown] for r in filled]
             grid = Grid(
                 heads=[(self.short or self.columns)[i] for i in shown],
                 groups=[self.groups[i] for i in shown if self.groups],
                 rows=rows,
                 texts=[j for j, i in enumerate(shown) if i in self.texts],
-                bold={(r, shown.index(i)) for r, i in self.bold if i in shown},
+                bold={(filled.index(r), shown.index(i)) for r, i in self.bold if i in shown},
                 blocks=self.blocks,
                 stub=max(len(identifying(rows)), self.blocks + 1),
                 is_one_metric=bool(label),
@@ -527,6 +549,12 @@ class Table(FillsNewFields):
             ]
             for r, row in enumerate(cells)
         ]
+
+
+def _comments(texts: Sequence[str]) -> list[str]:
+    """Return the lines of some texts as comments of LaTeX."""
+    lines = [line for text in texts for line in text.splitlines()]
+    return [f"% {line if line.isascii() else latex(line)}" for line in lines]
 
 
 _MARKUP = re.compile(

@@ -33,6 +33,12 @@ DRAWS = (
     "r.normal() and r.uniform() are faster, and give the same numbers on all devices and real nodes"
 )
 
+DROPPED_BUFFER = (
+    'since its `start` leaves out state["momentum"]: return '
+    'super().start(x, momentum=momentum) | {..} there, and pass state.get("momentum") to '
+    "r.sgd_step or r.sgd_mix"
+)
+
 
 class UsersCode:
     """The user's step, optimiser, compressor and mixing rule in a run, as far as it has any.
@@ -165,20 +171,35 @@ class UsersCode:
                     f"{name} changes {variable}, which all runs in a process share, so a run may "
                     "depend on those before it: keep it in the state, or use r.t"
                 )
-        if not self._algorithm:
-            return
-        spec = self._spec
         optimizer = "pass the gradient to r.sgd_step or r.sgd_mix"
         with_buffer = f'{optimizer} with state.get("momentum")'
-        settings: dict[str, tuple[Any, str]] = {
-            "weight_decay": (spec.weight_decay, f"use r.decayed(g, x), or {optimizer}"),
-            "momentum": (spec.momentum, f"read r.beta, or {with_buffer}"),
-            "nesterov": (spec.nesterov, f"read r.nesterov, or {with_buffer}"),
-            "optimizer": (spec.optimizer["name"] != "sgd", with_buffer),
+        remedies = {
+            "weight_decay": f"use r.decayed(g, x), or {optimizer}",
+            "momentum": f"read r.beta, or {with_buffer}",
+            "nesterov": f"read r.nesterov, or {with_buffer}",
+            "optimizer": with_buffer,
         }
-        for key, (is_set, remedy) in settings.items():
-            if is_set and self._step.ignores(key, min(spec.rounds, PATIENCE)):
-                yield f"the step of {self._name} never applies the run's {key}: {remedy}"
+        for key in self.ignored_settings:
+            fault = f"the step of {self._name} never applies the run's {key}"
+            if key != "weight_decay" and self._start_drops_buffer:
+                yield f"{fault}, {DROPPED_BUFFER}"
+            else:
+                yield f"{fault}: {remedies[key]}"
+
+    @property
+    def ignored_settings(self) -> list[str]:
+        """The settings of the optimiser that the run has, but that a user's step never applies."""
+        spec = self._spec
+        is_set = {key: getattr(spec, key) for key in ("weight_decay", "momentum", "nesterov")}
+        is_set["optimizer"] = spec.optimizer["name"] != "sgd"
+        keys = [key for key in is_set if is_set[key] and self._algorithm]
+        return [key for key in keys if self._step.ignores(key, min(spec.rounds, PATIENCE))]
+
+    @property
+    def _start_drops_buffer(self) -> bool:
+        """Whether the user's `start` has left out the state of the optimiser."""
+        has_own_start = type(self._algorithm).start is not Algorithm.start  # type: ignore[union-attr]
+        return has_own_start and all(each.name != "momentum" for each in self._step.state(0))
 
 
 class _Calling(StandIn):

@@ -81,6 +81,23 @@ def _check_keys(value: Any) -> Any:
     return value
 
 
+def _check_difference(value: Any) -> Any:
+    """Refuse anything but labels, or pairs of labels, with one message for both forms."""
+
+    def are_labels(entries: Any) -> bool:
+        return isinstance(entries, list | tuple) and all(isinstance(each, str) for each in entries)
+
+    def is_pair(entry: Any) -> bool:
+        return are_labels(entry) and len(entry) == len({*entry}) == 2
+
+    if not are_labels(value) and not (isinstance(value, list | tuple) and all(map(is_pair, value))):
+        raise UserError(
+            'expected labels, as in ["A", "B"], or pairs of two labels, as in '
+            f'[["A", "B"], ["A", "C"]], got {brief(value)}'
+        )
+    return value
+
+
 def as_list(keys: str | Sequence[str] | None) -> list[str]:
     """Return the names of a key that takes none, one or a list of them."""
     return [keys] if isinstance(keys, str) and keys else [*(keys or ())]
@@ -290,10 +307,15 @@ class TableSpec(CaptionedItem):
     rows: Settings | None = None
     """A list of settings. Each combination of their values gets a block of rows, with all methods.
     One setting without a list gives each method a row for each value, one method after another."""
-    difference: Annotated[list[str], AfterValidator(distinct)] = []
+    difference: Annotated[
+        list[str] | list[tuple[str, str]],
+        BeforeValidator(_check_difference),
+        AfterValidator(distinct),
+    ] = []
     """The labels of two methods. Each block gets a row with the first minus the second, paired by
     seed, with its 95 % interval. For a metric on a logarithmic scale, it is their ratio. With
-    more labels, each is compared with the last."""
+    more labels, each is compared with the last. A list of pairs, such as
+    `[["A", "B"], ["A", "C"]]`, gives a row for each pair."""
     chosen: str | None = None
     """Shows the value that tuning chose for a setting, such as "lr", "active" or "momentum". It
     needs `pivot`, and takes the place of `values`."""
@@ -329,13 +351,25 @@ class TableSpec(CaptionedItem):
         if repeated := [key for key in keys if keys.count(key) > 1]:
             place = "rows" if repeated[0] in as_list(self.rows) else "pivot"
             raise error_at((place, f"rows and pivot name {repeated[0]} twice: remove one"))
-        if self.difference and (len(self.difference) < 2 or self.chosen):
+        if self.difference and (not self.pairs or self.chosen):
             message = 'difference needs values, and the labels of two methods, as in ["A", "B"]'
             raise error_at(("difference", message))
         return self
 
+    @property
+    def pairs(self) -> list[tuple[str, str]]:
+        """The labels of the method and the baseline of each difference."""
+        labels = [entry for entry in self.difference if isinstance(entry, str)]
+        pairs = [entry for entry in self.difference if not isinstance(entry, str)]
+        return pairs or [(label, labels[-1]) for label in labels[:-1]]
+
+    @property
+    def compared(self) -> list[str]:
+        """The labels that `difference` names."""
+        return [*dict.fromkeys(label for pair in self.pairs for label in pair)]
+
     def mistakes_with(self, labels: Sequence[str], settings: Runs) -> Iterator[Mistake]:
-        return _check_labels("table", (("difference", label) for label in self.difference), labels)
+        return _check_labels("table", (("difference", label) for label in self.compared), labels)
 
 
 def _check_formulas(label: str) -> str:

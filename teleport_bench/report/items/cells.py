@@ -8,12 +8,12 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from teleport_bench.core.metrics import METRICS, TO_TARGET
-from teleport_bench.report.layout import task_of
 from teleport_bench.report.results import ReportedRun, grouped
 from teleport_bench.report.statistics import summarise
 from teleport_bench.report.table import Stat
 from teleport_bench.suite.items import TableSpec, of_metric
 from teleport_bench.suite.pairing import BUDGET, Key, by_method, pairs
+from teleport_bench.suite.plan import PlannedRun
 
 SMALL = 1e-3
 """Below this, a number is written with a power of ten."""
@@ -40,7 +40,6 @@ def stat_of(runs: Sequence[ReportedRun], metric: str, spec: TableSpec) -> Stat:
         scale=of_metric(spec.scale, metric, 1.0),
         form=of_metric(spec.format, metric, None),
         by_seed={run.spec.seed: result for run, result in zip(runs, results, strict=True)},
-        problem=task_of(runs[0], has_budget=metric not in TO_TARGET),
     )
 
 
@@ -55,6 +54,37 @@ class Configuration(NamedTuple):
     def of(cls, runs: Sequence[ReportedRun], spec: TableSpec) -> Configuration:
         """Summarise the metrics of a table."""
         return cls(runs, {metric: stat_of(runs, metric, spec) for metric in spec.values})
+
+    @property
+    def method(self) -> str:
+        """The label of its method in the suite."""
+        return self.runs[0].method
+
+
+def methods_of(cells: Mapping[Key, Configuration]) -> dict[str, dict[Key, PlannedRun]]:
+    """Return one run of each configuration, by the label of its method."""
+    return by_method({key: cell.runs[0].planned for key, cell in cells.items()})
+
+
+def find_rivals(
+    cells: Mapping[Key, Configuration], spec: TableSpec, same_if_varied: Sequence[str], metric: str
+) -> list[tuple[Key, Key]]:
+    """Find all pairs of a table's cells that may be compared, also within one method."""
+    methods = methods_of(cells)
+    return [
+        (a, b)
+        for first, second in itertools.combinations_with_replacement(methods, 2)
+        for a, b in pairs(
+            methods[first],
+            methods[second],
+            same=[key for _, key in spec.named("setting")],
+            same_if_varied=same_if_varied,
+            is_deliberate={first, second} <= {*spec.compared},
+            # For the cost of reaching a target, the budget only says when to give up.
+            may_differ=[BUDGET] if metric in TO_TARGET else [],
+        )
+        if a != b
+    ]
 
 
 def find_best(
@@ -75,26 +105,14 @@ def find_best(
         same_if_varied: The settings that make blocks although the table does not name them.
 
     Returns:
-        The key and the metric of each cell that has competitors, and none that is better.
+        The key and the metric of each cell that has competitors, and none that may be better.
     """
-    methods = by_method({key: cell.runs[0].planned for key, cell in cells.items()})
-    same = [key for _, key in spec.named("setting")]
     best = set()
     for metric in spec.values if spec.best else ():
         rivals: dict[Key, set[Key]] = defaultdict(set)
-        for first, second in itertools.combinations_with_replacement(methods, 2):
-            for a, b in pairs(
-                methods[first],
-                methods[second],
-                same=same,
-                same_if_varied=same_if_varied,
-                is_deliberate={first, second} <= {*spec.difference},
-                # For the cost of reaching a target, the budget only says when to give up.
-                may_differ=[BUDGET] if metric in TO_TARGET else [],
-            ):
-                if a != b:
-                    rivals[a].add(b)
-                    rivals[b].add(a)
+        for a, b in find_rivals(cells, spec, same_if_varied, metric):
+            rivals[a].add(b)
+            rivals[b].add(a)
         for key, others in rivals.items():
             nearest = {other for other in others if block_of(other) == block_of(key)} or others
             if all(_is_no_worse(cells[key].stats[metric], cells[o].stats[metric]) for o in nearest):
@@ -103,8 +121,13 @@ def find_best(
 
 
 def _is_no_worse(a: Stat, b: Stat) -> bool:
-    """Compare two means; those that are printed alike are equally good."""
+    """Tell whether a mean is known to be no worse; means that are printed alike are equal."""
     mean, other = a.summary.mean, b.summary.mean
-    if mean is None or other is None:
-        return mean is not None
-    return METRICS[a.metric].sign * (mean - other) >= 0 or a.format(mean) == b.format(other)
+    sign = METRICS[a.metric].sign
+    if mean is None:
+        return False
+    if b.summary.bound is not None:
+        return sign * (mean - b.summary.bound) >= 0
+    if other is None:  # a run that has diverged loses, but one that is yet to be made may win
+        return any(state != "missing" for state, _ in b.summary.states)
+    return sign * (mean - other) >= 0 or a.format(mean) == b.format(other)

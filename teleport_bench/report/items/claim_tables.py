@@ -14,11 +14,10 @@ from typing import Any
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.metrics import TO_TARGET, Metric, setting
 from teleport_bench.report.drawing import Part
-from teleport_bench.report.edges import notes_on_edges
 from teleport_bench.report.folders import CLAIMS_FILE
 from teleport_bench.report.items.claims import MIN_SEEDS, STATES, Case, Verdict, describe_states
-from teleport_bench.report.layout import Titles
-from teleport_bench.report.results import Results, grouped, mixed_origins
+from teleport_bench.report.limits import limits_of
+from teleport_bench.report.results import Results, grouped
 from teleport_bench.report.statistics import Result, format_advantage, summarise
 from teleport_bench.report.table import Cell, Table, equation, percent
 from teleport_bench.suite.settings import show
@@ -45,9 +44,8 @@ def content(results: Results, verdicts: Sequence[Verdict]) -> list[Part]:
     if not verdicts:
         return []
     verdict_table = claims_table(verdicts)
-    verdict_table.notes.extend(mixed_origins(results))
     compared = [run for verdict in verdicts for run in results.view(verdict.claim).runs]
-    verdict_table.notes.extend(notes_on_edges(compared, results.choices))
+    verdict_table.notes.extend(limits_of(replace(results, runs=compared)))
     files = {CLAIMS_FILE: to_json(results, verdicts).encode()}
     network_tables = [table for table in map(network_table, verdicts) if table]
     return [files, *network_tables, verdict_table]
@@ -130,15 +128,15 @@ CASE_HEADS = {
 """The headings of a table of cases, by the key of the column."""
 
 
-def case_table(v: Verdict, titles: Titles | None = None) -> Table:
+def case_table(v: Verdict) -> Table:
     """Return a table with a row for each comparison (case) behind the verdict on a claim."""
-    rows = [_case_row(v, case, titles or Titles([])) for case in v.cases]
+    rows = [_case_row(v, case) for case in v.cases]
     return Table.of(
         f"claim-{v.claim.name}",
         f"{_capitalise(v.verdict)}: {v.claim.sentence}",
         rows,
         CASE_HEADS,
-        notes=_case_notes(v),
+        notes=[*_case_notes(v), *v.notes],
         item=v.claim,
         texts=(0, 1, len(rows[0]) - 1),
     )
@@ -149,14 +147,14 @@ def _capitalise(text: str) -> str:
     return text[0].upper() + text[1:]
 
 
-def _case_row(verdict: Verdict, case: Case, titles: Titles) -> dict[str, Cell]:
+def _case_row(verdict: Verdict, case: Case) -> dict[str, Cell]:
     """Return the row of one case. Its columns depend on the kind of claim."""
     metric = _with_enough_decimals(verdict.measured, case)
     comparison = case.comparison
     of_method, of_baseline = case.results
 
     row: dict[str, Cell] = {"better": case.better, "than": case.than}
-    row |= {key: titles.cell(key, value) for key, value in case.settings.items()}
+    row |= {key: case.titles.cell(key, value) for key, value in case.settings.items()}
     row["seeds"] = comparison.n if comparison else ""
     if verdict.claim.kind == "time_to":
         row["took_better"] = _format_median_cost(of_method)
@@ -285,7 +283,7 @@ def network_table(v: Verdict) -> Table | None:
     heads = {f"{setting(across).short}_{show(at)}": at for at in columns}
     for first, *others in places.values():
         row = {"better": first.better, "than": first.than}
-        row |= {key: show(first.settings[key]) for key in keys}
+        row |= {key: first.titles.cell(key, first.settings[key]) for key in keys}
         for head, at in heads.items():
             row[head] = _list_states([c for c in (first, *others) if c.settings[across] == at])
         rows.append(row)

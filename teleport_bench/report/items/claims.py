@@ -13,7 +13,7 @@ import statistics
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
@@ -22,9 +22,11 @@ from teleport_bench.analysis.tune import RUNNER_UP
 from teleport_bench.core.earlier_names import keep_earlier_names
 from teleport_bench.core.errors import counted, first_few
 from teleport_bench.core.metrics import METRICS, Metric
+from teleport_bench.report.items.unequal_settings import note_on_settings
+from teleport_bench.report.layout import Titles
 from teleport_bench.report.results import ReportedRun, Results
 from teleport_bench.report.statistics import Comparison, Result, compare, compare_choices, outlasts
-from teleport_bench.report.table import equation, percent
+from teleport_bench.report.table import percent
 from teleport_bench.search.choice import resamples
 from teleport_bench.search.races import Trial
 from teleport_bench.spec.run import canonical
@@ -87,11 +89,13 @@ class Case:
     """
     results: Sequence[Sequence[Result]] = ((), ())
     """The results of the method and those of the baseline, each in the order of the seeds."""
+    titles: Titles = field(default_factory=lambda: Titles([]), compare=False, repr=False)
+    """Names the values of its settings."""
 
     @property
     def name(self) -> str:
         """The case in words, such as `n = 8, TELEPORTATION, k=2 against D-SGD`."""
-        settings = [equation(key, value) for key, value in self.settings.items()]
+        settings = self.titles.equations(self.settings)
         return ", ".join([*settings, f"{self.better} against {self.than}"])
 
 
@@ -135,6 +139,8 @@ class Verdict:
     """The label of the axis on which a claim of the kind "time_to" counts the cost."""
     tuned_on_test_set: bool = False
     """Whether the settings of a compared method were chosen on the test set."""
+    notes: Sequence[str] = ()
+    """The note on the settings in which the compared methods differ, if there are any."""
 
     @property
     def measured(self) -> Metric:
@@ -317,6 +323,7 @@ def judge(results: Results, claim: ClaimSpec) -> Verdict:
     def measure(run: ReportedRun, network_index: int, target: float | None) -> Result:
         return _measure_run(results, claim, run, claim.on_networks[network_index], target)
 
+    titles = Titles(results.runs)
     targets: Sequence[float | None] = claim.values or [None]
     cases = []
     for key in sorted(paired, key=lambda key: [order(value) for _, value in key]):
@@ -328,7 +335,7 @@ def judge(results: Results, claim: ClaimSpec) -> Verdict:
                 measure_here = functools.partial(measure, network_index=index, target=target)
                 for method, baseline in paired[key]:
                     case = _judge_case(results, claim, settings, method, baseline, measure_here)
-                    cases.append(case)
+                    cases.append(replace(case, titles=titles))
     if not cases:
         better, than = (", ".join(as_list(labels)) for labels in (claim.better, claim.than))
         cases = [Case({}, better, than, None, "not tested", NO_PAIR)]
@@ -336,6 +343,7 @@ def judge(results: Results, claim: ClaimSpec) -> Verdict:
     tune = results.suite.spec.tune
     labels = {label for case in cases for label in (case.better, case.than)}
     axis = results.axis_label(claim.x, claim.on_networks[0]) if claim.kind == "time_to" else ""
+    pairs = [(a.all_runs[0], b.all_runs[0]) for sides in paired.values() for a, b in sides]
     return Verdict(
         claim,
         cases,
@@ -343,6 +351,7 @@ def judge(results: Results, claim: ClaimSpec) -> Verdict:
         runners_up=bool(tune and tune.runners_up),
         axis=axis,
         tuned_on_test_set=not labels.isdisjoint(results.suite.tuned_on_test_set),
+        notes=note_on_settings(claim.select(results.runs), pairs, lambda *_: False),
     )
 
 

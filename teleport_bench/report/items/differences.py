@@ -1,22 +1,16 @@
-"""The cells of a table that compare two methods, the notes on them, and who leads where."""
+"""The cells of a table that compare two methods, the labels of their rows, and their legend."""
 
 from __future__ import annotations
 
-import itertools
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 
-from teleport_bench.core.errors import counted
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.report.items.cells import SMALL
-from teleport_bench.report.ranks import is_ahead
+from teleport_bench.report.notes import Legend
 from teleport_bench.report.statistics import Comparison, compare_on_common_seeds, format_advantage
-from teleport_bench.report.table import Cell, Difference, Stat, in_prose, listed
-
-Where = tuple[str, ...]
-"""The settings of a comparison in words, such as ("MNIST", "ring", "n = 16")."""
-
-MAX_PLACES = 4  # the places that a sentence names for one method
+from teleport_bench.report.table import Cell, Difference, Stat, in_prose
+from teleport_bench.suite.items import TableSpec
 
 
 def difference_of(a: Stat, b: Stat) -> Cell:
@@ -34,16 +28,17 @@ def difference_of(a: Stat, b: Stat) -> Cell:
         size = a.format(abs(paired.effect))
         sign = "" if size == a.format(0) else "−" if paired.effect < 0 else "+"
         text = f"{sign}{size} ± {a.format(half_width)}"
-    is_higher = is_ahead(paired)
-    leads = None if is_higher is None else is_higher == (metric.sign > 0)
-    return Difference(text, paired.effect, paired.low, paired.high, paired.n, paired.ratio, leads)
+    return Difference(text, paired.effect, paired.low, paired.high, paired.n, paired.ratio)
 
 
 def _ratio_format(paired: Comparison, stat: Stat) -> str | None:
     """Return a format that suits the values above a ratio, or None for the usual one."""
     ratio = paired.effect or 0
     if stat.form and stat.form.endswith("e}"):
-        return "{:.1e}" if not 0.1 <= ratio < 100 else "{:.2f}" if ratio < 2 else "{:.1f}"
+        least = paired.low or ratio  # which needs two digits too
+        if least < 0.1 or ratio >= 100:
+            return "{:.1e}"
+        return "{:.2f}" if ratio < 2 or least < 1 else "{:.1f}"
     return None if ratio >= SMALL else "{:.2e}"
 
 
@@ -53,53 +48,37 @@ def name_of_row(metrics: Sequence[str], cell: Cell) -> str:
     return "ratio" if is_ratio and all(METRICS[name].log for name in metrics) else "difference"
 
 
-def explain(cells: Collection[Cell], methods: Sequence[str], n_seeds: int) -> list[str]:
-    """Return the notes on a table's differences from the last of some methods."""
-    *others, baseline = map(in_prose, methods)
-    first = " or ".join(others)
-    forms = {
-        False: f"Difference: {first} minus {baseline}, ± half of the 95 % interval.",
-        True: f"Ratio: the geometric mean of {first} divided by {baseline}, with the 95 % interval "
-        "in brackets.",
-    }
+def csv_suffix(spec: TableSpec, method: str, baseline: str) -> str:
+    """Return what follows the word of `name_of_row` in a CSV file, to tell the pairs apart."""
+    methods, baselines = zip(*spec.pairs, strict=True)
+    if len(methods) == 1:
+        return ""
+    if len({*baselines}) > 1:
+        return f", {in_prose(method)} against {in_prose(baseline)}"
+    has_one_stem = len({label.partition(", ")[0] for label in methods}) == 1
+    return ", " + (method.split(", ", 1)[-1] if has_one_stem else method)
+
+
+def with_both_names(spec: TableSpec, word: str, method: str, baseline: str) -> str:
+    """Label a row `A − B` or `A / B`, or `A vs. B` if it has both differences and ratios."""
+    has_both = len({METRICS[name].log for name in spec.values}) > 1
+    sign = "/" if word == "ratio" else "vs." if has_both else "−"
+    return f"{in_prose(method)} {sign} {in_prose(baseline)}"
+
+
+def explain(cells: Collection[Cell], spec: TableSpec, n_seeds: int) -> list[Legend]:
+    """Say what the differences and ratios among some cells are."""
     differences = [cell for cell in cells if isinstance(cell, Difference)]
     if not differences:
         return []
     fewest = min(cell.n for cell in differences)
-    common = f", of which at least {fewest} are common" if fewest < n_seeds else ""
-    used = dict.fromkeys(forms[cell.is_ratio] for cell in differences)
-    return [" ".join([*used, f"Runs are paired by their seed{common}."])]
-
-
-def who_leads(cells: Mapping[Where, Difference], method: str, baseline: str) -> str:
-    """Say in one sentence where each of two methods is better, by the paired 95 % intervals."""
-    names = {True: in_prose(method), False: in_prose(baseline)}
-    led = {side: [at for at in cells if cells[at].leads is side] for side in names}
-    total = counted(len(cells), "comparison")
-    if not any(led.values()):
-        return f"The seeds do not tell {names[True]} from {names[False]} in {total}."
-    leader = bool(led[True])
-    opening = f"{names[leader]} leads {names[not leader]}"
-    if len(led[leader]) == len(cells):
-        extent = {1: "", 2: " in both comparisons"}.get(len(cells), f" in all {total}")
-        return f"{opening}{extent}."
-    parts = [f"{opening} in {len(led[leader])} of {total} ({_in_short(led[leader], cells)})"]
-    if trailed := led[not leader]:
-        parts.append(f"trails in {len(trailed)} ({_in_short(trailed, cells)})")
-    if n_tied := sum(cell.leads is None for cell in cells.values()):
-        parts.append(f"is tied in {n_tied}")
-    return f"{listed(parts)}."
-
-
-def _in_short(chosen: Sequence[Where], everywhere: Collection[Where]) -> str:
-    """Name some places by few settings, such as "ring" if all places on the ring are chosen."""
-    left = [*chosen]
-    others = {*everywhere} - {*chosen}
-    indices = range(len(chosen[0]))
-    names = []
-    for kept in (c for size in indices for c in itertools.combinations(indices, size + 1)):
-        words = {at: ", ".join(at[i] for i in kept if at[i]) for at in everywhere}
-        excluded = {"", *(words[at] for at in others)}
-        names += [*dict.fromkeys(words[at] for at in left if words[at] not in excluded)]
-        left = [at for at in left if words[at] in excluded]
-    return "; ".join(names[:MAX_PLACES]) + ("; and more" if names[MAX_PLACES:] else "")
+    paired = "paired by seed" + (f" (at least {fewest} are common)" if fewest < n_seeds else "")
+    minus = divided = ""  # with several pairs, each row names its methods
+    if len(spec.pairs) == 1:
+        method, baseline = (in_prose(spec.rename.get(label, label)) for label in spec.pairs[0])
+        minus, divided = f"{method} minus {baseline}, ", f" of {method} divided by {baseline}"
+    forms = {
+        False: f"Differences are {minus}{paired}, ± half of the 95 % interval.",
+        True: f"Ratios are geometric means{divided}, {paired}, with the 95 % interval in brackets.",
+    }
+    return [Legend(forms[kind]) for kind in dict.fromkeys(cell.is_ratio for cell in differences)]

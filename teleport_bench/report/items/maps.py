@@ -14,16 +14,17 @@ from matplotlib.patches import Rectangle
 
 from teleport_bench.core.metrics import METRICS, Metric, after_ending
 from teleport_bench.report.drawing import Content, Drawing, canvas, render
-from teleport_bench.report.edges import notes_on_edges
+from teleport_bench.report.items.unequal_settings import note_on_settings
 from teleport_bench.report.layout import (
     Titles,
     Values,
     further_settings,
-    problem_of,
     with_written_lengths,
 )
+from teleport_bench.report.limits import limits_of
+from teleport_bench.report.notes import Audience, Legend, Note
 from teleport_bench.report.ranks import in_words, is_ahead, shared_ranks
-from teleport_bench.report.results import ReportedRun, Results, grouped, mixed_origins
+from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.statistics import (
     Comparison,
     Result,
@@ -33,6 +34,7 @@ from teleport_bench.report.statistics import (
     summarise,
 )
 from teleport_bench.report.table import Cell, Stat, Table, Titled
+from teleport_bench.report.verdict import Match, verdict
 from teleport_bench.suite.items import MapSpec
 from teleport_bench.suite.settings import show, value_of
 
@@ -44,7 +46,9 @@ LETTERS = 24  # in a line of a cell
 COLOURS = {True: "#9ec5f0", None: "#eeeeee", False: "#fbdcc4"}
 """The colour of a cell in which the method in focus is ahead, tied or behind."""
 
-ONE_SEED = "With one seed, the ranks may be due to chance: list more seeds in [grid]."
+ONE_SEED = Note(
+    "With one seed, the ranks may be due to chance: list more seeds in [grid].", Audience.AUTHOR
+)
 
 
 @dataclass(frozen=True)
@@ -59,8 +63,8 @@ class Contest:
     """The same over the seeds."""
     ranks: Mapping[str, int]
     """Each method's rank, from the best to the worst; empty while runs are missing."""
-    problem: str = ""
-    """A key that is equal for the cells of one problem."""
+    runs: Sequence[ReportedRun] = ()
+    """One run of each method."""
 
     @classmethod
     def of(cls, runs: Sequence[ReportedRun], name: str) -> Contest:
@@ -76,7 +80,7 @@ class Contest:
         }
         is_complete = all(run.status != "missing" for run in runs)
         ranks = shared_ranks(results, METRICS[name]) if is_complete else {}
-        return cls(METRICS[name], results, summaries, ranks, problem_of(runs[0]))
+        return cls(METRICS[name], results, summaries, ranks, [of[0] for of in by_label.values()])
 
     @property
     def winners(self) -> list[str]:
@@ -134,18 +138,23 @@ def _table(results: Results, spec: MapSpec, by_place: Cells) -> Table:
     titles = Titles(view.runs)
     name, what = _scored_metric(results, spec)
     rows: list[dict[str, Cell]] = []
+    matches: list[Match] = []
     for (row, column), contest in by_place.items():
-        values = zip((*spec.rows, *spec.columns), (*row, *column), strict=True)
+        values = dict(zip((*spec.rows, *spec.columns), (*row, *column), strict=True))
         place = {
             key: spec.rename.get(show(value), Titled(show(value), titles.of(key, value)))
-            for key, value in values
+            for key, value in values.items()
         }
+        stats = {  # all methods have the same seeds
+            label: Stat(contest.summaries[label], name, by_seed=dict(enumerate(of_seeds)))
+            for label, of_seeds in contest.results.items()
+        }
+        phrases = {k: spec.rename.get(show(v), titles.phrase(k, v)) for k, v in values.items()}
+        matches += [Match(a, b, stats[a], stats[b], phrases) for a, b in _pairs(contest, spec)]
         for label in contest.ranks or contest.results:
             cells: dict[str, Cell] = {"method": label, **place}
             cells["rank"] = contest.ranks.get(label, "")
-            summary = contest.summaries[label]
-            by_seed = dict(enumerate(contest.results[label]))  # all methods have the same seeds
-            cells["score"] = Stat(summary, name, by_seed=by_seed, problem=contest.problem)
+            cells["score"] = stats[label]
             if spec.focus:
                 advantage = contest.advantage(spec.focus, label)
                 cells["advantage"] = (
@@ -153,17 +162,37 @@ def _table(results: Results, spec: MapSpec, by_place: Cells) -> Table:
                 )
             rows.append(cells)
     heads = {"score": what, "advantage": f"advantage of {spec.focus}"}
-    notes = [
-        "Mean ± sample standard deviation over the seeds. A method shares the rank of a better one "
-        "unless the paired 95 % interval separates it from the best method of that rank. An "
-        "advantage is a mean difference or a ratio (×), with that interval.",
-        *_notes_on_seeds(by_place.values()),
-        *mixed_origins(view),
-        *notes_on_edges(view.runs, view.choices),
+    warnings = _notes_on_seeds(by_place.values())
+    pairs = (pair for each in by_place.values() for pair in itertools.combinations(each.runs, 2))
+    notes: list[str] = [
+        Legend("One seed." if warnings else "Mean ± sample standard deviation over the seeds."),
+        Legend(
+            "A method shares the rank of a better one unless the paired 95 % interval separates it "
+            "from the best method of that rank."
+        ),
     ]
-    texts = range(1 + len(spec.rows) + len(spec.columns))
-    caption = spec.caption or f"Methods by {what}"
-    return Table.of(spec.name, caption, rows, heads, notes=notes, item=spec, texts=texts)
+    if spec.focus:
+        notes.append(Legend("An advantage is a difference or a ratio (×), with that interval."))
+    notes += [*note_on_settings(view.runs, pairs, lambda *_: False), *limits_of(view), *warnings]
+    return Table.of(
+        spec.name,
+        spec.caption or f"Methods by {what}",
+        rows,
+        heads,
+        notes=notes,
+        item=spec,
+        texts=range(1 + len(spec.rows) + len(spec.columns)),
+        headline=verdict(matches, names_pairs=bool(spec.against)),
+        warnings=warnings,
+    )
+
+
+def _pairs(contest: Contest, spec: MapSpec) -> list[tuple[str, str]]:
+    """Return the labels of the methods that the verdict compares in a cell."""
+    if spec.against:
+        pairs = itertools.permutations(contest.results, 2)
+        return [pair for pair in pairs if pair == (spec.focus, spec.against)]
+    return [*itertools.combinations(contest.results, 2)]
 
 
 def _draw(results: Results, spec: MapSpec, cells: Cells) -> Drawing:

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.core.metrics import METRICS, setting
 from teleport_bench.report.items import differences
-from teleport_bench.report.items.cells import Configuration, find_best
+from teleport_bench.report.items.cells import Configuration, find_best, methods_of
+from teleport_bench.report.items.matches import asked_pairs, compared_cells, verdict_of
+from teleport_bench.report.items.unequal_settings import note_on_settings
 from teleport_bench.report.layout import (
     Titles,
     Values,
@@ -18,10 +21,11 @@ from teleport_bench.report.layout import (
     with_settings_in_labels,
     with_written_lengths,
 )
+from teleport_bench.report.notes import Audience, Note
 from teleport_bench.report.results import ReportedRun, Results, chosen_value, grouped
-from teleport_bench.report.table import Cell, Difference, Table, heading_of, in_prose
+from teleport_bench.report.table import Cell, Table, Titled, heading_of, in_prose
 from teleport_bench.suite.items import TableSpec, as_list
-from teleport_bench.suite.pairing import NO_PAIR, by_method, is_open, pairs, sets_task, varies
+from teleport_bench.suite.pairing import NO_PAIR, is_open, sets_task, varies
 from teleport_bench.suite.plan import PlannedRun
 
 USUAL = ("nodes", "active", "lr", "seed")  # settings whose columns have no _ before the value
@@ -48,7 +52,10 @@ class _Place(NamedTuple):
 class _Compared(NamedTuple):
     """A method's configuration against one of the baseline."""
 
-    method: str
+    pair: tuple[str, str]
+    """The labels of the method and the baseline in the suite."""
+    names: tuple[str, str]
+    """The labels of their rows."""
     place: _Place
     """Its label has only what follows the word "difference" or "ratio"."""
     cells: dict[str, Cell]
@@ -88,7 +95,7 @@ def _tabulate(
     view = with_settings_in_labels(view, own)
     shared = [key for key in further if key not in own]
     row_keys = [*shared, *as_list(spec.rows)]
-    by_method_first = isinstance(spec.rows, str) and bool(pivot) and not further + spec.difference
+    by_method_first = isinstance(spec.rows, str) and bool(pivot) and not (further or spec.pairs)
 
     cells = _configurations(view, spec, row_keys)
     at_values = [values_of(run, pivot) for run in view.runs]
@@ -115,7 +122,7 @@ def _tabulate(
     headings = [_headings(spec, column, titles) for column in columns]
     return Table(
         spec.name,
-        spec.caption or spec.name,
+        spec.caption,
         [*heads, *(heading.whole for heading in headings)],
         [*stub, *(_csv_name(pivot, column) for column in columns)],
         lines,
@@ -124,7 +131,8 @@ def _tabulate(
         groups=[*[""] * len(stub), *(heading.group for heading in headings)],
         bold=frozenset(bold),
         blocks=0 if by_method_first else len(row_keys),
-        headline=" ".join(_leads(compared, spec, [*row_keys, *pivot], titles)),
+        notes=[*_note_on_settings(view, cells, spec, shared, own)],
+        headline=verdict_of(view, cells, spec, shared),
         warnings=[*_warn_of_unpaired(compared, spec)],
     )
 
@@ -173,22 +181,18 @@ def _configurations(
 def _compare(
     cells: Mapping[_Place, Configuration], spec: TableSpec, shared: Sequence[str]
 ) -> Iterator[_Compared]:
-    """Compare each method of `spec.difference` with the last, where their runs make a pair."""
-    methods = by_method({place: cell.runs[0].planned for place, cell in cells.items()})
+    """Compare the methods of `spec.difference`, where their runs make a pair."""
+    methods = methods_of(cells)
     named = [*as_list(spec.rows), *as_list(spec.pivot)]
-    stems = {method.partition(", ")[0] for method in spec.difference[:-1]}
-    for method in spec.difference[:-1]:
-        baseline = spec.difference[-1]
+    for (method, baseline), pairs in asked_pairs(cells, spec, shared).items():
         first, second = methods.get(method, {}), methods.get(baseline, {})
         # A difference stands where the method is, except in settings that only the baseline has.
         of_baseline = [
             _hold_on(key, second.values()) > _hold_on(key, first.values())
             for key in (*shared, *named)
         ]
-        name = ""
-        if len(spec.difference) > 2:
-            name = ", " + (method.split(", ", 1)[-1] if len(stems) == 1 else method)
-        for a, b in pairs(first, second, same=named, same_if_varied=shared, is_deliberate=True):
+        name = differences.csv_suffix(spec, method, baseline)
+        for a, b in pairs:
             sides = zip(a.block + a.at, b.block + b.at, of_baseline, strict=True)
             values = tuple(other if is_others else own for own, other, is_others in sides)
             label = name + a.label.removeprefix(method) + b.label.removeprefix(baseline)
@@ -197,7 +201,13 @@ def _compare(
                 for metric in spec.values
             }
             place = _Place(values[: len(a.block)], label, values[len(a.block) :])
-            yield _Compared(method, place, by_metric)
+            names = (_renamed(spec, a.label, method), _renamed(spec, b.label, baseline))
+            yield _Compared((method, baseline), names, place, by_metric)
+
+
+def _renamed(spec: TableSpec, label: str, method: str) -> str:
+    """Apply `rename` to the label of a row, which may extend that of its method."""
+    return spec.rename.get(label, spec.rename.get(method, method) + label.removeprefix(method))
 
 
 def _hold_on(key: str, runs: Collection[PlannedRun]) -> int:
@@ -217,10 +227,12 @@ def _rows_of(
             chosen = chosen_value([run for run in runs if not run.untuned], spec.chosen)
             row[_Column(spec.chosen, at)] = "none" if chosen is None else chosen
     labels = {place.label for place in cells}
-    for _, (block, suffix, at), by_metric in compared:
+    for _, names, (block, suffix, at), by_metric in compared:
         for metric, cell in by_metric.items():
-            label = differences.name_of_row(spec.values, cell) + suffix
-            label = f"({label})" if label in labels else label
+            word = differences.name_of_row(spec.values, cell)
+            label = f"({word}{suffix})" if word + suffix in labels else word + suffix
+            if len(spec.pairs) > 1:
+                label = Titled(label, differences.with_both_names(spec, word, *names))
             rows.setdefault((block, label), {})[_Column(metric, at)] = cell
     return rows
 
@@ -236,7 +248,7 @@ def _order_rows(
     """Sort the rows by block and method. Differences follow the last method that they compare."""
     method_of = {place.label: cell.runs[0].method for place, cell in cells.items()}
     methods = view.suite.style(spec).sorted(dict.fromkeys(method_of.values()))
-    after = max((i for i, method in enumerate(methods) if method in spec.difference), default=0)
+    after = max((i for i, method in enumerate(methods) if method in spec.compared), default=0)
     ordered = in_order((block for block, _ in rows), alphabetical=by_method_first)
     blocks = {at: i for i, at in enumerate(ordered) if not (by_method_first and None in at)}
 
@@ -248,27 +260,33 @@ def _order_rows(
     return sorted((row for row in rows if row[0] in blocks), key=rank)
 
 
-def _leads(
-    compared: Sequence[_Compared], spec: TableSpec, keys: Sequence[str], titles: Titles
-) -> Iterator[str]:
-    """Yield for each compared method where it leads the baseline in the table's first metric."""
-    for method, of_method in grouped(compared, lambda each: each.method).items():
-        cells = {
-            (*map(titles.phrase, keys, block + at), label.removeprefix(", ")): cell
-            for _, (block, label, at), by_metric in of_method
-            if isinstance(cell := by_metric[spec.values[0]], Difference)
-        }
-        if cells:
-            names = (spec.rename.get(label, label) for label in (method, spec.difference[-1]))
-            yield differences.who_leads(cells, *names)
+def _note_on_settings(
+    view: Results,
+    cells: Mapping[_Place, Configuration],
+    spec: TableSpec,
+    shared: Sequence[str],
+    own: Sequence[str],
+) -> Sequence[Note]:
+    """Name the settings in which compared cells differ, unless their rows or columns do."""
+    in_layout = [*shared, *own, *(key for _, key in spec.named("setting"))]
+    varied_by = {key: methods_that_vary(view.runs, key) for key in in_layout}
+
+    def is_shown(method: str, key: str) -> bool:
+        # A method with one value is also compared in blocks and columns in which it has no cell.
+        related = (name for name in in_layout if is_part(key, name) or is_part(name, key))
+        return key == spec.chosen or any(method in varied_by[name] for name in related)
+
+    pairs = ((a.runs[0], b.runs[0]) for a, b in compared_cells(cells, spec, shared))
+    return note_on_settings(view.runs, pairs, is_shown, spec.rename)
 
 
-def _warn_of_unpaired(compared: Sequence[_Compared], spec: TableSpec) -> Iterator[str]:
-    """Yield a warning for each method of `spec.difference` that is never compared."""
-    for method in spec.difference[:-1]:
-        if all(each.method != method for each in compared):
-            yield (
-                f"There is no difference between {in_prose(method)} and "
-                f"{in_prose(spec.difference[-1])}, since they have {NO_PAIR} that also agree in "
-                "the table's rows and columns: give them common settings, or remove difference."
+def _warn_of_unpaired(compared: Sequence[_Compared], spec: TableSpec) -> Iterator[Note]:
+    """Yield a warning for each pair of `spec.difference` that is never compared."""
+    for method, baseline in spec.pairs:
+        if all(each.pair != (method, baseline) for each in compared):
+            advice = (
+                f"There is no difference between {in_prose(method)} and {in_prose(baseline)}, "
+                f"since they have {NO_PAIR} that also agree in the table's rows and columns: give "
+                "them common settings, or remove difference."
             )
+            yield Note(advice, Audience.AUTHOR)

@@ -15,8 +15,8 @@ from matplotlib.ticker import LogLocator, NullLocator, PercentFormatter
 
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.report.drawing import Content, Drawing, panels, render
-from teleport_bench.report.edges import notes_on_edges
 from teleport_bench.report.layout import with_written_lengths
+from teleport_bench.report.limits import limits_of
 from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.style import styles_of
 from teleport_bench.report.table import Cell, Table
@@ -54,7 +54,7 @@ def content(results: Results, spec: ProfileSpec) -> Content:
     """Return the table and the figure of a `[[profile]]`."""
     performance = profile(results, spec)
     ranks = table(performance)
-    ranks.notes.extend(notes_on_edges(results.view(spec).runs, results.choices))
+    ranks.notes.extend(limits_of(results.view(spec)))
     return Content(ranks, lambda: drawing(results, performance))
 
 

@@ -1,70 +1,105 @@
-"""The notes below a suite's table, which say what its cells mean."""
+"""The title of a suite's table, and the notes that say what its cells mean."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from teleport_bench.core.metrics import METRICS, setting
-from teleport_bench.report.edges import notes_on_edges
 from teleport_bench.report.items import differences
-from teleport_bench.report.results import ReportedRun, Results, chosen_value, grouped, mixed_origins
-from teleport_bench.report.table import Stat, Table, in_prose, listed
+from teleport_bench.report.limits import limits_of
+from teleport_bench.report.notes import Audience, Legend, Note
+from teleport_bench.report.results import Results, grouped
+from teleport_bench.report.table import Cell, Stat, Table, listed
 from teleport_bench.suite.checks import TUNED_SETTINGS
 from teleport_bench.suite.items import TableSpec, of_metric
-from teleport_bench.suite.pairing import lacks, varies
 
-CENSORED = (
-    "Not reached: some runs ended before the target, so the true mean is above the value, which "
-    "counts their rounds."
-)
+CENSORED = Legend("A value after > is a lower bound, since some runs ended before the target.")
+BOLD = Legend("The best mean of each comparison is bold.", Audience.PAGE | Audience.PAPER)
 
 
-def notes_on(table: Table, view: Results, spec: TableSpec) -> list[str]:
-    """Explain a table of these runs, and warn of what makes it doubtful."""
-    cells = [cell for row in table.rows for cell in row]
+def with_notes(table: Table, view: Results, spec: TableSpec) -> Table:
+    """Give a table its title, its legend, and the notes on what limits its result."""
+    # Only a pivot of one metric has headings that do not name it.
+    is_named = not spec.pivot or len(spec.values) > 1
+    title, *legend = _title_and_legend(table, spec, spec.values, is_named=is_named)
+    notes = [*legend, *table.notes]
+    if table.csv_only:
+        text = f"The CSV file and the table {TUNED_SETTINGS} have the other tuned settings."
+        notes.append(Note(text, Audience.TERMINAL | Audience.PAGE))
+    notes += [*limits_of(view, spec.rename), *table.warnings]
+    legends = {
+        METRICS[name].label: _title_and_legend(table, spec, [name], is_named=False)
+        for name in (spec.values if spec.pivot and len(spec.values) > 1 else ())
+    }
+    return replace(table, caption=title, notes=notes, legends=legends)
+
+
+def _title_and_legend(
+    table: Table, spec: TableSpec, metrics: Sequence[str], *, is_named: bool
+) -> list[str]:
+    """Say what the columns of some metrics show, whose headings may have named them."""
+    if spec.chosen:
+        what = f"The choice of tuning: {setting(spec.chosen).label}"
+        return [spec.caption, Legend(f"{what}.")] if spec.caption else [what]
+    columns = sorted({i for row in table.rows for i, c in enumerate(row) if _shows(c, metrics)})
+    cells = [row[i] for row in table.rows for i in columns]
     stats = [cell for cell in cells if isinstance(cell, Stat)]
     counts = sorted(len(stat.by_seed) for stat in stats) or [0]
     # "5" if all cells have five seeds, and "3 to 5" otherwise.
     n = " to ".join(map(str, dict.fromkeys([counts[0], counts[-1]])))
-    notes = [f"Mean ± sample standard deviation over {n} seeds." if n != "1" else "One seed."]
-    if spec.chosen:
-        notes = [f"The choice of tuning: {setting(spec.chosen).label}."]
-    if spec.difference:
-        notes += differences.explain(
-            cells, [spec.rename.get(m, m) for m in spec.difference], counts[-1]
-        )
+    spread = f"mean ± sample standard deviation over {n} seeds" if n != "1" else "one seed"
+
+    says_percent = re.search(r"(?i)per ?cent|\(%\)|\bin %", spec.caption)
+    scales = {name: of_metric(spec.scale, name, 1.0) for name in metrics}
+    scales = {name: 1.0 if says_percent and s == 100 else s for name, s in scales.items()}
+    what = _capitalised("; ".join(_with_unit(name, scales[name]) for name in metrics))
+    is_in_caption = len(spec.values) == 1 and _mentions(spec.caption, metrics[0])
+    legend: list[str] = [Legend(f"{_capitalised(spread)}.")]
+    if spec.caption and (is_named or is_in_caption):
+        legend += _notes_on_scales(scales)
+    elif spec.caption:
+        legend = [Legend(f"{what}, {'as' if n != '1' else 'with'} {spread}.")]
     if any(stat.summary.censored for stat in stats):
-        notes.append(CENSORED)
-    if spec.chosen != "active" and (active := "; ".join(_active_nodes(view.reported, spec))):
-        notes.append(f"Active nodes: {active}.")
-    if table.csv_only:
-        notes.append(f"The CSV file and the table {TUNED_SETTINGS} have the other tuned settings.")
-    notes += [*table.warnings, *mixed_origins(view), *notes_on_edges(view.runs, view.choices)]
-    for scale, names in grouped(spec.values, lambda m: of_metric(spec.scale, m, 1.0)).items():
-        if scale != 1:
-            what = " and ".join(METRICS[name].label for name in names)
-            notes.append(f"{'Values' if names == spec.values else what} times {scale:g}.")
-    if table.bold:
-        notes.append("Bold: the best mean among the methods with equal settings.")
-    return notes
+        legend.append(CENSORED)
+    if any(i in columns for _, i in table.bold):
+        legend.append(BOLD)
+    return [spec.caption or what, *legend, *differences.explain(cells, spec, counts[-1])]
 
 
-def _active_nodes(runs: Sequence[ReportedRun], spec: TableSpec) -> Iterator[str]:
-    """Yield the k of each method that has active nodes, unless the table shows it anyway."""
-    labels: dict[str, list[str]] = {}
-    for method, of_method in grouped(runs, lambda run: run.label).items():
-        label = spec.rename.get(method, method)
-        planned = [run.planned for run in of_method]
-        is_shown = re.search(r"\bk ?=", label) or varies(planned, "active", apart_from=["nodes"])
-        if is_shown or lacks(planned[0], "active"):
-            continue
-        by_nodes = grouped(of_method, lambda run: run.spec.nodes)
-        chosen = {n: chosen_value(by_nodes[n], "active") for n in sorted(by_nodes)}
-        k = ", ".join(f"{k} at n = {n}" for n, k in chosen.items())
-        if len({*chosen.values()}) == 1:
-            k = chosen_value(of_method, "active")
-        tuned = "a tuned " if "active" in planned[0].tuned else ""
-        labels.setdefault(f"{tuned}k = {k}", []).append(in_prose(label))
-    for k, names in labels.items():
-        yield f"{listed(names, len(names))} {'have' if names[1:] else 'has'} {k}"
+def _shows(cell: Cell, metrics: Sequence[str]) -> bool:
+    return isinstance(cell, Stat) and cell.metric in metrics
+
+
+def _mentions(caption: str, metric: str) -> bool:
+    """Tell whether a caption has the main words of a metric's label, such as "test accuracy"."""
+    words = METRICS[metric].label.partition(", ")[0]
+    return bool(re.search(rf"(?<!\w){re.escape(words)}(?!\w)", caption, re.IGNORECASE))
+
+
+def _is_percent(metric: str, scale: float) -> bool:
+    return scale == 100 and not METRICS[metric].log
+
+
+def _with_unit(metric: str, scale: float) -> str:
+    unit = " (%)" if _is_percent(metric, scale) else f" (times {scale:g})" if scale != 1 else ""
+    return METRICS[metric].label + unit
+
+
+def _notes_on_scales(scales: dict[str, float]) -> Iterator[Legend]:
+    """Yield a note for each factor by which the values of some metrics are multiplied."""
+
+    def how(name: str) -> str:
+        scale = scales[name]
+        return "in percent" if _is_percent(name, scale) else f"multiplied by {scale:g}"
+
+    for words, names in grouped((name for name in scales if scales[name] != 1), how).items():
+        labels = [METRICS[name].label for name in names]
+        which = "" if len(names) == len(scales) else f" of {listed(labels, len(labels))}"
+        yield Legend(f"Values{which} are {words}.")
+
+
+def _capitalised(text: str) -> str:
+    """Begin a text with a capital, unless it begins with a formula such as f(x)."""
+    return text[0].upper() + text[1:] if re.match(r"[a-z]{3,}\b(?!\()", text) else text

@@ -21,13 +21,15 @@ from teleport_bench.core.metrics import AXES, METRICS, ROUND_TIME, is_simulated
 from teleport_bench.report.drawing import Content
 from teleport_bench.report.edges import edges_of
 from teleport_bench.report.items.cells import Configuration, find_best, with_one_notation
+from teleport_bench.report.items.matches import compared_cells, verdict_of
 from teleport_bench.report.items.pivots import (
     build_pivot,
     build_pivot_as_before,
     settings_of_one_method,
 )
-from teleport_bench.report.items.table_notes import notes_on
+from teleport_bench.report.items.table_notes import with_notes
 from teleport_bench.report.items.trials import chosen_trials, notes_on_scores, score_label
+from teleport_bench.report.items.unequal_settings import note_on_settings
 from teleport_bench.report.layout import base_graph_title, methods_that_vary
 from teleport_bench.report.results import (
     ReportedRun,
@@ -98,8 +100,7 @@ def build_table(results: Results, spec: TableSpec) -> Table:
     """Return a table of a suite. With `spec.pivot`, each value of this setting has a column."""
     view = results.view(spec, spec.values)
     table = _build_whole(view, with_one_notation(spec, view.runs))
-    notes = notes_on(table, view, spec)
-    table = _select_and_rename(replace(table, notes=notes, item=spec), spec)
+    table = _select_and_rename(replace(with_notes(table, view, spec), item=spec), spec)
     names_degree = DEGREE in (*spec.columns, *spec.rename)
     return _with_graph_titles(table) if _lists_details(spec) and not names_degree else table
 
@@ -245,7 +246,16 @@ def _build_details(results: Results, spec: TableSpec) -> Table:
         configurations, spec, lambda r: [*map(cells[r][0].written.get, shared)], shared
     )
     bold = frozenset((r, [*rows[r]].index(metric)) for r, metric in best)
-    return Table.of(spec.name, spec.caption or spec.name, rows, heads, csv_only=csv_only, bold=bold)
+    table = Table.of(spec.name, spec.caption, rows, heads, csv_only=csv_only, bold=bold)
+
+    def is_shown(_method: str, key: str) -> bool:
+        columns = [*differ, *table.keys] if not spec.columns else spec.columns
+        return any(is_part(column, key) for column in columns)
+
+    pairs = ((a.runs[0], b.runs[0]) for a, b in compared_cells(configurations, spec, shared))
+    notes = note_on_settings(results.runs, pairs, is_shown, spec.rename)
+    headline = verdict_of(results, configurations, spec, shared)
+    return replace(table, notes=[*notes], headline=headline)
 
 
 def setting_columns(
