@@ -202,11 +202,13 @@ def override(source: dict[str, Any], text: str) -> Loc:
         UserError: If the string is malformed or the key is unknown.
     """
     key, equals, value_text = text.partition("=")
-    key = key.strip()
+    key = key.strip().replace('"', "")  # as in grid."problem.data"
     path = key.split(".")
     if not equals or not all(path):
         raise UserError(f"--set needs KEY=VALUE, as in rounds=50 or problem.dim=7, got {text!r}")
     value = value_of_option(f"--set {key}", value_text.strip())
+    if path[0] == "grid":  # its keys are dotted, and not nested
+        path = key.split(".", 1)
     if path[0] in SuiteSpec.model_fields:
         set_nested(source, path, value)
         return tuple(path)
