@@ -23,7 +23,7 @@ from typing import Any, TextIO, cast
 from teleport_bench.cli.parser import build_parser
 from teleport_bench.core import shell
 from teleport_bench.core.earlier_names import keep_earlier_names
-from teleport_bench.core.errors import DISK_FULL, UserError, show_warnings_as_messages
+from teleport_bench.core.errors import DISK_FULL, UserError, clear_line, show_warnings_as_messages
 from teleport_bench.core.waiting import showing_progress
 
 OK = 0
@@ -46,7 +46,7 @@ _NOWHERE = Path(os.devnull)
 
 def warn(text: str) -> None:
     """Print a message of the program to standard error."""
-    print(f"teleport-bench: {text}", file=sys.stderr)
+    print(f"{clear_line()}teleport-bench: {text}", file=sys.stderr)
 
 
 def run_command(

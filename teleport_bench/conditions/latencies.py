@@ -27,9 +27,9 @@ EXPECTED = "expected n lines of n numbers, which may have a heading and a first 
 def read_latencies(path: Path) -> list[list[float]]:
     """Read a square table whose cell (i, j) is the latency from node i to node j.
 
-    The table may have a heading and a first column with the names or ids of the nodes; if it has
-    both, the columns may be in another order than the rows. The diagonal may be empty. A latency
-    of 0 elsewhere gives a warning, since many tables mark missing measurements in this way.
+    The table may have a heading and a column with the names or ids of the nodes; if it has both,
+    the columns may be in another order than the rows. The diagonal may be empty. A latency of 0
+    elsewhere gives a warning, since many tables mark missing measurements in this way.
 
     Args:
         path: The file, in any form that `read_cells` reads.
@@ -51,16 +51,12 @@ def read_matrix(path: Path, *, has_links: bool = False) -> Measurements:
     table = read_table(path)
     if not table.rows:
         raise UserError(f"{path} is empty: {EXPECTED}")
-    rows = _without_labels(table.rows, path)
-    matrix = [
-        [
-            None
-            if has_links and i != j and _is_left_out(cell)
-            else _latency(cell, f"{path}, line {row.line}", diagonal=i == j)
-            for j, cell in enumerate(row.cells)
-        ]
-        for i, row in enumerate(rows)
-    ]
+    table = _with_names_first(table)
+    try:
+        rows = _without_labels(table.rows, path)
+        matrix = _latencies(rows, path, has_links=has_links)
+    except UserError as error:
+        raise UserError(f"{error}{_name_further_column(table.rows, path)}") from None
     free = [
         row.line for row, times in zip(rows, matrix, strict=True) for _ in range(times.count(0) - 1)
     ]
@@ -76,6 +72,52 @@ def read_matrix(path: Path, *, has_links: bool = False) -> Measurements:
         warn(f"{path} speaks of round trips, but is read as one-way times: halve them, and say so")
     units = set(units_in(remarks, SECONDS).values())
     return Measurements(matrix, _names(table, len(rows)), units.pop() if len(units) == 1 else None)
+
+
+def _latencies(rows: list[Row], path: Path, *, has_links: bool) -> list[list[float | None]]:
+    """Parse a square of cells."""
+    return [
+        [
+            None
+            if has_links and i != j and _is_left_out(cell)
+            else _latency(cell, f"{path}, line {row.line}", diagonal=i == j)
+            for j, cell in enumerate(row.cells)
+        ]
+        for i, row in enumerate(rows)
+    ]
+
+
+def _with_names_first(table: Table) -> Table:
+    """Move the last column to the front if it names the rows, and the first one does not."""
+    body = table.rows[1:]
+    has_names_last = all(_is_name(row.cells[-1]) and not is_word(row.cells[0]) for row in body)
+    if not (body and has_names_last and len(body[0].cells) <= len(table.rows) + 1):
+        return table
+    rows = [Row(row.line, [row.cells[-1], *row.cells[:-1]]) for row in table.rows]
+    header = table.commented_header
+    return table._replace(rows=rows, commented_header=header[-1:] + header[:-1])
+
+
+def _is_name(cell: str) -> bool:
+    return is_word(cell) and math.isnan(_number(cell))  # unlike "inf"
+
+
+def _name_further_column(rows: list[Row], path: Path) -> str:
+    """Return the end of an error: the column without which the table is a matrix, if any."""
+    width = len(rows[0].cells)
+    of_words = [i for i in range(width) if _is_name(rows[-1].cells[i])]
+    # Of two columns of words, the first names the nodes.
+    for column in dict.fromkeys([*of_words[1:3], width - 1, 1, 0] if width > 2 else ()):
+        rest = [Row(row.line, row.cells[:column] + row.cells[column + 1 :]) for row in rows]
+        try:
+            square = _without_labels(rest, path)
+        except UserError:
+            continue
+        has_words = any(_is_name(cell) for row in square for cell in row.cells)
+        if len(square) > 2 and not has_words and _has_least_on_diagonal(square):
+            name = f"column {column + 1}, which begins with {brief(rows[0].cells[column])}"
+            return f"; if {name}, is no part of the matrix, remove it"
+    return ""
 
 
 def _names(table: Table, n_nodes: int) -> list[list[str]]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import re
+import sys
 import warnings
 from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
@@ -54,6 +56,14 @@ def warn_of_namesake(description: str, remedy: str) -> None:
     )
 
 
+def clear_line() -> str:
+    """Return what erases a status line or a progress bar, if standard error is a terminal."""
+    with contextlib.suppress(AttributeError, ValueError):  # it may be missing or closed
+        if sys.stderr.isatty():
+            return "\r\033[K"
+    return ""
+
+
 def show_warnings_as_messages() -> None:
     """Make this process print warnings as the command line prints its messages, each only once.
 
@@ -75,7 +85,7 @@ def show_warnings_as_messages() -> None:
         if text in shown:
             return ""
         shown.add(text)
-        return f"teleport-bench: {escape_controls(text)}\n"
+        return f"{clear_line()}teleport-bench: {escape_controls(text)}\n"
 
     warnings.formatwarning = format_warning
 

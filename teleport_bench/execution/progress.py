@@ -106,7 +106,8 @@ class Meter(AbstractContextManager["Meter"]):
         if self._bar is not None:
             self._bar.set_description_str(text)
         elif self._terminal:
-            print(f"\r\033[K{text} ...", end="", file=sys.stderr, flush=True)
+            # The cursor returns to the start, so that a warning replaces the line.
+            print(f"\r\033[K{text} ...", end="\r", file=sys.stderr, flush=True)
         else:
             self._stage_timer = Timer(LOG_SECONDS, print, [text], {"file": sys.stderr})
             self._stage_timer.daemon = True

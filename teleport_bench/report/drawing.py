@@ -18,7 +18,7 @@ from matplotlib.axis import Axis
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.cbook import is_math_text
 from matplotlib.figure import Figure
-from matplotlib.font_manager import findfont, findSystemFonts, fontManager
+from matplotlib.font_manager import FontProperties, findfont, findSystemFonts, fontManager, get_font
 from matplotlib.legend import Legend
 from matplotlib.text import Text
 from matplotlib.ticker import FixedFormatter, FixedLocator, NullLocator, ScalarFormatter
@@ -128,15 +128,25 @@ def canvas(name: str, width: float, height: float, look: StyleSpec = PLAIN) -> I
     size = look.font_size or (8 if look.inches else 9.5)
     titles = ("font.size", "axes.titlesize", "axes.labelsize", "legend.title_fontsize")
     texts = ("xtick.labelsize", "ytick.labelsize", "legend.fontsize")
-    fonts = {"font.family": look.font, **dict.fromkeys(titles, size)}
+    # Other fonts lack characters, such as subscripts, that matplotlib's own one has.
+    family = look.font if look.font == "sans-serif" else [look.font, "DejaVu Sans"]
+    fonts = {"font.family": family, **dict.fromkeys(titles, size)}
     fonts |= dict.fromkeys(texts, 0.92 * size)
     with mpl.rc_context():
         mpl.rcdefaults()  # a user's own settings would change the bytes
         theme: Any = sns.axes_style("whitegrid") | sns.plotting_context("paper")
         mpl.rcParams.update(theme | LOOK | fonts | {"svg.hashsalt": name})
+        if not _is_truetype(look.font):  # type 42 would declare it as such, in an invalid PDF
+            mpl.rcParams["pdf.fonttype"] = 3
         figure = Figure(figsize=(width, height), layout="constrained", dpi=150)
         FigureCanvasAgg(figure)
         yield figure
+
+
+def _is_truetype(family: str) -> bool:
+    """Whether a font has the outlines of TrueType, and not those of PostScript as many .otf do."""
+    profile = get_font(findfont(FontProperties(family=[family]))).get_sfnt_table("maxp")
+    return profile is not None and profile["version"][0] == 1  # it is 0.5 for PostScript
 
 
 def _has_font(name: str) -> bool:
@@ -205,6 +215,33 @@ def fixed_ticks(axis: Axis, places: Sequence[float]) -> None:
     axis.set_major_formatter(ScalarFormatter())
 
 
+WARNING = "warning"  # the label of the text that `add_warning` puts into a panel
+
+
+def add_warning(ax: Axes, lines: Sequence[str]) -> None:
+    """Write some lines in red at the bottom of a panel. `render` wraps them to its width."""
+    text = ax.text(0.02, 0.02, "\n".join(lines), transform=ax.transAxes, fontsize=7, va="bottom")
+    text.set(color="#a00000", parse_math=False, in_layout=False, label=WARNING)
+
+
+def _fit_warning(text: Text, panel: Axes) -> None:
+    """Wrap a warning to the width of its panel, and leave out the last lines if it is too high."""
+    room = panel.get_window_extent()
+    lines = text.get_text().splitlines()
+    letters = max(map(len, lines))
+    for n_kept in range(len(lines), 0, -1):
+        shown = lines[:n_kept] + ["and more"] * (n_kept < len(lines))
+        while True:
+            text.set_text("\n".join(textwrap.fill(line, letters) for line in shown))
+            box = text.get_window_extent()
+            if box.x1 <= room.x1 or letters <= MIN_LETTERS:
+                break
+            letters = max(MIN_LETTERS, min(letters - 1, int(letters * room.width / box.width)))
+        if box.y1 <= room.y1:
+            return
+
+
+MIN_LETTERS = 8  # in a line of a warning
 MIN_PANELS_WIDTH = 2.4  # inches that a legend leaves to the panels
 MAX_LEGEND_HEIGHT = 12.0  # inches; a higher legend gets another column
 
@@ -263,6 +300,9 @@ def render(
         text.set(parse_math=False, in_layout=False)
     figure.draw_without_rendering()
     figure.set_layout_engine(None)  # the layout is final: no form repeats it
+    for ax in figure.axes:
+        for warning in (text for text in ax.texts if text.get_label() == WARNING):
+            _fit_warning(warning, ax)
     return {form: save(figure, form) for form in FORMS if form in look.written_formats}
 
 

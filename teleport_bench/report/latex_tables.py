@@ -29,7 +29,7 @@ class Size(NamedTuple):
     """The unit of the letters' widths. Small sizes of Computer Modern are relatively wider."""
 
 
-SIZES = (Size(8, 9.5, 4, 8.5), Size(8, 9.5, 2.5, 8.5), Size(7, 8, 2, 7.97))
+SIZES = (Size(8, 9.5, 4, 8.5), Size(8, 9.5, 3, 8.5), Size(7, 8, 4, 7.97), Size(7, 8, 3, 7.97))
 """A table takes the first one with which it fits best."""
 
 

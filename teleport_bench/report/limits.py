@@ -35,9 +35,9 @@ def notes_of_suite(suite: Suite) -> list[Note]:
     clauses = {
         "Some runs are outdated.": suite.warning,
         "Hyperparameters were tuned on the test set.": suite.test_set_warning,
-        "The experiment was run at a reduced scale.": suite.scale_note,
     }
     notes: list[Note] = [Limit(text, Audience.PAPER) for text in clauses if clauses[text]]
+    notes += [Note(suite.scale_note, Audience.PAPER)] if suite.scale_note else []
     return [*notes, Note(suite.note, Audience.TERMINAL | Audience.PAGE)] if suite.note else []
 
 

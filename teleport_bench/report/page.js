@@ -144,7 +144,7 @@ function makeFigure(name, figure) {
     const log = { x: positive && (chosen.logx ?? far), y: above && chosen.logy };
     logx.checked = log.x; logx.disabled = !positive; logy.checked = log.y; logy.disabled = !above; whole.checked = chosen.whole;
     const range = ({ axis }) => figure.ylim && !chosen.whole ? figure.ylim : extent(ys(shown.filter((panel) => panel.axis === axis)), log.y);
-    panels.replaceChildren(...shown.map((panel) => drawPanel(panel, range(panel), log, figure.axes[chosen.x], metric.label, figure.curve)));
+    panels.replaceChildren(...shown.map((panel) => drawPanel(panel, figure.curve ? [panel] : shown, range(panel), log, figure.axes[chosen.x], metric.label, figure.curve)));
   }
   const controls = element("div", { class: "controls" });
   if (axes.length > 1) controls.append(element("label", {}, "x axis ", select));
@@ -162,10 +162,12 @@ function extent(values, log) {
   return log ? [low / 1.1, high * 1.1] : [low - 0.03 * (high - low), high + 0.03 * (high - low)];
 }
 
-function drawPanel({ title, lines, notes }, range, log, xLabel, yLabel, curve) {
-  const names = [...new Set(lines.flatMap((line) => line.x).filter((v) => typeof v === "string"))];
+// `sharing` are the panels that have this one's x axis.
+function drawPanel({ title, lines, notes }, sharing, range, log, xLabel, yLabel, curve) {
+  const values = sharing.flatMap((panel) => panel.lines.flatMap((line) => line.x));
+  const names = [...new Set(values.filter((v) => typeof v === "string"))];
   const number = (v) => (typeof v === "string" ? names.indexOf(v) : v);
-  const xs = lines.flatMap((line) => line.x.map(number)).filter((v) => !log.x || v > 0);
+  const xs = values.map(number).filter((v) => !log.x || v > 0);
   let [left, right] = xs.length ? [Math.min(...xs), Math.max(...xs)] : [log.x ? 0.1 : 0, 1];
   const inset = curve ? 0 : 14;
   const x = scale(left, right, LEFT + inset, WIDTH - RIGHT - inset, log.x), y = scale(...range, HEIGHT - BOTTOM, TOP, log.y);

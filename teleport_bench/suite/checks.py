@@ -38,7 +38,15 @@ from teleport_bench.suite.mistakes import Mistakes
 from teleport_bench.suite.networks import networks_of, notes_on_orders
 from teleport_bench.suite.pairing import NO_PAIR, pairs_of_claim
 from teleport_bench.suite.plan import PlannedRun, SuitePlan
-from teleport_bench.suite.settings import Scalar, is_device, keys_of, matches, show, value_of
+from teleport_bench.suite.settings import (
+    Scalar,
+    is_device,
+    keys_of,
+    matches,
+    names_of_value,
+    show,
+    value_of,
+)
 from teleport_bench.suite.toml import SourceMap
 from teleport_bench.topologies import topology
 
@@ -287,7 +295,10 @@ class _Checker:
     def _check_conditions(self, item: Item, met: bool, place: Loc) -> None:
         """Refuse a `where` filter that no run matches, and note listed values that no run has."""
         forms = [settings for run in self.runs for settings in (run.settings, run.written)]
-        actual = {key: {value_of(settings, key) for settings in forms} for key in item.where}
+        actual = {
+            key: {value for settings in forms for value in names_of_value(settings, key)}
+            for key in item.where
+        }
         if not met:
             values = "; ".join(
                 f"{k} is {', '.join(sorted(map(str, v)))}" for k, v in actual.items()

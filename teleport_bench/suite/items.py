@@ -35,7 +35,13 @@ from teleport_bench.core.metrics import (
     is_simulated,
 )
 from teleport_bench.core.strict_model import StrictModel, error_at
-from teleport_bench.suite.settings import Scalar, matches, value_of, varying, with_full_graph_names
+from teleport_bench.suite.settings import (
+    Scalar,
+    matches,
+    names_of_value,
+    varying,
+    with_full_graph_names,
+)
 from teleport_bench.suite.styles import Limits, StyleSpec
 
 T = TypeVar("T")
@@ -232,7 +238,7 @@ class Item(StrictModel):
             return False
         for key, condition in self.where.items():
             allowed = condition if isinstance(condition, list) else [condition]
-            if value_of(settings, key) not in allowed:
+            if not any(value in allowed for value in names_of_value(settings, key)):
                 return False
         return True
 

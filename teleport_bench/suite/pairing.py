@@ -86,7 +86,10 @@ def pairs(
     varied_parts = [[key for key in of_graph if varies(side, key)] for side in sides]
     if all(varied_parts) and first is not second:
         keys += [key for parts in varied_parts for key in parts]
-    keys += [key for key in same_if_varied if all(varies(side, key, ["nodes"]) for side in sides)]
+    for whole in same_if_varied:
+        # A problem is no whole here, since each method may have its own batch size, for example.
+        parts = [key for key in names if is_part(key, whole)] if whole == "problem" else [whole]
+        keys += [key for key in parts if all(varies(side, key, ["nodes"]) for side in sides)]
     keys = [key for key in (*keys, *same) if not any(is_open(side, key) for side in sides)]
 
     partners = defaultdict(list)

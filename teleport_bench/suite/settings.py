@@ -14,6 +14,7 @@ from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.quantities import size_of
 from teleport_bench.core.registry import TOPOLOGIES
 from teleport_bench.spec.run import RunSpec, flatten
+from teleport_bench.spec.settings import ALL_NODES
 
 Scalar = str | bool | int | float
 
@@ -60,6 +61,12 @@ def value_of(settings: Mapping[str, Scalar], key: str) -> Scalar | None:
     if key in settings or f"{key}.name" not in settings:
         return settings.get(RECORDED.get(key, key), ABSENT.get(key))
     return component_text(options_of(settings, key))
+
+
+def names_of_value(settings: Mapping[str, Scalar], key: str) -> list[Scalar | None]:
+    """Return the values by which a filter may select a run: its own, and "all" if k = n."""
+    value = value_of(settings, key)
+    return [value, ALL_NODES] if key == "active" and value == settings.get("nodes") else [value]
 
 
 def options_of(settings: Mapping[str, Scalar], key: str) -> dict[str, Scalar]:

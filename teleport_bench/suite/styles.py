@@ -52,8 +52,8 @@ class StyleSpec(StrictModel):
     column: Literal["single", "double"] | None = None
     """The text column that figures and tables must fit: "single" (240 pt) or "double" (397 pt)."""
     width: Annotated[float, Field(ge=1, le=40)] | None = None
-    """The width of figures in inches. It overrides `column`. In the `style` of one table, it is the
-    largest width of that table in LaTeX."""
+    """The width of figures in inches. It overrides `column`. In the `style` of one table, or with
+    `--style`, it is also the largest width of a table in LaTeX."""
     height: Annotated[float, Field(ge=1, le=40)] | None = None
     """The height of figures in inches, with their legend."""
     font: str = "sans-serif"

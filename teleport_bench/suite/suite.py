@@ -368,12 +368,14 @@ class Suite(FillsNewFields):
             item: The table's entry in the suite, or None if the report adds the table itself.
 
         Returns:
-            The `width` in a table's own `style`, unless `--style` overrides it, or else that of
-            the `column`. Any other `width` is for figures.
+            The `width` of `--style` or of a table's own `style`, or else that of the `column`. Any
+            other `width` is for figures.
         """
         look = self.style(item)
         has_own_width = item and "figure" not in item.files and "width" in item.own_style
-        return round(72.27 * look.width) if has_own_width and look.width else look.points
+        _, options = self.styles
+        is_for_table = has_own_width or "width" in options
+        return round(72.27 * look.width) if is_for_table and look.width else look.points
 
     @property
     def tuning(self) -> list[PlannedRun]:

@@ -412,6 +412,11 @@ _DIMACS = re.compile(r"p\s+[a-z]+\s+\d+\s+\d+$")
 """A regex for the header line of the DIMACS format, in which each link's line begins with a letter.
 """
 
+MAX_TITLES = 5  # lines above a list of edges
+_SYNTAX = re.compile(r"[{}\[\]=]|^[cp] |^\W")
+"""A regex for lines that are no title, but the beginning of another format, such as DOT or DIMACS.
+"""
+
 _WORD = re.compile(r"[^\W\d]")
 _NO_NODE = re.compile(r"|.*:|\d*\.\d*[1-9]\d*|[\d.]+([\s,;|]+[\d.]+)+|[(\[{<].*|.*[\[{].*|[^(]*\)")
 """A regex for cells that cannot be a node's name: empty ones, fractions, several numbers, or syntax
@@ -436,7 +441,7 @@ def _parse_edge_list(lines: Iterator[Line]) -> ParsedGraph:
     Raises UserError if a line is not a link, or if the list may be something else.
     """
     # The first line may be the number of nodes. If it is not, it is put back before the others.
-    top = [*islice(lines, SAMPLED_LINES)]
+    top = _without_titles([*islice(lines, SAMPLED_LINES)])
     count = _NODE_COUNT.fullmatch(top[0].text) if top else None
     sample = top[1:] if count else top
     marks = ";\t" if _has_commas_in_names(sample) else ";\t,"
@@ -457,6 +462,30 @@ def _parse_edge_list(lines: Iterator[Line]) -> ParsedGraph:
     in_columns = (dict(zip(heading[2:] or [WEIGHT], row[2:], strict=False)) for row in rows)
     in_braces = (dict(_ATTRIBUTE.findall(line.text)) for line in sample)
     return ParsedGraph((), rows, of_links=chain(in_columns, in_braces))
+
+
+def _without_titles(lines: list[Line]) -> list[Line]:
+    """Drop the lines of text above a list of edges, and Excel's line that names the separator."""
+    lines = [line for line in lines if not re.fullmatch(r'"?sep=.*|[\s,;"]*', line.text)]
+    texts = [_ARROW.sub(" ", _LEFT_OUT.sub("", line.text)).strip(" \t,;") for line in lines]
+    body = [text for text in texts[len(texts) // 2 :] if text]
+    separator = next((mark for mark in ";\t," if all(mark in text for text in body)), " ")
+    rows = [_split_cells(text, separator) if text else [] for text in texts]
+    widths = {len(row) for row in rows[len(rows) // 2 :]}
+    n_titles = 0
+    for index, row in enumerate(rows[: min(MAX_TITLES, len(rows) - 2)]):
+        if row:  # and not a comment
+            later = {cell for other in rows[index + 1 :] for cell in other[:2]}
+            is_text = _WORD.search(row[0]) and not _SYNTAX.search(texts[index])
+            if not is_text or _find_node_columns(row) or not later.isdisjoint(row[:2]):
+                break
+            # A line that is as wide as the links may be their heading, unless one follows.
+            below = rows[index + 1 : MAX_TITLES + 1]
+            could_be_heading = len(row) in widths or (separator != " " and len(row) > 1)
+            if could_be_heading and not any(map(_find_node_columns, below)):
+                break
+            n_titles = index + 1
+    return lines[n_titles:]
 
 
 def _has_commas_in_names(lines: Sequence[Line]) -> bool:
@@ -649,8 +678,8 @@ def graph(n_nodes: int, *, edges: GivenLinks) -> Topology:
         n_nodes: The number of nodes that mix, which must be that of the graph.
         edges: Pairs of nodes, numbered from 0; a graph of networkx; or the path of a file: a list
             with one link per line (`0 1`), GML, GraphML, GEXF, Pajek, Matrix Market, or an
-            adjacency list with a name that ends in .adjlist. A list may begin with a heading, or
-            with the number of nodes.
+            adjacency list with a name that ends in .adjlist. A list may begin with a title, a
+            heading, or the number of nodes.
 
     Returns:
         A topology with the same mixing matrix in every round.

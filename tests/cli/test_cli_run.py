@@ -45,7 +45,7 @@ def test_a_run_prints_its_answer_and_page_and_the_rest_on_request(tiny, run, out
     done = run(tiny)
     lines = done.out.splitlines()
     assert lines[0] == "A tiny suite"
-    assert "\nNo single best f(x̄) − f*, n = 6. Tied: " in done.out  # after two seeds
+    assert "\n  n = 6:  no clear difference\n" in done.out  # after two seeds
     assert "TELEPORTATION, k=2" in done.out
     assert lines[-1] == f"The page: {out / 'tiny' / 'index.html'}"
     assert (out / "tiny" / "index.html").is_file()

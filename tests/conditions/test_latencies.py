@@ -121,6 +121,8 @@ BY_ID = pd.DataFrame(MATRIX, [6045, 6012, 6110], [6045, 6012, 6110])
         BY_ID[[6110, 6012, 6045]].to_csv().encode(),
         BY_ID.replace(0, np.nan).to_csv().encode(),
         BY_ID.to_string().encode(),
+        b"0,12.5,80,Bonn\n13,0,41,Oslo\n79.5,40,0,Rome\n",
+        b"Rome,Bonn,Oslo,from\n80,0,12.5,Bonn\n41,13,0,Oslo\n0,79.5,40,Rome\n",
     ],
 )
 def test_tables_are_read_as_people_save_them(content, tmp_path):
@@ -143,6 +145,11 @@ def test_tables_are_read_as_people_save_them(content, tmp_path):
         ("0,1,2\n1,0,\n2,3,0\n", "line 2: expected a latency"),
         ("0,-1\n1,0\n", "at least 0"),
         (",a,b\na,0,1\nc,1,0\n", "alike in both"),
+        (",a,b,c,mean\na,0,1,2,1.5\nb,1,0,3,2\nc,2,3,0,2.5\n", "column 5, .* 'mean'"),
+        ("a,b,c,mean\n0,1,2,1.5\n1,0,3,2\n2,3,0,2.5\n", "column 4, .* 'mean'"),
+        ("city,zone,a,b,c\na,EU,0,1,2\nb,EU,1,0,3\nc,US,2,3,0\n", "column 2, .* 'zone'"),
+        ("city,a,b,c,zone\na,0,1,2,EU\nb,1,0,3,EU\nc,2,3,0,US\n", "column 5, .* 'zone'"),
+        ("id,city,a,b,c\n17,a,0,1,2\n4,b,1,0,3\n9,c,2,3,0\n", "column 1, .* 'id'"),
     ],
 )
 def test_other_tables_are_refused_with_their_cause(text, message, tmp_path):

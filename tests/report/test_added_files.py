@@ -49,7 +49,7 @@ def test_without_claims_a_table_may_have_their_name(tmp_path):
     source = {"title": "T", "run": RUN | {"lr": 0.1}, "method": BASE["method"]}
     suite = tb.Suite.from_source("s", source | {"table": [table("claims")]})
     tables = [tb.run_suite(suite, tmp_path, progress=False).table("claims")]
-    assert result_sentence(tables).startswith("Best ")
+    assert result_sentence(tables).startswith("D-SGD against ")
     assert result_sentence(tables) in " ".join(terminal_summary("T", tables, 200))
 
 

@@ -35,6 +35,9 @@ def test_the_terminal_and_the_affected_tables_name_the_edge(run, tmp_path, monke
     results = tb.load_results(folder)
     warned = {name for name, table in results.tables.items() if WARNING in " ".join(table.notes)}
     assert warned == {"all", "map", "profile"}
+    comment, _, caption, *_ = results.table("all").latex_float().splitlines()
+    assert comment.startswith(f"% {WARNING}")
+    assert caption.endswith("n 2 of 4 cases a tuned value lies at an end of its range.}")
     # k = n is the end of the list, but nothing lies beyond it. Larger values were not tried.
     tuned = results.tuning.query("method == 'T'").groupby("nodes")["active"]
     assert tuned.agg(set).to_dict() == {4: {2, 4}, 8: {2, 4, 8}}

@@ -9,6 +9,9 @@ from types import SimpleNamespace
 
 import matplotlib as mpl
 import pytest
+from fontTools.fontBuilder import FontBuilder
+from fontTools.pens.t2CharStringPen import T2CharStringPen
+from matplotlib.font_manager import fontManager
 from pages import ONE_FIGURE, assert_image, csv_rows, draw, many, missed, of, rows_of
 
 import teleport_bench as tb
@@ -20,6 +23,7 @@ from teleport_bench.report.items import figures
 from teleport_bench.report.results import Results
 from teleport_bench.report.style import styles_of
 from teleport_bench.suite.items import FigureSpec
+from teleport_bench.suite.styles import StyleSpec
 
 USER_SETTINGS = {
     "savefig.transparent": True,
@@ -331,6 +335,53 @@ def test_the_note_on_a_missing_line_lies_below_the_other_lines(hand, drawn):
     ax, _ = drawn[0]
     (note,) = ax.texts
     assert note.get_window_extent().ymax < ax.transData.transform(ax.dataLim.min)[1]
+
+
+def test_the_note_on_missing_lines_stays_within_a_narrow_panel(hand, drawn):
+    def edit(source):
+        source["grid"]["topology"] = ["ring", "star", "complete"]
+        source["figure"] = [ONE_FIGURE | {"x": "rounds", "columns": "topology", "rows": "nodes"}]
+        source["style"]["column"] = "single"
+
+    draw(*hand(lambda run: "diverged" if run.label == "D-SGD" else 1.0, edit=edit))
+    ax, _ = drawn[0]
+    (note,) = ax.texts
+    assert " ".join(note.get_text().split()) == "D-SGD, n = 4: 2 of 2 diverged"
+    assert ax.get_window_extent().contains(*note.get_window_extent().max)
+
+
+@pytest.mark.filterwarnings("error:Glyph")
+def test_characters_that_a_font_lacks_come_from_another():
+    with drawing.canvas("text", 2, 1, StyleSpec(font="serif")) as figure:
+        figure.text(0.1, 0.5, "β₂ = 10⁻⁴")
+        assert b"/Type3" not in drawing.save(figure, "pdf")
+
+
+def test_a_font_with_postscript_outlines_is_not_declared_as_truetype(tmp_path, monkeypatch):
+    pen = T2CharStringPen(600, None)
+    pen.moveTo((100, 0))
+    pen.lineTo((300, 700))
+    pen.lineTo((500, 0))
+    pen.closePath()
+    glyphs = [".notdef", "A"]
+    builder = FontBuilder(1000, isTTF=False)
+    builder.setupGlyphOrder(glyphs)
+    builder.setupCharacterMap(dict.fromkeys(range(33, 127), "A"))
+    builder.setupCFF("Outlines", {}, {name: pen.getCharString() for name in glyphs}, {})
+    builder.setupHorizontalMetrics(dict.fromkeys(glyphs, (600, 100)))
+    builder.setupHorizontalHeader(ascent=800, descent=-200)
+    builder.setupNameTable({"familyName": "Outlines", "styleName": "Regular", "psName": "Outlines"})
+    builder.setupOS2()
+    builder.setupPost()
+    builder.save(tmp_path / "outlines.otf")
+    monkeypatch.setattr(fontManager, "ttflist", [*fontManager.ttflist])
+    fontManager.addfont(tmp_path / "outlines.otf")
+    look = StyleSpec(font="Outlines")
+    with drawing.canvas("text", 2, 1, look) as figure:
+        figure.subplots().set(xticks=[], yticks=[], title="AAA")
+        forms = drawing.render(figure, look=look)
+    assert [*forms] == ["svg", "png", "pdf"]
+    assert b"/FontFile2" not in forms["pdf"]  # which must be TrueType
 
 
 def test_a_method_without_a_line_is_named_with_the_setting_on_the_axis(zetas):

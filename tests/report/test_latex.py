@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from pages import rows_of
 
+from teleport_bench.report.latex import THIN, latex, with_powers
 from teleport_bench.report.table import Table
 
 RESULTS = Path(__file__).parents[2] / "results"
@@ -88,3 +89,21 @@ def test_every_committed_table_fits_its_column_in_latex(points: int, tmp_path) -
     tables = {p.relative_to(RESULTS).as_posix(): read(p).latex(points) for p in files}
     assert len(tables) > 70
     assert compiled(tmp_path, tables, points) == {}, "see"
+
+
+@pytest.mark.parametrize("label", ["<b>A</b>", "<i>k</i>=4", "A <p> B"])
+def test_tags_are_no_formula(label: str) -> None:
+    assert "$" not in latex(label)
+
+
+@pytest.mark.parametrize(
+    ("numbers", "shown"),
+    [
+        ((7.4e-5, 1.3e-5, 4.2e-4), "7.4 [1.3, 42]·10⁻⁵"),
+        ((1.2e-3, 9e-4, 1.6e-3), "12 [9.0, 16]·10⁻⁴"),
+    ],
+)
+def test_a_ratio_and_its_interval_keep_their_digits(numbers: tuple[float, ...], shown: str) -> None:
+    assert with_powers("×{:.1e} [{:.1e}, {:.1e}]".format(*numbers), numbers) == shown.replace(
+        " ", THIN
+    )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import math
 import pickle
@@ -10,7 +11,7 @@ import pytest
 from scipy import stats
 
 import teleport_bench as tb
-from teleport_bench.report.build import build, result_sentence
+from teleport_bench.report.build import build
 from teleport_bench.report.items import figures, maps, search
 from teleport_bench.report.items.panels import arrange, lines_of
 from teleport_bench.report.items.tables import build_table
@@ -142,7 +143,7 @@ def test_each_scale_has_its_note_and_keeps_its_digits(results):
     scale = {"objective_gap": 100, "rounds": 1e-3}
     table = table_of(results, table=TABLE | {"values": [*scale], "scale": scale})
     assert table.format_cells()[0][-1] == "0.004 ± 0"
-    assert table.notes[-2:] == ["f(x̄) − f* times 100.", "rounds times 0.001."]
+    assert table.caption == "Final f(x̄) − f* (times 100); rounds (times 0.001)"
 
 
 @pytest.mark.parametrize(
@@ -177,6 +178,11 @@ def test_a_table_may_have_its_own_width(results):
     tables = [TABLE | {"style": {"width": 7}}, TABLE | {"name": "u"}]
     suite = results(table=tables, style={"width": 9}).suite
     assert [suite.table_width(table) for table in suite.spec.table] == [506, 397]
+
+
+def test_a_width_from_the_command_line_also_holds_for_tables(results):
+    suite = dataclasses.replace(results(table=[TABLE]).suite, styles=({}, {"width": 3.03}))
+    assert suite.table_width(suite.spec.table[0]) == 219
 
 
 def noisy(run):
@@ -222,6 +228,9 @@ def test_a_diverged_run_has_no_difference(results):
     [
         ({"difference": ["T", "DSGD"]}, "no method of the table has the label 'DSGD'"),
         ({"difference": ["T"]}, "the labels of two methods"),
+        ({"difference": [["T", "D-SGD"], "T"]}, "or pairs of two labels"),
+        ({"difference": [["T", "T"]]}, "or pairs of two labels"),
+        ({"difference": [["T", "D-SGD"], ["T", "DSGD"]]}, "has the label 'DSGD'"),
         ({"rows": ["topology", "nodes"]}, "name nodes twice"),
         ({"rows": ["topolgy"]}, "did you mean 'topology'"),
         ({"pivot": [4]}, "expected a setting such as"),
@@ -325,28 +334,15 @@ def test_titles_only_have_the_options_that_tell_data_sets_apart():
     assert titles.of("topology", runs[0].value("topology")) == "Base-3"
 
 
-@pytest.mark.parametrize("layout", [{}, {"pivot": None}, {"rows": "problem.dim"}])
-def test_the_headline_counts_the_winners_of_several_problems(results, layout):
-    spec = TABLE | layout | {"format": "{:.0f}"}
-    table = table_of(results, table=spec, grid=GRID | {"topology": ["ring"]})
-    sentence = result_sentence([table])
-    n = 4 if layout == {"pivot": None} else 2
-    assert sentence.endswith(f": D-SGD in {n} of {n} settings.")
-
-
-@pytest.mark.parametrize(
-    ("score", "seeds", "sentence"),
-    [
-        (gap, [0, 1, 2], "Best f(x̄) − f*, n = 8: D-SGD, "),
-        (noisy, [0, 1, 2], "No single best f(x̄) − f*, n = 8. Tied: "),
-        (
-            lambda run: 1 + 1e-9 * gap(run),
-            [0],
-            "No single best f(x̄) − f*, n = 8. Tied: D-SGD and T.",
-        ),
-    ],
-)
-def test_the_headline_names_no_winner_in_a_tie(results, score, seeds, sentence):
-    grid = {"nodes": [4, 8], "problem.dim": [2], "seed": seeds}
-    layout = TABLE | {"format": "{:.1f}"}
-    assert result_sentence([table_of(results, score, layout, grid=grid)]).startswith(sentence)
+@pytest.mark.parametrize("layout", [{}, {"rows": "problem.dim"}])
+@pytest.mark.parametrize("x", ["nodes", "optimizer"])
+def test_panels_against_a_setting_share_its_axis(results, drawn, layout, x):
+    values = {"nodes": [4, 8, 16], "optimizer": ["adamw", "muon", "sgd"]}[x]
+    points = [{x: value, "problem": {"dim": 2}} for value in values]
+    points += [{x: values[1], "problem": {"dim": 3}}]
+    grid = {"*": [{"nodes": 4} | point for point in points], "seed": [0, 1]}
+    data = results(figure=[FIGURE | layout | {"x": x}], grid=grid, method=METHODS[:1])
+    figures.draw(data, data.suite.spec.figure[0])
+    assert len({(ax.get_xlim(), *ax.get_xticks()) for ax, _ in drawn}) == 1
+    first, last = (ax.lines[0].get_xdata() for ax, points in drawn if points)
+    assert [*last] == [first[1]]

@@ -8,7 +8,7 @@ import pytest
 from pages import ONE_FIGURE, REPORT_FILES, Page, of
 
 from teleport_bench.record import Record
-from teleport_bench.report.build import build
+from teleport_bench.report.build import build, terminal_summary
 from teleport_bench.report.folders import open_report
 
 
@@ -53,7 +53,7 @@ def test_in_a_checkout_the_sources_count_and_not_the_version(hand, code, differi
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (lambda c: c["made"]["code"].update(commit="b" * 40), "different commits in one cell"),
+        (lambda c: c["made"]["code"].update(commit="b" * 40), "different commits"),
         (lambda c: c["made"]["code"].update(dirty=True), "with and without uncommitted changes"),
         (lambda c: c["made"]["code"].update(plugins={"mine.py": "1"}), "versions of plugins"),
         (lambda c: c["problem"].update(data={"name": "x", "sha256": "0"}), "versions of the data"),
@@ -63,16 +63,27 @@ def test_in_a_checkout_the_sources_count_and_not_the_version(hand, code, differi
 def test_a_cell_with_seeds_of_different_origin_has_a_warning_in_every_form(hand, change, words):
     suite, records = hand()
     assert not any(
-        "Careful" in f.decode(errors="replace") for f in build(suite, records)[1].values()
+        "runs come from" in f.decode(errors="replace") for f in build(suite, records)[1].values()
     )
     key = next(key for key, record in records.items() if record.spec["seed"] == 1)
     content = records[key].model_dump()
     change(content)
     records[key] = Record.model_validate(content)
     tables, files = build(suite, records)
-    assert any(words in note and "D-SGD, n = 4" in note for note in tables[0].notes)
-    for name in ("tables/gap.md", "tables/gap.tex", "index.html"):
+    assert words in " ".join(terminal_summary("T", tables, 1000))
+    for name in ("tables/gap.md", "tables/gap.tex", "tables/gap.float.tex", "index.html"):
         assert words in files[name].decode()
+
+
+@pytest.mark.usefixtures("undrawn")
+def test_methods_from_different_commits_get_one_note(hand):
+    suite, records = hand()
+    for run in suite.planned():
+        content = records[run.id].model_dump()
+        content["made"]["code"]["commit"] = run.spec.algorithm["name"]
+        records[run.id] = Record.model_validate(content)
+    shown = " ".join(terminal_summary("T", build(suite, records)[0], 1000))
+    assert shown.count("The runs come from different commits.") == 1
 
 
 HOSTILE = '<script>alert("1")</script>"><img src=x onerror=alert(1)>&amp;{{ 7*7 }}'

@@ -1,5 +1,6 @@
-"""Tables and claims only compare runs with the same problem, n and budget, as pandas finds them."""
+"""Tables and claims only compare runs under the same conditions, as pandas finds them."""
 
+import contextlib
 import itertools
 import random
 import re
@@ -7,112 +8,213 @@ import re
 import numpy as np
 import pandas as pd
 import pytest
+from compared import CLAIM, GAP, A, B, cells_of, results_of, score, table_of
 from scipy import stats
 
 import teleport_bench as tb
-from teleport_bench.report.build import result_sentence, warnings_on
+from teleport_bench.report.build import warnings_on
 from teleport_bench.report.items.claims import judge_all
 from teleport_bench.report.items.panels import arrange
-from teleport_bench.report.items.tables import build_table
-from teleport_bench.report.results import Results
 from teleport_bench.report.table import Difference, Stat
+from teleport_bench.suite.effects import EFFECTS
+from teleport_bench.suite.settings import RECORDED, show
 
-GAP = "objective_gap"
-A = {"algorithm": "teleportation", "active": 2, "label": "A"}
-B = {"algorithm": "dsgd", "label": "B"}
-TABLE = {"name": "t", "values": [GAP], "difference": ["A", "B"], "best": "bold"}
-CLAIM = {"name": "c", "text": "A wins.", "source": "assumed", "metric": GAP, "min_seeds": 2}
-CLAIM |= {"better": "A", "than": "B"}
 DIGITS = {"name": "classification", "model": "logistic", "data": "digits"}
-TASK = ["problem.dim", "nodes", "rounds"]
 
-
-def score(spec):
-    return random.Random(spec.id).uniform(1, 2)
+CONDITIONS = {
+    "problem.dim": [2, 3],
+    "nodes": [4, 8],
+    "rounds": [2, 4],
+    "stop": [{"metric": "consensus", "value": 0.5}, {"metric": "consensus", "value": 0.25}],
+    "message_loss": [0.0, 0.25],
+    "noise": [0.0, 0.125],
+    "away": [{"share": share, "spell": 2} for share in (0.25, 0.5)],
+    "bursts": [{"share": share, "spell": 2} for share in (0.25, 0.5)],
+    "byzantine": [{"share": share, "attack": "sign_flip"} for share in (0.25, 0.4)],
+    "weight_decay": [0.0, 0.375],
+}
+OTHERS = {
+    "topology": ["ring", "star"],
+    "mixing": ["average", "median"],
+    "ending": ["none", "average"],
+    "lr": [0.1, 0.3],
+    "schedule": ["constant", "cosine"],
+    "optimizer": ["sgd", "adamw"],
+    "momentum": [0.0, 0.75],
+    "accumulate": [1, 7],
+    "clip": [0.0, 9.0],
+    "precision": ["ieee", "float64"],
+    "eval_every": [1, 2],
+    "storage": ["slots", "nodes"],
+}
+VALUES = CONDITIONS | OTHERS
+"""Two values of each setting that can be varied on its own for both methods."""
 
 
 @pytest.fixture
 def results(make_record):
-    def results(methods=(A, B), table=None, grid=None, score=score, **keys):
-        source = {"title": "T", "method": [*methods], "table": [TABLE | (table or {})]}
-        source["run"] = {"problem": {"name": "quadratic", "dim": 2}, "nodes": 4}
-        source["run"] |= {"lr": 0.1, "rounds": 4}
-        source["grid"] = {"seed": [0, 1, 2]} | (grid or {})
-        suite = tb.Suite.from_source("t", source | keys)
-        specs = [run.spec for run in suite.planned()]
-        return Results.of(suite, {s.id: make_record(s, **{GAP: score(s)}) for s in specs})
-
-    return results
+    return lambda *arguments, **keys: results_of(make_record, *arguments, **keys)
 
 
-def table_of(results):
-    return build_table(results, results.suite.spec.table[0])
+def test_every_setting_says_whether_it_is_a_condition():
+    recorded = {RECORDED.get(name, name) for name in tb.RunSpec.model_fields}
+    assert {key for key in EFFECTS if "." not in key} == recorded
+    not_drawn = {"algorithm", "active", "share", "seed", "nesterov", "eval_at", "metrics"}
+    derived = {"budget", "losses", "network"}
+    drawn = {key.partition(".")[0] for key in VALUES}
+    assert drawn | not_drawn | derived == {*tb.RunSpec.model_fields}
 
 
-def cells_of(table, kind):
-    return [cell for row in table.rows for cell in row if isinstance(cell, kind)]
+def outcome(spec):
+    return "diverged" if random.Random(spec.id + "?").random() < 0.05 else score(spec)
 
 
-def random_method(rng, method, budgets):
-    """Return a method with some values of each setting, and a row for each of its runs."""
-    values = {"problem.dim": [2, 3], "nodes": [4, 8], "rounds": budgets}
-    values |= {"topology": ["ring", "star"]} if method["algorithm"] != "allreduce" else {}
-    grid = {key: rng.sample(of, rng.choice([1, 2, 2])) for key, of in values.items()}
-    grid["seed"] = [*range(rng.choice([2, 3]))]
-    runs = pd.DataFrame(itertools.product(*grid.values()), columns=[*grid])
+def random_method(rng, method, keys):
+    """Return a method that may skip values, and a row for each run with the values' positions."""
+    chosen = {key: rng.sample([0, 1], rng.choice([1, 2, 2])) for key in keys}
+    seeds = [*range(rng.choice([2, 3]))]
+    runs = pd.DataFrame(itertools.product(*chosen.values(), seeds), columns=[*keys, "seed"])
 
     def gap(run):
-        problem = {"name": "quadratic", "dim": run.pop("problem.dim")}
+        settings = {"nodes": 4, "lr": 0.1, "rounds": 4} | {k: VALUES[k][run[k]] for k in keys}
+        problem = {"name": "quadratic", "dim": settings.pop("problem.dim", 2)}
         own = {key: method[key] for key in method if key != "label"}
-        return score(tb.RunSpec(**run, **own, problem=problem, lr=0.1))
+        value = outcome(tb.RunSpec(**settings, **own, problem=problem, seed=run["seed"]))
+        return np.inf if value == "diverged" else value
 
     runs = runs.assign(gap=[*map(gap, runs.to_dict("records"))], method=method["label"])
-    runs["mean"] = runs.groupby([*values]).gap.transform("mean")
+    runs["cell"] = method["label"] + runs.groupby(keys).ngroup().astype(str)
+    runs["mean"] = runs.groupby("cell").gap.transform(lambda gaps: gaps.sum() / len(gaps))
+    grid = {key: [VALUES[key][i] for i in chosen[key]] for key in keys} | {"seed": seeds}
     return method | {"grid": grid}, runs
 
 
-def ratios_of(a, b, on):
-    """Return the geometric mean, its interval and the count of seeds, for each pair."""
+def random_methods(rng, key):
+    """Draw two methods that vary a setting and two others, unless these exclude each other."""
+    for _ in range(20):
+        keys = [key, *rng.sample(sorted(VALUES.keys() - {key}), 2)]
+        with contextlib.suppress(tb.UserError):
+            return keys, *(random_method(rng, method, keys) for method in (A | {"active": 4}, B))
+    raise AssertionError(f"the values of {key} are invalid")
+
+
+def paired(a, b, on):
+    return a.merge(b, on=[*on, "seed"]).groupby(["cell_x", "cell_y"])
+
+
+def ratios_of(a, b, on, finite="mean"):
+    """Return the geometric mean, its interval and the count of seeds, for each finished pair."""
     ratios = []
-    for _, pair in a.merge(b, on=[*on, "seed"]).groupby(["mean_x", "mean_y"]):
+    for _, pair in paired(a, b, on):
+        if np.isinf(pair[[f"{finite}_x", f"{finite}_y"]]).any(axis=None):
+            continue
         low, high = stats.ttest_rel(np.log(pair.gap_x), np.log(pair.gap_y)).confidence_interval()
         ratios.append((*np.exp([(low + high) / 2, low, high]), len(pair)))
     return np.array(sorted(ratios))
 
 
-@pytest.mark.parametrize("seed", range(40))
-def test_cells_pairs_and_counts_of_a_random_grid_are_those_of_pandas(results, seed):
-    rng = random.Random(seed)
-    budgets = rng.choice([[2, 4], ["2 epochs", "4 epochs"]])
-    first, a = random_method(rng, A, budgets)
-    second, b = random_method(rng, B | {"algorithm": rng.choice(["dsgd", "allreduce"])}, budgets)
-    pivot = rng.choice([None, *TASK[:2]])
-    table = table_of(results([first, second], {"pivot": pivot, "format": "{:.9f}"}))
+@pytest.mark.filterwarnings("ignore::teleport_bench.TeleportWarning")
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("key", VALUES)
+def test_cells_pairs_and_counts_of_a_random_grid_are_those_of_pandas(results, key, seed):
+    rng = random.Random(f"{key} {seed}")
+    keys, (first, a), (second, b) = random_methods(rng, key)
+    pivot = rng.choice([None, *sorted({"nodes", "problem.dim"} & {*keys})])
+    layout = {"pivot": pivot, "format": "{:.9f}"}
+    table = table_of(results([first, second], layout, score=outcome))
 
     runs = pd.concat([a, b])
-    cells = runs.groupby("mean").gap.agg(["mean", "std", "count"])
-    shown = sorted((c.summary.mean, c.summary.std, c.summary.n) for c in cells_of(table, Stat))
-    np.testing.assert_allclose(shown, cells)
-    counts = re.findall(r"\d", table.notes[0])
-    assert counts == sorted({*map(str, cells["count"])})
+    cells = runs[runs["mean"] < np.inf].groupby("mean").gap.agg(["mean", "std", "count"])
+    summaries = [cell.summary for cell in cells_of(table, Stat) if not cell.summary.states]
+    np.testing.assert_allclose(sorted((s.mean, s.std, s.n) for s in summaries), cells)
+    assert re.findall(r"\d", table.notes[0]) == sorted({str(s.seed.nunique()) for s in (a, b)})
 
-    varied = [{key for key in side if side[key].nunique() > 1} for side in (a, b)]
-    on = [*TASK[:2], *{"rounds"} & (varied[0] | varied[1]), *{"topology"} & varied[0] & varied[1]]
-    expected = ratios_of(a, b, on)
+    varied = [{key for key in keys if side[key].nunique() > 1} for side in (a, b)]
+    on = {*CONDITIONS} & (varied[0] | varied[1]) | varied[0] & varied[1] | {pivot} - {None}
     shown = sorted((c.mean, c.low, c.high, c.n) for c in cells_of(table, Difference))
-    np.testing.assert_allclose(shown, expected)
-    assert bool(table.warnings) == (not len(expected))
+    np.testing.assert_allclose(shown, ratios_of(a, b, on))
+    n_pairs = paired(a, b, on).ngroups
+    assert bool(table.warnings) == (not n_pairs)
 
-    contests = runs.groupby(on)["mean"].agg(["min", "nunique"])
-    bold = sorted(table.rows[r][i].summary.mean for r, i in table.bold)
-    assert bold == pytest.approx(sorted(contests["min"][contests["nunique"] > 1]))
+    # The verdict accounts for every pair.
+    lines = [line for line in table.headline.splitlines() if not line.endswith(":")]
+    counts = [re.findall(r" in (\d+)", line) or [1] for line in lines if "not compared" not in line]
+    assert sum(int(count) for of_line in counts for count in of_line) == n_pairs
+
+    # Whatever a method fixes, and the other has otherwise, is named with its value.
+    for key in {*keys} - on if n_pairs else ():
+        for method, side, other in ((first, a, b), (second, b, a)):
+            if side[key].nunique() == 1 and {*other[key]} != {*side[key]}:
+                (value,) = method["grid"][key]
+                if isinstance(value, dict):
+                    value = value.get("share", value.get("value"))
+                assert f"= {show(value)}" in table.markdown()
 
     # The settings that one of its methods varies split a claim into cases.
-    by = {"topology"} & (varied[0] | varied[1]) & {*b}
-    if len(expected := ratios_of(b, a, {*on, *by})):
-        (verdict,) = judge_all(results([first, second], claim=[CLAIM]))
-        tested = [case.comparison for case in verdict.cases]
+    expected = ratios_of(b, a, on - {pivot} | varied[0] | varied[1], finite="gap")
+    if len(expected) and not {"lr", "eval_every"} & {*keys}:  # which a claim must list in `by`
+        (verdict,) = judge_all(results([first, second], claim=[CLAIM], score=outcome))
+        tested = [c for case in verdict.cases if (c := case.comparison) and c.effect]
         np.testing.assert_allclose(sorted((c.effect, c.low, c.high, c.n) for c in tested), expected)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_best_of_each_contest_is_bold(results, seed):
+    rng = random.Random(seed)
+    keys = ["nodes", "topology", rng.choice(["problem.dim", "rounds", "noise", "weight_decay"])]
+    (first, a), (second, b) = (random_method(rng, method, keys) for method in (A, B))
+    table = table_of(results([first, second], {"format": "{:.9f}"}, score=outcome))
+    varied = [{key for key in keys if side[key].nunique() > 1} for side in (a, b)]
+    on = ({*keys} - {"topology"}) & (varied[0] | varied[1]) | varied[0] & varied[1]
+    contests = pd.concat([a, b]).assign(all=0).groupby(["all", *on])
+    best = contests["mean"].min()[contests.cell.nunique() > 1]
+    bold = sorted(table.rows[r][i].summary.mean for r, i in table.bold)
+    assert bold == pytest.approx(sorted(best[best < np.inf]))
+
+
+@pytest.mark.parametrize(
+    ("own", "words"),
+    [
+        ({"nodes": 8}, "nodes n = 8 for A, and nodes n = 4 for B"),
+        ({"noise": 0.5}, "σ = 0.5 for A, and noise on messages σ = 0 for B"),
+        ({"problem": {"dim": 3}}, "d = 3 for A, and dimension d = 2 for B"),
+        ({"rounds": 9}, "T = 9 for A, and rounds T = 4 for B"),
+    ],
+)
+def test_conditions_that_each_method_fixes_only_differ_on_request(results, own, words):
+    data = results([A | own, B], claim=[CLAIM])
+    table, (verdict,) = table_of(data), judge_all(data)
+    assert len(cells_of(table, Difference)) == len(table.bold) == 1
+    assert verdict.cases[0].comparison
+    assert words in table.markdown()
+    assert words in verdict.notes[0]
+    unasked = table_of(results([A | own, B], {"difference": []}))
+    assert not unasked.bold
+    assert not unasked.headline
+
+
+def test_crops_are_compared_with_none_on_each_data_set(results):
+    def method(base, augment):
+        problems = [DIGITS | augment, DIGITS | {"data": "mnist5k"}]
+        return base | {"grid": {"*": [{"problem": problem} for problem in problems]}}
+
+    run = {"nodes": 4, "lr": 0.1, "rounds": 4}
+    methods = [method(A, {"augment": "crop_flip"}), method(B, {})]
+    table = table_of(results(methods, {"values": ["consensus"]}, run=run))
+    assert len(cells_of(table, Difference)) == 2
+    assert "crop_flip" in table.markdown()
+
+
+def test_settings_of_a_problem_that_vary_together_still_agree(results):
+    grid = {"*": [{"problem": {"dim": d, "sigma2": d / 2}, "nodes": 2 * d} for d in (2, 3)]}
+    assert len(cells_of(table_of(results(grid=grid)), Difference)) == 2
+
+
+@pytest.mark.parametrize("own", [{"weight_decay": 0.5}, {"stop": {"every": 2}}])
+def test_own_weight_decay_and_checks_of_the_target_need_no_request(results, own):
+    stop = {"metric": "consensus", "value": 0.5}
+    run = {"problem": "quadratic", "nodes": 4, "lr": 0.1, "rounds": 4, "stop": stop}
+    assert len(table_of(results([A | own, B], {"difference": []}, run=run)).bold) == 1
 
 
 @pytest.mark.parametrize(
@@ -152,10 +254,17 @@ def test_methods_with_budgets_of_their_own_only_compete_on_request(results, layo
 
 
 def test_methods_without_a_pair_get_a_warning_and_no_verdict(results):
-    data = results([A | {"nodes": 8}, B], claim=[CLAIM])
+    methods = [A | {"noise": 0.5}, B | {"grid": {"noise": [0.0, 0.25]}}]
+    data = results(methods)
     table = table_of(data)
     assert "no difference between A and B" in warnings_on(data.suite, [table])[0]
     assert not any("paired" in note for note in table.notes)
+    assert table.headline.startswith("A against B: not compared")
+
+
+def test_a_claim_without_a_pair_is_not_tested(results):
+    methods = [A | {"rounds": "2 epochs"}, B | {"grid": {"rounds": [2, 4]}}]
+    data = results(methods, claim=[CLAIM])
     assert judge_all(data)[0].verdict == "not tested"
     assert any("cannot be tested" in note for note in data.suite.notes())
 
@@ -164,26 +273,25 @@ def test_each_of_several_methods_is_compared_with_the_last(results):
     methods = [A | {"label": "A, k=2"}, A | {"label": "A, k=n", "active": "all"}, B]
     table = table_of(results(methods, {"difference": ["A, k=2", "A, k=n", "B"]}))
     assert [row[0] for row in table.rows[3:]] == ["ratio, k=2", "ratio, k=n"]
+    assert [row[0] for row in table.format_cells()[3:]] == ["A (k=2) / B", "A (k=n) / B"]
     assert table.rows[3][1] == table_of(results()).rows[2][1]
+
+
+def test_a_list_of_pairs_compares_one_method_with_each_baseline(results):
+    methods = [A, B, {"algorithm": "allreduce", "label": "C"}]
+    table = table_of(
+        results(methods, {"difference": [["A", "B"], ["A", "C"]], "rename": {"A": "M"}})
+    )
+    assert [row[0] for row in table.format_cells()[3:]] == ["M / B", "M / C"]
+    assert [*table.to_frame()["method"][3:]] == ["ratio, A against B", "ratio, A against C"]
+    alone = [table_of(results(methods, {"difference": ["A", other]})) for other in "BC"]
+    assert cells_of(table, Difference) == [cells_of(each, Difference)[0] for each in alone]
 
 
 def test_a_value_of_zero_gives_a_row_that_is_called_a_difference(results):
     table = table_of(results(score=lambda spec: float(spec.n_active == 4)))
     assert (table.rows[2][0], table.rows[2][1].mean) == ("difference", -1)
-    assert "A minus B" in table.notes[1]
-
-
-def test_the_result_says_who_leads_where(results):
-    def gap(spec):
-        factors = {("ring", 4): 0.5, ("ring", 8): 0.5, ("star", 4): 1, ("star", 8): 2}
-        return factors[spec.topology["name"], spec.nodes] if spec.n_active == 2 else 1.0
-
-    grid = {"topology": ["ring", "star"], "nodes": [4, 8]}
-    table = table_of(results(table={"pivot": "nodes"}, grid=grid, score=gap))
-    assert result_sentence([table]) == (
-        "A leads B in 2 of 4 comparisons (ring), trails in 1 (star, n = 8) and is tied in 1."
-    )
-    assert "Active nodes: A has k = 2." in table.notes
+    assert "A minus B" in table.markdown()
 
 
 def test_the_graph_is_named_unless_the_table_asks_for_what_varies_with_it(results):

@@ -88,3 +88,15 @@ def test_nobody_is_told_to_remove_a_setting_that_some_runs_need(tables, methods)
     assert not [
         note for note in suite(grid={"*": tables}, method=methods).notes() if "active" in note
     ]
+
+
+@pytest.mark.parametrize(
+    ("allowed", "shown"),
+    [("all", [(4, 4), (8, 8)]), (["all", 2], [(4, 2), (4, 4), (8, 2), (8, 8)])],
+)
+def test_a_filter_takes_it(allowed, shown):
+    table = {"name": "t", "values": ["distance"], "where": {"active": allowed}}
+    planned = suite(method=[{"grid": {"active": [2, 3, "all"]}}], table=[table])
+    runs = planned.spec.table[0].select(planned.planned())
+    assert sorted((run.spec.nodes, run.spec.active) for run in runs) == shown
+    assert not planned.notes()

@@ -35,6 +35,12 @@ def load(write, texts):
     return load
 
 
+@pytest.mark.parametrize("key", ["grid.problem.dim", 'grid."problem.dim"'])
+def test_a_dotted_key_of_the_grid_can_be_set(load, key):
+    text = SHORT + 'grid = { "problem.dim" = [2, 3] }'
+    assert [spec.problem["dim"] for spec in load(f"{key}=[5, 6]", text=text)] == [5, 6]
+
+
 def test_a_file_without_overrides_loads_unchanged(load, source):
     assert [spec.id for spec in load()] == [
         run.spec.id for run in Suite.from_source("tiny", source).planned()

@@ -17,7 +17,7 @@ from matplotlib.transforms import ScaledTranslation
 from teleport_bench.conditions.network import is_in_seconds
 from teleport_bench.core.metrics import AXIS_LABELS, METRICS, TO_TARGET, setting
 from teleport_bench.report.csv_files import to_csv
-from teleport_bench.report.drawing import Content, Drawing, fixed_ticks, panels, render
+from teleport_bench.report.drawing import Content, Drawing, add_warning, fixed_ticks, panels, render
 from teleport_bench.report.items.panels import Layout, arrange, lines_of, runs_at
 from teleport_bench.report.layout import Titles
 from teleport_bench.report.results import ReportedRun, Results, grouped
@@ -57,14 +57,17 @@ def draw(results: Results, spec: FigureSpec) -> Drawing:
     view = layout.view
     options: dict[str, Any] = {"sharey": False}
     if layout.n_columns:
-        # Only the panels of a column share their x axis: other numbers of nodes send other bytes.
-        is_shared = not spec.curve or _rows_are_equally_long(layout)
-        options |= {"columns": layout.n_columns, "sharex": "col" if is_shared else "none"}
+        # Curves only share their x axis within a column: other numbers of nodes send other bytes.
+        of_curves = "col" if _rows_are_equally_long(layout) else "none"
+        options |= {"columns": layout.n_columns, "sharex": of_curves if spec.curve else "all"}
     points: list[Point] = []
     in_csv: list[Point] = []  # which has a reference line of several panels only once
     drawn: set[ReportedRun] = set()
     with panels(spec.name, len(layout.panels), look, **options) as (figure, grid, n_columns):
         _share_y_axes(grid, layout, n_columns)
+        if not (spec.curve or layout.n_columns):
+            for ax in grid[1:]:  # wrapped panels all keep their numbers, unlike those of a grid
+                ax.sharex(grid[0])
         for i, (ax, panel) in enumerate(zip(grid, layout.panels, strict=True)):
             runs = {run.label: run for run in runs_at(view.runs, panel.at)}
             for point in draw_panel(ax, view, spec, look, panel.at):
@@ -137,7 +140,9 @@ def draw_panel(
 
     if not spec.curve:
         runs_of_lines = [[run for run in runs if run.label in labels] for _, labels in styled]
-        _draw_against_setting(ax, spec, lines, runs_of_lines, Titles(results.runs))
+        values = sorted({x for _, x in _on_x_axis(results.runs, spec)}, key=order)
+        _draw_against_setting(ax, spec, lines, runs_of_lines, values)
+        _scale_setting_axis(ax, spec, values, Titles(results.runs))
     elif max(map(len, by_method.values()), default=0) < MIN_CURVE:
         _draw_final_values(ax, spec, lines)
     else:
@@ -159,9 +164,8 @@ def draw_panel(
         ax.yaxis.set_major_locator(ticker.LogLocator(subs=(1, 2, 5)))
         ax.yaxis.set_minor_locator(ticker.NullLocator())
         ax.yaxis.set_major_formatter("{x:,.0f}" if spec.scale >= 1 else "{x:g}")
-    for i, line in enumerate(explain_gaps(runs, spec)):
-        note = ax.text(0.02, 0.02 + 0.07 * i, line, transform=ax.transAxes, fontsize=7)
-        note.set(color="#a00000", parse_math=False, in_layout=False)
+    if gaps := explain_gaps(runs, spec):
+        add_warning(ax, gaps)
         if not spec.curve:  # curves fill the whole range of their metric
             for sibling in ax.get_shared_y_axes().get_siblings(ax):
                 sibling.set_ymargin(0.15)  # room for one note below the error bars
@@ -183,23 +187,15 @@ def points(runs: Sequence[ReportedRun], spec: FigureSpec, spread: str = "range")
     """
     # By method and x: the position on all axes, and the result of each seed.
     samples: dict[tuple[str, Any], tuple[dict[str, Any], list[Result]]] = {}
-    finished_cells = [
-        cell
-        for cell in grouped(runs, lambda run: run.seed_group).values()
-        if all(run.status == "finished" for run in cell)  # a note in the panel names the others
-    ]
     if spec.curve:
-        for cell in finished_cells:
+        for cell in _finished_cells(runs):
             if any(_lacks(run, spec.y) for run in cell):
                 continue
             for at, values in _evaluations(cell, spec.y, hold=spec.ended == "hold"):
                 _, results = samples.setdefault((cell[0].label, at[spec.x]), (at, []))
                 results += map(Result, values)
     else:
-        placed = [(run, run.value(spec.x)) for cell in finished_cells for run in cell]
-        if any(isinstance(x, str | bool) for _, x in placed):  # a categorical axis
-            placed = sorted(((run, show(x)) for run, x in placed), key=lambda pair: order(pair[1]))
-        for run, x in placed:
+        for run, x in _on_x_axis(runs, spec):
             _, results = samples.setdefault((run.label, x), ({spec.x: x}, []))
             results.append(run.result(spec.y))
     return [
@@ -208,6 +204,20 @@ def points(runs: Sequence[ReportedRun], spec: FigureSpec, spread: str = "range")
         for (label, x), (axes, results) in samples.items()
         if not any(math.isnan(result.value) for result in results)
     ]
+
+
+def _finished_cells(runs: Sequence[ReportedRun]) -> list[list[ReportedRun]]:
+    """Return the seeds of each configuration if all have finished; a note names the others."""
+    cells = grouped(runs, lambda run: run.seed_group).values()
+    return [cell for cell in cells if all(run.status == "finished" for run in cell)]
+
+
+def _on_x_axis(runs: Sequence[ReportedRun], spec: FigureSpec) -> list[tuple[ReportedRun, Any]]:
+    """Return the runs that are drawn against a setting, each with its x."""
+    placed = [(run, run.value(spec.x)) for cell in _finished_cells(runs) for run in cell]
+    if any(isinstance(x, str | bool) for _, x in placed):  # a categorical axis
+        return sorted(((run, show(x)) for run, x in placed), key=lambda pair: order(pair[1]))
+    return placed
 
 
 def _lacks(run: ReportedRun, metric: str) -> bool:
@@ -339,14 +349,20 @@ def _draw_against_setting(
     spec: FigureSpec,
     lines: Sequence[Line],
     runs_of_lines: Sequence[Sequence[ReportedRun]],
-    titles: Titles,
+    values: Sequence[Any],
 ) -> None:
     """Draw final values against a setting, with a line for each method and bars for the spread.
 
-    Where runs missed their target, the bound is drawn as a hollow marker with an arrow up.
+    `values` are those of all panels. Where runs missed their target, the bound is drawn as a hollow
+    marker with an arrow up.
     """
-    values = sorted({point[spec.x] for _, curve in lines for point in curve}, key=order)
-    place = {v: i if isinstance(v, str) else v for i, v in enumerate(values)}
+    # Other panels may make the axis categorical, although this one only has numbers.
+    names = {value: i for i, value in enumerate(values) if isinstance(value, str)}
+    place = {
+        point[spec.x]: names[show(point[spec.x])] if names else point[spec.x]
+        for _, curve in lines
+        for point in curve
+    }
     drawn = []
     for (style, unsorted), runs in zip(lines, runs_of_lines, strict=True):
         if curve := sorted(unsorted, key=lambda p: order(p[spec.x])):
@@ -373,7 +389,6 @@ def _draw_against_setting(
             ax.update_datalim([(0, 1.8 * y)], updatex=False)  # room for the arrow
         for artist in artists:
             artist.set_transform(shifted)  # only now, as the axes take their limits from data
-    _scale_setting_axis(ax, spec, values, titles)
 
 
 def breaks(values: Sequence[Any], runs: Sequence[ReportedRun], spec: FigureSpec) -> list[int]:
@@ -427,8 +442,6 @@ def _scale_setting_axis(ax: Axes, spec: FigureSpec, values: Sequence[Any], title
         ax.set_xticks(range(len(values)), [titles.of(spec.x, value) for value in values])
         ax.margins(x=0.2)
     numbers = [v for v in values if not isinstance(v, str)]
-    locator = ax.xaxis.get_major_locator()  # the panels of a column share it
-    earlier_ticks = locator() if isinstance(locator, ticker.FixedLocator) else []
     is_count = spec.x in ("nodes", "active")
     # `frexp` gives the mantissa 0.5 exactly for powers of two.
     powers_of_two = all(v > 0 and math.frexp(v)[0] == 0.5 for v in numbers)
@@ -438,7 +451,7 @@ def _scale_setting_axis(ax: Axes, spec: FigureSpec, values: Sequence[Any], title
     elif numbers and (is_count or spans_decade or (powers_of_two and len(numbers) > 1)):
         ax.set_xscale("log", base=2 if is_count or powers_of_two else 10)
         ax.margins(x=0.12)
-        fixed_ticks(ax.xaxis, sorted({*numbers, *earlier_ticks}))
+        fixed_ticks(ax.xaxis, numbers)
         if not is_count:
             ax.xaxis.set_major_formatter("{x:g}")
         elif numbers[-1] >= 10_000:

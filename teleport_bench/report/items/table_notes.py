@@ -15,7 +15,7 @@ from teleport_bench.report.table import Cell, Stat, Table, listed
 from teleport_bench.suite.checks import TUNED_SETTINGS
 from teleport_bench.suite.items import TableSpec, of_metric
 
-CENSORED = Legend("A value after > is a lower bound, since some runs ended before the target.")
+CENSORED = Legend("Not reached: some runs ended before the target, so the mean is a lower bound.")
 BOLD = Legend("The best mean of each comparison is bold.", Audience.PAGE | Audience.PAPER)
 
 
@@ -54,9 +54,9 @@ def _title_and_legend(
     says_percent = re.search(r"(?i)per ?cent|\(%\)|\bin %", spec.caption)
     scales = {name: of_metric(spec.scale, name, 1.0) for name in metrics}
     scales = {name: 1.0 if says_percent and s == 100 else s for name, s in scales.items()}
-    what = _capitalised("; ".join(_with_unit(name, scales[name]) for name in metrics))
+    what = _as_title("; ".join(_with_unit(name, scales[name]) for name in metrics))
     is_in_caption = len(spec.values) == 1 and _mentions(spec.caption, metrics[0])
-    legend: list[str] = [Legend(f"{_capitalised(spread)}.")]
+    legend: list[str] = [Legend(f"{spread.capitalize()}.")]
     if spec.caption and (is_named or is_in_caption):
         legend += _notes_on_scales(scales)
     elif spec.caption:
@@ -100,6 +100,7 @@ def _notes_on_scales(scales: dict[str, float]) -> Iterator[Legend]:
         yield Legend(f"Values{which} are {words}.")
 
 
-def _capitalised(text: str) -> str:
-    """Begin a text with a capital, unless it begins with a formula such as f(x)."""
-    return text[0].upper() + text[1:] if re.match(r"[a-z]{3,}\b(?!\()", text) else text
+def _as_title(labels: str) -> str:
+    """Begin the labels of metrics with a capital, or with a word if a formula comes first."""
+    begins_with_word = re.match(r"[^\W\d_]{3,}\b(?!\()", labels)
+    return labels[0].upper() + labels[1:] if begins_with_word else f"Final {labels}"
