@@ -273,7 +273,7 @@ def test_each_of_several_methods_is_compared_with_the_last(results):
     methods = [A | {"label": "A, k=2"}, A | {"label": "A, k=n", "active": "all"}, B]
     table = table_of(results(methods, {"difference": ["A, k=2", "A, k=n", "B"]}))
     assert [row[0] for row in table.rows[3:]] == ["ratio, k=2", "ratio, k=n"]
-    assert [row[0] for row in table.format_cells()[3:]] == ["A (k=2) / B", "A (k=n) / B"]
+    assert [row[0] for row in table.format_cells()[3:]] == ["k=2 / B", "k=n / B"]
     assert table.rows[3][1] == table_of(results()).rows[2][1]
 
 

@@ -55,15 +55,22 @@ def csv_suffix(spec: TableSpec, method: str, baseline: str) -> str:
         return ""
     if len({*baselines}) > 1:
         return f", {in_prose(method)} against {in_prose(baseline)}"
-    has_one_stem = len({label.partition(", ")[0] for label in methods}) == 1
-    return ", " + (method.split(", ", 1)[-1] if has_one_stem else method)
+    return ", " + method.removeprefix(_common_stem(spec))
+
+
+def _common_stem(spec: TableSpec) -> str:
+    """Return "A, " if the methods that meet baselines are variants such as "A, k=2"."""
+    methods = {method for method, _ in spec.pairs}
+    stem, *others = {label.partition(", ")[0] for label in methods}
+    return f"{stem}, " if len(methods) > 1 and not others else ""
 
 
 def with_both_names(spec: TableSpec, word: str, method: str, baseline: str) -> str:
-    """Label a row `A − B` or `A / B`, or `A vs. B` if it has both differences and ratios."""
+    """Label a row `A minus B` or `A / B`, or `A vs. B` if it has both differences and ratios."""
     has_both = len({METRICS[name].log for name in spec.values}) > 1
-    sign = "/" if word == "ratio" else "vs." if has_both else "−"
-    return f"{in_prose(method)} {sign} {in_prose(baseline)}"
+    sign = "/" if word == "ratio" else "vs." if has_both else "minus"
+    # The rows above have the whole labels. With both of them, few tables would fit a paper.
+    return f"{in_prose(method.removeprefix(_common_stem(spec)))} {sign} {in_prose(baseline)}"
 
 
 def explain(cells: Collection[Cell], spec: TableSpec, n_seeds: int) -> list[Legend]:
