@@ -29,7 +29,7 @@ class Size(NamedTuple):
     """The unit of the letters' widths. Small sizes of Computer Modern are relatively wider."""
 
 
-SIZES = (Size(8, 9.5, 4, 8.5), Size(8, 9.5, 2.5, 8.5), Size(7, 8, 2, 7.97))
+SIZES = (Size(8, 9.5, 4, 8.5), Size(8, 9.5, 3, 8.5), Size(7, 8, 4, 7.97), Size(7, 8, 3, 7.97))
 """A table takes the first one with which it fits best."""
 
 
@@ -91,14 +91,19 @@ def typeset(grids: Sequence[Grid], points: float) -> Typeset:
     return min(tried, key=faults)
 
 
-def floats(tables: Sequence[Typeset], caption: Sequence[str], label: str, kind: str) -> str:
-    """Return a float of a kind such as "table*" for each part, given its caption's sentences."""
-    sentences = [" ".join(text.split()) for text in caption]
-    text = " ".join(each if each.endswith((".", "?", "!")) else f"{each}." for each in sentences)
+def floats(
+    tables: Sequence[Typeset], captions: Sequence[Sequence[str]], label: str, kind: str
+) -> str:
+    """Return a float of a kind such as "table*" for each part, given each table's sentences."""
     label = re.sub(r"[^A-Za-z0-9:/_.-]", "-", label)
+    sources = []
+    for table, caption in zip(tables, captions, strict=True):
+        sentences = [" ".join(text.split()) for text in caption]
+        text = " ".join(s if s.endswith((".", "?", "!")) else f"{s}." for s in sentences)
+        sources.append((text, table.source(table.parts[:1])))
+        sources += [(f"{text} (Continued.)", table.source([part])) for part in table.parts[1:]]
     lines = []
-    sources = [table.source([part]) for table in tables for part in table.parts]
-    for number, source in enumerate(sources, 1):
+    for number, (text, source) in enumerate(sources, 1):
         lines += [
             rf"\begin{{{kind}}}[tp]\centering",
             rf"\caption{{{latex(text)}}}",

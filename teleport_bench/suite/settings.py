@@ -14,6 +14,7 @@ from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.quantities import size_of
 from teleport_bench.core.registry import TOPOLOGIES
 from teleport_bench.spec.run import RunSpec, flatten
+from teleport_bench.spec.settings import ALL_NODES
 
 Scalar = str | bool | int | float
 
@@ -62,10 +63,19 @@ def value_of(settings: Mapping[str, Scalar], key: str) -> Scalar | None:
     return component_text(options_of(settings, key))
 
 
+def names_of_value(settings: Mapping[str, Scalar], key: str) -> list[Scalar | None]:
+    """Return the values by which a filter may select a run: its own, and "all" if k = n."""
+    value = value_of(settings, key)
+    return [value, ALL_NODES] if key == "active" and value == settings.get("nodes") else [value]
+
+
 def meets(settings: Mapping[str, Scalar], conditions: Mapping[str, Any]) -> bool:
     """Tell whether a run has the value, or one of the list of values, of each key of a filter."""
     return all(
-        value_of(settings, key) in (allowed if isinstance(allowed, list) else [allowed])
+        any(
+            value in (allowed if isinstance(allowed, list) else [allowed])
+            for value in names_of_value(settings, key)
+        )
         for key, allowed in conditions.items()
     )
 
