@@ -35,7 +35,7 @@ MANY_NODES = 96
 """A second size in the table, which shows how the rate of consensus scales."""
 ROUNDS = 3
 """The number of rounds that are drawn of a graph that changes."""
-COLUMNS = 5
+COLUMNS = 6
 """The number of graphs side by side in the figure."""
 
 OPTIONS: dict[str, dict[str, Any]] = {

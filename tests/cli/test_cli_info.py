@@ -71,7 +71,8 @@ def test_old_things_are_out_of_view_and_still_found(bench):
 
 def test_list_finds_entries_with_all_of_the_words(bench):
     done = bench("list", "topology", "Ring")
-    assert done.out.split()[:2] == ["topology", "ring"]
+    assert done.out.split()[:2] == ["topology", "one_peer_ring"]
+    assert "\n  ring " in done.out
     assert "algorithm" not in done.out
     done = bench("list", "dsgdd")
     assert done.code == 2

@@ -226,7 +226,7 @@ def test_a_spec_cannot_be_changed():
 BAD = [  # tests/bad_suites has the mistakes that a suite can make, too
     ({"holders": "fixed", **TELEPORTATION}, ["'holders', which is an option of teleportation"]),
     ({"algorithm": "DSGD"}, ["unknown algorithm 'DSGD'; did you mean 'dsgd'?"]),
-    ({"algorithm": {"name": "dsgd", "compressor": "sign"}}, ["'compressor', and none exists"]),
+    ({"algorithm": {"name": "qg_dsgdm", "compressor": "sign"}}, ["'compressor', and none exists"]),
     ({"algorithm": {"name": "dsgd", "holders": "fixed"}}, ["unknown key 'holders'"]),
     ({"byzantine": 0.2}, ["byzantine: expected a table, got 0.2"]),
     ({"topology": 3}, ["expected a topology name", "got 3"]),
