@@ -119,7 +119,8 @@ def test_the_differences_of_trained_models_follow_from_the_raw_records(k):
     with lzma.open(RESULTS / "trained" / "records.jsonl.xz", "rt") as lines:
         runs = pd.json_normalize([json.loads(line) for line in lines])
     keys = ["problem.data.name", "topology.name", "nodes", "algorithm.name", "active"]
-    cells = runs[runs["spec.momentum"] > 0].groupby([f"spec.{key}" for key in keys])
+    is_usual = (runs["spec.momentum"] > 0) & runs["spec.algorithm.gossip_momentum"].isna()
+    cells = runs[is_usual].groupby([f"spec.{key}" for key in keys])
 
     def reported(*cell):
         runs = cells.get_group(cell).sort_values(["spec.lr", "spec.seed"])
@@ -127,7 +128,9 @@ def test_the_differences_of_trained_models_follow_from_the_raw_records(k):
         trials, runs = runs[runs["spec.seed"] == 100], runs[runs["spec.seed"] < 100]
         assert len(trials) == 7
         scores = trials.query("status == 'finished'")["curves.validation_accuracy_rows"].str[-1]
-        assert runs["spec.lr"].tolist() == 5 * [trials["spec.lr"][scores.idxmax()]]
+        # Of equal scores, the smaller learning rate wins.
+        runs = runs[runs["spec.lr"] == trials["spec.lr"][scores.round(12).idxmax()]]
+        assert runs["spec.seed"].tolist() == [*range(5)]
         return runs["curves.test_accuracy_rows"].str[-1].tolist()
 
     rows = table("trained", "equal-rounds").query(f"method == 'difference, k={k or 'n'}'")
@@ -154,6 +157,48 @@ def test_the_page_has_the_leads_of_trained_models(n, graph):
         )
         k_and_share = f"16 | {Fraction(16, n)}" if method.endswith("16") else "n | 1"
         assert f"| {n} | {graph} | {k_and_share} | {cells} |" in page
+
+
+@functools.cache
+def reported_on_cifar10():
+    """Return the raw records of the reported seeds of the untimed runs with momentum."""
+    with lzma.open(RESULTS / "trained" / "records.jsonl.xz", "rt") as lines:
+        runs = pd.json_normalize([json.loads(line) for line in lines if '"cifar10"' in line])
+    return runs.query("`spec.seed` < 100 and `spec.momentum` > 0 and `spec.rounds` == 5000")
+
+
+def seeds_on_cifar10(algorithm, graph, n, *, gossiped=False):
+    runs = reported_on_cifar10()
+    runs = runs[runs["spec.algorithm.gossip_momentum"].notna() == gossiped]
+    runs = runs[runs["spec.active"] == (n if algorithm == "dsgd" else 16)]
+    cells = runs.groupby(["spec.algorithm.name", "spec.topology.name", "spec.nodes"])
+    return cells.get_group((algorithm, graph, n)).sort_values("spec.seed")
+
+
+@pytest.mark.parametrize(
+    ("graph", "gossiped"),
+    [("ring", False), ("one_peer_ring", False), ("exponential", False), ("exponential", True)],
+)
+def test_the_page_s_table_of_the_stronger_dsgd_follows_from_the_raw_records(graph, gossiped):
+    cells = [graph.replace("_peer_", "-peer "), "gossiped momentum" if gossiped else "usual"]
+    accuracies = []
+    for algorithm, has_option in (("dsgd", gossiped), ("teleportation", False)):
+        runs = seeds_on_cifar10(algorithm, graph, 16, gossiped=has_option)
+        accuracies.append(100 * runs["curves.test_accuracy_rows"].str[-1].to_numpy(float))
+        gigabytes = runs["curves.bytes_total"].str[-1].mean() / 1e9
+        cells += [f"{accuracies[-1].mean():.1f}", f"{gigabytes:.0f}"]
+    low, high = stats.ttest_rel(*reversed(accuracies)).confidence_interval()
+    cells.append(f"{(low + high) / 2:+.1f} ± {(high - low) / 2:.1f}")
+    assert f"| {' | '.join(cells)} |" in (RESULTS / "README.md").read_text("utf-8")
+
+
+def test_the_page_has_the_lead_of_the_mean_model_halfway():
+    dsgd, teleportation = (
+        seeds_on_cifar10(name, "base", 64)["curves.test_accuracy"].str[25].mean()
+        for name in ("dsgd", "teleportation")
+    )
+    sentence = f"mean models differ by only {100 * (teleportation - dsgd):.1f} points"
+    assert sentence in (RESULTS / "README.md").read_text("utf-8")
 
 
 @pytest.mark.parametrize("graph", ["ring", "Base-2"])
