@@ -50,7 +50,7 @@ def one_peer_ring(n_nodes: int) -> Topology:
     Source: the name is from Wang et al. 2025, "From promise to practice".
     """
     if n_nodes <= 2:
-        return ring(n_nodes)
+        return static(circulant(n_nodes, [-1, 1]))
     check_size(n_nodes, 6 * n_nodes, FROM_PAIRS)
     links = [(i, (i + 1) % n_nodes) for i in range(n_nodes)]
     matchings = [links[::2], links[1::2]]
