@@ -79,7 +79,7 @@ class Rules:
             tuning_rules,
             counts_idle_nodes=lengths is None,
             adds_named_latency=is_stored,
-            tie_tolerance=0.0 if WITH_EXACT_TIES.fullmatch(name) else TIE_TOLERANCE,
+            tie_tolerance=0.0 if WITH_EXACT_TIES.fullmatch(str(name)) else TIE_TOLERANCE,
         )
 
     @classmethod
