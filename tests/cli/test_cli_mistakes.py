@@ -105,8 +105,8 @@ def test_a_mistake_in_a_command_is_explained(
 
 
 def test_a_folder_of_suites_may_end_in_a_slash(bench: Callable[..., Any], tmp_path: Path) -> None:
-    done = bench("report", "paper/", "--out", tmp_path)
-    assert f"{tmp_path / 'paper'}" in done.err
+    done = bench("report", "when/", "--out", tmp_path)
+    assert f"{tmp_path / 'when'}" in done.err
     assert "has no results" in done.err
 
 

@@ -335,9 +335,9 @@ def test_titles_only_have_the_options_that_tell_data_sets_apart():
 
 
 @pytest.mark.parametrize("layout", [{}, {"rows": "problem.dim"}])
-@pytest.mark.parametrize("x", ["nodes", "optimizer"])
+@pytest.mark.parametrize("x", ["nodes", "topology"])
 def test_panels_against_a_setting_share_its_axis(results, drawn, layout, x):
-    values = {"nodes": [4, 8, 16], "optimizer": ["adamw", "muon", "sgd"]}[x]
+    values = {"nodes": [4, 8, 16], "topology": ["complete", "exponential", "ring"]}[x]
     points = [{x: value, "problem": {"dim": 2}} for value in values]
     points += [{x: values[1], "problem": {"dim": 3}}]
     grid = {"*": [{"nodes": 4} | point for point in points], "seed": [0, 1]}

@@ -107,7 +107,7 @@ def test_a_page_begins_with_the_result_the_first_figure_and_the_verdicts(hand):
         *("<h1>A tiny suite", "Holds in both cases:</b> It is lower (f(x̄) − f*)."),
         *('<figure id="finals">', '<h3 id="claim-lower">'),
         "holds</span><br>It is lower (f(x̄) − f*).",
-        *('<h3 id="claim-lower-consensus">', "open</span>", "lower (consensus distance"),
+        *('<h3 id="claim-lower-consensus">', "open</span>", "<br>It is lower (consensus"),
         *('id="tables."', "30 reported runs: 30 finished."),
     ]
     at = [page.find(text) for text in places]
