@@ -32,12 +32,14 @@ def follow(tmp_path, monkeypatch, bench):
     """Return a function that follows a page in an empty folder, and returns its Python names."""
     monkeypatch.chdir(tmp_path)
     mpl.use("agg")
+    outputs = []
 
     def execute(line):
         program, *words = shlex.split(line, comments=True)
         if program == "teleport-bench":
             outcome = bench(*words)
             assert outcome.code == 0, (line, outcome.err)
+            outputs.append(outcome.out)
         elif "--standalone" in words:
             command = [sys.executable, "-m", "torch.distributed.run", *words]
             subprocess.run(command, check=True, timeout=300)
@@ -55,6 +57,8 @@ def follow(tmp_path, monkeypatch, bench):
             elif language == "sh":
                 for line in block.replace("\\\n", "").splitlines():
                     execute(line)
+            elif language == "text":  # what the last command has printed
+                assert " ".join(block.split()) in " ".join(outputs[-1].split())
             elif language == "latex":
                 Path("paper.tex").write_text(block)
             else:

@@ -131,7 +131,7 @@ def test_progress_on_a_terminal_counts_later_runs_and_hides_unknown_times(
     work = sum(spec.n_active * spec.rounds for spec in given)
     with Meter() as meter:
         meter.stage("reading data")
-        assert screen.getvalue().endswith("reading data ...")
+        assert screen.getvalue().endswith("reading data ...\r")
         meter.start(given)
         shares: list[float] = []
         for phase in ("tuning", "reported"):
