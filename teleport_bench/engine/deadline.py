@@ -6,6 +6,8 @@ import bisect
 import contextlib
 from collections.abc import Iterator
 
+from torch import Tensor
+
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.costs.budgets import TOLERANCE, Limits
 from teleport_bench.engine.context import Context
@@ -25,7 +27,11 @@ class Deadline:
 
     Attributes:
         has_passed: Whether the last round has exceeded the budget.
+        is_due: Whether an evaluation is due after the last round.
+        x_before: The parameters before the last round, (models, parameters).
     """
+
+    x_before: Tensor
 
     def __init__(self, context: Context, tally: Tally) -> None:
         spec = context.run.spec
@@ -37,24 +43,35 @@ class Deadline:
         self._draws = context.draws
         self._schedule = schedule_of(spec)
         self._evaluations = context.run.evaluations()[:-1]  # the end is evaluated when it comes
+        self._logged = context.logged
         self.has_passed = False
+        self.is_due = False
         self._progress = 0
-        self.spend(len(tally.counted))
+        self._spend(len(tally.counted))
 
     @contextlib.contextmanager
-    def scheduled(self, t: int) -> Iterator[None]:
-        """Scale the step size of round t by the schedule, in this block."""
+    def spending(self, t: int, x: Tensor) -> Iterator[None]:
+        """Schedule and charge round t, which the `with` block computes from the parameters x.
+
+        If the round exceeds the budget, what it has logged is undone.
+        """
+        self.x_before = x.clone()
+        logged_before = {name: values.clone() for name, values in self._logged.items()}
         lr = self._draws.lr[t % BLOCK]
         unscaled = lr.clone()
         lr *= float(self._schedule(min(self._progress, self._rounds - 1)))
         yield
         lr.copy_(unscaled)  # later blocks may use the same tensor
+        self._spend(t + 1)
+        if self.has_passed:
+            self._logged.clear()
+            self._logged.update(logged_before)
 
-    def spend(self, rounds: int) -> bool:
-        """Take note that so many rounds are made, and tell whether an evaluation is due."""
+    def _spend(self, rounds: int) -> None:
+        """Take note that so many rounds are made."""
         share, _ = self._limits.nearest(rounds)
         self.has_passed = share > 1 + TOLERANCE
         n_passed = bisect.bisect_right(self._evaluations, self._progress)
         self._progress = max(rounds, int(share * self._rounds))
-        is_due = bisect.bisect_right(self._evaluations, self._progress) > n_passed
-        return is_due or rounds == self._rounds
+        has_reached_next = bisect.bisect_right(self._evaluations, self._progress) > n_passed
+        self.is_due = has_reached_next or rounds == self._rounds

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import bisect
 import functools
-import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -147,11 +147,12 @@ class Fleet(OfFleet):
         """The parameters of all models at the last evaluation, (models, parameters)."""
         self._evaluation_rounds = set(run.evaluations())
         self._target_rounds = set(run.target_checks())
-        self._stops = self._evaluation_rounds | self._target_rounds
+        self._stops = sorted(self._evaluation_rounds | self._target_rounds)
         """The numbers of rounds after which training pauses to compute metrics."""
-        self._has_warned_of_calls = False
+        # A run with a budget counts its true costs, so calls that were not foreseen do no harm.
+        self._warns_of_calls = not self.spec.budget
         self._pacer = Pacer()
-        self._slow_evaluations = EvaluationWatch(run, sorted(self._stops))
+        self._slow_evaluations = EvaluationWatch(run, self._stops)
 
     @functools.cached_property
     def recorder(self) -> Recorder:
@@ -190,7 +191,7 @@ class Fleet(OfFleet):
         """Compute all rounds, or stop early once every run has diverged or reached its target.
 
         Args:
-            on_tick: Called with the progress after each block of rounds and each evaluation.
+            on_tick: Called with the progress after each stretch of rounds and each evaluation.
             checkpoint: Where the state is saved from time to time. If it already has a usable
                 state, the fleet resumes from there.
 
@@ -200,61 +201,78 @@ class Fleet(OfFleet):
         Raises:
             SharedFleetError: If the runs turn out to need fleets of their own.
         """
-        draws = self.context.draws
         n_rounds = self.spec.rounds
         n_rows = self.stack.n_rows
-        recorder = self.recorder
+        with ExitStack() as contexts:
+            state = self._prepare(contexts, on_tick, checkpoint)
+            deadline = Deadline(self.context, self.recorder.tally) if self.spec.budget else None
+            for first, last in self._stretches(is_paced=checkpoint is not None):
+                with deadline.spending(first, state["x"]) if deadline else nullcontext():
+                    state = self._train(state, first, last)
+                if deadline and deadline.has_passed:
+                    self._end_before_last_round(deadline.x_before, state["x"], on_tick)
+                    break
+                self.made = last
+                on_tick(Tick((last - first) * n_rows, last))
+                is_due = deadline.is_due if deadline else None
+                self.evaluate(last, state["x"], on_tick, is_due=is_due)
+                self._slow_evaluations.check(last, self.phases)
+                if self.recorder.ended.all():
+                    break
+                if checkpoint and last < n_rounds:
+                    self._save_if_due(checkpoint, last, state)
+            if self.made < n_rounds:  # the rounds that were not needed count as progress
+                on_tick(Tick((n_rounds - self.made) * n_rows, n_rounds))
+            return self.recorder.outcomes()
+
+    def _prepare(
+        self, contexts: ExitStack, on_tick: Callable[[Tick], None], checkpoint: Checkpoint | None
+    ) -> State:
+        """Enter the contexts that training needs, and return the state with which it begins."""
         if self._watches_steps:
-            self.round_engine.counted = recorder.tally.count_calls()
+            self.round_engine.counted = self.recorder.tally.count_calls()
         if self._users_code and self._users_code.may_draw and self.engine != "graph":
             self.round_engine.seeded = self._seeded
-        with ExitStack() as contexts:
-            contexts.enter_context(on_device(self.stack.device))
-            if self.engine == "compiled":  # the C++ library has its own threads
-                contexts.enter_context(native.pool_alone())
-            begin, state = self._start_or_resume(on_tick, checkpoint)
-            if checkpoint:
-                sigterm.hold()
-            self._review_calls(begin)
-            deadline = Deadline(self.context, recorder.tally) if self.spec.budget else None
-            first_block = begin // BLOCK
-            contexts.enter_context(draws.drawing(first_block, busy=self.round_engine.busy))
-            for block_start in range(first_block * BLOCK, n_rounds, BLOCK):
-                with self.context.phases("data"):
-                    recorder.count(block_start, draws.take())
-                if deadline:
-                    for t in range(max(block_start, begin), min(block_start + BLOCK, n_rounds)):
-                        state = self._advance_within(deadline, state, t, on_tick)
-                        if deadline.has_passed or recorder.ended.all():
-                            on_tick(Tick((n_rounds - self.made) * n_rows, n_rounds))
-                            return recorder.outcomes()
-                        if checkpoint:
-                            self._save_if_due(checkpoint, t + 1, state)
-                    continue
-                for first, last in self._split_block(block_start, begin):
-                    # With checkpoints, slow rounds are computed in short stretches, so that the
-                    # state can be saved in between. The last one is saved after its evaluation.
-                    stretches = (
-                        self._pacer.stretches(first, last) if checkpoint else [(first, last)]
-                    )
-                    for stretch_start, stretch_end in stretches:
-                        state = self.round_engine.advance(
-                            state, block_start, stretch_start, stretch_end
-                        )
-                        self._check_independence()
-                        self._review_calls(stretch_end)
-                        if checkpoint and stretch_end < last:
-                            self._save_if_due(checkpoint, stretch_end, state)
-                    self.made = last
-                    on_tick(Tick((last - first) * n_rows, last))
-                    self.evaluate(last, state["x"], on_tick)
-                    self._slow_evaluations.check(last, self.phases)
-                    if recorder.ended.all():
-                        on_tick(Tick((n_rounds - last) * n_rows, n_rounds))
-                        return recorder.outcomes()
-                    if checkpoint and last < n_rounds:
-                        self._save_if_due(checkpoint, last, state)
-        return recorder.outcomes()
+        contexts.enter_context(on_device(self.stack.device))
+        if self.engine == "compiled":  # the C++ library has its own threads
+            contexts.enter_context(native.pool_alone())
+        state = self._start_or_resume(on_tick, checkpoint)
+        if checkpoint:
+            sigterm.hold()
+        self._review_calls(self.made)
+        first_block = self.made // BLOCK
+        contexts.enter_context(self.context.draws.drawing(first_block, busy=self.round_engine.busy))
+        return state
+
+    def _stretches(self, *, is_paced: bool) -> Iterator[tuple[int, int]]:
+        """Yield the remaining rounds as half-open ranges, each with its random choices loaded.
+
+        A range ends where metrics are due, and with its block of 64 rounds of random choices.
+        If it is paced, it also ends after about a second, so that a checkpoint can be saved.
+        """
+        n_rounds = self.spec.rounds
+        first = self.made
+        for block_start in range(first - first % BLOCK, n_rounds, BLOCK):
+            with self.context.phases("data"):
+                self.recorder.count(block_start, self.context.draws.take())
+            block_end = min(block_start + BLOCK, n_rounds)
+            while first < block_end:
+                next_stop = self._stops[bisect.bisect_right(self._stops, first)]
+                last = min(block_end, next_stop)
+                if self.spec.budget:  # it may be spent after any round
+                    last = first + 1
+                elif is_paced:
+                    last = min(last, first + self._pacer.length)
+                yield first, last
+                first = last
+
+    def _train(self, state: State, first: int, last: int) -> State:
+        """Compute the rounds from `first` to before `last`, which lie in one block."""
+        with self._pacer.timing(last - first):
+            state = self.round_engine.advance(state, first - first % BLOCK, first, last)
+        self._check_independence()
+        self._review_calls(last)
+        return state
 
     def _check_independence(self) -> None:
         """Raise SharedFleetError if steps have done what the rehearsed rounds did not show."""
@@ -284,41 +302,28 @@ class Fleet(OfFleet):
         if not counted.watches(rounds):
             self.round_engine.counted = None
             self.recorder.tally.trust_facts()
-        elif counted.doubt is Doubt.DIFFERS and not self._has_warned_of_calls:
-            self._has_warned_of_calls = True
+        elif counted.doubt is Doubt.DIFFERS and self._warns_of_calls:
+            self._warns_of_calls = False
             warn(
                 f"algorithm '{self.spec.algorithm['name']}' {Doubt.DIFFERS.value}. Its record has "
                 "the true costs, but budgets and tb.simulate of its spec do not: only decide by "
                 "options, the state's values and members of r"
             )
 
-    def _advance_within(
-        self, deadline: Deadline, state: State, t: int, on_tick: Callable[[Tick], None]
-    ) -> State:
-        """Compute round t of a run with a budget. If it exceeds that, the run ends before it."""
-        before = state["x"].clone()
-        logged = self.context.logged
-        logged_before = {name: values.clone() for name, values in logged.items()}
-        with deadline.scheduled(t):
-            state = self.round_engine.advance(state, t - t % BLOCK, t, t + 1)
-        is_due = deadline.spend(t + 1)
-        if not deadline.has_passed:
-            self.made = t + 1
-            on_tick(Tick(self.stack.n_rows, t + 1))
-            self.evaluate(t + 1, state["x"], on_tick, is_due=is_due)
-        elif self.recorder.evaluations[-1].values["rounds"][0] < t:
-            self._target_rounds.discard(t)  # it has been checked
-            logged.clear()
-            logged |= logged_before
-            self.evaluate(t, before, on_tick, is_due=True)
-        elif self.final is state["x"]:  # the step has changed it in place
+    def _end_before_last_round(
+        self, before: Tensor, after: Tensor, on_tick: Callable[[Tick], None]
+    ) -> None:
+        """End a run with the parameters that it had before the round that exceeded its budget."""
+        if self.recorder.evaluations[-1].values["rounds"][0] < self.made:
+            self._target_rounds.discard(self.made)  # it has been checked
+            self.evaluate(self.made, before, on_tick, is_due=True)
+        elif self.final is after:  # the step has changed it in place
             self.final = before
-        return state
 
     def _start_or_resume(
         self, on_tick: Callable[[Tick], None], checkpoint: Checkpoint | None
-    ) -> tuple[int, State]:
-        """Return the first round to compute and the state before it, and report the progress."""
+    ) -> State:
+        """Return the state before round 0 or that of the checkpoint, and report the progress."""
         saved = checkpoint.load() if checkpoint else None
         if self._users_code or not saved:  # a user's `start` may also set attributes
             with self._seeded.round(-1):
@@ -326,11 +331,12 @@ class Fleet(OfFleet):
         if checkpoint:
             self.watch_variables()
         if not saved:
+            self.made = 0
             self.evaluate(0, state["x"], on_tick)
-            return 0, state
+            return state
         self.restore_progress(saved, on_tick)
         state = {name: x.to(self.stack.device) for name, x in saved["state"].items()}
-        return self.made, self.context.checked(state, "the checkpoint")
+        return self.context.checked(state, "the checkpoint")
 
     def progress(self, t: int) -> dict[str, Any]:
         """Return what a checkpoint after t rounds saves besides the algorithm's state."""
@@ -345,16 +351,6 @@ class Fleet(OfFleet):
         on_tick(Tick(begin * self.stack.n_rows, begin))
         for evaluation in self.recorder.evaluations:
             on_tick(Tick(0, begin, evaluation=evaluation))
-
-    def _split_block(self, block_start: int, begin: int) -> Iterator[tuple[int, int]]:
-        """Split a block of 64 rounds into ranges, each ending where metrics must be computed.
-
-        The ranges are half-open. Rounds before `begin`, where a run resumes, are left out.
-        """
-        first = max(block_start, begin)
-        end = min(block_start + BLOCK, self.spec.rounds)
-        stops = self._stops.intersection(range(first + 1, end))
-        return itertools.pairwise(sorted({first, end} | stops))
 
     def _save_if_due(self, checkpoint: Checkpoint, t: int, state: State) -> None:
         """Save a checkpoint after t rounds if one is due. Round t must be evaluated already."""

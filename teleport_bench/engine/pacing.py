@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 
 from teleport_bench.core.seeds import BLOCK
 
@@ -19,25 +20,18 @@ def rounds_in(seconds: float, seconds_per_round: float) -> int:
 
 
 class Pacer:
-    """Chooses how many rounds to compute before the next pause, from the speed so far."""
+    """Chooses how many rounds to compute before the next pause, from the speed so far.
+
+    Attributes:
+        length: That number of rounds.
+    """
 
     def __init__(self) -> None:
-        self._length = 1  # the first round may take hours
+        self.length = 1  # the first round may take hours
 
-    def stretches(self, first: int, last: int) -> Iterator[tuple[int, int]]:
-        """Divide rounds into ranges, each of which the caller computes before asking for the next.
-
-        Args:
-            first: The first round.
-            last: The round after the last one.
-
-        Yields:
-            The first round of each range, and the round after its last one.
-        """
-        while first < last:
-            end = min(first + self._length, last)
-            began = time.perf_counter()
-            yield first, end
-            seconds_per_round = (time.perf_counter() - began) / (end - first)
-            self._length = rounds_in(STRETCH_SECONDS, seconds_per_round)
-            first = end
+    @contextmanager
+    def timing(self, rounds: int) -> Iterator[None]:
+        """Measure the speed in a `with` block that computes so many rounds."""
+        began = time.perf_counter()
+        yield
+        self.length = rounds_in(STRETCH_SECONDS, (time.perf_counter() - began) / rounds)
