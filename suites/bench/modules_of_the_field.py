@@ -50,6 +50,13 @@ def lenet_with_group_norm() -> nn.Module:
     return Classifier(features, 576, 10)
 
 
+def lenet_of_our_comparison() -> nn.Module:
+    """Return the built-in model `lenet`, which the suite versus/trained trains."""
+    features = [*stages(3, 6, kernel=5), nn.GroupNorm(2, 6)]
+    features += [*stages(6, 16, kernel=5), nn.GroupNorm(4, 16)]
+    return Classifier(features, 400, 120, 84, 10)
+
+
 def vgg11() -> nn.Module:
     features: list[nn.Module] = []
     for stage in ((3, 64), (64, 128), (128, 256, 256), (256, 512, 512), (512, 512, 512)):
@@ -237,6 +244,7 @@ CIFAR = (3, 32, 32)
 FEMNIST = (1, 28, 28)
 
 FIELD = {
+    "LeNet of our comparison": FieldCase(lenet_of_our_comparison, CIFAR, 10, 16, nodes=16),
     # in the style of decentralizepy
     "logistic regression, FEMNIST": FieldCase(lambda: Classifier([], 784, 62), FEMNIST, 62, 16),
     "CNN, FEMNIST": FieldCase(

@@ -19,6 +19,7 @@ import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+import batched_rivals
 import floors
 import module_rivals
 import modules
@@ -445,6 +446,8 @@ PLAIN = {
     "vmap": module_rivals.Vmap,
     "flat loop": module_rivals.FlatLoop,
     "flat loop in channels_last": module_rivals.ChannelsLastLoop,
+    "batched layers": batched_rivals.BatchedClassifier,
+    "batched transformer": batched_rivals.BatchedGPT,
 }
 """The plain alternatives. The entrant "best" is the fastest of them."""
 
@@ -515,7 +518,7 @@ def checked_alternatives(
         rival = PLAIN[name](spec, case.make, device)
         try:
             difference = (rival.advance(CHECKED)[1] - expected).norm()
-        except RuntimeError:  # vmap lacks an operation, or channels_last has no images
+        except RuntimeError:  # vmap lacks an operation, or the rival is for other models
             continue
         assert loop.fleet.draws or difference <= tolerance, name  # its dropout has other masks
         alternatives[name] = rival

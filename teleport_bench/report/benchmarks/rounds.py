@@ -221,9 +221,10 @@ def _modules(modules: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
     ]
     if "over_best" in modules:
         notes.append(
-            "best: the fastest of these two and of a flat loop, which copies nothing and mixes by "
-            "one product. The models of modules_of_the_field.py have their own batches, and only "
-            "race against the best."
+            "best: the fastest of these two, of a flat loop, which copies nothing and mixes by "
+            "one product, and of layers that compute all nodes at once, by grouped convolutions "
+            "and batched products. The models of modules_of_the_field.py have their own batches, "
+            "and only race against the best."
         )
     return Table.of("modules", "Rounds of torch modules", rows, notes=notes)
 
