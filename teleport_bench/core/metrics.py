@@ -196,7 +196,7 @@ Every run records them.
 
 SPENT = {
     name: Metric(AXES[name], "lower", "{:,.0f}", log=True)
-    for name in ("rounds", "gradients", "bytes_per_node")
+    for name in ("rounds", "gradients", "bytes_total", "bytes_per_node")
 }
 """The axes whose final values a table can show, such as the rounds that a budget has paid for."""
 METRICS.add_built_in(SPENT)

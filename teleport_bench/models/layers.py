@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any, ClassVar
 
 import numpy as np
@@ -24,14 +24,20 @@ Shape = tuple[int, ...]
 
 GROUPED = ("cuda",)
 """The device types on which the convolutions of all models are computed as one grouped convolution,
-since a call costs more there than its arithmetic. On the CPU that is slower: the gradients of four
-models then take 1.7 to 2.2 times as long for VGG-11, 1.4 to 2 times for ResNet-20, and up to a
-third longer for LeNet.
+since a call costs more there than its arithmetic. For the CPU, see `FEW_FILTERS`.
 """
 MAX_GROUPS = 65_535
 """The most groups in a call of GroupNorm there: CUDA's backward pass has them in a grid's y."""
 MAX_VALUES = 2**31 - 1
 """The most values in a tensor of activations there: CUDA's pooling counts them in int32."""
+
+FEW_FILTERS = 16
+"""On the CPU, gradients take grouped convolutions if none of the model's has more filters. So few
+leave vector lanes empty, which other models can fill. Wider models, such as ResNet-20 and VGG-11,
+gain too little: suites/bench/studies/grouped_convolutions.py measures both kinds.
+"""
+MODELS_IN_CACHE = 16
+"""How many models share such a convolution. The activations of more would leave the cache."""
 
 
 def side_by_side(x: Tensor) -> Tensor:
@@ -134,7 +140,7 @@ class Conv2d(Layer):
         return self.row_by_row(x, *params)
 
     def row_by_row(self, x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
-        """Convolve with one call for each model, which is faster on the CPU.
+        """Convolve with one call for each model.
 
         Args:
             x: Activations, (models, batch, channels, height, width).
@@ -173,6 +179,15 @@ class Conv2d(Layer):
 
     def products(self, shape: Shape) -> int:
         return math.prod(self.output(shape)) * self.channels * self.kernel**2
+
+
+class ChannelsLastConv2d(Conv2d):
+    """A grouped convolution in `channels_last`, the memory format in which the CPU gains by it."""
+
+    def __call__(self, x: Tensor, *params: Tensor) -> Tensor:
+        # This only copies before the first layer, since the others keep the format.
+        pixels = x.permute(1, 3, 4, 0, 2).contiguous()
+        return self.grouped(pixels.permute(3, 0, 4, 1, 2), *params)
 
 
 @dataclass
@@ -311,6 +326,21 @@ def _most_groups(layers: Sequence[Layer]) -> int:
     return max([1, *own, *nested])
 
 
+def grouped_for_cpu(layers: Sequence[Layer]) -> list[Layer]:
+    """Return equivalent layers whose convolutions are grouped, in `channels_last`."""
+    grouped: list[Layer] = []
+    for layer in layers:
+        if isinstance(layer, Conv2d):
+            grouped.append(ChannelsLastConv2d(**asdict(layer)))
+        elif isinstance(layer, Residual):
+            grouped.append(Residual(grouped_for_cpu(layer.body), layer.stride))
+        elif isinstance(layer, MaxPool2d) and grouped and isinstance(grouped[-1], ReLU):
+            grouped.insert(-1, layer)  # the result is the same, and ReLU has fewer values
+        else:
+            grouped.append(layer)
+    return grouped
+
+
 def _parameter_names(layers: Sequence[Layer], prefix: str = "") -> Iterator[str]:
     """Yield the names that `nn.Sequential` gives to the parameters of its layers."""
     for i, layer in enumerate(layers):
@@ -421,9 +451,36 @@ class Chain:
         if labels.ndim == 1:
             inputs = inputs.expand(len(x), *inputs.shape)
             labels = labels.expand(len(x), *labels.shape)
+        if not self.groups_on_cpu(len(x), x.device, x.dtype):
+            return self._backpropagate(self.logits, x, inputs, labels)
+        grouped = grouped_for_cpu(self.layers)
+
+        def logits(params: Sequence[Tensor], images: Tensor) -> Tensor:
+            return applied(grouped, images, params)
+
+        n_parts = math.ceil(len(x) / MODELS_IN_CACHE)
+        parts = zip(*(each.tensor_split(n_parts) for each in (x, inputs, labels)), strict=True)
+        return torch.cat([self._backpropagate(logits, *part) for part in parts])
+
+    def groups_on_cpu(self, rows: int, device: torch.device, dtype: torch.dtype) -> bool:
+        """Tell whether the gradients of so many models take grouped convolutions on the CPU."""
+        filters = [shape[0] for shape in self._shapes if len(shape) == 4]
+        is_narrow = bool(filters) and max(filters) <= FEW_FILTERS
+        # Without oneDNN, which lacks float64, torch computes one group after the other.
+        has_kernels = dtype == torch.float32 and torch.backends.mkldnn.is_available()
+        return rows > 1 and device.type == "cpu" and is_narrow and has_kernels
+
+    def _backpropagate(
+        self,
+        logits: Callable[[Sequence[Tensor], Tensor], Tensor],
+        x: Tensor,
+        inputs: Tensor,
+        labels: Tensor,
+    ) -> Tensor:
+        """Return the gradients (models, parameters) of the cross-entropy of these logits."""
         leaves = [view.detach().requires_grad_() for view in self.views(x)]
         with torch.enable_grad():
-            scores = self.logits(leaves, inputs).flatten(0, 1)
+            scores = logits(leaves, inputs).flatten(0, 1)
             # a mean over each batch, and a sum over the models: each model gets its own gradient
             loss = F.cross_entropy(scores, labels.flatten(), reduction="sum") / labels.shape[1]
             gradients = torch.autograd.grad(loss, leaves)

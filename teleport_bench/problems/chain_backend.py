@@ -14,7 +14,7 @@ from torch.nn import functional as F
 from teleport_bench.data.sets import MAX_EVALUATION_BATCH
 from teleport_bench.gradients.loop import Statistics
 from teleport_bench.models import Chain
-from teleport_bench.models.layers import ReLU
+from teleport_bench.models.layers import MODELS_IN_CACHE, ReLU
 from teleport_bench.native.chain import is_supported, program_of
 from teleport_bench.native.graph import Program
 from teleport_bench.problems.backend import Backend
@@ -62,7 +62,9 @@ class ChainBackend(Backend):
         # autograd keeps the output. The backward pass of a layer adds two more.
         inputs = zip(self._chain.layers, activations, strict=False)
         kept = sum(activations) - sum(size for layer, size in inputs if isinstance(layer, ReLU))
-        step = rows * (batch_size * (kept + 2 * max(activations)) + self._chain.n_params)
+        is_grouped = self._chain.groups_on_cpu(rows, device, self._problem.dtype)
+        at_once = min(rows, MODELS_IN_CACHE) if is_grouped else rows
+        step = at_once * batch_size * (kept + 2 * max(activations)) + rows * self._chain.n_params
         # an evaluation holds the input and the output of one layer
         rows_per_pass = min(rows, models_per_chunk(MAX_EVALUATION_BATCH * activations[0]))
         largest_layer = max(before + after for before, after in itertools.pairwise(activations))

@@ -166,6 +166,29 @@ def test_rows_as_groups_of_one_call_equal_separate_calls(name, monkeypatch):
     assert (rounded - alone).norm() < 0.05 * alone.norm()
 
 
+@pytest.mark.parametrize(
+    ("name", "shape", "rows"),
+    [("small_cnn", (1, 7, 7), 35), ("lenet", (3, 32, 32), 17), ("lenet", (1, 17, 20), 2)],
+)
+def test_narrow_models_share_convolutions_on_the_cpu_with_the_gradients_of_each(name, shape, rows):
+    network = build(name, shape)
+    x, inputs = parameters(network, rows), random(rows, 3, *shape)
+    labels = torch.arange(3 * rows).view(rows, 3) % 10
+    cpu = torch.device("cpu")
+    assert network.groups_on_cpu(rows, cpu, torch.float32) == torch.backends.mkldnn.is_available()
+    assert not network.groups_on_cpu(rows, cpu, torch.float64)
+    for batch in ((inputs, labels), (inputs[0], labels[0])):
+        expected = network.gradients(x, *batch)
+        found = network.gradients(x.float(), batch[0].float(), batch[1])
+        assert ((found - expected).norm(dim=1) < 1e-4 * expected.norm(dim=1)).all()
+
+
+@pytest.mark.parametrize("name", ["mlp", "vgg11", "resnet20"])
+def test_other_models_share_no_convolutions_on_the_cpu(name):
+    network = build(name, (3, 32, 32), **NARROW.get(name, {}))
+    assert not network.groups_on_cpu(8, torch.device("cpu"), torch.float32)
+
+
 def test_initial_parameters_are_reproducible_and_differ_between_seeds(network):
     first, same, other = (network.init(np.random.default_rng(seed)) for seed in (0, 0, 1))
     assert first.shape == (network.n_params,)

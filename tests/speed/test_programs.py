@@ -26,6 +26,7 @@ PROGRAMS = {
     "studies/asynchronous.py": (["--repetitions=1"], "swift"),
     "studies/devices.py": (["--gradients=64"], "on_fast_phones"),
     "studies/estimates.py": (["mlp, digits"], "mlp, digits"),
+    "studies/grouped_convolutions.py": (["small_cnn", "--turns=1"], "small_cnn"),
     "studies/many_nodes.py": (["--nodes=16"], "GiB"),
     "studies/tasks.py": (["seeds", "quadratic"], "quadratic"),
     "studies/traffic.py": (["lenet"], "operations"),
