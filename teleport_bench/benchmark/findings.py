@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import re
 from collections.abc import Iterator, Sequence
 
@@ -12,7 +13,7 @@ from teleport_bench.benchmark.ranks import REFERENCE, Standings, advantage, with
 from teleport_bench.benchmark.tasks import FIXED_GRAPH, Task
 from teleport_bench.core.errors import counted
 from teleport_bench.report.ranks import is_ahead
-from teleport_bench.report.statistics import format_advantage
+from teleport_bench.report.statistics import Comparison, format_advantage
 from teleport_bench.report.table import Cell, Table, in_prose, listed
 
 SUBJECT = "teleportation"
@@ -41,7 +42,7 @@ def overview_table(standings: Sequence[Standings]) -> Table:
         row |= {key: _standing(each, key) for key in (REFERENCE, SUBJECT)}
         rows.append(row)
     heads = {"decides": "what decides", "first": "first, or tied for first"}
-    heads |= {REFERENCE: "D-SGD", SUBJECT: "TELEPORTATION"}
+    heads |= {REFERENCE: "rank of D-SGD", SUBJECT: "rank of TELEPORTATION"}
     notes = [scope_of_findings(standings)]
     if any(each.task.track == FIXED_GRAPH for each in standings):
         notes.append(
@@ -142,6 +143,11 @@ def _on_subject(standings: Standings, placed: list[Entry]) -> Iterator[str]:
     elif dsgd:
         text += f", and is {_compared(standings, subject, dsgd)}"
     yield f"{text}."
+    if dsgd and is_ahead(advantage(standings.task, subject, dsgd)):
+        # A lead over the usual baseline alone could flatter, so name the best form of it too.
+        forms = (each for each in placed if each.is_baseline and each.label.startswith(dsgd.label))
+        if (strongest := next(forms, dsgd)) is not dsgd:
+            yield f"It is {_compared(standings, subject, strongest)}."
     variant = next(entry for entry in placed if entry.key.startswith(SUBJECT) and not entry.fixed)
     if is_ahead(advantage(standings.task, variant, subject)):
         yield f"Its variant `{variant.method}` has rank {standings.describe(variant.label)}."
@@ -152,7 +158,16 @@ def _compared(standings: Standings, a: Entry, b: Entry) -> str:
     task = standings.task
     for words, gain in (("ahead of", advantage(task, a, b)), ("behind", advantage(task, b, a))):
         if is_ahead(gain):
-            # The words have the direction, so the number needs no sign.
-            size = format_advantage(task.metric, gain).lstrip("+").replace("×", "a factor of ")
+            size = _size(task, gain)
             return f"{words} {in_prose(b.label)}" + (f" by {size}" if size else "")
     return f"tied with {in_prose(b.label)}"
+
+
+def _size(task: Task, gain: Comparison) -> str:
+    """Write a lead for a sentence, whose words have its direction: accuracies in points."""
+    if "accuracy" in task.score and not gain.ratio:
+        in_percent = dataclasses.replace(task.metric, format="{:.1%}")
+        size = format_advantage(in_percent, gain).replace("%", "").replace(" [", " points [")
+    else:
+        size = format_advantage(task.metric, gain).replace("×", "a factor of ")
+    return size.lstrip("+")

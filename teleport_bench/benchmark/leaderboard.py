@@ -48,6 +48,10 @@ def _front_page(ranking: Ranking) -> Iterator[str]:
     """Yield the paragraphs of the page with the findings, and with the places on each task."""
     main = without_case_studies(ranking.standings)
     yield "# Leaderboard"
+    yield (
+        "This page ranks methods of decentralized learning on fixed tasks, after equal simulated "
+        "time and equal tuning. Each task links to its full ranking."
+    )
     if overview := ranking.tables.get("overview"):
         yield re.sub(r"(?m)^\| (\S+-v\d+)", _link_to_task, _grid(overview))
         yield " ".join(overview.notes)

@@ -225,6 +225,15 @@ def test_findings_only_claim_what_the_intervals_show():
     )
 
 
+def test_a_lead_over_dsgd_is_also_stated_over_its_best_form_and_in_points():
+    task = tasks.all_tasks()["devices-v3"]
+    text = findings(Standings.of(task, baselines(task)))
+    assert (
+        "is ahead of D-SGD by 22.9 points [20.8, 25.0]. "
+        "It is ahead of D-SGD on a fixed subset by 4.2 points [2.8, 5.6]."
+    ) in text
+
+
 def test_streaming_diloco_waits_for_diloco_and_only_it_starts_from_there(tmp_path):
     task = tasks.all_tasks()["logistic-v2"]
     order = [each.name for of, each in missing_baselines(tmp_path) if of.family == "logistic"]

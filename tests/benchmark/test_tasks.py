@@ -302,6 +302,7 @@ def test_the_page_of_the_leaderboard_begins_with_the_findings(name, is_baseline,
         "What was found",
         "A &lt;b&gt; &amp; B, TELEPORTATION (ahead) and 2 others",
         f"1 convex task, and for the {1 + len(others)} methods that a task lists below.",
+        "rank of TELEPORTATION",
         "12 of 36, tied with D-SGD",
     ):
         assert (text in beginning) == has_findings
