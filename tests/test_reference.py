@@ -86,7 +86,7 @@ def test_the_public_names_of_modules_are_those_that_releases_pin() -> None:
 
 def test_sections_of_docstrings_are_rendered_and_not_copied() -> None:
     components = (REFERENCE / "components.md").read_text()
-    assert "| `final` | The fraction of the step size that is left" in components
+    assert "| `final` | The fraction of the learning rate that is left" in components
     for page in (components, (REFERENCE / "suite.md").read_text()):
         assert not re.search(r"^(Args|Returns|Raises|Attributes|Example):", page, re.MULTILINE)
 

@@ -78,7 +78,7 @@ the mean of {curves["seed"].nunique()} seeds.
 - The authors' `notebook/visualization.ipynb` has pictures of Base-2, Base-3 and Base-4 on 5 and 6
   nodes. Our graphs have the same links in each of their 19 rounds.
 - Their notebook on CIFAR-10 printed a final test accuracy of 87.1 % on Base-2 and of 85.6 % on the
-  one-peer exponential graph, with seed 0 and the step size 0.1. We have not reproduced these.
+  one-peer exponential graph, with seed 0 and the learning rate 0.1. We have not reproduced these.
 """
 
 

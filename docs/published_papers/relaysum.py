@@ -45,8 +45,9 @@ def section() -> str:
 ![Rounds to the target against the number of nodes](relaysum_fig2/figures/rounds-against-nodes.svg)
 
 Fig. 2 counts the rounds until f(x̄) - f* < 1e-6 on random quadratics. The authors'
-[notebook]({SOURCE}) printed the tuned step size and the rounds of each run. With the same functions
-and step sizes, **{runs["equal"].sum()} of {len(runs)} runs take exactly as many rounds** here. The
+[notebook]({SOURCE}) printed the tuned learning rate and the rounds of each run.
+With the same functions and learning rates,
+**{runs["equal"].sum()} of {len(runs)} runs take exactly as many rounds** here. The
 last three columns show one run: seed 0, with the most nodes and the most heterogeneity.
 
 {markdown_table(header, rows)}

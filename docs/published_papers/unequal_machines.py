@@ -19,7 +19,7 @@ THEIRS = {
     "D-SGD": (260 / 16, {"iid": 28.6, "dirichlet": 13.0}),
 }
 """By method: their training tasks over the active nodes, and their accuracy in percent for each
-partition, at the step size 0.01."""
+partition, at the learning rate 0.01."""
 
 
 def _spread(accuracy: pd.Series[float]) -> str:
@@ -41,8 +41,8 @@ def section() -> str:
             rows.append([str(label), "ours", made, *map(_spread, ours)])
     header = ["method and budget", "simulator", "rounds", "accuracy in %, iid", "alpha = 0.1"]
     return f"""
-Sixteen nodes train a LeNet with GroupNorm on CIFAR-10, with 5 local steps and the step size 0.01.
-A quarter of them has 8 times the bandwidth of the others, and sending takes far longer than
+Sixteen nodes train a LeNet with GroupNorm on CIFAR-10, with 5 local steps and the learning rate
+0.01. A quarter of them has 8 times the bandwidth of the others, and sending takes far longer than
 computing. TELEPORTATION has 4 tokens on a ring, and D-SGD a 3-regular graph.
 
 [Their numbers]({SUMMARY}) are from one seed of a tuning stage, on 1,000 validation images. Their
@@ -69,8 +69,8 @@ PAPER = Paper(
     suites=(SUITE,),
     state="reproduced",
     missing=(
-        "Only TELEPORTATION on CIFAR-10 is compared, at one of their two step sizes. The source is "
-        "a repository's preliminary result, not a paper."
+        "Only TELEPORTATION on CIFAR-10 is compared, at one of their two learning rates. The "
+        "source is a repository's preliminary result, not a paper."
     ),
     section=section,
 )

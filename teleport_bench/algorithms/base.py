@@ -82,11 +82,11 @@ IN_PAIRS = ("pairs", "background")
 
 @dataclass(frozen=True)
 class Rate:
-    """A coefficient that depends on the step size: `factor * eta ** power`.
+    """A coefficient that depends on the learning rate: `factor * eta ** power`.
 
-    Runs with different step sizes advance together, so each model has its own eta. `Round.lr` is
-    therefore a `Rate` and not a float. Negate it, multiply it by a number or divide a number by it,
-    and pass the result to `Round.combine`. Where eta is 0, 1 / eta counts as 0.
+    Runs with different learning rates advance together, so each model has its own eta. `Round.lr`
+    is therefore a `Rate` and not a float. Negate it, multiply it by a number or divide a number by
+    it, and pass the result to `Round.combine`. Where eta is 0, 1 / eta counts as 0.
 
     Example:
         >>> from teleport_bench.algorithms import Rate
@@ -101,7 +101,7 @@ class Rate:
     """The constant factor."""
 
     power: int = 1
-    """The power of the step size: 1 or -1."""
+    """The power of the learning rate: 1 or -1."""
 
     def __neg__(self) -> Rate:
         return -1.0 * self
@@ -189,13 +189,13 @@ class Round(Protocol):
 
     @property
     def lr(self) -> Rate:
-        """The step size eta of this round, as a coefficient for `combine`."""
+        """The learning rate eta of this round, as a coefficient for `combine`."""
 
     def step_sizes(self) -> Tensor:
-        """Return the step size eta of this round as a tensor, for steps that are not linear in it.
+        """Return this round's learning rate eta as a tensor, for steps that are not linear in it.
 
         Returns:
-            Each model's step size, (models, 1). It is 0 at a node that takes no step in this round.
+            Each model's learning rate, (models, 1). It is 0 at a node that skips this round's step.
 
         Example:
             >>> def step(state, r):
@@ -667,7 +667,7 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
     exact: ClassVar[bool] = False
     """Whether heterogeneous data cause no bias.
 
-    If True, all models converge to the global minimum with a constant step size and exact
+    If True, all models converge to the global minimum with a constant learning rate and exact
     gradients, even if the minima of the nodes differ.
     """
 
@@ -731,9 +731,9 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
     """The values of its options that a search with `trials` tries, the same for all problems.
 
     Each option has a list or a `tb.Range`, as in `{"consensus_lr": tb.Range(0.01, 1, log=True)}`.
-    The suite adds those of its shared settings that the method has: step size, momentum, local
-    steps, k and graph. So `{}` suits a method without other options. With None, only the step size
-    and k are searched, unless the suite has `per_seed`.
+    The suite adds those of its shared settings that the method has: learning rate, momentum, local
+    steps, k and graph. So `{}` suits a method without other options. With None, only the learning
+    rate and k are searched, unless the suite has `per_seed`.
 
     The dict may also list values of the run's `momentum`, `nesterov`,
     `topology`, `optimizer`, `mixing`, `clip`, `accumulate` and `ending`. A climb starts from the
@@ -747,7 +747,7 @@ class Algorithm(AdoptsEarlierAttributes, ABC):
     """
 
     lr_scale: ClassVar[float] = 1.0
-    """The factor on the step sizes of such a search, if the method needs others than SGD does."""
+    """The factor on the learning rates of such a search, if the method needs others than SGD."""
 
     tb_simpler: ClassVar[str | None] = None
     """The method from whose tuned settings a climb starts.

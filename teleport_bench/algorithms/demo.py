@@ -36,10 +36,10 @@ class DeMo(Algorithm):
         x   <- x - eta (sign(IDCT(q)) + lambda x)                   the same x at every node
 
     DCT is the cosine transform of each chunk of a layer, and lambda is the run's `weight_decay`.
-    Every parameter moves by eta in a round, so the method needs step sizes like those of AdamW, and
-    a schedule that lowers them. The equations and defaults are those of the authors' code, where
-    the messages are an all-gather too. Indices of 16 bits are our choice, and so is treating a
-    convolution as a matrix with a row for each output channel.
+    Every parameter moves by eta in a round, so the method needs learning rates like those of AdamW,
+    and a schedule that lowers them. The equations and defaults are those of the authors' code,
+    where the messages are an all-gather too. Indices of 16 bits are our choice, and so is treating
+    a convolution as a matrix with a row for each output channel.
 
     Source: Peng, Quesnelle and Kingma 2024, "DeMo: Decoupled momentum optimization",
     https://arxiv.org/abs/2411.19870.

@@ -51,7 +51,7 @@ class DiLoCo(WithErrorFeedback):
     Args:
         local_steps: The number H of steps between two all-reduces. The default is our choice for
             small problems.
-        outer_lr: The step size of the outer step.
+        outer_lr: The learning rate of the outer step.
         outer_momentum: The momentum mu of the outer step.
         mean_by: Whether the mean comes from an "all_reduce" or from a "server".
         compressor: The compressor C of the outer gradients, or "none".

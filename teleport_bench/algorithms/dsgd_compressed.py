@@ -14,8 +14,8 @@ class DSGDCompressed(Algorithm):
 
     This is the simplest way to save bytes, and so the baseline of every method that compresses. W
     is doubly stochastic, so the error of C cancels in the mean over the models. It keeps them apart
-    by an amount that does not shrink with the step size, so C should be precise: for 8 bits, set
-    `compressor = { name = "qsgd", bits = 8 }`. A momentum buffer stays at its node.
+    by an amount that does not shrink with the learning rate, so C should be precise: for 8 bits,
+    set `compressor = { name = "qsgd", bits = 8 }`. A momentum buffer stays at its node.
 
     Source: this baseline is ours, with the gossip of differences in Koloskova, Stich and Jaggi
     2019, https://arxiv.org/abs/1902.00340.

@@ -42,7 +42,7 @@ class EagerDiLoCo(WithErrorFeedback):
 
     Args:
         local_steps: The number H of steps between two all-reduces.
-        outer_lr: The step size of the outer step.
+        outer_lr: The learning rate of the outer step.
         outer_momentum: The momentum mu of the outer step.
         mean_by: Whether the mean comes from an "all_reduce" or from a "server".
         compressor: The compressor C of the outer gradients, or "none".

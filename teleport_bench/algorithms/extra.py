@@ -20,7 +20,7 @@ class Extra(Algorithm):
         x <- (I + W) x - (I + W)/2 x_old - eta g + eta_old g_old      in later rounds
 
     With exact gradients all nodes converge to the minimum for any data. Unlike in `nids`, gradients
-    are not mixed, and the largest stable step size depends on the smallest eigenvalue of W.
+    are not mixed, and the largest stable learning rate depends on the smallest eigenvalue of W.
 
     The code computes the same iterates with a correction c, which starts at 0, and one gossip:
 

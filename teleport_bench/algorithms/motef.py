@@ -46,7 +46,7 @@ class MoTEF(Algorithm):
         compressor: The compressor C.
         consensus_lr: The step size gamma of the gossips. Stronger compression needs a smaller one.
         gradient_weight: The weight lambda of a new gradient in the momentum m. More noise needs a
-            smaller one, and that a smaller step size.
+            smaller one, and that a smaller learning rate.
     """
 
     label = "MoTEF"

@@ -1,4 +1,4 @@
-"""NIDS: an exact method whose step size does not depend on the graph."""
+"""NIDS: an exact method whose learning rate does not depend on the graph."""
 
 from pydantic import PositiveFloat
 
@@ -13,15 +13,15 @@ from teleport_bench.core.spaces import Range
 
 @ALGORITHMS.register("nids")
 class NIDS(Algorithm):
-    """NIDS: like EXTRA, but gradients are mixed too, so the step size is independent of the graph.
+    """NIDS: like EXTRA, but gradients are mixed too, so one learning rate suits every graph.
 
         x <- x - eta g                                    in round 0, without a gossip
         x <- V (2 x - x_old - eta g + eta_old g_old)      in later rounds; V = I + gamma (W - I)
 
     With exact gradients and L-smooth convex objectives, all nodes converge to the minimum for any
     data and any eta < 2 / L. With gamma = 1/2 the method is `exact_diffusion`, except for round 0.
-    The code keeps a correction c, as `d2` does. The paper's proximal step, and its different step
-    sizes at different nodes, are not implemented.
+    The code keeps a correction c, as `d2` does. The paper's proximal step, and its different
+    learning rates at different nodes, are not implemented.
 
     Source: Li, Shi and Yan 2019, "A decentralized proximal-gradient method with network independent
     step-sizes and separated convergence rates", https://arxiv.org/abs/1704.07807.

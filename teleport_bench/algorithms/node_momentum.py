@@ -68,7 +68,7 @@ class NodeMomentum:
         d  = m, or g + beta m with Nesterov's momentum
 
     The method uses d in place of the gradient g, as `torch.optim.SGD` does. If it has idle nodes,
-    those with the step size 0 keep their m, since they have not paid for a gradient.
+    those with the learning rate 0 keep their m, since they have not paid for a gradient.
     """
 
     def __init__(self, algorithm: Algorithm, state: State, r: Round) -> None:

@@ -28,7 +28,7 @@ class NoLoCo(Algorithm):
     Args:
         local_steps: The number H of steps between two exchanges. The default is our choice for
             small problems.
-        outer_lr: The step size of the outer step, beta in the paper.
+        outer_lr: The learning rate of the outer step, beta in the paper.
         outer_momentum: The momentum mu of the outer step.
     """
 

@@ -20,8 +20,8 @@ class SampledAggregator(Algorithm):
         x_a <- x_a - eta grad F_a(x_a)     E times, each on a fresh batch
         x   <- (1/k) sum_a x_a             at the first of these nodes, the aggregator
 
-    Its iterates are those of `sampled_allreduce`. The aggregator receives k - 1 vectors. In the
-    fused form it sends the mean to the next k nodes. In the simple form it answers the k - 1, and
+    Its iterates are those of `sampled_allreduce`. The aggregator receives k - 1 vectors. With the
+    one-hop teleport it sends the mean to the next k nodes. With two hops it answers the k - 1, and
     each node hands the mean on.
 
     A momentum buffer goes from the a-th node of a round straight to the a-th of the next. That

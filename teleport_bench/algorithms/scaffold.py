@@ -51,7 +51,7 @@ class Scaffold(Algorithm):
     Args:
         local_steps: The number K of steps that a node takes in a round.
         sampled: The number k of nodes that take part in a round. By default all do.
-        server_lr: The step size eta_g of the server.
+        server_lr: The learning rate eta_g of the server.
         mean_by: Whether the mean comes from an "all_reduce" or from a "server".
             An all-reduce needs all nodes.
     """

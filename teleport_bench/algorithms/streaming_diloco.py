@@ -51,7 +51,7 @@ class StreamingDiLoCo(WithErrorFeedback):
         delay: The number tau of steps until the nodes use an outer step. It must be less than H.
             A number between 0 and 1 is a share of H, which is rounded down to whole steps.
         local_share: The share alpha of a node's own fragment that it then keeps.
-        outer_lr: The step size of the outer step.
+        outer_lr: The learning rate of the outer step.
         outer_momentum: The momentum mu of the outer step.
         compressor: The compressor C of the outer gradients, or "none".
         error_decay: The share rho of the compression error that is added to the next message; 0

@@ -35,8 +35,8 @@ class Teleportation(Algorithm):
         momentum_buffer: "travels" moves the buffer with its token. "stays" leaves a buffer at each
             node, which continues when the node is active again. "reset" begins every round with a
             buffer of zero, so that momentum only acts within the local steps of one round. With a
-            single local step, "reset" is SGD without momentum; with Nesterov's, its step size is (1
-            + beta) eta.
+            single local step, "reset" is SGD without momentum; with Nesterov's, its learning rate
+            is (1 + beta) eta.
         gossip_momentum: Whether the tokens average their momentum too, which doubles each message
             of the gossip: d = beta m + g, x <- W (x - eta d), m <- W d. It needs SGD with a
             momentum that travels, and always takes the network's form "simple".

@@ -162,8 +162,8 @@ def _account(run: Run, record: Record | None, rounds: int, n_params: int | None)
 def with_budget(spec: RunSpec, network: Network | None, budget: str, **settings: Any) -> RunSpec:
     """Give a run as many rounds as a budget pays for, as `rounds = "900 s"` does in a suite.
 
-    The schedule of the step size is then planned for these rounds. If the costs of the step depend
-    on its values, the run instead stops when the budget is spent.
+    The schedule of the learning rate is then planned for these rounds. If the costs of the step
+    depend on its values, the run instead stops when the budget is spent.
 
     Args:
         spec: The run. Its seed matters, since it decides the active nodes and the slow machines.

@@ -211,8 +211,8 @@ class Network(StrictModel):
     active nodes gossip in place after the last round, so that the costs after r rounds are those
     of a run with r rounds.
 
-    The fused form never sends more, and is never slower while tau <= 2. With a larger tau, two
-    preferred links in a row can be faster than the direct link.
+    The one-hop teleport never sends more, and is never slower while tau <= 2. With a larger tau,
+    two preferred links in a row can be faster than the direct link.
     """
 
     latency: NonNegativeFloat | None = None

@@ -614,7 +614,7 @@ LOSSES: Registry[Any] = Registry("loss", "teleport_bench.problems")
 PARTITIONS: Registry[Any] = Registry("partition", "teleport_bench.data")
 """The registry of rules that divide the training samples among the nodes."""
 SCHEDULES: Registry[Any] = Registry("schedule", "teleport_bench.spec.schedules")
-"""The registry of step size schedules. Each returns a function from the round to a factor."""
+"""The registry of learning rate schedules. Each returns a function from the round to a factor."""
 OPTIMIZERS: Registry[Any] = Registry(
     "optimizer", "teleport_bench.optimizers", "Optimizer", reserved=["sgd"]
 )

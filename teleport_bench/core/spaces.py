@@ -52,7 +52,7 @@ class Range:
     high: float
     """The upper end."""
     log: bool = False
-    """Whether the logarithm of the values is uniform, as suits a step size."""
+    """Whether the logarithm of the values is uniform, as suits a learning rate."""
     integer: bool = False
     """Whether the values are rounded to integers."""
     off: float | None = field(default=None, compare=False, repr=False)

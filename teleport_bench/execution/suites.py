@@ -148,7 +148,7 @@ def run_shard(
         compile: "on" for C++ or CUDA graphs, "off" for plain PyTorch, or "auto" to fall back to
             PyTorch with a warning.
         tuning_only: Whether to stop after the tuning runs. Only then are failed tuning runs
-            repeated, since another shard may already have chosen step sizes without them.
+            repeated, since another shard may already have chosen learning rates without them.
 
     Returns:
         For each shard that this one is waiting for, its number of unfinished fleets of tuning runs.

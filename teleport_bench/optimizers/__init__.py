@@ -64,13 +64,14 @@ class Optimizer(ABC):
         """
 
     def tb_decayed(self, x: Tensor) -> Tensor:
-        """Return what the weight decay lambda multiplies, for layers with their own step sizes.
+        """Return what the weight decay lambda multiplies, for layers with their own learning rates.
 
         Args:
             x: The parameters, (models, parameters).
 
         Returns:
-            x itself by default; otherwise a new tensor with each layer scaled like its step size.
+            x itself by default; otherwise a new tensor with each layer scaled like its learning
+            rate.
 
         Example:
             >>> muon = tb.OPTIMIZERS["muon"].component(adamw_factor=0.5)

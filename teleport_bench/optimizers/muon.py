@@ -57,8 +57,9 @@ class Muon(Optimizer):
         nesterov: Whether the gradient is added to the momentum once more.
         iterations: The number of Newton-Schulz iterations.
         scale: The factor s for a matrix of A rows and B columns: sqrt(max(1, A / B)) if "original",
-            or 0.2 sqrt(max(A, B)) if "match_rms_adamw", which suits the step sizes of AdamW.
-        adamw_factor: The step size of AdamW, as a multiple of eta. It also scales AdamW's decay.
+            or 0.2 sqrt(max(A, B)) if "match_rms_adamw", which suits the learning rates of AdamW.
+        adamw_factor: The learning rate of AdamW, as a multiple of eta. It also scales AdamW's
+            decay.
         hidden_only: Whether AdamW gets the weights of `torch.nn.Embedding`, and the last matrix
             that the model defines.
         adamw_layers: Further tensors for AdamW, by their names in the model's `state_dict`, such as

@@ -28,7 +28,7 @@ from teleport_bench.native.calls import Call, Rows
 class Member(NamedTuple):
     """The settings that determine a run's random choices: its active nodes, batches and noise.
 
-    Runs that agree in them, for example runs that differ only in their step size, see the same
+    Runs that agree in them, for example runs that differ only in their learning rate, see the same
     nodes, samples and noise, so these are drawn only once.
     """
 

@@ -54,8 +54,8 @@ def from_module(
             the module accepts integers. The module receives other inputs unchanged: a dict as
             keyword arguments, a tuple as positional ones.
         test: The test data, in any of these forms.
-        validation: The data on which step sizes are tuned; by default a tenth of `train` is held
-            out. With 0 there are none, and no validation metrics.
+        validation: The data on which learning rates are tuned; by default a tenth of `train` is
+            held out. With 0 there are none, and no validation metrics.
         loss: "cross_entropy", "mse", "next_token", or a function of (outputs, targets).
         metrics: Names of metrics, or functions that `tb.metric` has registered.
         partition_by: How the training samples are divided among the nodes: a partition's name, or a

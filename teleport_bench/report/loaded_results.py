@@ -120,7 +120,7 @@ class LoadedResults:
 
     @functools.cached_property
     def tuning(self) -> pd.DataFrame:
-        """A row for each run that served to tune the step size or k, with columns like `runs`."""
+        """A row for each run that tuned the learning rate or k, with columns like `runs`."""
         planned = tuning_runs(self.suite, self.records)
         frame = settings_table(planned)
         trials = [ReportedRun.of(run, self.records.get(run.spec.id)) for run in planned]

@@ -62,20 +62,20 @@ NOT_TUNED = {
 
 
 class TunedValues(StrictModel):
-    """Lists of the values that tuning tries, for the step size and for any other setting."""
+    """Lists of the values that tuning tries, for the learning rate and for any other setting."""
 
     lr: Annotated[list[PositiveFloat], AfterValidator(distinct)] = Field(
         default=[], min_length=1, validate_default=False
     )
-    """The step sizes to try. Any other setting can have such a list too, under its dotted key, as
-    in `momentum = [0.0, 0.9]` or `"algorithm.local_steps" = [1, 4]`. With `trials`, each may be a
-    range instead: `{ low = 0.01, high = 1.0, log = true }`, or with `integer = true`."""
+    """The learning rates to try. Any other setting can have such a list too, under its dotted key,
+    as in `momentum = [0.0, 0.9]` or `"algorithm.local_steps" = [1, 4]`. With `trials`, each may be
+    a range instead: `{ low = 0.01, high = 1.0, log = true }`, or with `integer = true`."""
     others: dict[str, list[Any] | dict[str, Any]] = {}
     """The lists of the other settings, which a suite writes next to `lr`, and all ranges."""
 
     @property
     def by_key(self) -> dict[str, Any]:
-        """The list or range of each tuned setting, with the step size, by dotted key."""
+        """The list or range of each tuned setting, with the learning rate, by dotted key."""
         return ({"lr": self.lr} if self.lr else {}) | self.others
 
     @model_validator(mode="before")
@@ -118,8 +118,8 @@ class Tune(TunedValues):
     """Tuning: each configuration of the suite tries every combination of values, on separate seeds.
 
     The combination with the best mean final metric is chosen, unless one of its runs diverges. Ties
-    go to the smaller number of active nodes, then to the smaller step size, and then to the value
-    that is listed first. Scores within a relative 1e-12 of each other are tied.
+    go to the smaller number of active nodes, then to the smaller learning rate, and then to the
+    value that is listed first. Scores within a relative 1e-12 of each other are tied.
     """
 
     seeds: Annotated[list[NonNegativeInt], AfterValidator(distinct)] = Field(min_length=1)
@@ -151,9 +151,9 @@ class Tune(TunedValues):
     """How often a climb finally tries every single change of its best setting, in at most half as
     many further trials each time. Three help if one step in a list changes the score a lot."""
     pair_sweeps: Annotated[int, Field(ge=0, le=MAX_STAGES)] = 0
-    """How often a climb then changes one or two settings of its best one, and tunes the step size
-    of these changes, in about as many further trials each time. Three help if the best step size
-    lies just below the limit of stability, which other settings move."""
+    """How often a climb then changes one or two settings of its best one, and tunes the learning
+    rate of these changes, in about as many further trials each time. Three help if the best
+    learning rate lies just below the limit of stability, which other settings move."""
     short_trials: Annotated[float, Field(gt=0, lt=1)] | None = None
     """For costly runs: the share of their length that the trials of a climb get, such as 0.1. Only
     the settings in `whole_runs` of its winner are then tuned on whole runs, with the first seed."""
@@ -172,8 +172,8 @@ class Tune(TunedValues):
     from which every method starts instead."""
     max_rise: Annotated[float, Field(gt=1)] | None = None
     """If set, trials are also evaluated while they run, and one counts as diverged if its `metric`
-    is ever above so many times its first value. On a quadratic, a step size that decays can bring a
-    run back from any height. Such a trial may win, and then diverge when it is reported."""
+    is ever above so many times its first value. On a quadratic, a learning rate that decays can
+    bring a run back from any height. Such a trial may win, and then diverge when it is reported."""
     declared: bool = True
     """Whether a search with `trials` adapts the settings to each algorithm and adds its
     `search_space`. If false, all methods search exactly what the suite lists."""
@@ -291,7 +291,7 @@ def is_by_seed(start: Mapping[str, Any]) -> bool:
 
 
 def _check_start(name: str, settings: Mapping[str, Any]) -> None:
-    """Raise a validation error if a start has an unknown setting, or an invalid step size."""
+    """Raise a validation error if a start has an unknown setting, or an invalid learning rate."""
     if unknown := [key for key in settings if not is_tuned_setting(key)]:
         remedy = suggest_name(unknown[0], RunSpec.model_fields)
         raise error_at(("start", f"{name} has no setting {brief(unknown[0])}{remedy}"))

@@ -351,7 +351,7 @@ class Run(OfRun):
     problem: Problem
     """The problem, which is shared with other runs."""
     schedule: Factor
-    """The factor on the step size, as a function of the round."""
+    """The factor on the learning rate, as a function of the round."""
     optimizer: Optimizer
     """The local optimiser."""
     rule: MixingRule
@@ -691,7 +691,7 @@ def member_of(spec: RunSpec) -> Member:
 
 
 def family_of(spec: RunSpec) -> tuple[int, ...]:
-    """Return a key that is equal for specs that differ only in seed and step size.
+    """Return a key that is equal for specs that differ only in seed and learning rate.
 
     The key consists of the `id()` of every other setting, because hashing them would slow down
     large sweeps. It is therefore only valid while the specs are alive.
@@ -700,7 +700,7 @@ def family_of(spec: RunSpec) -> tuple[int, ...]:
 
 
 def is_plain_lr(lr: Any) -> bool:
-    """Tell whether a step size is valid in every run."""
+    """Tell whether a learning rate is valid in every run."""
     return type(lr) is float and 0 < lr < math.inf
 
 

@@ -1,4 +1,4 @@
-"""Step size schedules. Each returns a function from the round t to a factor on the step size."""
+"""Schedules. Each returns a function from the round t to a factor on the learning rate."""
 
 from __future__ import annotations
 
@@ -29,29 +29,29 @@ def _with_warmup(factor: Factor, warmup: int) -> Factor:
 
 @SCHEDULES.register("constant")
 def constant(rounds: int, *, warmup: Warmup = 0) -> Factor:  # noqa: ARG001
-    """A constant step size, after an optional linear warm-up.
+    """A constant learning rate, after an optional linear warm-up.
 
     Args:
         rounds: The number of rounds of the run.
         warmup: The number of warm-up rounds.
 
     Returns:
-        The factor on the step size, as a function of the round.
+        The factor on the learning rate, as a function of the round.
     """
     return _with_warmup(constant_factor, warmup) if warmup else constant_factor
 
 
 @SCHEDULES.register("cosine")
 def cosine(rounds: int, *, warmup: Warmup = 0, final: Fraction = 0.0) -> Factor:
-    """Cosine annealing from the full step size, after an optional linear warm-up.
+    """Cosine annealing from the full learning rate, after an optional linear warm-up.
 
     Args:
         rounds: The number of rounds of the run.
         warmup: The number of warm-up rounds.
-        final: The fraction of the step size that is left at the end of the run.
+        final: The fraction of the learning rate that is left at the end of the run.
 
     Returns:
-        The factor on the step size, as a function of the round.
+        The factor on the learning rate, as a function of the round.
     """
     span = max(1, rounds - warmup)
 
@@ -68,18 +68,18 @@ def inverse_time(
     offset: Annotated[float, Field(gt=0), ROUNDS] = 100.0,
     warmup: Warmup = 0,
 ) -> Factor:
-    """The step size a / (t + b) of strongly convex theory: set lr = a / b and offset = b.
+    """The learning rate a / (t + b) of strongly convex theory: set lr = a / b and offset = b.
 
     The factor on `lr` in round t = 0, 1, .. is offset / (t + offset). After a linear warm-up, t
     counts from its end.
 
     Args:
         rounds: The number of rounds of the run.
-        offset: The number of rounds after which the step size has fallen to half.
+        offset: The number of rounds after which the learning rate has fallen to half.
         warmup: The number of warm-up rounds.
 
     Returns:
-        The factor on the step size, as a function of the round.
+        The factor on the learning rate, as a function of the round.
     """
     return _with_warmup(lambda t: offset / (t - warmup + offset), warmup)
 
@@ -96,30 +96,30 @@ def step(
 
     Args:
         rounds: The number of rounds of the run.
-        milestones: The rounds at which the step size decays.
-        factor: What the step size is multiplied by at each milestone.
+        milestones: The rounds at which the learning rate decays.
+        factor: What the learning rate is multiplied by at each milestone.
         warmup: The number of warm-up rounds.
 
     Returns:
-        The factor on the step size, as a function of the round.
+        The factor on the learning rate, as a function of the round.
     """
     return _with_warmup(lambda t: factor ** sum(t >= m for m in milestones), warmup)
 
 
 @SCHEDULES.register("trapezoid")
 def trapezoid(rounds: int, *, decay: Fraction = 0.2, warmup: Warmup = 0) -> Factor:
-    """A constant step size that falls linearly to zero at the end, after an optional warm-up.
+    """A constant learning rate that falls linearly to zero at the end, after an optional warm-up.
 
     It is also known as warmup-stable-decay. With decay = 1 it is a linear schedule, and with
     decay = 0 a constant one.
 
     Args:
         rounds: The number of rounds of the run.
-        decay: The share of the rounds after the warm-up in which the step size falls.
+        decay: The share of the rounds after the warm-up in which the learning rate falls.
         warmup: The number of warm-up rounds.
 
     Returns:
-        The factor on the step size, as a function of the round.
+        The factor on the learning rate, as a function of the round.
     """
     if decay == 0:
         return _with_warmup(constant_factor, warmup)

@@ -110,7 +110,7 @@ class SuiteSpec(StrictModel):
     scale_note: str | None = None
     """A note on all results at small scale that lists the changes. `--scale small` sets it."""
     tune: Tune | None = None
-    """How to tune the step size and other settings. A run whose `lr` is not tuned needs one."""
+    """How to tune the learning rate and other settings. A run whose `lr` is not tuned needs one."""
     alone: bool = False
     """Whether to execute each run by itself, not together with others, so that measured times can
     be compared."""
