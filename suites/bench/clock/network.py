@@ -490,7 +490,7 @@ def save(out: Path, kind: str, made: dict[str, Any]) -> None:
 
 
 def report(out: Path) -> None:
-    """Simulate the stored cases with today's clock, and write README.md and the figure."""
+    """Simulate the stored cases with today's clock, and write the tables and the figure."""
     stored = {}
     for kind in (*KINDS, *IN_SECONDS):
         if (path := out / f"{kind}.json").exists():
@@ -499,25 +499,20 @@ def report(out: Path) -> None:
             made["rows"] = [describe(case) | {"measured": row["measured"]} for row, case in pairs]
             save(out, kind, made)
     unequal, overlap, idle = (stored.pop(kind, None) for kind in IN_SECONDS)
-    parts = [
-        "# Simulated time, measured\n",
-        "`suites/bench/clock/network.py` makes this page, and describes the method.\n",
-        "Unless a table says otherwise, TCP uses reno and `tcp_slow_start_after_idle = 0`.",
-        "Linux's default is 1, with which methods that change their peers can take longer.\n",
-    ]
-    if overlap:
-        parts.append(section_of_overlap(overlap))
-    if idle:
-        parts.append(section_of_slow_start(idle))
-    if stored:
-        parts.append(section_of_equal_links(stored, out))
-    if unequal:
-        parts.append(section_of_unequal_links(unequal))
-    (out / "README.md").write_text("\n".join(parts))
+    tables = {
+        "overlap": overlap and table_of_overlap(overlap),
+        "slow-start": idle and table_of_slow_start(idle),
+        "equal-links": stored and table_of_equal_links(stored, out),
+        "unequal-links": unequal and table_of_unequal_links(unequal),
+    }
+    (out / "tables").mkdir(parents=True, exist_ok=True)
+    for name, text in tables.items():
+        if text:
+            (out / "tables" / f"{name}.md").write_text(text)
 
 
-def section_of_overlap(made: dict[str, Any]) -> str:
-    """Return the section of the cases of overlap as Markdown."""
+def table_of_overlap(made: dict[str, Any]) -> str:
+    """Return the table of the cases of overlap as Markdown."""
     import pandas as pd
 
     names = {"group": "what decides", "predicted": "model", "measured": "TCP"}
@@ -526,7 +521,7 @@ def section_of_overlap(made: dict[str, Any]) -> str:
     ratios = table["TCP / model"] = table["TCP"] / table["model"]
     of_dsgd = ratios.groupby(table["what decides"]).transform("first")
     relative = table["relative to D-SGD"] = ratios / of_dsgd
-    return f"""## Methods that overlap
+    return f"""**Methods that overlap**
 
 The seconds of {made["rounds"]} rounds of {NODES} nodes, as the median of {REPEATS} runs.
 A gradient takes {COMPUTE * 1000:g} ms. Either a link has a latency of {LATENCY * 1000:g} ms,
@@ -542,8 +537,8 @@ most {relative.max():.2f}.
 """
 
 
-def section_of_slow_start(made: dict[str, Any]) -> str:
-    """Return the section of the cases with and without slow start as Markdown."""
+def table_of_slow_start(made: dict[str, Any]) -> str:
+    """Return the table of the cases with and without slow start as Markdown."""
     import pandas as pd
 
     setting = "tcp_slow_start_after_idle"
@@ -551,7 +546,7 @@ def section_of_slow_start(made: dict[str, Any]) -> str:
     table = pd.DataFrame(made["rows"]).rename(columns=names)
     table = table[[setting, "run", "form", "model", "TCP"]]
     table["TCP / model"] = table["TCP"] / table["model"]
-    return f"""## Slow start after a pause
+    return f"""**Slow start after a pause**
 
 The seconds of {made["rounds"]} rounds of {NODES} nodes, as the median of {REPEATS} runs, with and
 without Linux's default `{setting} = 1`. A gradient takes {COMPUTE * 1000:g} ms, a
@@ -562,8 +557,8 @@ Graphs are rings, and TELEPORTATION has k = 4.
 """
 
 
-def section_of_equal_links(stored: dict[str, Any], out: Path) -> str:
-    """Draw the figure of the cases on equal links, and return their section as Markdown."""
+def table_of_equal_links(stored: dict[str, Any], out: Path) -> str:
+    """Draw the figure of the cases on equal links, and return their table as Markdown."""
     import pandas as pd
 
     rows = pd.concat(
@@ -579,7 +574,7 @@ def section_of_equal_links(stored: dict[str, Any], out: Path) -> str:
     table = table.reset_index().rename(columns={"predicted": "model", "group": "subject"})
     table["tau"] = table["tau"].map("{:g}".format)
     low, high = rows["ratio"].min(), rows["ratio"].max()
-    return f"""## Equal links
+    return f"""**Equal links**
 
 {ROUNDS} rounds of {NODES} nodes, in units of a message over a preferred link. "model" is what
 `tb.simulate` computes with `transmission` (0, and 0.5 in the last rows). By default, without it, a
@@ -589,14 +584,12 @@ The measured time is {low:.2f} to {high:.2f} times the time of the model. The ex
 the processes, which the model omits: a few milliseconds per round, while a fast message takes
 {unit * 1000:g} ms.
 
-![Measured over simulated time](ratios.svg)
-
 {table.round(2).to_markdown(index=False)}
 """
 
 
-def section_of_unequal_links(made: dict[str, Any]) -> str:
-    """Return the section of the cases on unequal links as Markdown."""
+def table_of_unequal_links(made: dict[str, Any]) -> str:
+    """Return the table of the cases on unequal links as Markdown."""
     import pandas as pd
 
     table = pd.DataFrame(made["rows"]).rename(columns={"predicted": "model", "measured": "TCP"})
@@ -604,12 +597,12 @@ def section_of_unequal_links(made: dict[str, Any]) -> str:
     ratios = table["TCP / model"] = table["TCP"] / table["model"]
     table["TCP / events"] = table["TCP"] / table["events"]
     upload, download = (", ".join(f"{r / 1e6:g}" for r in rates) for rates in (UPLOAD, DOWNLOAD))
-    return f"""## Links of unequal bandwidth
+    return f"""**Links of unequal bandwidth**
 
 The seconds of {made["rounds"]} rounds of {NODES} nodes, with vectors of 100 kB and gradients of
 0.1 s. The nodes send {upload} MB/s and receive {download} MB/s.
 The first is the hub of the star. "model" is what `tb.simulate` computes, and "events" is the time
-in an [event simulation](../../docs/results/simulated-time.md) with fair sharing.
+in an [event simulation](../../../docs/results/simulated-time.md) with fair sharing.
 
 The measured time is {ratios.min():.2f} to {ratios.max():.2f} times the time of the model, and more
 than 20 % above it in {(ratios > 1.2).sum()} of {len(table)} cases. Neither simulation has the
@@ -646,7 +639,7 @@ def main() -> None:
         ("unequal", "only the cases on links of unequal bandwidth, with TCP"),
         ("overlap", "only the methods that overlap, with TCP"),
         ("idle", "only D-SGD and TELEPORTATION, with and without TCP's slow start after pauses"),
-        ("report", "measure nothing; write the page from the stored measurements"),
+        ("report", "measure nothing; write the tables from the stored measurements"),
     ):
         kinds.add_argument(f"--{kind}", dest="kind", action="store_const", const=kind, help=text)
     parser.add_argument("--unit", type=float, default=0.1, help="seconds of a fast message")
