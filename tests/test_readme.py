@@ -92,14 +92,14 @@ def test_the_largest_factors_compare_methods_on_the_same_graph() -> None:
 
 def test_the_table_on_the_demo_follows_from_its_records() -> None:
     results = tb.load_results(ROOT / "results/demo")
-    page = (ROOT / "results/demo/README.md").read_text()
+    page = (ROOT / "docs/results/experiments.md").read_text("utf-8")
     methods = results.runs.query("nodes == 128").groupby("method")
     assert len(methods) == 5
     for method, runs in methods:
         name = f"{method}, ring" if method == "TELEPORTATION, k=8" else method
         of_time = runs[runs["budget"] == "66 s"]
-        accuracy = of_time["test_accuracy_rows"]
-        cell = f"{accuracy.mean():.3f} ± {accuracy.std():.3f}"
+        accuracy = 100 * of_time["test_accuracy_rows"]
+        cell = f"{accuracy.mean():.1f} ± {accuracy.std():.1f}"
         assert re.search(rf"\| {name} \| [^|]+ \| {of_time['rounds'].mean():.0f} \| {cell}", page)
 
 
@@ -107,8 +107,8 @@ def test_the_accuracies_at_planned_times_follow_from_the_records() -> None:
     runs = tb.load_results(ROOT / "results/paper/fig4_equal_time").runs
     heterogeneous = runs[runs["problem.partition.alpha"] == 0.1]
     accuracy = heterogeneous.groupby(["method", "budget"])["test_accuracy_rows"]
-    means = accuracy.mean().map("{:.3f}".format)
-    cells = (means + accuracy.std().map(" ± {:.3f}".format)).unstack()
+    means = (100 * accuracy.mean()).map("{:.1f}".format)
+    cells = (means + (100 * accuracy.std()).map(" ± {:.1f}".format)).unstack()
     assert cells.shape == (3, 3)
     for method, row in cells.iterrows():
         assert f"| {method} | {' | '.join(row)} |" in PAPER
@@ -153,7 +153,7 @@ def test_the_page_on_speed_has_the_numbers_of_the_tables_that_it_links() -> None
     rounds = measured(f"rounds/{MACHINE}/tables/updates.md")
     expected = [[row[0], row[2], row[3], row[8]] for row in rounds if row[1] == "64"]
     expected += measured(f"kernels/{MACHINE}/tables/rivals.md")
-    tables = re.sub(r"(?s)### Agreement.*?\n## ", "", page.partition("## Large experiments")[0])
+    tables = page.partition("## Large experiments")[0]
     shown = [row for row in rows(tables) if row[0] not in ("model", "op")]
     assert len(shown) >= 21
     rounded = [[_two_digits(cell) for cell in row] for row in expected]

@@ -11,6 +11,7 @@ PAGE = "".join(
     (ROOT / f"docs/results/{name}.md").read_text("utf-8") for name in ("findings", "experiments")
 )
 SENTENCES = " ".join(PAGE.split())
+FINDINGS = " ".join((ROOT / "docs/results/findings.md").read_text("utf-8").split())
 
 
 def rows_of(text):
@@ -22,7 +23,12 @@ def table(suite, name):
     return pd.read_csv(RESULTS / suite / "tables" / f"{name}.csv")
 
 
-def test_the_opening_counts_the_cells_of_both_maps():
+def in_points(text):
+    """Write the fractions of a table's cell in points, as in `+1.4 [-0.2, 2.9]`."""
+    return re.sub(r"0\.\d{3}", lambda fraction: f"{100 * float(fraction[0]):.1f}", text)
+
+
+def test_the_counts_of_conditions_are_those_of_both_maps():
     maps = pd.concat([table(name, "winners") for name in ("map_images", "map_quadratics")])
     ranks = maps[maps["method"] == "TELEPORTATION"]["rank"]
     assert f"in {sum(ranks == 1)} of the {len(ranks)} conditions" in SENTENCES
@@ -31,6 +37,62 @@ def test_the_opening_counts_the_cells_of_both_maps():
         f"{first['DiLoCo']} conditions, and all-reduce SGD in {first['All-reduce SGD']}."
         in SENTENCES
     )
+    assert f"**{first['DiLoCo']} of {len(ranks)} conditions**" in FINDINGS
+
+
+def test_the_choices_at_an_end_of_their_range_are_counted():
+    edges = {name: table(f"map_{name}", "tuned-settings") for name in ("images", "quadratics")}
+    counts = {name: f"{of['edges'].count()} of {len(of)} searches" for name, of in edges.items()}
+    assert f"on images, {counts['images']} chose" in FINDINGS
+    assert f"On images, [{counts['images']}]" in SENTENCES
+    assert f"On quadratics, [{counts['quadratics']}]" in SENTENCES
+    by_method = edges["images"].groupby("method")["edges"].count()
+    assert (
+        f"{by_method['TELEPORTATION']} of the 12 searches of TELEPORTATION, "
+        f"and {by_method['D-SGD']} of those of D-SGD"
+    ) in SENTENCES
+
+
+def test_the_leads_on_cifar_10_stand_over_both_forms_of_dsgd():
+    runs = pd.read_csv(ROOT / "results/versus/trained/runs.csv")
+    runs = runs[(runs["problem.data.name"] == "cifar10") & (runs["nodes"] == 16)]
+    accuracy = 100 * runs.groupby(["method", "topology"])["test_accuracy_rows"].mean()
+    usual, ours = accuracy["D-SGD"], accuracy["TELEPORTATION, k=16"]
+    lead = ours - usual
+    assert f"by **{lead['one_peer_ring']:.1f} points** over the strongest" in FINDINGS
+    assert f"by {lead['ring']:.1f} over the usual one" in FINDINGS
+    on_ring = usual["one_peer_ring"] - usual["ring"]
+    by_momentum = accuracy["D-SGD, gossiped momentum", "exponential"] - usual["exponential"]
+    assert f"**{on_ring:.1f} and {by_momentum:.1f} points**" in FINDINGS
+
+
+def test_the_findings_count_all_tasks_of_the_leaderboard():
+    standings = pd.read_csv(ROOT / "results/leaderboard/tables/overview.csv")["teleportation"]
+    ahead = standings.str.endswith("ahead of D-SGD").sum()
+    assert f"D-SGD on **{ahead} of the {len(standings)}**" in FINDINGS
+    assert not standings.str.startswith("1 of").any()
+
+
+def test_the_leads_on_phones_are_those_of_the_task():
+    scores = pd.read_csv(ROOT / "results/leaderboard/tables/devices-v3.csv").set_index("method")
+    lead = 100 * (scores["score_mean"]["TELEPORTATION"] - scores["score_mean"])
+    assert f"is {-lead['Sampled all-reduce']:.1f} points behind it" in FINDINGS
+    assert f"**{lead['D-SGD on a fixed subset']:.1f} points** ahead of D-SGD on a fixed" in FINDINGS
+    assert f"by {lead['D-SGD']:.0f} points, but it can only afford four rounds" in FINDINGS
+    assert scores["rounds"]["D-SGD"] == 4
+
+
+def test_the_accuracies_under_faults_are_those_of_the_suite():
+    away, lost = (
+        pd.read_csv(ROOT / f"results/conditions/tables/{name}.csv") for name in ("away", "loss")
+    )
+    columns = [away[f"test_accuracy_rows_share_{share}_mean"] for share in (0.0, 0.4)]
+    columns.insert(1, lost["test_accuracy_rows_loss_0.3_mean"])
+    accuracy = 100 * pd.concat(columns, axis=1).set_index(away["method"])
+    shown = [row[2:] for row in rows_of(PAGE) if row[1] in ("ring", "Base-2")]
+    assert shown == accuracy.map("{:.1f}".format).to_numpy().tolist()
+    without_faults, _, with_dropout = accuracy.loc["D-SGD, Base-2"]
+    assert f"loses **{without_faults - with_dropout:.0f} points** on Base-2" in FINDINGS
 
 
 def test_the_iterations_are_those_of_the_suite():
@@ -47,7 +109,8 @@ def test_the_leads_on_very_slow_links_are_those_of_the_suite():
     assert len(shown) == 4
     for data, machines, _, *cells in shown:
         baselines = ("D-SGD, ring, untuned", "D-SGD, ring", "D-SGD, any graph")
-        assert cells == [leads[data, f"{machines} machines", name] for name in baselines]
+        measured = [leads[data, f"{machines} machines", name] for name in baselines]
+        assert cells == [in_points(lead) for lead in measured]
 
 
 def test_the_values_of_k_are_those_of_the_suite():

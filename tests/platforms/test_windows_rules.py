@@ -161,7 +161,7 @@ def test_the_shell_of_this_system_reads_a_suggested_command():
     not ((ROOT / ".git").exists() and shutil.which("git")), reason="needs git and a clone"
 )
 def test_a_checkout_with_the_settings_of_git_for_windows_has_the_same_bytes():
-    for name in ("results/demo/README.md", "kernels/teleport_kernels/csrc/scratch.hpp"):
+    for name in ("results/README.md", "kernels/teleport_kernels/csrc/scratch.hpp"):
         checkout = ["git", "-c", "core.autocrlf=true", "cat-file", "--filters", f"HEAD:{name}"]
         content = subprocess.run(checkout, cwd=ROOT, capture_output=True, check=True).stdout
         assert b"\n" in content

@@ -1,7 +1,7 @@
 """Models of transformers and peft train as in a plain loop, which uses their own losses.
 
 Some tests build tiny models from configs, and others load them from the hub. With
-`-s`, they print their differences, of which docs/results/speed.md has the largest.
+`-s`, they print their differences, of which docs/reference/modules.md has the largest.
 """
 
 from __future__ import annotations
