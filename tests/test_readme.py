@@ -25,25 +25,43 @@ def blocks(language: str) -> list[str]:
 
 
 def test_the_python_example_prints_what_the_readme_says(capsys: pytest.CaptureFixture[str]) -> None:
-    _, example = blocks("python")
+    _, _, example = blocks("python")
     exec(compile(example, "README.md", "exec"), {})
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines] == ["dsgd", "teleportation"]
-    printed = re.findall(r"prints about (\S+) for D-SGD and (\S+) for TELEPORTATION", README)[0]
-    assert float(printed[0]) + 0.05 < float(printed[1])
+    printed = re.findall(r"prints about (\S+) % for D-SGD and (\S+) % for TELEP", README)[0]
+    assert float(printed[0]) + 5 < float(printed[1])
     for line, number in zip(lines, printed, strict=True):
         # the README has two digits, and processors round differently
-        assert abs(float(line.split()[1]) - float(number)) < 0.015
+        assert abs(float(line.split()[1]) - float(number)) < 1.5
 
 
 def test_the_example_of_the_kernels_is_a_round_of_teleportation() -> None:
-    example, _ = blocks("python")
+    example, _, _ = blocks("python")
     names: dict = {}
     exec(compile(example, "README.md", "exec"), names)
     x, source, target = names["x"], names["source"], names["target"]
     stepped = x[source] - 0.1 * names["grad"]
     expected = (stepped + stepped.roll(1, 0) + stepped.roll(-1, 0)) / 3
     torch.testing.assert_close(x[target], expected)
+
+
+def test_the_own_method_is_ranked_by_the_command_below_it(bench, tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    _, plugin, _ = blocks("python")
+    Path(plugin.splitlines()[0].removeprefix("# ")).write_text(plugin)
+    (command,) = (block for block in blocks("sh") if "--plugin" in block)
+    outcome = bench(*command.split()[1:])
+    assert outcome.code == 0, outcome.err
+    assert re.search(r"quadratic-v\d+ +\d+ of \d+", outcome.out)
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["lazy.py", "out"]
+
+
+def test_commands_that_write_new_results_keep_them_apart_and_none_wraps() -> None:
+    commands = re.findall(r"teleport-bench (?:run|rank|kernels) [^`#\n]*", README)
+    assert len(commands) >= 6
+    assert [each for each in commands if "--out out" not in each and "--check" not in each] == []
+    assert max(len(line) for block in blocks("sh") for line in block.splitlines()) <= 80
 
 
 def test_the_suite_runs_and_its_step_sizes_are_enough(tmp_path: Path) -> None:

@@ -82,7 +82,7 @@ def launch(options: argparse.Namespace) -> int:
     if any(network.get("links") for network in networks):
         warn(STRAIGHT)
     if would_be_fused and not labels:
-        warn("the suite's network has the fused form: add --form fused to send as it does")
+        warn("the suite's network has the one-hop teleport: add --form fused to send as it does")
 
     def build_for(runs: Iterable[PlannedRun], meter: Meter, setup: Setup) -> NodesExecutor:
         # It connects first, since the check may read data for longer than the others would wait.

@@ -145,7 +145,7 @@ def _best_form(suite: Suite) -> Form:
 
     for run in suite.planned():
         if is_refused(run.spec, "fused") and not is_refused(run.spec, "simple"):
-            warn(f'the copy has form = "simple", since {run.label} has no fused form')
+            warn(f'the copy has form = "simple", since {run.label} has no one-hop teleport')
             return "simple"
     return "fused"
 

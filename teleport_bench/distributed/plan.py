@@ -38,8 +38,8 @@ Ints = NDArray[np.int64]
 Form = Literal["simple", "fused"]
 """How models move: "simple" gossips and then moves them, "fused" does both in one phase.
 
-In the fused form the next node collects the neighbours' models and averages them itself. With a
-server, it gets the server's answer in place of the node before.
+In the one-hop teleport the next node collects the neighbours' models and averages them itself.
+With a server, it gets the server's answer in place of the node before.
 """
 
 OTHER_TAGS = 3

@@ -128,7 +128,7 @@ class Nodes:
         self.mean: Tensor | None = None
         """The mean model that the run's `ending` has given to all nodes, (1, parameters)."""
         self.mixed_after: int | None = None
-        """A number of rounds after which the caller has made the gossip of the fused form."""
+        """A number of rounds after which the caller has made the gossip of the one-hop teleport."""
         self._n_gradients = 0
         """The number of gradients of each model in the rounds so far."""
         self.reports = StepReports()
@@ -297,8 +297,8 @@ class Nodes:
             elif call.result == "neighbours":
                 raise unforeseen_calls(plan, t)
             if n_calls > len(posted):
-                # In the fused form, the nodes that receive the models compute this gossip in the
-                # next round. Any other extra gossip is refused later.
+                # In the one-hop teleport, the nodes that receive the models compute this gossip in
+                # the next round. Any other extra gossip is refused later.
                 return call.own
             with self._phase():
                 return posted[n_calls - 1].start(call)

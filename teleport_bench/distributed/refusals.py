@@ -80,7 +80,7 @@ def check_state(plan: Plan, t: int, state: State) -> None:
 
 
 def _check_use_of_last_gossip(plan: Moves, t: int) -> None:
-    """Raise UserError if round t needs a result that the fused form defers."""
+    """Raise UserError if round t needs a result that the one-hop teleport defers."""
     name = plan.spec.algorithm["name"]
     calls = plan.facts.calls.of(t)
     if plan.fused and calls.flow and calls.flow.tensors_after(len(calls.gossips) - 1) - {"x"}:

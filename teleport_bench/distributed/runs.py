@@ -273,7 +273,7 @@ class _Evaluator:
         for other in range(1, self._wire.size):
             held = torch.from_numpy(process == other)
             (x[held],) = expect(self._wire, other, ROWS, x[: int(held.sum())])()
-        if nodes.fused and 0 < t < nodes.spec.rounds:  # the fused form defers this gossip
+        if nodes.fused and 0 < t < nodes.spec.rounds:  # the one-hop teleport defers this gossip
             x = means.gossip(x, nodes.run.graphs_after_faults.mixing(t - 1))
         self.show_progress(t)
         self._fleet.evaluate(t, x, self._on_tick)

@@ -39,7 +39,7 @@ class Teleport:
             return
         self._mixing = plan.matrix(t - 1) if plan.fused else None
         moves = diagonal(np.ones_like(holders))
-        # in the fused form, a model's parameters go to the next holders of all that average it
+        # in one hop, a model's parameters go to the next holders of all that average it
         links = plan.links.of(t - 1) if plan.fused else moves
         if plan.fused and plan.spec.message_losses:  # its own replace a lost message
             links = join([links, moves], len(holders))

@@ -28,6 +28,9 @@ from teleport_bench.suite.settings import (
 Values = tuple[Any, ...]
 """The values of several settings, which together make a row, a column or a panel."""
 
+GRAPHS = {"one_peer_ring": "one-peer ring"}
+"""The titles of the graphs that tables do not call by their names in a suite."""
+
 DATA_SETS = {
     "cifar10": "CIFAR-10",
     "digits": "Digits",
@@ -219,7 +222,7 @@ class Titles:
         if key == "topology.name":
             bases = (run.settings for run in self._runs if run.settings.get(key) == "base")
             degrees = {int(settings["topology.degree"]) for settings in bases}
-            return {"base": base_graph_title(*degrees)} if len(degrees) == 1 else {}
+            return GRAPHS | ({"base": base_graph_title(*degrees)} if len(degrees) == 1 else {})
         components = {
             value_of(run.settings, key): options_of(run.settings, key)
             for run in self._runs
@@ -241,6 +244,8 @@ def _title(key: str, options: Mapping[str, Scalar], shown: Sequence[Mapping[str,
     name = str(options["name"])
     if key == "topology" and name == "base" and options.keys() == {"name", "degree"}:
         return base_graph_title(int(options["degree"]))
+    if key == "topology" and name in GRAPHS:
+        return GRAPHS[name]
     if key in ("problem", "problem.data"):
         title = _short_name(options)
         namesakes = [other for other in shown if _short_name(other) == title]
