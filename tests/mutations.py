@@ -41,7 +41,7 @@ class Mutation(NamedTuple):
 
 
 KERNELS = "teleport_kernels"
-TRITON, CPU = f"{KERNELS}/backends/triton_kernels.py", f"{KERNELS}/csrc/pass.hpp"
+TRITON, CPU = f"{KERNELS}/backends/triton_kernels", f"{KERNELS}/csrc/pass.hpp"
 CSRC, REPORT = "teleport_bench/native/csrc", "teleport_bench/report"
 LEARNING, OPERATIONS, STAGES = (f"{CSRC}/{n}.hpp" for n in ("learning", "operations", "stages"))
 STATISTICS, CLAIMS = f"{REPORT}/statistics.py", f"{REPORT}/items/claims.py"
@@ -59,9 +59,9 @@ EQUATIONS = (
 MUTATIONS = [
     Mutation(
         "a teleport ignores its source",
-        TRITON,
-        "origin = tl.load(source + tl.maximum(j, 0))",
-        "origin = tl.maximum(j, 0)",
+        f"{TRITON}/sums.py",
+        "tl.load(source + tl.maximum(j, 0))",
+        "tl.maximum(j, 0)",
         "kernels/test_lanes.py::test_a_handful_of_mixes_has_the_reference_s_bits_in_triton",
     ),
     Mutation(
@@ -90,44 +90,44 @@ MUTATIONS = [
     ),
     Mutation(
         "no barrier between staging and mixing",
-        TRITON,
-        "            tl.debug_barrier()\n",
-        "",
+        f"{TRITON}/scratch.py",
+        "tl.debug_barrier()  # a thread",
+        "pass  # a thread",
         SCRATCH,
     ),
     Mutation(
         "no barrier before the next range",
-        TRITON,
+        f"{TRITON}/scratch.py",
         "tl.debug_barrier()  # before",
         "pass  # before",
         SCRATCH,
     ),
     Mutation(
         "all programs share one scratch",
-        TRITON,
-        "scratch + program.to(tl.int64) * part_size * BLOCK + column",
-        "scratch + column",
+        f"{TRITON}/scratch.py",
+        "scratch + program.to(tl.int64) * part_size * BLOCK",
+        "scratch",
         SCRATCH,
     ),
     Mutation(
         "neighbours in descending order",
-        TRITON,
+        f"{TRITON}/sums.py",
         "total = total + factors[u][:, None] * values[u].to(ACC)",
         "total = total + factors[UNROLL - 1 - u][:, None] * values[UNROLL - 1 - u].to(ACC)",
         GOSSIP,
     ),
     Mutation(
         "32-bit offsets of rows",
-        TRITON,
+        f"{TRITON}/addresses.py",
         "return (row.to(tl.int64) * stride)[:, None] * ALIGN",
         "return (row.to(tl.int32) * stride).to(tl.int64)[:, None] * ALIGN",
         f"{EMULATED}test_rows_beyond_32_bits[gossip]",
     ),
     Mutation(
         "no mask on the last columns",
-        TRITON,
-        "inside = column < end - first",
-        "inside = column >= 0",
+        f"{TRITON}/addresses.py",
+        "within < end - first",
+        "within >= 0",
         GOSSIP,
     ),
     Mutation(
@@ -154,8 +154,8 @@ MUTATIONS = [
     Mutation(
         "source and target swapped",
         f"{KERNELS}/backends/triton.py",
-        "lr, source, target, out, scratch,",
-        "lr, target, source, out, scratch,",
+        "lrs, source, target, betas, rate,",
+        "lrs, target, source, betas, rate,",
         TELEPORT,
     ),
     Mutation(
@@ -174,35 +174,49 @@ MUTATIONS = [
     ),
     Mutation(
         "the step takes the momentum of the round before",
-        TRITON,
+        f"{TRITON}/step.py",
         "d = d + beta * m if NESTEROV else m",
-        "d = d + beta * m if NESTEROV else loaded[2].to(ACC)",
+        "d = d + beta * m if NESTEROV else momentum.to(y.dtype)",
         STEP,
     ),
     Mutation(
         "momentum is not written",
-        TRITON,
-        "tl.store(m_at, m.to(momentum.dtype.element_ty), mask=here, eviction_policy=ONCE)",
+        f"{TRITON}/step.py",
+        "tl.store(m_at, m.to(momentum.dtype), mask=here, eviction_policy=ONCE)",
         "pass",
         STEP,
     ),
     Mutation(
         "rows without entries keep the start of the sum",
-        TRITON,
+        f"{TRITON}/sums.py",
         "total = tl.where((degree == 0)[:, None], 0.0, total)",
         "total = tl.where((degree == 0)[:, None], 1.0, total)",
         IRREGULAR,
     ),
     Mutation(
+        "all neighbours on the chip have the weight of the first",
+        f"{TRITON}/on_chip.py",
+        "tl.load(weights + entry + e, mask=e < degree, other=0.0)",
+        "tl.load(weights + entry, mask=e < degree, other=0.0)",
+        STEP,
+    ),
+    Mutation(
+        "senders are counted from the first row of the matrix, not of the tile",
+        f"{TRITON}/on_chip.py",
+        "(sender - first_row)",
+        "sender",
+        f"{EMULATED}test_small_blocks_share_tiles_on_the_chip",
+    ),
+    Mutation(
         "a run of equal rows is written once",
-        TRITON,
+        f"{TRITON}/sums.py",
         "for i in range(0, tl.max(next_row - row, 0)):",
         "for i in range(0, 1):",
         IRREGULAR,
     ),
     Mutation(
         "the mean by another number of rows",
-        TRITON,
+        f"{TRITON}/consensus.py",
         "(end - begin).to(ACC)",
         "(end - begin + 1).to(ACC)",
         CONSENSUS,
@@ -309,7 +323,7 @@ MUTATIONS = [
     ),
     Mutation(
         "differences of products",
-        TRITON,
+        f"{TRITON}/differences.py",
         "total + w * (v - own)",
         "total + (w * v - w * own)",
         DIFFERENCES,
@@ -568,7 +582,7 @@ def main(words: list[str]) -> int:
     chosen = [m for m in MUTATIONS if not words or any(w in m.file + m.name for w in words)]
     if reason := process.missing_requirement():
         print(f"no bugs are planted in Triton: {reason}")
-        chosen = [m for m in chosen if m.file != TRITON]
+        chosen = [m for m in chosen if not m.file.startswith(TRITON)]
     wrong = 0
     for test in sorted({m.test for m in chosen}):
         found = is_found(None, test)

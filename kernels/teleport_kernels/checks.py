@@ -181,7 +181,13 @@ def for_each_row(name: str, values: Tensor, mixing: Mixing, dtype: torch.dtype) 
 
 
 def check_step(
-    x: Tensor, grad: Tensor | None, lr: Tensor | None, k: int, beta: float | Tensor = 0.0
+    x: Tensor,
+    grad: Tensor | None,
+    lr: Tensor | None,
+    k: int,
+    beta: float | Tensor = 0.0,
+    *,
+    takes_scalar: bool = False,
 ) -> None:
     """Check that a gradient comes with coefficients in the form that the kernels read.
 
@@ -191,6 +197,7 @@ def check_step(
         lr: The step sizes.
         k: The number of rows that step.
         beta: The momentum coefficient, or that of each row.
+        takes_scalar: Whether lr may also be a float64 scalar on the CPU.
 
     Raises:
         ValueError: Unless lr is a contiguous (k,) tensor in the accumulation dtype, and beta is a
@@ -200,7 +207,8 @@ def check_step(
         return
     if lr is None:
         raise ValueError(f"grad needs lr, ({k},) step sizes, got None")
-    vectors = [("lr", lr, accumulation_dtype(x.dtype))]
+    is_scalar = takes_scalar and not lr.ndim and lr.is_cpu and lr.dtype == torch.float64
+    vectors = [] if is_scalar else [("lr", lr, accumulation_dtype(x.dtype))]
     if isinstance(beta, Tensor):
         vectors.append(("beta", beta, torch.float64))
     for name, values, dtype in vectors:

@@ -1,7 +1,8 @@
-"""The forms of a mixing matrix that the Triton kernel reads: padded rows, and parts of rows."""
+"""The forms of a mixing matrix that the Triton kernels read: padded rows, parts and tiles."""
 
 from __future__ import annotations
 
+import bisect
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -16,6 +17,13 @@ factor.
 PART_ROWS = 64
 """About how many rows a thread block of a GPU mixes, if it does not mix all of them."""
 
+TILE_ROWS = 32
+"""The most rows that are mixed on the chip. Up to a warp's 32, a neighbour costs one shuffle."""
+TILE_DEGREE = 8
+"""The most entries in a row that is mixed on the chip, each of which takes registers."""
+FEWEST_TILE_ROWS = 8
+"""Smaller diagonal blocks share a tile, so that short rows still give a thread block some work."""
+
 
 class Matrix(Protocol):
     """What this module reads of a `Mixing`, which imports it."""
@@ -28,6 +36,8 @@ class Matrix(Protocol):
     def weights(self) -> Tensor: ...
     @property
     def runs(self) -> Tensor: ...
+    @property
+    def blocks(self) -> Tensor: ...
     @property
     def degrees(self) -> Tensor: ...
     @property
@@ -46,6 +56,28 @@ class RowParts(NamedTuple):
     def to(self, device: torch.device) -> RowParts:
         """Return the parts on a device."""
         return RowParts(self.bounds.to(device), self.most_rows)
+
+
+class RowTiles(NamedTuple):
+    """Ranges of rows that only read themselves, and are small enough to be mixed on the chip."""
+
+    bounds: Tensor
+    """The first row of each tile, and the end of the last; (tiles + 1,) of int32."""
+
+    rows: int
+    """A power of two that the rows of no tile exceed."""
+
+    degree: int
+    """The most entries in a row."""
+
+    @property
+    def n_tiles(self) -> int:
+        """The number of tiles."""
+        return len(self.bounds) - 1
+
+    def to(self, device: torch.device) -> RowTiles:
+        """Return the tiles on a device."""
+        return self._replace(bounds=self.bounds.to(device))
 
 
 class PaddedRows(NamedTuple):
@@ -122,6 +154,23 @@ def find_parts(blocks: Tensor, runs: Tensor) -> RowParts:
     rows = torch.unique(bounds[torch.searchsorted(bounds, wanted.clamp(max=n_rows))])
     most_rows = int(rows.diff().max()) if n_rows else 0
     return RowParts(torch.stack([rows, torch.searchsorted(runs, rows)], 1).int(), most_rows)
+
+
+def find_tiles(mixing: Matrix) -> RowTiles | None:
+    """Join the diagonal blocks of a matrix to tiles, unless a block or a row is too large."""
+    if not len(mixing.indices):
+        return None
+    n_rows, degree = len(mixing.degrees), int(mixing.degrees.max())
+    largest = int(mixing.blocks.diff().max())
+    if largest > TILE_ROWS or degree > TILE_DEGREE:
+        return None
+    # few rows form a single tile, since only then can they teleport in place
+    needed = n_rows if n_rows <= TILE_ROWS else max(largest, FEWEST_TILE_ROWS)
+    rows = 1 << (needed - 1).bit_length()
+    blocks, bounds = mixing.blocks.tolist(), [0]
+    while bounds[-1] < n_rows:
+        bounds.append(blocks[bisect.bisect_right(blocks, bounds[-1] + rows) - 1])
+    return RowTiles(mixing.blocks.new_tensor(bounds, dtype=torch.int32), rows, degree)
 
 
 def _is_closed(mixing: Matrix) -> bool:

@@ -11,7 +11,14 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from teleport_kernels.layouts import PaddedRows, RowParts, build_table, find_parts
+from teleport_kernels.layouts import (
+    PaddedRows,
+    RowParts,
+    RowTiles,
+    build_table,
+    find_parts,
+    find_tiles,
+)
 from teleport_kernels.tensors import as_tensor, check_range, few, shown, size
 
 MAX_ROWS = 2**31
@@ -93,6 +100,7 @@ class Mixing:
         if indptr.device.type not in ("cpu", "meta"):
             self._tables.append(build_table(self))
             attributes["row_parts"] = find_parts(self.blocks, self.runs)
+            attributes["row_tiles"] = find_tiles(self)
 
     def _own_tensors(self) -> None:
         """Notice later writes to the tensors, and let `owner_of` find the matrix by them."""
@@ -331,6 +339,11 @@ class Mixing:
         """How a GPU divides the rows. None if finding that out would wait for the device."""
         return find_parts(self.blocks, self.runs) if self.device.type == "cpu" else None
 
+    @cached_property
+    def row_tiles(self) -> RowTiles | None:
+        """How a GPU mixes on the chip. None if it cannot, or if finding out would wait for it."""
+        return find_tiles(self) if self.device.type == "cpu" else None
+
     def dense(self) -> Tensor:
         """Convert the matrix to a dense tensor.
 
@@ -375,6 +388,7 @@ class Mixing:
                     table = self.table()
                     moved._tables.append(table.to(device) if table else None)
                     vars(moved)["row_parts"] = self.row_parts and self.row_parts.to(device)
+                    vars(moved)["row_tiles"] = self.row_tiles and self.row_tiles.to(device)
                 return moved
         except torch.OutOfMemoryError:
             raise

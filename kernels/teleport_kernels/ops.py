@@ -223,14 +223,13 @@ def sgd_mix(
             f"beta = {beta} and nesterov = {nesterov} need momentum, a buffer kept from one "
             "step to the next: use momentum=torch.zeros_like(grad) at the start"
         )
-    k = mixing.n_rows
     dtype = accumulation_dtype(x.dtype)
     if isinstance(lr, Tensor):
         lr = for_each_row("lr", lr, mixing, dtype)
     else:
         lr = number("lr", lr, dtype, "a number or a tensor")
-        # With torch.full, torch.compile would compile again for each value.
-        lr = torch.ones(k, dtype=dtype, device=x.device) * lr
+        # With torch.tensor, torch.compile would compile again for each value.
+        lr = torch.ones((), dtype=torch.float64, device="cpu") * lr
     tensors = [x, grad, lr, momentum, source, target, out]
     if isinstance(beta, Tensor):
         beta = for_each_row("beta", beta, mixing, torch.float64)
@@ -244,7 +243,7 @@ def sgd_mix(
             remedy = "use gossip_mix(x - lr * grad, mixing)"
             torch_ops.check_no_transform("sgd_mix", remedy, *tensors)
             if out is None:
-                out = torch_ops.dispatched(Tensor.new_empty, x, (k, x.shape[1]))
+                out = torch_ops.dispatched(Tensor.new_empty, x, (mixing.n_rows, x.shape[1]))
             _mix_into(x, mixing, out, step, source, target, validate, backend)
             return _result_for(*call[:2], out)
         mixed = backends.mix(

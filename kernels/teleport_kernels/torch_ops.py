@@ -360,7 +360,8 @@ def mix_into(
         validate: Whether to check the values of `source` and `target`.
         backend: The name of a backend, or None for the one that suits the device.
         grad: The gradients, (k, P), or None for no step.
-        lr: The step sizes, (k,) in the accumulation dtype; required with `grad`.
+        lr: The step size, a scalar on the CPU or (k,) in the accumulation dtype; required with
+            `grad`.
         momentum: The momentum buffer, (k, P), which is updated in place; or None.
         beta: The momentum coefficient, a scalar on the CPU or (k,) of float64; None for 0.
         nesterov: Whether to use Nesterov's momentum.
@@ -369,7 +370,7 @@ def mix_into(
     W = _rebuild_mixing(mixing)
     check_shapes(x, W, source, target, out, grad, momentum)
     keep = 0.0 if beta is None else beta if beta.ndim else float(beta)
-    check_step(x, grad, lr, W.n_rows, keep)
+    check_step(x, grad, lr, W.n_rows, keep, takes_scalar=True)
     step = None
     if grad is not None and lr is not None:
         decay = 0.0 if weight_decay is None else float(weight_decay)

@@ -51,7 +51,15 @@ CASES = {
         *("complete 1024", "star 64", "identity 64"),
     ],
     "teleport_mix": ["ring 64"],
-    "sgd_mix": ["ring 64", "ring 1024", "complete 8", "complete 1024", "star 64"],
+    "sgd_mix": [
+        "circulant-8 32",
+        "8 ring 8",
+        "ring 64",
+        "ring 1024",
+        "complete 8",
+        "complete 1024",
+        "star 64",
+    ],
     "consensus": ["ring 8"],
 }
 """Graphs by op: together they use every branch of the kernels, and every number of threads."""
@@ -60,8 +68,10 @@ TALL = [("200 ring", 100, 50), ("ring", 20_000, 50)]
 ROWS = (3, 8, 32, 64, 128, 256, 512, 1024, 2048)
 UNITS = (1, 4, 16)
 """Rows and multiprocessors whose launches have all sizes between them."""
-FEWER = ["ring 64", "exponential 1024", "complete 1024"]
+FEWER = ["circulant-8 32", "ring 64", "exponential 1024", "complete 1024"]
 """Graphs for the dtypes except float32, whose kernels only differ in their loads and stores."""
+LOOPING = ("streamed", "direct", "scratch")
+"""The kernels that add up neighbours in a loop."""
 
 
 class Launch(NamedTuple):
@@ -69,6 +79,15 @@ class Launch(NamedTuple):
 
     kernel: Any
     arguments: dict[str, Any]
+
+    @property
+    def name(self) -> str:
+        """The kernel's file, such as "on_chip"."""
+        return self.kernel.__name__.removesuffix("_kernel")
+
+    @property
+    def threads(self) -> int:
+        return self.arguments["num_warps"] * sizes.WARP
 
 
 def matrix(name: str, k: int) -> Mixing:
@@ -100,7 +119,8 @@ def launches(op: str, dtype: str, name: str, k: int, width: int = 2048, **how: A
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(JITFunction, "run", run)
         patch.setattr(backends, "choose", lambda *_: "triton")
-        OPS[op].call(Operands(*rows, mixing, i, i, weight_decay=1e-4), **how)
+        lr = torch.ones(k)  # one for each row, as in a fleet, which takes the most registers
+        OPS[op].call(Operands(*rows, mixing, i, i, lr, weight_decay=1e-4), **how)
     return found
 
 
@@ -112,7 +132,7 @@ def compiled(launch: Launch, target: GPUTarget) -> Any:
         if isinstance(value, torch.Tensor):
             signature[name] = TYPES[value.dtype]
             aligned[(i,)] = [["tt.divisibility", 16]]
-        elif kernel.params[i].is_constexpr:
+        elif value is None or kernel.params[i].is_constexpr:
             signature[name], constants[(i,)] = "constexpr", value
         else:
             signature[name] = "fp64" if isinstance(value, float) else "i32"
@@ -128,7 +148,7 @@ def access(launch: Launch) -> int:
     and values have two bytes, so that there are as many programs as in float32. It is less if
     the rows are not a multiple of that apart."""
     a = launch.arguments
-    alone = a.get("FUSED") and a["ROWS"] == 1
+    alone = launch.name == "streamed" and a["ROWS"] == 1
     widest = 8 if alone and a["x"].element_size() == 2 else 16
     return min(widest, a["ALIGN"] * a["x"].element_size())
 
@@ -140,21 +160,27 @@ def row_accesses(launch: Launch) -> int:
     def accesses(values: int, rows: torch.Tensor) -> int:
         return -(-values * rows.element_size() // access(launch))
 
-    if "squares" in a:  # x in both passes, mean and squares
-        each = a["BLOCK"] // (sizes.WARP * a["num_warps"])
-        return 2 * a["UNROLL"] * accesses(each, a["x"]) + 2 * accesses(each, a["mean"])
-    if "STEP_ROWS" in a and "ROWS" not in a:  # steps alone: x, grad, momentum twice, and y
-        each = a["STEP_ROWS"] * a["BLOCK"] // (sizes.WARP * a["num_warps"])
-        return (2 + 3 * a["HAS_GRAD"]) * accesses(each, a["x"])
-    if "ROWS" not in a:  # differences: the own row, its neighbours and the result
-        return (2 + a["UNROLL"]) * accesses(a["BLOCK"] // (sizes.WARP * a["num_warps"]), a["x"])
-    step, each = (a[rows] * a["BLOCK"] // a["THREADS"] for rows in ("STEP_ROWS", "ROWS"))
-    stepped = 1 + 3 * a["HAS_GRAD"]  # x, grad, momentum read and written
-    if a["STAGED"]:
-        inputs = stepped * accesses(step, a["x"]) + accesses(step, a["scratch"])
-        written = each * a["x"].element_size() // 16  # perhaps less than an access
-        return inputs + a["UNROLL"] * accesses(each, a["scratch"]) + written
-    return (1 + a["UNROLL"] * (stepped if a["FUSED"] else 1)) * accesses(each, a["x"])
+    def each(rows: str = "") -> int:
+        return a.get(rows, 1) * a["BLOCK"] // launch.threads
+
+    x = a["x"]
+    stepped = 1 if a.get("grad") is None else 4  # x, grad, and momentum read and written
+    match launch.name:
+        case "consensus":  # x in both passes, mean and squares
+            return 2 * a["UNROLL"] * accesses(each(), x) + 2 * accesses(each(), a["mean"])
+        case "differences":  # the own row, its neighbours and the result
+            return (2 + a["UNROLL"]) * accesses(each(), x)
+        case "step":
+            return (stepped + 1) * accesses(each("STEP_ROWS"), x)
+        case "on_chip":
+            return (stepped + 1) * accesses(each("ROWS"), x)
+        case "scratch":
+            step, scratch = each("STEP_ROWS"), a["scratch"]
+            inputs = stepped * accesses(step, x) + accesses(step, scratch)
+            written = each("ROWS") * x.element_size() // 16  # perhaps less than an access
+            return inputs + a["UNROLL"] * accesses(each("ROWS"), scratch) + written
+        case _:
+            return (1 + a["UNROLL"] * stepped) * accesses(each("ROWS"), x)
 
 
 def nvidia(kernel: Any, launch: Launch) -> dict[str, Any]:
@@ -190,8 +216,7 @@ class Loops(NamedTuple):
 
 
 def loops(code: str, launch: Launch) -> Loops:
-    """Find the loops in the machine code of `mix_kernel`."""
-    a = launch.arguments
+    """Find the loops in the machine code of one of `LOOPING`."""
     lines, labels = list[str](), dict[str, int]()
     for line in code.splitlines()[1:]:
         if line.endswith(":"):
@@ -210,11 +235,11 @@ def loops(code: str, launch: Launch) -> Loops:
 
     # the innermost loops with products; that of the local steps stores to the scratch or momentum
     products = [loop for loop in found if has(loop, "MUL")]
-    mixing = min((p for p in products if a["FUSED"] or not has(p, "STG")), key=len)
+    mixing = min((p for p in products if launch.name == "streamed" or not has(p, "STG")), key=len)
     around = [loop for loop in found if mixing[0] in loop and len(loop) > len(mixing)]
     writing = min(around, key=len, default=mixing)
     others = [loop for loop in found if has(loop, "STG") and mixing[0] not in loop]
-    stepping = max(others, key=len, default=range(0)) if a["STAGED"] else range(0)
+    stepping = max(others, key=len, default=range(0)) if launch.name == "scratch" else range(0)
     rest = [i for i in writing if i not in mixing]
     return Loops(*([lines[i] for i in part] for part in (mixing, rest, stepping)))
 
@@ -223,15 +248,15 @@ def gathering(code: str, launch: Launch) -> dict[str, Any]:
     """Describe the loop that adds up neighbours: the instructions for each value that is read, and
     the wide loads: all, those before the first product, and those after the first store."""
     a = launch.arguments
-    if "ROWS" not in a:  # another kernel than `mix_kernel`
+    if launch.name not in LOOPING:
         return {}
     loop = loops(code, launch).mixing
     wide = rf"(@!?U?P\d )?LDG\.E\S*\.{8 * access(launch)}\b"
     loads = [i for i, line in enumerate(loop) if re.match(wide, line)]
     products = [i for i, line in enumerate(loop) if re.match(r"[FD]MUL", line)]
     store = next((i for i, line in enumerate(loop) if "STG" in line), len(loop))
-    stepping = a["FUSED"] and a["HAS_GRAD"]
-    values = a["UNROLL"] * a["ROWS"] * a["BLOCK"] / a["THREADS"]
+    stepping = launch.name == "streamed" and a["grad"] is not None
+    values = a["UNROLL"] * a["ROWS"] * a["BLOCK"] / launch.threads
     if not stepping:  # one product for each value, also if the assembler has unrolled the loop
         values = max(values, len(products))
     return {
@@ -239,7 +264,7 @@ def gathering(code: str, launch: Launch) -> dict[str, Any]:
         "late": sum(i > store for i in loads),
         "before": sum(i < products[0] for i in loads),
         "each": round(len(loop) / values, 1),
-        "closed": a["FUSED"],
+        "closed": launch.name == "streamed",
         "stepping": stepping,
     }
 
@@ -270,7 +295,13 @@ def facts(
             for op, dtype, graph, launch in cases():
                 kernel = compiled(launch, target)
                 found = (nvidia if target.backend == "cuda" else amd)(kernel, launch)
-                row = {"op": op, "dtype": dtype, "graph": graph, "target": name}
+                row = {
+                    "op": op,
+                    "dtype": dtype,
+                    "graph": graph,
+                    "kernel": launch.name,
+                    "target": name,
+                }
                 yield row | {"row_accesses": row_accesses(launch)} | found
 
 
@@ -286,11 +317,10 @@ def usual() -> Iterator[tuple[str, str, str, Launch]]:
         patch.setattr(sizes, "multiprocessors", lambda _: 132)
         for name, k, width in TALL:
             for launch in launches("sgd_mix", "fp32", name, k, width):
-                kernel = launch.kernel.__name__.removesuffix("_kernel")
-                yield "sgd_mix", "fp32", f"{name} {k} x {width}, {kernel}", launch
+                yield "sgd_mix", "fp32", f"{name} {k} x {width}", launch
     for dtype in DTYPES:
         for launch in launches("gossip_mix", dtype, "ring", 8, differences=True):
-            yield "gossip_mix", dtype, "ring 8, differences", launch
+            yield "gossip_mix", dtype, "ring 8", launch
 
 
 def every() -> Iterator[tuple[str, str, str, Launch]]:
@@ -305,8 +335,9 @@ def every() -> Iterator[tuple[str, str, str, Launch]]:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(sizes, "multiprocessors", lambda _, count=count: count)
             for launch in launches(op, dtype, name, k, width=1024):
-                numbers = {n: v for n, v in launch.arguments.items() if n.isupper()}
-                if (key := (op, dtype, *numbers.values())) not in seen:
+                arguments = launch.arguments.items()
+                constants = [(n, v) for n, v in arguments if n.isupper() or v is None]
+                if (key := (op, dtype, launch.name, launch.threads, *constants)) not in seen:
                     seen.add(key)
                     yield op, dtype, f"{name} {k}", launch
 
@@ -317,12 +348,12 @@ def table() -> str:
 
     lines: dict[tuple[Any, ...], dict[str, str]] = {}
     for row in facts([], usual):
-        key = (row["op"], row["dtype"], row["graph"])
+        key = (row["op"], row["dtype"], row["graph"], row["kernel"])
         lines.setdefault(key, {})[row["target"]] = ", ".join(
             str(row[fact]) for fact in ("registers", "each", "before") if fact in row
         )
     body = [[*key, *(line[name] for name in TARGETS)] for key, line in lines.items()]
-    header = ["op", "dtype", "graph and rows", *TARGETS]
+    header = ["op", "dtype", "graph and rows", "kernel", *TARGETS]
     return f"""# What the kernels compile to
 
 Registers a thread, by Triton {triton.__version__}, for devices that were not there; then, where the

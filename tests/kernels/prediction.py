@@ -15,7 +15,7 @@ import math
 from typing import NamedTuple
 
 import pytest
-from compile_lane import TARGETS, Launch, compiled, launches, loops
+from compile_lane import LOOPING, TARGETS, Launch, compiled, launches, loops
 from tabulate import tabulate
 from triton import __version__
 
@@ -30,6 +30,8 @@ FAR, NEAR = 700, 40
 """Cycles until a value arrives, from memory and from the cache of the multiprocessor."""
 CASES = {
     "ring, 8 x 8,388,608": ("ring", 8, 8_388_608),
+    "ring, 16 x 4,194,304": ("ring", 16, 4_194_304),
+    "exponential, 32 x 2,097,152": ("exponential", 32, 2_097_152),
     "ring, 64 x 1,048,576": ("ring", 64, 1_048_576),
     "ring, 1,024 x 65,536": ("ring", 1024, 65_536),
     "ring, 4,096 x 16,384": ("ring", 4096, 16_384),
@@ -62,8 +64,8 @@ def phases(launch: Launch) -> list[Phase]:
     a = launch.arguments
     code = compiled(launch, TARGETS["sm_90"]).asm["sass"]
     programs, warps = a["grid"][0] / UNITS, a["num_warps"]
-    if "ROWS" not in a:  # the steps alone, without a loop: programs follow each other
-        waves = math.ceil(programs / sizes.PROGRAMS)
+    if launch.name not in LOOPING:  # programs follow each other
+        waves = math.ceil(programs / (sizes.BLOCK_REGISTERS // sizes.REGISTERS // launch.threads))
         lines = code[: code.rindex("EXIT")].splitlines()
         return [phase(lines, waves, programs / waves, warps, FAR)]
     found = loops(code, launch)
@@ -73,11 +75,12 @@ def phases(launch: Launch) -> list[Phase]:
     runs = math.ceil(a["n_runs"] / a["n_parts"])
     blocks = tiles * math.ceil(runs / a["ROWS"])
     chunks = math.ceil((a["slots"] or 1) / a["UNROLL"])
+    is_staged = launch.name == "scratch"
     result = [
-        phase(found.mixing, blocks * chunks, programs, warps, NEAR if a["STAGED"] else FAR),
+        phase(found.mixing, blocks * chunks, programs, warps, NEAR if is_staged else FAR),
         phase(found.writing, blocks, programs, warps, 0),
     ]
-    if a["STAGED"]:
+    if is_staged:
         times = tiles * math.ceil(a["part_size"] / a["STEP_ROWS"])
         result.append(phase(found.stepping, times, programs, warps, FAR))
     return result
@@ -89,7 +92,11 @@ def predicted(launched: list[Launch], op: str) -> tuple[float, float]:
     needed = bytes_moved(op, *x.shape, x.element_size(), momentum=True)
     # rows that take their steps in a launch of their own are written and read once more
     again = 2 * last["x"].nbytes if len(launched) > 1 else 0
-    read = last["scratch"].element_size() * last["n_runs"] * last["slots"] * x.shape[1]
+    if launched[-1].name == "on_chip":  # into shared memory and out, twice, and each neighbour
+        read = last["weights"].element_size() * (4 + last["DEGREE"]) * x.numel()
+    else:
+        itemsize = last.get("scratch", last["x"]).element_size()
+        read = itemsize * last["n_runs"] * last["slots"] * x.shape[1]
     loops = [each for launch in launched for each in phases(launch)]
     times = (
         (needed + again) / COPY * CLOCK,
@@ -127,4 +134,4 @@ and {NEAR} to that cache, which has what was just read or written. Launching is 
 
 Rows of 25,450 or 50 values are read two values at a time, and rows of 25,451 one at a time; the
 others 16 bytes at a time. A step on a ring of a million nodes takes two launches, which move
-7 values for each 5 that it must move in float32.""")
+7 values for each 5 that it must move in float32. Steps of up to 32 rows are mixed on the chip.""")

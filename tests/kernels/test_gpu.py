@@ -13,7 +13,7 @@ from lanes import SMALL
 from torch import Tensor
 
 import teleport_kernels as tk
-from teleport_kernels.backends import reference
+from teleport_kernels.backends import reference, strategies
 
 pytestmark = [
     pytest.mark.gpu,
@@ -86,6 +86,22 @@ def test_a_device_has_the_bits_of_the_cpu(
     assert same(tk.gossip_mix(there[0], W, out=there[0]), mixed), "in place"
 
 
+@pytest.mark.parametrize("strategy", ["on_chip", "scratch"])
+def test_the_fused_teleport_in_place_has_the_bits_of_the_cpu(strategy: str) -> None:
+    n, k, width = (12, 8, 76) if SMALL else (64, 32, 100_002)
+    order = torch.randperm(n, generator=torch.Generator().manual_seed(0))
+    results = []
+    for device in ("cpu", DEVICE):
+        x, grad, momentum = (normal(n, width, dtype=torch.float32, seed=s) for s in range(3))
+        x, grad, momentum = x.to(device), grad[:k].to(device), momentum[:k].to(device)
+        moves = {"source": order[:k].to(device), "target": order[-k:].to(device), "out": x}
+        W = graph("exponential", k).to(device)
+        with strategies.force(strategy):
+            tk.sgd_mix(x, grad, W, lr=0.1, momentum=momentum, beta=0.9, **moves)
+        results.append((x, momentum))
+    assert all(map(same, *results))
+
+
 def test_every_launch_has_the_same_bits() -> None:
     k, width = (8, 76) if SMALL else (64, 100_000)
     x, grad, start = (normal(k, width, dtype=torch.float32, seed=s).to(DEVICE) for s in range(3))
@@ -155,7 +171,7 @@ def test_switching_matrices_neither_waits_for_the_device_nor_compiles_again() ->
     mixings = [ring.to("cuda"), tk.Mixing.from_dense(ring.dense()[order][:, order]).to("cuda")]
     source = torch.randperm(16).cuda()
     tk.teleport_mix(x, mixings[0], source=source)
-    cache, *_ = triton.mix_kernel.device_caches[torch.cuda.current_device()]
+    cache, *_ = triton.direct_kernel.device_caches[torch.cuda.current_device()]
     before = len(cache)
     torch.cuda.synchronize()
     torch.cuda.set_sync_debug_mode("error")

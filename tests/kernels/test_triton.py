@@ -1,12 +1,12 @@
-"""Tests of the sizes that the Triton launchers choose."""
+"""Tests of the strategies and sizes that the Triton launchers choose."""
 
 from __future__ import annotations
 
 import functools
 import importlib.util
-import inspect
 import itertools
 from collections.abc import Sequence
+from contextvars import ContextVar
 from typing import Any
 from unittest.mock import MagicMock
 
@@ -18,7 +18,7 @@ if importlib.util.find_spec("triton") is None:
 
 from teleport_bench import topology
 from teleport_kernels import Mixing, block_diag
-from teleport_kernels.backends import sizes, triton
+from teleport_kernels.backends import sizes, strategies, triton
 from teleport_kernels.backends.reference import Step
 
 CPU = torch.device("cpu")
@@ -53,6 +53,73 @@ def test_the_sizes_of_a_launch_fit_a_multiprocessor(
             assert sizes.programs(c, width, CPU) >= units
 
 
+@pytest.mark.parametrize("dtype", DTYPES)
+@pytest.mark.parametrize("rows", [1, 2, 8, 32])
+@pytest.mark.parametrize("width", [1, 50, 10**6])
+def test_each_thread_has_its_own_values_of_a_tile(
+    rows: int, width: int, dtype: torch.dtype
+) -> None:
+    c = sizes.on_chip(rows, width, dtype)
+    assert c.threads <= rows * c.block <= 8 * c.threads
+    assert c.programs >= 1
+
+
+@pytest.mark.parametrize(
+    ("units", "mebibytes"),
+    [(40, 4), (30, 3), (80, 6), (108, 40)],
+    ids=["T4", "2060", "V100", "A100"],
+)
+@pytest.mark.parametrize("k", [16, 64, 100, 128, 500, 1024])
+def test_the_scratch_fits_into_the_cache_of_the_device(k, units, mebibytes, monkeypatch):
+    monkeypatch.setattr(sizes, "multiprocessors", lambda _: units)
+    monkeypatch.setattr(sizes, "second_level_bytes", lambda _: mebibytes * 2**20)
+    assert sizes.scratch_bytes(k, 2**20, torch.float32, CPU) < mebibytes * 2**20
+
+
+def form_of(graph: str, nodes: int, runs: int, call: str) -> strategies.Mix:
+    """Describe a mix of 50 columns. call: whether it "steps", "moves" or is "in place"."""
+    mixing = block_diag([topology(graph, nodes).mixing(0)] * runs)
+    flags = (word in call for word in ("steps", "in place", "moves"))
+    return strategies.Mix(mixing, torch.empty(mixing.n_rows, 50), *flags)
+
+
+@pytest.mark.parametrize(
+    ("graph", "nodes", "runs", "call", "name"),
+    [
+        ("ring", 16, 1, "moves", "direct"),
+        ("ring", 16, 1, "in place", "on_chip"),
+        ("exponential", 32, 1, "steps, moves, in place", "on_chip"),
+        ("ring", 8, 4, "steps, moves, in place", "on_chip"),
+        ("ring", 8, 8, "steps, moves", "on_chip"),
+        ("ring", 8, 8, "steps, moves, in place", "scratch"),
+        ("ring", 33, 1, "steps", "scratch"),
+        ("star", 8, 1, "steps", "on_chip"),
+        ("star", 9, 1, "steps", "scratch"),
+        ("complete", 8, 1, "steps, in place", "streamed"),
+        ("complete", 8, 1, "steps, moves, in place", "on_chip"),
+        ("ring", 2000, 1, "steps", "two_launches"),
+    ],
+)
+def test_the_choice_of_a_strategy(graph, nodes, runs, call, name, monkeypatch):
+    monkeypatch.setattr(sizes, "multiprocessors", lambda _: 132)
+    assert strategies.choose(form_of(graph, nodes, runs, call)).name == name
+
+
+def test_a_strategy_is_only_forced_on_a_mix_that_it_supports() -> None:
+    form = form_of("ring", 33, 1, "steps")
+    assert strategies.choose(form, "two_launches").name == "two_launches"
+    with pytest.raises(ValueError, match="use one of two_launches, scratch"):
+        strategies.choose(form, "on_chip")
+    with pytest.raises(ValueError, match="unknown strategy"), strategies.force("chip"):
+        pass
+
+
+def test_tiles_join_small_blocks_and_cut_none() -> None:
+    rings = [topology("ring", nodes).mixing(0) for nodes in (5, 16, 3, 4, 9, 13)]
+    tiles = block_diag(rings).row_tiles
+    assert (tiles.bounds.tolist(), tiles.rows, tiles.degree) == ([0, 5, 21, 37, 50], 16, 3)
+
+
 def test_more_groups_than_the_second_dimension_of_a_grid_are_launched(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -72,7 +139,7 @@ def launched(monkeypatch):
         launches.append((grid[0], constants))
 
     monkeypatch.setattr(sizes, "multiprocessors", lambda _: 132)
-    for kernel in (triton.mix_kernel, triton.step_kernel):
+    for kernel in triton.KERNELS.values():
         monkeypatch.setattr(kernel, "run", record)
     return launches
 
@@ -91,32 +158,38 @@ def test_tall_matrices_occupy_all_multiprocessors(graph, nodes, runs, steps, in_
     assert min(blocks for blocks, _ in launched) >= 132
 
 
-def test_momentum_and_weight_decay_are_not_compiled_in(launched):
+def test_step_size_momentum_and_weight_decay_are_not_compiled_in(launched):
     mixing = topology("ring", 8).mixing(0)
     x, grad, momentum, out = torch.empty(4, 8, 64)
     for value in (0.1, 0.2, 1.0):
-        triton.mix(x, mixing, out, Step(grad, torch.empty(8), momentum, value, False, value))
+        triton.mix(x, mixing, out, Step(grad, torch.tensor(value), momentum, value, False, value))
     assert len(mixing.plans) == 1
     assert launched == 3 * launched[:1]
 
 
-def test_a_repeated_call_is_launched_like_the_first_one(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("strategy", ["on_chip", "scratch"])
+def test_a_repeated_call_is_launched_like_the_first_one(
+    strategy: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Also with other mixes in between: each form of tensors has separate launches."""
-    names = list(inspect.signature(triton.mix_kernel.fn).parameters)
+    monkeypatch.setattr(strategies, "forced", ContextVar("forced", default=strategy))
+    kernel = triton.KERNELS[strategy]
+    names = kernel.arg_names
     launched: list[Any] = []
 
     def record(grid: Any, arguments: Sequence[Any]) -> None:
         values = [a.data_ptr() if isinstance(a, torch.Tensor) else a for a in arguments]
-        values[names.index("scratch")] = None  # new for each call
+        if "scratch" in names:
+            values[names.index("scratch")] = None  # new for each call
         launched.append((grid, values))
 
     def run(*arguments: Any, grid: Any, **named: Any) -> Any:
         record(grid, [*arguments, *(named[name] for name in names[len(arguments) :])])
-        kernel = MagicMock()
-        kernel.__getitem__.side_effect = lambda grid: lambda *arguments: record(grid, arguments)
-        return kernel
+        compiled = MagicMock()
+        compiled.__getitem__.side_effect = lambda grid: lambda *arguments: record(grid, arguments)
+        return compiled
 
-    monkeypatch.setattr(triton.mix_kernel, "run", run)
+    monkeypatch.setattr(kernel, "run", run)
     mixing, rate, index = Mixing.identity(5), torch.zeros(5), torch.arange(5)
     x, other, grad, momentum = torch.zeros(4, 5, 40)
     calls = [
@@ -141,7 +214,7 @@ def test_a_repeated_call_is_launched_like_the_first_one(monkeypatch: pytest.Monk
             call()
             assert launched == first
             launched.clear()
-        monkeypatch.setattr(triton.mix_kernel, "run", None)  # nothing is looked up again
+        monkeypatch.setattr(kernel, "run", None)  # nothing is looked up again
 
 
 @pytest.mark.parametrize(

@@ -25,9 +25,10 @@ import torch
 from torch import Tensor
 
 from teleport_kernels import checks
-from teleport_kernels.backends import cpu, reference, trial
+from teleport_kernels.backends import cpu, reference, strategies, trial
 from teleport_kernels.backends.reference import NO_STEP, Step
 from teleport_kernels.mixing import Mixing
+from teleport_kernels.tensors import accumulation_dtype
 from teleport_kernels.warning import TeleportRuntimeWarning
 
 NAMES = ("triton", "cpu", "reference")
@@ -75,8 +76,8 @@ def known(name: str, where: str) -> str:
 
 
 def is_requested() -> bool:
-    """Tell whether the context or the environment variable names a backend."""
-    return _context.get() is not None or bool(_read_variable())
+    """Tell whether the context or the environment names a backend, or a strategy is forced."""
+    return bool(_context.get() or _read_variable() or strategies.forced.get())
 
 
 def choose(device: torch.device, argument: str | None = None) -> str:
@@ -173,7 +174,10 @@ def mix(
     Raises:
         ValueError: If an index is invalid, or a written tensor overlaps one that is read.
     """
-    run = function("mix", x.device, backend)
+    name = choose(x.device, backend)
+    if step is not None and not step.lr.ndim and name != "triton":
+        lrs = x.new_full((mixing.n_rows,), float(step.lr), dtype=accumulation_dtype(x.dtype))
+        step = step._replace(lr=lrs)
     grad, lr, momentum, beta, *_ = step or NO_STEP
     tensors = {"x": x, "grad": grad, "lr": lr, "source": source, "target": target}
     tensors |= {
@@ -191,7 +195,7 @@ def mix(
     checks.check_written("out", tensors, memory)
     checks.check_written("momentum", tensors, memory)
     mixed = cpu.new_rows(x, mixing.n_rows) if out is None else out
-    run(x, mixing, mixed, step, source, target)
+    _import_backend(name).mix(x, mixing, mixed, step, source, target)
     outputs = [tensor for tensor in (out, momentum) if tensor is not None]
     if outputs:  # kernels write by address, so autograd must be told that these have changed
         torch.autograd.graph.increment_version(outputs)

@@ -34,7 +34,10 @@ class Step(NamedTuple):
     """The gradients, (k, P)."""
 
     lr: Tensor
-    """The step size of each row, (k,) in the accumulation dtype."""
+    """The step size of each row, (k,) in the accumulation dtype.
+
+    Triton also takes that of all rows as a scalar on the CPU, which saves a launch.
+    """
 
     momentum: Tensor | None = None
     """The buffer m, (k, P), which is updated in place; or None."""

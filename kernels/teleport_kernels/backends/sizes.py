@@ -8,6 +8,7 @@ to compare two values on a device.
 from __future__ import annotations
 
 import functools
+import sys
 from typing import NamedTuple
 
 import torch
@@ -64,6 +65,10 @@ WIDEST = 1024
 """The largest number of columns that a thread block mixes at a time."""
 TALL = 1024
 """The rows from which a second launch pays off, if that lets all multiprocessors work."""
+TILE_ROW_BYTES = 512
+"""The bytes of each row of a tile that is mixed on the chip, in the accumulation dtype."""
+TILE_THREAD_BYTES = 32
+"""The bytes of such a tile that one thread holds. With twice as many, registers spill."""
 ONCE = "evict_first"
 """Triton's cache policy for data that is read only once, so that it does not evict the scratch
 buffer.
@@ -99,14 +104,14 @@ def configuration(
     unroll: int = 4,
     parts: int = 1,
 ) -> Configuration:
-    """Choose the sizes of the mixing kernel.
+    """Choose the sizes of a kernel that reads neighbours from memory.
 
     Args:
         k: The number of rows that a thread block mixes.
         n_runs: The number of distinct ones among them (`Mixing.runs`).
         width: The number of columns.
         dtype: The dtype of the rows.
-        device: The device, for its number of multiprocessors.
+        device: The device, for its number of multiprocessors and its cache.
         staged: Whether rows go through a scratch buffer before they are mixed.
         streamed: Whether each row is read only once, so that no cache is needed.
         stepping: Whether rows take their SGD step as they are read.
@@ -125,12 +130,20 @@ def configuration(
         return Configuration(WARP * VECTOR_BYTES // itemsize, rows, rows, WARP, n_programs)
     narrowest = NARROWEST // itemsize
     column_bytes = max(1, k) * itemsize
-    block = min(WIDEST, max(narrowest, floor(CACHE_BYTES // PROGRAMS // column_bytes)))
+    cache = CACHE_BYTES
+    if staged:
+        # The scratch is written through to the second-level cache. It gets half of that, and the
+        # rows that stream past it the rest.
+        share = second_level_bytes(device) // multiprocessors(device)
+        cache = min(cache, share // 2)
+        if column_bytes * narrowest // 2 < share <= column_bytes * narrowest:
+            narrowest //= 2  # half a line of the cache is better than a scratch that exceeds it
+    block = min(WIDEST, max(narrowest, floor(cache // PROGRAMS // column_bytes)))
     while block > narrowest and (
         block >= 2 * width or parts * -(-width // block) < multiprocessors(device)
     ):
         block //= 2
-    ranges_in_cache = max(1, CACHE_BYTES // (column_bytes * block))
+    ranges_in_cache = max(1, cache // (column_bytes * block))
     threads = THREADS * PROGRAMS // floor(min(PROGRAMS, ranges_in_cache))
     values_per_thread = ACCESSES * VECTOR_BYTES // (itemsize if staged else dtype.itemsize)
     step_values = ACCESSES * VECTOR_BYTES // itemsize
@@ -151,6 +164,24 @@ def configuration(
     return Configuration(
         block, rows, step_rows, threads, min(ranges_in_cache, PROGRAMS * THREADS // threads)
     )
+
+
+def on_chip(rows: int, width: int, dtype: torch.dtype) -> Configuration:
+    """Choose the sizes of the kernel that mixes on the chip.
+
+    Args:
+        rows: The number of rows of a tile, a power of two.
+        width: The number of columns.
+        dtype: The dtype of the rows.
+
+    Returns:
+        The sizes to compile the kernel for. No two threads share a value of the tile.
+    """
+    itemsize = accumulation_dtype(dtype).itemsize
+    widest = max(TILE_ROW_BYTES, THREADS * TILE_THREAD_BYTES // rows) // itemsize
+    block = max(WARP, min(widest, power_of_2(width)))
+    threads = max(WARP, rows * block * itemsize // TILE_THREAD_BYTES)
+    return Configuration(block, rows, rows, threads, BLOCK_REGISTERS // REGISTERS // threads)
 
 
 def programs(c: Configuration, width: int, device: torch.device, parts: int = 1) -> int:
@@ -255,3 +286,11 @@ def multiprocessors(device: torch.device) -> int:
         return 1
     count: int = torch.cuda.get_device_properties(device).multi_processor_count
     return count
+
+
+@functools.cache
+def second_level_bytes(device: torch.device) -> int:
+    """Return the size of the cache that all multiprocessors of a GPU share; no limit if unknown."""
+    if device.type == "cpu" or not torch.cuda.is_available():
+        return sys.maxsize
+    return getattr(torch.cuda.get_device_properties(device), "L2_cache_size", 0) or sys.maxsize

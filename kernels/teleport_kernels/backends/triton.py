@@ -1,9 +1,11 @@
-"""The Triton backend: it sizes the kernels of triton_kernels.py, and launches them."""
+"""The Triton backend: it launches the kernels of triton_kernels/, as strategies.py has chosen."""
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
+import operator
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -11,39 +13,52 @@ import torch
 import triton
 from torch import Tensor
 
-from teleport_kernels.backends import sizes
+from teleport_kernels.backends import sizes, strategies
 from teleport_kernels.backends.reference import NO_STEP, Repeat, Step, sum_columns
-from teleport_kernels.backends.sizes import VECTOR_BYTES, Configuration
-from teleport_kernels.backends.triton_kernels import (
-    consensus_kernel,
-    differences_kernel,
-    mix_kernel,
-    step_kernel,
-)
+from teleport_kernels.backends.sizes import VECTOR_BYTES
+from teleport_kernels.backends.strategies import UNROLL, Choice, Mix
+from teleport_kernels.backends.triton_kernels.consensus import consensus_kernel
+from teleport_kernels.backends.triton_kernels.differences import differences_kernel
+from teleport_kernels.backends.triton_kernels.direct import direct_kernel
+from teleport_kernels.backends.triton_kernels.on_chip import on_chip_kernel
+from teleport_kernels.backends.triton_kernels.scratch import scratch_kernel
+from teleport_kernels.backends.triton_kernels.step import step_kernel
+from teleport_kernels.backends.triton_kernels.streamed import streamed_kernel
 from teleport_kernels.checks import in_place
-from teleport_kernels.layouts import PART_ROWS
 from teleport_kernels.mixing import Mixing
 from teleport_kernels.tensors import accumulation_dtype
 
 HERE = contextlib.nullcontext()
-UNROLL = 4
-"""The number of neighbours that are read at once from a matrix in CSR form, that is, without the
-padded layout.
-"""
 
-Launcher = Callable[[Sequence[Any], float | Tensor, float], None]
-"""Launches a mix. It takes x, out, grad, momentum, lr, source and target, each a tensor or None,
-and then beta and the weight decay.
-"""
+KERNELS = {
+    "streamed": streamed_kernel,
+    "direct": direct_kernel,
+    "on_chip": on_chip_kernel,
+    "two_launches": step_kernel,
+    "scratch": scratch_kernel,
+}
+"""The kernel of each strategy; of two launches, the first."""
 
 
-class Division(NamedTuple):
-    """How the rows of a matrix are divided among thread blocks."""
+class Call(NamedTuple):
+    """The arguments of the mixing kernels that may change from one call to the next."""
 
-    parts: int
-    size: int
-    """The most rows of a part if they go through a scratch buffer, and else its distinct rows."""
-    sizes: Configuration
+    x: Tensor
+    out: Tensor
+    grad: Tensor | None = None
+    momentum: Tensor | None = None
+    lrs: Tensor | None = None
+    source: Tensor | None = None
+    target: Tensor | None = None
+    betas: Tensor | None = None
+    lr: float = 0.0
+    beta: float = 0.0
+    decay: float = 0.0
+    scratch: Tensor | None = None
+
+
+Launcher = Callable[[Call], None]
+"""Launches the kernels of a mix."""
 
 
 def mix(
@@ -69,10 +84,10 @@ def mix(
     """
     if not mixing.n_rows or not x.shape[1]:
         return
-    grad, lr, momentum, beta, _, weight_decay = step or NO_STEP
-    launch = _cached_launcher(x, mixing, out, step, source, target)
+    call = _describe_call(x, out, step, source, target)
+    launch = _cached_launcher(mixing, call, nesterov=step is not None and step.nesterov)
     with _on(x):
-        launch((x, out, grad, momentum, lr, source, target), beta, weight_decay)
+        launch(call)
 
 
 def repeater(
@@ -96,236 +111,191 @@ def repeater(
     Returns:
         The function that repeats it, without checking the indices.
     """
-    grad, lr, momentum, _, _, weight_decay = step or NO_STEP
-    launch = _cached_launcher(x, mixing, out, step, source, target)
-    aligned = [t is None or _is_aligned(t) for t in (x, out, grad, momentum, lr, source, target)]
+    first = _describe_call(x, out, step, source, target)
+    launch = _cached_launcher(mixing, first, nesterov=step is not None and step.nesterov)
+    tensors = x, out, first.grad, first.momentum, first.lrs, source, target
+    aligned = [t is None or _is_aligned(t) for t in tensors]
+    decays, has_lrs = bool(first.decay), first.lrs is not None
     k, dtype = mixing.n_rows, accumulation_dtype(x.dtype)
 
     def repeat(
         call: Sequence[Any], out: Tensor, addresses: Sequence[int], numbers: Sequence[float]
     ) -> bool:
-        x, _, grad, momentum, lr, *indices = call
-        rate, beta, decay = map(float, numbers)
+        x, _, grad, momentum, lrs, source, target = call
+        lr, beta, decay = map(float, numbers)
         is_aligned = [not address % VECTOR_BYTES for address in addresses]
-        if is_aligned != aligned or bool(decay) != bool(weight_decay):  # these are compiled in
+        if is_aligned != aligned or bool(decay) != decays:  # these are compiled in
             return False
-        if grad is not None and not isinstance(lr, Tensor):
-            lr = x.new_full((k,), rate, dtype=dtype)
-        elif grad is not None and not lr.ndim:
-            lr = x.new_empty(k, dtype=dtype).copy_(lr.detach())
+        if not has_lrs:
+            lrs = None
+        elif not lrs.ndim:
+            lrs = x.new_empty(k, dtype=dtype).copy_(lrs.detach())
         with _on(x):
-            launch((x, out, grad, momentum, lr, *indices), beta, decay)
+            launch(Call(x, out, grad, momentum, lrs, source, target, None, lr, beta, decay))
         return True
 
     return repeat
 
 
-def _cached_launcher(
-    x: Tensor,
-    mixing: Mixing,
-    out: Tensor,
-    step: Step | None,
-    source: Tensor | None,
-    target: Tensor | None,
-) -> Launcher:
+def _describe_call(
+    x: Tensor, out: Tensor, step: Step | None, source: Tensor | None, target: Tensor | None
+) -> Call:
+    """Return the kernels' arguments for a mix. They take `lr` and `beta` as tensors or numbers."""
+    grad, lr, momentum, beta, _, decay = step or NO_STEP
+    lrs, rate = (lr, 0.0) if lr is None or lr.ndim else (None, float(lr))
+    betas, keep = (beta, 0.0) if isinstance(beta, Tensor) else (None, float(beta))
+    return Call(x, out, grad, momentum, lrs, source, target, betas, rate, keep, float(decay))
+
+
+def _cached_launcher(mixing: Mixing, call: Call, *, nesterov: bool) -> Launcher:
     """Return the launcher of a mix, which the matrix keeps for all calls of the same form."""
-    grad, lr, momentum, beta, nesterov, weight_decay = step or NO_STEP
-    forms = [
-        (t.shape, t.stride(), _is_aligned(t)) if isinstance(t, Tensor) else None
-        for t in (x, grad, momentum, lr, beta, source, target, out)
-    ]
-    key = x.dtype, in_place(x, out), nesterov, bool(weight_decay), *forms
+    forms = [(t.shape, t.stride(), _is_aligned(t)) if isinstance(t, Tensor) else None for t in call]
+    strategy = strategies.forced.get()
+    key = strategy, call.x.dtype, in_place(call.x, call.out), nesterov, bool(call.decay), *forms
     if key not in mixing.plans:
-        mixing.plans[key] = _launcher(x, mixing, out, step, source, target)
+        mixing.plans[key] = _launcher(mixing, call, strategy, nesterov=nesterov)
     launcher: Launcher = mixing.plans[key]
     return launcher
 
 
-def _launcher(
-    x: Tensor,
-    mixing: Mixing,
-    out: Tensor,
-    step: Step | None,
-    source: Tensor | None,
-    target: Tensor | None,
+def _launcher(mixing: Mixing, call: Call, strategy: str | None, *, nesterov: bool) -> Launcher:
+    """Choose the strategy for calls of this form, unless it is given, and return its launcher."""
+    k, width, dtype = mixing.n_rows, call.x.shape[1], accumulation_dtype(call.x.dtype)
+    moves = call.source is not None or call.target is not None
+    form = Mix(mixing, call.x, call.grad is not None, in_place(call.x, call.out), moves)
+    choice = strategies.choose(form, strategy)
+    if choice.name == "two_launches":
+        return _two_launches(mixing, call, choice, nesterov=nesterov)
+    launch = _launch_on_all_columns(mixing, call, choice, nesterov=nesterov)
+    if choice.name != "scratch":
+        return launch
+    programs = _count_programs(choice, k, width, call.x.device)
+    elements = programs * choice.part_size * choice.sizes.block
+    return lambda call: launch(call._replace(scratch=call.x.new_empty(elements, dtype=dtype)))
+
+
+def _two_launches(mixing: Mixing, call: Call, choice: Choice, *, nesterov: bool) -> Launcher:
+    """Return a launcher that writes all rows after their steps to new memory, and mixes those."""
+    k, width, dtype = mixing.n_rows, call.x.shape[1], accumulation_dtype(call.x.dtype)
+    align = _alignment([t for t in (call.x, call.grad, call.momentum) if t is not None])
+    pitch = triton.cdiv(width, align) * align
+
+    def split(call: Call) -> tuple[Call, Call]:
+        y = call.x.new_empty(k, pitch, dtype=dtype)[:, :width]
+        return call._replace(out=y), Call(y, call.out, target=call.target)
+
+    steps, sums = split(call)
+    take_steps = _launch_on_all_columns(mixing, steps, choice, nesterov=nesterov)
+    mix_rows = _launcher(mixing, sums, None, nesterov=False)
+
+    def launcher(call: Call) -> None:
+        steps, sums = split(call)
+        take_steps(steps)
+        mix_rows(sums)
+
+    return launcher
+
+
+def _launch_on_all_columns(
+    mixing: Mixing, call: Call, choice: Choice, *, nesterov: bool
 ) -> Launcher:
-    """Choose the kernel's sizes for tensors of this shape and dtype, and return its launcher."""
-    k = mixing.n_rows
-    width = x.shape[1]
-    dtype = accumulation_dtype(x.dtype)
-    n_runs = mixing.runs.numel() - 1
-    table = mixing.table()
-    grad, _, momentum, *_ = step or NO_STEP
-    # A row that teleports in place may be overwritten by the result of any other.
-    overwrites_any = in_place(x, out) and not (source is None and target is None)
-    # If every row is read only once, its step can be taken on the fly ("fused"). Otherwise stepped
-    # or overwritten rows must first go to a scratch buffer ("staged").
-    fused = table is not None and table.closed and not overwrites_any
-    staged = not fused and (grad is not None or in_place(x, out))
-    stepping = fused and grad is not None
-    slots, unroll = (table.columns.shape[1], table.unroll) if table else (0, UNROLL)
-    while stepping and unroll > sizes.STREAMED and unroll % 2 == 0:
-        unroll //= 2  # all rows are read before momentum is written
-    way = {"staged": staged, "streamed": fused, "stepping": stepping, "unroll": unroll}
-    n_parts, part_size, c = _divide(x, mixing, way, may_divide=not overwrites_any)
-    count = sizes.programs(c, width, x.device, n_parts)
-    if staged and sizes.wants_two_launches(part_size, count, x.device):
-        return _two_launches(x, mixing, out, step, source, target)
-    rows = [t for t in (x, grad, momentum, out) if t is not None]
-    fills_parts = n_parts == 1 or (not staged and part_size % c.rows == 0)
+    """Return a launcher of a strategy's kernel, with one launch for each of the `_cuts`."""
+    k, c = mixing.n_rows, choice.sizes
+    tensors = {"x": call.x, "grad": call.grad, "momentum": call.momentum, "out": call.out}
+    rows = [t for t in tensors.values() if t is not None]
+    is_stepping = choice.name == "streamed" and call.grad is not None
+    options = _options(c.threads, sizes.STEPPING if is_stepping else sizes.REGISTERS)
+    shared = _matrix_arguments(mixing, choice, accumulation_dtype(call.x.dtype)) | {
+        "k": k,
+        "DECAYS": bool(call.decay),
+        "NESTEROV": nesterov,
+        "ONCE": sizes.ONCE,
+        "BLOCK": c.block,
+        "ROWS": c.rows,
+        "STEP_ROWS": c.step_rows,
+    }
     launches = []
-    for align, begin, end in _cuts(rows, width):
-        matrix = (
-            mixing.indptr,
-            table.entries(dtype) if table else mixing.indices,
-            table.weights if table else mixing.weights_as(dtype),
-            mixing.runs,
-            mixing.row_parts.bounds if mixing.row_parts else mixing.runs,
-            *_strides(align, x, grad, momentum, out),
-            *(k, n_runs, slots, begin // align, end // align, n_parts, part_size),
-        )
-        constants = _step_constants(step, source) | {
-            "DIVIDED": n_parts > 1,
-            "STAGED": staged,
-            "FUSED": fused,
-            "HAS_TARGET": target is not None,
-            "TABLE": table is not None,
-            "FULL": table is not None and table.full and fills_parts and n_runs % c.rows == 0,
-            "WHOLE": (end - begin) % c.block == 0,
-            "DISTINCT": n_runs == k,
+    for align, begin, end in _cuts(rows, call.x.shape[1]):
+        fixed = shared | {
+            "begin": begin // align,
+            "end": end // align,
             "ALIGN": align,
             "NARROW": _is_narrow(rows, align) and k * c.block < 2**31,
-            "BLOCK": c.block,
-            "ROWS": c.rows,
-            "STEP_ROWS": c.step_rows,
-            "UNROLL": unroll,
-            "THREADS": c.threads,
+            "WHOLE": (end - begin) % c.block == 0,
         }
-        options = _options(c.threads, sizes.STEPPING if stepping else sizes.REGISTERS)
-        programs = sizes.programs(c, end - begin, x.device, n_parts)
-        launches.append(_launch(mix_kernel, programs, matrix, constants, options))
-    elements = count * part_size * c.block if staged else 0
+        for name, tensor in tensors.items():
+            fixed[f"{name}_stride"] = 0 if tensor is None else tensor.stride(0) // align
+        programs = _count_programs(choice, k, end - begin, call.x.device)
+        launches.append(_launch(KERNELS[choice.name], programs, fixed, options))
 
-    def launcher(tensors: Sequence[Any], beta: float | Tensor, decay: float) -> None:
-        x = tensors[0]  # which stands in for the tensors that the kernel does not read
-        _, out, grad, momentum, lr, source, target = (x if t is None else t for t in tensors)
-        scratch = x.new_empty(elements, dtype=dtype) if elements else x
+    def launcher(call: Call) -> None:
         for launch in launches:
-            launch(x, grad, momentum, lr, source, target, out, scratch, *_betas(beta, x), decay)
+            launch(call)
 
     return launcher
 
 
-def _divide(x: Tensor, mixing: Mixing, way: Mapping[str, Any], *, may_divide: bool) -> Division:
-    """Divide the rows into parts if that pays off and is safe. way: for `sizes.configuration`."""
-    k, n_runs = mixing.n_rows, mixing.runs.numel() - 1
-    form = x.shape[1], x.dtype, x.device
-    staged = way["staged"]
-    c = sizes.configuration(k, n_runs, *form, **way)
-    whole = Division(1, k if staged else n_runs, c)
-    if not may_divide or not sizes.wants_parts(c, x.shape[1], x.device, staged=staged):
-        return whole
-    if not staged:
-        rows, runs = PART_ROWS, sizes.floor(max(1, PART_ROWS * n_runs // k))
-        parts = triton.cdiv(n_runs, runs)
-    elif mixing.row_parts:
-        rows, parts = mixing.row_parts.most_rows, len(mixing.row_parts.bounds) - 1
-        runs = triton.cdiv(n_runs, parts)
-    else:
-        return whole
-    c = sizes.configuration(rows, runs, *form, **way, parts=parts)
-    return Division(parts, rows if staged else runs, c) if parts > 1 else whole
-
-
-def _two_launches(
-    x: Tensor,
-    mixing: Mixing,
-    out: Tensor,
-    step: Step | None,
-    source: Tensor | None,
-    target: Tensor | None,
-) -> Launcher:
-    """Return a launcher that writes all rows after their steps to new memory, and mixes those."""
-    k, width = mixing.n_rows, x.shape[1]
-    dtype = accumulation_dtype(x.dtype)
-    grad, _, momentum, *_ = step or NO_STEP
-    rows = [t for t in (x, grad, momentum) if t is not None]
-    pitch = triton.cdiv(width, _alignment(rows)) * _alignment(rows)
-
-    def new_rows(x: Tensor) -> Tensor:
-        return x.new_empty(k, pitch, dtype=dtype)[:, :width]
-
-    y = new_rows(x)
-    mix_rows = _launcher(y, mixing, out, None, None, target)
-    c = sizes.configuration(
-        PART_ROWS, PART_ROWS, width, x.dtype, x.device, staged=True, unroll=1, parts=k
-    )
-    launches = []
-    for align, begin, end in _cuts([*rows, y], width):
-        numbers = *_strides(align, x, grad, momentum, y), k, begin // align, end // align
-        constants = _step_constants(step, source) | {
-            "ALIGN": align,
-            "NARROW": _is_narrow([*rows, y], align),
-            "BLOCK": c.block,
-            "STEP_ROWS": c.step_rows,
-        }
-        programs = triton.cdiv(k, c.step_rows) * triton.cdiv(end - begin, c.block)
-        options = _options(c.threads, sizes.REGISTERS)
-        launches.append(_launch(step_kernel, programs, numbers, constants, options))
-
-    def launcher(tensors: Sequence[Any], beta: float | Tensor, decay: float) -> None:
-        x, out, *others, target = tensors
-        y = new_rows(x)
-        for launch in launches:
-            launch(x, *(x if t is None else t for t in others), y, *_betas(beta, x), decay)
-        mix_rows((y, out, None, None, None, None, target), 0.0, 0.0)
-
-    return launcher
-
-
-def _betas(beta: float | Tensor, unread: Tensor) -> tuple[Tensor, float]:
-    """Return the arguments `betas` and `beta` of a kernel, which reads only one of them."""
-    return (beta, 0.0) if isinstance(beta, Tensor) else (unread, beta)
-
-
-def _step_constants(step: Step | None, source: Tensor | None) -> dict[str, object]:
-    """Return what is compiled into a kernel about the way in which it reads and steps rows."""
-    grad, _, momentum, beta, nesterov, weight_decay = step or NO_STEP
-    return {
-        "HAS_DECAY": bool(weight_decay),
-        "NESTEROV": nesterov,
-        "HAS_GRAD": grad is not None,
-        "HAS_MOMENTUM": momentum is not None,
-        "HAS_BETAS": isinstance(beta, Tensor),
-        "HAS_SOURCE": source is not None,
-        "ONCE": sizes.ONCE,
+def _matrix_arguments(mixing: Mixing, choice: Choice, dtype: torch.dtype) -> dict[str, Any]:
+    """Return the arguments by which a strategy's kernel reads the matrix and divides its rows."""
+    csr = {"indptr": mixing.indptr, "indices": mixing.indices, "weights": mixing.weights_as(dtype)}
+    is_divided = choice.parts > 1
+    if choice.name == "on_chip" and (tiles := mixing.row_tiles):
+        return csr | {"tiles": tiles.bounds if is_divided else None, "DEGREE": tiles.degree}
+    n_runs, rows = mixing.runs.numel() - 1, choice.sizes.rows
+    arguments = {
+        "runs": mixing.runs if n_runs < mixing.n_rows else None,
+        "n_runs": n_runs,
+        "parts": mixing.row_parts.bounds if is_divided and mixing.row_parts else None,
+        "n_parts": choice.parts,
+        "part_size": choice.part_size,
+        "DIVIDED": is_divided,
+        "UNROLL": choice.unroll,
+    }
+    table = mixing.table()
+    if table is None:
+        return arguments | csr | {"slots": 0, "FULL": False}
+    fills_parts = not is_divided or (choice.name != "scratch" and choice.part_size % rows == 0)
+    return arguments | {
+        "indptr": None,
+        "indices": table.entries(dtype),
+        "weights": table.weights if dtype == torch.float64 else None,
+        "slots": table.columns.shape[1],
+        "FULL": table.full and fills_parts and n_runs % rows == 0,
     }
 
 
-def _launch(
-    kernel: Any,
-    programs: int,
-    fixed: Sequence[object],
-    constants: Mapping[str, object],
-    options: Mapping[str, int],
-) -> Callable[..., None]:
-    """Return a function that launches a kernel with its first arguments, which `fixed` follow.
+def _count_programs(choice: Choice, k: int, width: int, device: torch.device) -> int:
+    """Count the thread blocks of a launch on so many columns of k rows."""
+    ranges: int = triton.cdiv(width, choice.sizes.block)
+    if choice.name == "on_chip":
+        return ranges * choice.parts
+    if choice.name == "two_launches":
+        return ranges * -(-k // choice.sizes.step_rows)
+    return sizes.programs(choice.sizes, width, device, choice.parts)
 
-    Triton looks at each of 50 arguments to find the machine code for them, which takes about 20
-    times as long as to start it. So this is done once.
+
+def _launch(
+    kernel: Any, programs: int, fixed: Mapping[str, object], options: Mapping[str, int]
+) -> Launcher:
+    """Return a launcher of a kernel, whose arguments are first some of a call, then some `fixed`.
+
+    Triton looks at each argument to find the machine code for them, which takes many times as long
+    as to start it. So this is done once.
     """
+    names = list(itertools.takewhile(Call._fields.__contains__, kernel.arg_names))
+    arguments_of = operator.attrgetter(*names)
+    named = {name: fixed[name] for name in kernel.arg_names[len(names) :]}
+    # Triton would get the addresses from the tensors at each call
+    others = [each.data_ptr() if isinstance(each, Tensor) else each for each in named.values()]
     grid = programs, 1, 1
     start: Callable[..., None] | None = None
-    # Triton would get the addresses from the tensors at each call
-    addresses = [each.data_ptr() if isinstance(each, Tensor) else each for each in fixed]
-    others = *addresses, *(constants[name] for name in kernel.arg_names if name in constants)
 
-    def launch(*arguments: object) -> None:
+    def launch(call: Call) -> None:
         nonlocal start
         if start is not None:
-            start(*arguments, *others)
+            start(*arguments_of(call), *others)
             return
-        compiled = kernel[grid](*arguments, *fixed, **constants, **options)
+        compiled = kernel[grid](*arguments_of(call), **named, **options)
         if compiled is not None:  # Triton's interpreter returns no compiled kernel
             start = compiled[grid]
 
@@ -406,11 +376,6 @@ def _alignment(rows: list[Tensor], *lengths: int) -> int:
         return 1
     vector = VECTOR_BYTES // min(t.element_size() for t in rows)
     return math.gcd(vector, *(t.stride(0) for t in rows), *lengths)
-
-
-def _strides(align: int, *rows: Tensor | None) -> list[int]:
-    """Return the distance between the rows of each tensor in units of `align`, and 0 for None."""
-    return [0 if t is None else t.stride(0) // align for t in rows]
 
 
 def _is_narrow(rows: list[Tensor], align: int) -> bool:

@@ -1,5 +1,8 @@
 """The emulator has the limits of a T4, and our code keeps them and its fast kernels."""
 
+import re
+from pathlib import Path
+
 import pytest
 import torch
 from torch.nn import functional as F
@@ -7,20 +10,27 @@ from triton.runtime.jit import JITFunction
 
 import teleport_bench as tb
 import teleport_kernels as tk
+from emulated_cuda.checks.comparison import assert_like_the_cpu, small_run
 from emulated_cuda.checks.test_ops import OPS, assert_reference_bits, circulant
 from teleport_bench.models import layers
 from teleport_kernels import backends
-from teleport_kernels.backends import sizes, triton
+from teleport_kernels.backends import sizes, strategies, trial, triton, triton_kernels
 
 pytestmark = pytest.mark.gpu
 
 
 @pytest.fixture
 def lookups(monkeypatch):
-    """The constants of each launch for which Triton has to find the machine code."""
+    """The kernel and the arguments of each launch for which Triton has to find the machine code."""
     backends.choose(torch.device("cuda", 0))  # its trial launches too
     seen, run = [], JITFunction.run
-    monkeypatch.setattr(JITFunction, "run", lambda *a, **k: seen.append(k) or run(*a, **k))
+
+    def note_and_run(kernel, *arguments, **named):
+        positional = dict(zip(kernel.arg_names, arguments, strict=False))
+        seen.append({"kernel": kernel.__name__.removesuffix("_kernel")} | positional | named)
+        return run(kernel, *arguments, **named)
+
+    monkeypatch.setattr(JITFunction, "run", note_and_run)
     return seen
 
 
@@ -60,7 +70,7 @@ def test_a_block_of_1024_threads_gets_the_registers_that_exist(monkeypatch, look
 def test_runs_of_unequal_degrees_are_divided(lookups):
     W = torch.block_diag(circulant(64, [0, 1]), circulant(70, [*range(12)]), circulant(64, [0, 3]))
     assert_reference_bits(OPS["step"], W, 40, in_place=True)
-    assert [(each["TABLE"], each["DIVIDED"]) for each in lookups] == [(False, True)]
+    assert [(each["indptr"] is None, each["n_parts"] > 1) for each in lookups] == [(False, True)]
 
 
 def test_runs_on_random_graphs_with_other_momenta_are_divided_and_fused(lookups):
@@ -70,7 +80,23 @@ def test_runs_on_random_graphs_with_other_momenta_are_divided_and_fused(lookups)
     on_device, on_cpu = (tb.run_fleet(specs, device) for device in ("cuda", "cpu"))
     for ours, expected in zip(on_device, on_cpu, strict=True):
         assert ours.curves["distance"] == pytest.approx(expected.curves["distance"], rel=1e-6)
-    assert {(k["DIVIDED"], k["HAS_GRAD"]) for k in lookups if "DIVIDED" in k} == {(True, True)}
+    mixes = [each for each in lookups if "n_parts" in each]
+    assert {(each["n_parts"] > 1, each["grad"] is not None) for each in mixes} == {(True, True)}
+
+
+@pytest.mark.parametrize(
+    ("forced", "kernels"),
+    [
+        (None, {"on_chip"}),
+        pytest.param("scratch", {"scratch"}, marks=pytest.mark.slow),
+        pytest.param("two_launches", {"step", "direct"}, marks=pytest.mark.slow),
+    ],
+)
+def test_a_fleet_of_small_rings_replays_its_strategy_in_graphs(forced, kernels, lookups):
+    specs = [small_run(momentum=0.9, topology="ring", seed=seed) for seed in range(5)]
+    with strategies.force(forced):
+        assert_like_the_cpu(*specs)
+    assert {each["kernel"] for each in lookups} - {"consensus"} == kernels
 
 
 @pytest.mark.parametrize(
@@ -80,7 +106,7 @@ def test_runs_on_random_graphs_with_other_momenta_are_divided_and_fused(lookups)
         (torch.full((8, 8), 1 / 8), torch.bfloat16),
         (circulant(sizes.TALL, [0, 1]), torch.float32),
     ],
-    ids=["staged", "fused", "two launches"],
+    ids=["on_chip", "streamed", "two_launches"],
 )
 def test_each_row_has_its_own_beta(W, dtype):
     def step(W, x, out, grad, momentum):
@@ -101,7 +127,7 @@ def test_a_call_through_the_dispatcher_keeps_the_table_and_the_launch(lookups, c
         else:
             (gradient,) = torch.autograd.grad(tk.gossip_mix(x, W).sum(), x)
             torch.testing.assert_close(gradient[:, 0].cpu(), dense.sum(0))
-    assert [each["TABLE"] for each in lookups] == [True] * (1 if compiles else 2)
+    assert [each["indptr"] is None for each in lookups] == [True] * (1 if compiles else 2)
 
 
 def test_the_trial_notices_a_broken_cached_launch(monkeypatch):
@@ -109,3 +135,10 @@ def test_the_trial_notices_a_broken_cached_launch(monkeypatch):
     monkeypatch.setattr(backends, "_defaults", {})
     with pytest.warns(RuntimeWarning, match="does not have the bits"):
         assert backends.choose(torch.device("cuda", 0)) == "reference"
+
+
+def test_the_trial_launches_every_kernel(lookups):
+    assert trial.triton_fault(torch.device("cuda", 0)) is None
+    files = Path(triton_kernels.__file__).parent.glob("*.py")
+    kernels = {name for file in files for name in re.findall(r"def (\w+)_kernel", file.read_text())}
+    assert {each["kernel"] for each in lookups} == kernels

@@ -3,6 +3,7 @@ tests/mutations.py plants in the Triton kernels."""
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -14,7 +15,7 @@ from torch import Tensor
 import teleport_kernels as tk
 from emulated_cuda.device.graphs import counts
 from teleport_kernels import torch_ops
-from teleport_kernels.backends import sizes
+from teleport_kernels.backends import sizes, strategies
 
 pytestmark = pytest.mark.gpu
 
@@ -28,14 +29,30 @@ def _teleport(W: tk.Mixing, x: Tensor, out: Tensor, *_: Tensor) -> Tensor:
     return tk.teleport_mix(x, W, source=rows.roll(1), target=rows.flip(0), out=out)
 
 
+def _fused(W: tk.Mixing, x: Tensor, out: Tensor, grad: Tensor, momentum: Tensor) -> Tensor:
+    rows = torch.arange(len(x), device=x.device)
+    moves = {"source": rows.roll(1), "target": rows.flip(0)}
+    lr = (rows + 1) / 64
+    return tk.sgd_mix(x, grad, W, lr=lr, momentum=momentum, beta=0.9, out=out, **moves)
+
+
 OPS: dict[str, Op] = {
     "gossip": lambda W, x, out, *_: tk.gossip_mix(x, W, out=out),
     "differences": lambda W, x, out, *_: tk.gossip_mix(x, W, out=out, differences=True),
     "teleport": _teleport,
     "step": lambda W, x, out, grad, m: tk.sgd_mix(x, grad, W, momentum=m, out=out, **STEP),
+    "fused": _fused,
     "consensus": lambda _, x, *__: tk.consensus(x, torch.arange(len(x), device=x.device) // 4),
 }
 """Each takes the matrix, x, out, a gradient and a momentum."""
+PLAIN_OPS = [op for op in OPS if op != "fused"]
+
+CALLS = {
+    "streamed": ("gossip", "teleport", "step", "fused"),
+    "direct": ("gossip", "teleport"),
+    **dict.fromkeys(("on_chip", "two_launches", "scratch"), ("teleport", "step", "fused")),
+}
+"""The ops with which each strategy is tested."""
 
 
 def circulant(k: int, hops: list[int]) -> Tensor:
@@ -52,6 +69,18 @@ def irregular(k: int) -> Tensor:
     return W
 
 
+def sparse(k: int, degree: int = 8) -> Tensor:
+    """Return a directed graph whose rows have from 0 to `degree` entries."""
+    degrees = torch.randint(degree + 1, (k, 1))
+    degrees[0], degrees[-1] = 0, degree
+    return torch.randn(k, k) * (torch.rand(k, k).argsort(1) < degrees)
+
+
+def small_blocks() -> Tensor:
+    """Return blocks of at most 16 rows, of which some fit into one tile together."""
+    return torch.block_diag(*(sparse(k, 3) for k in (5, 16, 1, 1, 3, 9, 13)))
+
+
 def assert_reference_bits(
     op: Op,
     W: Tensor,
@@ -62,11 +91,13 @@ def assert_reference_bits(
     offset: int = 0,
     in_place: bool = False,
     device: str = "cuda",
+    strategy: str | None = None,
+    fill: Callable[[int, int], Tensor] = torch.randn,
 ) -> None:
     """Compare the result and all arguments after a call. offset: elements before the first row."""
     k, stride = len(W), stride or width
     mixing = tk.Mixing.from_dense(W)
-    on_the_cpu = [torch.randn(k, width).to(dtype) for _ in range(4)]
+    on_the_cpu = [fill(k, width).to(dtype) for _ in range(4)]
     on_device = []
     for tensor in on_the_cpu:  # the memory ends with the last row, so a longer access is a fault
         memory = torch.empty(offset + (k - 1) * stride + width, dtype=dtype, device=device)
@@ -75,7 +106,7 @@ def assert_reference_bits(
         on_the_cpu[1], on_device[1] = on_the_cpu[0], on_device[0]
     with tk.backend("reference"):
         expected = op(mixing, *on_the_cpu)
-    with tk.backend("triton"):
+    with tk.backend("triton"), strategies.force(strategy):
         result = op(mixing.to(device), *on_device)
     assert torch.equal(_bits(result), _bits(expected))
     assert torch.equal(_bits(on_device), _bits(on_the_cpu))
@@ -95,9 +126,52 @@ def _seeded() -> None:
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=lambda dtype: str(dtype).removeprefix("torch."))
-@pytest.mark.parametrize("op", OPS)
+@pytest.mark.parametrize("op", PLAIN_OPS)
 def test_op(op: str, dtype: torch.dtype) -> None:
     assert_reference_bits(OPS[op], circulant(6, [0, 1, 3]), 72, dtype)
+
+
+@pytest.mark.parametrize("strategy", ["on_chip", "scratch"])
+def test_the_fused_teleport_in_place(strategy: str) -> None:
+    assert_reference_bits(OPS["fused"], sparse(29), 136, in_place=True, strategy=strategy)
+
+
+def test_small_blocks_share_tiles_on_the_chip() -> None:
+    assert_reference_bits(OPS["step"], small_blocks(), 50, in_place=True, strategy="on_chip")
+
+
+@pytest.mark.parametrize(
+    ("op", "W", "strategy"),
+    [
+        ("gossip", circulant(6, [0, 1, 3]), "direct"),
+        ("gossip", irregular(24), "direct"),
+        ("consensus", torch.eye(6), None),
+    ],
+    ids=["table", "CSR", "consensus"],
+)
+def test_sums_of_negative_zeros_keep_their_sign(op: str, W: Tensor, strategy: str | None) -> None:
+    def negative_zeros(k: int, width: int) -> Tensor:
+        return torch.full((k, width), -0.0)
+
+    width = 75 if len(W) == 24 else 72  # as in other tests, whose kernels are compiled already
+    assert_reference_bits(OPS[op], W, width, strategy=strategy, fill=negative_zeros)
+
+
+def test_a_number_as_step_size_costs_no_launch_and_no_compilation() -> None:
+    from teleport_kernels.backends.triton import on_chip_kernel
+
+    mixing = tk.Mixing.from_dense(circulant(6, [0, 1, 3])).to("cuda")
+    x, out, grad, momentum = torch.randn(4, 6, 72, device="cuda")
+    OPS["step"](mixing, x, out, grad, momentum)
+    compiled, *_ = on_chip_kernel.device_caches[0]
+    n_compiled = len(compiled)
+    for lr, backend in itertools.product((1, 0.0, 0.3), (None, "triton")):  # by a plan, and without
+        graph = torch.cuda.CUDAGraph()
+        with torch.cuda.graph(graph):
+            how = STEP | {"lr": lr, "backend": backend}
+            tk.sgd_mix(x, grad, mixing, momentum=momentum, out=out, **how)
+        assert len(graph.kernels) == 1
+    assert len(compiled) == n_compiled
 
 
 def test_irregular_graph() -> None:
@@ -124,7 +198,7 @@ def test_a_step_on_a_complete_graph_of_more_rows_than_a_thread_reads_at_once() -
     assert_reference_bits(OPS["step"], torch.full((k, k), 1 / k), 72, in_place=True)
 
 
-@pytest.mark.parametrize("op", OPS)
+@pytest.mark.parametrize("op", PLAIN_OPS)
 def test_tensors_on_another_device_than_the_current_one(op: str) -> None:
     assert_reference_bits(OPS[op], circulant(6, [0, 1, 3]), 72, device="cuda:1")
     assert torch.cuda.current_device() == 0
@@ -211,7 +285,7 @@ def test_a_repeated_step_takes_new_numbers_and_addresses(as_in_a_loop) -> None:
         assert torch.equal(*results)
 
 
-@pytest.mark.parametrize("op", OPS)
+@pytest.mark.parametrize("op", PLAIN_OPS)
 def test_rows_beyond_32_bits(op: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The memory between the rows is reserved, but never touched."""
     monkeypatch.setattr("emulated_cuda.device.memory.MEMORY_BYTES", 80 * 10**9)
@@ -220,7 +294,7 @@ def test_rows_beyond_32_bits(op: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize(
     "seed",
-    [pytest.param(seed, marks=() if seed < 4 else pytest.mark.slow) for seed in range(150)],
+    [pytest.param(seed, marks=() if seed < 2 else pytest.mark.slow) for seed in range(150)],
 )
 def test_random_case(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     choose = random.Random(seed).choice
@@ -248,4 +322,37 @@ def test_random_case(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
         stride=width + choose([0, -width % 8]),
         offset=choose([0, 0, 0, 1]),
         in_place=choose([False, True]),
+    )
+
+
+@pytest.mark.parametrize("strategy", strategies.STRATEGIES)
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.slow) for seed in range(12)])
+def test_random_case_of_a_strategy(strategy: str, seed: int) -> None:
+    choose = random.Random(f"{strategy} {seed}").choice
+    torch.manual_seed(seed)
+    op, k = choose(CALLS[strategy]), choose([1, 2, 3, 8, 13, 16, 17, 32])
+    graphs = [sparse(k), circulant(k, [0, 1, -1]), small_blocks()]
+    if strategy == "streamed":
+        graphs = [torch.block_diag(*[torch.rand(1, k).expand(k, k)] * n) for n in (1, 9)]
+    elif strategy != "on_chip":
+        graphs += [irregular(33), fleet()]
+    W, in_place = choose(graphs), choose([False, True, True])
+    moves = op in ("teleport", "fused")
+    may_overwrite = {"direct": False, "streamed": not moves, "on_chip": not moves or len(W) <= 32}
+
+    def values(k: int, width: int) -> Tensor:
+        x = torch.randn(k, width)
+        x[:, 1:2], x[:, 2:3] = -0.0, 1e-40
+        return x
+
+    width = choose([1, 50, 129, 520])
+    assert_reference_bits(
+        OPS[op],
+        W,
+        width,
+        DTYPES[seed % 4],
+        stride=width + choose([0, 0, -width % 8]),
+        in_place=in_place and may_overwrite.get(strategy, True),
+        strategy=strategy,
+        fill=values,
     )

@@ -14,6 +14,7 @@ from emulated_cuda.device.limits import MEMORY_BYTES
 NAME = "Emulated CUDA device"
 CAPABILITY = divmod(int(os.environ.get("EMULATED_CUDA_SM", "90")), 10)
 MULTIPROCESSORS = 40 if CAPABILITY == (7, 5) else 132
+CACHE_BYTES = (4 if CAPABILITY == (7, 5) else 50) * 2**20
 
 
 def install() -> None:
@@ -23,6 +24,7 @@ def install() -> None:
         major=CAPABILITY[0],
         minor=CAPABILITY[1],
         multi_processor_count=MULTIPROCESSORS,
+        L2_cache_size=CACHE_BYTES,
         total_memory=MEMORY_BYTES,
         memory_clock_rate=2_619_000,  # kHz
         memory_bus_width=5120,
