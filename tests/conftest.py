@@ -52,6 +52,22 @@ WORKER_BYTES = 3 * 2**30
 """The memory to allow for a worker of pytest-xdist, with the processes that its tests start."""
 
 
+def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
+    """Load the options of the benchmarks if one is written with a space.
+
+    Before it knows `--device`, it reads `--device cpu` as a path, and so ignores its `testpaths`.
+    """
+    if not {"--device", "--scale", "--seconds"} & {*sys.argv}:
+        return
+    file = FOLDER.parent / "suites" / "bench" / "conftest.py"
+    if file.exists() and not pluginmanager.has_plugin(str(file)):
+        sys.path.insert(0, str(file.parent))
+        spec = importlib.util.spec_from_file_location("benchmark_conftest", file)
+        module = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(module)
+        pluginmanager.register(module, str(file))  # the name under which pytest would load it
+
+
 @pytest.hookimpl(trylast=True)  # after suites/bench/conftest.py has chosen tests or benchmarks
 def pytest_configure(config: pytest.Config) -> None:
     """Collect only the quick tests, unless a path, -k or -m selects others."""

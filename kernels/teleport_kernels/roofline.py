@@ -5,6 +5,7 @@ Memory is the limit, since every op only computes a few sums and products for ea
 
 from __future__ import annotations
 
+import functools
 import time
 from collections.abc import Callable
 
@@ -39,6 +40,26 @@ def bytes_moved(
     accesses = OPS[op]
     passes = accesses.passes + accesses.momentum * momentum
     return n_params * (passes * rows * itemsize + accesses.means * groups * max(4, itemsize))
+
+
+def copier(source: torch.Tensor, out: torch.Tensor) -> Callable[[], object]:
+    """Prepare the copy that ops are compared with.
+
+    On a GPU it is an elementwise kernel. `Tensor.copy_` would be the driver's memcpy, which is
+    reported to be slow at sizes such as exactly 1 GiB on some devices, and would flatter the ops.
+
+    Args:
+        source: A contiguous tensor.
+        out: One of the same shape and dtype, which receives the copy.
+
+    Returns:
+        The function that copies.
+    """
+    if not source.is_cuda:
+        return functools.partial(out.copy_, source)
+    if source.nbytes % 4 == 0:  # torch's threads would move fewer bytes of a narrower dtype
+        source, out = (tensor.view(-1).view(torch.int32) for tensor in (source, out))
+    return functools.partial(torch.mul, source, 1, out=out)
 
 
 def seconds(call: Callable[[], object], device: torch.device, repeat: int = 1) -> float:

@@ -11,7 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from ledger import machine, write
+from ledger import describe_backend, machine, write
 from races import Races
 
 BEGAN = time.monotonic()
@@ -24,6 +24,7 @@ MARKS = (
 )
 ASK_FOR_BENCHMARKS = ("only", "autosave", "save", "compare", "json")
 """The options of pytest-benchmark with which pytest runs benchmarks in place of the tests."""
+HEADER = pytest.StashKey[list[str]]()
 
 
 def pytest_addoption(parser):
@@ -48,8 +49,19 @@ def pytest_configure(config):
         chosen = config.option.markexpr
         config.option.markexpr = f"standard and ({chosen})" if chosen else "standard"
     prepare_torch(config)
+    facts = machine(cuda=config.option.device != "cpu")
+    config.stash[HEADER] = describe_backend(facts)
     if (ledger := config.getoption("ledger", None)) and not ledger.exists():
-        write(ledger, machine=machine(cuda=config.option.device != "cpu"))
+        write(ledger, machine=facts)
+
+
+def pytest_report_header(config):
+    return config.stash.get(HEADER, [])
+
+
+def pytest_report_collectionfinish(config):
+    """Name the backend also with -q, which leaves out the header."""
+    return pytest_report_header(config) if config.option.verbose < 0 else []
 
 
 def prepare_torch(config):

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from teleport_kernels.roofline import seconds
+from teleport_kernels.roofline import copier, seconds
 
 PRODUCTS = {"cpu": ((256, 9), (1024, 1)), "cuda": ((1024, 9), (4096, 3))}
 """Sizes of the products that measure a device's rate, and how often each is timed."""
@@ -43,7 +43,7 @@ def rates(work: Work, device: torch.device) -> Rates:
         2 * size**3 / best(multiply, device, repeat) for size, repeat, multiply in products(device)
     )
     to, source = buffers(max(work.bytes // 2, 2**19), device)
-    copied = best(lambda: to.copy_(source), device, max(1, 2**23 // source.nbytes))
+    copied = best(copier(source, to), device, max(1, 2**23 // source.nbytes))
     return Rates(rate, 2 * source.nbytes / copied)
 
 

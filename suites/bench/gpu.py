@@ -130,7 +130,10 @@ class Call(NamedTuple):
         if step.counted:
             program = [
                 *("ncu", "--clock-control=none", "--target-processes=all", "--csv"),
-                *("--kernel-name=regex:mix_kernel", f"--metrics={','.join(COUNTERS)}"),
+                *(
+                    "--kernel-name=regex:(streamed|direct|on_chip|scratch|step)_kernel",
+                    f"--metrics={','.join(COUNTERS)}",
+                ),
                 *("--force-overwrite", f"--log-file={self.out / 'counters.csv'}", sys.executable),
             ]
         options = [f"--ledger={self.results}", f"--step={step.name}", f"--part={part}"]
@@ -138,6 +141,8 @@ class Call(NamedTuple):
             options += ["--device=cuda", f"--scale={self.scale}"]
             options += ["--untimed"] * step.untimed
         usual = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "-W", "default", "-p", "ledger"]
+        if util.find_spec("pytest_benchmark"):
+            usual += ["-p", "benchmark"]
         # the tests of the kernels need no package of the benchmark suite
         usual += [f"--confcutdir={folder}", step.file, "-k", chosen]
         return [*program, *usual, *options, *["--again"] * again]
@@ -150,6 +155,7 @@ class Call(NamedTuple):
             os.environ.get("PYTHONPATH", ""),
         ]
         variables = {"PYTHONPATH": os.pathsep.join(map(str, paths)), "TEST_SCALE": self.scale}
+        variables["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # a user's plugin may have our options
         return os.environ | variables | {"PYTHONUNBUFFERED": "1"}
 
     def execute(self, step: Step, *, again: bool) -> str | None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import math
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,6 +18,8 @@ from kernel_rivals import Call
 from torch import Tensor
 
 from teleport_kernels import Mixing
+from teleport_kernels.backends import strategies
+from teleport_kernels.backends.sizes import second_level_bytes
 from teleport_kernels.catalog import OPS, Operands, moving_rows
 
 SHAPES = {
@@ -33,7 +36,11 @@ BY_NODES = {
     "small": [(16, 250), (64, 250)],
 }
 """The shapes at which a round of D-SGD is compared with one of TELEPORTATION."""
+ON_CHIP = {"cuda": [(16, 1_048_576), (32, 1_048_576)]}
+"""Further shapes of the fused teleport, at which the chip is compared with the scratch."""
 ACTIVE = 16
+TARGET_SETS = 1024
+"""The number of calls after which the targets of a round repeat."""
 LR, BETA = 0.1, 0.9
 
 DIFFERENCES = "differences"
@@ -43,6 +50,10 @@ TELEPORT = "teleport"
 """`sgd_mix` with `source` and `target`, in place."""
 ROUND = f"{ACTIVE} active"
 """The same as in a round of TELEPORTATION: each call moves the last one's rows to new ones."""
+
+
+class WrongResultError(AssertionError):
+    """A call has run, and its result is not that of the reference."""
 
 
 class Case(NamedTuple):
@@ -71,6 +82,8 @@ def raced(sizes: str) -> list[Case]:
     cases += [Case("gossip_mix", "ring", (64, 4096 * 4**i)) for i in range(SWEPT[sizes])]
     for shape, name in itertools.product(BY_NODES[sizes], ("ring", "exponential")):
         cases += [Case("sgd_mix", name, shape, variant=variant) for variant in ("", ROUND)]
+    for shape, name in itertools.product(ON_CHIP.get(sizes, ()), ("ring", "exponential")):
+        cases.append(Case("sgd_mix", name, shape, variant=TELEPORT))
     return list(dict.fromkeys(cases))
 
 
@@ -155,10 +168,34 @@ def kernel(case: Case, i: Operands, **how: Any) -> Callable[[], Any]:
     )
 
 
+def strategy(case: Case, i: Operands) -> str | None:
+    """Return the name of the strategy by which Triton computes a case, if it has several."""
+    if case.op == "consensus" or case.variant == DIFFERENCES:
+        return None
+    mix = strategies.Mix(i.mixing, i.x, case.op == "sgd_mix", i.out is i.x, i.source is not None)
+    return strategies.choose(mix).name
+
+
+def through_scratch(call: Callable[[], Any]) -> Callable[[], Any]:
+    """Let Triton compute a call through the scratch buffer, whatever it would choose."""
+    return strategies.force("scratch")(call)
+
+
+def least_calls(case: Case, i: Operands) -> int:
+    """Count the calls of a CUDA graph whose targets together exceed the cache several times.
+
+    Each replay has the same targets, so fewer would find them in the cache.
+    """
+    if case.variant != ROUND or not i.x.is_cuda:
+        return 1
+    return min(TARGET_SETS, math.ceil(4 * second_level_bytes(i.x.device) / i.grad.nbytes))
+
+
 def with_new_nodes(call: Callable[[], Any], i: Operands) -> Callable[[], Any]:
-    """Let a call move the models on each time, so that its targets are not in the cache."""
+    """Let a call move the models on each time, so that it only finds a target in the cache as often
+    as a run would."""
     # each entrant draws its own, or it would find the rows that its rival has just written
-    drawn = torch.rand(1024, len(i.x)).argsort(1)[:, : len(i.target)]
+    drawn = torch.rand(TARGET_SETS, len(i.x)).argsort(1)[:, : len(i.target)]
     targets = itertools.cycle(drawn.to(i.x.device).contiguous().unbind())
 
     def move() -> Any:
@@ -184,4 +221,7 @@ def check(case: Case, call: Call, i: Operands, *, exact: bool) -> None:
     if i.out is i.x and not exact:  # a rival may overwrite the rows that it reads
         result, wanted = result[i.target], wanted[i.target]
     bound = 0 if exact else {torch.bfloat16: 2**-4, torch.float16: 2**-7}.get(case.dtype, 1e-4)
-    torch.testing.assert_close(result, wanted, rtol=bound, atol=bound)
+    try:
+        torch.testing.assert_close(result, wanted, rtol=bound, atol=bound)
+    except AssertionError as error:
+        raise WrongResultError(error) from None

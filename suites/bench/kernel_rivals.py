@@ -32,6 +32,10 @@ MOST_PRODUCTS = 4e9
 """A dense product of more multiplications is not tried: it would take seconds, and lose."""
 
 
+class NotApplicableError(Exception):
+    """A rival is not tried, since it could only lose in this case."""
+
+
 def gossip(i: Operands) -> Rivals:
     """Return the rivals of `gossip_mix`."""
     return products(i.mixing, i.x) | {COMPILED: lambda: compiled_gossip(i)}
@@ -161,7 +165,7 @@ def index_copy(i: Operands) -> Callable[[Tensor, Tensor], Tensor]:
 def copy_rows(i: Operands) -> Callable[[Tensor, Tensor], Tensor]:
     """Return the same by a copy for each row, since `index_copy` moves one value at a time."""
     if i.x.is_cuda or i.x.shape[1] < COLUMNS:
-        raise NotImplementedError("it would wait for the device, or spend its time in Python")
+        raise NotApplicableError("it would wait for the device, or spend its time in Python")
     models = i.out.unbind()
 
     def scatter(out: Tensor, rows: Tensor) -> Tensor:
@@ -314,7 +318,7 @@ def neighbours(m: Mixing) -> Callable[[Any], Tensor]:
     nodes, shifts = m.block_rows, m.indices[: int(m.indptr[1])].tolist()
     degree = int(m.degrees.max())
     if degree == nodes or degree > MOST_NEIGHBOURS:
-        raise NotImplementedError("it would take a term for too many rows")
+        raise NotApplicableError("it would take a term for too many rows")
     offsets = ((m.indices - m.rows) % nodes).unique().tolist()
     is_circulant = offsets == shifts and m.nnz == len(shifts) * m.n_rows and not m.n_rows % nodes
     if not (is_circulant and torch.allclose(m.weights, m.weights[:1])):

@@ -8,9 +8,11 @@ since its process crashed. With --again, tests that have not passed run once mor
 
 from __future__ import annotations
 
+import functools
 import json
 import platform
 import sys
+import warnings
 from collections.abc import Iterator
 from importlib.metadata import version
 from pathlib import Path
@@ -53,11 +55,16 @@ def outcomes(path: Path, step: str) -> dict[str, str]:
 
 
 def machine(*, cuda: bool = True) -> dict[str, Any]:
-    """Return the versions and the device of a measurement. cuda: whether a CUDA device was used."""
+    """Return the versions, the device and its backend. cuda: whether a CUDA device was used."""
     import torch  # imported here, as it takes seconds
 
+    from teleport_kernels import backends
+
     cuda &= torch.cuda.is_available()
-    return (_triton() if cuda else {}) | {
+    with warnings.catch_warnings(action="ignore"):  # the facts below have the cause of a fallback
+        backend = backends.choose(torch.device("cuda" if cuda else "cpu"))
+    return (_triton() if cuda else _cpp()) | {
+        "backend": backend,
         "torch": torch.__version__,
         "threads": torch.get_num_threads(),
         "vectors": torch.backends.cpu.get_cpu_capability(),
@@ -67,6 +74,15 @@ def machine(*, cuda: bool = True) -> dict[str, Any]:
     }
 
 
+def describe_backend(machine: dict[str, Any]) -> list[str]:
+    """Return lines that name the device and the backend of a `machine`, after any fallback."""
+    lines = [f"teleport_kernels: backend {machine['backend']} on {machine['gpu'] or 'the CPU'}"]
+    if fault := machine.get("triton_fault") or machine.get("cpp_fault"):
+        lines.insert(0, f"WARNING: plain torch runs in place of our kernels, since {fault}.")
+    return lines
+
+
+@functools.cache
 def _triton() -> dict[str, str | None]:
     """Return Triton's version, and why it cannot be used on the current device, if it cannot."""
     import torch
@@ -80,15 +96,26 @@ def _triton() -> dict[str, str | None]:
     }
 
 
+def _cpp() -> dict[str, str | None]:
+    """Return why the kernels' C++ cannot be used, if it cannot."""
+    from teleport_kernels import build
+
+    try:
+        build.MIX.load()
+    except OSError as error:
+        return {"cpp_fault": f"the C++ is missing ({' '.join(str(error).split())})"}
+    return {}
+
+
 def copied(size: int) -> float:
     """Measure a copy of so many bytes on the CUDA device, in GB/s read and written."""
     import torch
 
-    from teleport_kernels.roofline import seconds
+    from teleport_kernels.roofline import copier, seconds
 
     device = torch.device("cuda")
     to, source = (torch.ones(size, dtype=torch.uint8, device=device) for _ in range(2))
-    return 2 * size / min(seconds(lambda: to.copy_(source), device, 5) for _ in range(5)) / 1e9
+    return 2 * size / min(seconds(copier(source, to), device, 5) for _ in range(5)) / 1e9
 
 
 @pytest.hookimpl(trylast=True)

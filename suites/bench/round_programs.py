@@ -22,6 +22,8 @@ SAMPLE_SECONDS = 0.04
 """A timed run has so many rounds that it takes from one to four times this long."""
 MOST = 2**14
 """Limit on the rounds of a timed run."""
+MOST_WARM_UPS = 8
+"""Limit on the runs before the first timed one, since some rounds are never captured."""
 
 
 class Program(Protocol):
@@ -42,13 +44,26 @@ class RoundTimer:
     By default these are a power of four. From 64 on, they are whole blocks of random choices.
     """
 
-    def __init__(self, program: Program, rounds: int | None = None) -> None:
+    def __init__(self, program: Program, rounds: int | None = None, *, brief: bool = False) -> None:
         self.program = program
         self.rounds = rounds or 1
-        self()  # the first run of a length records its calls
+        self._is_brief = brief
+        self._warm_up()
         while not rounds and self.rounds < MOST and self() * self.rounds < SAMPLE_SECONDS:
             self.rounds *= 4
+            self._warm_up()
+
+    def _warm_up(self) -> None:
+        """Run until a run of this length records and captures nothing more."""
+        self()
+        if self._is_brief or not isinstance(self.program, Ours) or self.program.engine != "graph":
+            return
+        # Each matrix of a period has a graph for each of two buffers, with which runs may begin in
+        # turn. So only two runs in a row without a capture show that none is left.
+        counts = [self.program.count_unreplayed()]
+        while len(counts) < MOST_WARM_UPS and counts[-3:] != 3 * counts[-1:]:
             self()
+            counts.append(self.program.count_unreplayed())
 
     def __call__(self) -> float:
         return self.program.advance(1 + self.rounds)[0]
@@ -70,6 +85,10 @@ class Ours:
         fleet = quiet(Fleet([lasting(self._spec, rounds)], self.device, compiled=self._compiled))
         fleet.problem.expect_rounds(MOST)  # a short run would not trace its module
         return fleet
+
+    def count_unreplayed(self) -> int:
+        """Count the rounds of this length's runs that had no CUDA graph yet."""
+        return self._fleet.round_engine.n_unreplayed
 
     def describe_gradients(self) -> str:
         """Name the backend of the gradients in a long run, without its reasons."""

@@ -28,7 +28,7 @@ def summarise(results: Path, steps: Sequence[str], commit: str) -> str:
     lines = ledger.read(results)
     verdicts = {line["step"]: line["verdict"] for line in lines if "verdict" in line}
     tests = list({(line["step"], line["test"]): line for line in lines if "test" in line}.values())
-    text = [f"### make gpu at {commit}", "", _machine(lines), ""]
+    text = [f"### make gpu at {commit}", "", *_machine(lines), ""]
     text += ["| step | verdict | passed | failed | skipped |", "| --- | --- | --- | --- | --- |"]
     for step in steps:
         counts = Counter(test["outcome"] for test in tests if test["step"] == step)
@@ -38,15 +38,19 @@ def summarise(results: Path, steps: Sequence[str], commit: str) -> str:
     return "\n".join([*text, "", *_speed(tests), *_failures(tests)]).rstrip() + "\n"
 
 
-def _machine(lines: Sequence[dict[str, Any]]) -> str:
+def _machine(lines: Sequence[dict[str, Any]]) -> list[str]:
     line = next(line for line in lines if "machine" in line)
     machine = line["machine"]
     capability = "".join(map(str, machine["capability"]))
-    return (
+    backend = (
+        ledger.describe_backend(machine) if "backend" in machine else []
+    )  # a resumed file may lack it
+    return [
+        *(f"{each}\n" for each in backend),
         f"{machine['gpu']} (sm_{capability}), CUDA {machine['cuda']}, torch {machine['torch']}, "
         f"Triton {machine['triton']}, Python {machine['python_version']}. "
-        f"A copy moves {line['copy_gb_per_s']} GB/s."
-    )
+        f"A copy moves {line['copy_gb_per_s']} GB/s.",
+    ]
 
 
 def _speed(tests: Sequence[dict[str, Any]]) -> list[str]:

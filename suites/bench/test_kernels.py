@@ -5,7 +5,8 @@
 
 Every result is checked before it is timed. Each call has the same tensors, as in a training loop,
 so small ones are in the cache. Each case of kernel_cases.py is a race of `teleport_kernels` against
-the fastest rival of kernel_rivals.py: `eager` without `torch.compile`, and `torch` of all.
+the fastest rival of kernel_rivals.py: `eager` without `torch.compile`, and `torch` of all. What
+Triton mixes on the chip is also timed through the scratch buffer.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from teleport_kernels import Mixing
 from teleport_kernels.backends import cpu
 from teleport_kernels.backends.reference import Step
 from teleport_kernels.catalog import Operands
-from teleport_kernels.roofline import bytes_moved, seconds
+from teleport_kernels.roofline import bytes_moved, copier, seconds
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # sparse tensors and the compiler warn a lot
 
@@ -40,7 +41,10 @@ CACHED = 16, 1000
 """Rows and parameters that a core's second-level cache holds, with their gradients and results."""
 SAMPLE_SECONDS = 2e-3
 """Shorter calls are repeated until a sample takes this long."""
-CALLS_IN_GRAPH = 20
+PROBE_CALLS = 20
+"""The calls of a CUDA graph whose time tells how many a sample needs."""
+SCRATCH = "scratch"
+"""The timer of our kernel through the scratch buffer, in cases that it mixes on the chip."""
 
 RIVALS = {
     "gossip_mix": kernel_rivals.gossip,
@@ -94,8 +98,13 @@ def race(
         check(case, lambda _: kernel(case, i)(), i, exact=True)
     calls = {OURS: kernel(case, i)}
     facts: dict[str, dict[str, Any]] = {OURS: {"backend": tk.backends.choose(device)}}
+    if facts[OURS]["backend"] == "triton":
+        facts[OURS]["strategy"] = kernel_cases.strategy(case, i)
+    if facts[OURS].get("strategy") == "on_chip":
+        calls[SCRATCH] = kernel_cases.through_scratch(calls[OURS])
+        check(case, lambda _: calls[SCRATCH](), i, exact=True)
     if case.variant == ROUND:
-        calls[OURS] = kernel_cases.with_new_nodes(calls[OURS], i)
+        calls = {who: kernel_cases.with_new_nodes(call, i) for who, call in calls.items()}
     # at a small scale, one case is enough to try the compiler
     may_compile = sizes != "small" or case == Case("gossip_mix", "ring", SHAPES["small"][0])
     for who in (who for who in entrants if who != OURS):
@@ -104,13 +113,17 @@ def race(
         ):
             calls[who], facts[who] = best
     if races.is_untimed:
-        return {who: Result([], {}) for who in calls}
+        return {who: Result([], {}) for who in facts}
 
     (rows, width), k = case.shape, i.mixing.n_rows
     source, *_, result = (each[:k] for each in kernel_cases.buffers(case.shape, case.dtype, device))
-    calls = {"copy": lambda: result.copy_(source), **calls}
-    timers = {who: CallTimer(call, device, brief=races.is_brief) for who, call in calls.items()}
+    calls = {"copy": copier(source, result), **calls}
+    how = {"brief": races.is_brief, "least": kernel_cases.least_calls(case, i)}
+    timers = {who: CallTimer(call, device, **how) for who, call in calls.items()}
     times = in_turns(timers, races.turns)
+    if SCRATCH in times:
+        facts[OURS]["scratch_seconds"] = statistics.median(times[SCRATCH])
+        facts[OURS] |= Ratio.of(times[SCRATCH], times[OURS]).facts("scratch_times_ours")
 
     moved = bytes_moved(case.op, k, width, case.dtype.itemsize, momentum=True)
     copied = bytes_moved("gossip_mix", k, width, case.dtype.itemsize)
@@ -157,7 +170,7 @@ def best_rival(
     """Time all rivals as a race does. Return the fastest, with its name, all times and failures."""
     if compiles:
         torch.compiler.reset()
-    calls, failed = {}, []
+    calls, wrong, unsupported = {}, [], []
     rivals = RIVALS.get(case.variant) or RIVALS.get(case.op)
     for name, prepare in rivals(i).items() if rivals else ():
         if COMPILED in name and not compiles:
@@ -165,10 +178,13 @@ def best_rival(
         try:
             call = prepare()
             check(case, call, i, exact=False)
-        except NotImplementedError:  # it does not apply
+        except kernel_rivals.NotApplicableError:
             continue
-        except Exception:  # as without a compiler, or if torch computes a wrong result
-            failed.append(name)
+        except kernel_cases.WrongResultError:
+            wrong.append(name)
+            continue
+        except Exception as error:  # as without a compiler, or for a dtype that the device lacks
+            unsupported.append(f"{name} ({type(error).__name__})")
             continue
         calls[name] = functools.partial(call, i.out)
         if case.variant == NEW:  # in huge pages, like ours
@@ -177,26 +193,38 @@ def best_rival(
             calls[name] = kernel_cases.with_new_nodes(calls[name], i)
     if not calls:
         return None
-    timers = {name: CallTimer(call, i.x.device, brief=brief) for name, call in calls.items()}
+    how = {"brief": brief, "least": kernel_cases.least_calls(case, i)}
+    timers = {name: CallTimer(call, i.x.device, **how) for name, call in calls.items()}
     best, times = fastest(timers, turns=0 if brief else 3)
     tried = "; ".join(f"{name}: {taken * 1e6:.0f}" for name, taken in times.items())
-    return calls[best], {"rival": best, "microseconds_tried": tried, "failed": "; ".join(failed)}
+    left_out = {"failed": "; ".join(wrong), "not_supported": "; ".join(unsupported)}
+    return calls[best], {"rival": best, "microseconds_tried": tried} | left_out
 
 
 class CallTimer:
-    """Returns the seconds of one call, as a mean of `repeat` calls, which is 1 if `brief`."""
+    """Returns the seconds of one call, as a mean of `repeat` calls: 1 if `brief`, and else enough
+    for `SAMPLE_SECONDS`, but no fewer than `least`."""
 
-    def __init__(self, call: Callable[[], object], device: torch.device, *, brief: bool) -> None:
+    def __init__(
+        self, call: Callable[[], object], device: torch.device, *, brief: bool, least: int = 1
+    ) -> None:
         self._call = call
         self._device = device
+        if device.type == "cuda" and not brief:
+            seconds(call, device)  # the first call of a kernel loads it
         once = seconds(call, device)
         self._is_short = once < 5 * SAMPLE_SECONDS
-        if device.type == "cuda" and not brief:
-            self.repeat = CALLS_IN_GRAPH
-        elif self._is_short and not brief:
-            self.repeat = math.ceil(SAMPLE_SECONDS / min(once, seconds(call, device)))
-        else:
+        if brief:
             self.repeat = 1
+        elif not self._is_short:
+            self.repeat = least
+        else:
+            if device.type == "cuda":  # a single call takes much longer than one in a graph
+                probe, _ = together(call, device, PROBE_CALLS)
+                once = min(seconds(probe, device) for _ in range(2)) / PROBE_CALLS
+            else:
+                once = min(once, seconds(call, device))
+            self.repeat = max(least, math.ceil(SAMPLE_SECONDS / once))
         self._sample, self.is_captured = together(call, device, self.repeat)
 
     def __call__(self) -> float:

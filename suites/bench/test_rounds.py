@@ -88,7 +88,10 @@ class Timed:
         self._programs = programs
         self._work = work
         rounds = 1 if races.is_brief else rounds
-        self._timers = {who: RoundTimer(program, rounds) for who, program in programs.items()}
+        self._timers = {
+            who: RoundTimer(program, rounds, brief=races.is_brief)
+            for who, program in programs.items()
+        }
         probes = {"rates": functools.partial(floors.rates, work, device)} if work else {}
         self._samples = in_turns(probes | self._timers, races.turns)
 

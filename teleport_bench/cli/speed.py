@@ -151,10 +151,11 @@ def _run_pytest(file: Path, arguments: Sequence[str], path: Path) -> int:
     # with this root, benchmarks have the names that pytest gives them in a checkout
     options = ["-c", str(settings), f"--rootdir={file.parents[2]}", f"--confcutdir={file.parent}"]
     options += ["-q", "-p", "no:cacheprovider", f"--benchmark-json={path}", "--benchmark-quiet"]
-    options += ["-p", "ledger", f"--ledger={path.with_name(LEDGER)}"]
+    options += ["-p", "benchmark", "-p", "ledger", f"--ledger={path.with_name(LEDGER)}"]
     command = [sys.executable, "-m", "pytest", str(file), *options, *arguments]
     # a test run that started this process has set variables for its own pytest
     environment = {k: v for k, v in os.environ.items() if not k.startswith("PYTEST_")}
+    environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # a user's plugin may have our options
     # after `pip install --target`, no .pth file leads to the kernels
     paths = (
         str(Path(teleport_kernels.__file__).parents[1]),

@@ -85,6 +85,11 @@ class GraphEngine(TorchEngine):
         since it would freeze all other values.
         """
 
+    @property
+    def n_unreplayed(self) -> int:
+        """The number of rounds so far that had no graph yet, and were computed or captured."""
+        return sum(self._occurrences.values())
+
     def advance(self, state: State, start: int, first: int, last: int) -> State:
         phases = self.context.phases.seconds
         for name, tensor in state.items():

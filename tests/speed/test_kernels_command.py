@@ -16,6 +16,7 @@ from teleport_bench.cli import INTERRUPTED
 from teleport_bench.cli.kernel_cases import chosen_cases
 from teleport_bench.cli.parser import build_parser
 from teleport_bench.cli.speed import _with_later_races
+from teleport_bench.report.benchmarks.kernels import build
 
 
 def cases_of(*words):
@@ -83,16 +84,47 @@ def test_a_wrong_case_is_refused_at_once(bench, tmp_path, words, message):
     assert message in done.err
 
 
-def test_own_cases_have_a_time_a_bandwidth_and_two_ratios(bench, tmp_path):
+def test_own_cases_have_a_time_a_bandwidth_and_two_ratios(bench, tmp_path, monkeypatch):
+    """Also if an installed plugin of pytest has an option --device, as pytest-playwright does."""
+    (tmp_path / "other.py").write_text("def pytest_addoption(parser): parser.addoption('--device')")
+    (package := tmp_path / "other-1.dist-info").mkdir()
+    (package / "METADATA").write_text("Metadata-Version: 2.1\nName: other\nVersion: 1\n")
+    (package / "entry_points.txt").write_text("[pytest11]\nother = other\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     cases = "--shape", "40x33", "1x1", "--topology", "star", "--dtype", "float64", "float16"
     done = bench("kernels", *cases, "--scale", "small", "--out", tmp_path)
     assert done.code == 0, done.err
     assert "torch.compile was left out" in done.out
+    assert "backend cpu" in " ".join(done.out.split())
     (path,) = tmp_path.glob("kernels/*-partial/benchmark.csv")
     frame = pd.read_csv(path)
     assert frame["who"].value_counts().to_dict() == {"teleport_kernels": 20, "eager": 20}
     assert (frame[["seconds", "gb_per_s", "times_copy"]] > 0).all(axis=None)
     assert (frame.query("who == 'eager'")["times_ours"] > 0).all()
+
+
+def test_without_the_cpp_each_table_begins_with_the_cause(bench, tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text(
+        "from teleport_kernels import build\nbuild.level = lambda: 'another processor'\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    case = "--shape", "4x100", "--op", "gossip_mix", "--scale", "small"
+    assert bench("kernels", *case, "--device", "cpu", "--out", tmp_path).code == 0
+    (path,) = tmp_path.glob("kernels/*-partial/tables/*.md")
+    top, _, rest = path.read_text("utf-8").partition("|")
+    assert "in place of our kernels, since the C++ is missing" in top
+    assert "backend cpu without its C++" in rest
+
+
+def test_a_case_on_the_chip_is_compared_with_the_scratch():
+    case = {"op": "sgd_mix", "variant": "teleport", "graph": "ring", "dtype": "float32"}
+    case |= {"who": "teleport_kernels", "backend": "triton", "rows": 16, "params": 100}
+    case |= {"chosen": True, "seconds": 2e-6, "gb_per_s": 16, "scratch_seconds": 3e-6}
+    for name, ratio in {"times_copy": 3.0, "scratch_times_ours": 1.5}.items():
+        case |= {name: ratio, f"{name}_range": [ratio, ratio]}
+    (_, table), _ = build(pd.DataFrame([case]), {"gpu": "T4", "torch": "2", "triton": "3"})
+    assert table.rows == [["sgd_mix, teleport", "ring", "16 x 100", "float32", "3.00", "1.50"]]
+    assert table.notes[0].startswith("T4; torch 2; backend triton 3.")
 
 
 def test_only_a_whole_race_replaces_an_earlier_one():

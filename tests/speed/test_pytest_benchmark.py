@@ -81,7 +81,8 @@ def test_saved_times_are_of_one_call_and_only_a_slower_kernel_fails(start, tmp_p
 
 
 def test_the_standard_set_keeps_its_names(start):
-    _, text = start("--benchmark-only", "--collect-only", "--device=cpu")
+    _, text = start("--benchmark-only", "--collect-only", "--device", "cpu")
+    assert "teleport_kernels: backend cpu on the CPU" in text
     names = {line for line in text.splitlines() if "::" in line}
     assert names == set(Path(__file__).with_name("standard_set.txt").read_text().splitlines())
 

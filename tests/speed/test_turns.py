@@ -57,3 +57,50 @@ def test_on_cuda_the_rival_that_is_fastest_in_a_graph_is_chosen(load, monkeypatc
     operands = SimpleNamespace(x=SimpleNamespace(device=torch.device("cuda")), out=None)
     _, facts = bench.best_rival(bench.Case("gossip_mix", "ring", (8, 8)), operands, compiles=True)
     assert (facts["rival"], facts["microseconds_tried"]) == ("compiled", "CSR: 20; compiled: 5")
+
+
+@pytest.mark.parametrize(
+    ("kernel", "least", "calls"), [(3e-6, 1, range(550, 700)), (1e-4, 100, [100]), (0.1, 1, [1])]
+)
+def test_a_sample_on_cuda_is_sized_by_time(load, monkeypatch, kernel, least, calls):
+    """A call returns its seconds on the device; launching it and waiting for it take 10 us."""
+    bench = load("test_kernels")
+    monkeypatch.setattr(bench, "seconds", lambda call, _: call() + 1e-5)
+    monkeypatch.setattr(bench, "together", lambda call, _, n: (lambda: n * call(), True))
+    timer = bench.CallTimer(lambda: kernel, torch.device("cuda"), brief=False, least=least)
+    assert timer.repeat in calls
+    assert timer() == pytest.approx(kernel, rel=0.01)
+
+
+def test_the_targets_of_a_graph_of_rounds_exceed_the_cache_of_an_a100(load, monkeypatch):
+    cases, cache = load("kernel_cases"), 40 * 2**20
+    monkeypatch.setattr(cases, "second_level_bytes", lambda _: cache)
+    active = torch.empty(cases.ACTIVE, 25_450)
+    operands = SimpleNamespace(x=SimpleNamespace(is_cuda=True, device=None), grad=active)
+    case = cases.Case("sgd_mix", "ring", (4096, 25_450), variant=cases.ROUND)
+    assert cases.least_calls(case, operands) * active.nbytes > 2 * cache
+
+
+def test_a_rival_that_cannot_run_is_not_called_wrong(load, monkeypatch):
+    bench = load("test_kernels")
+    case = bench.Case("gossip_mix", "ring", (8, 8))
+    i = bench.kernel_cases.inputs(case, torch.device("cpu"))
+
+    def raising(error):
+        def call(_):
+            raise error
+
+        return lambda: call
+
+    rivals = {
+        "mm": lambda: bench.kernel_rivals.dense(i.mixing, i.x),
+        "zeros": lambda: torch.zeros_like,
+        "sparse": raising(NotImplementedError()),
+        "compiled": raising(AssertionError()),
+        "too large": raising(bench.kernel_rivals.NotApplicableError()),
+    }
+    monkeypatch.setitem(bench.RIVALS, "gossip_mix", lambda _: rivals)
+    monkeypatch.setattr(torch.compiler, "reset", lambda: None)
+    _, facts = bench.best_rival(case, i, compiles=True, brief=True)
+    assert (facts["rival"], facts["failed"]) == ("mm", "zeros")
+    assert facts["not_supported"] == "sparse (NotImplementedError); compiled (AssertionError)"

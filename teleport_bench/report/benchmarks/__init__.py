@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import re
 from collections import Counter
@@ -48,6 +49,9 @@ def report(benchmark: Any, paths: Sequence[Path]) -> tuple[list[Table], dict[str
             f"{names}: cannot read benchmarks ({type(error).__name__}: {error}); use files that "
             "the benchmarks of this version wrote"
         ) from None
+    if fault := fallback_cause(machine):
+        warning = f"WARNING: plain torch was timed in place of our kernels, since {fault}."
+        tables = [dataclasses.replace(t, caption=f"{warning} {t.caption}") for t in tables]
     files = {"benchmark.csv": frame_to_csv(data)}
     for each in tables:
         files |= each.files("md", "tex")
@@ -143,6 +147,11 @@ def machine_line(machine: Mapping[str, Any]) -> str:
     line = f"{cpu}, {threads} {'thread' if threads == 1 else 'threads'}; {torch_version}"
     vectors = machine.get("vectors")
     return f"{line}, {vectors}" if vectors else line
+
+
+def fallback_cause(machine: Mapping[str, Any]) -> str | None:
+    """Return why Triton or the C++ did not run on the device that was measured, if it did not."""
+    return machine.get("triton_fault") or machine.get("cpp_fault")
 
 
 def ratio(row: Any, name: str, form: str = "{:.1f}", parts: int = 1) -> str:

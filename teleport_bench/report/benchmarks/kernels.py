@@ -11,8 +11,16 @@ import pandas as pd
 from matplotlib.lines import Line2D
 from matplotlib.ticker import NullLocator
 
+from teleport_bench.core.errors import counted
 from teleport_bench.core.quantities import format_seconds
-from teleport_bench.report.benchmarks import MAX_SPREAD, SPREAD_NOTE, Figures, machine_line, ratio
+from teleport_bench.report.benchmarks import (
+    MAX_SPREAD,
+    SPREAD_NOTE,
+    Figures,
+    fallback_cause,
+    machine_line,
+    ratio,
+)
 from teleport_bench.report.drawing import canvas, fixed_ticks, render
 from teleport_bench.report.style import BLACK, BLUE, GREEN, MAGENTA, OCHRE, VERMILION
 from teleport_bench.report.table import Table
@@ -56,6 +64,8 @@ def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], 
     is_fair = data.get("times_ours", pd.Series(index=data.index)).notna()
     is_kept = (data["who"] == OURS) | is_fair
     data = _with_best_rivals(data[is_kept])
+    setting = _describe_setting(data, machine)
+    on_chip = data[data.get("scratch_seconds", pd.Series(index=data.index)).notna()]
     is_chosen = data.get("chosen", pd.Series(index=data.index)).notna()
     chosen, data = data[is_chosen], data[~is_chosen]
     by_nodes = _rounds_by_nodes(data)
@@ -65,22 +75,38 @@ def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], 
     by_size = data[ring & data["who"].isin(data[swept]["who"]) & alike & (data["variant"] == "")]
     data = data[~swept]
     ours = data[data["who"] == OURS]
-    tables = [_times_copy(ours, machine)] if len(ours) else []
+    tables = [_times_copy(ours, setting)] if len(ours) else []
     if "times_copy_in_cache" in ours and ours["times_copy_in_cache"].notna().any():
-        tables.append(_in_cache(ours[ours["times_copy_in_cache"].notna()]))
+        tables.append(_in_cache(ours[ours["times_copy_in_cache"].notna()], setting))
     if len(ours) < len(data):
-        tables.append(_race(data[data["who"] != OURS], machine))
+        tables.append(_race(data[data["who"] != OURS], setting))
     if len(chosen):
-        tables.append(_chosen(chosen, machine))
+        tables.append(_chosen(chosen, setting))
+    if len(on_chip):
+        tables.append(_chip_or_scratch(on_chip, setting))
     if tables and not is_kept.all():
         tables[0] = dataclasses.replace(tables[0], notes=[*tables[0].notes, EARLIER_NOTE])
     single = data[(data["dtype"] == "float32") & (data["variant"] == "")]
-    figures = {"roofline": _roofline(single, machine)} if len(single) else {}
+    title = machine_line(machine)
+    if fallback_cause(machine):
+        title += "\nWARNING: plain torch was timed in place of our kernels"
+    figures = {"roofline": _roofline(single, title)} if len(single) else {}
     if len(by_size):
-        figures["bandwidth"] = _bandwidth(by_size, machine)
+        figures["bandwidth"] = _bandwidth(by_size, title)
     if len(by_nodes):
-        figures["step-and-mixing"] = _step_and_mixing(by_nodes, machine)
+        figures["step-and-mixing"] = _step_and_mixing(by_nodes, title)
     return tables, figures
+
+
+def _describe_setting(data: pd.DataFrame, machine: Mapping[str, Any]) -> str:
+    """Name the device, and the backend that was timed under our name."""
+    backends = data[data["who"] == OURS].get("backend", pd.Series()).dropna().unique()
+    backend = " and ".join(backends) or machine.get("backend", "unknown")
+    if backend == "triton" and machine.get("triton"):
+        backend += f" {machine['triton']}"
+    elif backend == "cpu" and machine.get("cpp_fault"):
+        backend += " without its C++"
+    return f"{machine_line(machine)}; backend {backend}"
 
 
 def _with_best_rivals(data: pd.DataFrame) -> pd.DataFrame:
@@ -95,7 +121,7 @@ def _rival_label(data: pd.DataFrame) -> str:
     return "the best eager torch" if data["is_eager"].any() else "the best torch"
 
 
-def _chosen(data: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
+def _chosen(data: pd.DataFrame, setting: str) -> Table:
     """Tabulate the cases that a user has chosen, one in each row."""
     rows = []
     for _, race in data.groupby([*KINDS, "shape"], sort=False):
@@ -115,13 +141,50 @@ def _chosen(data: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
     caption = ", ".join(["Time of teleport_kernels", *(rows[0][key] for key in shared)])
     rows = [{key: row[key] for key in row if key not in shared} for row in rows]
     notes = [
-        f"{machine_line(machine)}. Medians over turns with a copy of the same rows and with the "
+        f"{setting}. Medians over turns with a copy of the same rows and with the "
         f"best form of plain torch, which benchmark.csv names. {WORK_NOTE} GB/s counts the bytes "
         "that the op must read and write.",
         SPREAD_NOTE,
+        *_notes_on_missing_rivals(data),
         *[EAGER_NOTE] * bool(data["is_eager"].any()),
     ]
     return Table.of("times", caption, rows, notes=notes)
+
+
+def _notes_on_missing_rivals(data: pd.DataFrame) -> list[str]:
+    """Count the cases in which a form of plain torch was left out, by the reason."""
+    reasons = {"not_supported": "is not supported here", "failed": "had a wrong result"}
+    if "not_supported" not in data:  # earlier releases did not tell the two apart
+        reasons = {"failed": "did not run here, or had a wrong result"}
+    return [
+        f"In {counted(n_cases, 'case')} a rival {reason}. benchmark.csv names them in the column "
+        f"{column}."
+        for column, reason in reasons.items()
+        if column in data and (n_cases := int(data[column].dropna().astype(bool).sum()))
+    ]
+
+
+def _chip_or_scratch(ours: pd.DataFrame, setting: str) -> Table:
+    """Tabulate the cases that Triton mixes on the chip, with their time through the scratch."""
+    rows = [
+        {
+            "op": ", ".join(
+                filter(None, (row["op"], VARIANTS.get(row["variant"], row["variant"])))
+            ),
+            "graph": GRAPHS.get(row["graph"], row["graph"]),
+            **{key: row[key] for key in ("shape", "dtype")},
+            "chip / copy": ratio(row, "times_copy", "{:.2f}"),
+            "scratch / chip": ratio(row, "scratch_times_ours", "{:.2f}"),
+        }
+        for _, row in ours.iterrows()
+    ]
+    notes = [
+        f"{setting}. If scratch / chip is above 1, mixing on the chip is faster. Medians over "
+        f"turns in which both were timed. {WORK_NOTE}",
+        SPREAD_NOTE,
+    ]
+    caption = "Time of a mix on the chip, and through a scratch buffer in global memory"
+    return Table.of("chip-or-scratch", caption, rows, notes=notes)
 
 
 def _by_shape(data: pd.DataFrame, keys: Sequence[str], cells: Iterable[str]) -> list[Any]:
@@ -140,7 +203,7 @@ def _by_shape(data: pd.DataFrame, keys: Sequence[str], cells: Iterable[str]) -> 
     return rows.to_dict("records")
 
 
-def _times_copy(ours: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
+def _times_copy(ours: pd.DataFrame, setting: str) -> Table:
     """Tabulate the time of each of our ops, relative to a plain copy of the same data."""
     bound = ours.assign(bound=ours["times_copy"] * ours["share"]).groupby(KINDS)["bound"]
     ours = ours.assign(bound=bound.transform("first").map("{:.2g}".format))
@@ -148,7 +211,7 @@ def _times_copy(ours: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
     copies = ours.groupby("shape", sort=False)["copy_gb_per_s"].median()
     bandwidth = ", ".join(f"{rate:.0f} for {shape}" for shape, rate in copies.items())
     notes = [
-        f"{machine_line(machine)}. Copies, GB/s read and written: {bandwidth}.",
+        f"{setting}. Copies, GB/s read and written: {bandwidth}.",
         "bound: the bytes that the op reads and writes, over those of the copy. Each number is a "
         "median over rounds, each next to a copy timed just before. sgd_mix is with momentum.",
         f"~ the rounds of this case differ by more than {MAX_SPREAD:.0%}.",
@@ -160,33 +223,30 @@ def _times_copy(ours: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
     return Table.of("times-a-copy", caption, _by_shape(ours, [*KINDS, "bound"], cells), notes=notes)
 
 
-def _in_cache(ours: pd.DataFrame) -> Table:
+def _in_cache(ours: pd.DataFrame, setting: str) -> Table:
     """Tabulate the time of each op on data that fits into the cache, relative to the copy."""
     return Table.of(
         "in-cache",
         "Time of the same arithmetic without memory, over that of the copy",
         _by_shape(ours, KINDS, ours["times_copy_in_cache"].map("{:.2f}".format)),
         notes=[
-            "The same number of values and neighbours for each row, in 16 rows that fit into the "
-            "second-level cache of each core: the part of an op's time that is not memory."
+            f"{setting}. The same number of values and neighbours for each row, in 16 rows that "
+            "fit into the second-level cache of each core: the part of an op's time that is not "
+            "memory."
         ],
     )
 
 
-def _race(rivals: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
+def _race(rivals: pd.DataFrame, setting: str) -> Table:
     """Tabulate the time of the best form of plain torch, relative to ours."""
     notes = [
-        f"{machine_line(machine)}. Above 1, teleport_kernels is faster. Each number is a median "
+        f"{setting}. Above 1, teleport_kernels is faster. Each number is a median "
         f"over rounds in which both were timed. {WORK_NOTE}",
         "Both sides get their output and temporaries in advance. For a new result, both allocate "
         "it in huge pages. benchmark.csv names all rivals of each case, and the best one.",
         f"~ the rounds of this case differ by more than {MAX_SPREAD:.0%}.",
     ]
-    if failed := rivals["failed"].astype(bool).sum():
-        notes.append(
-            f"In {failed} cases a rival did not run here, or had a wrong result. benchmark.csv "
-            "names them in the column failed."
-        )
+    notes += _notes_on_missing_rivals(rivals)
     is_eager = rivals["is_eager"]
     mark = "" if is_eager.all() else "†"
     if is_eager.any():
@@ -204,7 +264,7 @@ def _rounds_by_nodes(data: pd.DataFrame) -> pd.DataFrame:
     return data[data["variant"].isin(["", ROUND])].merge(cases, on=keys)
 
 
-def _step_and_mixing(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, bytes]:
+def _step_and_mixing(data: pd.DataFrame, title: str) -> dict[str, bytes]:
     """Draw the time of a round without its gradients against n, with a panel for each graph."""
     methods = {"": ("D-SGD", VERMILION), ROUND: ("TELEPORTATION, k = 16", BLUE)}
     programs = {OURS: ("our kernel", "o-"), "torch": (_rival_label(data), "s--")}
@@ -222,10 +282,10 @@ def _step_and_mixing(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str
         panels[0].yaxis.set_major_formatter("{x:g}")
         model = f"{data['params'].iloc[0]:,} parameters in float32, with momentum"
         handles = panels[0].get_legend_handles_labels()[0]
-        return render(figure, f"{model}. {machine_line(machine)}.", handles=handles)
+        return render(figure, f"{model}. {title}.", handles=handles)
 
 
-def _bandwidth(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, bytes]:
+def _bandwidth(data: pd.DataFrame, title: str) -> dict[str, bytes]:
     """Draw the memory bandwidth of gossip, ours and torch's, against the size of the rows."""
     data = data.assign(size=data["rows"] * data["params"] * 4 / 2**20).sort_values("size")
     copies = data.groupby("size")["copy_gb_per_s"].median()
@@ -245,11 +305,11 @@ def _bandwidth(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, byte
         ax.xaxis.set_major_formatter("{x:g}")
         fixed_ticks(ax.yaxis, [2.0**i for i in range(14)])
         ax.set(xlabel="rows, MiB", ylabel="bandwidth (GB/s)")
-        ax.set_title(f"gossip on a ring; {machine_line(machine)}", fontsize=9)
+        ax.set_title(f"gossip on a ring; {title}", fontsize=9)
         return render(figure, handles=ax.get_legend_handles_labels()[0])
 
 
-def _roofline(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, bytes]:
+def _roofline(data: pd.DataFrame, title: str) -> dict[str, bytes]:
     """Draw operations per second against operations per byte; the roofs are rates of copies."""
     with canvas("roofline", 5.0, 3.6) as figure:
         ax = figure.subplots()
@@ -278,7 +338,7 @@ def _roofline(data: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, bytes
         ax.xaxis.set_minor_locator(NullLocator())
         ax.xaxis.set_major_formatter("{x:g}")
         ax.set(xlabel="operations per byte read or written", ylabel="operations per second")
-        ax.set_title(machine_line(machine), fontsize=9)
+        ax.set_title(title, fontsize=9)
         graphs = {*data["graph"]} - {"-"}
         marks = [
             *((op, COLOURS[op], "o") for op in OPS if op in {*data["op"]}),

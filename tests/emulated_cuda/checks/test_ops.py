@@ -224,6 +224,15 @@ def test_ranges_that_share_a_scratch(monkeypatch: pytest.MonkeyPatch) -> None:
     assert_reference_bits(OPS["gossip"], circulant(128, [0, 1, -1]), 600, in_place=True)
 
 
+@pytest.mark.slow
+def test_a_scratch_of_half_lines_in_a_small_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    k, half_a_line = 128, sizes.NARROWEST // 2
+    monkeypatch.setattr(sizes, "multiprocessors", lambda _: 1)
+    monkeypatch.setattr(sizes, "second_level_bytes", lambda _: k * sizes.NARROWEST)
+    assert sizes.scratch_bytes(k, 72, torch.float32, torch.device("cuda")) == k * half_a_line
+    assert_reference_bits(OPS["step"], circulant(k, [0, 1, -1]), 72, in_place=True)
+
+
 def fleet() -> Tensor:
     """Return blocks of several sizes. Two adjacent rows of different blocks have no entries."""
     reads_an_empty_row = circulant(9, [0, -1])
