@@ -37,8 +37,6 @@ class Matrix(Protocol):
     @property
     def runs(self) -> Tensor: ...
     @property
-    def blocks(self) -> Tensor: ...
-    @property
     def degrees(self) -> Tensor: ...
     @property
     def rows(self) -> Tensor: ...
@@ -69,6 +67,9 @@ class RowTiles(NamedTuple):
 
     degree: int
     """The most entries in a row."""
+
+    may_exceed: bool = False
+    """Whether `degree` is only an estimate, since one CUDA graph serves many random matrices."""
 
     @property
     def n_tiles(self) -> int:
@@ -156,21 +157,18 @@ def find_parts(blocks: Tensor, runs: Tensor) -> RowParts:
     return RowParts(torch.stack([rows, torch.searchsorted(runs, rows)], 1).int(), most_rows)
 
 
-def find_tiles(mixing: Matrix) -> RowTiles | None:
-    """Join the diagonal blocks of a matrix to tiles, unless a block or a row is too large."""
-    if not len(mixing.indices):
+def find_tiles(blocks: Tensor, degree: int, *, may_exceed: bool = False) -> RowTiles | None:
+    """Join the `blocks` of a `Mixing` to tiles, unless one of them or the degree is too large."""
+    if not 0 < degree <= TILE_DEGREE or (largest := int(blocks.diff().max())) > TILE_ROWS:
         return None
-    n_rows, degree = len(mixing.degrees), int(mixing.degrees.max())
-    largest = int(mixing.blocks.diff().max())
-    if largest > TILE_ROWS or degree > TILE_DEGREE:
-        return None
+    starts, bounds = blocks.tolist(), [0]
+    n_rows = starts[-1]
     # few rows form a single tile, since only then can they teleport in place
     needed = n_rows if n_rows <= TILE_ROWS else max(largest, FEWEST_TILE_ROWS)
     rows = 1 << (needed - 1).bit_length()
-    blocks, bounds = mixing.blocks.tolist(), [0]
     while bounds[-1] < n_rows:
-        bounds.append(blocks[bisect.bisect_right(blocks, bounds[-1] + rows) - 1])
-    return RowTiles(mixing.blocks.new_tensor(bounds, dtype=torch.int32), rows, degree)
+        bounds.append(starts[bisect.bisect_right(starts, bounds[-1] + rows) - 1])
+    return RowTiles(blocks.new_tensor(bounds, dtype=torch.int32), rows, degree, may_exceed)
 
 
 def _is_closed(mixing: Matrix) -> bool:

@@ -100,7 +100,7 @@ class Mixing:
         if indptr.device.type not in ("cpu", "meta"):
             self._tables.append(build_table(self))
             attributes["row_parts"] = find_parts(self.blocks, self.runs)
-            attributes["row_tiles"] = find_tiles(self)
+            attributes["row_tiles"] = self._find_tiles()
 
     def _own_tensors(self) -> None:
         """Notice later writes to the tensors, and let `owner_of` find the matrix by them."""
@@ -342,7 +342,7 @@ class Mixing:
     @cached_property
     def row_tiles(self) -> RowTiles | None:
         """How a GPU mixes on the chip. None if it cannot, or if finding out would wait for it."""
-        return find_tiles(self) if self.device.type == "cpu" else None
+        return self._find_tiles() if self.device.type == "cpu" else None
 
     def dense(self) -> Tensor:
         """Convert the matrix to a dense tensor.
@@ -411,12 +411,19 @@ class Mixing:
         return [self.indptr, self.indices, self.weights, self.weights32, self.runs, self.blocks]
 
     @classmethod
-    def from_tensors(cls, parts: Sequence[Tensor], row_parts: RowParts | None = None) -> Mixing:
+    def from_tensors(
+        cls,
+        parts: Sequence[Tensor],
+        row_parts: RowParts | None = None,
+        row_tiles: RowTiles | None = None,
+    ) -> Mixing:
         """Put a matrix together again, without checks or copies.
 
         Args:
             parts: The tensors that store a sparse matrix, from `tensors` or `transposed`.
             row_parts: Those of a matrix with the same `runs` and `blocks`, to be faster on a GPU.
+            row_tiles: Those of a matrix with the same `blocks`, so that a GPU can mix on the chip.
+                Unless they are marked `may_exceed`, no row may have more entries than they say.
 
         Returns:
             A matrix that shares these tensors.
@@ -430,6 +437,8 @@ class Mixing:
         vars(mixing).update(zip(names, parts, strict=True), _slots={}, _tables=[], _versions=None)
         if row_parts:
             vars(mixing)["row_parts"] = row_parts
+        if row_tiles:
+            vars(mixing)["row_tiles"] = row_tiles
         return mixing
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -529,6 +538,10 @@ class Mixing:
         begins = torch.ones(self.n_rows + 1, dtype=torch.bool, device=self.device)
         begins[1:] = crossing == 0
         return begins.nonzero().squeeze(1)
+
+    def _find_tiles(self) -> RowTiles | None:
+        """Find the tiles and the largest degree, which a CUDA graph could not read back."""
+        return find_tiles(self.blocks, int(self.degrees.max())) if self.nnz else None
 
     def table(self) -> PaddedRows | None:
         """Return the matrix in the padded layout that the Triton kernel reads fastest.

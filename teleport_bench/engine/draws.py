@@ -43,7 +43,7 @@ from teleport_bench.topologies.means import (
     later_factors,
 )
 from teleport_bench.topologies.rounds import Diagonal
-from teleport_kernels.layouts import find_parts
+from teleport_kernels.layouts import find_parts, find_tiles
 
 
 def loaded_graphs(run: Run) -> AnyTopology:
@@ -241,6 +241,8 @@ class Draws:
         self._relays: dict[str, tk.Mixing] = {}
         self._each_row = torch.arange(stack.n_rows + 1, device=stack.device)
         self._row_parts = find_parts(stack.run_start, self._each_row)
+        mean_degree = math.ceil(self._diagonal.width / stack.n_rows) if self._diagonal else 0
+        self._row_tiles = find_tiles(stack.run_start, mean_degree, may_exceed=True)
 
         # Step sizes: the run's lr, times the factor of its schedule, times a factor for each model.
         self._lr_of_run = np.array([run.spec.lr for run in runs])
@@ -615,7 +617,7 @@ class Draws:
         # The mixing weights only exist in the run's precision, so they also stand in for their
         # float32 copy. Which rows of W are equal is not known, so all are treated as distinct.
         parts = [indptr, indices, weights, weights, self._each_row, self._stack.run_start]
-        return tk.Mixing.from_tensors(parts, self._row_parts)
+        return tk.Mixing.from_tensors(parts, self._row_parts, self._row_tiles)
 
 
 keep_earlier_names(__name__)

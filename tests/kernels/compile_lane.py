@@ -54,6 +54,7 @@ CASES = {
     "sgd_mix": [
         "circulant-8 32",
         "8 ring 8",
+        "drawn 16",
         "ring 64",
         "ring 1024",
         "complete 8",
@@ -95,6 +96,9 @@ def matrix(name: str, k: int) -> Mixing:
     if name[0].isdigit():
         count, name = name.split()
         return block_diag([matrix(name, k)] * int(count))
+    if name == "drawn":  # as an engine passes a random graph, whose largest degree it does not know
+        ring = matrix("ring", k)
+        return Mixing.from_tensors(ring.tensors(), None, ring.row_tiles._replace(may_exceed=True))
     i = torch.arange(k)
     hops = {"identity": [0], "ring": [0, -1, 1], "complete": range(k)}
     hops["exponential"] = [0, *(2**b for b in range((k - 1).bit_length()))]

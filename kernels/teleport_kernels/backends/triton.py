@@ -240,7 +240,8 @@ def _matrix_arguments(mixing: Mixing, choice: Choice, dtype: torch.dtype) -> dic
     csr = {"indptr": mixing.indptr, "indices": mixing.indices, "weights": mixing.weights_as(dtype)}
     is_divided = choice.parts > 1
     if choice.name == "on_chip" and (tiles := mixing.row_tiles):
-        return csr | {"tiles": tiles.bounds if is_divided else None, "DEGREE": tiles.degree}
+        degree = {"DEGREE": tiles.degree, "MAY_EXCEED": tiles.may_exceed}
+        return csr | degree | {"tiles": tiles.bounds if is_divided else None}
     n_runs, rows = mixing.runs.numel() - 1, choice.sizes.rows
     arguments = {
         "runs": mixing.runs if n_runs < mixing.n_rows else None,

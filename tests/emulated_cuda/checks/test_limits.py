@@ -85,15 +85,16 @@ def test_runs_on_random_graphs_with_other_momenta_are_divided_and_fused(lookups)
 
 
 @pytest.mark.parametrize(
-    ("forced", "kernels"),
+    ("topology", "forced", "kernels"),
     [
-        (None, {"on_chip"}),
-        pytest.param("scratch", {"scratch"}, marks=pytest.mark.slow),
-        pytest.param("two_launches", {"step", "direct"}, marks=pytest.mark.slow),
+        ("ring", None, {"on_chip"}),
+        ("random_pairs", None, {"on_chip"}),
+        pytest.param("ring", "scratch", {"scratch"}, marks=pytest.mark.slow),
+        pytest.param("ring", "two_launches", {"step", "direct"}, marks=pytest.mark.slow),
     ],
 )
-def test_a_fleet_of_small_rings_replays_its_strategy_in_graphs(forced, kernels, lookups):
-    specs = [small_run(momentum=0.9, topology="ring", seed=seed) for seed in range(5)]
+def test_a_fleet_of_small_graphs_replays_its_strategy(topology, forced, kernels, lookups):
+    specs = [small_run(momentum=0.9, topology=topology, seed=seed) for seed in range(5)]
     with strategies.force(forced):
         assert_like_the_cpu(*specs)
     assert {each["kernel"] for each in lookups} - {"consensus"} == kernels

@@ -16,6 +16,7 @@ import teleport_kernels as tk
 from emulated_cuda.device.graphs import counts
 from teleport_kernels import torch_ops
 from teleport_kernels.backends import sizes, strategies
+from teleport_kernels.layouts import find_tiles
 
 pytestmark = pytest.mark.gpu
 
@@ -134,6 +135,15 @@ def test_op(op: str, dtype: torch.dtype) -> None:
 @pytest.mark.parametrize("strategy", ["on_chip", "scratch"])
 def test_the_fused_teleport_in_place(strategy: str) -> None:
     assert_reference_bits(OPS["fused"], sparse(29), 136, in_place=True, strategy=strategy)
+
+
+def test_rows_on_the_chip_may_exceed_an_estimated_degree() -> None:
+    def step(W: tk.Mixing, *rows: Tensor) -> Tensor:
+        tiles = find_tiles(W.blocks, 2, may_exceed=True)
+        return OPS["step"](tk.Mixing.from_tensors(W.tensors(), None, tiles), *rows)
+
+    W = torch.block_diag(irregular(24), small_blocks())
+    assert_reference_bits(step, W, 50, in_place=True, strategy="on_chip")
 
 
 def test_small_blocks_share_tiles_on_the_chip() -> None:

@@ -46,8 +46,9 @@ def on_chip_kernel(
     BLOCK: tl.constexpr,
     ROWS: tl.constexpr,
     DEGREE: tl.constexpr,
+    MAY_EXCEED: tl.constexpr,
 ):
-    """Mix by a matrix in CSR form, with at most DEGREE entries in a row.
+    """Mix by a matrix in CSR form, whose rows have at most DEGREE entries, unless MAY_EXCEED.
 
     A tile has at most ROWS rows: all k, or those between two neighbouring numbers of `tiles`.
     """
@@ -83,6 +84,12 @@ def on_chip_kernel(
     for e in tl.static_range(DEGREE):
         term = factors[e] * tl.gather(y, senders[e].broadcast_to(ROWS, BLOCK), 0)
         total = tl.where(e < degree, term if e == 0 else total + term, total)
+    if MAY_EXCEED:
+        for i in range(DEGREE, tl.max(degree)):
+            extra = tl.load(indices + entry + i, mask=i < degree, other=first_row) - first_row
+            factor = tl.load(weights + entry + i, mask=i < degree, other=0.0)
+            addend = factor * tl.gather(y, extra.to(tl.int32).broadcast_to(ROWS, BLOCK), 0)
+            total = tl.where(i < degree, total + addend, total)
 
     # The teleport.
     out_at = locate(out, out_stride, to, columns, ALIGN, NARROW)
