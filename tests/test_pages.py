@@ -187,8 +187,9 @@ def test_the_guide_teleportation(follow):
 
 
 def test_the_guide_benchmarks(follow):
-    """tests/speed runs its commands of pytest, with a made-up clock."""
-    follow("guides/benchmarks", lambda page: re.sub(r"(?m)^pytest .*\n", "", page))
+    """tests/speed runs its commands of pytest, and tests/emulated_cuda the command for a GPU."""
+    left_out = re.compile(r"(?m)^(pytest |.* --device cuda ).*\n")
+    follow("guides/benchmarks", lambda page: left_out.sub("", page))
     (path,) = Path("out/kernels").glob("*-partial/benchmark.csv")
     assert pd.read_csv(path)["times_ours"].count() == 2 * 2
 
