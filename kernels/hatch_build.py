@@ -35,7 +35,7 @@ def failure(error: OSError | subprocess.CalledProcessError) -> str:
     """Return a message with the reason why the C++ was not compiled, and the consequences."""
     build = importlib.import_module("teleport_kernels.build")
     return (
-        "The C++ is missing, so rounds run in torch, about ten times slower. "
+        "The C++ is missing, so rounds run in torch, mostly two to ten times slower. "
         f"Reason: {build.describe_failure(error)}"
     )
 

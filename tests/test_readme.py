@@ -154,7 +154,7 @@ def test_the_factors_of_runs_that_are_tuned_on_themselves() -> None:
 def test_the_speed_of_each_kind_of_module_is_the_measured_one() -> None:
     cases = pd.read_csv(ROOT / f"results/rounds/{MACHINE}/benchmark.csv").query("kind == 'module'")
     factors = cases.set_index("model")["over_best"]
-    assert f" {factors['LeNet, CIFAR-10']:.1f} times as fast" in README
+    assert f" {factors['LeNet of our comparison']:.1f} times as fast" in README
     assert f"{len(factors)} models, that is {factors.min():.1f} to {factors.max():.1f} " in README
 
 
@@ -171,12 +171,13 @@ def test_the_page_on_speed_has_the_numbers_of_the_tables_that_it_links() -> None
     rounds = measured(f"rounds/{MACHINE}/tables/updates.md")
     expected = [[row[0], row[2], row[3], row[8]] for row in rounds if row[1] == "64"]
     expected += measured(f"kernels/{MACHINE}/tables/rivals.md")
-    tables = page.partition("## Large experiments")[0]
+    # the study without a compiler stores no table
+    tables = re.sub(r"(?s)### Without.*?\n## ", "", page.partition("## Large experiments")[0])
     shown = [row for row in rows(tables) if row[0] not in ("model", "op")]
     assert len(shown) >= 21
     rounded = [[_two_digits(cell) for cell in row] for row in expected]
     modules = measured(f"rounds/{MACHINE}/tables/modules.md")
-    rounded += [[row[0], row[9], row[3], _two_digits(row[7])] for row in modules]
+    rounded += [[row[0], row[9], row[3], row[8], _two_digits(row[7])] for row in modules]
     assert [row for row in shown if row not in rounded] == []
 
 

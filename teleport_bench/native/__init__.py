@@ -1,8 +1,8 @@
 """Python bindings of the C++ library that computes gradients, metrics and rounds on the CPU.
 
 The library is compiled once, when the package is installed (`teleport_kernels.build`), and works
-for all supported models and shapes. For small networks it is about ten times as fast as torch,
-whose per-call overhead then exceeds the arithmetic.
+for all supported models and shapes. It gains most over torch on small networks, where torch's
+overhead of a call exceeds the arithmetic.
 
 Parameters are tensors of shape (rows, P), with one row of P parameters for each simulated model.
 Most functions here only prepare a `Call`, which is executed later and can be repeated in further

@@ -285,8 +285,8 @@ def library() -> ctypes.CDLL | None:
         loaded = ROUNDS.load()
     except OSError as error:
         warnings.warn(
-            "teleport_bench: the C++ is missing, so rounds run in torch, about ten times slower. "
-            f"Reason: {error}",
+            "teleport_bench: the C++ is missing, so rounds run in torch, mostly two to ten times "
+            f"slower. Reason: {error}",
             TeleportRuntimeWarning,
             stacklevel=2,
         )
