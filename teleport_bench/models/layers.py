@@ -467,7 +467,8 @@ class Chain:
         filters = [shape[0] for shape in self._shapes if len(shape) == 4]
         is_narrow = bool(filters) and max(filters) <= FEW_FILTERS
         # Without oneDNN, which lacks float64, torch computes one group after the other.
-        has_kernels = dtype == torch.float32 and torch.backends.mkldnn.is_available()
+        has_onednn: bool = torch.backends.mkldnn.is_available()  # type: ignore[no-untyped-call]
+        has_kernels = has_onednn and dtype == torch.float32
         return rows > 1 and device.type == "cpu" and is_narrow and has_kernels
 
     def _backpropagate(
