@@ -73,7 +73,7 @@ def test_help_lists_each_setting_of_a_run_with_its_description() -> None:
 
 def test_list_describes_the_component_that_is_named_in_full(bench: Callable[..., Any]) -> None:
     words = " ".join(bench("list", "cosine").out.split())
-    assert "final (default 0.0): The fraction of the step size that is left" in words
+    assert "final (default 0.0): The fraction of the learning rate that is left" in words
     assert "Args:" not in words
     assert "Returns:" not in words
     assert "The fraction" not in bench("list", "cosin").out
