@@ -167,10 +167,10 @@ def reported_on_cifar10():
     return runs.query("`spec.seed` < 100 and `spec.momentum` > 0 and `spec.rounds` == 5000")
 
 
-def seeds_on_cifar10(algorithm, graph, n, *, gossiped=False):
+def seeds_on_cifar10(algorithm, graph, n, *, active=16, gossiped=False):
     runs = reported_on_cifar10()
     runs = runs[runs["spec.algorithm.gossip_momentum"].notna() == gossiped]
-    runs = runs[runs["spec.active"] == (n if algorithm == "dsgd" else 16)]
+    runs = runs[runs["spec.active"] == (n if algorithm == "dsgd" else active)]
     cells = runs.groupby(["spec.algorithm.name", "spec.topology.name", "spec.nodes"])
     return cells.get_group((algorithm, graph, n)).sort_values("spec.seed")
 
@@ -179,16 +179,21 @@ def seeds_on_cifar10(algorithm, graph, n, *, gossiped=False):
     ("graph", "gossiped"),
     [("ring", False), ("one_peer_ring", False), ("exponential", False), ("exponential", True)],
 )
-def test_the_page_s_table_of_the_stronger_dsgd_follows_from_the_raw_records(graph, gossiped):
-    cells = [graph.replace("_peer_", "-peer "), "gossiped momentum" if gossiped else "usual"]
+@pytest.mark.parametrize("n", [16, 64])
+def test_the_page_s_table_of_the_stronger_dsgd_follows_from_the_raw_records(n, graph, gossiped):
+    cells = [
+        str(n),
+        graph.replace("_peer_", "-peer "),
+        "gossiped momentum" if gossiped else "usual",
+    ]
     accuracies = []
     for algorithm, has_option in (("dsgd", gossiped), ("teleportation", False)):
-        runs = seeds_on_cifar10(algorithm, graph, 16, gossiped=has_option)
+        runs = seeds_on_cifar10(algorithm, graph, n, gossiped=has_option)
         accuracies.append(100 * runs["curves.test_accuracy_rows"].str[-1].to_numpy(float))
         gigabytes = runs["curves.bytes_total"].str[-1].mean() / 1e9
         cells += [f"{accuracies[-1].mean():.1f}", f"{gigabytes:.0f}"]
     low, high = stats.ttest_rel(*reversed(accuracies)).confidence_interval()
-    cells.append(f"{(low + high) / 2:+.1f} ± {(high - low) / 2:.1f}")
+    cells.append(f"{(low + high) / 2:+.1f} ± {(high - low) / 2:.1f}".replace("-", "−"))
     assert f"| {' | '.join(cells)} |" in (RESULTS / "README.md").read_text("utf-8")
 
 
@@ -211,16 +216,40 @@ def test_the_accuracies_halfway_are_those_of_the_curves(graph):
     assert f"{graph}, {sentence}" in (RESULTS / "README.md").read_text("utf-8")
 
 
-@pytest.mark.parametrize("method", ["D-SGD", "TELEPORTATION, k=16"])
-@pytest.mark.parametrize(
-    ("graph", "title", "n"), [("ring", "ring", 16), ("base (degree 1)", "Base-2", 256)]
-)
-def test_the_readme_has_the_accuracies_of_the_runs(method, graph, title, n):
-    runs = pd.read_csv(RESULTS / "trained" / "runs.csv").groupby(["method", "topology", "nodes"])
-    runs = runs.get_group((method, graph, n))
-    means = 100 * runs.groupby("problem.data.name")["test_accuracy_rows"].mean()
-    names = "mnist", "fashion_mnist", "cifar10"
-    cells = " | ".join(f"{means[name]:.1f}" for name in names)
-    share = Fraction(runs["active"].iloc[0], n)
-    row = f"| {method}, {title} | {n} | {share} | {cells} |"
-    assert row in (ROOT / "README.md").read_text("utf-8")
+README_ROWS = {
+    "D-SGD | ring": ("dsgd", "ring", 64, False),
+    "D-SGD | one-peer ring": ("dsgd", "one_peer_ring", 64, False),
+    "TELEPORTATION, k = 16 | ring": ("teleportation", "ring", 16, False),
+    "D-SGD | exponential": ("dsgd", "exponential", 64, False),
+    "D-SGD, gossiped momentum | exponential": ("dsgd", "exponential", 64, True),
+    "TELEPORTATION, k = 16 | exponential": ("teleportation", "exponential", 16, False),
+    "TELEPORTATION, k = 64 | exponential": ("teleportation", "exponential", 64, False),
+    "all-reduce among 16 sampled nodes |": ("sampled_allreduce", "complete", 16, False),
+    "all-reduce SGD |": ("allreduce", "complete", 64, False),
+}
+
+
+@pytest.mark.parametrize("title", README_ROWS)
+def test_the_readme_s_table_follows_from_the_raw_records(title):
+    algorithm, graph, active, gossiped = README_ROWS[title]
+    runs = seeds_on_cifar10(algorithm, graph, 64, active=active, gossiped=gossiped)
+    assert runs["spec.seed"].tolist() == [*range(5)]
+    accuracy, gradients, sent = (
+        runs[f"curves.{name}"].str[-1].astype(float)
+        for name in ("test_accuracy_rows", "gradients", "bytes_total")
+    )
+    cells = f"{100 * accuracy.mean():.1f} ± {100 * accuracy.std():.1f}"
+    cells += f" | {gradients.mean():,.0f} | {sent.mean() / 1e9:.0f}"
+    assert f"| {title} | {cells} |" in (ROOT / "README.md").read_text("utf-8")
+
+
+def test_the_readme_s_rows_are_the_best_of_their_kind_in_validation():
+    runs = pd.read_csv(RESULTS / "trained" / "runs.csv")
+    runs = runs[(runs["problem.data.name"] == "cifar10") & (runs["nodes"] == 64)]
+    scores = runs.groupby(["method", "topology"])["validation_accuracy"].mean()
+    rings = ["ring", "one_peer_ring"]
+    assert scores["D-SGD"][rings].idxmax() == "one_peer_ring"
+    assert scores["TELEPORTATION, k=16"][rings].idxmax() == "ring"
+    assert scores.filter(like="D-SGD").idxmax() == ("D-SGD, gossiped momentum", "exponential")
+    for k in ("16", "n"):
+        assert scores[f"TELEPORTATION, k={k}"].idxmax() == "exponential"
