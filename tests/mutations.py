@@ -132,9 +132,9 @@ MUTATIONS = [
     ),
     Mutation(
         "rows are summed as they lie also where they are overwritten",
-        f"{KERNELS}/csrc/whole.hpp",
-        "if (p.grad || !p.apart()) {",
-        "if (p.grad) {",
+        f"{KERNELS}/csrc/paths.hpp",
+        "!p.grad && p.apart() && ",
+        "!p.grad && ",
         "kernels/test_cpu.py",
     ),
     Mutation(
@@ -244,14 +244,14 @@ MUTATIONS = [
     Mutation(
         "source and target swapped",
         f"{KERNELS}/csrc/cpu_mix.cpp",
-        "(T*)a->out, a->out_stride, a->target,",
-        "(T*)a->out, a->out_stride, a->source,",
+        ".target = a->target,",
+        ".target = a->source,",
     ),
     Mutation(
         "the step takes the momentum of the round before",
         CPU,
-        "d = look_ahead ? d + keep * after : after;",
-        "d = look_ahead ? after : (after - d) / keep;",
+        "d = nesterov ? d + beta * after : after;",
+        "d = nesterov ? after : (after - d) / beta;",
     ),
     Mutation(
         "columns of two registers take the step twice",
@@ -261,16 +261,16 @@ MUTATIONS = [
     ),
     Mutation(
         "the rows of a part are counted from the matrix's first",
-        CPU,
+        f"{KERNELS}/csrc/tiled.hpp",
         "first_y = y ? y - t.begin * pitch :",
         "first_y = y ? y :",
         "kernels/test_cpu.py",
     ),
     Mutation(
-        "a narrow tile begins with the last results of another row",
-        f"{KERNELS}/csrc/narrow.hpp",
-        "left + (i - t.begin) * LINE",
-        "left",
+        "a large buffer outlives its mix",
+        f"{KERNELS}/csrc/buffer.hpp",
+        "if (bytes > MOST_KEPT) ::operator delete(data, LINE);",
+        "",
         "kernels/test_cpu.py",
     ),
     Mutation(

@@ -5,6 +5,7 @@ Users compare saved benchmarks by name, so a case whose work changes must get a 
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import itertools
 import math
@@ -18,9 +19,11 @@ from kernel_rivals import Call
 from torch import Tensor
 
 from teleport_kernels import Mixing
-from teleport_kernels.backends import strategies
+from teleport_kernels.backends import cpu, strategies
+from teleport_kernels.backends.reference import Step
 from teleport_kernels.backends.sizes import second_level_bytes
 from teleport_kernels.catalog import OPS, Operands, moving_rows
+from teleport_kernels.tensors import accumulation_dtype
 
 SHAPES = {
     # wide; the MLP of the suites; the most nodes of `versus`; a fleet of quadratics; tiny
@@ -168,10 +171,24 @@ def kernel(case: Case, i: Operands, **how: Any) -> Callable[[], Any]:
     )
 
 
-def strategy(case: Case, i: Operands) -> str | None:
-    """Return the name of the strategy by which Triton computes a case, if it has several."""
-    if case.op == "consensus" or case.variant == DIFFERENCES:
+def has_strategies(case: Case) -> bool:
+    """Tell whether our backends have several ways to compute a case."""
+    return case.op != "consensus" and case.variant != DIFFERENCES
+
+
+def prepared(case: Case, i: Operands) -> ctypes.Structure:
+    """Return the arguments that the C++ gets for a case with strategies."""
+    lr = torch.full((len(i.grad),), i.lr, dtype=accumulation_dtype(case.dtype))
+    step = Step(i.grad, lr, i.momentum, i.beta) if case.op == "sgd_mix" else None
+    return cpu.prepare(i.x, i.mixing, i.out, step, i.source, i.target)
+
+
+def strategy(case: Case, i: Operands, backend: str) -> str | None:
+    """Return Triton's strategy for a case, or the path of the C++, which runs the case to tell."""
+    if not has_strategies(case):
         return None
+    if backend != "triton":
+        return cpu.mix_by(prepared(case, i)) if backend == "cpu" and cpu.available() else None
     mix = strategies.Mix(i.mixing, i.x, case.op == "sgd_mix", i.out is i.x, i.source is not None)
     return strategies.choose(mix).name
 

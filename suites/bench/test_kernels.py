@@ -97,10 +97,10 @@ def race(
     for _ in range(2):  # the second call repeats the first by its plan, as the timed ones do
         check(case, lambda _: kernel(case, i)(), i, exact=True)
     calls = {OURS: kernel(case, i)}
-    facts: dict[str, dict[str, Any]] = {OURS: {"backend": tk.backends.choose(device)}}
-    if facts[OURS]["backend"] == "triton":
-        facts[OURS]["strategy"] = kernel_cases.strategy(case, i)
-    if facts[OURS].get("strategy") == "on_chip":
+    backend = tk.backends.choose(device)
+    strategy = kernel_cases.strategy(case, i, backend)
+    facts: dict[str, dict[str, Any]] = {OURS: {"backend": backend, "strategy": strategy}}
+    if strategy == "on_chip":
         calls[SCRATCH] = kernel_cases.through_scratch(calls[OURS])
         check(case, lambda _: calls[SCRATCH](), i, exact=True)
     if case.variant == ROUND:
@@ -130,7 +130,7 @@ def race(
     copy = statistics.median(times["copy"])
     if device.type == "cuda":
         facts[OURS]["host_seconds"] = enqueued(calls[OURS], device, 1 if races.is_brief else 50)
-    elif facts[OURS]["backend"] == "cpu" and cpu.available() and is_sparse_mix(case, i.mixing):
+    elif backend == "cpu" and cpu.available() and is_sparse_mix(case, i.mixing):
         of_value = in_cache(case.op, i.mixing, case.dtype)
         facts[OURS]["times_copy_in_cache"] = k * width * of_value / copy
 

@@ -1,4 +1,4 @@
-"""The compiled CPU path has the reference's bits for all threads, tiles and strides."""
+"""The C++ has the reference's bits for all paths, threads, tiles and strides."""
 
 from __future__ import annotations
 
@@ -6,15 +6,17 @@ import ctypes
 import gc
 import re
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+import psutil
 import pytest
 import torch
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from sessions import threads
+from systems import needs_linux
 from torch import Tensor
 
 import teleport_kernels as tk
@@ -91,6 +93,86 @@ STEPS: dict[str, dict[str, Any]] = {
     "heavy ball": {"beta": 0.9},
     "nesterov": {"beta": 0.9, "nesterov": True, "weight_decay": 0.1},
 }
+FORMS = ("apart", "in place", "teleport", "teleport in place")
+
+
+class Domain(NamedTuple):
+    """Small mixes that a path must be able to compute."""
+
+    graphs: Sequence[str] = tuple(GRAPHS)
+    widths: Sequence[int] = (1, 15, 33, 64, 65, 130, 515)
+    dtypes: Sequence[torch.dtype] = tuple(DTYPES)
+    steps: Sequence[str] = tuple(STEPS)
+    forms: Sequence[str] = FORMS
+
+
+IN_ORDER = ("long ring", "pairs")
+REGISTERS = (32, 33, 64, 65, 130, 515)
+DOMAINS = {
+    "dense": Domain(forms=FORMS[:3]),
+    "direct": Domain(widths=REGISTERS, steps=["no step"], forms=FORMS[::2]),
+    "all_equal": Domain(graphs=["one row", "complete"]),
+    "ordered_direct": Domain(IN_ORDER, REGISTERS[2:], steps=["no step"], forms=["apart"]),
+    "ordered": Domain(IN_ORDER, forms=FORMS[:3]),
+    "steps_first": Domain(dtypes=DTYPES[:2], steps=list(STEPS)[1:], forms=FORMS[:2]),
+    "chunked": Domain((*IN_ORDER, "fleet"), REGISTERS, forms=FORMS[:2]),
+    "two_passes": Domain(widths=REGISTERS),
+    "tiled": Domain(),
+}
+
+
+@needs_compiler
+@pytest.mark.parametrize("path", DOMAINS)
+@settings(deadline=None, max_examples=40)
+@given(st.data())
+def test_a_forced_path_has_the_reference_s_bits(path, data):
+    *values, forms = DOMAINS[path]
+    graph, width, dtype, kind = (data.draw(st.sampled_from(each)) for each in values)
+    assume(has_cpp(dtype))
+    how = {"non_temporal": [0, 2**40], "paths": [path], "forms": forms}
+    assert check_a_mix(GRAPHS[graph], width, dtype, kind, data, **how) == {path}
+
+
+@needs_compiler
+def test_all_paths_are_forced():
+    assert cpu.paths() == list(DOMAINS)
+
+
+@needs_compiler
+@pytest.mark.parametrize(
+    ("path", "graph", "shape", "steps"),
+    [
+        ("dense", dense, (16, 1000), False),
+        ("direct", "ring", (16, 1000), False),
+        ("all_equal", "complete", (16, 1000), True),
+        ("ordered_direct", "ring", (128, 33_000), False),
+        ("ordered", "ring", (16, 5000), True),
+        ("steps_first", "exponential", (512, 600), True),
+        ("chunked", "ring", (10_000, 50), True),
+        ("two_passes", "exponential", (4000, 50), True),
+        ("tiled", "exponential", (16, 1000), True),
+    ],
+)
+def test_each_path_is_chosen_for_some_mix(path, graph, shape, steps):
+    k, width = shape
+    mixing = graph(k) if callable(graph) else topology(graph, k).mixing(0)
+    x, out = torch.zeros(2, k, width)
+    step = Step(torch.zeros(k, width), torch.ones(k)) if steps else None
+    with threads(1):
+        assert cpu.mix_by(cpu.prepare(x, mixing, out, step)) == path
+
+
+@needs_compiler
+@needs_linux
+@pytest.mark.parametrize("path", ["two_passes", "tiled"])
+def test_a_large_buffer_is_freed_after_the_mix(path):
+    rows = torch.arange(150_000)
+    mixing = tk.Mixing.from_edges(len(rows), rows, rows.flip(0), torch.ones(len(rows)))
+    x = rows[:, None].float().repeat(1, 100)
+    call, before = cpu.prepare(x, mixing, x), psutil.Process().memory_info().rss
+    assert cpu.mix_by(call, path) == path
+    assert psutil.Process().memory_info().rss - before < x.nbytes / 2
+    assert torch.equal(x[:, -1], rows.flip(0).float())
 
 
 @needs_compiler
@@ -105,7 +187,7 @@ STEPS: dict[str, dict[str, Any]] = {
 def test_a_mix_has_the_reference_s_bits_with_any_threads_tiles_and_strides(
     graph: str, width: int, dtype: torch.dtype, kind: str, data: st.DataObject
 ) -> None:
-    check_a_mix(GRAPHS[graph], width, dtype, kind, data, past_cache=[0, 2**40])
+    check_a_mix(GRAPHS[graph], width, dtype, kind, data, non_temporal=[0, 2**40], paths=cpu.paths())
 
 
 @needs_compiler
@@ -120,7 +202,7 @@ def test_a_mix_has_the_reference_s_bits_with_any_threads_tiles_and_strides(
 def test_steps_of_short_rows_without_gaps_have_the_reference_s_bits(
     graph, width, dtype, kind, data
 ):
-    check_a_mix(GRAPHS[graph], width, dtype, kind, data, past_cache=[2**40], gap=0)
+    check_a_mix(GRAPHS[graph], width, dtype, kind, data, non_temporal=[2**40], gap=0)
 
 
 @needs_compiler
@@ -136,7 +218,7 @@ def test_steps_between_sums_have_the_reference_s_bits(
     graph: str, width: int, dtype: torch.dtype, kind: str, data: st.DataObject
 ) -> None:
     assume(GRAPHS[graph].n_rows * width < 400_000)
-    check_a_mix(GRAPHS[graph], width, dtype, kind, data, past_cache=[0, 0, 2**40])
+    check_a_mix(GRAPHS[graph], width, dtype, kind, data, non_temporal=[0, 0, 2**40])
 
 
 @needs_compiler
@@ -169,11 +251,11 @@ LARGE = [expander(513), tk.block_diag([expander(600), fleet(), expander(531)])]
     st.sampled_from(["no step", "nesterov"]),
     st.data(),
 )
-def test_narrow_tiles_of_large_graphs_have_the_reference_s_bits(
+def test_non_temporal_tiles_of_large_graphs_have_the_reference_s_bits(
     dtype: torch.dtype, mixing: tk.Mixing, width: int, kind: str, data: st.DataObject
 ) -> None:
     assert mixing.block_rows >= 512
-    check_a_mix(mixing, width, dtype, kind, data, past_cache=[0])
+    check_a_mix(mixing, width, dtype, kind, data, non_temporal=[0])
 
 
 def banded(n: int) -> tk.Mixing:
@@ -202,7 +284,7 @@ KINDS = {
         st.integers(100, 1200),
     ),
 }
-"""Graphs, with the rows and columns at which they take another way through the C++."""
+"""Graphs, with the rows and columns at which they take another path through the C++."""
 
 
 @needs_compiler
@@ -212,7 +294,7 @@ KINDS = {
 def test_random_shapes_have_the_reference_s_bits(graph, dtype, kind, gap, data):
     build, rows, columns = KINDS[graph]
     mixing = build(data.draw(rows))
-    check_a_mix(mixing, data.draw(columns), dtype, kind, data, past_cache=[2**40, 0], gap=gap)
+    check_a_mix(mixing, data.draw(columns), dtype, kind, data, non_temporal=[2**40, 0], gap=gap)
 
 
 @needs_compiler
@@ -246,17 +328,23 @@ def check_a_mix(
     dtype: torch.dtype,
     kind: str,
     data: st.DataObject,
-    past_cache: list[int],
+    non_temporal: list[int],
     gap: int = 5,
-) -> None:
-    """Mix with drawn threads, tiles and strides: only the columns of the result may change."""
+    paths: Sequence[str] = (),
+    forms: Sequence[str] = FORMS,
+) -> set[str]:
+    """Mix with drawn threads, tiles and strides: only the columns of the result may change.
+
+    The mix is made as usual, and then by each of the `paths`. Return those that could make it.
+    """
     rng = torch.Generator().manual_seed(0)
     k, first = mixing.n_rows, data.draw(st.integers(0, gap), label="first column")
     cut = slice(first, first + width)  # of wider rows
     wide, x, grad, out = (torch.randn(k, width + gap, generator=rng).to(dtype) for _ in range(4))
     x, grad, out = x[:, cut], grad[:, cut], out[:, cut]
+    form = data.draw(st.sampled_from(forms), label="form")
     source = target = None
-    if data.draw(st.booleans(), label="teleport"):
+    if "teleport" in form:
         source, target = (torch.randperm(k, generator=rng) for _ in range(2))
     step = twin = None
     if how := STEPS[kind]:
@@ -266,27 +354,42 @@ def check_a_mix(
         step, twin = (Step(grad, lr, momentum, **how) for momentum in momenta)
     expected = torch.empty_like(out)
     reference.mix(x, mixing, expected, twin, source, target)
-    if data.draw(st.booleans(), label="in place"):
+    if "in place" in form:
         out = x
-    whole = out._base.clone()
-    whole[:, cut] = expected
+    written, after = [out._base], [out._base.clone()]
+    after[0][:, cut] = expected
+    if step and step.momentum is not None:
+        written.append(step.momentum._base)
+        after.append(twin.momentum._base)
+    before = [tensor.clone() for tensor in written]
     n = data.draw(st.sampled_from([1, 2, 3, 5]), label="threads")
+    pool = data.draw(st.sampled_from([0, n]), label="pool")
     with pytest.MonkeyPatch.context() as patch, threads(n):
         patch.setattr(cpu, "PARALLEL", 0)
         patch.setattr(cpu, "POOLED", 0)
         patch.setattr(cpu, "RUN", data.draw(st.sampled_from([64, 128, 512])))
         patch.setattr(cpu, "TILE_BYTES", data.draw(st.sampled_from([1, 8 * 1024, 128 * 1024])))
-        patch.setattr(cpu, "PAST_CACHE", data.draw(st.sampled_from(past_cache)))
-        if data.draw(st.booleans(), label="pool"):
-            call = cpu.prepare(x, mixing, out, step, source, target, pool=n)
-            unknown = cpu.function()(ctypes.byref(call))
-            assume(not unknown or dtype != torch.float16)  # Clang 14 has no _Float16
-            assert not unknown
+        patch.setattr(cpu, "NON_TEMPORAL", data.draw(st.sampled_from(non_temporal)))
+        call = cpu.prepare(x, mixing, out, step, source, target, pool=pool)
+        if pool and has_cpp(dtype):
+            assert not cpu.function()(ctypes.byref(call))
         else:
             cpu.mix(x, mixing, out, step, source, target)
-    assert equal_bits(out._base, whole)
-    if step and step.momentum is not None:
-        assert equal_bits(step.momentum, twin.momentum)
+    assert all(map(equal_bits, written, after))
+    taken = set()
+    for path in paths:
+        for tensor, values in zip(written, before, strict=True):
+            tensor.copy_(values)
+        if cpu.mix_by(call, path) == path:
+            taken.add(path)
+        assert all(map(equal_bits, written, after if path in taken else before)), path
+    return taken
+
+
+def has_cpp(dtype: torch.dtype) -> bool:
+    """Tell whether the C++ was compiled for a dtype: Clang 14 has no _Float16."""
+    x = torch.ones(1, 1, dtype=dtype)
+    return dtype != torch.float16 or bool(cpu.mix_by(cpu.prepare(x, GRAPHS["one row"], x)))
 
 
 @needs_compiler
@@ -327,7 +430,7 @@ def test_a_tile_has_the_rows_of_blocks_that_fill_the_cache_together(
 
 @needs_compiler
 def test_results_may_begin_at_any_address_of_a_buffer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cpu, "PAST_CACHE", 0)
+    monkeypatch.setattr(cpu, "NON_TEMPORAL", 0)
     x, _, _ = inputs(3, 200, torch.float32)
     out = torch.frombuffer(bytearray(2401), dtype=torch.float32, offset=1).view(3, 200)
     tk.gossip_mix(x, tk.Mixing.identity(3), out=out)

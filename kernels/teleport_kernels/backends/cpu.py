@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import itertools
 import os
 import struct
 import warnings
@@ -40,7 +41,7 @@ RUN = 128
 shorter stretches of memory.
 """
 
-PAST_CACHE = 16 * 2**20
+NON_TEMPORAL = 16 * 2**20
 """Results of at least this many bytes are written with non-temporal stores.
 
 The cache could not hold them anyway, and this saves reading the memory that is overwritten.
@@ -176,39 +177,63 @@ def arguments(
     # of W could overwrite rows that another has yet to read.
     needs_all_rows = not (source is None and target is None) and checks.in_place(x, out)
     grad, lr, momentum, beta, nesterov, weight_decay = step or NO_STEP
+    tile_columns, tile_rows = _tile(mixing, width, dtype.itemsize, threads, needs_all_rows)
+    # non-temporal stores need aligned values, which a tensor made from a buffer may lack
+    is_aligned = out.data_ptr() % out.element_size() == 0
     return _Mix(
-        CODES[x.dtype],
-        k,
-        width,
-        mixing.indptr.data_ptr(),
-        mixing.indices.data_ptr(),
-        mixing.runs.numel() - 1,
-        mixing.runs.data_ptr(),
-        mixing.blocks.numel() - 1,
-        mixing.blocks.data_ptr(),
-        mixing.weights_as(dtype).data_ptr(),
-        x.data_ptr(),
-        x.stride(0),
-        None if source is None else source.data_ptr(),
-        None if grad is None else grad.data_ptr(),
-        0 if grad is None else grad.stride(0),
-        None if momentum is None else momentum.data_ptr(),
-        0 if momentum is None else momentum.stride(0),
-        None if lr is None else lr.data_ptr(),
-        0.0 if isinstance(beta, Tensor) else beta,
-        weight_decay,
-        nesterov,
-        out.data_ptr(),
-        out.stride(0),
-        None if target is None else target.data_ptr(),
-        *_tile(mixing, width, dtype.itemsize, threads, needs_all_rows),
-        threads,
-        # non-temporal stores need aligned values, which a tensor made from a buffer may lack
-        k * width * x.element_size() >= PAST_CACHE and out.data_ptr() % out.element_size() == 0,
-        pool > 0,
-        differences,
+        dtype=CODES[x.dtype],
+        k=k,
+        width=width,
+        indptr=mixing.indptr.data_ptr(),
+        indices=mixing.indices.data_ptr(),
+        n_runs=mixing.runs.numel() - 1,
+        runs=mixing.runs.data_ptr(),
+        n_blocks=mixing.blocks.numel() - 1,
+        blocks=mixing.blocks.data_ptr(),
+        weights=mixing.weights_as(dtype).data_ptr(),
+        x=x.data_ptr(),
+        x_stride=x.stride(0),
+        source=None if source is None else source.data_ptr(),
+        grad=None if grad is None else grad.data_ptr(),
+        grad_stride=0 if grad is None else grad.stride(0),
+        momentum=None if momentum is None else momentum.data_ptr(),
+        momentum_stride=0 if momentum is None else momentum.stride(0),
+        lr=None if lr is None else lr.data_ptr(),
+        beta=0.0 if isinstance(beta, Tensor) else beta,
         betas=beta.data_ptr() if isinstance(beta, Tensor) else None,
+        decay=weight_decay,
+        nesterov=nesterov,
+        out=out.data_ptr(),
+        out_stride=out.stride(0),
+        target=None if target is None else target.data_ptr(),
+        tile=tile_columns,
+        rows=tile_rows,
+        threads=threads,
+        past=is_aligned and k * width * x.element_size() >= NON_TEMPORAL,
+        pool=pool > 0,
+        differences=differences,
     )
+
+
+def paths() -> list[str]:
+    """List the paths of csrc/paths.hpp, in the order in which they are tried."""
+    names = map(function("path"), itertools.count())
+    return [name.decode() for name in itertools.takewhile(bool, names)]
+
+
+def mix_by(structure: ctypes.Structure, path: str | None = None) -> str | None:
+    """Compute a prepared mix by a path of the C++, for tests and benchmarks.
+
+    Args:
+        structure: The result of `prepare` or `arguments`.
+        path: One of `paths()`, whether it pays off or not; or None for the usual choice.
+
+    Returns:
+        The name of the path that ran. None, with nothing written, if the named path cannot compute
+        this mix, or if the C++ was compiled without its dtype.
+    """
+    name = function("mix_by")(ctypes.byref(structure), path and path.encode())
+    return name.decode() if name else None
 
 
 def mix(
@@ -408,6 +433,10 @@ def _library() -> ctypes.CDLL | None:
     library.teleport_kernels_mix.restype = ctypes.c_int
     word = ctypes.c_int64
     pointer = ctypes.c_void_p
+    library.teleport_kernels_mix_by.argtypes = (ctypes.POINTER(_Mix), ctypes.c_char_p)
+    library.teleport_kernels_mix_by.restype = ctypes.c_char_p
+    library.teleport_kernels_path.argtypes = (word,)
+    library.teleport_kernels_path.restype = ctypes.c_char_p
     library.teleport_kernels_repeat.restype = ctypes.c_int
     library.teleport_kernels_advise_huge_pages.argtypes = (pointer, word)
     library.teleport_kernels_advise_huge_pages.restype = None

@@ -70,8 +70,7 @@ template <class T, class A> class Dense {
             }
             if (padded && has_doubt(s, n))
                 for (int r = 0; r < R; ++r) {
-                    const typename P::Neighbours of{p.indptr[i + r], p.indptr[i + r + 1], p.indices,
-                                                    p.weights, STRIP};
+                    const auto of = p.neighbours(i + r, STRIP);
                     P::template sum_strip<false, M / P::SUMS>(to(r), of, y - t.end * STRIP, STRIP);
                 }
             for (int r = 0; n < STRIP && r < R; ++r)
@@ -79,11 +78,16 @@ template <class T, class A> class Dense {
         }
     }
 
-    // Return the weights of a tile's block, (size, size), with zeros for its missing entries.
-    static const A* block_of(const P& p, const Tile& t) {
+    // Tell whether the block of the rows begin .. end - 1 has all its entries.
+    static bool is_full(const P& p, int64_t begin, int64_t end) {
+        return p.indptr[end] - p.indptr[begin] == (end - begin) * (end - begin);
+    }
+
+    // Return the weights of a tile's block, (size, size). If entries are missing, they are zeros in
+    // `block`, which is filled for the first of the block's tiles.
+    static const A* block_of(const P& p, const Tile& t, A* block) {
         const int64_t size = t.end - t.begin;
-        if (p.indptr[t.end] - p.indptr[t.begin] == size * size) return p.weights + p.indptr[t.begin];
-        A* const block = (A*)teleport::scratch<struct Padded>(size * size * sizeof(A));
+        if (is_full(p, t.begin, t.end)) return p.weights + p.indptr[t.begin];
         if (t.continues) return block;
         std::fill(block, block + size * size, A{});
         for (int64_t i = t.begin; i < t.end; ++i)
@@ -93,7 +97,7 @@ template <class T, class A> class Dense {
     }
 
     // Mix a tile. y has its strips one after the other.
-    static void mix(const P& p, A* y, const Tile& t) {
+    static void mix(const P& p, A* y, A* padded, const Tile& t) {
         const int64_t size = t.end - t.begin, whole = t.n / STRIP * STRIP;
         alignas(64) A line[COLUMNS];
         for (int64_t b = 0; b < size; ++b) {
@@ -109,30 +113,29 @@ template <class T, class A> class Dense {
             std::fill(rest, rest + STRIP, A{});  // what is left there could be slow subnormals
             copy(rest, row + whole, t.n - whole);
         }
-        const A* const block = block_of(p, t);
+        const A* const block = block_of(p, t, padded);
         int64_t i = t.begin;
         for (; i + ROWS <= t.end; i += ROWS) sum<ROWS>(p, block, y, t, i);
         for (; i < t.end; ++i) sum<1>(p, block, y, t, i);
     }
 
   public:
-    // Tell whether the blocks have enough of their entries, and on average enough rows, to gain from this.
-    static bool suits(const P& p) {
-        int64_t entries = 0;
-        for (int64_t b = 0; b < p.n_blocks; ++b)
-            entries += (p.blocks[b + 1] - p.blocks[b]) * (p.blocks[b + 1] - p.blocks[b]);
-        const bool pads = p.width >= COLUMNS && 4 * p.indptr[p.k] >= 3 * entries;
-        return (p.indptr[p.k] == entries || pads) && entries >= 2 * ROWS * p.k;
-    }
-
-    // Mix all tiles, block by block. rows: the most that a block has.
-    static void run(const P& p, int64_t rows, int threads, teleport::Run how) {
+    // Mix all tiles, block by block.
+    static bool run(const P& p) {
+        const int64_t rows = p.tile_rows;  // at least those of the largest block
         const int64_t room = std::clamp<int64_t>(CACHE / sizeof(A) / rows / 64 * 64, 64, COLUMNS);
-        const Tiles tiles{p.parts(0), p.width, even(p.width, room, threads)};
-        teleport::in_pieces(how, threads, tiles.size(), [&](int64_t, int64_t first, int64_t last) {
-            A* const y = (A*)scratch(rows * tiles.columns * sizeof(A));
-            for (int64_t i = first; i < last; ++i) mix(p, y, tiles.at(i, first, last));
+        const int64_t columns = even(p.width, room, p.threads);
+        const Tiles tiles{.begins = p.parts(0), .width = p.width, .columns = columns};
+        int64_t padded_rows = 0;  // of the largest block that lacks entries
+        for (const int64_t* b = p.blocks; b < p.blocks + p.n_blocks; ++b)
+            if (!is_full(p, b[0], b[1])) padded_rows = std::max(padded_rows, b[1] - b[0]);
+        p.in_pieces(tiles.size(), [&](int64_t, int64_t first, int64_t last) {
+            const Buffer<A> y(rows * columns);
+            const Buffer<A, Beside> padded(padded_rows * padded_rows);
+            for (int64_t i = first; i < last; ++i)
+                mix(p, y.data, padded.data, tiles.at(i, first, last));
         });
+        return true;
     }
 };
 

@@ -1,6 +1,6 @@
 // Mixing by differences: out[i] = sum_j weights[i, j] * (x[j] - x[i]).
 //
-// Tiles are those of pass.hpp. The rows of a tile are copied before any result is written, so out
+// Tiles are those of tiled.hpp. The rows of a tile are copied before any result is written, so out
 // may be x. Equal rows of the matrix have different results here, so each row has its own sum.
 
 #pragma once
@@ -82,16 +82,15 @@ template <class A> void difference_alone(const Pass<A, A>& p, const int64_t* row
     }
 }
 
-// Write all tiles. tile: columns, a multiple of 64; rows: the most that a part has.
-template <class T, class A>
-void differences(const Pass<T, A>& p, int64_t tile, int64_t rows, int threads, teleport::Run how) {
-    const Tiles tiles{p.parts(rows), p.width, tile};
-    const int64_t pitch = tile + 64 / sizeof(A);  // an odd number of lines
-    const auto range = [&](int64_t, int64_t first, int64_t last) {
-        A* const copies = (A*)scratch(rows * pitch * sizeof(A));
+// Write all tiles.
+template <class T, class A> void differences(const Pass<T, A>& p) {
+    const Tiles tiles{.begins = p.parts(p.tile_rows), .width = p.width, .columns = p.tile_columns};
+    const int64_t pitch = p.tile_columns + 64 / sizeof(A);  // an odd number of lines
+    p.in_pieces(tiles.size(), [&](int64_t, int64_t first, int64_t last) {
+        const Buffer<A> copies(p.tile_rows * pitch);
         for (int64_t number = first; number < last; ++number) {
             const Tile t = tiles.at(number, first, last);
-            A* const y = copies - t.begin * pitch;
+            A* const y = copies.data - t.begin * pitch;
             for (int64_t i = t.begin; i < t.end; ++i) {
                 if (i + AHEAD < t.end) p.fetch_inputs(i + AHEAD, t.from, t.n);
                 widen(y + i * pitch, p.input(i) + t.from, t.n);
@@ -99,8 +98,7 @@ void differences(const Pass<T, A>& p, int64_t tile, int64_t rows, int threads, t
             for (int64_t i = t.begin; i < t.end; ++i)
                 difference_row(p, p.out + i * p.out_stride + t.from, y, pitch, i, t.n);
         }
-    };
-    teleport::in_pieces(how, threads, tiles.size(), range);
+    });
 }
 
 }  // namespace

@@ -63,12 +63,15 @@ template <bool steps, class T, class A> class Equal {
 
   public:
     // Mix all tiles. The first row of the matrix has all its entries.
-    static void run(const P& p, int threads, teleport::Run how) {
-        const Tiles tiles{{0, p.k}, p.width, even(p.width, COLUMNS, threads)};
-        teleport::in_pieces(how, threads, threads, [&](int64_t, int64_t from, int64_t to) {
+    static void run(const P& p) {
+        const int64_t threads = p.threads, columns = even(p.width, COLUMNS, threads);
+        const Tiles tiles{.begins = {0, p.k}, .width = p.width, .columns = columns};
+        p.in_pieces(threads, [&](int64_t, int64_t from, int64_t to) {
             const int64_t first = tiles.size() * from / threads, last = tiles.size() * to / threads;
-            A* const total = (A*)scratch(tiles.columns * (sizeof(A) + sizeof(T)));
-            T* const sum = (T*)(total + tiles.columns);
+            const Buffer<A> totals(columns);
+            const Buffer<T, Beside> sums(columns);
+            A* const total = totals.data;
+            T* const sum = sums.data;
             Tile before{};
             for (int64_t i = first; i <= last; ++i) {  // the last tile is empty
                 const Tile t = tiles.at(i, first, last);
@@ -82,5 +85,10 @@ template <bool steps, class T, class A> class Equal {
         });
     }
 };
+
+template <class T, class A> bool run_all_equal(const Pass<T, A>& p) {
+    p.grad ? Equal<true, T, A>::run(p) : Equal<false, T, A>::run(p);
+    return true;
+}
 
 }  // namespace

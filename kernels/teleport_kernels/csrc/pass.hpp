@@ -1,18 +1,12 @@
-// Local step, teleport and gossip in one pass over memory:
+// The arguments of a mix, and the loops that all paths of paths.hpp share. A mix is a local step, a
+// teleport and a gossip:
 //
 //   y[b]           = x[source[b]] - lr[b] * u(grad[b], momentum[b], x[source[b]])
 //   out[target[a]] = sum_j weights[a, j] * y[j]
 //
 // The matrix is cut into parts: one block, or several small ones. A tile is a range of columns of a
-// part, so narrow that the y of all its rows stay in the cache of a core. So each input is read
-// from memory once and each output written once, whatever the degree of the graph. Without a step y
-// is x, and a few rows are summed as they lie. More are copied first, since they lie far apart in
-// memory, often at multiples of the page, where they would displace each other in the cache. Where
-// there is an order of rows in which few of them are needed at a time, tiles are wide instead.
-//
-// Reading takes most of the time, so while a tile is summed the inputs of the next are fetched.
-// Results go past the cache in whole lines of memory, since a part of a line costs as much as
-// reading and writing all of it. Where a row's tile ends within a line, the next tile writes it.
+// part. Non-temporal stores, which bypass the cache, write whole lines of memory, since a part of a
+// line costs as much as reading and writing all of it.
 //
 // Neighbours are added in ascending order, and every product and sum is rounded on its own, so that
 // the results are those of reference.py bit for bit. This needs -ffp-contract=off.
@@ -23,9 +17,8 @@
 #include <cstdint>
 #include <vector>
 
-#include "order.hpp"
-#include "parallel.hpp"
-#include "scratch.hpp"
+#include "buffer.hpp"
+#include "mixing.hpp"
 #include "vectors.hpp"
 
 namespace {
@@ -35,11 +28,6 @@ constexpr int64_t FURTHER = 256;  // the same for columns, where a loop goes alo
 constexpr int64_t LATER = 32;   // the same for entries of the matrix, where rows are short
 constexpr int64_t LONG = 4096;  // bytes of a row in a tile that the processor prefetches by itself
 constexpr int64_t CACHE = 400 * 1024;  // most bytes of y and of the next tile's inputs together
-// Of rows that are mixed in an order: most columns at a time, and most bytes of y that are kept.
-constexpr int64_t IN_ORDER = 12 * 1024, PLACES = 128 * 1024;
-
-// Return this thread's memory for y.
-inline char* scratch(size_t bytes) { return teleport::scratch<struct Steps>(bytes); }
 
 // Prefetch n values that are soon read or written. Inline, since GCC takes a function that only
 // prefetches for one without effect, and drops it.
@@ -66,8 +54,12 @@ struct Tiles {
     Tile at(int64_t i, int64_t first, int64_t last, bool fetching = false) const {
         if (i == last) return {};
         const int64_t part = i / across(), from = i % across() * columns;
-        return {begins[part], begins[part + 1], from, std::min(columns, width - from),
-                i > first && from, i > first && fetching};
+        return {.begin = begins[part],
+                .end = begins[part + 1],
+                .from = from,
+                .n = std::min(columns, width - from),
+                .continues = i > first && from,
+                .fetched = i > first && fetching};
     }
 };
 
@@ -78,6 +70,7 @@ inline int64_t even(int64_t n, int64_t most, int64_t threads = 1) {
     return tiles ? (n + 64 * tiles - 1) / (64 * tiles) * 64 : 64;
 }
 
+// The fields of `teleport::Mix` with their types. T is that of the rows, and A that of the sums.
 template <class T, class A> struct Pass {
     int64_t k, width;
     const int64_t *indptr, *indices;
@@ -94,13 +87,22 @@ template <class T, class A> struct Pass {
     T* momentum;
     int64_t momentum_stride;
     const A* lr;
-    A beta, decay;
+    A beta, weight_decay;
     bool nesterov;
     T* out;
     int64_t out_stride;
     const int64_t* target;
     A least_momentum;
     const double* betas;
+    int64_t tile_columns, tile_rows;
+    int64_t threads;
+    bool is_non_temporal;
+    teleport::Run loop;
+
+    // Call body(thread, first, last) on the threads, for ranges that cover 0 .. n - 1.
+    template <class Body> void in_pieces(int64_t n, Body body) const {
+        teleport::in_pieces(loop, threads, n, body);
+    }
 
     // Return the row of x that row b begins from.
     TK_INLINE const T* input(int64_t b) const { return x + (source ? source[b] : b) * x_stride; }
@@ -113,20 +115,20 @@ template <class T, class A> struct Pass {
         static constexpr int64_t V = Wide<A>::size;
         const T *x, *grad;
         T* momentum;
-        A eta, keep, shrink, least;
-        bool look_ahead, shrinks, flushes;
+        A lr, beta, weight_decay, least;
+        bool nesterov, decays, flushes;
 
         // Return y of at most a register of columns, and set their new momentum.
         TK_INLINE Vector stepped(int64_t c, int64_t count, Vector& after) const {
             const Vector v = load<A>(x + c, count);
             Vector d = load<A>(grad + c, count);
-            if (shrinks) d = d + shrink * v;
+            if (decays) d = d + weight_decay * v;
             if (momentum) {
-                after = keep * load<A>(momentum + c, count) + d;
+                after = beta * load<A>(momentum + c, count) + d;
                 if (flushes) after = (after < least) & (after > -least) ? Vector{} : after;
-                d = look_ahead ? d + keep * after : after;
+                d = nesterov ? d + beta * after : after;
             }
-            return v - eta * d;
+            return v - lr * d;
         }
 
         // Begin n columns later.
@@ -166,10 +168,16 @@ template <class T, class A> struct Pass {
     };
 
     TK_INLINE Step step_of(int64_t b, int64_t from) const {
-        return {input(b) + from, grad + b * grad_stride + from,
-                momentum ? momentum + b * momentum_stride + from : nullptr,
-                lr[b], betas ? A(betas[b]) : beta, decay, least_momentum,
-                nesterov, decay != 0, least_momentum != 0};
+        return {.x = input(b) + from,
+                .grad = grad + b * grad_stride + from,
+                .momentum = momentum ? momentum + b * momentum_stride + from : nullptr,
+                .lr = lr[b],
+                .beta = betas ? A(betas[b]) : beta,
+                .weight_decay = weight_decay,
+                .least = least_momentum,
+                .nesterov = nesterov,
+                .decays = weight_decay != 0,
+                .flushes = least_momentum != 0};
     }
 
     // Compute y of row b, for the columns from .. from + n - 1. Prefetching along a long row
@@ -213,7 +221,7 @@ template <class T, class A> struct Pass {
     // Sum neighbours over the columns 0 .. n - 1 of y and `to`, which M registers hold: the last
     // one ends at n, and so may overlap the one before. Y is A after a step, and else T, of which
     // the cache holds more.
-    template <bool past, int M, class Y>
+    template <bool non_temporal, int M, class Y>
     TK_INLINE static void sum_strip(T* to, const Neighbours& of, const Y* y, int64_t n) {
         using Vector = typename Wide<A>::Vector;
         Vector s[M][SUMS], r[SUMS];
@@ -233,7 +241,7 @@ template <class T, class A> struct Pass {
         }
         for (int v = 0; v < M; ++v) {
             const Words packed = pack<Y, T>(s[v]);
-            if (past)
+            if (non_temporal)
                 TK_STREAM((Words*)(to + at(v)), packed);
             else
                 std::memcpy(to + at(v), &packed, TK_BYTES);
@@ -268,21 +276,35 @@ template <class T, class A> struct Pass {
         TK_INLINE int64_t last(const T* row) const { return moved_to ? line_of(row, to) : to; }
     };
 
+    // Return the results in the columns from .. to - 1, counted from a tile's first column.
+    TK_INLINE Results results(int64_t column, int64_t from, int64_t to) const {
+        return {.data = out + column, .stride = out_stride, .target = target, .from = from, .to = to};
+    }
+
+    // Return the neighbours of row i, whose y lie `pitch` apart.
+    TK_INLINE Neighbours neighbours(int64_t i, int64_t pitch) const {
+        return {.first = indptr[i],
+                .last = indptr[i + 1],
+                .indices = indices,
+                .weights = weights,
+                .pitch = pitch};
+    }
+
     // Sum whole rows of at most a strip, as fleets of small problems have. They all need the same number
     // of registers. adjacent: they follow each other in memory. Not inline, since among the variables of
     // its caller the loop is slower.
     template <bool adjacent, int M = N, class Y>
-    __attribute__((noinline)) void sum_short(const Results& results, const Y* y, int64_t pitch,
+    __attribute__((noinline)) void sum_short(const Results& given, const Y* y, int64_t pitch,
                                              int64_t begin, int64_t end) const {
         const int64_t n = width;
         if constexpr (M > 1)
-            if (n <= (M - 1) * V) return sum_short<adjacent, M - 1>(results, y, pitch, begin, end);
-        const Results to = results;  // which no store can change
+            if (n <= (M - 1) * V) return sum_short<adjacent, M - 1>(given, y, pitch, begin, end);
+        const Results to = given;  // which no store can change
         // The loads of more neighbours keep the memory busy by themselves.
         const int64_t fetched = to.from_memory && indptr[k] <= 8 * k ? indptr[k] : 0;
         const auto row = [&](int64_t i) { return adjacent ? to.data + i * n : to.row(i); };
         const int64_t* const ends = indptr + 1;
-        Neighbours of{indptr[begin], 0, indices, weights, pitch};
+        Neighbours of = neighbours(begin, pitch);
         for (int64_t i = begin; i < end; ++i, of.first = of.last) {
             of.last = ends[i];
             if (to.to_memory) {
@@ -304,10 +326,10 @@ template <class T, class A> struct Pass {
             if (n <= (M - 1) * V) return step_short<M - 1>(y, pitch, begin, end);
         Step step = step_of(begin, 0);
         const A* const rates = lr;
-        const double* const keeps = betas;
+        const double* const row_betas = betas;
         for (int64_t b = begin; b < end; ++b, y += pitch) {
-            step.eta = rates[b];
-            if (keeps) step.keep = A(keeps[b]);
+            step.lr = rates[b];
+            if (row_betas) step.beta = A(row_betas[b]);
             step.take_all(y, n, M - 1);
             step.move(n);
         }
@@ -320,29 +342,32 @@ template <class T, class A> struct Pass {
     }
 
     // Tell whether `step_short` applies.
-    bool has_short_steps() const { return grad && V <= width && width <= STRIP && has_adjacent_inputs(); }
+    bool has_short_steps() const {
+        return grad && V <= width && width <= STRIP && has_adjacent_inputs();
+    }
 
     // Sum rows begin .. end - 1. y points to column 0 of row 0. Not inline, since its callers would
     // each have all that it is made of, and take twice as long to compile.
-    template <bool past, class Y>
-    __attribute__((noinline)) void sum(const Results& results, const Y* y, int64_t pitch,
+    template <bool non_temporal, class Y>
+    __attribute__((noinline)) void sum(const Results& given, const Y* y, int64_t pitch,
                                        int64_t begin, int64_t end) const {
-        const Results r = results;
-        if constexpr (!past)
+        const Results r = given;
+        if constexpr (!non_temporal)
             if (V <= width && width <= STRIP && r.from == 0 && r.to == width) {
-                if (!r.target && r.stride == width) return sum_short<true>(results, y, pitch, begin, end);
+                if (!r.target && r.stride == width)
+                    return sum_short<true>(given, y, pitch, begin, end);
                 // A tile of scattered rows needs the loop below, which fetches the next tile.
-                if (r.to_memory) return sum_short<false>(results, y, pitch, begin, end);
+                if (r.to_memory) return sum_short<false>(given, y, pitch, begin, end);
             }
-        Neighbours of{indptr[begin], 0, indices, weights, pitch};
+        Neighbours of = neighbours(begin, pitch);
         for (int64_t i = begin; i < end; ++i, of.first = of.last) {
             of.last = indptr[i + 1];
             T* const row = r.row(i);
             int64_t from = r.first(row);
             const int64_t to = r.last(row), b = i + r.offset;
             const bool then = r.next.fetched && b < r.next.end;
-            // One line is enough past the cache: later stores wait until the page is known.
-            if (i + AHEAD < end) fetch<true>(r.row(i + AHEAD) + r.from, past ? 1 : to);
+            // One line is enough before non-temporal stores: they wait until the page is known.
+            if (i + AHEAD < end) fetch<true>(r.row(i + AHEAD) + r.from, non_temporal ? 1 : to);
             // Sum a whole strip, of which the row gets n columns.
             const auto less = [&](int64_t n) __attribute__((always_inline)) {
                 alignas(64) T strip[STRIP];
@@ -352,20 +377,20 @@ template <class T, class A> struct Pass {
                 from += n;
             };
             const int64_t line = line_of(row, from);
-            if (past && line < from) less(std::min(line + LINE, to) - from);
+            if (non_temporal && line < from) less(std::min(line + LINE, to) - from);
             for (; from + STRIP <= to; from += STRIP) {
                 if (then) fetch_inputs(b, r.next.from + from, STRIP);
-                if (!past && r.to_memory) fetch_lines<true>(row + from + FURTHER, STRIP);
+                if (!non_temporal && r.to_memory) fetch_lines<true>(row + from + FURTHER, STRIP);
                 if (r.from_memory) {
                     // Wider values take fewer instructions, so their loads run ahead by themselves.
                     for (int64_t e = of.first; sizeof(Y) == 2 && e < of.last; ++e)
                         fetch_lines(y + of.indices[e] * pitch + from + FURTHER, STRIP);
                 }
-                sum_strip<past, N>(row + from, of, y + from, STRIP);
+                sum_strip<non_temporal, N>(row + from, of, y + from, STRIP);
             }
             if (then && from < r.next.n) fetch_inputs(b, r.next.from + from, r.next.n - from);
             if (from >= to) continue;
-            if (past || to < V) {
+            if (non_temporal || to < V) {
                 less(to - from);
                 continue;
             }
@@ -410,58 +435,17 @@ template <class T, class A> struct Pass {
     }
 
     // Tell whether rows can be summed as they lie. No tile may be narrow, as whole strips are read.
-    bool as_they_lie(int64_t tile, bool past) const {
+    bool as_they_lie(int64_t tile) const {
         const int64_t narrowest = (width - 1) % tile + 1;
-        return !grad && !source && !target && apart() && narrowest >= (past ? STRIP : V);
+        return !grad && !source && !target && apart() && narrowest >= (is_non_temporal ? STRIP : V);
     }
 
-    // Mix a tile, and fetch the inputs of the next. Where results go past the cache and a row's
-    // tile ends within a line, the next tile writes that line: its y begins with the last columns.
-    // y: null to sum rows as they lie.
-    template <bool past, class Y>
-    void mix(Y* y, T* line, int64_t pitch, const Tile& t, const Tile& next) const {
-        const bool is_short = !past && has_short_steps();
-        if constexpr (!past && std::is_same_v<Y, A>)
-            if (is_short) step_short(y, pitch, t.begin, t.end);
-        for (int64_t b = t.begin; y && !is_short && b < t.end; ++b) {
-            if (!t.fetched && b + AHEAD < t.end) fetch_inputs(b + AHEAD, t.from, t.n);
-            get(y + (b - t.begin) * pitch, b, t.from, t.n);
-        }
-        const Y* const first_y = y ? y - t.begin * pitch : (const Y*)(x + t.from);
-        const int64_t apart = y ? pitch : x_stride;
-        const Results results{out + t.from, out_stride, target, 0, t.n, past && t.continues,
-                              past && next.continues, next, next.begin - t.begin};
-        const int64_t* run = std::upper_bound(runs, runs + n_runs, t.begin);
-        for (int64_t first = t.begin, last; first < t.end; first = last) {
-            for (last = first; last < t.end && *run == last + 1; ++last) ++run;
-            if (last > first) {
-                sum<past>(results, first_y, apart, first, last);
-                continue;
-            }
-            last = std::min(*run++, t.end);  // a run of rows without entries may cross parts
-            sum<false>({line, 0, nullptr, results.moved_from ? -LINE : 0, t.n}, first_y, apart,
-                       first, first + 1);
-            for (int64_t i = first; i < last; ++i) {
-                if (i + AHEAD < t.end) fetch<true>(results.row(i + AHEAD), past ? 1 : t.n);
-                const int64_t b = i + results.offset;
-                if (next.fetched && b < next.end) fetch_inputs(b, next.from, next.n);
-                T* const row = results.row(i);
-                const int64_t c = results.first(row), n = results.last(row) - c;
-                past ? stream(row + c, line + c, n) : copy(row + c, line + c, n);
-            }
-        }
-        const bool in_lines = uintptr_t(out) % 64 == 0 && out_stride % LINE == 0;
-        if (y && past && next.continues && !in_lines)
-            for (int64_t b = t.begin; b < t.end; ++b, y += pitch)
-                std::memcpy(y - LINE, y + t.n - LINE, LINE * sizeof(Y));
-    }
-
-    // The same in two passes over whole rows, with y of all rows in memory. A row then needs only
+    // Mix in two passes over whole rows, with y of all rows in memory. A row then needs only
     // the y of its neighbours from other cores, and waits for no other row.
     int64_t pitch() const { return (width + 63) / 64 * 64 + 16; }  // no multiple of a page
     void step_row(A* y, int64_t b) const { local_step<false>(y + b * pitch(), b, 0, width); }
     void sum_row(const A* y, int64_t i) const {
-        sum<false>({out, out_stride, nullptr, 0, width}, y, pitch(), i, i + 1);
+        sum<false>(results(0, 0, width), y, pitch(), i, i + 1);
     }
 
     // The same for a row without other neighbours, in one pass.
@@ -480,123 +464,6 @@ template <class T, class A> struct Pass {
             local_step(line, i, from, n);
             for (int64_t c = 0; c < n; ++c) to[from + c] = w * line[c];
         }
-    }
-
-    // Sum the results t.begin .. t.end - 1 of an order from rows as they lie.
-    template <bool past> void sum_in_order(const Order& o, const Tile& t) const {
-        Results to{out + t.from, out_stride, target, 0, t.n, past && t.from,
-                   past && t.from + t.n < width, {0, k, t.from, t.n, false, true}};
-        for (int64_t a = t.begin, end; a < t.end; a = end) {
-            // Sum rows that follow each other at once.
-            for (end = a + 1; end < t.end && o.rows[end] == o.rows[end - 1] + 1;) ++end;
-            const int64_t i = o.rows[a];
-            to.offset = o.next(a) - i;
-            if (a + AHEAD < t.end) fetch<true>(to.row(o.rows[a + AHEAD]), past ? 1 : t.n);
-            sum<past>(to, x + t.from, x_stride, i, i + end - a);
-        }
-        if (past) TK_STREAMED();
-    }
-
-    // Mix in an order, as rows lie: each thread takes some of the rows.
-    template <bool past> void run_lying(const Order& o, int threads, teleport::Run how) const {
-        const int64_t n = even(width, IN_ORDER);
-        teleport::in_pieces(how, threads, k, [&](int64_t, int64_t first, int64_t last) {
-            for (int64_t from = 0; from < width; from += n)
-                sum_in_order<past>(o, {first, last, from, std::min(n, width - from), false, true});
-        });
-    }
-
-    // Sum result i of a tile, and take the step of row b in the same loop, so that memory is read
-    // and written at the same time. The y of b goes to a place that the sum may still have to read,
-    // so each column is summed first. Towards its end, it prefetches the inputs of the next step.
-    template <bool past>
-    void sum_and_step(int64_t i, const A* y, int64_t pitch, int64_t b, A* place, const Tile& t,
-                      int64_t next_b) const {
-        // The two ends have a strip or more each, so that the loop writes whole lines.
-        const auto end = [&](int64_t from, int64_t to) {
-            sum<past>({out + t.from, out_stride, target, from, to}, y, pitch, i, i + 1);
-            local_step(place + from, b, t.from + from, to - from);
-        };
-        T* const row = result(i) + t.from;
-        int64_t c = line_of(row, STRIP + LINE);
-        if (c + STRIP > t.n) return end(0, t.n);
-        end(0, c);
-        const Neighbours of{indptr[i], indptr[i + 1], indices, weights, pitch};
-        const Step step = step_of(b, t.from), next = step_of(next_b, t.from);
-        for (; c + 2 * STRIP <= t.n; c += STRIP) {
-            for (int64_t ahead = c + FURTHER; ahead < c + FURTHER + STRIP; ahead += LINE) {
-                ahead < t.n ? step.fetch(ahead) : next.fetch(ahead - t.n);
-                if (!past && ahead < t.n) __builtin_prefetch(row + ahead, 1);
-            }
-            sum_strip<past, N>(row + c, of, y + c, STRIP);
-            TK_UNROLL for (int64_t v = 0; v < STRIP; v += Step::V) step.take(place, c + v);
-        }
-        for (int64_t ahead = c + FURTHER - t.n; ahead < FURTHER + STRIP + LINE; ahead += LINE)
-            next.fetch(ahead);
-        end(c, t.n);
-    }
-
-    // Mix a tile in an order, with y in its places.
-    template <bool past, class Y>
-    void mix_in_order(const Order& o, Y* y, int64_t pitch, const Tile& t) const {
-        Pass sums = *this;
-        sums.indices = o.places.data();
-        const auto place = [&](int64_t b) { return y + o.place[b] * pitch; };
-        for (int64_t a = 0; a < o.lead; ++a) get(place(o.needed[a]), o.needed[a], t.from, t.n);
-        Results to{out + t.from, out_stride, target, 0, t.n, false, false, t};
-        for (int64_t a = 0; a < k; ++a) {
-            const bool reads = a + o.lead < k;
-            const int64_t i = o.rows[a], b = o.next(a);
-            if (a + AHEAD < k) fetch<true>(to.row(o.rows[a + AHEAD]), past ? 1 : t.n);
-            if constexpr (std::is_same_v<Y, A>)
-                if (grad && reads) {
-                    sums.template sum_and_step<past>(i, y, pitch, b, place(b), t, o.next(a + 1));
-                    continue;
-                }
-            to.offset = b - i;
-            sums.template sum<past>(to, y, pitch, i, i + 1);
-            if (reads) get(place(b), b, t.from, t.n);
-        }
-        if (past) TK_STREAMED();
-    }
-
-    // Mix all columns in an order: each thread takes some of them.
-    template <class Y>
-    void run_in_order(const Order& o, int threads, bool past, teleport::Run how) const {
-        const int64_t room = PLACES / sizeof(Y) / o.size;
-        const int64_t n = even(width, std::min(IN_ORDER, room), threads);
-        const int64_t pitch = n + 64 / sizeof(Y);  // an odd number of lines
-        const auto mix = past ? &Pass::mix_in_order<true, Y> : &Pass::mix_in_order<false, Y>;
-        const auto range = [&](int64_t, int64_t first, int64_t last) {
-            Y* const y = (Y*)scratch((o.size * pitch + 64) * sizeof(Y));
-            for (int64_t i = first; i < last; ++i)
-                (this->*mix)(o, y, pitch, {0, k, i * n, std::min(n, width - i * n), false, true});
-        };
-        teleport::in_pieces(how, threads, (width + n - 1) / n, range);
-    }
-
-    // Mix all tiles. tile: columns, a multiple of 64; rows: the most that a part has.
-    template <class Y>
-    void run_with(int64_t tile, int64_t rows, int threads, bool past, teleport::Run how) const {
-        const Tiles tiles{parts(rows), width, tile};
-        // An odd number of lines, so that rows do not displace each other in the cache.
-        constexpr int64_t line = 64 / sizeof(Y);
-        const int64_t pitch = ((tile + LINE) / line | 1) * line;
-        const int64_t inputs = 1 + (grad != nullptr) + (momentum != nullptr);
-        const int64_t bytes = pitch * sizeof(Y) + inputs * tile * sizeof(T);
-        const bool fits = rows * bytes <= CACHE, lie = fits && as_they_lie(tile, past);
-        // Strips may read up to 64 columns behind the last row of y.
-        const int64_t size = LINE + rows * pitch + 64;
-        const auto range = [&](int64_t, int64_t first, int64_t last) {
-            Y* const y = (Y*)scratch(size * sizeof(Y) + (LINE + tile) * sizeof(T));
-            T* const equal = (T*)(y + size) + LINE;
-            const auto at = [&](int64_t i) { return tiles.at(i, first, last, fits); };
-            const auto mix = past ? &Pass::mix<true, Y> : &Pass::mix<false, Y>;
-            for (int64_t i = first; i < last; ++i)
-                (this->*mix)(lie ? nullptr : y + LINE, equal, pitch, at(i), at(i + 1));
-            if (past) TK_STREAMED();
-        };
-        teleport::in_pieces(how, threads, tiles.size(), range);
     }
 };
 

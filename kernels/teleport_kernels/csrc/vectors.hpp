@@ -12,7 +12,7 @@
 
 namespace {  // of the one library that includes this, so that all of it can be inlined
 
-// TK_BYTES: bytes of a register. TK_STREAM: store a register past the cache. TK_STREAMED: let other
+// TK_BYTES: bytes of a register. TK_STREAM: store a register non-temporally. TK_STREAMED: let other
 // threads see what was stored so.
 #if defined(__AVX512F__)
 #define TK_BYTES 64
@@ -197,7 +197,7 @@ template <class T> inline int64_t unaligned(const T* to, const int64_t n) {
     return head < n ? head : n;
 }
 
-// Copy n values past the cache, which neither reads the destination first nor keeps it.
+// Copy n values by non-temporal stores, which neither read the destination first nor cache it.
 template <class T> inline void stream(T* __restrict to, const T* __restrict from, const int64_t n) {
     using Vector = typename Wide<int32_t>::Vector;
     constexpr int64_t V = TK_BYTES / sizeof(T);

@@ -1,6 +1,6 @@
 // Mixing of whole rows, for matrices that gain nothing from tiles: small ones, and large graphs of
-// short rows. Threads divide the rows. A step, or a mix in place, needs a first pass that keeps all y,
-// unless the graph suits chunks.hpp.
+// short rows. Threads divide the rows. A step, or a mix in place, needs a first pass that keeps all
+// y, unless the graph suits chunks.hpp.
 
 #pragma once
 
@@ -26,20 +26,18 @@ void step_rows(const Pass<T, A>& p, A* y, int64_t pitch, int64_t first, int64_t 
 }
 
 // The same for all rows.
-template <class T, class A>
-void step_whole(const Pass<T, A>& p, A* y, int64_t pitch, int threads, teleport::Run how) {
-    teleport::in_pieces(how, threads, p.k, [&](int64_t, int64_t first, int64_t last) {
+template <class T, class A> void step_whole(const Pass<T, A>& p, A* y, int64_t pitch) {
+    p.in_pieces(p.k, [&](int64_t, int64_t first, int64_t last) {
         step_rows(p, y + first * pitch, pitch, first, last);
     });
 }
 
 // Sum all rows from y, whose rows lie `pitch` apart.
-template <class T, class A, class Y>
-void sum_whole(const Pass<T, A>& p, const Y* y, int64_t pitch, int threads, teleport::Run how) {
-    typename Pass<T, A>::Results results{p.out, p.out_stride, p.target, 0, p.width};
-    const bool is_large = p.k * p.width * int64_t(sizeof(Y)) > 2 * CACHE * threads;
+template <class T, class A, class Y> void sum_whole(const Pass<T, A>& p, const Y* y, int64_t pitch) {
+    auto results = p.results(0, 0, p.width);
+    const bool is_large = p.k * p.width * int64_t(sizeof(Y)) > 2 * CACHE * p.threads;
     results.from_memory = results.to_memory = is_large || p.target;
-    teleport::in_pieces(how, threads, p.k, [&](int64_t, int64_t first, int64_t last) {
+    p.in_pieces(p.k, [&](int64_t, int64_t first, int64_t last) {
         p.template sum<false>(results, y, pitch, first, last);
     });
 }
@@ -49,52 +47,54 @@ template <class T, class A> void sum_chunk(Pass<T, A> p, const Chunks& chunks, c
     const int64_t begin = chunks.row(c), end = chunks.row(c + 1);
     const int64_t first = p.indptr[begin], entries = p.indptr[end] - first;
     // One more than needed, so that a chunk without entries has an address too.
-    const auto places = (int64_t*)teleport::scratch<Chunks>((entries + 1) * sizeof(int64_t));
+    const Buffer<int64_t, Beside> buffer(entries + 1);
+    int64_t* const places = buffer.data;
     for (int64_t e = 0; e < entries; ++e) places[e] = chunks.place_of(p.indices[first + e]);
     p.indices = places - first;
-    typename Pass<T, A>::Results results{p.out, p.out_stride, nullptr, 0, p.width};
+    auto results = p.results(0, 0, p.width);
     results.to_memory = true;
     p.template sum<false>(results, y, p.width, begin, end);
 }
 
-// Step and sum in one pass over memory, chunk after chunk.
-template <class T, class A>
-void run_chunks(const Pass<T, A>& p, const Chunks& chunks, int threads, teleport::Run how) {
-    A* const y = (A*)scratch(chunks.places * p.width * sizeof(A));
+// Step and sum in one pass over memory, chunk after chunk. Return false if many neighbours are distant.
+template <class T, class A> bool run_chunked(const Pass<T, A>& p) {
+    const Chunks chunks(p.k, p.indptr, p.indices, p.width * sizeof(A), p.threads);
+    if (!chunks.places) return false;
+    const Buffer<A> buffer(chunks.places * p.width);
+    A* const y = buffer.data;
     const auto step = [&](int64_t c) {
         const int64_t begin = chunks.row(c);
         step_rows(p, y + chunks.place_of(begin) * p.width, p.width, begin, chunks.row(c + 1));
     };
-    teleport::in_pieces(how, threads, chunks.size(), [&](int64_t, int64_t first, int64_t last) {
+    p.in_pieces(chunks.size(), [&](int64_t, int64_t first, int64_t last) {
         for (int64_t c = first; c < last; ++c)
             if (chunks.is_early[c]) step(c);
     });
-    teleport::in_pieces(how, threads, chunks.ranges, [&](int64_t, int64_t first, int64_t last) {
+    p.in_pieces(chunks.ranges, [&](int64_t, int64_t first, int64_t last) {
         for (int64_t c = chunks.first_of(first); c < chunks.first_of(last); ++c) {
             if (c + 1 < chunks.size() && !chunks.is_early[c + 1]) step(c + 1);
             sum_chunk(p, chunks, y, c);
         }
     });
+    return true;
 }
 
-// Mix rows of at least a register.
-template <class T, class A> void run_whole(Pass<T, A> p, int threads, teleport::Run how) {
-    if (p.grad || !p.apart()) {
-        const int64_t row_bytes = p.width * sizeof(A);
-        // Chunks save traffic to memory, but must read the matrix once more.
-        const bool is_large = row_bytes >= 128 && p.k * row_bytes > 4 * CACHE * threads;
-        if (is_large && !p.source && !p.target) {
-            const Chunks chunks(p.k, p.indptr, p.indices, row_bytes, threads);
-            if (chunks.places) return run_chunks(p, chunks, threads, how);
-        }
-        A* const y = (A*)scratch(p.k * row_bytes);
-        step_whole(p, y, p.width, threads, how);
-        return sum_whole(p, y, p.width, threads, how);
-    }
+// Keep the y of all rows in a first pass, and sum them in a second.
+template <class T, class A> bool run_two_passes(const Pass<T, A>& p) {
+    const Buffer<A> y(p.k * p.width);
+    step_whole(p, y.data, p.width);
+    sum_whole(p, y.data, p.width);
+    return true;
+}
+
+// Sum the rows of x as they lie.
+template <class T, class A> bool run_direct(const Pass<T, A>& given) {
+    Pass<T, A> p = given;
     std::vector<int64_t> sources(p.source ? p.indptr[p.k] : 0);  // the row of x of each entry
     for (size_t e = 0; e < sources.size(); ++e) sources[e] = p.source[p.indices[e]];
     if (p.source) p.indices = sources.data();
-    sum_whole(p, p.x, p.x_stride, threads, how);
+    sum_whole(p, p.x, p.x_stride);
+    return true;
 }
 
 }  // namespace

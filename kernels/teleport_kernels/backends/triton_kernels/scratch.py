@@ -1,4 +1,4 @@
-"""Any mix, through a scratch buffer in global memory. cpu_mix.cpp has the same design.
+"""Any mix, through a scratch buffer in global memory. csrc/tiled.hpp has the same design.
 
 A program writes the rows of a range to its own scratch, after their steps, and mixes them from
 there. The more rows there are, the narrower is a range (sizes.py), so that all scratch stays in the
