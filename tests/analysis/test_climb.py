@@ -22,7 +22,7 @@ from teleport_bench.search.neighbours import Neighbours, start_from
 from teleport_bench.search.strategies import make_strategy
 from teleport_bench.suite.keys import set_nested
 
-pytestmark = pytest.mark.usefixtures("undrawn", "restored")
+pytestmark = pytest.mark.usefixtures("undrawn")
 
 SOURCE = {
     "title": "Climb",

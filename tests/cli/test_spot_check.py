@@ -142,7 +142,6 @@ def test_runs_without_their_data_are_not_called_checked(texts, write, run, tmp_p
     assert "own.npz" in done.out.replace("\n", "")
 
 
-@pytest.mark.usefixtures("restored")
 def test_a_changed_plugin_is_caught_and_named(texts, write, run, tmp_path, monkeypatch):
     suite = write(texts["tiny"].replace('"dsgd"', '"mine"'))
     plugin = tmp_path / "mine.py"

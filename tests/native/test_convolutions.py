@@ -78,7 +78,9 @@ def check_module(module, inputs):
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-@pytest.mark.parametrize("seeds", [range(12), range(12, 150)], ids=str)
+@pytest.mark.parametrize(
+    "seeds", [range(12), pytest.param(range(12, 150), marks=pytest.mark.slow)], ids=str
+)
 def test_random_shapes_agree_with_float64(algorithm, seeds, forced):
     forced(algorithm)
     for seed in seeds:

@@ -26,7 +26,9 @@ INPUTS, TARGETS = TEXT[:, :-1], TEXT[:, 1:]
 
 
 @pytest.mark.parametrize("attention", ATTENTIONS)
-@pytest.mark.parametrize("seeds", [range(4), range(4, 40)], ids=str)
+@pytest.mark.parametrize(
+    "seeds", [range(4), pytest.param(range(4, 40), marks=pytest.mark.slow)], ids=str
+)
 def test_random_transformers_have_the_gradients_of_autograd(attention, seeds):
     for seed in seeds:
         module, loss, inputs, targets = random_case(attention, seed)

@@ -135,7 +135,9 @@ def layer_for_images(rng, shape):
     return rng.choice(layers)
 
 
-@pytest.mark.parametrize("seeds", [range(120), range(120, 2000)], ids=str)
+@pytest.mark.parametrize(
+    "seeds", [range(120), pytest.param(range(120, 2000), marks=pytest.mark.slow)], ids=str
+)
 def test_random_graphs_have_the_gradients_of_autograd(seeds):
     for seed in seeds:
         rng = random.Random(seed)

@@ -121,7 +121,6 @@ def test_mistakes_in_a_timeline(keys, message):
         tb.Suite.from_source("slow", SUITE | {"timeline": [{"name": "nodes"} | keys]})
 
 
-@pytest.mark.usefixtures("restored")
 def test_a_users_metric_keeps_the_name_staleness():
     assert is_simulated("staleness")
     with pytest.warns(RuntimeWarning, match="staleness"):

@@ -128,7 +128,6 @@ def test_every_method_tries_the_start_for_all_on_all_tuning_seeds(tmp_path):
 
 
 @pytest.mark.parametrize("per_seed", [False, True])
-@pytest.mark.usefixtures("restored")
 def test_a_method_without_a_space_searches_what_dsgd_does(per_seed):
     bare = type("Bare", (tb.ALGORITHMS["dsgd"].component,), {"search_space": None})
     tb.ALGORITHMS.register("bare")(bare)

@@ -1,17 +1,8 @@
 """The rivals that train all nodes at once take the steps of a loop over torch modules."""
 
-import importlib
-from pathlib import Path
-
 import pytest
 import torch
 from torch import nn
-
-
-@pytest.fixture
-def load(monkeypatch):
-    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "suites" / "bench")
-    return importlib.import_module
 
 
 def cases(field):

@@ -1,19 +1,11 @@
 """The benchmarks time their programs in turns, and choose a rival as they time it."""
 
-import importlib
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import torch
 
 import teleport_bench as tb
-
-
-@pytest.fixture
-def load(monkeypatch):
-    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "suites" / "bench")
-    return importlib.import_module
 
 
 @pytest.mark.parametrize(

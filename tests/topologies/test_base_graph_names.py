@@ -92,7 +92,6 @@ def test_the_name_takes_no_other_degree():
         tb.topology("base-2", 9, degree=True)
 
 
-@pytest.mark.usefixtures("restored")
 def test_a_users_topology_keeps_such_a_name():
     tb.TOPOLOGIES.register("base-2")(lambda n_nodes: tb.topology("ring", n_nodes))
     assert tb.TOPOLOGIES.resolve("base-2") == {"name": "base-2"}

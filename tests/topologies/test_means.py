@@ -108,7 +108,6 @@ class ByDifferences(tb.Algorithm):
         return {"x": r.combine((1, y), (1, r.differences(y)))}
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize(
     ("algorithm", "away"),
     [
@@ -148,7 +147,6 @@ NETWORKS: list[dict[str, Any]] = [
 ]
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize(
     "algorithm", ["diloco", COMPRESSED, "streaming_diloco", "local_sgd", "by_differences"], ids=str
 )
@@ -218,7 +216,6 @@ def test_messages_between_all_take_as_long_as_if_they_were_listed(
     np.testing.assert_allclose(np.hstack(times()), np.hstack(listed), rtol=1e-12)
 
 
-@pytest.mark.usefixtures("restored")
 @pytest.mark.parametrize(("parent", "options"), [(ProxSkip, {}), (Scaffold, {"sampled": 10})])
 def test_drawn_factors_give_the_results_of_whole_matrices(parent: Any, options: Any) -> None:
     """A step of the user's gets the whole matrices."""

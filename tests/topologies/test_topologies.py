@@ -563,7 +563,7 @@ def test_the_search_for_a_connected_random_graph_is_limited(
 
 
 @pytest.fixture
-def register(restored):  # noqa: ARG001
+def register():
     """Registers a component for the test alone: register(TOPOLOGIES, "mine", function)."""
 
     def add(kind, name, component):
