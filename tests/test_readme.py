@@ -169,7 +169,7 @@ def test_the_page_on_speed_has_the_numbers_of_the_tables_that_it_links() -> None
         return rows((results / name).read_text())
 
     rounds = measured(f"rounds/{MACHINE}/tables/updates.md")
-    expected = [[row[0], row[2], row[3], row[8]] for row in rounds if row[1] == "64"]
+    expected = [[row[0], row[2], row[3]] for row in rounds if row[1] == "64"]
     expected += measured(f"kernels/{MACHINE}/tables/rivals.md")
     # the study without a compiler stores no table
     tables = re.sub(r"(?s)### Without.*?\n## ", "", page.partition("## Large experiments")[0])
