@@ -48,6 +48,7 @@ TOO_LARGE_FOR_GROUPS = frozenset(
         "published/relaysum_2021_cifar10",
         "published/spectral_gap_2022_cifar10",
         "published/unequal_machines_2026",
+        "versus/ablations",
         "versus/trained",
     }
 )
