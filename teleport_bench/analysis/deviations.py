@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Iterator
+import statistics
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -25,6 +26,13 @@ is only tried if the first has moved the run too little."""
 
 AMPLIFIED = 10.0
 """Rounding may move a run so many times as far as a nudge does."""
+
+OF_SPREAD = 5.0
+"""But it may not move a run further than so many standard deviations between seeds. The nudge is
+trained by the code under test, so a bug that makes a run unstable would otherwise excuse itself."""
+
+LEAST_SEEDS = 5
+"""With fewer seeds, the standard deviation is too uncertain for that."""
 
 OF_SUMS = 1e-12
 """The deviation that remains with equal code: metrics are summed in float64, in an order that
@@ -83,6 +91,8 @@ class Comparison:
     """The new record; "interrupted" if the run was stopped early."""
     nudged: Record | None = None
     """That of the same rounds after one of the `NUDGES`, if it was needed."""
+    seeds: Sequence[Record] = ()
+    """The stored records of all seeds of the run's configuration."""
 
     @functools.cached_property
     def deviations(self) -> list[Deviation]:
@@ -142,11 +152,45 @@ class Comparison:
             return math.inf
         return deviation.size / ROUNDING
 
+    def spread(self, deviation: Deviation, least: int = 2) -> float:
+        """Return a value's standard deviation between seeds; NaN if fewer than `least` have it."""
+        is_final = deviation.round == last_round(self.stored)
+        values = []
+        for seed in self.seeds:
+            rounds = seed.curves.get("rounds", [])
+            curve = seed.curves.get(deviation.name)
+            if curve and is_final and seed.status == "finished":  # budgets differ between seeds
+                values.append(curve[-1])
+            elif curve and deviation.round in rounds:
+                values.append(curve[rounds.index(deviation.round)])
+        values = [value for value in values if math.isfinite(value)]
+        return statistics.stdev(values) if len(values) >= least else math.nan
+
+    @functools.cached_property
+    def in_spreads(self) -> float:
+        """The largest deviation beyond its bound, in standard deviations between seeds.
+
+        Each metric has its largest one among the compared evaluations, since a single one may be
+        small by chance. The result is 0 if the seeds are too few or do not differ.
+        """
+        spreads: dict[str, float] = {}
+        for deviation in self.deviations:
+            spread = self.spread(deviation, LEAST_SEEDS)
+            if deviation.name not in AXES and spread > spreads.get(deviation.name, 0.0):
+                spreads[deviation.name] = spread
+        beyond = (d for d in self.deviations if d.name in spreads and d.size > ROUNDING)
+        ratios = (abs(d.stored - d.repeated) / spreads[d.name] for d in beyond)
+        return max(filter(math.isfinite, ratios), default=0.0)
+
+    @property
+    def cannot_be_rounding(self) -> bool:
+        """Whether no sensitivity of the run would excuse its deviations, if it has any."""
+        return self.must_be_identical or math.isinf(self.excess) or self.in_spreads > OF_SPREAD
+
     @property
     def needs_nudge(self) -> bool:
         """Whether it differs, unless a nudge shows that the run amplifies rounding that much."""
-        is_open = not self.must_be_identical and math.isfinite(self.excess)
-        return is_open and self.verdict == "different"
+        return not self.cannot_be_rounding and self.verdict == "different"
 
     @functools.cached_property
     def verdict(self) -> Verdict:
@@ -154,7 +198,7 @@ class Comparison:
         largest = max((deviation.size for deviation in self.deviations), default=0.0)
         if not self.ends_otherwise and largest <= OF_SUMS:
             return "identical"
-        if self.must_be_identical or math.isinf(self.excess):
+        if self.cannot_be_rounding:
             return "different"
         sensitivity = 0.0
         if self.nudged and self.nudged.status != "failed":

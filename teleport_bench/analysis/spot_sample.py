@@ -52,6 +52,8 @@ class Stretch:
     """The round of the evaluation at which it stops; None if it is repeated whole."""
     seconds: float
     """How long that took when the run was recorded."""
+    seeds: Sequence[Record] = ()
+    """The stored records of all seeds of its configuration."""
 
 
 def choose_stretches(runs: Sequence[StoredRun], seconds: float) -> list[Stretch]:
@@ -89,8 +91,8 @@ def _stretches_of(run: StoredRun) -> list[Stretch]:
     stretches = []
     for n_evaluations, t in enumerate(rounds[1:-1], start=2):
         seconds = (whole - evaluating) * t / rounds[-1] + evaluating * n_evaluations / len(rounds)
-        stretches.append(Stretch(run.spec, run.record, t, seconds))
-    return [*stretches, Stretch(run.spec, run.record, None, whole)]
+        stretches.append(Stretch(run.spec, run.record, t, seconds, run.seeds))
+    return [*stretches, Stretch(run.spec, run.record, None, whole, run.seeds)]
 
 
 def _spread(keys: Iterable[tuple[str, str, str]]) -> list[tuple[str, str, str]]:

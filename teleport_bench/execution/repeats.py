@@ -153,7 +153,7 @@ def _compare(stretch: Stretch, setup: Setup, deadline: float) -> Comparison | No
     is_interrupted = repeated.status == "interrupted"
     if is_interrupted and not last_round(repeated):
         return None
-    comparison = Comparison(stretch.stored, repeated)
+    comparison = Comparison(stretch.stored, repeated, seeds=stretch.seeds)
     until = last_round(repeated) if is_interrupted else stretch.until
     for nudge in NUDGES:
         if comparison.needs_nudge:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import statistics
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -76,7 +75,9 @@ class SpotSummary:
             {
                 "metric": name,
                 "deviation": _format_size(deviation, deviation.size),
-                "spread": _format_size(deviation, _spread(self.runs[key], deviation)),
+                "spread": _format_size(
+                    deviation, self.comparisons[key].spread(deviation) / deviation.scale
+                ),
                 "round": str(deviation.round),
                 "run": key,
             }
@@ -135,21 +136,6 @@ class SpotSummary:
         run = self.runs[key]
         has_several = any(other.suite != run.suite for other in self.runs.values())
         return f"{f'{run.suite}, ' if has_several else ''}{run.name}, seed {run.spec.seed} ({key})"
-
-
-def _spread(run: StoredRun, deviation: Deviation) -> float:
-    """Return the standard deviation over seeds, in the unit of a deviation's size; NaN for one."""
-    is_final = deviation.round == last_round(run.record)
-    values = []
-    for seed in run.seeds:
-        rounds = seed.curves.get("rounds", [])
-        curve = seed.curves.get(deviation.name)
-        if curve and is_final and seed.status == "finished":  # budgets differ between seeds
-            values.append(curve[-1])
-        elif curve and deviation.round in rounds:
-            values.append(curve[rounds.index(deviation.round)])
-    values = [value for value in values if math.isfinite(value)]
-    return statistics.stdev(values) / deviation.scale if len(values) > 1 else math.nan
 
 
 def _format_size(deviation: Deviation, size: float) -> str:

@@ -52,3 +52,20 @@ def test_a_run_that_no_longer_finishes_differs(make_record, status):
     repeated = make_record(SPEC, status, objective_gap=0.5)
     comparison = Comparison(make_record(SPEC, objective_gap=0.5), repeated, repeated)
     assert comparison.verdict == "different"
+
+
+@pytest.mark.parametrize(
+    ("repeated", "seeds", "verdict"),
+    [
+        (1.45, (1.0, 0.9, 0.9, 1.1, 1.1), "rounding"),
+        (1.55, (1.0, 0.9, 0.9, 1.1, 1.1), "different"),
+        (2.0, (1.0, 0.9, 0.9, 1.1), "rounding"),
+        (2.0, (1.0,) * 5, "rounding"),
+    ],
+)
+def test_an_unstable_run_stays_near_its_seeds(make_record, repeated, seeds, verdict):
+    """A bug can make a run so unstable that a nudge moves it as far as the bug does."""
+    stored, now, nudged, *others = (
+        make_record(SPEC, objective_gap=value) for value in (1.0, repeated, 3.0, *seeds)
+    )
+    assert Comparison(stored, now, nudged, others).verdict == verdict
