@@ -253,3 +253,45 @@ def test_the_readme_s_rows_are_the_best_of_their_kind_in_validation():
     assert scores.filter(like="D-SGD").idxmax() == ("D-SGD, gossiped momentum", "exponential")
     for k in ("16", "n"):
         assert scores[f"TELEPORTATION, k={k}"].idxmax() == "exponential"
+
+
+ABLATIONS = {
+    "D-SGD": ("dsgd", False, "dirichlet"),
+    "D-SGD, gossiped momentum": ("dsgd", True, "dirichlet"),
+    "QG-DSGDm": ("qg_dsgdm", False, "dirichlet"),
+    "D-SGD, IID data": ("dsgd", False, "iid"),
+    "TELEPORTATION": ("teleportation", False, "dirichlet"),
+}
+
+
+@functools.cache
+def ablation(method):
+    """Tune a method on the ring again from the raw records, and return its five reported runs."""
+    with lzma.open(RESULTS / "ablations" / "records.jsonl.xz", "rt") as lines:
+        runs = pd.json_normalize([json.loads(line) for line in lines])
+    assert set(runs["made.environment.instructions"]) == {"AVX2"}
+    is_gossiped = runs["spec.algorithm.gossip_momentum"].notna()
+    cells = runs.groupby(["spec.algorithm.name", is_gossiped, "spec.problem.partition.name"])
+    runs = cells.get_group(ABLATIONS[method]).sort_values(["spec.lr", "spec.seed"])
+    trials, runs = runs[runs["spec.seed"] == 100], runs[runs["spec.seed"] < 100]
+    scores = trials.query("status == 'finished'")["curves.validation_accuracy_rows"].str[-1]
+    best = trials["spec.lr"][scores.idxmax()]
+    assert len(trials) == 7 + (method == "QG-DSGDm")
+    assert trials["spec.lr"].min() < best < trials["spec.lr"].max()
+    assert runs["spec.lr"].tolist() == [best] * 5
+    return runs
+
+
+@pytest.mark.parametrize("method", ABLATIONS)
+def test_the_page_s_table_of_ablations_follows_from_the_raw_records(method):
+    runs = ablation(method)
+    own, teleportation = (
+        100 * each["curves.test_accuracy_rows"].str[-1].to_numpy(float)
+        for each in (runs, ablation("TELEPORTATION"))
+    )
+    gigabytes = runs["curves.bytes_total"].str[-1].mean() / 1e9
+    row = f"| {method} | {own.mean():.1f} ± {own.std(ddof=1):.1f} | {gigabytes:.0f} |"
+    if method != "TELEPORTATION":
+        low, high = stats.ttest_rel(teleportation, own).confidence_interval()
+        row += f" {(low + high) / 2:+.1f} ± {(high - low) / 2:.1f} |".replace("-", "−")
+    assert row in (RESULTS / "README.md").read_text("utf-8")

@@ -16,7 +16,8 @@ SHIPPED = (
 
 ONLY_IN_REPOSITORY = (
     *("byzantine", "compression", "conditions", "demo", "directed", "scale/million"),
-    *("beyond/language", "beyond/momentum", "versus/images", "versus/quadratics"),
+    *("beyond/language", "beyond/momentum"),
+    *("versus/ablations", "versus/images", "versus/quadratics"),
     *("published/base_graph_consensus", "published/equitopo_consensus"),
     *("published/proxskip_2022", "published/relaysum_fig2"),
     *("published/spectral_gap_neighbours", "published/unequal_machines_2026"),
