@@ -76,12 +76,11 @@ def main() -> None:
     torch.set_num_threads(options.threads)
     cases = [*kernel_cases.raced(options.sizes), *kernel_cases.unraced(options.sizes)]
     cases += LARGE_GRAPHS if options.sizes == "cpu" else []
-    cases = [case for case in cases if kernel_cases.has_strategies(case)]
+    repeats = kernel_cases.NEW, kernel_cases.ROUND  # of other cases, with other memory
+    cases = [c for c in cases if kernel_cases.has_strategies(c) and c.variant not in repeats]
     gains_by_path = defaultdict(list)
     # cases of one shape and dtype share their tensors
     for case in sorted(cases, key=lambda case: (case.shape, str(case.dtype))):
-        if case.variant in (kernel_cases.NEW, kernel_cases.ROUND):
-            continue  # they repeat other cases, with other memory
         chosen, gains = compare(case, options.turns)
         print(case.name(), chosen, *(f"{path}: {gain:.2f}" for path, gain in gains.items()))
         if gains:
