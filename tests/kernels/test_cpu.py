@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import os
 import re
 import warnings
 from collections.abc import Iterator, Sequence
@@ -171,7 +172,8 @@ def test_a_large_buffer_is_freed_after_the_mix(path):
     x = rows[:, None].float().repeat(1, 100)
     call, before = cpu.prepare(x, mixing, x), psutil.Process().memory_info().rss
     assert cpu.mix_by(call, path) == path
-    assert psutil.Process().memory_info().rss - before < x.nbytes / 2
+    if "libasan" not in os.environ.get("LD_PRELOAD", ""):  # the sanitizer holds freed memory back
+        assert psutil.Process().memory_info().rss - before < x.nbytes / 2
     assert torch.equal(x[:, -1], rows.flip(0).float())
 
 

@@ -78,7 +78,7 @@ def measure(settings: dict[str, Any], *, compiled: bool) -> tuple[float, float]:
     rounds = max(1, round(SECONDS / expected))
     times: dict[int, float] = {}
     fleet = Fleet([spec.varied(rounds=2 * rounds, eval_every=rounds)], compiled=compiled)
-    fleet.evaluate = fleet.recorder.outcomes = lambda *_: None  # they would take longer
+    fleet.evaluate = fleet.recorder.outcomes = lambda *_, **__: None  # they would take longer
     fleet.advance(lambda tick: times.setdefault(tick.round, time.process_time()))
     return expected, (times[2 * rounds] - times[rounds]) / rounds
 
