@@ -288,6 +288,16 @@ def test_a_list_of_pairs_compares_one_method_with_each_baseline(results):
     assert cells_of(table, Difference) == [cells_of(each, Difference)[0] for each in alone]
 
 
+@pytest.mark.parametrize(
+    ("first", "rows"), [("A, x", ["x / B", "y / C"]), ("A", ["A / B", "A (y) / C"])]
+)
+def test_only_a_table_of_variants_leaves_out_their_common_name(results, first, rows):
+    methods = [A | {"label": first}, A | {"label": "A, y", "momentum": 0.5}, B]
+    methods.append({"algorithm": "allreduce", "label": "C"})
+    table = table_of(results(methods, {"difference": [[first, "B"], ["A, y", "C"]]}))
+    assert [row[0] for row in table.format_cells()[4:]] == rows
+
+
 def test_a_value_of_zero_gives_a_row_that_is_called_a_difference(results):
     table = table_of(results(score=lambda spec: float(spec.n_active == 4)))
     assert (table.rows[2][0], table.rows[2][1].mean) == ("difference", -1)

@@ -70,7 +70,9 @@ def with_both_names(spec: TableSpec, word: str, method: str, baseline: str) -> s
     has_both = len({METRICS[name].log for name in spec.values}) > 1
     sign = "/" if word == "ratio" else "vs." if has_both else "minus"
     # The rows above have the whole labels. With both of them, few tables would fit a paper.
-    return f"{in_prose(method.removeprefix(_common_stem(spec)))} {sign} {in_prose(baseline)}"
+    has_only_variants = all(", " in label for label, _ in spec.pairs)
+    stem = _common_stem(spec) if has_only_variants else ""
+    return f"{in_prose(method.removeprefix(stem))} {sign} {in_prose(baseline)}"
 
 
 def explain(cells: Collection[Cell], spec: TableSpec, n_seeds: int) -> list[Legend]:
