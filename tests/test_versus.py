@@ -259,8 +259,10 @@ ABLATIONS = {
     "D-SGD": ("dsgd", False, "dirichlet"),
     "D-SGD, gossiped momentum": ("dsgd", True, "dirichlet"),
     "QG-DSGDm": ("qg_dsgdm", False, "dirichlet"),
+    "Momentum Tracking": ("momentum_tracking", False, "dirichlet"),
     "D-SGD, IID data": ("dsgd", False, "iid"),
     "TELEPORTATION": ("teleportation", False, "dirichlet"),
+    "TELEPORTATION, gossiped momentum": ("teleportation", True, "dirichlet"),
 }
 
 
