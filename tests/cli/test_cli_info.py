@@ -134,7 +134,9 @@ def test_env_prints_json_without_host_name_or_paths(bench):
     assert done.code == 0
     facts = json.loads(done.out)
     assert facts["environment"]["device"] == "cpu"
-    assert facts["environment"]["packages"]["torch"] == torch.__version__
+    # PyPI's torch names its build, such as +cu130, in the module but not in the package's version
+    version = facts["environment"]["packages"]["torch"]
+    assert version in (torch.__version__, torch.__version__.partition("+")[0])
     assert facts["code"]["version"]
     assert_anonymous(facts)
     assert platform.platform() not in done.out  # the kernel's build is nobody's business

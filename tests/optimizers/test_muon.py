@@ -43,8 +43,6 @@ def test_a_run_takes_the_steps_of_torch(
     ours: Any, theirs: Any, rounded: bool, compiled: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """At the gradients of the run. Torch iterates in bfloat16, unless that is turned off here."""
-    if not rounded:
-        monkeypatch.setattr(Tensor, "bfloat16", Tensor.clone)
     optimizer = {"name": "muon", "adamw_factor": 0.5} | ours
     settings = {"nodes": 1, "problem": DIGITS, "lr": 0.02, "weight_decay": 0.1, "rounds": 10}
     run = tb.RunSpec(algorithm="dsgd", optimizer=optimizer, **settings)
@@ -64,6 +62,9 @@ def test_a_run_takes_the_steps_of_torch(
         vectors.append(matrices.pop())
     muon = torch.optim.Muon(matrices, lr=0.02, weight_decay=0.1, **theirs)
     adamw = torch.optim.AdamW(vectors, lr=0.01, weight_decay=0.1)
+    if not rounded:  # older versions of torch call the method, and newer ones name the type
+        monkeypatch.setattr(Tensor, "bfloat16", Tensor.clone)
+        monkeypatch.setattr(torch, "bfloat16", torch.float64)
     for _, gradients in rounds:
         for parameter, gradient in zip(parameters, gradients, strict=True):
             parameter.grad = gradient
