@@ -65,7 +65,8 @@ class Routes:
         """The nodes in the order that breaks ties. `_links` has them in this order."""
         if seconds is None:
             W = graph.mixing(0)
-            self._links = csr_array((np.ones(W.nnz), (W.rows.numpy(), W.indices.numpy())), (n, n))
+            pairs = W.rows.int().numpy(), W.indices.int().numpy()  # SciPy 1.13 needs 32 bits
+            self._links = csr_array((np.ones(W.nnz), pairs), (n, n))
         else:
             senders, receivers = linked_pairs(graph)
             times = np.frombuffer(seconds)
