@@ -110,10 +110,10 @@ def check_algorithm(method: Contestant) -> PluginReport:
         alone.extend((spec, _alone(spec)) for spec in specs)
 
     def apply_rules() -> None:
+        for spec, _ in alone:  # first, since a step with hidden state takes long to plan
+            check_moving_state(spec)
         task = choose_tasks(["quadratic-v1"])  # whose trials are planned fastest
         plan_contests([method], task, Path())
-        for spec, _ in alone:
-            check_moving_state(spec)
 
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", TeleportWarning)
