@@ -34,7 +34,11 @@ jobs:
       - run: >-
           python make.py --pinned bench --compile on --set lr=0.1
           --set "grid.seed=[0]" --set "grid.nodes=[16]"
-      - run: python make.py --pinned test
+      - if: matrix.torch == 'pinned'
+        run: python make.py --pinned test
+      # without the check of types, since each version of torch declares others
+      - if: matrix.torch != 'pinned'
+        run: python make.py --pinned quick
 
   extended:
     name: other backends, installations, terminals and pages
