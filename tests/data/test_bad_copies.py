@@ -240,7 +240,7 @@ def test_names_in_a_metadata_file_refer_to_its_folder(root: Path) -> None:
     (root / "tiny" / "train" / "metadata.csv").write_text(
         f"file_name,label\n../../x.png,0\n{lines}"
     )
-    with pytest.raises(UserError, match=r"tiny cannot be read|in the place of an image"):
+    with pytest.raises(UserError, match=r"tiny cannot be read|instead of an image"):
         tiny(validation=1)
     gc.collect()  # warns if the metadata file was left open
 

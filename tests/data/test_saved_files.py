@@ -22,6 +22,10 @@ from teleport_bench.data.source import no_progress_bars
 
 pytestmark = pytest.mark.usefixtures("nothing_is_printed")
 
+needs_pandas_3 = pytest.mark.skipif(
+    pd.__version__.startswith("2."), reason="pandas 2 ends dates in 2262, and texts at a NUL"
+)
+
 N = 24
 AREA = [f"{20 + 3.5 * i:.1f}" for i in range(N)]
 FLATS = pd.DataFrame(
@@ -124,7 +128,7 @@ def test_a_table_saved_by_datasets_is_read(place: Path) -> None:
     expected = made().checksum
     (place / "flats.csv").unlink()
     with no_progress_bars(datasets):
-        saved.save_to_disk(place)
+        saved.save_to_disk(str(place))
     assert made().checksum == expected
 
 
@@ -169,7 +173,7 @@ def test_missing_numbers_can_be_replaced_by_the_mean(place: Path) -> None:
         ([f"{i} 234" for i in range(1, N + 1)], [1000 * i + 234 for i in range(1, N + 1)]),
         ([f"{i}e3" for i in range(N)], [1000 * i for i in range(N)]),
         ([datetime.date(1970, 1, i + 1).isoformat() for i in range(N)], range(N)),
-        (["9999-12-31"] * N, [2932896] * N),
+        pytest.param(["9999-12-31"] * N, [2932896] * N, marks=needs_pandas_3),
     ],
 )
 def test_spellings_of_numbers_are_read_if_a_whole_column_has_them(
@@ -210,7 +214,9 @@ def test_ambiguous_cells_are_refused(place: Path, cells: list[str], message: str
         ([f"{i // 2}:30" for i in range(N)], None),
         ([f"{i}:30" for i in range(N)], r"has 24 different texts in 24 rows, such as 0:30"),
         (["Yes", "no", "yes"] * 8, r"has both Yes and yes, the latter in row 3 of flats.csv"),
-        (["Inc.", "A\x00cme", "Acme"] * 8, r"has both A\\x00cme and Acme"),
+        pytest.param(
+            ["Inc.", "A\x00cme", "Acme"] * 8, r"has both A\\x00cme and Acme", marks=needs_pandas_3
+        ),
         (["Aa", "aa", "AA"] * 8, None),
     ],
 )

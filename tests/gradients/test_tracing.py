@@ -430,6 +430,7 @@ def test_the_description_says_why_nodes_are_computed_one_at_a_time():
     assert few == "one node at a time in channels_last: vmap is slower for fewer than 4 nodes"
 
 
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript")
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")
 def test_a_module_of_torchscript_is_computed_one_node_at_a_time():
     def make():

@@ -334,7 +334,8 @@ def test_the_note_on_a_missing_line_lies_below_the_other_lines(hand, drawn):
     draw(*hand(of("D-SGD", 4, 1, "diverged"), edit=edit))
     ax, _ = drawn[0]
     (note,) = ax.texts
-    assert note.get_window_extent().ymax < ax.transData.transform(ax.dataLim.min)[1]
+    assert ax.get_yscale() == "log"
+    assert note.get_window_extent().ymax < ax.transData.transform(ax.dataLim.minpos)[1]
 
 
 def test_the_note_on_missing_lines_stays_within_a_narrow_panel(hand, drawn):
