@@ -266,12 +266,22 @@ ABLATIONS = {
 }
 
 
+ABLATED = {"ring": [*ABLATIONS], "base": ["QG-DSGDm", "TELEPORTATION"]}
+"""The methods that have run on each graph."""
+
+
 @functools.cache
-def ablation(method):
-    """Tune a method on the ring again from the raw records, and return its five reported runs."""
+def ablation_runs():
     with lzma.open(RESULTS / "ablations" / "records.jsonl.xz", "rt") as lines:
         runs = pd.json_normalize([json.loads(line) for line in lines])
     assert set(runs["made.environment.instructions"]) == {"AVX2"}
+    return runs
+
+
+def ablation(method, graph):
+    """Tune a method on a graph again from the raw records, and return its five reported runs."""
+    runs = ablation_runs()
+    runs = runs[runs["spec.topology.name"] == graph]
     is_gossiped = runs["spec.algorithm.gossip_momentum"].notna()
     cells = runs.groupby(["spec.algorithm.name", is_gossiped, "spec.problem.partition.name"])
     runs = cells.get_group(ABLATIONS[method]).sort_values(["spec.lr", "spec.seed"])
@@ -284,12 +294,14 @@ def ablation(method):
     return runs
 
 
-@pytest.mark.parametrize("method", ABLATIONS)
-def test_the_page_s_table_of_ablations_follows_from_the_raw_records(method):
-    runs = ablation(method)
+@pytest.mark.parametrize(
+    ("graph", "method"), [(graph, method) for graph in ABLATED for method in ABLATED[graph]]
+)
+def test_the_page_s_tables_of_ablations_follow_from_the_raw_records(graph, method):
+    runs = ablation(method, graph)
     own, teleportation = (
         100 * each["curves.test_accuracy_rows"].str[-1].to_numpy(float)
-        for each in (runs, ablation("TELEPORTATION"))
+        for each in (runs, ablation("TELEPORTATION", graph))
     )
     gigabytes = runs["curves.bytes_total"].str[-1].mean() / 1e9
     row = f"| {method} | {own.mean():.1f} ± {own.std(ddof=1):.1f} | {gigabytes:.0f} |"
