@@ -266,8 +266,8 @@ ABLATIONS = {
 }
 
 
-ABLATED = {"ring": [*ABLATIONS], "base": ["QG-DSGDm", "TELEPORTATION"]}
-"""The methods that have run on each graph."""
+ABLATED = {"ring": [*ABLATIONS], "base": [m for m in ABLATIONS if m != "Momentum Tracking"]}
+"""The methods that have run on each graph, in the order of the page's columns."""
 
 
 @functools.cache
@@ -278,6 +278,7 @@ def ablation_runs():
     return runs
 
 
+@functools.cache
 def ablation(method, graph):
     """Tune a method on a graph again from the raw records, and return its five reported runs."""
     runs = ablation_runs()
@@ -294,18 +295,44 @@ def ablation(method, graph):
     return runs
 
 
+def ablation_accuracies(method, graph):
+    return 100 * ablation(method, graph)["curves.test_accuracy_rows"].str[-1].to_numpy(float)
+
+
+def ablation_cell(method, graph):
+    if method not in ABLATED[graph]:
+        return " "
+    own = ablation_accuracies(method, graph)
+    gigabytes = ablation(method, graph)["curves.bytes_total"].str[-1].mean() / 1e9
+    return f" {own.mean():.1f} ± {own.std(ddof=1):.1f} ({gigabytes:.0f} GB) "
+
+
+def ablation_lead(method, rival, graph):
+    if not {method, rival} <= {*ABLATED[graph]}:
+        return " "
+    accuracies = (ablation_accuracies(each, graph) for each in (method, rival))
+    low, high = stats.ttest_rel(*accuracies).confidence_interval()
+    return f" {(low + high) / 2:+.1f} ± {(high - low) / 2:.1f} ".replace("-", "−")
+
+
+@pytest.mark.parametrize("method", ABLATIONS)
+def test_the_page_s_accuracies_of_ablations_follow_from_the_raw_records(method):
+    cells = "|".join(ablation_cell(method, graph) for graph in ABLATED)
+    assert f"| {method} |{cells}|\n" in (RESULTS / "README.md").read_text("utf-8")
+
+
 @pytest.mark.parametrize(
-    ("graph", "method"), [(graph, method) for graph in ABLATED for method in ABLATED[graph]]
+    ("method", "rival"),
+    [
+        ("TELEPORTATION", "D-SGD"),
+        ("TELEPORTATION", "D-SGD, gossiped momentum"),
+        ("TELEPORTATION", "QG-DSGDm"),
+        ("TELEPORTATION", "D-SGD, IID data"),
+        ("D-SGD, gossiped momentum", "D-SGD"),
+        ("TELEPORTATION, gossiped momentum", "TELEPORTATION"),
+        ("TELEPORTATION, gossiped momentum", "D-SGD, gossiped momentum"),
+    ],
 )
-def test_the_page_s_tables_of_ablations_follow_from_the_raw_records(graph, method):
-    runs = ablation(method, graph)
-    own, teleportation = (
-        100 * each["curves.test_accuracy_rows"].str[-1].to_numpy(float)
-        for each in (runs, ablation("TELEPORTATION", graph))
-    )
-    gigabytes = runs["curves.bytes_total"].str[-1].mean() / 1e9
-    row = f"| {method} | {own.mean():.1f} ± {own.std(ddof=1):.1f} | {gigabytes:.0f} |"
-    if method != "TELEPORTATION":
-        low, high = stats.ttest_rel(teleportation, own).confidence_interval()
-        row += f" {(low + high) / 2:+.1f} ± {(high - low) / 2:.1f} |".replace("-", "−")
-    assert row in (RESULTS / "README.md").read_text("utf-8")
+def test_the_page_s_leads_of_ablations_follow_from_the_raw_records(method, rival):
+    cells = "|".join(ablation_lead(method, rival, graph) for graph in ABLATED)
+    assert f"| {method} | {rival} |{cells}|\n" in (RESULTS / "README.md").read_text("utf-8")
