@@ -266,7 +266,8 @@ ABLATIONS = {
 }
 
 
-ABLATED = {"ring": [*ABLATIONS], "base": [m for m in ABLATIONS if m != "Momentum Tracking"]}
+ON_EVERY_GRAPH = [method for method in ABLATIONS if method != "Momentum Tracking"]
+ABLATED = {"ring": [*ABLATIONS], "exponential": ON_EVERY_GRAPH, "base": ON_EVERY_GRAPH}
 """The methods that have run on each graph, in the order of the page's columns."""
 
 
@@ -288,7 +289,7 @@ def ablation(method, graph):
     runs = cells.get_group(ABLATIONS[method]).sort_values(["spec.lr", "spec.seed"])
     trials, runs = runs[runs["spec.seed"] == 100], runs[runs["spec.seed"] < 100]
     scores = trials.query("status == 'finished'")["curves.validation_accuracy_rows"].str[-1]
-    best = trials["spec.lr"][scores.idxmax()]
+    best = trials["spec.lr"][scores.astype(float).round(9).idxmax()]  # the smaller of equal ones
     assert len(trials) == 7 + (method == "QG-DSGDm")
     assert trials["spec.lr"].min() < best < trials["spec.lr"].max()
     assert runs["spec.lr"].tolist() == [best] * 5
