@@ -266,8 +266,13 @@ ABLATIONS = {
 }
 
 
-ON_EVERY_GRAPH = [method for method in ABLATIONS if method != "Momentum Tracking"]
-ABLATED = {"ring": [*ABLATIONS], "exponential": ON_EVERY_GRAPH, "base": ON_EVERY_GRAPH}
+WITHOUT_TRACKING = [method for method in ABLATIONS if method != "Momentum Tracking"]
+ABLATED = {
+    "ring": [*ABLATIONS],
+    "one_peer_ring": ["D-SGD", "D-SGD, gossiped momentum", "QG-DSGDm", "TELEPORTATION"],
+    "exponential": WITHOUT_TRACKING,
+    "base": WITHOUT_TRACKING,
+}
 """The methods that have run on each graph, in the order of the page's columns."""
 
 
