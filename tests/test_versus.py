@@ -114,6 +114,13 @@ def test_the_page_has_the_ranges_of_the_differences(name):
     assert f"| {' | '.join(span_of_factors(name, graph) for graph in GRAPHS)} |" in page
 
 
+def best_learning_rate(trials):
+    """Return the rate with the best final validation accuracy, or the smaller of equal ones."""
+    finished = trials.query("status == 'finished'").sort_values("spec.lr")
+    scores = finished["curves.validation_accuracy_rows"].str[-1].astype(float)
+    return finished["spec.lr"][scores.round(12).idxmax()]
+
+
 @pytest.mark.parametrize("k", [16, None])
 def test_the_differences_of_trained_models_follow_from_the_raw_records(k):
     with lzma.open(RESULTS / "trained" / "records.jsonl.xz", "rt") as lines:
@@ -127,9 +134,7 @@ def test_the_differences_of_trained_models_follow_from_the_raw_records(k):
         runs = runs[runs["spec.rounds"] == runs["spec.rounds"].max()]  # not the timed ones
         trials, runs = runs[runs["spec.seed"] == 100], runs[runs["spec.seed"] < 100]
         assert len(trials) == 7
-        scores = trials.query("status == 'finished'")["curves.validation_accuracy_rows"].str[-1]
-        # Of equal scores, the smaller learning rate wins.
-        runs = runs[runs["spec.lr"] == trials["spec.lr"][scores.round(12).idxmax()]]
+        runs = runs[runs["spec.lr"] == best_learning_rate(trials)]
         assert runs["spec.seed"].tolist() == [*range(5)]
         return runs["curves.test_accuracy_rows"].str[-1].tolist()
 
@@ -293,8 +298,7 @@ def ablation(method, graph):
     cells = runs.groupby(["spec.algorithm.name", is_gossiped, "spec.problem.partition.name"])
     runs = cells.get_group(ABLATIONS[method]).sort_values(["spec.lr", "spec.seed"])
     trials, runs = runs[runs["spec.seed"] == 100], runs[runs["spec.seed"] < 100]
-    scores = trials.query("status == 'finished'")["curves.validation_accuracy_rows"].str[-1]
-    best = trials["spec.lr"][scores.astype(float).round(9).idxmax()]  # the smaller of equal ones
+    best = best_learning_rate(trials)
     assert len(trials) == 7 + (method == "QG-DSGDm")
     assert trials["spec.lr"].min() < best < trials["spec.lr"].max()
     assert runs["spec.lr"].tolist() == [best] * 5
