@@ -12,7 +12,8 @@ from teleport_bench.core.metrics import METRICS
 from teleport_bench.report.ranks import is_ahead
 from teleport_bench.report.results import grouped
 from teleport_bench.report.statistics import NO_STEP_SIZE, Comparison, compare_on_common_seeds
-from teleport_bench.report.table import Stat, in_prose
+from teleport_bench.report.table import Stat, in_prose, listed
+from teleport_bench.suite.effects import condition_of
 
 AHEAD, BEHIND, UNCLEAR = "ahead", "behind", "no clear difference"
 
@@ -105,7 +106,8 @@ def verdict(matches: Sequence[Match], *, names_pairs: bool, metric: str = "") ->
 
     Returns:
         For each pair of methods, a heading such as `A against B:`, and an indented line for each
-        value of one setting. Empty if there are no comparisons.
+        value of one setting. If a pair meets at only one of the graphs or conditions that other
+        pairs vary, its heading names it. Empty if there are no comparisons.
     """
     has_one_seed = all(len(stat.by_seed) == 1 for m in matches for stat in (m.own, m.other))
     suffix = (f", in {metric}" if metric else "") + (", with one seed" if has_one_seed else "")
@@ -116,8 +118,10 @@ def verdict(matches: Sequence[Match], *, names_pairs: bool, metric: str = "") ->
             heading = f"{in_prose(contest[0].method)} against the other methods{suffix}"
             lines += _paragraph(heading, {name: of for (_, name), of in by_pair.items()})
             continue
+        varied = {key for of_pair in by_pair.values() for key in _varied_conditions(of_pair)}
         for (method, baseline), of_pair in by_pair.items():
-            lines += _paragraph(f"{method} against {baseline}{suffix}", _by_one_setting(of_pair))
+            heading = f"{method} against {baseline}{_scope(of_pair, varied)}{suffix}"
+            lines += _paragraph(heading, _by_one_setting(of_pair))
     return "\n".join(lines)
 
 
@@ -135,6 +139,19 @@ def _around_leaders(matches: Sequence[Match]) -> Iterator[list[Match]]:
         yield contest
         met = {leader, *(match.baseline for match in contest)}
         matches = [match for match in matches if not {match.method, match.baseline} <= met]
+
+
+def _varied_conditions(matches: Sequence[Match]) -> set[str]:
+    """Return the keys of the conditions, and of the graph, if these comparisons vary them."""
+    keys = (key for key in matches[0].settings if key == GRAPH or condition_of(key))
+    return {key for key in keys if len({match.settings[key] for match in matches}) > 1}
+
+
+def _scope(matches: Sequence[Match], varied: set[str]) -> str:
+    """Write `, for ring only` if a pair has one value of a condition that other pairs vary."""
+    fixed = varied - _varied_conditions(matches)
+    values = [value for key, value in matches[0].settings.items() if key in fixed]
+    return f", for {listed(values, len(values))} only" if values else ""
 
 
 def _by_one_setting(matches: Sequence[Match]) -> dict[str, list[Match]]:

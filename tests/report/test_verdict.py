@@ -37,6 +37,25 @@ def test_each_graph_has_a_line_with_the_size_of_its_leads(results, layout):
     assert table_of(data).headline == VERDICT
 
 
+@pytest.mark.parametrize(
+    ("own_grid", "heading"),
+    [
+        ({}, "A against C:"),
+        ({"topology": ["ring"]}, "A against C, for ring only:"),
+        ({"nodes": [8]}, "A against C, for n = 8 only:"),
+        (
+            {"topology": ["ring"], "nodes": [8]},
+            "A against C, for ring and n = 8 only: ahead by 5.0 points",
+        ),
+    ],
+)
+def test_a_pair_that_meets_in_a_part_of_the_table_names_that_part(results, own_grid, heading):
+    methods = [A, B, B | {"label": "C", "momentum": 0.5, "grid": own_grid}]
+    table = ACCURACY | {"rows": ["topology"], "difference": [["A", "B"], ["A", "C"]]}
+    data = results(methods, table, GRID, accuracy, run=LEARNING)
+    assert table_of(data).headline.splitlines()[:4] == [*VERDICT.splitlines(), heading]
+
+
 def test_the_terminal_and_the_page_begin_with_the_first_table_that_has_a_difference(results):
     plain = {"name": "plain", "values": ["consensus"]}
     claim = CLAIM | {"metric": "test_accuracy"}
