@@ -274,11 +274,11 @@ ABLATIONS = {
 WITHOUT_TRACKING = [method for method in ABLATIONS if method != "Momentum Tracking"]
 ABLATED = {
     "ring": [*ABLATIONS],
-    "one_peer_ring": ["D-SGD", "D-SGD, gossiped momentum", "QG-DSGDm", "TELEPORTATION"],
+    "one_peer_ring": WITHOUT_TRACKING,
     "exponential": WITHOUT_TRACKING,
     "base": WITHOUT_TRACKING,
 }
-"""The methods that have run on each graph, in the order of the page's columns."""
+"""The methods on each graph, in the order of the page's columns."""
 
 
 @functools.cache
