@@ -4,6 +4,7 @@ import functools
 import json
 import lzma
 from fractions import Fraction
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -165,30 +166,33 @@ def test_the_page_has_the_leads_of_trained_models(n, graph):
 
 
 @functools.cache
-def reported_on_cifar10():
-    """Return the raw records of the reported seeds of the untimed runs with momentum."""
+def runs_on_cifar10():
+    """Return the raw records of the untimed runs of versus/trained on CIFAR-10."""
     with lzma.open(RESULTS / "trained" / "records.jsonl.xz", "rt") as lines:
         runs = pd.json_normalize([json.loads(line) for line in lines if '"cifar10"' in line])
-    return runs.query("`spec.seed` < 100 and `spec.momentum` > 0 and `spec.rounds` == 5000")
+    return runs.query("`spec.rounds` == 5000")
 
 
 def seeds_on_cifar10(algorithm, graph, n, *, active=16, gossiped=False):
-    runs = reported_on_cifar10()
+    runs = runs_on_cifar10().query("`spec.seed` < 100 and `spec.momentum` > 0")
     runs = runs[runs["spec.algorithm.gossip_momentum"].notna() == gossiped]
     runs = runs[runs["spec.active"] == (n if algorithm == "dsgd" else active)]
     cells = runs.groupby(["spec.algorithm.name", "spec.topology.name", "spec.nodes"])
     return cells.get_group((algorithm, graph, n)).sort_values("spec.seed")
 
 
-@pytest.mark.parametrize(
-    ("graph", "gossiped"),
-    [("ring", False), ("one_peer_ring", False), ("exponential", False), ("exponential", True)],
-)
-@pytest.mark.parametrize("n", [16, 64])
+STRONGER_DSGD = [
+    *product([16, 64], ["ring", "one_peer_ring", "exponential", "base"], [False]),
+    *product([16, 64], ["exponential"], [True]),
+    (16, "base", True),
+]
+
+
+@pytest.mark.parametrize(("n", "graph", "gossiped"), STRONGER_DSGD)
 def test_the_page_s_table_of_the_stronger_dsgd_follows_from_the_raw_records(n, graph, gossiped):
     cells = [
         str(n),
-        graph.replace("_peer_", "-peer "),
+        graph.replace("_peer_", "-peer ").replace("base", "Base-2"),
         "gossiped momentum" if gossiped else "usual",
     ]
     accuracies = []
@@ -346,3 +350,23 @@ def test_the_page_s_accuracies_of_ablations_follow_from_the_raw_records(method):
 def test_the_page_s_leads_of_ablations_follow_from_the_raw_records(method, rival):
     cells = "|".join(ablation_lead(method, rival, graph) for graph in ABLATED)
     assert f"| {method} | {rival} |{cells}|\n" in (RESULTS / "README.md").read_text("utf-8")
+
+
+def test_the_row_that_trained_takes_from_the_ablations_gains_most_in_validation():
+    def best_scores(runs):
+        """Return the best trial of each method and graph, with the side and the links."""
+        trials = runs.query("`spec.seed` == 100 and `spec.nodes` == 16 and `spec.rounds` == 5000")
+        trials = trials.query("status == 'finished' and `spec.problem.partition.name` != 'iid'")
+        name, graph = trials["spec.algorithm.name"], trials["spec.topology.name"]
+        keys = {
+            "is_teleportation": name == "teleportation",
+            "links": graph.str.removeprefix("one_peer_"),
+            "method": name,
+            "is_gossiped": trials["spec.algorithm.gossip_momentum"].notna(),
+        }
+        scores = trials["curves.validation_accuracy_rows"].str[-1].astype(float)
+        return scores.groupby([values.rename(key) for key, values in keys.items()]).max()
+
+    row = (False, "base", "dsgd", True)
+    others = best_scores(runs_on_cifar10()).drop(row).groupby(["is_teleportation", "links"]).max()
+    assert (best_scores(ablation_runs()) - others).idxmax() == row
