@@ -181,6 +181,11 @@ def seeds_on_cifar10(algorithm, graph, n, *, active=16, gossiped=False):
     return cells.get_group((algorithm, graph, n)).sort_values("spec.seed")
 
 
+def paired_lead(own, rival):
+    low, high = stats.ttest_rel(own, rival).confidence_interval()
+    return f"{(low + high) / 2:+.1f} ± {(high - low) / 2:.1f}".replace("-", "−")
+
+
 STRONGER_DSGD = [
     *product([16, 64], ["ring", "one_peer_ring", "exponential", "base"], [False]),
     *product([16, 64], ["exponential"], [True]),
@@ -201,8 +206,7 @@ def test_the_page_s_table_of_the_stronger_dsgd_follows_from_the_raw_records(n, g
         accuracies.append(100 * runs["curves.test_accuracy_rows"].str[-1].to_numpy(float))
         gigabytes = runs["curves.bytes_total"].str[-1].mean() / 1e9
         cells += [f"{accuracies[-1].mean():.1f}", f"{gigabytes:.0f}"]
-    low, high = stats.ttest_rel(*reversed(accuracies)).confidence_interval()
-    cells.append(f"{(low + high) / 2:+.1f} ± {(high - low) / 2:.1f}".replace("-", "−"))
+    cells.append(paired_lead(*reversed(accuracies)))
     assert f"| {' | '.join(cells)} |" in (RESULTS / "README.md").read_text("utf-8")
 
 
@@ -294,10 +298,10 @@ def ablation_runs():
 
 
 @functools.cache
-def ablation(method, graph):
+def ablation(method, graph, rounds=5000):
     """Tune a method on a graph again from the raw records, and return its five reported runs."""
     runs = ablation_runs()
-    runs = runs[runs["spec.topology.name"] == graph]
+    runs = runs[(runs["spec.topology.name"] == graph) & (runs["spec.rounds"] == rounds)]
     is_gossiped = runs["spec.algorithm.gossip_momentum"].notna()
     cells = runs.groupby(["spec.algorithm.name", is_gossiped, "spec.problem.partition.name"])
     runs = cells.get_group(ABLATIONS[method]).sort_values(["spec.lr", "spec.seed"])
@@ -309,8 +313,9 @@ def ablation(method, graph):
     return runs
 
 
-def ablation_accuracies(method, graph):
-    return 100 * ablation(method, graph)["curves.test_accuracy_rows"].str[-1].to_numpy(float)
+def ablation_accuracies(method, graph, rounds=5000):
+    runs = ablation(method, graph, rounds)
+    return 100 * runs["curves.test_accuracy_rows"].str[-1].to_numpy(float)
 
 
 def ablation_cell(method, graph):
@@ -325,8 +330,7 @@ def ablation_lead(method, rival, graph):
     if not {method, rival} <= {*ABLATED[graph]}:
         return " "
     accuracies = (ablation_accuracies(each, graph) for each in (method, rival))
-    low, high = stats.ttest_rel(*accuracies).confidence_interval()
-    return f" {(low + high) / 2:+.1f} ± {(high - low) / 2:.1f} ".replace("-", "−")
+    return f" {paired_lead(*accuracies)} "
 
 
 @pytest.mark.parametrize("method", ABLATIONS)
@@ -350,6 +354,20 @@ def test_the_page_s_accuracies_of_ablations_follow_from_the_raw_records(method):
 def test_the_page_s_leads_of_ablations_follow_from_the_raw_records(method, rival):
     cells = "|".join(ablation_lead(method, rival, graph) for graph in ABLATED)
     assert f"| {method} | {rival} |{cells}|\n" in (RESULTS / "README.md").read_text("utf-8")
+
+
+def test_the_page_s_results_of_four_times_the_rounds_follow_from_the_raw_records():
+    page = " ".join((RESULTS / "README.md").read_text("utf-8").split())
+    dsgd, teleportation = (
+        ablation_accuracies(method, "ring", 20000) for method in ("D-SGD", "TELEPORTATION")
+    )
+    means = (f"{each.mean():.1f} ± {each.std(ddof=1):.1f} %" for each in (dsgd, teleportation))
+    assert "D-SGD reaches {} and TELEPORTATION {}".format(*means) in page
+    assert f"is still {paired_lead(teleportation, dsgd).removeprefix('+')} points" in page
+    with_fewer_rounds = paired_lead(ablation_accuracies("TELEPORTATION", "ring"), dsgd)
+    assert f"5,000 rounds by {with_fewer_rounds.removeprefix('+')} points" in page
+    findings = (ROOT / "docs" / "results" / "findings.md").read_text("utf-8")
+    assert f"still trails by {(teleportation - dsgd).mean():.1f} points" in findings
 
 
 def test_the_row_that_trained_takes_from_the_ablations_gains_most_in_validation():
