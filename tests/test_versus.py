@@ -188,8 +188,7 @@ def paired_lead(own, rival):
 
 STRONGER_DSGD = [
     *product([16, 64], ["ring", "one_peer_ring", "exponential", "base"], [False]),
-    *product([16, 64], ["exponential"], [True]),
-    (16, "base", True),
+    *product([16, 64], ["exponential", "base"], [True]),
 ]
 
 
