@@ -21,12 +21,13 @@ INTRODUCTION = """\
 # Published results
 
 Experiments of other papers are suites in `suites/published`. This page puts our numbers next to the
-authors'. To compute ours again, which takes minutes on a CPU, download
+authors'. To compute ours again, which mostly takes minutes on a CPU, download
 [a9a](https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary/a9a) (2 MB) into a folder DIR:
 
 ```sh
 teleport-bench run published --data DIR --rerun    # the five suites without deep networks
 teleport-bench run published/unequal_machines_2026 --rerun    # downloads CIFAR-10
+teleport-bench run published/momentum_tracking_2023 --rerun   # likewise; 2.6 hours on one core
 python docs/published.py                           # this page, from their records
 ```
 

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+import pandas as pd
+
 RESULTS = Path(__file__).parents[2] / "results" / "published"
 
 
@@ -42,3 +44,15 @@ def markdown_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """
     lines = [header, ["---"] * len(header), *rows]
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+
+
+def spread_in_percent(accuracy: pd.Series[float]) -> str:
+    """Format the accuracies of several seeds as their mean ± standard deviation.
+
+    Args:
+        accuracy: One accuracy for each seed, between 0 and 1.
+
+    Returns:
+        Both numbers in percent, with one decimal.
+    """
+    return f"{100 * accuracy.mean():.1f} ± {100 * accuracy.std():.1f}"

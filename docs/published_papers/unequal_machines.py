@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import pandas as pd
-
 import teleport_bench as tb
-from published_papers.paper import RESULTS, Paper, markdown_table
+from published_papers.paper import RESULTS, Paper, markdown_table, spread_in_percent
 
 SUITE = "unequal_machines_2026"
 REPOSITORY = "https://github.com/sacs-epfl/decentralized-learning-simulator"
@@ -22,10 +20,6 @@ THEIRS = {
 partition, at the learning rate 0.01."""
 
 
-def _spread(accuracy: pd.Series[float]) -> str:
-    return f"{100 * accuracy.mean():.1f} ± {100 * accuracy.std():.1f}"
-
-
 def section() -> str:
     """Return the comparison as Markdown."""
     curves = tb.load_results(RESULTS / SUITE).curves
@@ -38,7 +32,7 @@ def section() -> str:
         for label, runs in final[final["method"].str.startswith(method)].groupby("method"):
             made = " to ".join(f"{count:g}" for count in sorted({*runs["rounds"]}))
             ours = [runs[runs[partition] == name]["test_accuracy_rows"] for name in accuracies]
-            rows.append([str(label), "ours", made, *map(_spread, ours)])
+            rows.append([str(label), "ours", made, *map(spread_in_percent, ours)])
     header = ["method and budget", "simulator", "rounds", "accuracy in %, iid", "alpha = 0.1"]
     return f"""
 Sixteen nodes train a LeNet with GroupNorm on CIFAR-10, with 5 local steps and the learning rate

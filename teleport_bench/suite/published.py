@@ -19,7 +19,7 @@ ONLY_IN_REPOSITORY = (
     *("beyond/language", "beyond/momentum"),
     *("versus/ablations", "versus/images", "versus/quadratics"),
     *("published/base_graph_consensus", "published/equitopo_consensus"),
-    *("published/proxskip_2022", "published/relaysum_fig2"),
+    *("published/momentum_tracking_2023", "published/proxskip_2022", "published/relaysum_fig2"),
     *("published/spectral_gap_neighbours", "published/unequal_machines_2026"),
     *("when/best_k", "when/consensus", "when/gain", "when/map_images", "when/map_quadratics"),
     *("when/nodes", "when/other_simulator"),
