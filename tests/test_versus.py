@@ -166,11 +166,11 @@ def test_the_page_has_the_leads_of_trained_models(n, graph):
 
 
 @functools.cache
-def runs_on_cifar10():
-    """Return the raw records of the untimed runs of versus/trained on CIFAR-10."""
+def runs_on_cifar10(rounds=5000):
+    """Return the raw records of versus/trained on CIFAR-10 that have so many rounds."""
     with lzma.open(RESULTS / "trained" / "records.jsonl.xz", "rt") as lines:
         runs = pd.json_normalize([json.loads(line) for line in lines if '"cifar10"' in line])
-    return runs.query("`spec.rounds` == 5000")
+    return runs[runs["spec.rounds"] == rounds]
 
 
 def seeds_on_cifar10(algorithm, graph, n, *, active=16, gossiped=False):
@@ -207,6 +207,28 @@ def test_the_page_s_table_of_the_stronger_dsgd_follows_from_the_raw_records(n, g
         cells += [f"{accuracies[-1].mean():.1f}", f"{gigabytes:.0f}"]
     cells.append(paired_lead(*reversed(accuracies)))
     assert f"| {' | '.join(cells)} |" in (RESULTS / "README.md").read_text("utf-8")
+
+
+def test_the_page_s_lead_after_equal_bytes_follows_from_the_raw_records():
+    runs = runs_on_cifar10(rounds=934).sort_values("spec.seed")
+    trials, dsgd = runs[runs["spec.seed"] == 100], runs[runs["spec.seed"] < 100]
+    assert dsgd["spec.lr"].tolist() == [best_learning_rate(trials)] * 5
+    both = seeds_on_cifar10("teleportation", "base", 256), dsgd
+    budget, sent = (each["curves.bytes_total"].str[-1].mean() for each in both)
+    assert sent <= budget < sent + sent / 934  # one more round would be too much
+    own, rival = (100 * each["curves.test_accuracy_rows"].str[-1].to_numpy(float) for each in both)
+    page = " ".join((RESULTS / "README.md").read_text("utf-8").split())
+    lead = paired_lead(own, rival).removeprefix("+")
+    assert f"D-SGD reaches {rival.mean():.1f} % and trails by {lead} points" in page
+
+
+def test_the_page_has_the_lead_of_the_sampled_all_reduce_on_256_nodes():
+    own, rival = (
+        100 * seeds_on_cifar10(*method, 256)["curves.test_accuracy_rows"].str[-1].to_numpy(float)
+        for method in (("sampled_allreduce", "complete"), ("teleportation", "exponential"))
+    )
+    sentence = f"leads that graph by {paired_lead(own, rival).removeprefix('+')} points"
+    assert sentence in (RESULTS / "README.md").read_text("utf-8")
 
 
 def test_the_page_has_the_lead_of_the_mean_model_halfway():
