@@ -141,7 +141,7 @@ def test_the_differences_of_trained_models_follow_from_the_raw_records(k):
 
     rows = table("trained", "equal-rounds").query(f"method == 'difference, k={k or 'n'}'")
     lows = rows.set_index(["problem.data", "topology"]).filter(like="_low").stack().dropna()
-    assert len(lows) == (22 if k else 15)
+    assert len(lows) == (23 if k else 15)
     for (data, graph, column), low in lows.items():
         n = int(column.partition("nodes")[2].removesuffix("_low"))
         where = data.split()[0], graph.split()[0], n
