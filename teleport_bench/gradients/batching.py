@@ -18,6 +18,7 @@ from torch._C._functorch import is_batchedtensor
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
+from teleport_bench.models.layers import safe_conv2d
 from teleport_bench.native import masks
 
 Function = Callable[..., Any]
@@ -279,7 +280,7 @@ def _conv2d(
     groups: int = 1,
 ) -> Tensor:
     def convolve(rows: int, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
-        return F.conv2d(x, weight, bias, stride, padding, dilation, rows * groups)
+        return safe_conv2d(x, weight, bias, stride, padding, dilation, rows * groups)
 
     if not is_batchedtensor(weight):  # frozen: `vmap` makes one large batch
         return convolve(1, x, weight, bias)
@@ -333,7 +334,7 @@ def _conv2d_channels_last(input: Tensor, weight: Tensor, *args: Any, **options: 
     """
     has_few_weights = input.ndim == 4 and weight.numel() <= input.numel()
     x = input.to(memory_format=torch.channels_last) if has_few_weights else input.contiguous()
-    return F.conv2d(x, weight, *args, **options)
+    return safe_conv2d(x, weight, *args, **options)
 
 
 def _group_norm_channels_last(x: Tensor, *args: Any, **options: Any) -> Tensor:

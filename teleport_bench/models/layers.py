@@ -168,7 +168,7 @@ class Conv2d(Layer):
         rows = len(x)
         images = side_by_side(x)
         weights = weight.flatten(0, 1)
-        y = F.conv2d(images, weights, bias.flatten(), self.stride, self.padding, groups=rows)
+        y = safe_conv2d(images, weights, bias.flatten(), self.stride, self.padding, groups=rows)
         return apart(y, rows)
 
     def output(self, shape: Shape) -> Shape:
@@ -179,6 +179,26 @@ class Conv2d(Layer):
 
     def products(self, shape: Shape) -> int:
         return math.prod(self.output(shape)) * self.channels * self.kernel**2
+
+
+def safe_conv2d(
+    x: Tensor,
+    weight: Tensor,
+    bias: Tensor | None = None,
+    stride: Any = 1,
+    padding: Any = 0,
+    dilation: Any = 1,
+    groups: int = 1,
+) -> Tensor:
+    """Call `F.conv2d`, in the usual layout where its gradient would crash with channels last.
+
+    On a CPU, that is a strided 1 x 1 kernel on fewer channels than a vector register holds.
+    """
+    is_strided = max(stride) > 1 if isinstance(stride, tuple | list) else stride > 1
+    if is_strided and groups == 1 and weight.shape[2:] == (1, 1) and weight.shape[1] < 16:
+        # `contiguous` keeps the strides of axes of length 1, by which torch chooses the layout.
+        x, weight = x.flatten().view(x.shape), weight.flatten().view(weight.shape)
+    return F.conv2d(x, weight, bias, stride, padding, dilation, groups)
 
 
 class ChannelsLastConv2d(Conv2d):

@@ -238,3 +238,20 @@ def test_vmap_is_only_for_few_parameters(width, way, monkeypatch):
     monkeypatch.undo()
     inputs = torch.ones(2, BATCH, 600)
     assert planned(lambda: nn.Linear(600, width), loss, inputs, inputs).describe(8).startswith(way)
+
+
+@pytest.mark.parametrize("channels", [1, 3, 4, 15])
+def test_a_strided_shortcut_on_few_channels_leaves_the_layout_in_which_torch_crashes(channels):
+    generator = torch.Generator().manual_seed(0)
+    x, weight = (
+        torch.randn(shape, generator=generator).to(memory_format=torch.channels_last)
+        for shape in ((6, channels, 8, 8), (8, channels, 1, 1))
+    )
+    exact = [each.double().contiguous().requires_grad_() for each in (x, weight)]
+    expected = torch.autograd.grad(F.conv2d(*exact, stride=2).square().sum(), exact)
+    y = batching.CHANNELS_LAST[F.conv2d](x.requires_grad_(), weight.requires_grad_(), None, (2, 2))
+    assert y.is_contiguous()
+    for own, other in zip(
+        torch.autograd.grad(y.square().sum(), (x, weight)), expected, strict=True
+    ):
+        assert (own - other).norm() < 1e-5 * other.norm()
