@@ -181,9 +181,24 @@ def seeds_on_cifar10(algorithm, graph, n, *, active=16, gossiped=False):
     return cells.get_group((algorithm, graph, n)).sort_values("spec.seed")
 
 
-def paired_lead(own, rival):
+def paired_lead(own, rival, digits=1):
     low, high = stats.ttest_rel(own, rival).confidence_interval()
-    return f"{(low + high) / 2:+.1f} ± {(high - low) / 2:.1f}".replace("-", "−")
+    return f"{(low + high) / 2:+.{digits}f} ± {(high - low) / 2:.{digits}f}".replace("-", "−")
+
+
+def test_the_page_s_lead_over_dsgd_with_higher_rates_follows_from_the_raw_records():
+    with lzma.open(RESULTS / "trained" / "records.jsonl.xz", "rt") as lines:
+        runs = pd.json_normalize([json.loads(line) for line in lines if '"mnist"' in line])
+    runs = runs.query("`spec.nodes` == 256 and `spec.topology.name` == 'exponential'")
+    accuracies = []
+    for algorithm in ("teleportation", "dsgd"):
+        own = runs[runs["spec.algorithm.name"] == algorithm].sort_values("spec.seed")
+        trials, reported = own[own["spec.seed"] == 100], own[own["spec.seed"] < 100]
+        assert len(trials) == 7
+        assert reported["spec.lr"].tolist() == [best_learning_rate(trials)] * 5
+        accuracies.append(100 * reported["curves.test_accuracy_rows"].str[-1].to_numpy(float))
+    sentence = f"is level on MNIST ({paired_lead(*accuracies, digits=2)})"
+    assert sentence in (RESULTS / "README.md").read_text("utf-8")
 
 
 STRONGER_DSGD = [
