@@ -204,6 +204,7 @@ def test_the_page_s_lead_over_dsgd_with_higher_rates_follows_from_the_raw_record
 STRONGER_DSGD = [
     *product([16, 64], ["ring", "one_peer_ring", "exponential", "base"], [False]),
     *product([16, 64], ["exponential", "base"], [True]),
+    *product([256], ["ring", "one_peer_ring", "base"], [False]),
 ]
 
 
@@ -222,6 +223,17 @@ def test_the_page_s_table_of_the_stronger_dsgd_follows_from_the_raw_records(n, g
         cells += [f"{accuracies[-1].mean():.1f}", f"{gigabytes:.0f}"]
     cells.append(paired_lead(*reversed(accuracies)))
     assert f"| {' | '.join(cells)} |" in (RESULTS / "README.md").read_text("utf-8")
+
+
+def test_the_readme_and_the_findings_have_the_lead_on_the_one_peer_ring_of_256_nodes():
+    own, rival = (
+        100 * seeds_on_cifar10(name, "one_peer_ring", 256)["curves.test_accuracy_rows"].str[-1]
+        for name in ("teleportation", "dsgd")
+    )
+    lead = own.mean() - rival.mean()
+    assert f"that lead is {lead:.0f} points" in (ROOT / "README.md").read_text("utf-8")
+    findings = (ROOT / "docs" / "results" / "findings.md").read_text("utf-8")
+    assert f"on 256 it grows to {lead:.1f} points" in findings
 
 
 def test_the_page_s_lead_after_equal_bytes_follows_from_the_raw_records():
