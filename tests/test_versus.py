@@ -26,6 +26,12 @@ def table(suite, name):
     return pd.read_csv(RESULTS / suite / "tables" / f"{name}.csv")
 
 
+@functools.cache
+def raw_records(suite):
+    with lzma.open(RESULTS / suite / "records.jsonl.xz", "rt") as lines:
+        return pd.json_normalize([json.loads(line) for line in lines])
+
+
 def differences(suite, name, graph, metric):
     rows = table(suite, name)
     rows = rows[
@@ -124,8 +130,7 @@ def best_learning_rate(trials):
 
 @pytest.mark.parametrize("k", [16, None])
 def test_the_differences_of_trained_models_follow_from_the_raw_records(k):
-    with lzma.open(RESULTS / "trained" / "records.jsonl.xz", "rt") as lines:
-        runs = pd.json_normalize([json.loads(line) for line in lines])
+    runs = raw_records("trained")
     keys = ["problem.data.name", "topology.name", "nodes", "algorithm.name", "active"]
     is_usual = (runs["spec.momentum"] > 0) & runs["spec.algorithm.gossip_momentum"].isna()
     cells = runs[is_usual].groupby([f"spec.{key}" for key in keys])
@@ -168,8 +173,7 @@ def test_the_page_has_the_leads_of_trained_models(n, graph):
 @functools.cache
 def runs_on_cifar10(rounds=5000):
     """Return the raw records of versus/trained on CIFAR-10 that have so many rounds."""
-    with lzma.open(RESULTS / "trained" / "records.jsonl.xz", "rt") as lines:
-        runs = pd.json_normalize([json.loads(line) for line in lines if '"cifar10"' in line])
+    runs = raw_records("trained").query("`spec.problem.data.name` == 'cifar10'")
     return runs[runs["spec.rounds"] == rounds]
 
 
@@ -187,8 +191,7 @@ def paired_lead(own, rival, digits=1):
 
 
 def test_the_page_s_lead_over_dsgd_with_higher_rates_follows_from_the_raw_records():
-    with lzma.open(RESULTS / "trained" / "records.jsonl.xz", "rt") as lines:
-        runs = pd.json_normalize([json.loads(line) for line in lines if '"mnist"' in line])
+    runs = raw_records("trained").query("`spec.problem.data.name` == 'mnist'")
     runs = runs.query("`spec.nodes` == 256 and `spec.topology.name` == 'exponential'")
     accuracies = []
     for algorithm in ("teleportation", "dsgd"):
@@ -337,10 +340,8 @@ ABLATED = {
 """The methods on each graph, in the order of the page's columns."""
 
 
-@functools.cache
 def ablation_runs():
-    with lzma.open(RESULTS / "ablations" / "records.jsonl.xz", "rt") as lines:
-        runs = pd.json_normalize([json.loads(line) for line in lines])
+    runs = raw_records("ablations")
     assert set(runs["made.environment.instructions"]) == {"AVX2"}
     return runs
 
