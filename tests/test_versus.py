@@ -19,6 +19,8 @@ RESULTS = ROOT / "results" / "versus"
 BUDGETS = ("equal-rounds", "equal-gradients", "equal-time")
 NODES = (16, 64, 256, 1024)
 GRAPHS = {"ring": "ring", "exponential": "exponential", "Base-2": "base (degree 1)"}
+LOWEST_USUAL_RATE = 0.00625
+"""In versus/trained, only the row "D-SGD, lower rates" goes below this learning rate."""
 
 
 @functools.cache
@@ -133,6 +135,7 @@ def test_the_differences_of_trained_models_follow_from_the_raw_records(k):
     runs = raw_records("trained")
     keys = ["problem.data.name", "topology.name", "nodes", "algorithm.name", "active"]
     is_usual = (runs["spec.momentum"] > 0) & runs["spec.algorithm.gossip_momentum"].isna()
+    is_usual &= runs["spec.lr"] >= LOWEST_USUAL_RATE
     cells = runs[is_usual].groupby([f"spec.{key}" for key in keys])
 
     def reported(*cell):
@@ -177,8 +180,9 @@ def runs_on_cifar10(rounds=5000):
     return runs[runs["spec.rounds"] == rounds]
 
 
-def seeds_on_cifar10(algorithm, graph, n, *, active=16, gossiped=False):
+def seeds_on_cifar10(algorithm, graph, n, *, active=16, gossiped=False, lower_rates=False):
     runs = runs_on_cifar10().query("`spec.seed` < 100 and `spec.momentum` > 0")
+    runs = runs[(runs["spec.lr"] < LOWEST_USUAL_RATE) == lower_rates]
     runs = runs[runs["spec.algorithm.gossip_momentum"].notna() == gossiped]
     runs = runs[runs["spec.active"] == (n if algorithm == "dsgd" else active)]
     cells = runs.groupby(["spec.algorithm.name", "spec.topology.name", "spec.nodes"])
@@ -204,10 +208,24 @@ def test_the_page_s_lead_over_dsgd_with_higher_rates_follows_from_the_raw_record
     assert sentence in (RESULTS / "README.md").read_text("utf-8")
 
 
+def test_the_page_s_lead_over_dsgd_with_lower_rates_follows_from_the_raw_records():
+    rival = seeds_on_cifar10("dsgd", "exponential", 64, lower_rates=True)
+    trials = runs_on_cifar10().query("`spec.seed` == 100 and `spec.algorithm.name` == 'dsgd'")
+    trials = trials.query("`spec.nodes` == 64 and `spec.topology.name` == 'exponential'")
+    trials = trials[trials["spec.algorithm.gossip_momentum"].isna()]
+    assert rival["spec.lr"].tolist() == [best_learning_rate(trials)] * 5
+    both = seeds_on_cifar10("teleportation", "exponential", 64), rival
+    own, rival = (100 * each["curves.test_accuracy_rows"].str[-1].to_numpy(float) for each in both)
+    page = " ".join((RESULTS / "README.md").read_text("utf-8").split())
+    lead = paired_lead(own, rival).removeprefix("+")
+    assert f"D-SGD has {rival.mean():.1f} %, and k = 16 leads by {lead} points" in page
+
+
 STRONGER_DSGD = [
     *product([16, 64], ["ring", "one_peer_ring", "exponential", "base"], [False]),
     *product([16, 64], ["exponential", "base"], [True]),
     *product([256], ["ring", "one_peer_ring", "base"], [False]),
+    (256, "base", True),
 ]
 
 
@@ -237,6 +255,23 @@ def test_the_readme_and_the_findings_have_the_lead_on_the_one_peer_ring_of_256_n
     assert f"that lead is {lead:.0f} points" in (ROOT / "README.md").read_text("utf-8")
     findings = (ROOT / "docs" / "results" / "findings.md").read_text("utf-8")
     assert f"on 256 it grows to {lead:.1f} points" in findings
+
+
+def test_the_pages_have_the_leads_on_base_2_of_256_nodes():
+    few, every, rival = (
+        100 * runs["curves.test_accuracy_rows"].str[-1].to_numpy(float)
+        for runs in (
+            seeds_on_cifar10("teleportation", "base", 256),
+            seeds_on_cifar10("teleportation", "base", 256, active=256),
+            seeds_on_cifar10("dsgd", "base", 256, gossiped=True),
+        )
+    )
+    page = (RESULTS / "README.md").read_text("utf-8")
+    assert f"it is level again ({paired_lead(every, rival)})" in page
+    loss = (rival - few).mean()
+    assert f"by {loss:.0f} points with 16 active nodes" in (ROOT / "README.md").read_text("utf-8")
+    findings = (ROOT / "docs" / "results" / "findings.md").read_text("utf-8")
+    assert f"is {loss:.1f} points ahead on 256" in findings
 
 
 def test_the_page_s_lead_after_equal_bytes_follows_from_the_raw_records():
@@ -281,22 +316,22 @@ def test_the_accuracies_halfway_are_those_of_the_curves(graph):
 
 
 README_ROWS = {
-    "D-SGD | ring": ("dsgd", "ring", 64, False),
-    "D-SGD | one-peer ring": ("dsgd", "one_peer_ring", 64, False),
-    "TELEPORTATION, k = 16 | ring": ("teleportation", "ring", 16, False),
-    "D-SGD | exponential": ("dsgd", "exponential", 64, False),
-    "D-SGD, gossiped momentum | exponential": ("dsgd", "exponential", 64, True),
-    "TELEPORTATION, k = 16 | exponential": ("teleportation", "exponential", 16, False),
-    "TELEPORTATION, k = 64 | exponential": ("teleportation", "exponential", 64, False),
-    "all-reduce among 16 sampled nodes |": ("sampled_allreduce", "complete", 16, False),
-    "all-reduce SGD |": ("allreduce", "complete", 64, False),
+    "D-SGD | ring": ("dsgd", "ring", {}),
+    "D-SGD | one-peer ring": ("dsgd", "one_peer_ring", {}),
+    "TELEPORTATION, k = 16 | ring": ("teleportation", "ring", {}),
+    "D-SGD, lower rates | exponential": ("dsgd", "exponential", {"lower_rates": True}),
+    "D-SGD, gossiped momentum | exponential": ("dsgd", "exponential", {"gossiped": True}),
+    "TELEPORTATION, k = 16 | exponential": ("teleportation", "exponential", {}),
+    "TELEPORTATION, k = 64 | exponential": ("teleportation", "exponential", {"active": 64}),
+    "all-reduce among 16 sampled nodes |": ("sampled_allreduce", "complete", {}),
+    "all-reduce SGD |": ("allreduce", "complete", {"active": 64}),
 }
 
 
 @pytest.mark.parametrize("title", README_ROWS)
 def test_the_readme_s_table_follows_from_the_raw_records(title):
-    algorithm, graph, active, gossiped = README_ROWS[title]
-    runs = seeds_on_cifar10(algorithm, graph, 64, active=active, gossiped=gossiped)
+    algorithm, graph, options = README_ROWS[title]
+    runs = seeds_on_cifar10(algorithm, graph, 64, **options)
     assert runs["spec.seed"].tolist() == [*range(5)]
     accuracy, gradients, sent = (
         runs[f"curves.{name}"].str[-1].astype(float)
@@ -315,6 +350,7 @@ def test_the_readme_s_rows_are_the_best_of_their_kind_in_validation():
     assert scores["D-SGD"][rings].idxmax() == "one_peer_ring"
     assert scores["TELEPORTATION, k=16"][rings].idxmax() == "ring"
     assert scores.filter(like="D-SGD").idxmax() == ("D-SGD, gossiped momentum", "exponential")
+    assert scores["D-SGD, lower rates", "exponential"] > scores["D-SGD", "exponential"]
     for k in ("16", "n"):
         assert scores[f"TELEPORTATION, k={k}"].idxmax() == "exponential"
 
