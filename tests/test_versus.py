@@ -189,6 +189,11 @@ def seeds_on_cifar10(algorithm, graph, n, *, active=16, gossiped=False, lower_ra
     return cells.get_group((algorithm, graph, n)).sort_values("spec.seed")
 
 
+def final_accuracies(runs):
+    """Return the last test accuracy of each run's local models, in percent."""
+    return 100 * runs["curves.test_accuracy_rows"].str[-1].to_numpy(float)
+
+
 def paired_lead(own, rival, digits=1):
     low, high = stats.ttest_rel(own, rival).confidence_interval()
     return f"{(low + high) / 2:+.{digits}f} ± {(high - low) / 2:.{digits}f}".replace("-", "−")
@@ -203,7 +208,7 @@ def test_the_page_s_lead_over_dsgd_with_higher_rates_follows_from_the_raw_record
         trials, reported = own[own["spec.seed"] == 100], own[own["spec.seed"] < 100]
         assert len(trials) == 7
         assert reported["spec.lr"].tolist() == [best_learning_rate(trials)] * 5
-        accuracies.append(100 * reported["curves.test_accuracy_rows"].str[-1].to_numpy(float))
+        accuracies.append(final_accuracies(reported))
     sentence = f"is level on MNIST ({paired_lead(*accuracies, digits=2)})"
     assert sentence in (RESULTS / "README.md").read_text("utf-8")
 
@@ -215,7 +220,7 @@ def test_the_page_s_lead_over_dsgd_with_lower_rates_follows_from_the_raw_records
     trials = trials[trials["spec.algorithm.gossip_momentum"].isna()]
     assert rival["spec.lr"].tolist() == [best_learning_rate(trials)] * 5
     both = seeds_on_cifar10("teleportation", "exponential", 64), rival
-    own, rival = (100 * each["curves.test_accuracy_rows"].str[-1].to_numpy(float) for each in both)
+    own, rival = (final_accuracies(each) for each in both)
     page = " ".join((RESULTS / "README.md").read_text("utf-8").split())
     lead = paired_lead(own, rival).removeprefix("+")
     assert f"D-SGD has {rival.mean():.1f} %, and k = 16 leads by {lead} points" in page
@@ -239,7 +244,7 @@ def test_the_page_s_table_of_the_stronger_dsgd_follows_from_the_raw_records(n, g
     accuracies = []
     for algorithm, has_option in (("dsgd", gossiped), ("teleportation", False)):
         runs = seeds_on_cifar10(algorithm, graph, n, gossiped=has_option)
-        accuracies.append(100 * runs["curves.test_accuracy_rows"].str[-1].to_numpy(float))
+        accuracies.append(final_accuracies(runs))
         gigabytes = runs["curves.bytes_total"].str[-1].mean() / 1e9
         cells += [f"{accuracies[-1].mean():.1f}", f"{gigabytes:.0f}"]
     cells.append(paired_lead(*reversed(accuracies)))
@@ -248,7 +253,7 @@ def test_the_page_s_table_of_the_stronger_dsgd_follows_from_the_raw_records(n, g
 
 def test_the_readme_and_the_findings_have_the_lead_on_the_one_peer_ring_of_256_nodes():
     own, rival = (
-        100 * seeds_on_cifar10(name, "one_peer_ring", 256)["curves.test_accuracy_rows"].str[-1]
+        final_accuracies(seeds_on_cifar10(name, "one_peer_ring", 256))
         for name in ("teleportation", "dsgd")
     )
     lead = own.mean() - rival.mean()
@@ -259,7 +264,7 @@ def test_the_readme_and_the_findings_have_the_lead_on_the_one_peer_ring_of_256_n
 
 def test_the_pages_have_the_leads_on_base_2_of_256_nodes():
     few, every, rival = (
-        100 * runs["curves.test_accuracy_rows"].str[-1].to_numpy(float)
+        final_accuracies(runs)
         for runs in (
             seeds_on_cifar10("teleportation", "base", 256),
             seeds_on_cifar10("teleportation", "base", 256, active=256),
@@ -281,7 +286,7 @@ def test_the_page_s_lead_after_equal_bytes_follows_from_the_raw_records():
     both = seeds_on_cifar10("teleportation", "base", 256), dsgd
     budget, sent = (each["curves.bytes_total"].str[-1].mean() for each in both)
     assert sent <= budget < sent + sent / 934  # one more round would be too much
-    own, rival = (100 * each["curves.test_accuracy_rows"].str[-1].to_numpy(float) for each in both)
+    own, rival = (final_accuracies(each) for each in both)
     page = " ".join((RESULTS / "README.md").read_text("utf-8").split())
     lead = paired_lead(own, rival).removeprefix("+")
     assert f"D-SGD reaches {rival.mean():.1f} % and trails by {lead} points" in page
@@ -289,7 +294,7 @@ def test_the_page_s_lead_after_equal_bytes_follows_from_the_raw_records():
 
 def test_the_page_has_the_lead_of_the_sampled_all_reduce_on_256_nodes():
     own, rival = (
-        100 * seeds_on_cifar10(*method, 256)["curves.test_accuracy_rows"].str[-1].to_numpy(float)
+        final_accuracies(seeds_on_cifar10(*method, 256))
         for method in (("sampled_allreduce", "complete"), ("teleportation", "exponential"))
     )
     sentence = f"leads that graph by {paired_lead(own, rival).removeprefix('+')} points"
@@ -400,7 +405,7 @@ def ablation(method, graph, rounds=5000):
 
 def ablation_accuracies(method, graph, rounds=5000):
     runs = ablation(method, graph, rounds)
-    return 100 * runs["curves.test_accuracy_rows"].str[-1].to_numpy(float)
+    return final_accuracies(runs)
 
 
 def ablation_cell(method, graph):
