@@ -227,10 +227,8 @@ def test_the_page_s_lead_over_dsgd_with_lower_rates_follows_from_the_raw_records
 
 
 STRONGER_DSGD = [
-    *product([16, 64], ["ring", "one_peer_ring", "exponential", "base"], [False]),
-    *product([16, 64], ["exponential", "base"], [True]),
-    *product([256], ["ring", "one_peer_ring", "base"], [False]),
-    (256, "base", True),
+    *product([16, 64, 256], ["ring", "one_peer_ring", "exponential", "base"], [False]),
+    *product([16, 64, 256], ["exponential", "base"], [True]),
 ]
 
 
@@ -246,7 +244,7 @@ def test_the_page_s_table_of_the_stronger_dsgd_follows_from_the_raw_records(n, g
         runs = seeds_on_cifar10(algorithm, graph, n, gossiped=has_option)
         accuracies.append(final_accuracies(runs))
         gigabytes = runs["curves.bytes_total"].str[-1].mean() / 1e9
-        cells += [f"{accuracies[-1].mean():.1f}", f"{gigabytes:.0f}"]
+        cells += [f"{accuracies[-1].mean():.1f}", f"{gigabytes:,.0f}"]
     cells.append(paired_lead(*reversed(accuracies)))
     assert f"| {' | '.join(cells)} |" in (RESULTS / "README.md").read_text("utf-8")
 
@@ -262,15 +260,28 @@ def test_the_readme_and_the_findings_have_the_lead_on_the_one_peer_ring_of_256_n
     assert f"on 256 it grows to {lead:.1f} points" in findings
 
 
-def test_the_pages_have_the_leads_on_base_2_of_256_nodes():
-    few, every, rival = (
-        final_accuracies(runs)
-        for runs in (
-            seeds_on_cifar10("teleportation", "base", 256),
-            seeds_on_cifar10("teleportation", "base", 256, active=256),
-            seeds_on_cifar10("dsgd", "base", 256, gossiped=True),
-        )
+def accuracies_on_256_nodes(graph):
+    """Return those of TELEPORTATION with k = 16 and k = n, and of D-SGD with gossiped momentum."""
+    return (
+        final_accuracies(seeds_on_cifar10("teleportation", graph, 256)),
+        final_accuracies(seeds_on_cifar10("teleportation", graph, 256, active=256)),
+        final_accuracies(seeds_on_cifar10("dsgd", graph, 256, gossiped=True)),
     )
+
+
+def test_the_pages_have_the_leads_on_the_exponential_graph_of_256_nodes():
+    few, every, rival = accuracies_on_256_nodes("exponential")
+    page = (RESULTS / "README.md").read_text("utf-8")
+    assert f"With all 256 active, it has {every.mean():.1f} %" in page
+    assert f"it trails by {paired_lead(rival, every).removeprefix('+')} points" in page
+    findings = (ROOT / "docs" / "results" / "findings.md").read_text("utf-8")
+    assert f"and {(rival - few).mean():.1f} on 256" in findings
+    usual = final_accuracies(seeds_on_cifar10("dsgd", "exponential", 256))
+    assert f"On 256 nodes it gains {(rival - usual).mean():.1f} points" in findings
+
+
+def test_the_pages_have_the_leads_on_base_2_of_256_nodes():
+    few, every, rival = accuracies_on_256_nodes("base")
     page = (RESULTS / "README.md").read_text("utf-8")
     assert f"it is level again ({paired_lead(every, rival)})" in page
     loss = (rival - few).mean()
