@@ -255,7 +255,8 @@ def test_the_readme_and_the_findings_have_the_lead_on_the_one_peer_ring_of_256_n
         for name in ("teleportation", "dsgd")
     )
     lead = own.mean() - rival.mean()
-    assert f"that lead is {lead:.0f} points" in (ROOT / "README.md").read_text("utf-8")
+    readme = (ROOT / "README.md").read_text("utf-8")
+    assert f"by {lead:.0f} points over its strongest form" in readme
     findings = (ROOT / "docs" / "results" / "findings.md").read_text("utf-8")
     assert f"on 256 it grows to {lead:.1f} points" in findings
 
@@ -274,8 +275,10 @@ def test_the_pages_have_the_leads_on_the_exponential_graph_of_256_nodes():
     page = (RESULTS / "README.md").read_text("utf-8")
     assert f"With all 256 active, it has {every.mean():.1f} %" in page
     assert f"it trails by {paired_lead(rival, every).removeprefix('+')} points" in page
+    loss = (rival - few).mean()
+    assert f"it loses {loss:.0f} points" in (ROOT / "README.md").read_text("utf-8")
     findings = (ROOT / "docs" / "results" / "findings.md").read_text("utf-8")
-    assert f"and {(rival - few).mean():.1f} on 256" in findings
+    assert f"and {loss:.1f} on 256" in findings
     usual = final_accuracies(seeds_on_cifar10("dsgd", "exponential", 256))
     assert f"On 256 nodes it gains {(rival - usual).mean():.1f} points" in findings
 
@@ -312,6 +315,17 @@ def test_the_page_has_the_lead_of_the_sampled_all_reduce_on_256_nodes():
     assert sentence in (RESULTS / "README.md").read_text("utf-8")
 
 
+def test_the_pages_have_the_lead_of_all_reduce_sgd_on_256_nodes():
+    own, rival = (
+        final_accuracies(seeds_on_cifar10(*method, 256, active=256))
+        for method in (("allreduce", "complete"), ("teleportation", "exponential"))
+    )
+    sentence = f"best graph for k = n by {paired_lead(own, rival).removeprefix('+')} points"
+    assert sentence in (RESULTS / "README.md").read_text("utf-8")
+    findings = (ROOT / "docs" / "results" / "findings.md").read_text("utf-8")
+    assert f"all-reduce SGD is then {(own - rival).mean():.1f} points ahead" in findings
+
+
 def test_the_page_has_the_lead_of_the_mean_model_halfway():
     dsgd, teleportation = (
         seeds_on_cifar10(name, "base", 64)["curves.test_accuracy"].str[25].mean()
@@ -335,38 +349,38 @@ README_ROWS = {
     "D-SGD | ring": ("dsgd", "ring", {}),
     "D-SGD | one-peer ring": ("dsgd", "one_peer_ring", {}),
     "TELEPORTATION, k = 16 | ring": ("teleportation", "ring", {}),
-    "D-SGD, lower rates | exponential": ("dsgd", "exponential", {"lower_rates": True}),
+    "D-SGD | Base-2": ("dsgd", "base", {}),
     "D-SGD, gossiped momentum | exponential": ("dsgd", "exponential", {"gossiped": True}),
     "TELEPORTATION, k = 16 | exponential": ("teleportation", "exponential", {}),
-    "TELEPORTATION, k = 64 | exponential": ("teleportation", "exponential", {"active": 64}),
+    "TELEPORTATION, k = 256 | exponential": ("teleportation", "exponential", {"active": 256}),
     "all-reduce among 16 sampled nodes |": ("sampled_allreduce", "complete", {}),
-    "all-reduce SGD |": ("allreduce", "complete", {"active": 64}),
+    "all-reduce SGD |": ("allreduce", "complete", {"active": 256}),
 }
 
 
 @pytest.mark.parametrize("title", README_ROWS)
 def test_the_readme_s_table_follows_from_the_raw_records(title):
     algorithm, graph, options = README_ROWS[title]
-    runs = seeds_on_cifar10(algorithm, graph, 64, **options)
+    runs = seeds_on_cifar10(algorithm, graph, 256, **options)
     assert runs["spec.seed"].tolist() == [*range(5)]
     accuracy, gradients, sent = (
         runs[f"curves.{name}"].str[-1].astype(float)
         for name in ("test_accuracy_rows", "gradients", "bytes_total")
     )
     cells = f"{100 * accuracy.mean():.1f} ± {100 * accuracy.std():.1f}"
-    cells += f" | {gradients.mean():,.0f} | {sent.mean() / 1e9:.0f}"
+    cells += f" | {gradients.mean():,.0f} | {sent.mean() / 1e9:,.0f}"
     assert f"| {title} | {cells} |" in (ROOT / "README.md").read_text("utf-8")
 
 
 def test_the_readme_s_rows_are_the_best_of_their_kind_in_validation():
     runs = pd.read_csv(RESULTS / "trained" / "runs.csv")
-    runs = runs[(runs["problem.data.name"] == "cifar10") & (runs["nodes"] == 64)]
+    runs = runs[(runs["problem.data.name"] == "cifar10") & (runs["nodes"] == 256)]
     scores = runs.groupby(["method", "topology"])["validation_accuracy"].mean()
     rings = ["ring", "one_peer_ring"]
     assert scores["D-SGD"][rings].idxmax() == "one_peer_ring"
     assert scores["TELEPORTATION, k=16"][rings].idxmax() == "ring"
     assert scores.filter(like="D-SGD").idxmax() == ("D-SGD, gossiped momentum", "exponential")
-    assert scores["D-SGD, lower rates", "exponential"] > scores["D-SGD", "exponential"]
+    assert scores[["D-SGD", "D-SGD, lower rates"]].idxmax() == ("D-SGD", GRAPHS["Base-2"])
     for k in ("16", "n"):
         assert scores[f"TELEPORTATION, k={k}"].idxmax() == "exponential"
 
