@@ -6,7 +6,6 @@ import contextlib
 import itertools
 import json
 import os
-import shutil
 import tempfile
 import weakref
 from collections.abc import Collection, Iterator
@@ -29,6 +28,9 @@ CHANGED_DATA_FILE = "changed-data.json"  # `Records.changed_data`, unless that i
 LOCK_FILE = ".lock"  # locked by the process that has the folder, until it ends in any way
 
 OWNER_FILE = ".owner"  # names the process that has the folder, or executes a unit
+
+FLEET = "[0-9a-f]" * 20  # matches the folder of a fleet in checkpoints/, where users have others
+CHECKPOINT = f"{FLEET}/{FLEET}*"  # matches a checkpoint there, without its ending
 
 # records of earlier releases, the newest first: unfinished ones, one file for each, many in one
 EARLIER_FILES = ("unsaved.jsonl", "checkpoints/*/unsaved.jsonl", "runs/*.json", "runs/*.jsonl.gz")
@@ -179,21 +181,21 @@ class Store:
         Returns:
             The checkpoints that stay, since no run has finished from them.
         """
-        if used := [*self.checkpoints.glob(f"*/*{USED}")]:  # their processes were killed
+        if used := [*self.checkpoints.glob(f"{CHECKPOINT}{USED}")]:  # their processes were killed
             records = Store(self.folder).read()
             for path in used:
                 refuse_link(path.parent)
                 if all(map(records.has_result, runs_in(path))):
                     files.remove(path)
-        for folder in self.checkpoints.glob("*"):
+        for folder in self.checkpoints.glob(FLEET):
             _remove_unless_resumable(folder)
         with contextlib.suppress(OSError):  # the folder is missing, or not empty
             self.checkpoints.rmdir()
-        return sorted(self.checkpoints.glob("*/*.pt"))
+        return sorted(self.checkpoints.glob(f"{CHECKPOINT}.pt"))
 
     def discard_checkpoints(self, run_ids: Collection[str]) -> None:
         """Remove the checkpoints of runs that the user wants to start again."""
-        for path in [*self.checkpoints.glob("*/*.pt")]:
+        for path in [*self.checkpoints.glob(f"{CHECKPOINT}.pt")]:
             refuse_link(path.parent)
             if (saved := runs_in(path)) and saved.issubset(run_ids):
                 files.remove(path)
@@ -441,9 +443,13 @@ def records_folder(report: Path) -> Path:
 
 
 def _remove_unless_resumable(folder: Path) -> None:
-    """Remove the folder of a fleet, unless it has a checkpoint."""
-    if not any(folder.glob("*.pt")):
-        shutil.rmtree(folder, ignore_errors=True)
+    """Remove the folder of a fleet, unless it has a checkpoint or a file that we did not write."""
+    if folder.is_symlink() or any(folder.glob("*.pt")):
+        return
+    with contextlib.suppress(OSError):  # the folder is missing, or not empty
+        files.remove(folder / OWNER_FILE)
+        files.remove_abandoned(folder.glob(f".*{PART}"), age=0)
+        folder.rmdir()
 
 
 def _file_number(path: Path) -> int:

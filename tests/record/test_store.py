@@ -316,6 +316,18 @@ def test_checkpoints_that_are_a_file_are_refused(tmp_path):
         store.prepare()
 
 
+def test_a_run_keeps_the_users_files_among_its_checkpoints(tmp_path, texts, write, run):
+    names = ["step-500/model.safetensors", "best/last.used.pt", f"{'a' * 20}/weights.pth", "notes"]
+    paths = [tmp_path / "out" / "tiny" / "checkpoints" / name for name in names]
+    for path in paths:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("weights")
+    done = run(write(texts["tiny"]), "--rerun")
+    assert done.code == 0, done.err
+    assert [path.read_text() for path in paths] == ["weights"] * len(paths)
+    assert "checkpoint" not in done.err
+
+
 def test_files_that_another_process_writes_are_kept(tmp_path):
     """A report does not lock the folder."""
     written, left = (tmp_path / "tables" / f".{name}.md.abcdefgh.part" for name in ("new", "old"))
