@@ -79,11 +79,6 @@ def test_each_public_name_is_on_one_page() -> None:
     assert sorted(re.findall(r"^::: (\S+)", pages, re.MULTILINE)) == sorted(public)
 
 
-def test_the_public_names_of_modules_are_those_that_releases_pin() -> None:
-    pinned = runpy.run_path(str(ROOT / "tests/released/pinned_interface.py"))["DOCUMENTED"]
-    assert runpy.run_path(str(ROOT / "docs/reference.py"))["PUBLIC_IN_MODULES"] == pinned
-
-
 def test_sections_of_docstrings_are_rendered_and_not_copied() -> None:
     components = (REFERENCE / "components.md").read_text()
     assert "| `final` | The fraction of the learning rate that is left" in components

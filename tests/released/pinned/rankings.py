@@ -1,0 +1,174 @@
+"""The tasks, the scores of their baselines, and stored rankings."""
+
+import hashlib
+import json
+import shutil
+import statistics
+import tomllib
+from pathlib import Path
+
+import teleport_bench as tb
+from pinned.common import ROOT, command
+
+TASKS = [
+    "quadratic",
+    "quadratic_256",
+    "logistic",
+    "mnist_fast_links",
+    "cifar10",
+    "fashion_homogeneous",
+    "fashion_slow_links",
+    "fashion_slow_machines",
+    "language",
+]
+TASKS_V2 = [
+    "quadratic",
+    "quadratic_256",
+    "quadratic_torus",
+    "logistic",
+    "logistic_ring",
+    "cifar10",
+    "fashion_irregular",
+    "fashion_slow_links",
+    "fashion_slow_machines",
+    "language",
+]
+TASKS_V3 = [
+    "quadratic",
+    "quadratic_torus",
+    "logistic",
+    "logistic_ring",
+    "devices",
+    "fashion_irregular",
+    "fashion_slow_links",
+    "fashion_slow_machines",
+]
+CONTESTANTS = ("own_lazy", "diloco:outer_lr=1,momentum=0")
+
+
+def tasks(names=tuple(f"{task}-v1" for task in TASKS)):
+    """A version of a task never changes, and keeps its name."""
+    listed, found = command("list", "tasks"), {}
+    for name in names:
+        source = tomllib.loads((ROOT / f"suites/leaderboard/{name}.toml").read_text("utf-8"))
+        fixed = {key: source[key] for key in ("network", "run", "grid", "tune")}
+        present = [sorted(table) for table in fixed.values()]  # here an addition is a change too
+        found[name] = fixed | {"listed": name in listed, "keys": present}
+    return found
+
+
+def tasks_v2():
+    return tasks([f"{task}-v2" for task in TASKS_V2])
+
+
+def tasks_v3():
+    return tasks([f"{task}-v3" for task in TASKS_V3])
+
+
+def shipped():
+    package = Path(tb.__file__).parent
+    in_checkout = package.parent / "results/leaderboard/baselines.json"
+    file = next(package.rglob("baselines.json"), in_checkout)
+    return json.loads(file.read_text("utf-8"))["entries"]
+
+
+def shipped_scores(names=tuple(f"{task}-v2" for task in TASKS_V2)):
+    """The baselines with which `rank` compares, and from which climbs start."""
+    found = {name: {} for name in names}
+    for entry in shipped():
+        if entry["task"] in found:
+            scores = [score for score in entry["scores"] if score is not None]
+            score = float(f"{statistics.fmean(scores):.6g}") if scores else None
+            settings = entry["settings"]
+            if by_seed := entry.get("choices"):
+                text = json.dumps(by_seed, sort_keys=True)
+                settings = {"choices": hashlib.sha256(text.encode()).hexdigest()[:8]}
+            found[entry["task"]][entry["label"]] = {"score": score} | settings
+    return found
+
+
+def shipped_scores_v3():
+    return shipped_scores([f"{task}-v3" for task in TASKS_V3])
+
+
+def repeated_baselines():
+    """With its shipped settings, a baseline reaches its shipped score on the first seed."""
+    found = {}
+    for entry in shipped():
+        task, method = entry["task"], entry["method"]
+        if task in ("quadratic-v3", "logistic_ring-v3") and method in ("dsgd", "teleportation"):
+            source = tomllib.loads((ROOT / f"suites/leaderboard/{task}.toml").read_text("utf-8"))
+            source = {key: source[key] for key in ("title", "network", "run")}
+            source["grid"] = {key: [value] for key, value in entry["settings"].items()}
+            (one,) = tb.Suite.from_source(
+                "one", source | {"method": [{"algorithm": method}]}
+            ).planned()
+            ratio = tb.run(one.spec, "cpu").final("objective_gap") / entry["scores"][0]
+            found[f"{task}, {entry['label']}"] = round(ratio, 2)
+    return found
+
+
+def rank(folder):
+    return tb.rank("own_damped", "quadratic-v1", folder, device="cpu", progress=False)
+
+
+def standings(ranking):
+    """The scores and tuned settings. Ranks are left out, since more baselines move them."""
+    frame = ranking.to_frame()
+    entries = frame.set_index("method")[["score", "settings", "rounds", "is_baseline"]]
+    names = dict.fromkeys([*frame, *ranking.tables], True)
+    return entries.to_dict("index") | {"columns and tables": names}
+
+
+def ranking_folder(kept):
+    """The stored ranking needs no run, and a new one gives the same."""
+    folder = shutil.copytree(kept / "ranking", Path("ranking"))
+    before = {path: path.read_bytes() for path in folder.rglob("records.*")}
+    found = {"stored": standings(rank(folder))}
+    command("rank", "quadratic-v1", "--method", "own_damped", "--device", "cpu")
+    found["records are kept"] = all(path.read_bytes() == was for path, was in before.items())
+    results = tb.load_results(folder / "methods/own_damped/leaderboard/quadratic-v1")
+    found["runs"] = len(results.records)
+    found["anew"] = standings(rank("again"))
+    files = Path("again").rglob("[!.]*.*")
+    return found | {"files": {path.relative_to("again").as_posix(): True for path in files}}
+
+
+def rank_own(folder):
+    return tb.rank(CONTESTANTS, "my-task.toml", folder, device="cpu", progress=False)
+
+
+def places(ranking):
+    frame = ranking.to_frame().set_index("label")
+    ranks = frame[["rank", "best_rank", "worst_rank"]].fillna(0)  # a reference has none
+    entries = frame[["score", "settings", "rounds", "is_baseline"]].join(ranks)
+    names = dict.fromkeys([*frame, *ranking.tables, *(f"curves {k}" for k in ranking.curves)], True)
+    return entries.to_dict("index") | {"columns and tables": names}
+
+
+def own_task_folder(kept):
+    """The stored ranking on one's own task needs no run, and a new one gives the same."""
+    folder = shutil.copytree(kept / "ranking", Path("ranking"))
+    before = {path: path.read_bytes() for path in folder.rglob("records.*")}
+    found = {"stored": places(rank_own(folder))}
+    found["records are kept"] = all(path.read_bytes() == was for path, was in before.items())
+    methods = [word for method in CONTESTANTS for word in ("--method", method)]
+    command("rank", "my-task.toml", *methods, "--out", "again", "--device", "cpu")
+    for path in sorted(Path("again").rglob("suite.json")):
+        runs = tb.load_results(path.parent).runs["objective_gap"].to_dict()
+        found[path.parent.as_posix()] = runs
+    files = (*Path("again").glob("*/[!.]*.*"), *Path("again").glob("*.html"))
+    return found | {"files": {path.relative_to("again").as_posix(): True for path in files}}
+
+
+def rank_per_seed(folder):
+    return tb.rank("sampled_allreduce", "per_seed.toml", folder, device="cpu", progress=False)
+
+
+def per_seed_ranking(kept):
+    folder = shutil.copytree(kept / "ranking", Path("ranking"))
+    before = {path: path.read_bytes() for path in folder.rglob("records.*")}
+    ranking = rank_per_seed(folder)
+    by_seed = ranking.to_frame().set_index("label")[["choices", "limits", "is_tuned_less"]]
+    is_kept = all(path.read_bytes() == was for path, was in before.items())
+    return places(ranking) | {"by seed": by_seed.to_dict("index"), "records are kept": is_kept}
