@@ -5,9 +5,9 @@ from typing import Annotated, Literal
 from torch import Tensor
 
 from teleport_bench.algorithms.base import Algorithm, Round, State
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.core.spaces import Added, Widened
-from teleport_bench.core.strict_model import ADDED
 
 
 @ALGORITHMS.register("ad_psgd_async")
@@ -45,7 +45,7 @@ class AsynchronousADPSGD(Algorithm):
     search_space = Widened({"exchange": Added(["background"])})
 
     def __init__(
-        self, *, exchange: Annotated[Literal["locked", "background"], ADDED] = "locked"
+        self, *, exchange: Annotated[Literal["locked", "background"], Absent("locked")] = "locked"
     ) -> None:
         if exchange == "background":
             vars(self)["asynchronous"] = exchange

@@ -1,7 +1,10 @@
 """All-reduce SGD, the centralized baseline."""
 
+from typing import Annotated
+
 from teleport_bench.algorithms.base import Algorithm, Round, State
 from teleport_bench.algorithms.global_mean import MeanBy, take_mean_by
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.registry import ALGORITHMS
 
 
@@ -33,7 +36,7 @@ class AllReduce(Algorithm):
     optimizers = True  # the mean gradient goes through sgd_step once
     search_space = {"ending": ["none"]}  # all nodes already have the same model
 
-    def __init__(self, *, mean_by: MeanBy = "all_reduce") -> None:
+    def __init__(self, *, mean_by: Annotated[MeanBy, Absent("all_reduce")] = "all_reduce") -> None:
         take_mean_by(self, mean_by, default="all_reduce")
 
     def step(self, state: State, r: Round) -> State:

@@ -1,5 +1,7 @@
 """DiLoCo: distributed training with rare communication."""
 
+from typing import Annotated
+
 import torch
 from pydantic import PositiveFloat
 from torch import Tensor
@@ -15,6 +17,7 @@ from teleport_bench.algorithms.outer_step import (
     WithErrorFeedback,
     outer_step,
 )
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.core.spaces import Added, Range, Widened
 
@@ -80,7 +83,7 @@ class DiLoCo(WithErrorFeedback):
         local_steps: LocalSteps = 4,
         outer_lr: PositiveFloat = 0.7,
         outer_momentum: OuterMomentum = 0.9,
-        mean_by: MeanBy = "all_reduce",
+        mean_by: Annotated[MeanBy, Absent("all_reduce")] = "all_reduce",
         compressor: OuterCompressor = "none",
         error_decay: ErrorDecay = 1.0,
     ) -> None:

@@ -3,8 +3,8 @@
 from typing import Annotated
 
 from teleport_bench.algorithms.base import Algorithm, Round, State
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.registry import ALGORITHMS
-from teleport_bench.core.strict_model import ADDED
 
 
 @ALGORITHMS.register("dsgd")
@@ -28,7 +28,7 @@ class DSGD(Algorithm):
     optimizers = True  # the gradient goes through sgd_mix once
     search_space = {}  # only the settings that all methods share
 
-    def __init__(self, *, gossip_momentum: Annotated[bool, ADDED] = False) -> None:
+    def __init__(self, *, gossip_momentum: Annotated[bool, Absent(False)] = False) -> None:
         self.tb_gossips_momentum = gossip_momentum
 
     def step(self, state: State, r: Round) -> State:

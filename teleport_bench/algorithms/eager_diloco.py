@@ -1,5 +1,7 @@
 """Eager DiLoCo: DiLoCo whose all-reduce travels during the local steps of the next round."""
 
+from typing import Annotated
+
 import torch
 from pydantic import PositiveFloat
 from torch import Tensor
@@ -15,6 +17,7 @@ from teleport_bench.algorithms.outer_step import (
     WithErrorFeedback,
     outer_step,
 )
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.core.spaces import Added, Range, Widened
 
@@ -70,7 +73,7 @@ class EagerDiLoCo(WithErrorFeedback):
         local_steps: LocalSteps = 4,
         outer_lr: PositiveFloat = 0.4,
         outer_momentum: OuterMomentum = 0.5,
-        mean_by: MeanBy = "all_reduce",
+        mean_by: Annotated[MeanBy, Absent("all_reduce")] = "all_reduce",
         compressor: OuterCompressor = "none",
         error_decay: ErrorDecay = 1.0,
     ) -> None:

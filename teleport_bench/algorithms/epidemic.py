@@ -9,11 +9,11 @@ from pydantic import PositiveInt
 
 from teleport_bench.algorithms.base import LocalSteps, Round, State
 from teleport_bench.algorithms.dsgd import DSGD
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.registry import ALGORITHMS, Choice
 from teleport_bench.core.sampling import sample_distinct
 from teleport_bench.core.seeds import BLOCK, generator
 from teleport_bench.core.spaces import Range
-from teleport_bench.core.strict_model import ADDED
 from teleport_bench.topologies import AnyTopology, RandomTopology
 from teleport_bench.topologies.rounds import Block, Period, block_of_entries, check_size
 
@@ -49,7 +49,7 @@ class Epidemic(DSGD):
         *,
         out_degree: PositiveInt = 2,
         period: Period | None = None,
-        local_steps: Annotated[LocalSteps, ADDED] = 1,
+        local_steps: Annotated[LocalSteps, Absent(1)] = 1,
     ) -> None:
         self.out_degree = out_degree
         self.period = period

@@ -8,9 +8,9 @@ from torch import Tensor
 
 from teleport_bench.algorithms.base import Algorithm, Round, State
 from teleport_bench.compressors.usual import USUAL_COMPRESSORS
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import COMPRESSORS, Choice
-from teleport_bench.core.strict_model import ADDED
 
 UNCOMPRESSED = "none"
 
@@ -25,8 +25,8 @@ def _resolve_compressor(choice: Any) -> Choice | str:
     return UNCOMPRESSED if choice in (None, UNCOMPRESSED) else COMPRESSORS.resolve(choice)
 
 
-OuterCompressor = Annotated[Choice | str, PlainValidator(_resolve_compressor), ADDED]
-ErrorDecay = Annotated[float, Field(ge=0, le=1), ADDED]
+OuterCompressor = Annotated[Choice | str, PlainValidator(_resolve_compressor), Absent(UNCOMPRESSED)]
+ErrorDecay = Annotated[float, Field(ge=0, le=1), Absent(1.0)]
 OuterMomentum = Annotated[float, Field(ge=0, lt=1)]
 
 

@@ -12,10 +12,10 @@ from torch import Tensor
 from teleport_bench.algorithms.base import Algorithm, Round, State
 from teleport_bench.algorithms.row_functions import by_row
 from teleport_bench.algorithms.two_trees import FirstHalf, join_halves, second_half_first
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS, TOPOLOGIES, Choice
 from teleport_bench.core.spaces import Added, Widened
-from teleport_bench.core.strict_model import ADDED
 from teleport_bench.topologies import (
     AnyTopology,
     Topology,
@@ -77,7 +77,7 @@ class RelaySGD(Algorithm):
 
     trees = 1
 
-    def __init__(self, *, trees: Annotated[Literal[1, 2], ADDED] = 1) -> None:
+    def __init__(self, *, trees: Annotated[Literal[1, 2], Absent(1)] = 1) -> None:
         self.trees = trees
         if trees == 2:
             self.compressor = FirstHalf()

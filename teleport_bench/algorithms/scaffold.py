@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping
+from typing import Annotated
 
 import numpy as np
 import torch
@@ -19,6 +20,7 @@ from teleport_bench.algorithms.node_momentum import (
     start_buffer,
     through_buffer,
 )
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS, Choice
 from teleport_bench.core.spaces import Range
@@ -72,7 +74,7 @@ class Scaffold(Algorithm):
         local_steps: LocalSteps = 4,
         sampled: PositiveInt | None = None,
         server_lr: PositiveFloat = 1.0,
-        mean_by: MeanBy = "server",
+        mean_by: Annotated[MeanBy, Absent("server")] = "server",
     ) -> None:
         if sampled and mean_by == "all_reduce":
             raise UserError(

@@ -8,6 +8,7 @@ from torch import Tensor
 
 from teleport_bench.algorithms.base import Algorithm, LocalSteps, Round, State
 from teleport_bench.algorithms.global_mean import MeanBy, take_mean_by
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.core.spaces import Range
 
@@ -48,7 +49,7 @@ class SlowMo(Algorithm):
         local_steps: LocalSteps = 4,
         slow_lr: PositiveFloat = 1.0,
         slow_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.7,
-        mean_by: MeanBy = "all_reduce",
+        mean_by: Annotated[MeanBy, Absent("all_reduce")] = "all_reduce",
     ) -> None:
         take_mean_by(self, mean_by, default="all_reduce")
         self.local_steps = local_steps

@@ -2,12 +2,10 @@
 
 from typing import Annotated, Literal
 
-from pydantic import Field
-
 from teleport_bench.algorithms.base import Algorithm, LocalSteps, MomentumBuffer, Round, State
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS
-from teleport_bench.core.strict_model import ADDED
 
 
 @ALGORITHMS.register("teleportation")
@@ -51,13 +49,9 @@ class Teleportation(Algorithm):
         self,
         *,
         holders: Literal["uniform", "fixed"] = "uniform",
-        # A run's id is a hash of its settings. These two options are left out of them at their
-        # defaults, so that runs which were stored before the options existed keep their ids.
-        local_steps: Annotated[LocalSteps, Field(exclude_if=lambda steps: steps == 1)] = 1,
-        momentum_buffer: Annotated[
-            MomentumBuffer, Field(exclude_if=lambda buffer: buffer == "travels")
-        ] = "travels",
-        gossip_momentum: Annotated[bool, ADDED] = False,
+        local_steps: Annotated[LocalSteps, Absent(1)] = 1,
+        momentum_buffer: Annotated[MomentumBuffer, Absent("travels")] = "travels",
+        gossip_momentum: Annotated[bool, Absent(False)] = False,
     ) -> None:
         if gossip_momentum and momentum_buffer != "travels":
             raise UserError(

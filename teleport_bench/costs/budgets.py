@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import bisect
 import math
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
-from pydantic import Field, PositiveFloat
+from pydantic import PositiveFloat
 
 from teleport_bench.conditions.network import Network
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.core.strict_model import StrictModel
@@ -46,7 +47,7 @@ class Budget(StrictModel):
     """What is limited: "time", "bytes" of the average node, or "gradients" or "batches" of all."""
     network: dict[str, Any] | None = None
     """For a limit on time, or on bytes along `links`: the settings of the network."""
-    others: dict[Unit, PositiveFloat] | None = Field(default=None, exclude_if=lambda v: not v)
+    others: Annotated[dict[Unit, PositiveFloat] | None, Absent(None)] = None
     """Further limits, by unit. The first one that is reached ends the run."""
 
 

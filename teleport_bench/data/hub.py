@@ -18,6 +18,7 @@ from typing import Annotated, Any, Literal, TypeVar
 import numpy as np
 from pydantic import Field, NonNegativeInt, PositiveInt
 
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.errors import TeleportRuntimeWarning, UserError
 from teleport_bench.core.registry import DATA
 from teleport_bench.data.dataset import (
@@ -53,7 +54,7 @@ NAME = r'\w[^/\\:*?"<>|\x00-\x1f]*'
 
 Id = Annotated[str, Field(pattern=rf"^{NAME}(/{NAME})?$")]
 
-Shrink = Annotated[Literal[1, 2, 4], Field(exclude_if=lambda factor: factor == 1)]
+Shrink = Annotated[Literal[1, 2, 4], Absent(1)]
 """A factor by which images become smaller. At 1 it is no part of a run's id."""
 
 T = TypeVar("T")

@@ -9,10 +9,10 @@ from typing import Annotated, Any, Literal
 
 import numpy as np
 
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.errors import ComponentError, TeleportRuntimeWarning, UserError, first_line
 from teleport_bench.core.references import Digest, referenced_object
 from teleport_bench.core.registry import DATA, Choice, component_cache
-from teleport_bench.core.strict_model import ADDED
 from teleport_bench.data.array_files import ArrayData
 from teleport_bench.data.conventions import are_signs
 from teleport_bench.data.dataset import (
@@ -316,7 +316,7 @@ def own_data(
     *,
     of: str,
     sha256: Digest,
-    validation: Annotated[Literal[0] | None, ADDED] = None,  # noqa: ARG001 - problems read it
+    validation: Annotated[Literal[0] | None, Absent(None)] = None,  # noqa: ARG001 - problems read it
 ) -> Dataset[Any]:
     """The data set that a script passed to `tb.from_module`.
 

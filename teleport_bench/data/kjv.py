@@ -13,11 +13,11 @@ from typing import Annotated
 import numpy as np
 from pydantic import Field, PositiveInt
 
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.hub_models import ModelSource
 from teleport_bench.core.registry import DATA
 from teleport_bench.core.shell import install_extra
-from teleport_bench.core.strict_model import ADDED
 from teleport_bench.data.dataset import Dataset
 from teleport_bench.data.hub import Held
 from teleport_bench.data.samples import Samples
@@ -40,8 +40,8 @@ def kjv(
     books: Annotated[int, Field(ge=1, le=66)] = 32,
     validation: Held = 0.1,
     limit: PositiveInt | None = None,
-    tokenizer: Annotated[ModelSource | None, ADDED] = None,
-    tokenizer_revision: Annotated[str | None, ADDED] = None,
+    tokenizer: Annotated[ModelSource | None, Absent(None)] = None,
+    tokenizer_revision: Annotated[str | None, Absent(None)] = None,
 ) -> Dataset[Samples]:
     """The King James Bible for next-character prediction: equal parts of its longest books.
 

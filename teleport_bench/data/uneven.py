@@ -8,9 +8,9 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field, NonNegativeInt, PositiveFloat, PositiveInt
 
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import PARTITIONS
-from teleport_bench.core.strict_model import ADDED
 from teleport_bench.data.partition import MAX_SAMPLES, NONE, Shards, classes_of, dirichlet_shares
 
 Weights = Literal["samples", "nodes"]  # how the nodes' functions are weighted: see `partition`
@@ -27,7 +27,7 @@ def by_class(
     rng: np.random.Generator,
     *,
     pieces: PositiveInt = PIECES,
-    classes: Annotated[list[Classes] | None, ADDED] = None,
+    classes: Annotated[list[Classes] | None, Absent(None)] = None,
 ) -> Shards:
     """Samples are sorted by class and cut into equal pieces, of which each node gets a few.
 

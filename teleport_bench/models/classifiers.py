@@ -7,9 +7,9 @@ from typing import Annotated, Literal
 from pydantic import Field, PositiveInt
 from torch import nn
 
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import MODELS
-from teleport_bench.core.strict_model import ADDED
 from teleport_bench.models.layers import (
     Chain,
     Conv2d,
@@ -119,7 +119,7 @@ def resnet20(
     input_shape: tuple[int, ...],
     n_classes: int,
     *,
-    norm: Annotated[Literal["group", "batch", "evonorm"], ADDED] = "group",
+    norm: Annotated[Literal["group", "batch", "evonorm"], Absent("group")] = "group",
 ) -> Chain | nn.Module:
     """ResNet-20 with GroupNorm, BatchNorm or EvoNorm: about 270,000 parameters for CIFAR-10.
 

@@ -11,10 +11,10 @@ import torch
 from pydantic import Field, NonNegativeFloat
 from torch import Tensor
 
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.errors import TeleportRuntimeWarning, UserError, suggest_name
 from teleport_bench.core.layers import Layers
 from teleport_bench.core.registry import OPTIMIZERS
-from teleport_bench.core.strict_model import ADDED
 from teleport_bench.optimizers import Optimizer
 from teleport_bench.optimizers.adamw import AdamW, Beta
 
@@ -76,8 +76,8 @@ class Muon(Optimizer):
         iterations: Annotated[int, Field(gt=0, lt=100)] = 5,
         scale: Literal["original", "match_rms_adamw"] = "original",
         adamw_factor: NonNegativeFloat = 1.0,
-        hidden_only: Annotated[bool, ADDED] = False,
-        adamw_layers: Annotated[list[str] | None, ADDED] = None,
+        hidden_only: Annotated[bool, Absent(False)] = False,
+        adamw_layers: Annotated[list[str] | None, Absent(None)] = None,
     ) -> None:
         self.beta = beta
         self.nesterov = nesterov

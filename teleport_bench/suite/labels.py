@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from teleport_bench.core.dotted_keys import is_part
-from teleport_bench.suite.settings import ABSENT, RECORDED, Scalar, show
+from teleport_bench.suite.settings import RECORDED, Scalar, named_settings, show
 
 NOT_IN_LABELS = ("algorithm.name", "active", "seed", "eval_every", "eval_at")
 """Settings that a default label has already, or that do not make runs a different method."""
@@ -38,7 +38,7 @@ class Namesake:
         if self.tunes(key):
             return frozenset(["tuned"])
         if key not in self._values:
-            values = (settings.get(key, ABSENT.get(key)) for settings in self.runs)
+            values = (settings.get(key) for settings in self.runs)
             self._values[key] = frozenset(value for value in values if value is not None)
         return self._values[key]
 
@@ -62,7 +62,7 @@ def distinguishing_keys(method: Namesake, namesakes: Sequence[Namesake]) -> list
         RECORDED.get(key, key).partition(".")[0] for other in namesakes for key in other.written
     }
     keys = []
-    for key in dict.fromkeys(key for settings in method.runs for key in settings):
+    for key in dict.fromkeys(key for run in method.runs for key in named_settings(run)):
         if key in NOT_IN_LABELS or key.partition(".")[0] not in set_by_any:
             continue
         alternatives = {other.values(key) for other in namesakes}
@@ -89,6 +89,7 @@ def extended_label(
         The label of this run.
     """
     parts = [label]
+    settings = named_settings(settings)
     for key in keys:
         if key not in settings:
             continue

@@ -26,6 +26,7 @@ from teleport_bench.search.races import Trial
 from teleport_bench.search.space import SearchSpace
 from teleport_bench.search.strategies import make_strategy
 from teleport_bench.search.strategy import Strategy
+from teleport_bench.spec.absent import to_stored
 from teleport_bench.spec.components import build_algorithm, graphs_of
 from teleport_bench.spec.lengths import (
     SmallBudgetError,
@@ -259,7 +260,7 @@ class MethodRuns:
         within_cell = {"seed", "eval_every", "eval_at", "budget"} | hidden
         if not self._is_tuned_at_fixed_lr:
             within_cell.add("lr")
-        common = spec.model_dump(mode="json", exclude=within_cell)
+        common = to_stored(spec.model_dump(mode="json", exclude=within_cell))
         for name, budget in budgets.items():
             set_nested(common, name.split("."), budget)
         if network := self.specs.networks.varied_at(point):

@@ -6,8 +6,8 @@ from typing import Annotated
 import numpy as np
 from pydantic import Field, PositiveInt
 
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.registry import TOPOLOGIES
-from teleport_bench.core.strict_model import ADDED
 from teleport_bench.topologies.means import complete_mixing
 from teleport_bench.topologies.rounds import (
     FROM_PAIRS,
@@ -23,7 +23,7 @@ Weight = Annotated[float, Field(gt=0, lt=1)]
 
 
 @TOPOLOGIES.register("ring")
-def ring(n_nodes: int, *, self_weight: Annotated[Weight | None, ADDED] = None) -> Topology:
+def ring(n_nodes: int, *, self_weight: Annotated[Weight | None, Absent(None)] = None) -> Topology:
     """A ring: each node averages with its two neighbours, with weights 1/3 (1/2 for two nodes).
 
     Args:
@@ -81,7 +81,7 @@ def star(n_nodes: int) -> Topology:
 
 @TOPOLOGIES.register("tree")
 def tree(
-    n_nodes: int, *, branching: PositiveInt = 2, stem: Annotated[bool, ADDED] = False
+    n_nodes: int, *, branching: PositiveInt = 2, stem: Annotated[bool, Absent(False)] = False
 ) -> Topology:
     """A tree with node 0 as its root, and Metropolis-Hastings weights.
 

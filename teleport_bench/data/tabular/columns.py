@@ -10,9 +10,9 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import PositiveInt
 
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.errors import UserError, suggest_name
 from teleport_bench.core.registry import DATA
-from teleport_bench.core.strict_model import ADDED
 from teleport_bench.data.dataset import PARTS, Dataset
 from teleport_bench.data.hub import Held, Id
 from teleport_bench.data.in_memory import dataset_of
@@ -51,8 +51,8 @@ def table(
     revision: str | None = None,
     validation: Held = 0.1,
     limit: PositiveInt | None = None,
-    categories: Annotated[tuple[str, ...], ADDED] = (),
-    missing: Annotated[Literal["refuse", "mean", "leave_out"], ADDED] = "refuse",
+    categories: Annotated[tuple[str, ...], Absent(())] = (),
+    missing: Annotated[Literal["refuse", "mean", "leave_out"], Absent("refuse")] = "refuse",
 ) -> Dataset[Samples]:
     """Tables of the Hugging Face hub or of a folder (parquet, csv, json): predict one column.
 

@@ -11,9 +11,9 @@ import numpy as np
 import torch
 from pydantic import AfterValidator, Field, NonNegativeFloat
 
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.registry import DATA, PARTITIONS, PROBLEMS, Choice
-from teleport_bench.core.strict_model import ADDED
 from teleport_bench.data.array_files import Arrays
 from teleport_bench.problems.base import Member
 from teleport_bench.problems.convex.fleet import FleetLinear
@@ -70,7 +70,7 @@ class LogisticRegression(LinearProblem):
         batches: Literal["replacement", "shuffle"] = "replacement",
         intercept: bool = False,
         positive: Annotated[tuple[Label, ...], Field(min_length=1)] | None = None,
-        rotate: Annotated[bool, ADDED] = False,
+        rotate: Annotated[bool, Absent(False)] = False,
     ) -> None:
         super().__init__(
             data=data,

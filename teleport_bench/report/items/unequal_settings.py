@@ -17,7 +17,7 @@ from teleport_bench.report.table import heading_of, in_prose, listed
 from teleport_bench.spec.run import flatten
 from teleport_bench.spec.settings import usual_eval_every
 from teleport_bench.suite.pairing import differing_keys, lacks, varies
-from teleport_bench.suite.settings import RECORDED, Scalar, value_of
+from teleport_bench.suite.settings import RECORDED, Scalar, named_settings, value_of
 
 NOT_NAMED = ("algorithm.name", "seed", "share", "active")
 """The label stands for the algorithm, seeds are paired, and k is named for every method."""
@@ -98,6 +98,8 @@ def _value_in(run: ReportedRun, key: str) -> Scalar | None:
 
 def _goes_without_saying(key: str, run: ReportedRun, value: Scalar) -> bool:
     """Tell whether a setting that only one method has is its default, or the suite's network."""
+    if key in run.written.keys() - named_settings(run.written).keys():
+        return True
     if not is_part(key, "algorithm"):
         return is_part(key, "network")
     try:
