@@ -236,9 +236,9 @@ def build_distributions() -> None:
 
 
 def clean() -> None:
-    """Remove the environment, the output and the caches."""
-    caches = (".pytest_cache", ".mypy_cache", ".ruff_cache", ".hypothesis", ".benchmarks")
-    for name in (VENV.name, "out", "dist", "build", *caches):
+    """Remove the environment, the builds and the caches. Results and measurements stay."""
+    caches = (".pytest_cache", ".mypy_cache", ".ruff_cache", ".hypothesis")
+    for name in (VENV.name, "out/docs", "out/site", "dist", "build", *caches):
         shutil.rmtree(ROOT / name, ignore_errors=True)
     for folder in list(ROOT.rglob("__pycache__")):
         shutil.rmtree(folder, ignore_errors=True)
@@ -303,7 +303,7 @@ COMMANDS = {
         lambda _: build_distributions(),
     ),
     "clean": Command(
-        "remove the environment and all built files, except results/", None, lambda _: clean()
+        "remove the environment and all built files, but no results", None, lambda _: clean()
     ),
 }
 

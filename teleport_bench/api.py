@@ -35,6 +35,7 @@ from teleport_bench.record.schema import Keep, check_keep
 from teleport_bench.report import folders
 from teleport_bench.report.folders import place_of
 from teleport_bench.report.loaded_results import LoadedResults, load_results
+from teleport_bench.report.ownership import files_of_results, refuse_foreign
 from teleport_bench.report.table_checks import check_tables
 from teleport_bench.suite.keys import Scale
 from teleport_bench.suite.suite import Suite, suite_of_dict
@@ -101,6 +102,7 @@ def run_suite(
         check_tables(suite)
     suite = folders.with_stored_ids(suite.renewed(), Path(out) / suite.name)
     folder, folder_note = place_of(suite, Path(out) / suite.name)
+    refuse_foreign(folder, files_of_results(suite))
     if folder_note:
         print(f"{suite.name}: {folder_note}", file=sys.stderr)
     for note in suite.notes():

@@ -13,7 +13,7 @@ from teleport_bench.analysis.outdated import note_changed_data
 from teleport_bench.benchmark.contestants import Contestant, assignments
 from teleport_bench.benchmark.entries import Entry, baselines, entries_of, is_tuned_less
 from teleport_bench.benchmark.own_tasks import OwnTask
-from teleport_bench.benchmark.ranking import Ranking
+from teleport_bench.benchmark.ranking import Ranking, files_of_ranking
 from teleport_bench.benchmark.ranks import Standings
 from teleport_bench.benchmark.rules import check_rules
 from teleport_bench.benchmark.tables import SPACE_REMEDY
@@ -24,6 +24,7 @@ from teleport_bench.execution.suites import check_runs
 from teleport_bench.record.store import SUITE_FILE
 from teleport_bench.report import folders
 from teleport_bench.report.drawing import PLAIN
+from teleport_bench.report.ownership import refuse_foreign
 from teleport_bench.report.results import Results, grouped
 from teleport_bench.spec.run import canonical
 from teleport_bench.suite.styles import StyleSpec
@@ -121,6 +122,7 @@ def plan_contests(
     for task in tasks:
         if task.name in [f"settings-{name}" for name in contestants]:
             raise UserError(f"the name '{task.name}' is taken by a table: rename the task")
+    refuse_foreign(out, files_of_ranking(tasks, contestants))
     of_baselines: dict[Task, Contest] = {}
     for task in tasks:
         if isinstance(task, OwnTask):

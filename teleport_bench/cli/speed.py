@@ -27,6 +27,7 @@ from teleport_bench.record.schema import digest_of
 from teleport_bench.report import benchmarks, folders
 from teleport_bench.report.benchmarks import kernels as kernel_report
 from teleport_bench.report.benchmarks import rounds as round_report
+from teleport_bench.report.ownership import is_our_file, refuse_foreign
 from teleport_bench.suite.catalog import suites_folder
 
 PARTIAL = "-partial"
@@ -80,6 +81,7 @@ def _measure(
             "this benchmark is only in a checkout of the project: run this command there, or "
             "pass a file that it wrote with --json"
         )
+    _refuse_foreign(benchmark, options, is_partial=is_partial)
     code = OK
     content: dict[str, Any] = {"benchmarks": []}
     with tempfile.TemporaryDirectory() as folder:
@@ -112,6 +114,27 @@ def _measure(
     return code
 
 
+def _refuse_foreign(
+    benchmark: ModuleType, options: argparse.Namespace, *, is_partial: bool
+) -> None:
+    """Raise UserError, before anything is timed, if the report would replace a user's file."""
+    if not os.path.isdir(_place(benchmark, options.out, "")):  # noqa: PTH112 - for a long name
+        return  # saves the second that naming the processor takes
+    from pytest_benchmark.plugin import get_cpu_info
+
+    device = pick_device(options.device)
+    machine = {
+        "cpu": get_cpu_info(),  # type: ignore[no-untyped-call]
+        "threads": 1 if options.scale == "small" else torch.get_num_threads(),
+        "gpu": torch.cuda.get_device_name(device) if device.type == "cuda" else None,
+        "scale": options.scale,
+    }
+    place = _place(benchmark, options.out, benchmarks.machine_name(machine) + PARTIAL * is_partial)
+    # Which tables and figures there are depends on the cases that finish.
+    names = ["benchmark.json", "benchmark.csv", FAILURES, *folders.stray_files(place, {})]
+    refuse_foreign(place, names)
+
+
 def _failures(ledger: Path, *, is_interrupted: bool) -> list[dict[str, Any]]:
     """Return the ledger's lines of failed or crashed cases after that of the machine, or none."""
     if not ledger.exists():
@@ -125,6 +148,7 @@ def _failures(ledger: Path, *, is_interrupted: bool) -> list[dict[str, Any]]:
 
 def _keep_failures(place: Path, lines: Sequence[Mapping[str, Any]]) -> None:
     """Write the failures of a measurement into its folder, in place of those of an earlier one."""
+    refuse_foreign(place, [FAILURES])
     with contextlib.suppress(OSError):  # writing the report explains what is wrong with the folder
         (place / FAILURES).unlink()
     if lines:
@@ -152,7 +176,8 @@ def _run_pytest(file: Path, arguments: Sequence[str], path: Path) -> int:
     options = ["-c", str(settings), f"--rootdir={file.parents[2]}", f"--confcutdir={file.parent}"]
     options += ["-q", "-p", "no:cacheprovider", f"--benchmark-json={path}", "--benchmark-quiet"]
     options += ["-p", "benchmark", "-p", "ledger", f"--ledger={path.with_name(LEDGER)}"]
-    command = [sys.executable, "-m", "pytest", str(file), *options, *arguments]
+    # -P: a file of the current folder, such as ledger.py, must not be imported in place of ours
+    command = [sys.executable, "-P", "-m", "pytest", str(file), *options, *arguments]
     # a test run that started this process has set variables for its own pytest
     environment = {k: v for k, v in os.environ.items() if not k.startswith("PYTEST_")}
     environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # a user's plugin may have our options
@@ -185,7 +210,8 @@ def _report(
     """Write and print the tables and figures of some measurements."""
     tables, files, machine = benchmarks.report(benchmark, paths)
     place = _place(benchmark, out, machine + PARTIAL * is_partial)
-    write(place, files, folders.stray_files(place, files) if is_partial else ())
+    strays = folders.stray_files(place, files) if is_partial else ()
+    write(place, files, [name for name in strays if is_our_file(place, name)])
     for other in sorted(place.glob("*.json")):
         if other.name not in files:
             warn(f"{other} does not belong to these tables")

@@ -10,7 +10,7 @@ from typing import Any
 from teleport_bench.conditions.latencies import read_matrix
 from teleport_bench.conditions.machine_files import read_machines
 from teleport_bench.conditions.node_values import NODE_SETTINGS
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import UserError, without_home
 from teleport_bench.core.registry import TOPOLOGIES
 from teleport_bench.core.strict_model import StrictModel
 from teleport_bench.topologies.graph import has_names, read_graph
@@ -72,7 +72,9 @@ def read_file(
         edges, names, times = read_graph(file, folder)
         graph = as_graph(edges)
         return graph, FileFacts(
-            file=str(file) if isinstance(file, str | Path) else "the graph of networkx",
+            file=without_home(str(file))
+            if isinstance(file, str | Path)
+            else "the graph of networkx",
             digest=digest_of_setting(key, graph),
             names=names,
             unit=None,
@@ -85,7 +87,9 @@ def read_file(
     else:
         read = read_machines(_BY_NAME[key], path)
     digest = digest_of_setting(key, read.values)
-    return read.values, FileFacts(file=str(file), digest=digest, names=read.names, unit=read.unit)
+    return read.values, FileFacts(
+        file=without_home(str(file)), digest=digest, names=read.names, unit=read.unit
+    )
 
 
 def as_graph(edges: Iterable[Sequence[int]]) -> dict[str, Any]:

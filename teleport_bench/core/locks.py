@@ -26,7 +26,7 @@ def lock(path: Path) -> int | None:
     Raises:
         BlockingIOError: If another process holds the lock.
     """
-    handle = os.open(path, os.O_RDWR | os.O_CREAT | NO_LINKS, 0o644)
+    handle = os.open(path, os.O_RDWR | os.O_CREAT | NO_LINKS, 0o666)
     try:
         locked = lock_descriptor(handle, blocking=False)
     except OSError:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import hashlib
+import os
 import shutil
 import tempfile
 from collections import OrderedDict
@@ -176,9 +177,12 @@ def _save_pretrained(
         if tokenizer:
             tokenizer.save(unfinished)
         for file in unfinished.glob("*.safetensors"):
-            file.chmod(0o644)  # as other results: safetensors only lets the owner read
-        shutil.rmtree(path, ignore_errors=True)
-        unfinished.rename(path)
+            # safetensors ignores the umask, which the new folder shows
+            file.chmod(unfinished.stat().st_mode & 0o666)
+        if path.is_dir():  # it may also have files of the user
+            shutil.copytree(unfinished, path, copy_function=os.replace, dirs_exist_ok=True)
+        else:
+            unfinished.rename(path)
 
 
 def _save_frozen(frozen: Mapping[str, Tensor], folder: Path) -> str:

@@ -78,7 +78,7 @@ class Store:
                 self._remove_unfinished()
                 # This process stopped its workers itself. Remove their owner files, which would
                 # otherwise count as crashes of their fleets.
-                for mark in self.checkpoints.glob(f"*/{OWNER_FILE}"):
+                for mark in self.checkpoints.glob(f"{FLEET}/{OWNER_FILE}"):
                     if not live_worker(mark):
                         files.remove(mark)
             self._held.close()
@@ -146,6 +146,33 @@ class Store:
                 raise self._in_use_error(workers[0])
             self._held = held.pop_all()
         weakref.finalize(self, self._held.close)
+
+    def revision(self) -> object:
+        """Return a value that changes when a run stores another suite, or packs new records."""
+        suite, records = self.report / SUITE_FILE, self.folder / RECORDS_FILE
+        with contextlib.suppress(OSError):  # whoever reads the folder says what is wrong with it
+            packed = records.stat() if records.exists() else None
+            return suite.read_bytes(), packed and (packed.st_mtime_ns, packed.st_size)
+        return None
+
+    @contextlib.contextmanager
+    def unchanged_since(self, revision: object) -> Iterator[None]:
+        """Keep runs from starting in this block, which writes the report of that `revision`.
+
+        Raises:
+            UserError: If a run has changed the folder since.
+        """
+        with contextlib.ExitStack() as held:
+            # A run that has the lock writes its own report later, after it has packed its records.
+            with writing(self.folder), contextlib.suppress(BlockingIOError):
+                if (handle := locks.lock(self.folder / LOCK_FILE)) is not None:
+                    held.callback(os.close, handle)
+            if self.revision() != revision:
+                raise UserError(
+                    f"another command has changed {self.report} while its report was drawn, so "
+                    "nothing was written: run this command again"
+                )
+            yield
 
     def _in_use_error(self, by: Worker | None) -> UserError:
         return UserError(

@@ -9,6 +9,8 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import pandas as pd
 
+RUNS_FILE = "runs.csv"
+
 _FORMULA = re.compile(r"'*([=@\t\r\n＝＠]|[+＋-](?![\d., \[\]e∞+/=-]*$|inf$))")
 """The start of a string that a spreadsheet would read as a formula.
 

@@ -50,10 +50,16 @@ class Failures:
 
 
 @contextlib.contextmanager
-def keeping_the_rest(folder: Path) -> Iterator[None]:
-    """If this block builds an incomplete report, write what it has, and remove no earlier file."""
+def keeping_the_rest(
+    folder: Path, guard: contextlib.AbstractContextManager[None] | None = None
+) -> Iterator[None]:
+    """If this block builds an incomplete report, write what it has, and remove no earlier file.
+
+    The files are written within the `guard`.
+    """
     try:
         yield
     except IncompleteReportError as error:
-        folders.write(folder, error.files)
+        with guard or contextlib.nullcontext():
+            folders.write(folder, error.files)
         raise UserError(f"{error}\nThe rest of the report is in {folder}") from error

@@ -88,7 +88,7 @@ def with_free_names(
         UserError: If two items of the same kind have the same name.
     """
     collected = mistakes or Mistakes(where)
-    taken = {(file, name.lower()) for file, name in _added_files(suite)}
+    taken = {(file, name.lower()) for file, name in added_files(suite)}
     # A claim's table of cases is among these, and could be another one's table of networks.
     of_networks = {name.lower() for name in _names_for_networks(suite)}
 
@@ -121,7 +121,7 @@ def with_free_names(
     return suite.model_copy(update=renamed)
 
 
-def _added_files(suite: SuiteSpec) -> Iterator[tuple[str, str]]:
+def added_files(suite: SuiteSpec) -> Iterator[tuple[str, str]]:
     """Yield the kind and the name of each table and figure that a report may add by itself."""
     for key, files in OWN_FILES.items():
         if getattr(suite, key):

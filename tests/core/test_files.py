@@ -17,7 +17,7 @@ def interrupt(*_, **__):
 
 
 @pytest.mark.parametrize("raises", [fail, interrupt])
-@pytest.mark.parametrize(("target", "name"), [(os, "fsync"), (Path, "replace"), (Path, "chmod")])
+@pytest.mark.parametrize(("target", "name"), [(os, "fsync"), (Path, "replace")])
 @pytest.mark.parametrize("old", [b"what was there", None])
 def test_a_failed_write_keeps_the_old_file_and_leaves_no_other(
     tmp_path, monkeypatch, target, name, raises, old
@@ -55,4 +55,14 @@ def test_a_write_creates_the_folder_and_a_readable_file(tmp_path):
     path = tmp_path / "a" / "b" / "file"
     write_atomically(path, b"\x00\xff")
     assert path.read_bytes() == b"\x00\xff"
-    assert path.stat().st_mode & 0o777 == (0o644 if os.name == "posix" else 0o666)
+
+
+@pytest.mark.parametrize("umask", [0o077, 0o022, 0o002])
+def test_a_new_file_has_the_permissions_that_open_gives(tmp_path, umask):
+    before = os.umask(umask)
+    try:
+        write_atomically(tmp_path / "ours", b"")
+        (tmp_path / "plain").write_bytes(b"")
+    finally:
+        os.umask(before)
+    assert (tmp_path / "ours").stat().st_mode == (tmp_path / "plain").stat().st_mode

@@ -17,7 +17,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 import types
 from collections.abc import Callable, Iterator
@@ -150,7 +149,7 @@ def refuse_files(code: int) -> None:
     def refuse(*_: object, **__: object) -> None:
         raise OSError(code, os.strerror(code))
 
-    tempfile.mkstemp = refuse
+    os.open = refuse
 
 
 def test_a_killed_sweep_leaves_complete_fleets_and_an_unlocked_folder(sweep: Sweep) -> None:
@@ -189,7 +188,7 @@ def test_ctrl_c_reports_finished_and_missing_runs(sweep: Sweep) -> None:
     expected = f"{there} of 12 runs are saved in {sweep.folder}, {12 - there} are missing"
     assert expected in sweep.said
     assert "Traceback" not in sweep.said
-    assert not list(sweep.folder.rglob(".*.part"))
+    assert not list(sweep.folder.rglob(".*.tb-part"))
 
 
 @pytest.mark.parametrize(
@@ -208,7 +207,7 @@ def test_a_failed_write_ends_a_sweep_with_a_remedy(
     assert all(word in last for word in words)
     assert "Traceback" not in sweep.said
     assert bool(sweep.records) == (number > 1)
-    assert not list(sweep.folder.rglob(".*.part"))
+    assert not list(sweep.folder.rglob(".*.tb-part"))
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="there is no full device")
@@ -276,7 +275,7 @@ def test_only_one_of_several_simultaneous_processes_runs(sweep: Sweep) -> None:
 def test_unfinished_files_are_only_removed_by_the_next_exclusive_process(tmp_path: Path) -> None:
     with Store(tmp_path) as opened:
         opened.prepare()
-        left = opened.runs / ".unit.1.jsonl.abcdefgh.part"
+        left = opened.runs / ".unit.1.jsonl.abcdefgh.tb-part"
         left.write_bytes(b"half")
         with Store(tmp_path) as another, pytest.raises(UserError, match="another process"):
             another.prepare()
@@ -381,6 +380,8 @@ def test_fifty_kills_do_not_change_the_results(
         assert code == 0, sweep.said
         assert sweep.results() == undisturbed.results()
         # half-written files of a report stay for a while, since their writer might still live
-        young = {file for file in sweep.files() if file.endswith(".part") and "runs/" not in file}
+        young = {
+            file for file in sweep.files() if file.endswith(".tb-part") and "runs/" not in file
+        }
         assert sweep.files() - young == undisturbed.files()
     print(f"\n{name}: {kills} kills, {within} of them with a checkpoint, in {sweeps} sweeps: equal")

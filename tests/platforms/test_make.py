@@ -162,3 +162,14 @@ def test_other_versions_are_installed_with_a_note_if_the_pinned_ones_do_not_exis
     assert "Installing" not in second.stdout
     assert "trying others" in first.stdout
     assert "trying others" not in second.stdout
+
+
+def test_clean_spares_results(tmp_path):
+    kept = ["out/versus/trained/records.jsonl.xz", "out/kernels/gpu/a.json", ".benchmarks/a.json"]
+    for name in [*kept, "out/site/index.html", "dist/a.whl"]:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    shutil.copy(ROOT / "make.py", tmp_path)
+    subprocess.run([sys.executable, "make.py", "clean"], cwd=tmp_path, check=True)
+    left = {path.relative_to(tmp_path).as_posix() for path in tmp_path.rglob("*") if path.is_file()}
+    assert left == {*kept, "make.py"}

@@ -330,7 +330,9 @@ def test_a_run_keeps_the_users_files_among_its_checkpoints(tmp_path, texts, writ
 
 def test_files_that_another_process_writes_are_kept(tmp_path):
     """A report does not lock the folder."""
-    written, left = (tmp_path / "tables" / f".{name}.md.abcdefgh.part" for name in ("new", "old"))
+    written, left = (
+        tmp_path / "tables" / f".{name}.md.abcdefgh.tb-part" for name in ("new", "old")
+    )
     written.parent.mkdir()
     for path in (written, left):
         path.write_bytes(b"half")
@@ -358,7 +360,7 @@ def test_records_are_stored_unchanged_in_memory(make_record):
 def test_a_process_that_joins_keeps_the_files_of_others(tmp_path):
     other = Store(tmp_path)
     other.join()
-    parts = [other.runs / f".{name}.jsonl.abcdefgh.part" for name in ("new", "old")]
+    parts = [other.runs / f".{name}.jsonl.abcdefgh.tb-part" for name in ("new", "old")]
     for part in parts:
         part.write_bytes(b"half")
     os.utime(parts[1], (0, 0))

@@ -68,7 +68,10 @@ def test_check_notices_a_changed_number_in_a_record(folder, bench, unpack):
 def test_only_files_of_an_earlier_report_are_removed(tmp_path):
     (tmp_path / "claims.json").write_text("mine, as there is no page")
     assert write(tmp_path, {}, earlier_files(tmp_path)) == []
-    page = b'<a href="tables/old.md">x</a><a href="figures/old.png">x</a><a href="../x.md">x</a>'
+    (tmp_path / "claims.json").unlink()
+    links = ("tables/old.md", "tables/claims.md", "figures/old.png", "../x.md")
+    head = '<!doctype html><meta name="generator" content="teleport-bench">'
+    page = "".join([head, *(f'<a href="{link}">x</a>' for link in links)]).encode()
     first = {
         "tables/old.md": b"1",
         "figures/old.png": b"2",

@@ -167,3 +167,42 @@ def test_a_wrong_result_is_kept_with_the_machine_and_not_timed(bench, tmp_path, 
     machine, failure, *_ = map(json.loads, path.read_text().splitlines())
     assert machine["machine"]["torch"] == torch.__version__
     assert "not equal" in failure["error"]
+
+
+def test_a_trial_spares_the_measurement_and_names_only_our_code(tmp_path, bench, monkeypatch):
+    project = tmp_path / "private-project"
+    project.mkdir()
+    monkeypatch.chdir(project)
+    git = ["git", "-c", "user.name=a", "-c", "user.email=a@example.org"]
+    subprocess.run([*git, "init", "-q", "-b", "unpublished-idea"], check=True)
+    subprocess.run([*git, "commit", "-q", "--allow-empty", "-m", "Begin"], check=True)
+    (project / "ledger.py").write_text("raise SystemExit('a file of the user was executed')")
+    words = [
+        "kernels",
+        "--device",
+        "cpu",
+        "--scale",
+        "small",
+        "--shape",
+        "4x64",
+        "--op",
+        "gossip_mix",
+        "--out",
+        "out",
+    ]
+    assert bench(*words).code == 0
+
+    (samples,) = project.glob("out/kernels/*/benchmark.json")
+    assert samples.parent.name.endswith("-small-partial")
+    content = json.loads(samples.read_bytes())
+    assert content["commit_info"]["version"] == tb.__version__
+    assert "private-project" not in str(content)
+    assert "unpublished-idea" not in str(content)
+
+    assert bench("kernels", "--json", samples, "--out", "again").code == 0
+    assert [path.name[-6:] for path in project.glob("again/kernels/*")] == ["-small"]
+
+    (samples.parent / "benchmark.csv").write_text("my own table")
+    done = bench(*words)
+    assert "did not write" in done.err
+    assert "Timing" not in done.out

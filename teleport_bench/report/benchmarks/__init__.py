@@ -128,9 +128,13 @@ def _parse_lines(text: str, source: str) -> tuple[dict[str, Any], list[dict[str,
 
 
 def machine_name(machine: Mapping[str, Any]) -> str:
-    """Return a name for the folder of a machine's results: the device that was measured."""
+    """Return a name for the folder of a machine's results: the device that was measured.
+
+    A trial with `--scale small` has its own folder, so that it replaces no full measurement.
+    """
     device, _, _ = machine_line(machine).rpartition("; torch ")
-    return re.sub(r"[^a-z0-9]+", "-", device.lower()).strip("-")[:100] or "machine"
+    name = re.sub(r"[^a-z0-9]+", "-", device.lower()).strip("-")[:100] or "machine"
+    return f"{name}-small" if machine.get("scale") == "small" else name
 
 
 def machine_line(machine: Mapping[str, Any]) -> str:

@@ -1,0 +1,226 @@
+"""Commands only replace or delete files that they wrote, and write nothing private."""
+
+import lzma
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+import teleport_bench as tb
+from teleport_bench.core.errors import without_home
+from teleport_bench.report import build
+from teleport_bench.report.ownership import files_of_results, refuse_foreign
+
+ROOT = Path(__file__).parents[2]
+MINE = b"<!doctype html>\n<h1>My own work</h1>\n"
+
+
+def plant(folder, *names):
+    for name in names:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(MINE)
+
+
+def files_in(folder):
+    paths = (path for path in folder.rglob("*") if path.is_file())
+    return {path.relative_to(folder).as_posix(): path.read_bytes() for path in paths}
+
+
+def assert_refused(done, folder, name):
+    assert done.code == 2
+    assert f"has {name}, which teleport-bench did not write" in done.err
+    assert files_in(folder) == {name: MINE}
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["runs.csv", "index.html", "suite.json", "tables/gap.float.tex", "figures/curves.png"],
+)
+def test_a_first_run_refuses_to_replace_a_users_file(tmp_path, texts, write, run, name):
+    suite = write(texts["figures"])
+    folder = tmp_path / "out" / suite.stem
+    plant(folder, name)
+    assert_refused(run(suite), folder, name)
+    assert_refused(run(suite, "--shard", "1/2"), folder, name)
+    with pytest.raises(tb.UserError, match="did not write"):
+        tb.run_suite(suite, tmp_path / "out")
+    assert files_in(folder) == {name: MINE}
+
+
+def test_a_run_keeps_the_users_other_files_and_announces_all_of_its_own(
+    tmp_path, texts, write, run
+):
+    suite = write(texts["tuned"])
+    folder = tmp_path / "out" / suite.stem
+    names = ["notes.md", "figures/mine.png", "runs/metrics.jsonl", "runs/config.json"]
+    names += [".film.download.part", "runs/.log.part", "checkpoints/best/.owner", "models/a.pt"]
+    plant(folder, *names)
+    for name in names:
+        os.utime(folder / name, (0, 0))
+    for options in ((), ("--rerun",)):
+        assert run(suite, "--keep", "mean", *options).code == 0
+    files = files_in(folder)
+    assert [files.get(name) for name in names] == [MINE] * len(names)
+    ours = {name for name in files.keys() - names if not name.startswith((".lock", "models/"))}
+    assert ours <= {*files_of_results(tb.Suite.load(str(suite)))}
+
+
+@pytest.mark.parametrize(
+    ("words", "name"),
+    [
+        ("report {suite} --out {out} --to {to}", "suite/index.html"),
+        ("report {suite} --out {out} --to {to} --only gap", "suite/tables/gap.tex"),
+        ("report {suite} --out {out} --to {to} --only finals", "suite/figures/finals.pdf"),
+        ("merge {to}/merged {out}/suite", "merged/runs.csv"),
+        ("theory --out {to} --nodes 8", "theory/figures/best-k.svg"),
+    ],
+)
+def test_commands_replace_their_own_files_and_no_others(finished, tmp_path, bench, words, name):
+    places = {"suite": finished / "suite.toml", "out": finished / "out", "to": tmp_path}
+    words = [word.format(**places) for word in words.split()]
+    plant(tmp_path, name)
+    done = bench(*words)
+    assert done.code == 2
+    assert "did not write" in done.err
+    assert files_in(tmp_path) == {name: MINE}
+
+    (tmp_path / name).unlink()
+    assert bench(*words).code == 0
+    written = files_in(tmp_path)
+    for folder in tmp_path.iterdir():
+        refuse_foreign(folder, files_in(folder))
+    assert bench(*words).code == 0
+    assert files_in(tmp_path).keys() == written.keys()
+
+
+@pytest.mark.parametrize("words", [("--index",), ("all", "--out")])
+def test_the_index_spares_a_users_home_page(finished_tables, tmp_path, bench, words):
+    site = shutil.copytree(finished_tables / "out", tmp_path / "site")
+    plant(site, "index.html")
+    before = files_in(site)
+    assert "did not write" in bench("report", *words, site).err
+    assert files_in(site) == before
+    (site / "index.html").unlink()
+    assert bench("report", *words, site).code == 0
+    refuse_foreign(site, ["index.html"])
+
+
+@pytest.mark.parametrize("name", ["index.html", "tables/scores.tex", "figures/ranks.svg"])
+def test_rank_refuses_before_it_trains(tmp_path, bench, name):
+    plant(tmp_path, name)
+    done = bench("rank", "--method", "dsgd", "quadratic-v3", "--out", tmp_path)
+    assert_refused(done, tmp_path, name)
+
+
+def test_the_leaderboard_spares_a_users_readme(tmp_path, bench):
+    plant(tmp_path / "leaderboard", "README.md")
+    done = bench("run", "leaderboard", "--out", tmp_path)
+    assert_refused(done, tmp_path / "leaderboard", "README.md")
+
+
+def test_an_export_only_replaces_an_export(finished_tables, tmp_path):
+    results = tb.load_results(finished_tables / "out" / "suite")
+    results.runs[["method", "seed"]].to_parquet(tmp_path / "curves.parquet")
+    with pytest.raises(tb.UserError, match=r"has curves\.parquet, which"):
+        results.to_parquet(tmp_path)
+    (tmp_path / "curves.parquet").unlink()
+    refuse_foreign(tmp_path, [path.name for path in results.to_parquet(tmp_path)])
+
+
+def test_a_users_page_does_not_get_the_files_that_it_links_removed(finished_tables, tmp_path):
+    plant(tmp_path, "figures/mine.png", "claims.json")
+    (tmp_path / "index.html").write_text('<!doctype html><a href="figures/mine.png">')
+    before = files_in(tmp_path)
+    with pytest.raises(tb.UserError, match="did not write"):
+        tb.load_results(finished_tables / "out" / "suite").to_report(tmp_path)
+    assert files_in(tmp_path) == before
+
+
+def test_committed_results_and_those_of_every_release_are_ours():
+    signs = ("suite.json", "baselines.json", "benchmark.csv", "tables/scores.csv")
+    folders = {
+        path.parents[sign.count("/")]
+        for top in (ROOT / "results", ROOT / "tests" / "released")
+        for sign in signs
+        for path in top.rglob(sign)
+    }
+    assert len(folders) > 60
+    for folder in folders:
+        tops = [*folder.glob("*"), *folder.glob("tables/*"), *folder.glob("figures/*")]
+        refuse_foreign(folder, [path.relative_to(folder).as_posix() for path in tops])
+
+
+def test_the_page_of_an_earlier_release_is_ours(tmp_path):
+    (tmp_path / "index.html").write_text(
+        "<!doctype html>\n<style>\nbody { font: 16px/1.5 system-ui, sans-serif; color: var(--text);"
+        ' background: var(--page); max-width: 62rem; }</style><a href="tables/gap.csv">'
+    )
+    plant(tmp_path, "tables/gap.csv", "tables/mine.csv")
+    refuse_foreign(tmp_path, ["index.html", "tables/gap.csv"])
+    with pytest.raises(tb.UserError, match=r"mine\.csv"):
+        refuse_foreign(tmp_path, ["tables/mine.csv"])
+
+
+@pytest.mark.parametrize("style", [(), ("--style", "column=single")])
+def test_a_slow_report_spares_a_run_that_finished_meanwhile(
+    tmp_path, texts, write, run, bench, monkeypatch, style
+):
+    suite = write(texts["tiny"])
+    assert run(suite).code == 0
+    folder = tmp_path / "out" / suite.stem
+    after_run = {}
+
+    def slowly(results):
+        monkeypatch.undo()
+        suite.write_text(texts["tiny"].replace("seed = [0, 1]", "seed = [0, 1, 2]"))
+        assert run(suite).code == 0
+        after_run.update(files_in(folder))
+        return build.build_from(results)
+
+    monkeypatch.setattr(build, "build_from", slowly)
+    done = bench("report", suite, "--out", tmp_path / "out", *style)
+    assert done.code == 2
+    assert "run this command again" in done.err
+    assert files_in(folder) == after_run
+    assert len(tb.load_results(folder).runs) == 18
+
+
+FAILING = """
+import teleport_bench as tb
+from teleport_bench.algorithms.base import Algorithm
+
+@tb.ALGORITHMS.register("failing")
+class Failing(Algorithm):
+    def step(self, state, r):
+        raise OSError(f"cannot use {__file__}")
+"""
+
+
+def test_results_do_not_name_the_home_folder(tmp_path, texts, run, monkeypatch):
+    project = tmp_path / "alice" / "project"
+    project.mkdir(parents=True)
+    monkeypatch.chdir(project)
+    for variable in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(variable, str(project.parent))
+    (project / "plugin.py").write_text(FAILING)
+    (project / "mine.toml").write_text(texts["tiny"].replace('"dsgd"', '"failing"'))
+    done = run(project / "mine.toml", "--plugin", project / "plugin.py")
+    assert done.code == 1
+    files = files_in(tmp_path / "out" / "mine")
+    files["records"] = lzma.decompress(files["records.jsonl.xz"])
+    assert b"cannot use ~" in files["records"]
+    assert [name for name, content in files.items() if b"alice" in content] == []
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("No such file: '/home/bob/data/a.csv'", "No such file: '~/data/a.csv'"),
+        ("in /Users/bob.k", "in ~"),
+        (r"'C:\\Users\\bob\\a.csv' or C:\Users\bob\a", r"'~\\a.csv' or ~\a"),
+        ("https://example.org/home/page", "https://example.org/home/page"),
+    ],
+)
+def test_home_folders_of_other_machines_are_hidden_too(text, expected):
+    assert without_home(text) == expected
