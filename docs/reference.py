@@ -48,7 +48,7 @@ TYPE_NAMES = {int: "integer", float: "number", str: "string", bool: "boolean", A
 DERIVED_FIELDS = {"losses", "scale_note", "search", "run", "others"}
 """Fields that are not keys of a file, since they follow from others."""
 INTERNAL_SETTINGS = {"share", "budget", "storage"}
-"""The settings of a run that nobody has to write. docs/reference/earlier.md describes them."""
+"""The settings of a run that nobody has to write. docs/reference/files.md describes them."""
 ITEM_KEYS = "name where network paper derived assumed caption methods style".split()  # noqa: SIM905
 """The keys that tables, figures and the other items of a report share, and that are listed once."""
 
@@ -283,7 +283,7 @@ def suite_page() -> str:
     page = [
         "# Keys of a suite\n",
         "These are the keys of a suite file, except for a few [internal ones]"
-        "(earlier.md#internal-keys). An unknown key is refused, with its line and the most similar "
+        "(files.md#internal-keys). An unknown key is refused, with its line and the most similar "
         "valid key. The [algorithms](methods.md) and the [other components](components.md) have "
         "their own pages.\n",
     ]
@@ -405,12 +405,11 @@ def api_page() -> str:
             "[components](components.md) with their options, the [commands](commands.md), the "
             "[fields of a record](files.md#a-record), and these names:\n",
             table(("module", "names"), modules),
-            "What is public keeps working in later releases, also under its earlier name, and "
-            "stored results keep opening. The [changelog](../../CHANGELOG.md) lists exceptions "
-            "and corrected results first. Everything else in the packages' modules is internal.\n",
-            "A task of the leaderboard with a version, such as `quadratic-v2`, never changes and "
-            "keeps its stored scores. A name without a version means the latest one, and so does "
-            "`rank` without a task. Name the version to get the same task in later releases.\n",
+            "A program that follows these docs keeps working in the next release, unless users "
+            "gain from a change: the [changelog](../../CHANGELOG.md) then gives the upgrade step. "
+            "Stored results of every release keep opening. All other names are internal.\n",
+            "A task of the leaderboard with a version, such as `quadratic-v3`, never changes. Its "
+            "name without the version means the task that this release has.\n",
         ]
     )
 

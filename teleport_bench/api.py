@@ -14,7 +14,6 @@ from teleport_bench.benchmark.contests import (
     Outcome,
     are_up_to_date,
     notes_on,
-    notes_on_versions,
     plan_contests,
     rank_contests,
     users_methods,
@@ -156,9 +155,9 @@ def rank(
         methods: The names of registered algorithms. By default all that are not built in. One may
             fix options and settings, which are then not searched, as in "diloco:outer_lr=1" or
             `{"name": "diloco", "outer_lr": 1}`.
-        tasks: The names of tasks, or "all". By default those of the newest version that need no
-            download. Your own task is the path of a suite file, or a dict of its keys, which may
-            also have a `name`. The methods that it lists are tuned as its baselines.
+        tasks: The names of tasks, or "all". By default those that need no download. Your own task
+            is the path of a suite file, or a dict of its keys, which may also have a `name`. The
+            methods that it lists are tuned as its baselines.
         out: The folder for the page, the figure, the tables and the records.
         device: "cpu", "cuda", "cuda:N", or "auto" for CUDA if it is available.
         progress: Whether to show progress bars.
@@ -171,7 +170,7 @@ def rank(
             interrupted.
 
     Example:
-        >>> ranking = tb.rank("allreduce", "quadratic-v1", progress=False)
+        >>> ranking = tb.rank("allreduce", "quadratic-v3", progress=False)
         >>> ranking.tables["places"].to_frame()["method"].tolist()
         ['All-reduce SGD (repeated)']
     """
@@ -188,7 +187,7 @@ def rank(
             'tb.load_plugin, or name a built-in one, as in tb.rank("dsgd")'
         )
     contests = plan_contests(names, chosen, Path(out))
-    for note in (*notes_on_versions(written, chosen, Path(out)), *notes_on(contests, chosen)):
+    for note in notes_on(contests, chosen):
         warnings.warn(f"teleport_bench: {note}", TeleportRuntimeWarning, stacklevel=2)
     results: list[Outcome] = []
     for planned in contests:

@@ -44,9 +44,9 @@ def test_shared_keys_are_listed_once_and_internal_ones_on_their_own_page() -> No
     page = (REFERENCE / "suite.md").read_text("utf-8")
     assert page.count("| `where` |") == page.count("| `caption` |") == 1
     settings = page.partition("## [run]")[2].partition("\n## ")[0]
-    earlier = (REFERENCE / "earlier.md").read_text("utf-8")
+    internal = (REFERENCE / "files.md").read_text("utf-8").partition("## Internal keys")[2]
     for key in teleport_bench.RunSpec.model_fields.keys() - {"losses"}:  # it is derived
-        assert (f"| `{key}` |" in settings) != (f"| `{key}` |" in earlier), key
+        assert (f"| `{key}` |" in settings) != (f"| `{key}` |" in internal), key
 
 
 def test_components_and_commands_are_listed() -> None:

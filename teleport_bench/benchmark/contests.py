@@ -114,9 +114,10 @@ def plan_contests(
         works with SGD skips the tasks that have another optimiser.
 
     Raises:
-        UserError: If a method is unknown, cannot run a task, or breaks a rule, or if the data of a
-            task cannot be read.
+        UserError: If a method is unknown, cannot run a task, or breaks a rule, if the data of a
+            task cannot be read, or if the folder has tables that could not be made again.
     """
+    _keep_tables_of_retired_tasks(out)
     read = (each if isinstance(each, Contestant) else Contestant.read(each) for each in methods)
     contestants = {each.name: each for each in read}
     for task in tasks:
@@ -179,30 +180,25 @@ def notes_on(contests: Sequence[Contest], tasks: Sequence[Task]) -> Iterator[str
         )
 
 
-def notes_on_versions(written: Sequence[object], tasks: Sequence[Task], out: Path) -> Iterator[str]:
-    """Yield a note for each task, named without a version, of which the folder only has another."""
-    named = {str(name).removeprefix(f"{GROUP}/") for name in written}
-    stored = _stored_tasks(out)
-    for task in tasks:
-        if isinstance(task, OwnTask) or task.name in named | stored:
-            continue
-        versions = [each.name for each in all_tasks().values() if each.family == task.family]
-        if earlier := [name for name in versions if name in stored - named]:
-            yield (
-                f"{out} has results on {earlier[-1]}, but {task.family} now means {task.name}, "
-                f"which is another task: to stay with your results, name {earlier[-1]}"
-            )
-
-
 def note_on_other_tasks(tasks: Sequence[Task], out: Path) -> str | None:
     """Name the tasks on which a folder has results, but which its new report leaves out."""
-    others = sorted(_stored_tasks(out) - {task.name for task in tasks})
+    others = sorted((_stored_tasks(out) & all_tasks().keys()) - {task.name for task in tasks})
     if not others:
         return None
     return (
         f"{out} also has runs on {', '.join(others)}, which its page and tables now leave out: "
         "name all tasks in one command to report them together, without new runs"
     )
+
+
+def _keep_tables_of_retired_tasks(out: Path) -> None:
+    """Raise UserError if a new ranking would replace the ranks on a task that no longer exists."""
+    for name in sorted(_stored_tasks(out) - all_tasks().keys()):
+        if (out / "tables" / f"{name}.csv").is_file():
+            raise UserError(
+                f"{out} has a ranking on {name}, which is no longer a task, so its tables could "
+                "not be made again: choose another folder with --out"
+            )
 
 
 def _stored_tasks(out: Path) -> set[str]:

@@ -13,16 +13,15 @@ from teleport_bench.benchmark.noise_floor import notes_on_floor
 from teleport_bench.benchmark.ranking import Ranking
 from teleport_bench.benchmark.ranks import Standings, without_case_studies
 from teleport_bench.benchmark.stored_baselines import all_entries
-from teleport_bench.benchmark.tasks import BASELINES, on_leaderboard
+from teleport_bench.benchmark.tasks import BASELINES, all_tasks
 from teleport_bench.report.table import Table, markdown
 
 RULES = "../../docs/results/rules.md"
-EARLIER = "../../docs/reference/earlier.md#version-2-of-the-tasks"
 GUIDE = "../../docs/guides/new-method.md"
 
 
 def leaderboard_files(folder: Path) -> dict[str, bytes]:
-    """Render the leaderboard of the newest version that has any results, and the case studies.
+    """Render the leaderboard of the tasks that have results.
 
     Args:
         folder: The folder with the stored entries, such as `results/leaderboard`. Tasks that were
@@ -36,9 +35,10 @@ def leaderboard_files(folder: Path) -> dict[str, bytes]:
         UserError: If the entries or the results of a task cannot be read.
     """
     entries = all_entries(folder)
-    if not entries:
+    tasks = [task for task in all_tasks().values() if task in entries]
+    if not tasks:
         return {}
-    ranking = Ranking([Standings.of(task, entries[task]) for task in on_leaderboard(entries)])
+    ranking = Ranking([Standings.of(task, entries[task]) for task in tasks])
     files = ranking.files() | {BASELINES: to_json(entries)}
     pages = {"README.md": _front_page(ranking), "methods.md": _page_of_methods(ranking)}
     return files | {name: ("\n\n".join(parts) + "\n").encode() for name, parts in pages.items()}
@@ -77,9 +77,9 @@ def _front_page(ranking: Ranking) -> Iterator[str]:
     if case_studies := ranking.standings[len(main) :]:
         yield "## Case studies"
         yield (
-            f"These costly tasks follow [the rules of version 2]({EARLIER}), and do not count in "
-            "the mean rank. Gossip may use the complete graph, and all seeds share one search, so "
-            "the intervals leave out the variance of tuning."
+            f"These costly tasks have [rules of their own]({RULES}#case-studies), and do not "
+            "count in the mean rank. Gossip may use the complete graph, and all seeds share one "
+            "search, so the intervals leave out the variance of tuning."
         )
     for each in case_studies:
         yield from _section(ranking, each)
@@ -95,8 +95,7 @@ def _section(ranking: Ranking, standings: Standings) -> Iterator[str]:
     task = standings.task
     yield f"### {task.name}"
     yield f"**{task.title}.** {task.source['about'].strip()}"
-    if standings.places:
-        yield " ".join([findings(standings), *notes_on_floor(task)])
+    yield " ".join([findings(standings), *notes_on_floor(task)])
     yield _grid(ranking.tables[task.name])
     if curves := ranking.curves.get(task.name):
         yield f"![The best methods and D-SGD during training](figures/{curves.name}.svg)"

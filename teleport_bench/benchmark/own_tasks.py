@@ -74,21 +74,6 @@ class OwnTask(Task):
         return self.written if isinstance(self.written, str) else self.name
 
     @property
-    def family(self) -> str:
-        """Its name, which has no version."""
-        return self.name
-
-    @property
-    def shares_ranks(self) -> bool:
-        """False: only the tasks of version 1 do."""
-        return False
-
-    @property
-    def charges_all_state(self) -> bool:
-        """False: only our tasks do, from version 3 on."""
-        return False
-
-    @property
     def fixed_update(self) -> None:
         """None: its baselines may have any optimiser, and may clip."""
         return None

@@ -28,9 +28,9 @@ class Ranking:
     """The ranks of methods among the baselines, as `tb.rank` returns them.
 
     Example:
-        >>> ranking = tb.rank("allreduce", "quadratic-v1", progress=False)
+        >>> ranking = tb.rank("allreduce", "quadratic-v3", progress=False)
         >>> sorted(ranking.tables)
-        ['places', 'quadratic-v1', 'scores', 'settings-allreduce', 'tasks']
+        ['places', 'quadratic-v3', 'scores', 'settings-allreduce', 'tasks']
     """
 
     standings: Sequence[Standings]
@@ -49,7 +49,7 @@ class Ranking:
         """The tasks of the leaderboard. The page of a user's method begins with its places."""
         if self._new or any(isinstance(each.task, OwnTask) for each in self.standings):
             return []
-        return [each for each in self.standings if not each.task.shares_ranks]
+        return [*self.standings]
 
     @functools.cached_property
     def tables(self) -> dict[str, Table]:
@@ -79,17 +79,16 @@ class Ranking:
         Returns:
             A row for each task and method, with its `rank`, its mean `score`, the `scores` of its
             seeds, its tuned `settings`, what it has spent, whether it `is_baseline`, and whether
-            it `is_tuned_less` than the baselines for lack of a `search_space`. Except on
-            version 1, `best_rank` and `worst_rank` are the places that the intervals allow, and a
-            reference, such as a method with a server, has no rank. If each seed is tuned on its
-            own, `choices` lists their settings, `settings` are the first of these, and `needs` says
-            whom a node must reach. If the budget has several limits, `limits` names the one that
-            ended each seed's run.
+            it `is_tuned_less` than the baselines for lack of a `search_space`. `best_rank` and
+            `worst_rank` are the places that the intervals allow, and a reference, such as a method
+            with a server, has no rank. If each seed is tuned on its own, `choices` lists their
+            settings, `settings` are the first of these, and `needs` says whom a node must reach. If
+            the budget has several limits, `limits` names the one that ended each seed's run.
 
         Example:
-            >>> frame = tb.rank("allreduce", "quadratic-v1", progress=False).to_frame()
+            >>> frame = tb.rank("allreduce", "quadratic-v3", progress=False).to_frame()
             >>> frame[~frame.is_baseline].task.tolist()
-            ['quadratic-v1']
+            ['quadratic-v3']
         """
         return pd.DataFrame(
             {"task": each.task.name, "method": entry.method, "label": entry.label}
@@ -110,7 +109,7 @@ class Ranking:
             The content of each file, by its path within the folder of the ranking.
 
         Example:
-            >>> "tables/scores.tex" in tb.rank("allreduce", "quadratic-v1", progress=False).files()
+            >>> "tables/scores.tex" in tb.rank("allreduce", "quadratic-v3", progress=False).files()
             True
         """
         files = self.figure.files()

@@ -13,7 +13,7 @@ from typing import get_args
 from teleport_bench.benchmark.contestants import Contestant
 from teleport_bench.benchmark.contests import Contest, suite_of
 from teleport_bench.benchmark.entries import Entry, entries_of, read_entries, to_json
-from teleport_bench.benchmark.tasks import BASELINES, Task, all_tasks, newest
+from teleport_bench.benchmark.tasks import BASELINES, Task, all_tasks
 from teleport_bench.record.store import SUITE_FILE
 from teleport_bench.report import folders
 from teleport_bench.report.results import Results
@@ -48,11 +48,11 @@ def _updated(
     """Return the entries with some new ones, in an order that does not depend on the history."""
     by_key = {entry.key: entry for entry in (*entries.get(task, ()), *new)}
     entries = entries | {task: [by_key[key] for key in sorted(by_key)]}
-    return {each: entries[each] for each in all_tasks().values() if entries.get(each)}
+    return {each: entries[each] for each in (*all_tasks().values(), *entries) if entries.get(each)}
 
 
 def missing_baselines(folder: Path, *, everything: bool = False) -> list[tuple[Task, Contestant]]:
-    """List the methods of the newest tasks that have no valid entry, in the order of their tuning.
+    """List the methods of the tasks that have no valid entry, in the order of their tuning.
 
     Args:
         folder: The folder of the leaderboard, such as `results/leaderboard`.
@@ -63,7 +63,7 @@ def missing_baselines(folder: Path, *, everything: bool = False) -> list[tuple[T
     """
     stored = {} if everything else stored_entries(folder)
     missing = []
-    for task in newest(all_tasks().values()):
+    for task in all_tasks().values():
         done = {entry.key for entry in stored.get(task, ()) if entry.is_up_to_date}
         listed = map(Contestant.listed, task.source["method"])
         for contestant in sorted(listed, key=_place_in_tuning):

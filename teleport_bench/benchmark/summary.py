@@ -18,8 +18,6 @@ HEADS = {"dsgd": "vs. D-SGD", "best": "vs. best"}
 
 def warnings_on(standings: Sequence[Standings]) -> Iterator[str]:
     """Yield what a reader of the summary must know about its ranks."""
-    if any(each.task.shares_ranks for each in standings):
-        yield tables.FIRST_VERSION
     if any(entry.is_reference for _, entry in _new_entries(standings)):
         yield tables.REFERENCES
     yield from tables.warnings_of(standings)

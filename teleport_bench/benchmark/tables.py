@@ -49,12 +49,6 @@ REFERENCES = (
     'as a "reference", and are not ranked.'
 )
 
-FIRST_VERSION = (
-    "Do not rely on the ranks of version 1. Its tasks charge an all-reduce too many latencies. "
-    "Among the synchronous methods, only teleportation_ahead may compute while it sends. Only some "
-    "methods may use momentum. Tuning again moves a rank by up to 16."
-)
-
 SPACE_REMEDY = (
     "Set search_space = {} in its class to search them as the baselines do, and add its own "
     "options there."
@@ -92,9 +86,6 @@ def score_table(standings: Sequence[Standings]) -> Table:
         rows.append([*row, *_tuning_cell(standings, label in less).values()])
     names = [each.task.name for each in standings]
     names += ["tuning"] if less else []
-    first = (
-        "are tied for first" if any(each.places for each in standings) else "share the first rank"
-    )
     return Table(
         "scores",
         f"Scores at equal time, after {'unequal' if less else 'equal'} tuning",
@@ -102,8 +93,8 @@ def score_table(standings: Sequence[Standings]) -> Table:
         ["method", "mean_rank", *names],
         rows,
         [
-            f"Mean ± standard deviation over the seeds. Bold: the methods that {first}. An empty "
-            f"cell was not run.{note_on_mean_ranks(standings)}",
+            "Mean ± standard deviation over the seeds. Bold: the methods that are tied for first. "
+            f"An empty cell was not run.{note_on_mean_ranks(standings)}",
             *warnings_of(standings),
         ],
         bold=frozenset(bold),
@@ -203,9 +194,7 @@ def settings_table(label: str, standings: Sequence[Standings]) -> Table:
 
 
 def notes_on_places(standings: Sequence[Standings]) -> Iterator[str]:
-    """Explain ranges of places and references, and what is wrong with version 1."""
-    if any(each.task.shares_ranks for each in standings):
-        yield FIRST_VERSION
+    """Explain ranges of places and references."""
     if any(each.places for each in standings):
         per_seed = all(each.task.per_seed for each in standings)
         yield f"{PLACES} {OWN_SEARCHES if per_seed else ONE_SEARCH}"

@@ -27,7 +27,7 @@ PACKAGED_DATA = (None, "digits", "mnist5k")
 """The data sets that come with the installation; None is that of a synthetic problem."""
 
 ALL = "all"
-"""The word that stands for the latest version of every task."""
+"""The word that stands for every task."""
 
 CASE_STUDIES = ("cifar10-v2", "language-v2")
 """The tasks that are too costly for a search for each seed. They are shown beside the tasks that
@@ -42,7 +42,7 @@ class Task:
     """A problem, a network, a budget, seeds, a score, and the shared ranges of tuning."""
 
     name: str
-    """The name with the version, such as "quadratic-v1"."""
+    """The name with the version, such as "quadratic-v3"."""
     source: Mapping[str, Any]
     """The parsed suite file, whose methods are the baselines."""
 
@@ -55,21 +55,6 @@ class Task:
     def family(self) -> str:
         """The name without the version."""
         return self.name.rpartition("-v")[0]
-
-    @property
-    def version(self) -> int:
-        """The number of the version."""
-        return int(self.name.rpartition("-v")[2])
-
-    @property
-    def shares_ranks(self) -> bool:
-        """Whether it ranks as version 1 does: ties share a rank, and servers compete."""
-        return self.version == 1
-
-    @property
-    def charges_all_state(self) -> bool:
-        """Whether it refuses moving models that keep values outside of their state."""
-        return self.version >= 3
 
     @property
     def per_seed(self) -> bool:
@@ -175,7 +160,7 @@ class Task:
         Both help on neural networks. But half of the methods cannot use an adaptive optimiser, and
         clipping biases those that correct for heterogeneous data.
         """
-        if self.shares_ranks or self.is_gap:
+        if self.is_gap:
             return None
         run = self.source["run"]
         return run.get("optimizer", "sgd"), run.get("clip", 0.0)
@@ -199,36 +184,23 @@ class Task:
 
 @functools.cache
 def all_tasks() -> dict[str, Task]:
-    """Return every version of every task by name: first those that need no download."""
+    """Return the tasks by name: first those that need no download, and the case studies last."""
     prefix = f"{GROUP}/"
     tasks = [
         Task(name.removeprefix(prefix), tomllib.loads(path.read_text("utf-8")))
         for name, path in built_in().items()
         if name.startswith(prefix)
     ]
-    tasks.sort(key=lambda t: (t.needs_download, t.data is not None, t.family, t.version))
+    tasks.sort(key=lambda t: (t.name in CASE_STUDIES, t.needs_download, bool(t.data), t.family))
     return {task.name: task for task in tasks}
-
-
-def newest(tasks: Iterable[Task]) -> list[Task]:
-    """Return those of the highest version among some tasks."""
-    tasks = list(tasks)
-    version = max((task.version for task in tasks), default=0)
-    return [task for task in tasks if task.version == version]
-
-
-def on_leaderboard(tasks: Iterable[Task]) -> list[Task]:
-    """Return the newest of some tasks, and then the case studies among them."""
-    tasks = list(tasks)
-    return [*dict.fromkeys([*newest(tasks), *(t for t in tasks if t.name in CASE_STUDIES)])]
 
 
 def choose_tasks(names: Iterable[str] = ()) -> list[Task]:
     """Look up tasks.
 
     Args:
-        names: Their names. One without a version means the latest, and "all" the latest of each
-            task. Without any name, those of the newest version that need no download are chosen.
+        names: Their names. The version may be left out, and "all" stands for every task.
+            Without any name, those that need no download are chosen.
 
     Returns:
         Each task once.
@@ -236,16 +208,16 @@ def choose_tasks(names: Iterable[str] = ()) -> list[Task]:
     Raises:
         UserError: If a name is unknown.
     """
-    latest = {task.family: task for task in all_tasks().values()}
-    known = all_tasks() | latest
+    by_family = {task.family: task for task in all_tasks().values()}
+    known = all_tasks() | by_family
     chosen: list[Task] = []
     for written in names:
         name = str(written).removeprefix(f"{GROUP}/")
         if name != ALL and name not in known:
             raise UserError(
-                f"unknown task {brief(name)}{suggest_name(name, latest)}; `teleport-bench list "
-                "tasks` describes all"
+                f"unknown task {brief(name)}{suggest_name(name, by_family)}; the tasks are "
+                f"{', '.join(all_tasks())}"
             )
-        chosen += latest.values() if name == ALL else [known[name]]
-    by_default = (task for task in newest(latest.values()) if not task.needs_download)
+        chosen += all_tasks().values() if name == ALL else [known[name]]
+    by_default = (task for task in all_tasks().values() if not task.needs_download)
     return [*dict.fromkeys(chosen or by_default)]

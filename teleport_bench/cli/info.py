@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
-from teleport_bench.benchmark.tasks import GROUP, all_tasks, on_leaderboard
+from teleport_bench.benchmark.tasks import GROUP, all_tasks
 from teleport_bench.cli import OK
 from teleport_bench.core import registry
 from teleport_bench.core.docstrings import Docstring, describe_arguments
@@ -39,8 +39,7 @@ def first_steps(_: argparse.Namespace) -> int:
 def components(options: argparse.Namespace) -> int:
     """Print the built-in suites, or the suites and components that match all given words.
 
-    A component whose name is one of the words is described in full, with each of its options. An
-    earlier version of a task is only described if its name is one of the words.
+    A component whose name is one of the words is described in full, with each of its options.
     """
     if not options.words and not options.plugins:
         return _print_suites()
@@ -48,8 +47,6 @@ def components(options: argparse.Namespace) -> int:
     listed = {"tasks": _tasks(), "suites": _suites()}
     listed |= {kind.kind: _components(kind, in_full=words) for kind in registry.KINDS}
     plurals = {kind.kind: plural(kind.kind) for kind in registry.KINDS}
-    current = on_leaderboard(all_tasks().values())
-    earlier = [task.name for task in all_tasks().values() if task not in current]
     n_matches = 0
     for kind, entries in listed.items():
         heading = f"\n{kind}" if n_matches else kind
@@ -57,16 +54,11 @@ def components(options: argparse.Namespace) -> int:
             searched = f"{kind} {plurals.get(kind, kind)} {name} {summary}".lower()
             if not all(word in searched for word in words):
                 continue
-            task = name.removeprefix(f"{GROUP}/")
-            if task in earlier and task not in words and name not in words:
-                continue
             if heading:  # only above the first match of its kind
                 print(heading)
                 heading = ""
             _print_entry(name, [summary, *details])
             n_matches += 1
-    if words in (["task"], ["tasks"]):
-        print(f"\nEarlier versions, which still run: {', '.join(earlier)}")
     if not n_matches:
         names = [name for entries in listed.values() for name, *_ in entries]
         sought = " ".join(options.words)

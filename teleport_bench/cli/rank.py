@@ -13,7 +13,6 @@ from teleport_bench.benchmark.contests import (
     are_up_to_date,
     note_on_other_tasks,
     notes_on,
-    notes_on_versions,
     plan_contests,
     rank_contests,
     users_methods,
@@ -60,8 +59,6 @@ def rank(options: argparse.Namespace) -> int:
     tasks = read_tasks(options.tasks)
     has_own_baselines = all(isinstance(task, OwnTask) for task in tasks)
     methods = chosen_methods(options, "rank", may_be_empty=has_own_baselines)
-    for note in notes_on_versions(options.tasks, tasks, options.out):
-        warn(note)
     contests = plan_contests(methods, tasks, options.out)
     for note in notes_on(contests, tasks):
         warn(note)

@@ -338,19 +338,21 @@ def test_rank_repeats_the_search_of_a_baseline_from_the_shipped_settings(make_re
     def gap(spec):
         return abs(math.log(spec.lr * spec.algorithm.get("local_steps", 1) / 0.3)) + spec.momentum
 
-    (quadratic,) = choose_tasks(["quadratic-v1"])
+    (quadratic,) = choose_tasks(["quadratic-v3"])
     source = copy.deepcopy(quadratic.source)
-    source["tune"] |= {"strategy": "climb", "trials": 6, "stages": 2, "seeds": [100, 101, 102]}
+    source["tune"] |= {"per_seed": False, "trials": 6, "stages": 2, "seeds": [100, 101, 102]}
     source["method"] = [{"algorithm": "dsgd"}, {"algorithm": "local_sgd"}]
     together = tb.Suite.from_source("task", source)
     chosen = chosen_by_method(together, tune_by(together, gap, make_record))
 
     entry = contests.baselines(quadratic)[0]
-    shipped = type(entry)(**vars(entry) | {"method": "dsgd", "settings": chosen["dsgd"]})
+    shipped = type(entry)(
+        **vars(entry) | {"method": "dsgd", "settings": chosen["dsgd"], "choices": []}
+    )
     monkeypatch.setattr(contests, "baselines", lambda _: [shipped])
     changed = [
         f"tune.{k}={json.dumps(source['tune'][k])}"
-        for k in ("strategy", "trials", "stages", "seeds")
+        for k in ("per_seed", "trials", "stages", "seeds")
     ]
     load = tb.Suite.load
     monkeypatch.setattr(

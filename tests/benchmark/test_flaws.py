@@ -1,5 +1,6 @@
 """Tables of results warn of the known flaws of their tasks."""
 
+import copy
 import dataclasses
 
 import pytest
@@ -20,12 +21,15 @@ def test_a_task_has_the_warning_if_its_minimum_is_at_the_origin(family):
     assert len(warnings) == (not optimum.any())
 
 
-@pytest.mark.parametrize("name", ["quadratic-v1", "quadratic_torus-v2", "logistic-v2"])
-def test_every_table_with_scores_has_the_warning(name):
-    task = all_tasks()[name]
+@pytest.mark.parametrize("is_drawn", [False, True])
+def test_every_table_with_scores_has_the_warning(is_drawn):
+    name = "quadratic-v3"
+    source = copy.deepcopy(all_tasks()[name].source)
+    source["run"]["problem"]["draw_optimum"] = is_drawn
+    task = Task(name, source)
     first, *others = baselines(task)
     entries = [dataclasses.replace(first, is_baseline=False), *others]
     tables = Ranking([Standings.of(task, entries)]).tables
     for table in ("places", "scores", name):
         has_warning = f"the minimum of {name} lies at the origin" in " ".join(tables[table].notes)
-        assert has_warning == name.startswith("quadratic")
+        assert has_warning != is_drawn

@@ -99,11 +99,11 @@ def register_direction(direction, base="teleportation"):
 
 
 @pytest.mark.parametrize("direction", [in_a_tensor, in_place, in_a_list])
-def test_only_version_3_refuses_values_that_travel_on_self(direction):
+def test_every_task_refuses_values_that_travel_on_self(direction):
     suite = register_direction(direction)
-    with pytest.raises(tb.UserError, match="travel with its models"):
-        check_rules(all_tasks()["quadratic-v3"], suite)
-    check_rules(all_tasks()["quadratic-v2"], suite)
+    for task in ("quadratic-v3", "cifar10-v2"):
+        with pytest.raises(tb.UserError, match="travel with its models"):
+            check_rules(all_tasks()[task], suite)
     assert tb.run(suite.planned()[0].spec).status == "finished"
 
 

@@ -72,11 +72,12 @@ def test_places_agree_with_paired_t_tests():
     ],
 )
 def test_options_of_a_method_are_fixed_and_not_searched(written):
-    (contest,) = plan_contests([written], read_tasks(["quadratic-v1"]), Path("ranking"))
+    (contest,) = plan_contests([written], read_tasks(["quadratic-v3"]), Path("ranking"))
     for run in contest.suite.tuning:
         assert run.spec.algorithm["compressor"]["share"] == 0.5
         assert (run.spec.momentum, run.spec.topology["name"]) == (0.5, "ring")
-    assert set(contest.suite.tuning[0].tuned) == {"lr", "algorithm.consensus_lr"}
+    searched = {"lr", "algorithm.consensus_lr", "accumulate", "schedule.decay"}
+    assert set(contest.suite.tuning[0].tuned) == searched
     assert contest.out.name.startswith("choco_sgd-compressor-")
 
 

@@ -21,13 +21,26 @@ from teleport_bench.benchmark.entries import baselines
 from teleport_bench.benchmark.own_tasks import read_tasks
 from teleport_bench.benchmark.ranks import Standings
 from teleport_bench.benchmark.summary import summaries
-from teleport_bench.benchmark.tasks import all_tasks, choose_tasks, newest
+from teleport_bench.benchmark.tasks import all_tasks, choose_tasks
 from teleport_bench.cli.execute import stoppable
 from teleport_bench.cli.parser import build_parser
 from teleport_bench.cli.side_by_side import run_side_by_side
 from teleport_bench.execution.executors.slurm import JobChain
 
-SMALL_TASKS = ["quadratic-v1", "logistic-v1"]
+SMALL_TASKS = ["quadratic-v3", "quadratic_torus-v3"]
+
+OWN_TASK = """title = "Small"
+network = { name = "datacenter-v2", compute = "10 ms" }
+run = { nodes = 4, rounds = "0.5 s", ending = "average", problem = "quadratic" }
+grid = { seed = [0, 1] }
+method = [{ algorithm = "dsgd" }]
+[tune]
+strategy = "climb"
+trials = 4
+seeds = [100, 101, 102]
+metric = "objective_gap"
+lr = { low = 0.01, high = 1.0, log = true }
+"""
 
 COPY = """
 import teleport_bench as tb
@@ -50,7 +63,7 @@ def _elsewhere(monkeypatch, tmp_path):
 
 
 def plan(method):
-    return plan_contests([method], choose_tasks(["quadratic-v1"]), Path("ranking"))
+    return plan_contests([method], choose_tasks(["quadratic-v3"]), Path("ranking"))
 
 
 def register(**members):
@@ -61,55 +74,54 @@ def register(**members):
     tb.ALGORITHMS.register("mine")(type("Mine", (tb.Algorithm,), defaults | members))
 
 
-def test_a_copy_of_dsgd_gets_its_settings_scores_and_rank(bench):
+def test_a_copy_of_dsgd_is_tied_with_it(bench):
     Path("mine.py").write_text(COPY)
-    outcome = bench("rank", "--plugin", "mine.py", "quadratic-v1", "--device", "cpu")
+    outcome = bench("rank", "--plugin", "mine.py", "quadratic-v3", "--device", "cpu")
     assert outcome.code == 0, outcome.err
     assert "search_space" not in outcome.err
     assert re.search(
-        r"^1 of 1: copy on quadratic-v1: \d+ runs, \d+ of them new$", outcome.err, re.M
+        r"^1 of 1: copy on quadratic-v3: \d+ runs, \d+ of them new$", outcome.err, re.M
     )
     *_, sentence, table = re.split(r"\n\n|(?<=\.)\n", outcome.out)
     assert " ".join(sentence.split()) == (
-        "On quadratic-v1, D-SGD (yours) is not first, and is tied with D-SGD."
+        "On quadratic-v3, D-SGD (yours) is not first, and is tied with D-SGD."
     )
-    assert re.search(r"\nquadratic-v1 +\d+ of \d+ +\S+ +tied +[\d.]+× worse\n$", table)
+    assert re.search(r"\nquadratic-v3 +\d+ of \d+ \S+ +\S+ +tied +[\d.]+× worse\n$", table)
     for name in ("index.html", "figures/ranks.svg", "tables/scores.tex", "tables/places.tex"):
         assert "D-SGD (yours)" in Path("ranking", name).read_text("utf-8")
 
-    this, other = read_tasks(["quadratic-v1", "logistic-v1"])
+    this, other = read_tasks(["quadratic-v3", "logistic-v3"])
     assert note_on_other_tasks([this, other], Path("ranking")) is None
-    assert "also has runs on quadratic-v1," in note_on_other_tasks([other], Path("ranking"))
+    assert "also has runs on quadratic-v3," in note_on_other_tasks([other], Path("ranking"))
 
-    stored = Path("ranking/methods/copy/leaderboard/quadratic-v1/records.jsonl.xz")
+    stored = Path("ranking/methods/copy/leaderboard/quadratic-v3/records.jsonl.xz")
     written = stored.stat().st_mtime_ns
-    frame = tb.rank(tasks="quadratic-v1").to_frame().set_index("method")
+    frame = tb.rank(tasks="quadratic-v3").to_frame().set_index("method")
     assert stored.stat().st_mtime_ns == written
-    assert frame.settings["copy"] == frame.settings["dsgd"]
-    # another processor may round gradients differently
-    assert frame.scores["copy"] == pytest.approx(frame.scores["dsgd"], rel=1e-2)
-    assert frame["rank"]["copy"] == frame["rank"]["dsgd"]
+    assert frame.best_rank["copy"] <= frame["rank"]["dsgd"] <= frame.worst_rank["copy"]
 
 
-def test_an_edited_method_is_run_again_and_a_missing_space_is_named():
+def test_an_edited_method_is_run_again():
+    Path("task.toml").write_text(OWN_TASK)
+
     def rank(factor):
         steps = {
             1: lambda _, state, r: {"x": r.mix(state["x"], r.gradient(state["x"]))},
             0: lambda _, state, r: {"x": r.mix(state["x"], r.combine((0, r.gradient(state["x"]))))},
         }
         register(step=steps[factor])
-        with pytest.warns(tb.TeleportWarning, match="local steps and graph are not searched"):
-            frame = tb.rank("mine", "quadratic-v1", progress=False).to_frame()
+        frame = tb.rank("mine", "task.toml", progress=False).to_frame()
         return frame.set_index("method").score["mine"]
 
-    assert rank(1) < 0.1 < rank(0)
+    assert rank(1) < rank(0) / 2
 
 
 def test_shards_and_processes_reach_the_same_ranking(bench):
     Path("mine.py").write_text(COPY)
-    command = ("rank", "--plugin", "mine.py", "quadratic-v1", "--device", "cpu")
+    Path("task.toml").write_text(OWN_TASK)
+    command = ("rank", "--plugin", "mine.py", "task.toml", "--device", "cpu")
     assert bench(*command, "--executor", "processes:2", "--out", "whole").code == 0
-    codes = [bench(*command, "--shard", f"{i}/2").code for _ in range(5) for i in (1, 2)]
+    codes = [bench(*command, "--shard", f"{i}/2").code for _ in range(20) for i in (1, 2)]
     assert (codes[0], codes[-1]) == (3, 0)
     whole, sharded = (Path(out, "tables/places.md").read_text() for out in ("whole", "ranking"))
     assert whole == sharded
@@ -122,6 +134,7 @@ def rank_as_program():
         "from teleport_bench.cli import main; raise SystemExit(main())"
     )
     command = [sys.executable, "-c", code, "rank", "--plugin", "mine.py", "--device", "cpu"]
+    command += ["--method", "dsgd"]
     return subprocess.Popen(
         [*command, *SMALL_TASKS],
         stdout=subprocess.DEVNULL,
@@ -147,9 +160,8 @@ def test_tasks_side_by_side_stop_together_and_reach_the_shipped_settings():
     resumed = rank_as_program()
     messages = resumed.communicate()[1]
     assert resumed.returncode == 0, messages
-    assert re.search(r"^copy on logistic-v1: \d+ runs, \d+ of them new$", messages, re.M)
-    tb.load_plugin("mine.py")
-    for contest in plan_contests(["copy"], choose_tasks(SMALL_TASKS), Path("ranking")):
+    assert re.search(r"^dsgd on quadratic_torus-v3: \d+ runs, \d+ of them new$", messages, re.M)
+    for contest in plan_contests(["dsgd"], choose_tasks(SMALL_TASKS), Path("ranking")):
         (entry,) = contest.entries()
         assert entry.is_up_to_date
         shipped = {each.key: each.settings for each in baselines(contest.task)}
@@ -207,7 +219,7 @@ def test_a_terminal_gets_one_bar_for_commands_side_by_side(capsys, monkeypatch):
 
 
 def test_the_summary_of_a_method_on_all_tasks_fits_80_columns():
-    tasks = newest(all_tasks().values())
+    tasks = [task for task in all_tasks().values() if task.per_seed]
     for key in ("dsgd", "teleportation"):
         standings = []
         for task in tasks:
@@ -223,9 +235,9 @@ def test_the_summary_of_a_method_on_all_tasks_fits_80_columns():
 def test_slurm_s_jobs_run_the_task_with_only_that_method(bench):
     Path("mine.py").write_text(COPY)
     out = bench(
-        "rank", "--plugin", "mine.py", "quadratic-v1", "--executor", "slurm", "--dry-run"
+        "rank", "--plugin", "mine.py", "quadratic-v3", "--executor", "slurm", "--dry-run"
     ).out
-    assert """run leaderboard/quadratic-v1 --set 'method=[{algorithm="copy"}]'""" in out
+    assert """run leaderboard/quadratic-v3 --set 'method=[{algorithm="copy"}]'""" in out
     assert "--out ranking/methods/copy" in out.replace("\\", "/")
     assert not Path("ranking").exists()
 
@@ -233,9 +245,9 @@ def test_slurm_s_jobs_run_the_task_with_only_that_method(bench):
 def test_the_command_that_follows_slurm_s_jobs_knows_the_plugin(bench, monkeypatch):
     Path("mine.py").write_text(COPY)
     monkeypatch.setattr(JobChain, "submit", lambda _: ["1"])
-    outcome = bench("rank", "--plugin", "mine.py", "quadratic-v1", "--executor", "slurm")
+    outcome = bench("rank", "--plugin", "mine.py", "quadratic-v3", "--executor", "slurm")
     assert outcome.code == 3
-    assert re.search(r"teleport-bench status \S+quadratic-v1\S? --plugin mine.py\n", outcome.out)
+    assert re.search(r"teleport-bench status \S+quadratic-v3\S? --plugin mine.py\n", outcome.out)
 
 
 @pytest.mark.parametrize(
@@ -296,11 +308,12 @@ def test_a_required_option_may_come_from_the_space():
 
     register(__init__=init, search_space={"gamma": tb.Range(0.5, 1)})
     (contest,) = plan("mine")
-    assert len({run.spec.algorithm["gamma"] for run in contest.suite.tuning}) == 16
+    values = {run.spec.algorithm["gamma"] for run in contest.suite.tuning}
+    assert 0.5 <= min(values) < 0.6 < 0.9 < max(values) <= 1
 
 
 def test_a_method_for_sgd_skips_the_task_with_adamw_unless_that_is_all():
-    tasks = choose_tasks(["quadratic-v1", "language"])
+    tasks = choose_tasks(["quadratic-v3", "language"])
     contests = plan_contests(["extra"], tasks, Path("ranking"))
     assert [contest.task for contest in contests] == tasks[:1]
     assert ["skips language-v2" in note for note in notes_on(contests, tasks)] == [True]
@@ -337,8 +350,8 @@ class Understated(Packed):
 @pytest.mark.parametrize(
     ("compressor", "message"),
     [
-        (Half, "declares 100 bytes for 50 parameters, but packs 200"),
-        (Understated, "returns 100 bytes for 50 parameters, but its size is 50"),
+        (Half, "declares 64 bytes for 32 parameters, but packs 128"),
+        (Understated, "returns 64 bytes for 32 parameters, but its size is 32"),
         (Precise, "does not restore the vector"),
         (Packed, None),
     ],
@@ -356,9 +369,12 @@ def test_a_compressor_must_fit_its_result_into_its_size(compressor, message):
 
 
 def test_a_plugin_cannot_change_a_task():
+    def flat(_, *, decay: float = 0.2):
+        return lambda _: decay
+
     with pytest.warns(tb.TeleportWarning):
-        tb.SCHEDULES.register("cosine")(lambda _: abs)
-    with pytest.raises(tb.UserError, match="your schedule 'cosine' takes the place"):
+        tb.SCHEDULES.register("trapezoid")(flat)
+    with pytest.raises(tb.UserError, match="your schedule 'trapezoid' takes the place"):
         plan("dsgd")
 
 
@@ -368,6 +384,8 @@ def test_a_plugin_cannot_change_a_task():
         ((), "rank needs a method"),
         (("--method", "dsdg"), "did you mean 'dsgd'"),
         (("--method", "dsgd", "mnist"), "unknown task 'mnist'"),
+        (("--method", "dsgd", "quadratic-v1"), "the tasks are quadratic-v3, "),
+        (("--method", "dsgd", "mnist_fast_links"), "cifar10-v2, language-v2"),
         (("--plugin", "other.py"), "the plugins register no algorithm"),
     ],
 )

@@ -1,4 +1,4 @@
-"""Methods share a rank unless a paired test tells them apart."""
+"""Ranks, their ranges, and the mean rank over tasks."""
 
 import itertools
 import statistics
@@ -12,8 +12,9 @@ from teleport_bench.benchmark.ranking import Ranking
 from teleport_bench.benchmark.ranks import Standings, mean_ranks
 from teleport_bench.benchmark.tables import warnings_of
 from teleport_bench.benchmark.tasks import all_tasks
+from teleport_bench.report.ranks import shared_ranks
 
-ACCURACY, GAP = all_tasks()["fashion_slow_links-v1"], all_tasks()["quadratic-v1"]
+ACCURACY, GAP = all_tasks()["fashion_slow_links-v3"], all_tasks()["quadratic-v3"]
 
 
 def entry(label, scores, outdated=()):
@@ -23,25 +24,26 @@ def entry(label, scores, outdated=()):
 
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("task", [ACCURACY, GAP], ids=["accuracy", "gap"])
-def test_a_new_rank_begins_where_scipy_s_paired_test_finds_a_difference(task, seed):
+def test_a_new_shared_rank_begins_where_scipy_s_paired_test_finds_a_difference(task, seed):
     rng = np.random.default_rng(seed)
     values = rng.normal(size=(12, 1)) + 3 * rng.normal(size=5) + 0.4 * rng.normal(size=(12, 5))
     scores = np.exp(-values) if task is GAP else values
-    standings = Standings.of(task, [entry(str(i), row.tolist()) for i, row in enumerate(scores)])
-    order = [int(each.label) for each in standings.entries]
+    results = {str(i): entry(str(i), row.tolist()).results(task) for i, row in enumerate(scores)}
+    ranks = shared_ranks(results, task.metric)
+    order = [*map(int, ranks)]
     assert order == np.argsort(-task.metric.sign * scores.mean(1)).tolist()
     leader, rank = order[0], 1
     for position, i in enumerate(order[1:], 2):
         if stats.ttest_rel(values[leader], values[i], alternative="greater").pvalue < 0.025:
             leader, rank = i, position
-        assert standings.ranks[str(i)] == rank
+        assert ranks[str(i)] == rank
 
 
 @pytest.mark.parametrize(("factor", "second"), [(1 + 2e-7, "2 (1 to 2)"), (1.001, "2")])
 def test_a_method_is_not_behind_one_that_it_only_differs_from_by_rounding(factor, second):
     gaps = np.array([0.002, 0.003, 0.0025, 0.004, 0.001])
     entries = [entry("simple", gaps), entry("reduced", factor * gaps)]
-    assert Standings.of(all_tasks()["quadratic-v2"], entries).describe("reduced") == second
+    assert Standings.of(GAP, entries).describe("reduced") == second
 
 
 def test_equal_methods_share_a_rank_and_one_diverged_seed_ranks_last():
@@ -52,16 +54,8 @@ def test_equal_methods_share_a_rank_and_one_diverged_seed_ranks_last():
     assert ranks == {"a": 1, "copy": 1, "poor": 3, "lost": 5, "unstable": 5}
 
 
-def test_a_task_with_a_selection_of_methods_does_not_count_for_the_mean_rank():
-    def standings(labels):
-        return Standings.of(GAP, [entry(name, [i + 1.0, i + 1.0]) for i, name in enumerate(labels)])
-
-    means = mean_ranks([standings("abcde"), standings("badc"), standings("eab")])
-    assert means == {"a": 1.5, "b": 1.5, "c": 3.5, "d": 3.5, "e": 5}
-
-
 def test_a_sample_of_the_methods_gives_their_mean_rank_on_average():
-    task = all_tasks()["quadratic-v2"]
+    task = GAP
     entries = [entry(name, [i + 1.0, i + 1.0]) for i, name in enumerate("abcdefg")]
     whole = Standings.of(task, entries)
     for position in range(3):
@@ -76,7 +70,7 @@ def test_a_sample_of_the_methods_gives_their_mean_rank_on_average():
 def test_a_last_place_among_few_methods_counts_for_the_mean_rank():
     def standings(labels):
         entries = [entry(name, [i + 1.0, i + 1.0]) for i, name in enumerate(labels)]
-        return Standings.of(all_tasks()["quadratic-v2"], entries)
+        return Standings.of(GAP, entries)
 
     both = [standings("abcdefg"), standings("bca")]
     assert [*mean_ranks(both).items()][:3] == [("b", 2), ("a", 3.5), ("c", 3.5)]
@@ -86,7 +80,6 @@ def test_a_last_place_among_few_methods_counts_for_the_mean_rank():
 
 def test_a_baseline_that_a_correction_affects_is_named():
     standings = Standings.of(GAP, [entry("a", [1.0, 2.0], ["sums were rounded"])])
-    flaw, warning = warnings_of([standings])
-    assert "lies at the origin" in flaw
-    assert "a on quadratic-v1 may be wrong" in warning
+    (warning,) = warnings_of([standings])
+    assert "a on quadratic-v3 may be wrong" in warning
     assert "by which sums were rounded" in warning

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import teleport_bench as tb
-from teleport_bench.benchmark.contests import notes_on, notes_on_versions, plan_contests
+from teleport_bench.benchmark.contests import notes_on, plan_contests
 from teleport_bench.benchmark.own_tasks import read_tasks
 
 OUT = Path("ranking")
@@ -199,23 +199,12 @@ def test_unequal_tuning_is_shown_in_the_summary_and_with_the_row():
     assert "tuned less" in ranking.figure.caption
 
 
-@pytest.mark.parametrize(
-    ("stored", "written", "is_noted"),
-    [
-        (["quadratic-v1"], ["quadratic"], True),
-        (["quadratic-v1"], [], True),
-        (["quadratic-v1"], ["all"], True),
-        (["quadratic-v1"], ["quadratic-v1"], False),
-        (["quadratic-v1"], ["leaderboard/quadratic-v3"], False),
-        (["quadratic-v1"], ["logistic"], False),
-        (["quadratic-v1", "quadratic-v3"], ["quadratic"], False),
-        ([], ["quadratic"], False),
-    ],
-)
-def test_another_version_in_the_folder_is_named(stored, written, is_noted):
-    for name in stored:
-        folder = OUT / "methods" / "mine" / "leaderboard" / name
-        folder.mkdir(parents=True)
-        (folder / "suite.json").touch()
-    notes = [*notes_on_versions(written, read_tasks(written), OUT)]
-    assert [note.endswith("name quadratic-v1") for note in notes] == [True] * is_noted
+def test_the_ranking_on_a_task_that_no_longer_exists_is_not_replaced():
+    folder = OUT / "methods" / "mine" / "leaderboard" / "quadratic-v1"
+    folder.mkdir(parents=True)
+    (folder / "suite.json").touch()
+    assert plan_contests(["dsgd"], read_tasks(["quadratic"]), OUT)  # records alone are safe
+    (OUT / "tables").mkdir()
+    (OUT / "tables" / "quadratic-v1.csv").touch()
+    with pytest.raises(tb.UserError, match=r"ranking on quadratic-v1, .* another folder"):
+        tb.rank("dsgd", "quadratic", OUT)

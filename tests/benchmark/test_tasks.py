@@ -11,9 +11,10 @@ from teleport_bench.benchmark.contestants import Contestant
 from teleport_bench.benchmark.contests import suite_of
 from teleport_bench.benchmark.entries import baselines, baselines_file, load_as_ranked
 from teleport_bench.benchmark.leaderboard import leaderboard_files
+from teleport_bench.benchmark.own_tasks import OwnTask
 from teleport_bench.benchmark.ranking import Ranking
 from teleport_bench.benchmark.ranks import Standings, advantage, mean_ranks
-from teleport_bench.benchmark.tasks import FIXED_GRAPH, all_tasks, choose_tasks, newest
+from teleport_bench.benchmark.tasks import CASE_STUDIES, FIXED_GRAPH, all_tasks, choose_tasks
 from teleport_bench.conditions.node_values import of_nodes
 from teleport_bench.core.metrics import after_ending
 from teleport_bench.record.corrections import LATEST
@@ -27,24 +28,7 @@ from teleport_bench.spec.run import id_of
 RESULTS = Path(__file__).parents[2] / "results" / "leaderboard"
 
 PINNED = {
-    "quadratic-v1": ("73f5a6fd3a42", "f6afbbd6d4ad"),
-    "quadratic_256-v1": ("c632dcd0ce93", "2f4b1d2c7fca"),
-    "logistic-v1": ("8812cdc1de74", "2ec6f701fc01"),
-    "mnist_fast_links-v1": ("742777e51f37", "fb4932025b60"),
-    "cifar10-v1": ("a47951ef03f4", "d9a564102c03"),
-    "fashion_homogeneous-v1": ("4372f1fbdf77", "b5e1d6a58db6"),
-    "fashion_slow_links-v1": ("d6634b4f832e", "e6c94deb110a"),
-    "fashion_slow_machines-v1": ("b7dd5b3c1c34", "eb4f8e571cf6"),
-    "language-v1": ("6dea32e71d84", "a404cd6dd45e"),
-    "quadratic-v2": ("1b2f42f62048", "899b79dcc81f"),
-    "quadratic_256-v2": ("e54ffa94c5a3", "a79447ae20f0"),
-    "quadratic_torus-v2": ("a5069044bbae", "ed4c2cea9e68"),
-    "logistic-v2": ("4166727ad987", "31e9ed34a57d"),
-    "logistic_ring-v2": ("9acc8b2afcab", "23e750822a30"),
     "cifar10-v2": ("243b5fbafe6d", "e26c333b4393"),
-    "fashion_irregular-v2": ("44613615549f", "0a5a00280a08"),
-    "fashion_slow_links-v2": ("964b0ce500d8", "5189db1e78c3"),
-    "fashion_slow_machines-v2": ("02199aef3b44", "8158241281d6"),
     "language-v2": ("09d2b0ae6c0a", "8a6bbd85a07b"),
     "quadratic-v3": ("4b51f354f5b3", "3ce4e04ce139"),
     "quadratic_torus-v3": ("5d1243aa016d", "8bac2ecad2d7"),
@@ -60,9 +44,9 @@ defaults and the rounds that the budget pays for. To change a task, add a new ve
 """
 
 each_task = pytest.mark.parametrize("task", all_tasks().values(), ids=list(all_tasks()))
-SECOND = [task for task in all_tasks().values() if task.version == 2]
-THIRD = newest(all_tasks().values())
-WITH_PARENTS = [task for task in SECOND + THIRD if "start" not in task.source["tune"]]
+STUDIES = choose_tasks(CASE_STUDIES)
+MAIN = [task for task in all_tasks().values() if task not in STUDIES]
+WITH_PARENTS = [task for task in STUDIES + MAIN if "start" not in task.source["tune"]]
 
 
 def each_of(tasks):
@@ -95,12 +79,11 @@ def test_a_version_never_changes_and_gives_dsgd_300_rounds(task):
     assert set(task.source) == {"title", "about", "method", "table", *task.fixed}
 
 
-def test_no_version_is_removed_and_several_need_no_download():
+def test_all_tasks_are_pinned_and_several_need_no_download():
     assert set(all_tasks()) == set(PINNED)
     assert len(choose_tasks()) >= 3
-    assert {task.version for task in choose_tasks()} == {3}
+    assert all(task.per_seed for task in choose_tasks())
     assert choose_tasks(["quadratic", "leaderboard/quadratic-v3"]) == [all_tasks()["quadratic-v3"]]
-    assert choose_tasks(["mnist_fast_links"]) == [all_tasks()["mnist_fast_links-v1"]]
     with pytest.raises(tb.UserError, match="did you mean 'quadratic'"):
         choose_tasks(["quadratik"])
 
@@ -117,9 +100,7 @@ def test_each_listed_method_has_five_scores_and_the_best_ones_differ(task):
     assert {entry.key for entry in entries} == listed
     assert {len(entry.scores) for entry in entries} == {5}
     assert not any("failed" in entry.states for entry in entries)
-    # its rounds were planned by an earlier clock
-    outdated = {"teleportation_ahead"} if task.version == 1 else set()
-    assert {entry.method for entry in entries if entry.outdated} == outdated & listed
+    assert not any(entry.outdated for entry in entries)
     # A task whose ten best methods cannot be told apart must warn of its places.
     n_compared = None if "Do not rely on its places" in task.source["about"] else 10
     best, *others = Standings.of(task, entries).entries[:n_compared]
@@ -157,7 +138,7 @@ def test_a_new_method_starts_from_all_tuned_settings_of_dsgd(task):
         assert start == settings | {"algorithm.local_steps": 1}
 
 
-@each_of(SECOND)
+@each_of(STUDIES)
 def test_a_method_without_a_search_space_searches_the_schedules_of_the_baselines(task):
     members = {"search_space": None}
     tb.ALGORITHMS.register("bare")(type("Bare", (tb.ALGORITHMS["dsgd"].component,), members))
@@ -173,10 +154,11 @@ def test_a_method_without_a_search_space_searches_the_schedules_of_the_baselines
 
 @pytest.mark.parametrize(("method", "contained"), CONTAINS.items())
 def test_each_method_starts_from_the_tuned_method_that_it_contains(method, contained):
-    (task,) = choose_tasks(["quadratic-v2"])
-    suite = suite_of(Contestant.read(method), task, baselines(task))
-    run = suite.planned()[0]
-    (entry,) = (entry for entry in baselines(task) if entry.key == contained)
+    (task,) = choose_tasks(["quadratic"])
+    entries = [dataclasses.replace(entry, choices=[]) for entry in baselines(task)]
+    task = OwnTask.read(task.source | {"tune": task.source["tune"] | {"per_seed": False}})
+    run = suite_of(Contestant.read(method), task, entries).planned()[0]
+    (entry,) = (entry for entry in entries if entry.key == contained)
     assert run.strategy.source_of_start(Entrant(run.cell, "local_sgd", {}), []) == entry.settings
 
 
@@ -194,7 +176,7 @@ def test_the_task_logistic_lists_every_method_that_repeats_no_other():
     assert built_in - listed == {"sgp", "dadam", "teleportation_walk", *on_devices}
 
 
-@each_of(SECOND)
+@each_of(STUDIES)
 def test_servers_are_references_and_every_entry_has_a_curve(task):
     standings = Standings.of(task, baselines(task))
     assert standings.describe("SGD on a server") == "reference"
@@ -204,8 +186,8 @@ def test_servers_are_references_and_every_entry_has_a_curve(task):
     assert len(standings.entry("D-SGD").curve) >= 15
 
 
-@each_of(THIRD)
-def test_all_tasks_of_version_3_have_one_protocol(task):
+@each_of(MAIN)
+def test_all_main_tasks_have_one_protocol(task):
     tune = task.source["tune"]
     keys = {key for key in tune if not is_tuned_setting(key)} - {"start", "max_rise"}
     assert keys == {"strategy", "per_seed", "trials", "seeds", "metric"}
@@ -233,12 +215,12 @@ def test_the_runs_on_devices_keep_both_limits_and_name_the_one_that_ended_them()
     assert (limits["D-SGD"], limits["One random walk"]) == ("gradients", "time")
 
 
-def test_case_studies_only_count_in_a_mean_rank_of_version_2():
+def test_case_studies_only_count_in_a_mean_rank_of_their_own():
     def means(*names):
         return mean_ranks([Standings.of(task, baselines(task)) for task in choose_tasks(names)])
 
     assert means("quadratic", "cifar10") == means("quadratic")
-    assert means("quadratic-v2", "cifar10") != means("quadratic-v2")
+    assert means("language", "cifar10") != means("language")
 
 
 def test_a_listed_variant_is_ranked_with_the_ranges_that_its_task_gives_it():
@@ -249,13 +231,11 @@ def test_a_listed_variant_is_ranked_with_the_ranges_that_its_task_gives_it():
 
 
 def marked_by_cost(task):
-    # version 3 trains on the same images, and the convex tasks cover the protocol of version 2
-    is_repeated = task.needs_download and task not in THIRD
-    mark = pytest.mark.slow if is_repeated or "short_trials" in task.source["tune"] else ()
+    mark = pytest.mark.slow if task in STUDIES else ()
     return pytest.param(task, id=task.name, marks=mark)
 
 
-@pytest.mark.parametrize("task", [*map(marked_by_cost, SECOND + THIRD)])
+@pytest.mark.parametrize("task", [*map(marked_by_cost, STUDIES + MAIN)])
 def test_the_shipped_settings_give_the_shipped_scores(task, require_data):
     """Otherwise delete the method's lines of baselines.json, and `run leaderboard`."""
     if task.data == "kjv":
@@ -288,24 +268,22 @@ def test_the_pages_follow_from_the_shipped_scores():
     assert check(RESULTS, leaderboard_files(RESULTS)) == []
 
 
-@pytest.mark.parametrize(
-    ("name", "is_baseline", "has_findings"),
-    [("quadratic-v2", True, True), ("quadratic-v2", False, False), ("quadratic-v1", True, False)],
-)
-def test_the_page_of_the_leaderboard_begins_with_the_findings(name, is_baseline, has_findings):
-    task = all_tasks()[name]
+@pytest.mark.parametrize("is_baseline", [True, False])
+def test_the_page_of_the_leaderboard_begins_with_the_findings(is_baseline):
+    task = all_tasks()["quadratic-v3"]
     best, *others = Standings.of(task, baselines(task)).entries
     best = dataclasses.replace(best, label="A <b> & B", is_baseline=is_baseline)
     page = Ranking([Standings.of(task, [best, *others])]).files()["index.html"].decode()
     beginning = page[page.index("<body>") : page.index("<figure")]
     for text in (
         "What was found",
-        "A &lt;b&gt; &amp; B, TELEPORTATION (ahead) and 2 others",
+        "first, or tied for first",
         f"1 convex task, and for the {1 + len(others)} methods that a task lists below.",
         "rank of TELEPORTATION",
-        "12 of 36, tied with D-SGD",
     ):
-        assert (text in beginning) == has_findings
+        assert (text in beginning) == is_baseline
+    assert "A &lt;b&gt; &amp; B" in beginning
+    assert "A <b>" not in page
 
 
 def test_the_page_sets_the_code_in_the_text_of_a_task():

@@ -20,14 +20,13 @@ COUNTS_OF_NODES = ("active", "algorithm.sampled", "algorithm.group_size", "algor
 
 
 def entries():
-    """Yield all entries. Those of earlier versions are slow if they only bring other numbers."""
-    tasks = sorted(all_tasks().values(), key=lambda task: -task.version)
+    """Yield all entries. Those of the case studies are slow if they only bring other numbers."""
     covered = set()
-    for task in tasks:
+    for task in all_tasks().values():
         for entry in baselines(task):
             if not tb.ALGORITHMS[entry.method].component.asynchronous:
                 choices = choices_of(task, entry)
-                is_repeated = task.version < tasks[0].version and choices <= covered
+                is_repeated = not task.per_seed and choices <= covered
                 covered |= choices
                 marks = pytest.mark.slow if is_repeated else ()
                 yield pytest.param(task, entry, id=f"{task.name}-{entry.key}", marks=marks)
@@ -92,16 +91,16 @@ def test_an_entry_runs_as_it_was_ranked(task, entry, together, monkeypatch):
 
 
 def test_launch_reproduces_a_shipped_score_without_tuning(bench, tmp_path):
-    task = all_tasks()["quadratic-v1"]
+    task = all_tasks()["quadratic-v3"]
     (entry,) = (each for each in baselines(task) if each.method == "teleportation")
-    options = "--method", entry.label, "--set", "grid.seed=[1]", "--processes", 2
+    options = "--method", entry.label, "--set", "grid.seed=[0]", "--processes", 2
     done = bench("launch", task.suite, *options, "--out", tmp_path)
     assert done.code == 0, done.err
     (record,) = Store(tmp_path / f"{task.suite}-real").every()
     assert record.made.network.form == "fused"
-    assert record.final(task.averaged_score) == pytest.approx(entry.scores[1], rel=1e-3)
+    assert record.final(task.averaged_score) == pytest.approx(entry.scores[0], rel=1e-3)
 
 
 def test_a_changed_task_has_no_shipped_settings():
-    assert load_as_ranked("leaderboard/quadratic-v1", ["nodes=8"], "full") is None
+    assert load_as_ranked("leaderboard/quadratic-v3", ["nodes=8"], "full") is None
     assert load_as_ranked("demo", [], "full") is None

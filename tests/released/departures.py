@@ -4,7 +4,28 @@ Each entry needs its upgrade step or its correction in CHANGELOG.md. An entry th
 difference fails its test.
 """
 
-CHANGED: dict[str, str] = {}
+RETIRED = "The tasks of version 1, and of version 2 except the case studies, gave misleading ranks."
+FIRST_TASKS = """quadratic quadratic_256 logistic mnist_fast_links cifar10 fashion_homogeneous
+fashion_slow_links fashion_slow_machines language"""
+SECOND_TASKS = """quadratic quadratic_256 quadratic_torus logistic logistic_ring fashion_irregular
+fashion_slow_links fashion_slow_machines"""
+
+CHANGED: dict[str, str] = {
+    **{
+        f"{place}{task}-v1:": RETIRED
+        for place in ("suite name leaderboard/", "programs, tasks, ")
+        for task in FIRST_TASKS.split()
+    },
+    **{
+        f"{place}{task}-v2:": RETIRED
+        for place in (
+            "suite name leaderboard/",
+            "programs, tasks_v2, ",
+            "programs, shipped_scores, ",
+        )
+        for task in SECOND_TASKS.split()
+    },
+}
 """What programs get otherwise than from the latest release. A new release empties it."""
 
 CORRECTED: dict[str, str] = {
@@ -16,5 +37,9 @@ CORRECTED: dict[str, str] = {
         ),
         "SCAFFOLD's two vectors were charged two round trips, although they travel together.",
     ),
+    **{
+        f"9f1a6881, ranking_folder, {part}:": f"It cannot be ranked again. {RETIRED}"
+        for part in ("stored", "anew", "files")
+    },
 }
-"""What is computed from stored records, and was wrong."""
+"""What is computed from stored records, and was wrong or is no longer computed."""

@@ -22,7 +22,7 @@ PROGRAMS = {
     "peers/convex_peers.py": (["--repeats=1"], "least_squares"),
     "peers/decent_bench_rates.py": ([], "gradients a CPU second"),
     "peers/jax_peer.py": (["without noise"], "without noise"),
-    "studies/aids.py": (["quadratic-v1", PLUGIN, "--methods=decayed"], "beats all"),
+    "studies/aids.py": (["quadratic", PLUGIN, "--methods=decayed"], "beats all"),
     "studies/asynchronous.py": (["--repetitions=1"], "swift"),
     "studies/cpu_paths.py": (["--sizes=small", "--turns=1"], "over the fastest"),
     "studies/devices.py": (["--gradients=64"], "on_fast_phones"),

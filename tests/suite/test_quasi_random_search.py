@@ -352,7 +352,7 @@ def test_a_declared_space_that_overrides_run_gives_a_warning(write, setting, met
 
 
 def test_our_own_tasks_give_no_such_warnings():
-    suite = tb.Suite.load("leaderboard/quadratic-v1", ['method=[{algorithm="allreduce"}]'])
+    suite = tb.Suite.load("leaderboard/quadratic-v3", ['method=[{algorithm="allreduce"}]'])
     assert not suite.search_warnings
 
 

@@ -1,12 +1,10 @@
 """One declaration gives each method its wide space, and the one that stored suites have."""
 
-import tomllib
 from pathlib import Path
 
 import pytest
 
 import teleport_bench as tb
-from teleport_bench.spec.run import id_of
 from teleport_bench.suite.spaces import with_search_spaces
 
 ROOT = Path(__file__).parents[2]
@@ -33,26 +31,6 @@ def source_of(algorithm, *, wide, **run):
 def space_of(algorithm, **more):
     tune = source_of(algorithm, **more)["method"][0]["tune"]
     return {key: tune[key] for key in tune if key not in ("simpler", "usual")}
-
-
-STORED_SPACES = {
-    "cifar10-v1": "360d6fee7a28",
-    "fashion_homogeneous-v1": "f6d6e06615bf",
-    "fashion_slow_links-v1": "5b6f671aa491",
-    "fashion_slow_machines-v1": "78edb29bbb29",
-    "language-v1": "25ce1e70da62",
-    "logistic-v1": "da0accc89af2",
-    "mnist_fast_links-v1": "27dde5be0d9c",
-    "quadratic-v1": "8395ed5840d1",
-    "quadratic_256-v1": "0bdc6d744edf",
-}
-"""A hash of the methods with their spaces, as release 0.3.0 stored them with its results."""
-
-
-@pytest.mark.parametrize("task", STORED_SPACES)
-def test_the_leaderboard_keeps_its_stored_spaces(task):
-    written = tomllib.loads((ROOT / f"suites/leaderboard/{task}.toml").read_text("utf-8"))
-    assert id_of({"method": with_search_spaces(written)["method"]}) == STORED_SPACES[task]
 
 
 def test_only_the_wide_space_has_the_additions():

@@ -10,46 +10,17 @@ from pathlib import Path
 import teleport_bench as tb
 from pinned.common import ROOT, command
 
-TASKS = [
-    "quadratic",
-    "quadratic_256",
-    "logistic",
-    "mnist_fast_links",
-    "cifar10",
-    "fashion_homogeneous",
-    "fashion_slow_links",
-    "fashion_slow_machines",
-    "language",
-]
-TASKS_V2 = [
-    "quadratic",
-    "quadratic_256",
-    "quadratic_torus",
-    "logistic",
-    "logistic_ring",
-    "cifar10",
-    "fashion_irregular",
-    "fashion_slow_links",
-    "fashion_slow_machines",
-    "language",
-]
-TASKS_V3 = [
-    "quadratic",
-    "quadratic_torus",
-    "logistic",
-    "logistic_ring",
-    "devices",
-    "fashion_irregular",
-    "fashion_slow_links",
-    "fashion_slow_machines",
-]
 CONTESTANTS = ("own_lazy", "diloco:outer_lr=1,momentum=0")
 
 
-def tasks(names=tuple(f"{task}-v1" for task in TASKS)):
+def names_of(version):
+    return [path.stem for path in sorted(ROOT.glob(f"suites/leaderboard/*-v{version}.toml"))]
+
+
+def tasks(version=1):
     """A version of a task never changes, and keeps its name."""
     listed, found = command("list", "tasks"), {}
-    for name in names:
+    for name in names_of(version):
         source = tomllib.loads((ROOT / f"suites/leaderboard/{name}.toml").read_text("utf-8"))
         fixed = {key: source[key] for key in ("network", "run", "grid", "tune")}
         present = [sorted(table) for table in fixed.values()]  # here an addition is a change too
@@ -58,11 +29,11 @@ def tasks(names=tuple(f"{task}-v1" for task in TASKS)):
 
 
 def tasks_v2():
-    return tasks([f"{task}-v2" for task in TASKS_V2])
+    return tasks(2)
 
 
 def tasks_v3():
-    return tasks([f"{task}-v3" for task in TASKS_V3])
+    return tasks(3)
 
 
 def shipped():
@@ -72,9 +43,9 @@ def shipped():
     return json.loads(file.read_text("utf-8"))["entries"]
 
 
-def shipped_scores(names=tuple(f"{task}-v2" for task in TASKS_V2)):
+def shipped_scores(version=2):
     """The baselines with which `rank` compares, and from which climbs start."""
-    found = {name: {} for name in names}
+    found = {name: {} for name in names_of(version)}
     for entry in shipped():
         if entry["task"] in found:
             scores = [score for score in entry["scores"] if score is not None]
@@ -88,7 +59,7 @@ def shipped_scores(names=tuple(f"{task}-v2" for task in TASKS_V2)):
 
 
 def shipped_scores_v3():
-    return shipped_scores([f"{task}-v3" for task in TASKS_V3])
+    return shipped_scores(3)
 
 
 def repeated_baselines():
@@ -108,30 +79,14 @@ def repeated_baselines():
     return found
 
 
-def rank(folder):
-    return tb.rank("own_damped", "quadratic-v1", folder, device="cpu", progress=False)
-
-
-def standings(ranking):
-    """The scores and tuned settings. Ranks are left out, since more baselines move them."""
-    frame = ranking.to_frame()
-    entries = frame.set_index("method")[["score", "settings", "rounds", "is_baseline"]]
-    names = dict.fromkeys([*frame, *ranking.tables], True)
-    return entries.to_dict("index") | {"columns and tables": names}
-
-
 def ranking_folder(kept):
-    """The stored ranking needs no run, and a new one gives the same."""
+    """A ranking on a task that no longer exists keeps its tables, and its records open."""
     folder = shutil.copytree(kept / "ranking", Path("ranking"))
-    before = {path: path.read_bytes() for path in folder.rglob("records.*")}
-    found = {"stored": standings(rank(folder))}
-    command("rank", "quadratic-v1", "--method", "own_damped", "--device", "cpu")
-    found["records are kept"] = all(path.read_bytes() == was for path, was in before.items())
+    before = {path: path.read_bytes() for path in folder.rglob("*.*")}
+    command("rank", "quadratic", "--method", "own_damped", "--device", "cpu", code=2)
+    is_kept = all(path.read_bytes() == was for path, was in before.items())
     results = tb.load_results(folder / "methods/own_damped/leaderboard/quadratic-v1")
-    found["runs"] = len(results.records)
-    found["anew"] = standings(rank("again"))
-    files = Path("again").rglob("[!.]*.*")
-    return found | {"files": {path.relative_to("again").as_posix(): True for path in files}}
+    return {"records are kept": is_kept, "runs": len(results.records)}
 
 
 def rank_own(folder):
