@@ -7,7 +7,6 @@ from torch import Tensor
 from teleport_bench.algorithms.base import Algorithm, Round, State
 from teleport_bench.core.absent import Absent
 from teleport_bench.core.registry import ALGORITHMS
-from teleport_bench.core.spaces import Added, Widened
 
 
 @ALGORITHMS.register("ad_psgd_async")
@@ -42,7 +41,7 @@ class AsynchronousADPSGD(Algorithm):
     needs_static_graph = True  # there are no common rounds in which links could change
     supports_outages = False  # asynchronous runs do not simulate them
     supports_message_faults = False  # an average is atomic
-    search_space = Widened({"exchange": Added(["background"])})
+    search_space = {"exchange": ["background"]}
 
     def __init__(
         self, *, exchange: Annotated[Literal["locked", "background"], Absent("locked")] = "locked"

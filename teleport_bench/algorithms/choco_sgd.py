@@ -9,7 +9,6 @@ from torch import Tensor
 from teleport_bench.algorithms.base import Algorithm, Round, State
 from teleport_bench.compressors.usual import WITH_ERROR_FEEDBACK
 from teleport_bench.core.registry import ALGORITHMS, COMPRESSORS
-from teleport_bench.core.spaces import Widened
 
 
 @ALGORITHMS.register("choco_sgd")
@@ -47,7 +46,7 @@ class ChocoSGD(Algorithm):
     supports_outages = False  # the state has lead and pull
     # a lost message would desynchronise the neighbours' copies of h
     supports_message_faults = False
-    search_space = Widened(WITH_ERROR_FEEDBACK)
+    search_space = WITH_ERROR_FEEDBACK
 
     def __init__(
         self,

@@ -9,7 +9,6 @@ from torch import Tensor
 from teleport_bench.algorithms.base import Algorithm, Round, State
 from teleport_bench.compressors.usual import WITH_ERROR_FEEDBACK
 from teleport_bench.core.registry import ALGORITHMS, COMPRESSORS
-from teleport_bench.core.spaces import Widened
 
 
 @ALGORITHMS.register("deep_squeeze")
@@ -37,7 +36,7 @@ class DeepSqueeze(Algorithm):
     needs_doubly_stochastic = True  # the compression errors must cancel in the mean over the nodes
     supports_outages = False  # the state has the error e
     supports_message_faults = False  # the error feedback assumes that every neighbour received c
-    search_space = Widened(WITH_ERROR_FEEDBACK)
+    search_space = WITH_ERROR_FEEDBACK
 
     def __init__(
         self,

@@ -22,7 +22,7 @@ from teleport_bench.compressors.cosines import (
     without_marks,
 )
 from teleport_bench.core.registry import ALGORITHMS
-from teleport_bench.core.spaces import Added, Range, Widened
+from teleport_bench.core.spaces import Range
 
 
 @ALGORITHMS.register("demo")
@@ -58,14 +58,12 @@ class DeMo(Algorithm):
     needs_common_start = True  # only momenta are shared, never the models
     supports_outages = False  # a node that misses a step never catches up
     supports_message_faults = False  # nor does one that takes another step than the rest
-    search_space = Widened(
-        {
-            "decay": [0.9, 0.99, 0.999],
-            "keep": Range(1, 64, log=True, integer=True),
-            "chunk": Added([16, 32, 64, 128]),
-            "ending": ["none"],
-        }
-    )
+    search_space = {
+        "decay": [0.9, 0.99, 0.999],
+        "keep": Range(1, 64, log=True, integer=True),
+        "chunk": [16, 32, 64, 128],
+        "ending": ["none"],
+    }
     lr_scale = 0.02  # every parameter moves by the step size
 
     def __init__(

@@ -27,14 +27,15 @@ class DSGD(Algorithm):
     label = "D-SGD"
     optimizers = True  # the gradient goes through sgd_mix once
     search_space = {}  # only the settings that all methods share
+    gossip_momentum = False
 
     def __init__(self, *, gossip_momentum: Annotated[bool, Absent(False)] = False) -> None:
-        self.tb_gossips_momentum = gossip_momentum
+        self.gossip_momentum = gossip_momentum
 
     def step(self, state: State, r: Round) -> State:
         x = r.fetch(state["x"])  # every node keeps its own token, so nothing moves
         g = r.gradient(x)
         x = r.sgd_mix(x, g, state.get("momentum"))  # also updates the momentum, in place
-        if self.tb_gossips_momentum:
+        if self.gossip_momentum:
             return state | {"x": x, "momentum": r.mix(state["momentum"])}
         return state | {"x": x}

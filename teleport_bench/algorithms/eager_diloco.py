@@ -19,7 +19,7 @@ from teleport_bench.algorithms.outer_step import (
 )
 from teleport_bench.core.absent import Absent
 from teleport_bench.core.registry import ALGORITHMS
-from teleport_bench.core.spaces import Added, Range, Widened
+from teleport_bench.core.spaces import Range
 
 
 @ALGORITHMS.register("eager_diloco")
@@ -59,13 +59,11 @@ class EagerDiLoCo(WithErrorFeedback):
     needs_common_start = True  # only movements are averaged, so a difference would stay
     graph = "complete"  # a mix on this graph is the mean over all nodes
     communication = "all_reduce"  # counted as a ring all-reduce, not as n (n - 1) messages
-    search_space = Widened(
-        {
-            "outer_lr": Range(0.1, 1, log=True, off=1),
-            "outer_momentum": Range(0, 0.95, off=0),
-            "compressor": Added(OUTER_COMPRESSORS),
-        }
-    )
+    search_space = {
+        "outer_lr": Range(0.1, 1, log=True, off=1),
+        "outer_momentum": Range(0, 0.95, off=0),
+        "compressor": OUTER_COMPRESSORS,
+    }
 
     def __init__(
         self,

@@ -11,7 +11,6 @@ from torch import Tensor
 
 from teleport_bench.algorithms.base import Algorithm, Round, State
 from teleport_bench.core.registry import ALGORITHMS
-from teleport_bench.core.spaces import Added, Widened
 from teleport_bench.topologies import AnyTopology
 from teleport_kernels import Mixing
 
@@ -43,7 +42,7 @@ class MomentumTracking(Algorithm):
     exact = True  # u - c converges to the momentum of the global objective
     needs_doubly_stochastic = True  # the corrections c must sum to 0
     supports_message_faults = False  # one lost message would change that sum for good
-    search_space = Widened({"initial": Added(["centred", "zero"])})
+    search_space = {"initial": ["centred", "zero"]}
 
     def __init__(self, *, initial: Literal["centred", "zero"] = "centred") -> None:
         self.initial = initial

@@ -12,7 +12,7 @@ from pydantic import Field
 from teleport_bench.algorithms.base import Algorithm, LocalSteps, Round, State
 from teleport_bench.core.registry import ALGORITHMS, Choice
 from teleport_bench.core.seeds import generator
-from teleport_bench.core.spaces import Added, Range, Widened
+from teleport_bench.core.spaces import Range
 from teleport_bench.topologies import AnyTopology, Topology
 from teleport_bench.topologies.groups import means_in_groups
 
@@ -45,16 +45,11 @@ class Moshpit(Algorithm):
     optimizers = True  # the local steps are those of the run's optimiser
     graph = "complete"  # any two nodes may be in a group
     communication = "groups"  # counted as an all-reduce in each group, not as messages in pairs
-    search_space = Widened(
-        {
-            # The authors average in groups of 32. On so many nodes, that is all-reduce SGD.
-            "group_size": Added(
-                Range(2, 32, log=True, integer=True, off=32),
-                earlier=Range(2, 16, log=True, integer=True),
-            ),
-            "ending": Added(["average", "none"]),  # in one group, the models are already equal
-        }
-    )
+    search_space = {
+        # The authors average in groups of 32. On so many nodes, that is all-reduce SGD.
+        "group_size": Range(2, 32, log=True, integer=True, off=32),
+        "ending": ["average", "none"],  # in one group, the models are already equal
+    }
     counts_of_nodes = ("group_size",)
 
     def __init__(

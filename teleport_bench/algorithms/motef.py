@@ -14,7 +14,7 @@ from teleport_bench.algorithms.node_momentum import (
 )
 from teleport_bench.compressors.usual import WITH_ERROR_FEEDBACK
 from teleport_bench.core.registry import ALGORITHMS, COMPRESSORS
-from teleport_bench.core.spaces import Range, Widened
+from teleport_bench.core.spaces import Range
 
 Share = Annotated[float, Field(gt=0, le=1)]
 
@@ -58,12 +58,10 @@ class MoTEF(Algorithm):
     supports_outages = False  # the state has the tracker, and a round has two gossips
     supports_message_faults = False  # a lost message would desynchronise the neighbours' copies
     vectors = 2  # the changes of x and of v
-    search_space = Widened(
-        {
-            **WITH_ERROR_FEEDBACK,
-            "gradient_weight": Range(0.03, 1, log=True),
-        }
-    )
+    search_space = {
+        **WITH_ERROR_FEEDBACK,
+        "gradient_weight": Range(0.03, 1, log=True),
+    }
 
     def __init__(
         self,

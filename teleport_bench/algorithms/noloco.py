@@ -7,7 +7,7 @@ from torch import Tensor
 from teleport_bench.algorithms.base import Algorithm, LocalSteps, Round, State
 from teleport_bench.algorithms.outer_step import OuterMomentum
 from teleport_bench.core.registry import ALGORITHMS
-from teleport_bench.core.spaces import Added, Range, Widened
+from teleport_bench.core.spaces import Range
 
 
 @ALGORITHMS.register("noloco")
@@ -36,13 +36,10 @@ class NoLoCo(Algorithm):
     optimizers = True  # the local steps are those of the run's optimiser
     supports_outages = False  # the outer step follows the gossip, and has a state d
     graph = "random_pairs"  # a node averages with one random peer
-    search_space = Widened(
-        {
-            "outer_lr": Range(0.3, 2, log=True, off=1),
-            "outer_momentum": Range(0, 0.95, off=0),
-            "momentum": Added(earlier=[0.0]),
-        }
-    )
+    search_space = {
+        "outer_lr": Range(0.3, 2, log=True, off=1),
+        "outer_momentum": Range(0, 0.95, off=0),
+    }
 
     def __init__(
         self,

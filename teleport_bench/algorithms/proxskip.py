@@ -17,7 +17,7 @@ from teleport_bench.algorithms.node_momentum import (
 )
 from teleport_bench.core.registry import ALGORITHMS, TOPOLOGIES, Choice
 from teleport_bench.core.seeds import BLOCK, generator
-from teleport_bench.core.spaces import Added, Range, Widened
+from teleport_bench.core.spaces import Range
 from teleport_bench.topologies import AnyTopology, RandomTopology
 from teleport_bench.topologies.means import Mean, occasional_means
 from teleport_bench.topologies.rounds import Block, block_of_entries, transform_blocks
@@ -61,12 +61,10 @@ class ProxSkip(Algorithm):
     supports_message_faults = False  # one lost message would change that sum for good
     needs_symmetric = True  # complex eigenvalues of W can make it diverge at any step size
     needs_static_graph = True  # all rounds that communicate use the same W
-    search_space = Widened(
-        {
-            "probability": Range(0.02, 1, log=True, off=1),
-            "consensus_lr": Added([0.25, 0.5, 0.75, 1.0]),
-        }
-    )
+    search_space = {
+        "probability": Range(0.02, 1, log=True, off=1),
+        "consensus_lr": [0.25, 0.5, 0.75, 1.0],
+    }
 
     def __init__(
         self, *, probability: Fraction = 0.25, consensus_lr: Fraction | None = None

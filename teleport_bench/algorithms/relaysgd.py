@@ -15,7 +15,6 @@ from teleport_bench.algorithms.two_trees import FirstHalf, join_halves, second_h
 from teleport_bench.core.absent import Absent
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS, TOPOLOGIES, Choice
-from teleport_bench.core.spaces import Added, Widened
 from teleport_bench.topologies import (
     AnyTopology,
     Topology,
@@ -66,13 +65,11 @@ class RelaySGD(Algorithm):
     needs_doubly_stochastic = True  # every node must count equally in the mean
     supports_outages = False  # the state has the messages in transit
     supports_message_faults = False  # a lost message would drop a whole subtree from the sum
-    search_space = Widened(
-        {
-            "trees": [2],
-            # The trees are the paper's. The chain of a ring is stable at larger steps.
-            "topology": Added(["double_binary_trees", "ring"], earlier=["double_binary_trees"]),
-        }
-    )
+    search_space = {
+        "trees": [2],
+        # The trees are the paper's. The chain of a ring is stable at larger steps.
+        "topology": ["double_binary_trees", "ring"],
+    }
     lr_scale = 4.0  # the mean model moves by 1 / (1 + D) of a step
 
     trees = 1

@@ -17,7 +17,7 @@ from teleport_bench.algorithms.outer_step import (
 )
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS
-from teleport_bench.core.spaces import Added, Range, Widened
+from teleport_bench.core.spaces import Range
 
 
 @ALGORITHMS.register("streaming_diloco")
@@ -64,18 +64,15 @@ class StreamingDiLoCo(WithErrorFeedback):
     graph = "complete"  # a mix on this graph is the mean over all nodes
     communication = "all_reduce"  # counted as a ring all-reduce, not as n (n - 1) messages
     tb_simpler = "diloco"
-    search_space = Widened(
-        {
-            "outer_lr": Range(0.3, 2, log=True, off=1),
-            "outer_momentum": Range(0, 0.95, off=0),
-            "momentum": Added(earlier=[0.0]),
-            "ending": Added(["average", "none"]),  # with one fragment, the models may be equal
-            "fragments": Added(Range(1, 8, log=True, integer=True, off=1)),
-            "delay": Added([0, 0.125, 0.25, 0.5, 0.75]),  # shares, which suit any number of steps
-            "local_share": Added([0.0, 0.5]),
-            "compressor": Added(OUTER_COMPRESSORS),
-        }
-    )
+    search_space = {
+        "outer_lr": Range(0.3, 2, log=True, off=1),
+        "outer_momentum": Range(0, 0.95, off=0),
+        "ending": ["average", "none"],  # with one fragment, the models may be equal
+        "fragments": Range(1, 8, log=True, integer=True, off=1),
+        "delay": [0, 0.125, 0.25, 0.5, 0.75],  # shares, which suit any number of steps
+        "local_share": [0.0, 0.5],
+        "compressor": OUTER_COMPRESSORS,
+    }
 
     def __init__(
         self,

@@ -44,6 +44,7 @@ class Teleportation(Algorithm):
     optimizers = True  # the local steps are those of the run's optimiser
     partial_participation = True  # the run's `active` is the number of tokens
     search_space = {}  # only the settings that all methods share
+    gossip_momentum = False
 
     def __init__(
         self,
@@ -66,14 +67,15 @@ class Teleportation(Algorithm):
         self.activation = "uniform" if holders == "uniform" else "all"
         self.local_steps = local_steps
         self.momentum_buffer = momentum_buffer
-        self.tb_gossips_momentum = gossip_momentum
+        self.gossip_momentum = gossip_momentum
 
     def step(self, state: State, r: Round) -> State:
         # The teleport. The simulator has one row for each token, so `fetch` copies nothing: the row
         # gets the minibatch of its new holder, whom engine/draws.py draws, and the message is
         # counted. In distributed mode, `fetch` receives the model from the last holder.
         state = r.fetch(state)
-        x = self.descend(state["x"], state.get("momentum"), r)  # the local step and the gossip
-        if self.tb_gossips_momentum:
+        if self.gossip_momentum:
+            x = self.descend(state["x"], state["momentum"], r, is_gossiped=True)
             return state | {"x": x, "momentum": r.mix(state["momentum"])}
-        return state | {"x": x}
+        # The local step and the gossip.
+        return state | {"x": self.descend(state["x"], state.get("momentum"), r)}

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from teleport_bench.core.spaces import Added, Range
+from teleport_bench.core.spaces import Range, Values
 
 USUAL_COMPRESSORS: list[Any] = [
     {"name": "qsgd", "bits": 8},
@@ -12,11 +12,9 @@ USUAL_COMPRESSORS: list[Any] = [
 ]
 """For methods with error feedback, which makes up for a strong or biased compression."""
 
-WITH_ERROR_FEEDBACK = {
-    "compressor": Added(
-        [*USUAL_COMPRESSORS, {"name": "top_k", "share": 0.01}], earlier=USUAL_COMPRESSORS
-    ),
-    "consensus_lr": Added(Range(0.01, 1, log=True, off=1), earlier=Range(0.03, 1, log=True)),
+WITH_ERROR_FEEDBACK: dict[str, Values] = {
+    "compressor": [*USUAL_COMPRESSORS, {"name": "top_k", "share": 0.01}],
+    "consensus_lr": Range(0.01, 1, log=True, off=1),
 }
 """The space of a gossip with error feedback. The code of CHOCO-SGD's authors goes down to 1 % of
 the entries, and to a step size of 0.01.

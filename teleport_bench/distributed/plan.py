@@ -20,13 +20,13 @@ from torch import Tensor
 
 import teleport_kernels as tk
 from teleport_bench.algorithms import State
+from teleport_bench.algorithms.origin import is_built_in
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.costs.messages import GraphLinks, Phase
 from teleport_bench.distributed.connections import Wire
 from teleport_bench.distributed.in_flight import MAX_ROUNDS, CountingWire, InFlight
 from teleport_bench.engine.context import Context
-from teleport_bench.native.tape import is_built_in
 from teleport_bench.spec.run import Run
 from teleport_bench.steps.calls import Gossip
 from teleport_bench.steps.facts import StepFacts
@@ -74,8 +74,8 @@ class Moves:
         ends_with_gossip = algorithm.supports_outages or (
             self.is_built_in and algorithm.sends_ahead
         )
-        can_defer = ends_with_gossip and not algorithm.tb_gossips_momentum
-        self.fused = form == "fused" and self.moves and can_defer
+        may_fuse = form == "fused" and self.moves and ends_with_gossip
+        self.fused = may_fuse and not facts.calls.of(0).ends_with_momentum
         if self.fused and self.has_server:  # its answer cannot bring the rest of the state
             self.fused = not any(map(self._templates, facts.states(self.spec.rounds)))
 

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from teleport_bench import native
 from teleport_bench.algorithms import State
+from teleport_bench.algorithms.origin import is_built_in
 from teleport_bench.core.errors import UserError
 from teleport_bench.engine.context import Context
 from teleport_bench.engine.event_draws import ROW, SOURCES, Batch, BatchDraws, EventDraws
@@ -25,7 +26,6 @@ from teleport_bench.engine.event_round import EventRound, NativeEventRound
 from teleport_bench.engine.native import NativeEngine
 from teleport_bench.engine.round import TorchEngine
 from teleport_bench.engine.stack import Stack
-from teleport_bench.native.tape import is_built_in
 from teleport_bench.spec.asynchronous import UNEQUAL_STEPS
 from teleport_bench.steps.facts import FIRST_ROUNDS
 from teleport_bench.steps.watch import WatchedRound

@@ -7,7 +7,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from teleport_bench.algorithms.base import Neighbours
+from teleport_bench.algorithms.round import Neighbours
 from teleport_kernels import Mixing
 
 Ints = NDArray[np.int64]

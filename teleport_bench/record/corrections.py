@@ -17,13 +17,13 @@ import numpy as np
 
 from teleport_bench.algorithms import Algorithm
 from teleport_bench.algorithms.client_sampling import Samples
+from teleport_bench.algorithms.origin import is_built_in
 from teleport_bench.conditions.faults import Away, draw_absence
 from teleport_bench.conditions.outages import Law
 from teleport_bench.conditions.recovery import can_recover
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS, component_cache, used_versions
 from teleport_bench.core.seeds import BLOCK
-from teleport_bench.native.tape import is_built_in
 from teleport_bench.record import network_faults
 from teleport_bench.record.checkpoint import EVERY
 from teleport_bench.record.own_components import NAMESAKE, namesakes_in

@@ -67,7 +67,7 @@ N_WHOLE_RACES = 3
 class Climb(Strategy[ClimbSpace]):
     """Starts from good guesses, and changes one or two settings at a time."""
 
-    is_wide = True
+    adds_settings = True
     has_start = True
     skips_unaffordable = True
     refusal_of_k = "a climb chooses k itself: list its values in [tune], as active = [2, 4]"

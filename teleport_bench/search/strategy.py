@@ -46,9 +46,8 @@ class Strategy(ABC, Generic[S]):
     space: S
     """The values that it may try."""
 
-    is_wide: ClassVar[bool] = False
-    """Whether methods search the wide form of their `search_space`, their schedule, and
-    `accumulate` if the budget charges gradients."""
+    adds_settings: ClassVar[bool] = False
+    """Whether every method searches its schedule, and `accumulate` if gradients are charged."""
     has_start: ClassVar[bool] = False
     """Whether it takes tuned settings of simpler methods from `start` in `[tune]`."""
     skips_unaffordable: ClassVar[bool] = False

@@ -9,6 +9,7 @@ from collections.abc import Callable, Hashable, Mapping
 from typing import Any, NamedTuple
 
 from teleport_bench.algorithms import Algorithm
+from teleport_bench.algorithms.origin import is_built_in
 from teleport_bench.conditions.named_networks import lost_settings
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.errors import UserError
@@ -17,7 +18,6 @@ from teleport_bench.core.registry import BuiltIn
 from teleport_bench.core.strict_model import SettingsError
 from teleport_bench.costs.account import Account
 from teleport_bench.costs.budgets import SAMPLED, Spending, Unit
-from teleport_bench.native.tape import is_built_in
 from teleport_bench.spec.checks import check_signatures
 from teleport_bench.spec.settings import MAX_COUNT
 from teleport_bench.steps.calls import CallsByRound

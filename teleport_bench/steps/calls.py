@@ -96,6 +96,11 @@ class RoundCalls(NamedTuple):
         """The calls without what only tells how they depend on other rounds."""
         return self._replace(kept_compressed=(), flow=None)
 
+    @property
+    def ends_with_momentum(self) -> bool:
+        """Whether the last gossip only gives the new momentum, and not the parameters."""
+        return bool(self.flow and self.flow.tensors_after(len(self.gossips) - 1) == {"momentum"})
+
     def is_in_last_phase(self, gossip: Gossip) -> bool:
         """Whether no message of the round is in a later phase than one of its gossips."""
         return gossip.phase == len(self.gradients) - 2

@@ -12,13 +12,13 @@ from typing import Any
 import torch
 
 from teleport_bench.algorithms import Algorithm, Round, State
+from teleport_bench.algorithms.origin import is_built_in
 from teleport_bench.compressors import Compressor
 from teleport_bench.core.errors import TeleportRuntimeWarning
 from teleport_bench.core.layers import Layers
 from teleport_bench.core.registry import of_this_package
 from teleport_bench.mixing import MixingRule
 from teleport_bench.native.step_variables import StepVariables
-from teleport_bench.native.tape import is_built_in
 from teleport_bench.optimizers import Optimizer
 from teleport_bench.steps.dry_run import StandIn
 from teleport_bench.steps.facts import StepFacts

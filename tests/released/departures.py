@@ -9,8 +9,15 @@ FIRST_TASKS = """quadratic quadratic_256 logistic mnist_fast_links cifar10 fashi
 fashion_slow_links fashion_slow_machines language"""
 SECOND_TASKS = """quadratic quadratic_256 quadratic_torus logistic logistic_ring fashion_irregular
 fashion_slow_links fashion_slow_machines"""
+WIDENED = """ad_psgd_async choco_sgd deep_squeeze demo diloco eager_diloco momentum_tracking moshpit
+motef noloco proxskip relaysgd streaming_diloco"""
 
 CHANGED: dict[str, str] = {
+    **{
+        f"programs, search_spaces, {method}:": "A method has one space, that of the local search."
+        for method in WIDENED.split()
+    },
+    "teleport_bench.Algorithm.tb_gossips_momentum:": "It is read from the step.",
     **{
         f"{place}{task}-v1:": RETIRED
         for place in ("suite name leaderboard/", "programs, tasks, ")

@@ -13,6 +13,7 @@ import pytest
 
 import teleport_bench as tb
 from teleport_bench.analysis.tune import choose, tuned_runs, tuning_stages
+from teleport_bench.compressors.usual import USUAL_COMPRESSORS
 from teleport_bench.spec.run import id_of
 from teleport_bench.suite.catalog import built_in
 from teleport_bench.suite.sources import read_source
@@ -26,6 +27,11 @@ BOX = {"trials": 12, "stages": 3, "lr": RANGE, "algorithm.local_steps": STEPS, *
 CLIMB = BOX | {"strategy": "climb", "active": [2, 4], "seeds": [100, 101, 102, 103]}
 TARGET = {"stop": {"metric": "objective_gap", "value": 0.1}}
 SEARCH, BEST = ({"algorithm": "teleportation", "active": word} for word in ("search", "best"))
+CHOCO_SPACE = {
+    "algorithm.compressor": USUAL_COMPRESSORS,
+    "algorithm.consensus_lr": {"low": 0.03, "high": 1, "log": True},
+}
+CHOCO = {"algorithm": "choco_sgd", "momentum": 0.0, "tune": CHOCO_SPACE}
 
 
 def source_of(methods, tune, run=(), **keys):
@@ -51,7 +57,7 @@ PROCEDURES = {
         TARGET | {"rounds": "1 s"},
     ),
     "k": source_of([SEARCH, BEST], {"lr": [0.2, 0.1], "momentum": [0.9, 0.0]}, {"nodes": 6}),
-    "box": source_of(["local_sgd", "choco_sgd"], BOX, {"rounds": "1 s"}, grid={"nodes": [4, 5]}),
+    "box": source_of(["local_sgd", CHOCO], BOX, {"rounds": "1 s"}, grid={"nodes": [4, 5]}),
     "box of lists": source_of(["local_sgd"], BOX | {"lr": [0.2, 0.1], "trials": 24, "stages": 6}),
     "box with invalid trials": source_of(
         ["dsgd"],

@@ -105,8 +105,9 @@ def test_all_methods_get_equally_many_trials_within_the_budget():
 
 def test_a_method_only_searches_the_settings_and_graphs_that_it_has():
     assert set(space_of("dsgd")) == {"lr", "momentum", "topology"}
-    assert set(space_of("fedavg")) == {"lr", "active", "algorithm.local_steps"}
-    assert space_of("extra") == {"lr": tb.Range(0.01, 1.0, log=True), "topology": ["ring"]}
+    assert set(space_of("fedavg")) == {"lr", "active", "algorithm.local_steps", "momentum"}
+    shared = {"lr": tb.Range(0.01, 1.0, log=True), "momentum": [0.0, 0.9]}
+    assert space_of("extra") == shared | {"topology": ["ring"]}
     assert space_of("relaysgd")["topology"] == ["double_binary_trees"]
     assert space_of("relaysgd")["lr"] == tb.Range(0.04, 4.0, log=True)
 
@@ -336,12 +337,11 @@ def test_an_option_that_no_method_searches_gives_a_warning(write, tmp_path):
 @pytest.mark.parametrize(
     ("setting", "method", "n_warnings"),
     [
-        ("momentum = 0.9", '"diloco"', 1),
         ('ending = "average"', '{ name = "allreduce" }', 1),
         ('topology = { name = "chain" }', '"relaysgd"', 1),
-        ("momentum = 0.0", '"diloco"', 0),
-        ("momentum = 0.9", '"diloco", momentum = 0.9', 0),
-        ("momentum = 0.9", '"diloco", tune = { momentum = [0.5] }', 0),
+        ('ending = "none"', '"diloco"', 0),
+        ('ending = "average"', '"diloco", ending = "average"', 0),
+        ('ending = "average"', '"diloco", tune = { ending = ["none"] }', 0),
     ],
 )
 def test_a_declared_space_that_overrides_run_gives_a_warning(write, setting, method, n_warnings):
