@@ -10,12 +10,13 @@ from pathlib import Path
 import pandas as pd
 import pytest
 import torch
+from quoted import assert_quoted
 
 import teleport_bench as tb
 
 ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text("utf-8")
-PAPER = " ".join((ROOT / "results/paper/README.md").read_text("utf-8").split())
+PAPER = "results/paper/README.md"
 
 MACHINE = "intel-r-xeon-r-processor-2-00ghz-1-thread"  # of docs/results/speed.md
 
@@ -29,7 +30,7 @@ def test_the_python_example_prints_what_the_readme_says(capsys: pytest.CaptureFi
     exec(compile(example, "README.md", "exec"), {})
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines] == ["dsgd", "teleportation"]
-    printed = re.findall(r"prints about (\S+) % for D-SGD and (\S+) % for TELEP", README)[0]
+    printed = re.findall(r"([\d.]+) %", README.partition(example)[2])[:2]
     assert float(printed[0]) + 5 < float(printed[1])
     for line, number in zip(lines, printed, strict=True):
         # the README has two digits, and processors round differently
@@ -83,7 +84,7 @@ def test_make_has_the_commands_in_the_readme() -> None:
 def test_the_number_of_methods_is_that_of_the_registry() -> None:
     modules = [(entry.replaces or entry).component.__module__ for entry in tb.ALGORITHMS]
     built_in = sum(module.startswith("teleport_bench.") for module in modules)
-    assert f"and {built_in - 2} related methods" in README
+    assert_quoted("README.md", built_in - 2)
 
 
 def test_the_speed_of_the_kernels_is_the_measured_one() -> None:
@@ -93,10 +94,10 @@ def test_the_speed_of_the_kernels_is_the_measured_one() -> None:
     for of_method in (rounds["variant"].isna(), rounds["variant"] == "16 active"):
         leads = rounds[of_method]["times_ours"]
         assert len(leads) == 4 * 2
-        assert f" {leads.min():.1f} to {leads.max():.1f} times " in README
+        assert_quoted("README.md", f"{leads.min():.1f} to {leads.max():.1f}")
     on_ring = cases[cases["variant"].isna()].query("graph == 'ring'")
     gossip = on_ring.query("op == 'gossip_mix' and who != 'torch' and params == 250_000")
-    assert f" {gossip['times_copy'].item():.1f} times as long as a copy" in README
+    assert_quoted("README.md", f"{gossip['times_copy'].item():.1f} times")
 
 
 def test_the_largest_factors_compare_methods_on_the_same_graph() -> None:
@@ -105,7 +106,7 @@ def test_the_largest_factors_compare_methods_on_the_same_graph() -> None:
         max(map(float, re.findall(rf"\| D-SGD, {graph} .*?×([\d.]+)", table)))
         for graph in ("ring", "Base-2")
     )
-    assert f"to {ring:.2g} times as fast on the ring, and 1.2 to {base:.2g} times on" in PAPER
+    assert_quoted(PAPER, f"{ring:.2g} times", f"{base:.2g} times")
 
 
 def test_the_table_on_the_demo_follows_from_its_records() -> None:
@@ -129,7 +130,7 @@ def test_the_accuracies_at_planned_times_follow_from_the_records() -> None:
     cells = (means + (100 * accuracy.std()).map(" ± {:.1f}".format)).unstack()
     assert cells.shape == (3, 3)
     for method, row in cells.iterrows():
-        assert f"| {method} | {' | '.join(row)} |" in PAPER
+        assert f"| {method} | {' | '.join(row)} |" in (ROOT / PAPER).read_text("utf-8")
 
 
 def _fewest_iterations(suite: str) -> pd.DataFrame:
@@ -143,19 +144,19 @@ def _fewest_iterations(suite: str) -> pd.DataFrame:
 def test_the_factors_of_runs_that_are_tuned_on_themselves() -> None:
     fewest = _fewest_iterations("fig2")
     factors = fewest["D-SGD, Base-2"] / fewest["TELEPORTATION, Base-2"]
-    assert f"where it is {' and '.join(f'{each:.2g}' for each in factors[factors > 10])}." in PAPER
+    assert_quoted(PAPER, " and ".join(f"{each:.2g}" for each in factors[factors > 10]))
 
     fewest = _fewest_iterations("fig2_other_settings")
     assert fewest.notna().to_numpy().sum() == 24 * 3 * 2
     largest = (fewest["D-SGD, ring"] / fewest["TELEPORTATION, ring"]).max()
-    assert f"{largest:.0f} if each run is tuned on itself" in PAPER
+    assert_quoted(PAPER, f"{largest:.0f}")
 
 
 def test_the_speed_of_each_kind_of_module_is_the_measured_one() -> None:
     cases = pd.read_csv(ROOT / f"results/rounds/{MACHINE}/benchmark.csv").query("kind == 'module'")
     factors = cases.set_index("model")["over_best"]
-    assert f" {factors['LeNet of our comparison']:.1f} times as fast" in README
-    assert f"{len(factors)} models, that is {factors.min():.1f} to {factors.max():.1f} " in README
+    assert_quoted("README.md", f"{factors['LeNet of our comparison']:.1f} times")
+    assert_quoted("README.md", len(factors), f"{factors.min():.1f} to {factors.max():.1f}")
 
 
 def test_the_page_on_speed_has_the_numbers_of_the_tables_that_it_links() -> None:

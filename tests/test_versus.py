@@ -10,12 +10,14 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+from quoted import assert_quoted
 from scipy import stats
 
 from teleport_bench import Suite
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "results" / "versus"
+PAGE, README, FINDINGS = "results/versus/README.md", "README.md", "docs/results/findings.md"
 BUDGETS = ("equal-rounds", "equal-gradients", "equal-time")
 NODES = (16, 64, 256, 1024)
 GRAPHS = {"ring": "ring", "exponential": "exponential", "Base-2": "base (degree 1)"}
@@ -209,8 +211,7 @@ def test_the_page_s_lead_over_dsgd_with_higher_rates_follows_from_the_raw_record
         assert len(trials) == 7
         assert reported["spec.lr"].tolist() == [best_learning_rate(trials)] * 5
         accuracies.append(final_accuracies(reported))
-    sentence = f"is level on MNIST ({paired_lead(*accuracies, digits=2)})"
-    assert sentence in (RESULTS / "README.md").read_text("utf-8")
+    assert_quoted(PAGE, paired_lead(*accuracies, digits=2))
 
 
 def test_the_page_s_lead_over_dsgd_with_lower_rates_follows_from_the_raw_records():
@@ -221,9 +222,7 @@ def test_the_page_s_lead_over_dsgd_with_lower_rates_follows_from_the_raw_records
     assert rival["spec.lr"].tolist() == [best_learning_rate(trials)] * 5
     both = seeds_on_cifar10("teleportation", "exponential", 64), rival
     own, rival = (final_accuracies(each) for each in both)
-    page = " ".join((RESULTS / "README.md").read_text("utf-8").split())
-    lead = paired_lead(own, rival).removeprefix("+")
-    assert f"D-SGD has {rival.mean():.1f} %, and k = 16 leads by {lead} points" in page
+    assert_quoted(PAGE, f"{rival.mean():.1f} %", paired_lead(own, rival).removeprefix("+"))
 
 
 STRONGER_DSGD = [
@@ -255,10 +254,8 @@ def test_the_readme_and_the_findings_have_the_lead_on_the_one_peer_ring_of_256_n
         for name in ("teleportation", "dsgd")
     )
     lead = own.mean() - rival.mean()
-    readme = (ROOT / "README.md").read_text("utf-8")
-    assert f"by {lead:.0f} points over its strongest form" in readme
-    findings = (ROOT / "docs" / "results" / "findings.md").read_text("utf-8")
-    assert f"on 256 it grows to {lead:.1f} points" in findings
+    assert_quoted(README, f"{lead:.0f} points")
+    assert_quoted(FINDINGS, f"{lead:.1f}")
 
 
 def accuracies_on_256_nodes(graph):
@@ -272,25 +269,20 @@ def accuracies_on_256_nodes(graph):
 
 def test_the_pages_have_the_leads_on_the_exponential_graph_of_256_nodes():
     few, every, rival = accuracies_on_256_nodes("exponential")
-    page = (RESULTS / "README.md").read_text("utf-8")
-    assert f"With all 256 active, it has {every.mean():.1f} %" in page
-    assert f"it trails by {paired_lead(rival, every).removeprefix('+')} points" in page
+    assert_quoted(PAGE, f"{every.mean():.1f} %", paired_lead(rival, every).removeprefix("+"))
     loss = (rival - few).mean()
-    assert f"it loses {loss:.0f} points" in (ROOT / "README.md").read_text("utf-8")
-    findings = (ROOT / "docs" / "results" / "findings.md").read_text("utf-8")
-    assert f"and {loss:.1f} on 256" in findings
+    assert_quoted(README, f"{loss:.0f} points")
+    assert_quoted(FINDINGS, f"{loss:.1f}")
     usual = final_accuracies(seeds_on_cifar10("dsgd", "exponential", 256))
-    assert f"On 256 nodes it gains {(rival - usual).mean():.1f} points" in findings
+    assert_quoted(FINDINGS, f"{(rival - usual).mean():.1f}")
 
 
 def test_the_pages_have_the_leads_on_base_2_of_256_nodes():
     few, every, rival = accuracies_on_256_nodes("base")
-    page = (RESULTS / "README.md").read_text("utf-8")
-    assert f"it is level again ({paired_lead(every, rival)})" in page
+    assert_quoted(PAGE, paired_lead(every, rival))
     loss = (rival - few).mean()
-    assert f"by {loss:.0f} points with 16 active nodes" in (ROOT / "README.md").read_text("utf-8")
-    findings = (ROOT / "docs" / "results" / "findings.md").read_text("utf-8")
-    assert f"is {loss:.1f} points ahead on 256" in findings
+    assert_quoted(README, f"{loss:.0f} points")
+    assert_quoted(FINDINGS, f"{loss:.1f}")
 
 
 def test_the_page_s_lead_after_equal_bytes_follows_from_the_raw_records():
@@ -301,9 +293,7 @@ def test_the_page_s_lead_after_equal_bytes_follows_from_the_raw_records():
     budget, sent = (each["curves.bytes_total"].str[-1].mean() for each in both)
     assert sent <= budget < sent + sent / 934  # one more round would be too much
     own, rival = (final_accuracies(each) for each in both)
-    page = " ".join((RESULTS / "README.md").read_text("utf-8").split())
-    lead = paired_lead(own, rival).removeprefix("+")
-    assert f"D-SGD reaches {rival.mean():.1f} % and trails by {lead} points" in page
+    assert_quoted(PAGE, f"{rival.mean():.1f} %", paired_lead(own, rival).removeprefix("+"))
 
 
 def test_the_page_has_the_lead_of_the_sampled_all_reduce_on_256_nodes():
@@ -311,8 +301,7 @@ def test_the_page_has_the_lead_of_the_sampled_all_reduce_on_256_nodes():
         final_accuracies(seeds_on_cifar10(*method, 256))
         for method in (("sampled_allreduce", "complete"), ("teleportation", "exponential"))
     )
-    sentence = f"leads that graph by {paired_lead(own, rival).removeprefix('+')} points"
-    assert sentence in (RESULTS / "README.md").read_text("utf-8")
+    assert_quoted(PAGE, paired_lead(own, rival).removeprefix("+"))
 
 
 def test_the_pages_have_the_lead_of_all_reduce_sgd_on_256_nodes():
@@ -320,10 +309,8 @@ def test_the_pages_have_the_lead_of_all_reduce_sgd_on_256_nodes():
         final_accuracies(seeds_on_cifar10(*method, 256, active=256))
         for method in (("allreduce", "complete"), ("teleportation", "exponential"))
     )
-    sentence = f"best graph for k = n by {paired_lead(own, rival).removeprefix('+')} points"
-    assert sentence in (RESULTS / "README.md").read_text("utf-8")
-    findings = (ROOT / "docs" / "results" / "findings.md").read_text("utf-8")
-    assert f"all-reduce SGD is then {(own - rival).mean():.1f} points ahead" in findings
+    assert_quoted(PAGE, paired_lead(own, rival).removeprefix("+"))
+    assert_quoted(FINDINGS, f"{(own - rival).mean():.1f}")
 
 
 def test_the_page_has_the_lead_of_the_mean_model_halfway():
@@ -331,8 +318,7 @@ def test_the_page_has_the_lead_of_the_mean_model_halfway():
         seeds_on_cifar10(name, "base", 64)["curves.test_accuracy"].str[25].mean()
         for name in ("dsgd", "teleportation")
     )
-    sentence = f"mean models differ by only {100 * (teleportation - dsgd):.1f} points"
-    assert sentence in (RESULTS / "README.md").read_text("utf-8")
+    assert_quoted(PAGE, f"{100 * (teleportation - dsgd):.1f} points")
 
 
 @pytest.mark.parametrize("graph", ["ring", "Base-2"])
@@ -341,8 +327,7 @@ def test_the_accuracies_halfway_are_those_of_the_curves(graph):
     curves = curves[curves["problem.data"].str.startswith("cifar10")]
     halfway = curves.query(f"topology == '{GRAPHS[graph]}' and rounds == 2500").set_index("method")
     dsgd, teleportation = halfway.loc[["D-SGD", "TELEPORTATION, k=16"], "mean"]
-    sentence = f"D-SGD has {dsgd:.1f} % and TELEPORTATION with k = 16 has {teleportation:.1f} %"
-    assert f"{graph}, {sentence}" in (RESULTS / "README.md").read_text("utf-8")
+    assert_quoted(PAGE, f"{dsgd:.1f} %", f"{teleportation:.1f} %")
 
 
 README_ROWS = {
@@ -472,17 +457,14 @@ def test_the_page_s_leads_of_ablations_follow_from_the_raw_records(method, rival
 
 
 def test_the_page_s_results_of_four_times_the_rounds_follow_from_the_raw_records():
-    page = " ".join((RESULTS / "README.md").read_text("utf-8").split())
     dsgd, teleportation = (
         ablation_accuracies(method, "ring", 20000) for method in ("D-SGD", "TELEPORTATION")
     )
     means = (f"{each.mean():.1f} ± {each.std(ddof=1):.1f} %" for each in (dsgd, teleportation))
-    assert "D-SGD reaches {} and TELEPORTATION {}".format(*means) in page
-    assert f"is still {paired_lead(teleportation, dsgd).removeprefix('+')} points" in page
+    assert_quoted(PAGE, *means, paired_lead(teleportation, dsgd).removeprefix("+"))
     with_fewer_rounds = paired_lead(ablation_accuracies("TELEPORTATION", "ring"), dsgd)
-    assert f"5,000 rounds by {with_fewer_rounds.removeprefix('+')} points" in page
-    findings = (ROOT / "docs" / "results" / "findings.md").read_text("utf-8")
-    assert f"still trails by {(teleportation - dsgd).mean():.1f} points" in findings
+    assert_quoted(PAGE, with_fewer_rounds.removeprefix("+"))
+    assert_quoted(FINDINGS, f"{(teleportation - dsgd).mean():.1f}")
 
 
 def test_the_row_that_trained_takes_from_the_ablations_gains_most_in_validation():

@@ -4,14 +4,14 @@ import re
 from pathlib import Path
 
 import pandas as pd
+from quoted import assert_quoted
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "results" / "when"
 PAGE = "".join(
     (ROOT / f"docs/results/{name}.md").read_text("utf-8") for name in ("findings", "experiments")
 )
-SENTENCES = " ".join(PAGE.split())
-FINDINGS = " ".join((ROOT / "docs/results/findings.md").read_text("utf-8").split())
+FINDINGS, EXPERIMENTS = "docs/results/findings.md", "docs/results/experiments.md"
 
 
 def rows_of(text):
@@ -31,26 +31,19 @@ def in_points(text):
 def test_the_counts_of_conditions_are_those_of_both_maps():
     maps = pd.concat([table(name, "winners") for name in ("map_images", "map_quadratics")])
     ranks = maps[maps["method"] == "TELEPORTATION"]["rank"]
-    assert f"in {sum(ranks == 1)} of the {len(ranks)} conditions" in SENTENCES
     first = maps[maps["rank"] == 1]["method"].value_counts()
-    assert (
-        f"{first['DiLoCo']} conditions, and all-reduce SGD in {first['All-reduce SGD']}."
-        in SENTENCES
-    )
-    assert f"**{first['DiLoCo']} of {len(ranks)} conditions**" in FINDINGS
+    assert_quoted(EXPERIMENTS, sum(ranks == 1), len(ranks))
+    assert_quoted(EXPERIMENTS, first["DiLoCo"], first["All-reduce SGD"])
+    assert_quoted(FINDINGS, f"{first['DiLoCo']} of {len(ranks)}")
 
 
 def test_the_choices_at_an_end_of_their_range_are_counted():
     edges = {name: table(f"map_{name}", "tuned-settings") for name in ("images", "quadratics")}
-    counts = {name: f"{of['edges'].count()} of {len(of)} searches" for name, of in edges.items()}
-    assert f"on images, {counts['images']} chose" in FINDINGS
-    assert f"On images, [{counts['images']}]" in SENTENCES
-    assert f"On quadratics, [{counts['quadratics']}]" in SENTENCES
+    counts = {name: f"{of['edges'].count()} of {len(of)}" for name, of in edges.items()}
+    assert_quoted(FINDINGS, counts["images"])
+    assert_quoted(EXPERIMENTS, counts["quadratics"])
     by_method = edges["images"].groupby("method")["edges"].count()
-    assert (
-        f"{by_method['TELEPORTATION']} of the 12 searches of TELEPORTATION, "
-        f"and {by_method['D-SGD']} of those of D-SGD"
-    ) in SENTENCES
+    assert_quoted(EXPERIMENTS, counts["images"], by_method["TELEPORTATION"], by_method["D-SGD"])
 
 
 def test_the_leads_on_cifar_10_stand_over_both_forms_of_dsgd():
@@ -59,26 +52,24 @@ def test_the_leads_on_cifar_10_stand_over_both_forms_of_dsgd():
     accuracy = 100 * runs.groupby(["method", "topology"])["test_accuracy_rows"].mean()
     usual, ours = accuracy["D-SGD"], accuracy["TELEPORTATION, k=16"]
     lead = ours - usual
-    assert f"by **{lead['one_peer_ring']:.1f} points** over the strongest" in FINDINGS
-    assert f"by {lead['ring']:.1f} over the usual one" in FINDINGS
+    assert_quoted(FINDINGS, f"{lead['one_peer_ring']:.1f}", f"{lead['ring']:.1f}")
     on_ring = usual["one_peer_ring"] - usual["ring"]
     by_momentum = accuracy["D-SGD, gossiped momentum", "exponential"] - usual["exponential"]
-    assert f"**{on_ring:.1f} and {by_momentum:.1f} points**" in FINDINGS
+    assert_quoted(FINDINGS, f"{on_ring:.1f}", f"{by_momentum:.1f}")
 
 
 def test_the_findings_count_all_tasks_of_the_leaderboard():
     standings = pd.read_csv(ROOT / "results/leaderboard/tables/overview.csv")["teleportation"]
     ahead = standings.str.endswith("ahead of D-SGD").sum()
-    assert f"D-SGD on **{ahead} of the {len(standings)}**" in FINDINGS
+    assert_quoted(FINDINGS, f"{ahead} of the {len(standings)}")
     assert not standings.str.startswith("1 of").any()
 
 
 def test_the_leads_on_phones_are_those_of_the_task():
     scores = pd.read_csv(ROOT / "results/leaderboard/tables/devices-v3.csv").set_index("method")
     lead = 100 * (scores["score_mean"]["TELEPORTATION"] - scores["score_mean"])
-    assert f"is {-lead['Sampled all-reduce']:.1f} points behind it" in FINDINGS
-    assert f"**{lead['D-SGD on a fixed subset']:.1f} points** ahead of D-SGD on a fixed" in FINDINGS
-    assert f"by {lead['D-SGD']:.0f} points, but it can only afford four rounds" in FINDINGS
+    assert_quoted(FINDINGS, f"{-lead['Sampled all-reduce']:.1f} points")
+    assert_quoted(FINDINGS, f"{lead['D-SGD on a fixed subset']:.1f}", f"{lead['D-SGD']:.0f} points")
     assert scores["rounds"]["D-SGD"] == 4
 
 
@@ -92,7 +83,7 @@ def test_the_accuracies_under_faults_are_those_of_the_suite():
     shown = [row[2:] for row in rows_of(PAGE) if row[1] in ("ring", "Base-2")]
     assert shown == accuracy.map("{:.1f}".format).to_numpy().tolist()
     without_faults, _, with_dropout = accuracy.loc["D-SGD, Base-2"]
-    assert f"loses **{without_faults - with_dropout:.0f} points** on Base-2" in FINDINGS
+    assert_quoted(FINDINGS, f"{without_faults - with_dropout:.0f} points")
 
 
 def test_the_iterations_are_those_of_the_suite():

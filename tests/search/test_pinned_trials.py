@@ -31,7 +31,7 @@ CHOCO_SPACE = {
     "algorithm.compressor": USUAL_COMPRESSORS,
     "algorithm.consensus_lr": {"low": 0.03, "high": 1, "log": True},
 }
-CHOCO = {"algorithm": "choco_sgd", "momentum": 0.0, "tune": CHOCO_SPACE}
+CHOCO = {"algorithm": "choco_sgd", "tune": CHOCO_SPACE}
 
 
 def source_of(methods, tune, run=(), **keys):

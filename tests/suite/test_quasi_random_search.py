@@ -108,7 +108,7 @@ def test_a_method_only_searches_the_settings_and_graphs_that_it_has():
     assert set(space_of("fedavg")) == {"lr", "active", "algorithm.local_steps", "momentum"}
     shared = {"lr": tb.Range(0.01, 1.0, log=True), "momentum": [0.0, 0.9]}
     assert space_of("extra") == shared | {"topology": ["ring"]}
-    assert space_of("relaysgd")["topology"] == ["double_binary_trees"]
+    assert space_of("relaysgd")["topology"] == ["double_binary_trees", "ring"]
     assert space_of("relaysgd")["lr"] == tb.Range(0.04, 4.0, log=True)
 
 
