@@ -167,3 +167,14 @@ def test_the_dependencies_are_the_imported_packages() -> None:
     }
     assert imported - BROUGHT.keys() == listed - READ
     assert set(BROUGHT.values()) <= listed
+
+
+def test_the_map_of_a_package_only_names_its_files() -> None:
+    missing = []
+    for path in sorted((ROOT / "teleport_bench").glob("*/__init__.py")):
+        text = ast.get_docstring(ast.parse(path.read_text("utf-8"))) or ""
+        names = [name for row in re.findall(r"(?m)^- (.+?):", text) for name in row.split(", ")]
+        missing += [
+            path.with_name(name.rstrip("/")) for name in names if not (path.parent / name).exists()
+        ]
+    assert missing == []

@@ -207,5 +207,6 @@ def test_every_page_is_in_the_menu_of_the_site():
 def test_the_readme_of_the_suites_has_every_folder_and_program():
     readme = (DOCS.parent / "suites" / "README.md").read_text("utf-8")
     assert [name for name in built_in() if f"`{name.partition('/')[0]}`" not in readme] == []
-    for program in re.findall(r"`(\w+\.py)`", readme):
-        assert (DOCS.parent / "suites" / "bench" / program).is_file(), program
+    bench = DOCS.parent / "suites" / "bench"
+    named = re.findall(r"`(\w+\.py)`", (bench / "README.md").read_text("utf-8"))
+    assert set(named) == {path.name for path in bench.glob("*.py")}

@@ -99,7 +99,11 @@ def anchors(page: Path) -> set[str]:
 
 
 def test_links_between_files_are_valid() -> None:
-    pages = [*ROOT.glob("*.md"), *ROOT.glob("[ks]*/README.md"), *ROOT.glob("results/**/README.md")]
+    pages = [
+        *ROOT.glob("*.md"),
+        *ROOT.glob("[ks]*/**/README.md"),
+        *ROOT.glob("results/**/README.md"),
+    ]
     broken = []
     for page in [*pages, *(ROOT / "docs").rglob("*.md")]:
         for path, anchor in re.findall(r"\]\(([^)\s#:]*)(?:#([^)\s]+))?\)", without_code(page)):

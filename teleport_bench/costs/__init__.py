@@ -4,4 +4,11 @@
                                                        -> clock -> seconds -> budget -> rounds
 
 Nothing here knows a particular algorithm, so a new method needs no line in this folder.
+
+- account.py, messages.py: what a round computes and sends; read these first
+- all_reduce.py, routes.py: the messages of a mean, and of a network with a fixed graph
+- machines.py: how long each of them takes
+- choice.py, clock.py, lockstep.py, overlap.py: the clocks of synchronous methods
+- events.py, timetable.py, background.py: the clock of asynchronous methods
+- budgets.py: the rounds that a budget pays for
 """

@@ -1,4 +1,12 @@
-"""Data sets, and how their samples are divided among the nodes."""
+"""Data sets, and how their samples are divided among the nodes.
+
+- dataset.py, samples.py, sets.py: data in memory and on a device; read these first
+- partition.py, uneven.py: which node has which samples
+- digits.py, kjv.py: data that come with installed packages
+- hub.py, source.py, decoding.py, text.py: images and texts from the hub or a folder
+- libsvm.py, npz.py, leaf.py, tabular/: formats of files
+- in_memory.py, conventions.py: a user's tensors and data sets
+"""
 
 from teleport_bench.data.dataset import Dataset, Split, split_by_class
 from teleport_bench.data.in_memory import dataset_of, load, samples_of

@@ -1,4 +1,10 @@
-"""Records of runs, and the folders that store them."""
+"""Records of runs, and the folders that store them.
+
+- schema.py: the record of one run; read this first
+- store.py, records.py: the folder of a suite
+- checkpoint.py: runs that have not ended
+- provenance.py, corrections.py: what made a record, and what has been corrected since
+"""
 
 from teleport_bench.record.records import Records
 from teleport_bench.record.schema import Record, Status

@@ -1,1 +1,10 @@
-"""Builds a suite's report from its records: tables, figures and an HTML page."""
+"""Builds a suite's report from its records: tables, figures and an HTML page.
+
+- results.py: the runs of a suite with their values; read this first
+- build.py, folders.py: from results to files
+- items/: tables, figures, maps and claims
+- statistics.py, ranks.py, verdict.py: who is ahead
+- table.py, latex_tables.py, drawing.py, style.py: rendering
+- loaded_results.py: `tb.load_results`
+- benchmarks/: the reports of `kernels` and `rounds`
+"""
