@@ -10,7 +10,6 @@ from teleport_bench.conditions.headings import units_in
 from teleport_bench.conditions.node_names import folded
 from teleport_bench.conditions.table_files import (
     Measurements,
-    Row,
     Table,
     counts_up,
     is_missing,
@@ -20,6 +19,7 @@ from teleport_bench.conditions.table_files import (
 )
 from teleport_bench.core.errors import UserError, brief, counted
 from teleport_bench.core.quantities import SECONDS
+from teleport_bench.core.tables import Row
 
 EXPECTED = "expected n lines of n numbers, which may have a heading and a first column of names"
 
@@ -165,11 +165,21 @@ def _has_labels(rows: list[Row], path: Path) -> bool:
     corner, *names = heading.cells
     if not body:
         return False
-    if is_word(corner) or all(map(is_word, names)):
+    first_column = [row.cells[0] for row in body]
+    has_fractions = any(_number(name) % 1 > 0 for name in names)
+    # Beside times such as 12.5, a corner such as #DIV/0! is a damaged cell of the diagonal.
+    if _is_name(corner) and not (has_fractions and re.search(r"[#\d]", corner)):
         return True
-    if not corner and any(row.cells[i] for i, row in enumerate(body, 1)):
-        return True  # an empty corner is no part of a diagonal that is filled
-    if not _are_ids(names) or sorted(names) != sorted(row.cells[0] for row in body):
+    if all(map(is_word, names)):
+        return True
+    has_diagonal = any(row.cells[i] for i, row in enumerate(body, 1))
+    is_named = any(map(_is_name, names + first_column)) or any(
+        map(counts_up, [names, first_column])
+    )
+    if not corner and has_diagonal and is_named:
+        return True
+    ids = [name.removesuffix(".0") for name in names] if not corner and has_diagonal else names
+    if not _are_ids(ids) or sorted(map(_number, names)) != sorted(map(_number, first_column)):
         return False
     # The first row of a symmetric matrix also equals its first column. Ids differ from the rest
     # of the table if most of that is fractional or not symmetric.
@@ -177,8 +187,15 @@ def _has_labels(rows: list[Row], path: Path) -> bool:
     n_unlike = sum(
         not rows[i].cells[j].isdecimal() or rows[i].cells[j] != rows[j].cells[i] for i, j in links
     )
-    stand_out = len(names) > 2 and 2 * n_unlike > len(links)
-    if not corner and (stand_out or "0" in names):
+    stand_out = len(names) > 2 and 2 * n_unlike > len(links) and ids == names
+    is_sorted_otherwise = has_diagonal and names != first_column
+    if not corner and (stand_out or "0" in ids or is_sorted_otherwise):
+        return True
+    if (
+        not corner
+        and has_diagonal
+        and 2 * sum(_is_no_triangle(rows, *x) for x in links) > len(links)
+    ):
         return True
     if not corner or stand_out:
         raise UserError(
@@ -187,6 +204,12 @@ def _has_labels(rows: list[Row], path: Path) -> bool:
             "heading that names the nodes"
         )
     return False
+
+
+def _is_no_triangle(rows: list[Row], i: int, j: int) -> bool:
+    """Whether the times between the nodes 0, i and j are far from those of any three places."""
+    to_i, to_j, between = map(_number, (rows[0].cells[i], rows[0].cells[j], rows[i].cells[j]))
+    return abs(to_i - to_j) > 2 * between or between > 2 * (to_i + to_j)
 
 
 def _are_ids(cells: list[str]) -> bool:

@@ -10,7 +10,6 @@ from teleport_bench.conditions.headings import Heading, parse_heading, units_in
 from teleport_bench.conditions.node_values import NodeSetting
 from teleport_bench.conditions.table_files import (
     Measurements,
-    Row,
     Table,
     counts_up,
     is_word,
@@ -19,6 +18,7 @@ from teleport_bench.conditions.table_files import (
 )
 from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.quantities import quantity
+from teleport_bench.core.tables import Row
 
 SUMMARY = re.compile(r"((grand )?totals?|sum|mean|average|avg|median):?", re.IGNORECASE)
 """The label of a row that may summarise the others. It may also name a node, and values do not

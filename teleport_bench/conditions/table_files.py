@@ -1,8 +1,7 @@
-"""Splits a small table of measurements into cells, whether or not its columns have names."""
+"""Reads the cells of a small table of measurements, with their numbers and units."""
 
 from __future__ import annotations
 
-import csv
 import itertools
 import re
 import warnings
@@ -13,9 +12,16 @@ from typing import Any, NamedTuple
 from teleport_bench.core.errors import TeleportUserWarning, UserError, brief
 from teleport_bench.core.files import read_limited
 from teleport_bench.core.quantities import UNLIMITED
-from teleport_bench.core.texts import in_utf8
+from teleport_bench.core.tables import (
+    BLANKS,
+    Row,
+    count_titles,
+    find_separator,
+    split_rows,
+    without_layout,
+)
+from teleport_bench.core.texts import decoded
 from teleport_bench.data.tabular.frames import MISSING, UNIT, WITH_COMMA, WITH_POINT
-from teleport_bench.data.tabular.text_files import BLANKS, split_rows
 
 MAX_BYTES = 2**22
 """Limit on the size of a file, since its numbers become a part of the suite."""
@@ -29,23 +35,11 @@ QUANTITY = re.compile(rf"([+-]?)(\d[\d.,]*|[.,]\d+)((?:[eE][+-]?\d+)?(?:\s*{USUA
 COMMENT = r'^[ \t"]*#(?![,;\t|]|\d+[,;\t|]|N/A|[A-Z/0]+[!?]).*| +# .*'
 """A regex for comments. Cells such as #, #3 and a spreadsheet's #DIV/0! do not begin one."""
 
-IGNORED = re.compile(rf'{COMMENT}|^"?sep=.*|^[-|:+= ]*---[-|:+= ]*$|^```.*', re.MULTILINE)
-"""A regex for comments, Excel's line that names the separator, and Markdown's rules and fences."""
-
 THOUSANDS = re.compile(r"(?<=\d)['\u2019\u00a0\u202f](?=\d{3}(?!\d))")
 """A regex for the apostrophes and non-breaking spaces that separate thousands."""
 
 FULL_WIDTH = {ord(character) + 0xFEE0: character for character in "0123456789.()[]/"}
 """The characters of numbers and units, by their codes on East Asian keyboards."""
-
-
-class Row(NamedTuple):
-    """The cells of a line, with its number in the file."""
-
-    line: int
-    """The number of the line, from 1."""
-    cells: list[str]
-    """Its cells, without surrounding whitespace."""
 
 
 class Table(NamedTuple):
@@ -85,7 +79,7 @@ def read_cells(path: Path) -> list[list[str]]:
     "1,5 Gbit/s" becomes "1.5 Gbit/s".
 
     Args:
-        path: The file, in a Unicode encoding or in Windows-1252.
+        path: The file, in a Unicode encoding.
 
     Returns:
         The rows, beginning with the header if there is one; none for an empty file. All have the
@@ -100,12 +94,13 @@ def read_cells(path: Path) -> list[list[str]]:
 def read_table(path: Path) -> Table:
     """Return the rows of `read_cells` with their line numbers, and what it leaves out."""
     text = _read_text(path)
+    cells = THOUSANDS.sub("", without_layout(re.sub(COMMENT, "", text, flags=re.MULTILINE)))
     try:
-        lines = _with_row_of_units(_split(THOUSANDS.sub("", IGNORED.sub("", text))))
-        rows = _with_decimal_points(_aligned(_without_titles(lines), path), path)
-        header = _commented_header(text, rows[0]) if rows else []
-    except csv.Error as error:
-        raise UserError(f"{path} is not a table ({error}): check its quotes") from None
+        lines = _with_row_of_units(_split(cells))
+    except UserError as error:
+        raise UserError(f"{path}: {error}") from None
+    rows = _with_decimal_points(_aligned(lines[count_titles(lines, is_word) :], path), path)
+    header = _commented_header(text, rows[0]) if rows else []
     titles = [" ".join(line.cells) for line in lines[: len(lines) - len(rows)]]
     remarks = [*titles, *re.findall(COMMENT, text, re.MULTILINE)]
     inner = range(rows[0].line, rows[-1].line) if rows else ()
@@ -134,23 +129,22 @@ def is_word(cell: str) -> bool:
 def _read_text(path: Path) -> str:
     content = read_limited(path, MAX_BYTES, "the table", "a text file such as CSV")
     try:
-        text = in_utf8(content, str(path)).decode()
-    except UserError:  # spreadsheets on Windows; another code page would only garble names
-        text = "\n".join(line.decode("cp1252", "replace") for line in content.splitlines())
+        text = decoded(content, str(path))
+    except UserError as error:
+        raise UserError(f"{error}; in a spreadsheet, save it as CSV UTF-8") from None
     if "\0" in text:
         raise UserError(f"{path} is not a text file: save it as CSV")
     return text.translate(FULL_WIDTH)
 
 
 def _split(text: str) -> list[Row]:
-    """Split a text by the first separator that at least half of its lines have."""
-    for separator in "\t;|,":
-        rows = _rows(text, separator)
-        is_divided = [len(row.cells) > 1 for row in rows]
-        divides = 2 * sum(is_divided) >= len(rows) > 0 and any(is_divided[-2:])
-        if divides and not (separator == "," and _are_decimal_commas(rows)):
+    """Split a text into cells, without cutting a number at its decimal comma or before its unit."""
+    separator = find_separator(text)
+    if separator != BLANKS:
+        rows = [*split_rows(text, separator)]
+        if not (separator == "," and _are_decimal_commas(rows)):
             return rows
-    rows = [Row(row.line, _join_units(row.cells)) for row in _rows(text, BLANKS)]
+    rows = [Row(row.line, _join_units(row.cells)) for row in split_rows(text, BLANKS)]
     if printed := _split_printed(text):
         rows = [row for row in rows if row.line < printed[0].line] + printed
     if len(rows) > 1 and all(len(row.cells) == 1 for row in rows[len(rows) // 2 :]):
@@ -197,7 +191,7 @@ def _commented_header(text: str, first: Row) -> list[str]:
     if not above or not re.match(COMMENT, above[-1]):
         return []
     comment = above[-1].strip('#" \t')
-    splits = [row.cells for separator in "\t;|," for row in _rows(comment, separator)]
+    splits = [[cell.strip('" ') for cell in comment.split(mark)] for mark in "\t;|,"]
     splits += [re.split(r" {2,}", comment), _join_units(comment.split())]
     return next((cells for cells in splits if len(cells) == len(first.cells)), [])
 
@@ -220,12 +214,6 @@ def _with_row_of_units(rows: list[Row]) -> list[Row]:
             ]
             return [*rows[:i], Row(header.line, cells), *rows[i + 2 :]]
     return rows
-
-
-def _rows(text: str, separator: str) -> list[Row]:
-    split = split_rows(text, separator, spaced=True)
-    rows = (Row(line, [cell.strip() for cell in cells]) for cells, line in split)
-    return [row for row in rows if any(row.cells)]
 
 
 def _are_decimal_commas(rows: list[Row]) -> bool:
@@ -252,28 +240,6 @@ def _join_units(words: list[str]) -> list[str]:
     return cells
 
 
-def _length(row: Row) -> int:
-    """Return the number of cells up to the last one that is not empty."""
-    return max(i for i, cell in enumerate(row.cells, 1) if cell)
-
-
-def _without_titles(rows: list[Row]) -> list[Row]:
-    """Drop the lines of text above the header, or above the first row of numbers."""
-    lower_half = rows[len(rows) // 2 :]
-    width = max(map(_length, lower_half), default=0)
-    n_cells = max((len(row.cells) for row in lower_half), default=0)  # with empty ones at the end
-    for start, row in enumerate(rows[:-1]):
-        filled = [cell for cell in row.cells if cell]
-        below = [cell for cell in rows[start + 1].cells if cell]
-        is_beside_index = width == 2 and row.cells == ["", *filled]
-        is_alone = len(filled) == 1 and len(below) > 1 and not is_beside_index
-        is_above_header = all(map(is_word, below))
-        fits = width - 1 <= _length(row) <= n_cells
-        if not is_word(filled[0]) or (fits and not is_alone and not is_above_header):
-            return rows[start:]
-    return rows[-1:]
-
-
 def _aligned(rows: list[Row], path: Path) -> list[Row]:
     """Give all rows the same columns, and drop the empty ones."""
     if not rows:
@@ -286,7 +252,7 @@ def _aligned(rows: list[Row], path: Path) -> list[Row]:
         rows = [Row(header.line, ["", *header.cells]), *body]  # R omits the corner
     used = sorted({i for row in rows for i, cell in enumerate(row.cells[:width]) if cell})
     for row in rows:
-        if _length(row) > width or len(row.cells) <= used[-1]:
+        if any(row.cells[width:]) or len(row.cells) <= used[-1]:
             raise UserError(
                 f"{path}, line {row.line}: got {len(row.cells)} cells, but other lines have "
                 f"{width}: correct the line, or begin it with # if it is a comment"

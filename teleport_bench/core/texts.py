@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import codecs
 import contextlib
+import json
 import re
 import zipfile
 from collections.abc import Iterator
@@ -12,16 +12,7 @@ from typing import IO
 
 from teleport_bench.core.errors import UserError, first_few
 
-MARKS = {  # encodings by the byte-order mark that a file begins with
-    codecs.BOM_UTF8: "utf-8-sig",
-    codecs.BOM_UTF32_LE: "utf-32",  # begins like that of UTF-16
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
-"""The encoding that each byte-order mark indicates."""
-
-HEAD = 2**16  # bytes of a file in which its encoding is looked for
+HEAD = 2**16  # bytes of a file in which its format is looked for
 STEP = 2**22  # bytes that are unpacked at a time to measure a file
 
 UNSEEN = r"[\x00-\x08\x0e-\x1f\x7f\u200b-\u200f\ufeff]|(?<=\s)\s+|\.$"
@@ -93,54 +84,32 @@ def unpacked_size(path: Path, most: int) -> int:
     return size
 
 
-def encoding_of(head: bytes) -> str:
-    """Guess a file's Unicode encoding from its first bytes; the default is UTF-8."""
-    for mark, encoding in MARKS.items():
-        if head.startswith(mark):
-            return encoding
-    if head.count(0) * 4 > len(head):  # in UTF-16, the high byte of most letters is 0
-        return "utf-16-le" if head[1::2].count(0) > head[::2].count(0) else "utf-16-be"
-    return "utf-8"
-
-
-def in_utf8(content: bytes, name: str) -> bytes:
-    """Convert the content of a text file to UTF-8, without a byte-order mark and with LF newlines.
+def decoded(content: bytes, name: str) -> str:
+    """Return the text of a file in UTF-8, UTF-16 or UTF-32, with LF newlines.
 
     Args:
         content: The bytes of the file.
         name: What an error message calls the file.
 
     Returns:
-        The converted bytes.
+        The text, without a byte-order mark.
 
     Raises:
-        UserError: If the content is not valid in any Unicode encoding.
+        UserError: For any other encoding, since the bytes do not tell which one it is.
     """
-    encoding = encoding_of(content[:HEAD])
     try:
-        if encoding.startswith("utf-8"):
-            decoder = codecs.getincrementaldecoder("utf-8")()
-            for start in range(0, len(content), 2**20):  # in pieces, to save memory
-                decoder.decode(content[start : start + 2**20])
-            decoder.decode(b"", final=True)
-            content = content.removeprefix(codecs.BOM_UTF8)
-        else:
-            content = content.decode(encoding).encode()
-    except UnicodeError as error:
-        raise _not_utf8(content, name) from error
-    if b"\r" in content:
-        return content.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
-    return content
+        text = content.decode(json.detect_encoding(content))
+    except UnicodeDecodeError as error:
+        before, start = error.object[: error.start], max(0, error.start - 10)
+        excerpt = error.object[start : error.start + 10].decode(errors="replace")
+        raise UserError(
+            f"{name} is not in UTF-8: line {len((before + b'.').splitlines())} has {excerpt!r}: "
+            "save it as UTF-8"
+        ) from None
+    return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _not_utf8(content: bytes, name: str) -> UserError:
-    """Return an error that names the first line that is not UTF-8."""
-    for number, line in enumerate(content.splitlines(), 1):
-        try:
-            line.decode()
-        except UnicodeDecodeError as error:
-            excerpt = line[max(0, error.start - 10) : error.start + 10].decode(errors="replace")
-            return UserError(
-                f"{name} is not in UTF-8: line {number} has {excerpt!r}: save it as UTF-8"
-            )
-    return UserError(f"{name} is not a text in UTF-8 or UTF-16: save it as UTF-8")
+def decoded_start(content: bytes) -> str:
+    """Return the beginning of a text, to tell its format. It may end within a character."""
+    text = content[:HEAD].decode(json.detect_encoding(content), errors="ignore")
+    return text.replace("\r\n", "\n").replace("\r", "\n")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import sys
-import threading
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from typing import TypeVar
@@ -13,11 +12,6 @@ T = TypeVar("T")
 
 BAR = "{desc} {percentage:3.0f}%|{bar}| {elapsed}{postfix}"
 """The format of a progress bar, which fills the rest of the line."""
-
-DELAY = 0.5
-"""The seconds after which a loop gets its bar."""
-REFRESH = 0.25
-"""The seconds between two drawings of that bar."""
 
 _is_shown = ContextVar("teleport_bench.waiting", default=False)
 
@@ -37,31 +31,11 @@ def showing_progress() -> Iterator[None]:
 
 def with_progress(task: str, items: Iterable[T], total: int | None = None) -> Iterable[T]:
     """Return the items for a loop, with a bar that is removed at its end."""
-    return _with_bar(task, items, total) if _is_shown.get() else items
-
-
-def _with_bar(task: str, items: Iterable[T], total: int | None) -> Iterator[T]:
-    """Yield the items, while a thread draws their bar: its clock also runs during a slow item."""
+    if not _is_shown.get():
+        return items
     from tqdm import tqdm  # imported late, so that --help is quick
 
-    bar = tqdm(
-        items, task, total, leave=False, dynamic_ncols=True, miniters=0, bar_format=BAR, delay=DELAY
+    bar: Iterable[T] = tqdm(
+        items, task, total, leave=False, dynamic_ncols=True, miniters=1, bar_format=BAR
     )
-    n_done = 0
-    ended = threading.Event()
-
-    def draw() -> None:
-        while not ended.wait(REFRESH):
-            bar.miniters = 0  # tqdm raises it by itself
-            bar.update(n_done - bar.n)
-
-    thread = threading.Thread(target=draw, daemon=True)
-    thread.start()
-    try:
-        for item in items:
-            yield item
-            n_done += 1
-    finally:
-        ended.set()
-        thread.join()
-        bar.close()
+    return bar

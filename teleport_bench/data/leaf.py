@@ -16,7 +16,7 @@ from pydantic import PositiveInt
 
 from teleport_bench.core.errors import TeleportUserWarning, UserError, first_line
 from teleport_bench.core.registry import DATA
-from teleport_bench.core.texts import in_utf8, unpacked
+from teleport_bench.core.texts import decoded, unpacked
 from teleport_bench.data.array_files import ArrayData, Arrays, find_path
 from teleport_bench.data.dataset import PARTS
 from teleport_bench.data.hub import Held, Id
@@ -206,7 +206,7 @@ def _read_users(path: Path) -> Iterator[_User]:
 def _parse(path: Path) -> Any:
     """Return the content of a JSON file, which may be compressed."""
     try:
-        return json.loads(in_utf8(unpacked(path), str(path)))
+        return json.loads(decoded(unpacked(path), str(path)))
     except (UserError, MemoryError):
         raise
     except Exception as error:  # each kind of compression has errors of its own

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import re
 from pathlib import Path
 from typing import IO, Annotated
@@ -11,7 +12,7 @@ from pydantic import Field, PositiveInt
 
 from teleport_bench.core.errors import UserError, first_line
 from teleport_bench.core.registry import DATA
-from teleport_bench.core.texts import HEAD, encoding_of, in_utf8, unpacked
+from teleport_bench.core.texts import HEAD, decoded, unpacked
 from teleport_bench.data.array_files import ArrayData, Arrays, find_file, first_existing
 from teleport_bench.data.hub import Held, Id
 from teleport_bench.data.source import PACKED, fingerprint
@@ -117,10 +118,10 @@ def _read_files(paths: list[Path], n_features: int | None, n_lines: int | None) 
 def _open_for_parser(path: Path) -> str | IO[bytes]:
     """Return the path if scikit-learn can stream the file, or else its content in plain UTF-8."""
     head = _content(path, HEAD)
-    is_plain = encoding_of(head) == "utf-8" and b"\r" not in head
+    is_plain = json.detect_encoding(head) == "utf-8" and b"\r" not in head
     if is_plain and (path.suffix in (".gz", ".bz2") or path.suffix not in PACKED):
         return str(path)
-    return io.BytesIO(in_utf8(_content(path), str(path)))
+    return io.BytesIO(decoded(_content(path), str(path)).encode())
 
 
 def _first_lines(path: Path, n_lines: int) -> IO[bytes]:
@@ -131,9 +132,9 @@ def _first_lines(path: Path, n_lines: int) -> IO[bytes]:
         limit *= 4
         content = _content(path, limit)
     if len(content) == limit:  # the last line is cut off, perhaps within a character
-        is_utf8 = encoding_of(content[:HEAD]).startswith("utf-8")
+        is_utf8 = json.detect_encoding(content).startswith("utf-8")
         content = content.rpartition(b"\n")[0] if is_utf8 else _content(path)
-    lines = in_utf8(content, str(path)).splitlines(keepends=True)
+    lines = decoded(content, str(path)).encode().splitlines(keepends=True)
     if len(lines) < n_lines:
         raise UserError(
             f"{path} has {len(lines):,} lines, fewer than lines = {n_lines:,}: if the file is "
@@ -156,7 +157,7 @@ def _content(path: Path, limit: int = -1) -> bytes:
 
 def _refuse_bad_line(path: Path) -> None:
     """Raise UserError for the first invalid line of a file; scikit-learn does not name it."""
-    for number, line in enumerate(io.BytesIO(in_utf8(_content(path), str(path))), 1):
+    for number, line in enumerate(io.BytesIO(decoded(_content(path), str(path)).encode()), 1):
         fault = _fault_of(line.decode().partition("#")[0].split())
         if fault:
             raise UserError(

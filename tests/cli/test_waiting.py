@@ -3,11 +3,9 @@
 import itertools
 import re
 import sys
-import threading
 from types import SimpleNamespace
 
 import pytest
-import tqdm
 
 from teleport_bench import RunSpec
 from teleport_bench.cli import main
@@ -19,20 +17,17 @@ from teleport_bench.report import build
 
 @pytest.mark.parametrize("is_terminal", [True, False])
 def test_only_a_terminal_gets_bars(is_terminal, finished_tables, tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(waiting, "DELAY", 0)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
     assert main(["report", str(finished_tables / "out/suite"), "--to", str(tmp_path)]) == 0
     shown = capsys.readouterr().err
     assert {task in shown for task in ("planning", "reading records", "drawing")} == {is_terminal}
 
 
-def test_a_bar_is_drawn_again_and_again_during_one_slow_item(monkeypatch):
-    drawn = threading.Semaphore(0)
+def test_a_bar_is_there_during_the_first_slow_item(monkeypatch, capsys):
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    monkeypatch.setattr(tqdm.tqdm, "display", lambda *_, **__: drawn.release())
     with waiting.showing_progress():
-        for is_slow in waiting.with_progress("drawing", [False, True]):
-            assert not is_slow or all(drawn.acquire(timeout=60) for _ in range(3))
+        for _ in waiting.with_progress("drawing", [1]):
+            assert "drawing" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("cores", "busy", "n_notes"), [(4, 1, 1), (4, 3, 0), (2, 0.5, 0)])

@@ -93,6 +93,7 @@ BY_ID = pd.DataFrame(MATRIX, [6045, 6012, 6110], [6045, 6012, 6110])
     [
         b"0 12.5 80\n13 0 41\n79.5 40 0\n",
         b"# ms\r\n-;12.5;80;\r\n13;-;41;\r\n79.5;40;-;\r\n;;;\r\n",
+        b",12.5,80\n13,0,41\n79.5,40,0\n",
         b",12.5,80\n13,,41\n79.5,40,\n",
         NAMED.to_csv().encode("utf-8-sig"),
         NAMED.to_csv(sep="\t", index_label="from").encode("utf-16"),
@@ -111,7 +112,7 @@ BY_ID = pd.DataFrame(MATRIX, [6045, 6012, 6110], [6045, 6012, 6110])
         b"Ping times in ms\n0 12.5 80\n13 0 41\n79.5 40 0\n",
         NAMED.reset_index(drop=True).to_csv().encode(),
         NAMED.reset_index().to_csv().encode(),
-        NAMED.to_csv().replace("Bonn", "Köln").encode("cp1252"),
+        NAMED.to_csv().replace("Bonn", "Köln").encode("utf-16-be"),
         b'"","V1","V2","V3"\n"1",0,12.5,80\n"2",13,0,41\n"3",79.5,40,0\n',
         b'"Bonn" "New.York" "X7"\n"Bonn" NA 12.5 80\n"New York" 13 NA 41\n"7" 79.5 40 NA\n',
         BY_ID.to_csv().encode(),
@@ -137,6 +138,8 @@ def test_tables_are_read_as_people_save_them(content, tmp_path):
         ("0,1\n1,0,3\n", "line 2: got 3 cells"),
         ("0;1,500\n1,500;0\n", "line 1: .* thousands or decimals"),
         ("0,5 ms\n5 ms,0\n", "line 1: .* without a unit"),
+        (",12,30,41\n12,0,22,35\n30,22,0,18\n41,35,18,0\n", "ids or latencies"),
+        ("#DIV/0!,1.5,2\n1.5,0,3\n2,3,0\n", "line 1: expected a latency"),
         (",10,80\n10,,41\n80,41,\n", "ids or latencies"),
         ("0,7,3,9\n7,0,1.5,2.5\n3,1.5,0,3.5\n9,2.5,3.5,0\n", "ids or latencies"),
         ("0,12,80\n13,0,41\n", "2 rows of 3 cells"),
@@ -165,6 +168,16 @@ def test_other_tables_are_refused_with_their_cause(text, message, tmp_path):
 def test_hops_on_a_line_are_not_taken_for_ids(text, tmp_path):
     (tmp_path / "hops.csv").write_text(text)
     assert read_latencies(tmp_path / "hops.csv") == [[0, 1, 2], [1, 0, 1], [2, 1, 0]]
+
+
+def test_an_empty_first_cell_loses_no_node_and_ids_add_none(tmp_path):
+    text = ",12.5,30.25,41\n12.5,0,22,35.5\n30.25,22,0,18\n41,35.5,18,0\n"
+    (tmp_path / "m.csv").write_text(text)
+    assert read_latencies(tmp_path / "m.csv")[0] == [0, 12.5, 30.25, 41]
+    matrix = [[0, 12, 80], [12, 0, 41], [80, 41, 0]]
+    for ids in ([6045, 6012, 6110], [1, 2, 3], [2, 7, 3], [0.0, 1.0, 2.0]):
+        pd.DataFrame(matrix, ids, ids).to_csv(tmp_path / "m.csv")
+        assert read_latencies(tmp_path / "m.csv") == matrix
 
 
 def test_a_latency_of_zero_between_two_nodes_gives_a_warning(tmp_path):

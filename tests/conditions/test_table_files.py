@@ -19,7 +19,7 @@ MACHINES = [["compute", "upload"], ["0.5", "100 Mbit/s"], ["2", "1.5 Gbit/s"]]
         b"Our two machines\ncompute upload\n0,5  100 Mbit/s  # slow\n\n2    1,5 Gbit/s\n",
         b"# measured; twice\n| compute | upload |\n|---|---|\n| 0.5 | 100 Mbit/s |\n|2|1.5 Gbit/s|",
         "compute\tupload\n0.5\t100 Mbit/s\n2\t1.5 Gbit/s\n".encode("utf-16"),
-        "Geräte, gemessen\ncompute,upload\n0.5,100 Mbit/s\n2,1.5 Gbit/s\n".encode("cp1252"),
+        "Geräte, gemessen\ncompute,upload\n0.5,100 Mbit/s\n2,1.5 Gbit/s\n".encode("utf-32"),
     ],
 )
 def test_all_forms_give_the_same_cells(content, tmp_path):
@@ -51,3 +51,9 @@ def test_files_that_are_no_text_are_refused(tmp_path):
     (tmp_path / "nodes.xlsx").write_bytes(gzip.compress(b"a,b\n1,2\n" * 50, mtime=0))
     with pytest.raises(UserError, match="save it as CSV"):
         read_cells(tmp_path / "nodes.xlsx")
+
+
+def test_a_code_page_is_not_guessed(tmp_path):
+    (tmp_path / "nodes.csv").write_bytes("node,compute\nKöln,1\n".encode("cp1252"))
+    with pytest.raises(UserError, match=r"line 2 has .*save it as UTF-8"):
+        read_cells(tmp_path / "nodes.csv")

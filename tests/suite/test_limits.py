@@ -9,6 +9,7 @@ import pytest
 from systems import make_pipe
 
 from teleport_bench import Suite, UserError
+from teleport_bench.suite import toml
 from teleport_bench.suite.keys import MAX_ITEMS
 from teleport_bench.suite.points import MAX_RUNS
 from teleport_bench.suite.settings import check_name
@@ -135,8 +136,6 @@ FILES: dict[str, tuple[Callable[[Path], object], str]] = {
     "a link to a pipe": (link_to_a_pipe, "it is not a regular file"),
     "a link to itself": (lambda path: path.symlink_to(path.name), "symbolic links"),
     "a folder": (lambda path: path.mkdir(), "Is a directory"),
-    "UTF-16": (lambda path: path.write_bytes(SHORT.encode("utf-16")), "save it as UTF-8"),
-    "Latin-1": (lambda path: path.write_bytes("a = 'é'".encode("latin-1")), "save it as UTF-8"),
 }
 
 
@@ -150,6 +149,24 @@ def test_other_files_than_suites_are_refused_unread(
         Suite.load(str(path))
     assert str(error.value).startswith(f"cannot read suite {path}: ")
     assert words in str(error.value)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
+def test_a_suite_may_be_in_any_unicode_encoding_and_no_other(tmp_path: Path, encoding: str) -> None:
+    path = tmp_path / "x.toml"
+    path.write_bytes('title = "Köln"\r\n'.encode(encoding))
+    assert toml.read(path)[0] == {"title": "Köln"}
+    path.write_bytes('a = 1\ntitle = "Köln"'.encode("latin-1"))
+    with pytest.raises(UserError, match=r"not in UTF-8: line 2 .*save it as UTF-8"):
+        toml.read(path)
+
+
+def test_only_the_dots_of_a_key_are_limited() -> None:
+    latencies = [[0.5] * 32] * 32
+    assert toml.parse(f"latencies = {latencies}", "x") == {"latencies": latencies}
+    for key in ("a", '"a,"', "'a,'"):
+        with pytest.raises(UserError, match="nested more than"):
+            toml.parse(".".join([key] * 2000) + " = 1", "x")
 
 
 def test_a_name_too_long_for_a_file_is_an_unknown_suite() -> None:

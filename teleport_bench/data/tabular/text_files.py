@@ -6,7 +6,6 @@ import contextlib
 import csv
 import functools
 import io
-import itertools
 import json
 import re
 import warnings
@@ -17,12 +16,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from teleport_bench.core.errors import UserError
-from teleport_bench.core.texts import HEAD, encoding_of, in_utf8, unpacked
+from teleport_bench.core.tables import find_header, is_number
+from teleport_bench.core.texts import HEAD, decoded, decoded_start, unpacked
 
 if TYPE_CHECKING:
     import pandas as pd
-
-MAX_ABOVE = 30  # limit on the lines above a header
 
 MIN_SUMMED = 10  # in tables with fewer rows, the last may equal the sum of the others by chance
 
@@ -32,9 +30,6 @@ CODE = r"0\d\d+"
 01067. Shorter ones, such as 09, may be hours or months, and count as numbers.
 """
 MAY_BE_CODE = re.compile(rb"(?:^|[\s,;|\"])" + CODE.encode())  # at the start of a cell
-
-BLANKS = r"\s+"
-SEPARATORS = (",", ";", "\t", "|", BLANKS)
 
 
 def read_csv(path: Path, name: str, wanted: Collection[str]) -> pd.DataFrame:
@@ -52,8 +47,8 @@ def read_csv(path: Path, name: str, wanted: Collection[str]) -> pd.DataFrame:
     Raises:
         UserError: If the file is malformed, repeats its header, or ends in a row of totals.
     """
-    content = in_utf8(unpacked(path), name)
-    layout = _detect_layout(content[:HEAD].decode(errors="ignore"), name, wanted)
+    content = decoded(unpacked(path), name).encode()
+    layout = _detect_layout(decoded_start(content), name, wanted)
     frame = _parse(content, layout, name)
     n_columns = len(frame.columns)
     is_blank = frame.apply(_are_blank)  # such as commas that spreadsheets write around a table
@@ -239,78 +234,35 @@ def has_columns(path: Path, kind: str, wanted: Collection[str]) -> bool:
         if kind == "parquet":
             return set(wanted) <= set(pq.read_schema(path).names)
         with path.open("rb") as file:
-            head = file.read(HEAD)
-        text = head.decode(encoding_of(head), errors="ignore")
+            text = decoded_start(file.read(HEAD))
     except (OSError, ValueError):
         return False
     if kind == "json":
         return all(json.dumps(column, ensure_ascii=False) in text for column in wanted)
-    rows = (row for separator in SEPARATORS for row, _ in _first_rows(text, separator))
-    return any(set(wanted) <= {cell.strip() for cell in row} for row in rows)
+    return find_header(text, set(wanted).issubset)[1] is not None
 
 
 def _detect_layout(head: str, name: str, wanted: Collection[str]) -> dict[str, Any]:
     """Detect a file's separator and header line, and return them as options of `pd.read_csv`."""
-    for separator in SEPARATORS:
-        n_above = 0
-        for row, lines in _first_rows(head, separator):
-            cells = [cell.strip() for cell in row]
-            may_be_header = not n_above or not any(map(_is_number, cells))
-            if set(wanted) <= set(cells) and may_be_header:
-                for column in wanted:
-                    if cells.count(column) > 1:
-                        raise UserError(
-                            f"{name} has {cells.count(column)} columns '{column}': rename or "
-                            "remove the others"
-                        )
-                if cells[0] == "#":  # before the names, as by np.savetxt
-                    return {"sep": separator, "skiprows": lines, "names": cells[1:]}
-                spaced = all(cell.startswith(" ") for cell in row[1:])
-                return {"sep": separator, "skiprows": n_above, "skipinitialspace": spaced}
-            n_above = lines
-    # no line has all names; a later error lists the existing ones
-    first_rows: dict[str, list[str]] = {
-        separator: next(_first_rows(head, separator), ([], 0))[0] for separator in SEPARATORS[:-1]
-    }
-    separator, cells = max(first_rows.items(), key=lambda item: len(item[1]))
-    if any(map(_is_number, cells)):
-        raise UserError(
-            f"{name} begins with {', '.join(cells)!s:.60}, expected the names of its columns, "
-            f"among them {', '.join(wanted)}: write them into the first line"
-        )
-    return {"sep": separator}
-
-
-def _first_rows(head: str, separator: str) -> Iterator[tuple[list[str], int]]:
-    """Yield the rows of a text among which its header may be."""
-    return itertools.islice(split_rows(head, separator), MAX_ABOVE)
-
-
-def split_rows(
-    text: str, separator: str, *, spaced: bool = False
-) -> Iterator[tuple[list[str], int]]:
-    """Yield the cells of each row that is not empty, and the number of lines up to its end.
-
-    With `spaced`, blanks after a separator are skipped, so that a quote may follow them.
-    """
-    if separator == BLANKS:
-        rows = (
-            ([cell.strip('"') for cell in re.findall(r'"[^"]*"|\S+', line)], n)
-            for n, line in enumerate(text.splitlines(), 1)
-        )
-    else:
-        lines = io.StringIO(text, newline=None)
-        reader = csv.reader(lines, delimiter=separator, skipinitialspace=spaced)
-        rows = ((row, reader.line_num) for row in reader)
-    return ((row, n) for row, n in rows if row)
-
-
-def _is_number(cell: str) -> bool:
-    try:
-        float(cell)
-    except ValueError:
-        return False
-    return True
+    separator, header = find_header(head, set(wanted).issubset)
+    if separator is None or header is None:  # a later error lists the existing names
+        first_line = head.lstrip("\n").partition("\n")[0]
+        separator = max(",;\t|", key=first_line.count)
+        cells = [cell.strip('" ') for cell in first_line.split(separator)]
+        if any(map(is_number, cells)):
+            raise UserError(
+                f"{name} begins with {', '.join(cells)!s:.60}, expected the names of its columns, "
+                f"among them {', '.join(wanted)}: write them into the first line"
+            )
+        return {"sep": separator}
+    for column in wanted:
+        if (count := header.cells.count(column)) > 1:
+            raise UserError(f"{name} has {count} columns '{column}': rename or remove the others")
+    if header.cells[0] == "#":  # before the names, as by np.savetxt
+        return {"sep": separator, "skiprows": header.line, "names": header.cells[1:]}
+    line = head.split("\n")[header.line - 1]
+    is_spaced = line.count(f"{separator} ") >= len(header.cells) - 1
+    return {"sep": separator, "skiprows": header.line - 1, "skipinitialspace": is_spaced}
 
 
 def read_json(path: Path, name: str) -> pd.DataFrame:
@@ -330,7 +282,7 @@ def read_json(path: Path, name: str) -> pd.DataFrame:
     import pyarrow as pa
     import pyarrow.json
 
-    text = in_utf8(unpacked(path), name)
+    text = decoded(unpacked(path), name).encode()
     if text.lstrip()[:1] == b"{":
         in_one_block = pa.json.ReadOptions(block_size=min(len(text) + 1, 2**31 - 1))
         # Arrow is fast, but fails on a column of mixed types, for example: `json` reads those
