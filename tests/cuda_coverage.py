@@ -1,7 +1,7 @@
 """Lists the statements that only run with CUDA, and that no test executes on the emulated device.
 
-`python tests/cuda_coverage.py` runs all of the emulator's tests but the slow ones, which takes
-several minutes. Further arguments go to pytest, such as `-k few_runs` for the quick ones alone.
+`python tests/cuda_coverage.py` runs all lanes of the emulator but those with more random cases or
+other GPUs, which takes several minutes. Further arguments go to pytest.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ def measure(folder: Path, pytest_arguments: list[str]) -> int:
     settings = folder / "settings.ini"
     settings.write_text(SETTINGS.format(folder=folder, patterns=patterns))
     lanes = process.HERE / "test_emulated_lanes.py"
-    command = [sys.executable, "-m", "pytest", "-q", lanes, "-m", "not slow", *pytest_arguments]
+    chosen = "-m", "", "-k", "not random_cases and not other_gpus"
+    command = [sys.executable, "-m", "pytest", "-q", lanes, *chosen, *pytest_arguments]
     environment = os.environ | {"COVERAGE_PROCESS_START": str(settings)}
     return subprocess.call(command, cwd=process.ROOT, env=environment)
 

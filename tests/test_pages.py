@@ -164,6 +164,7 @@ def test_the_data_of_the_guide_models_are_valid_choices():
         assert tb.DATA.resolve(tomllib.loads(f"data = {choice}")["data"])
 
 
+@pytest.mark.slow
 def test_the_guide_new_method(follow):
     follow("guides/new-method")
     assert means("damping", "bytes_per_node").nunique() == 1
@@ -173,6 +174,7 @@ def test_the_guide_new_method(follow):
 
 
 @needs_posix
+@pytest.mark.slow
 def test_the_guide_distributed(follow, bench):
     follow("guides/distributed")
     assert len(means("ours-measured-real", "test_accuracy_rows")) == 1

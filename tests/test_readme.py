@@ -47,6 +47,7 @@ def test_the_example_of_the_kernels_is_a_round_of_teleportation() -> None:
     torch.testing.assert_close(x[target], expected)
 
 
+@pytest.mark.slow
 def test_the_own_method_is_ranked_by_the_command_below_it(bench, tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     _, plugin, _ = blocks("python")

@@ -143,6 +143,7 @@ def rank_as_program():
     )
 
 
+@pytest.mark.slow
 def test_tasks_side_by_side_stop_together_and_reach_the_shipped_settings():
     Path("mine.py").write_text(COPY)
     with rank_as_program() as stopped:

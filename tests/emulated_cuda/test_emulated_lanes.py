@@ -14,6 +14,7 @@ MISSING = process.missing_requirement()
 pytestmark = pytest.mark.skipif(MISSING is not None, reason=MISSING or "")
 
 CHECKS = "tests/emulated_cuda/checks"
+FIRST_LANE = f"{CHECKS}/test_ops.py", f"{CHECKS}/test_runs.py"
 EXAMPLES = (
     "tests/test_readme.py::test_the_python_example_prints_what_the_readme_says",
     "tests/test_pages.py::test_a_smaller_tutorial_ends_with_a_latex_table_and_a_pdf",
@@ -31,24 +32,29 @@ def assert_tests_pass(*arguments: str, **variables: str) -> None:
     assert re.search(r"\d+ passed", output), output
 
 
-def test_the_ops() -> None:
-    assert_tests_pass(f"{CHECKS}/test_ops.py")
+def test_the_ops_and_every_algorithm() -> None:
+    """The one lane of `make extended`."""
+    assert_tests_pass(*FIRST_LANE)
 
 
-def test_every_algorithm_and_model() -> None:
-    assert_tests_pass(CHECKS, f"--ignore={CHECKS}/test_ops.py")
+@pytest.mark.slow
+def test_modules_commands_and_limits() -> None:
+    assert_tests_pass(CHECKS, *(f"--ignore={path}" for path in FIRST_LANE))
 
 
+@pytest.mark.slow
 def test_the_examples_of_the_docs() -> None:
     assert_tests_pass(*EXAMPLES, "-m", "not slow", TEST_DEVICE="cuda")
 
 
+@pytest.mark.slow
 def test_the_properties_of_the_ops() -> None:
     """This test has the mark `gpu`, but is not a step of `make gpu`."""
     test = "tests/kernels/test_lanes.py::test_every_property_holds_in_the_lane[cuda]"
     assert_tests_pass(test, "-m", "gpu", TEST_SCALE="small")
 
 
+@pytest.mark.slow
 def test_make_gpu_runs_to_its_end(tmp_path: Path) -> None:
     """Its first steps are the tests marked `gpu`, at small sizes."""
     output = process.run("suites/bench/gpu.py", tmp_path, "--small")
