@@ -95,7 +95,7 @@ def test_a_gpt_learns_from_one_book_at_each_node():
 
 
 def test_the_suite_states_the_losses_of_unigrams_and_bigrams():
-    suite = tb.Suite.load("evidence/language").spec
+    suite = tb.Suite.load("beyond/language").spec
     data = load(suite.run["problem"]["data"])
     train, test = (split.inputs.astype(int) for split in (data.train, data.test))
     one = np.bincount(train.ravel(), minlength=data.n_classes) + 0.1

@@ -368,6 +368,6 @@ def test_gradients_are_weighted_by_the_samples_of_the_node_that_holds_the_row() 
     moves = {"algorithm": "teleportation", "active": 3, "rounds": BLOCK + 2, "eval_every": BLOCK}
     run = spec(problem=problem, **moves)
     in_cpp, in_torch = (Fleet([run], compiled=mode) for mode in (True, False))
-    assert in_cpp.rounds.name == "compiled"
+    assert in_cpp.round_engine.name == "compiled"
     (ours,), (theirs,) = in_cpp.advance(), in_torch.advance()
     assert ours.curves["train_loss"] == pytest.approx(theirs.curves["train_loss"], rel=1e-5)

@@ -117,7 +117,7 @@ def test_rounds_with_adamw_are_replayed_and_captured(name: str, compiled: bool) 
     if compiled:
         replayed, called = (Fleet(runs, compiled=True, replay=replay) for replay in (True, False))
         assert [o.curves for o in replayed.advance()] == [o.curves for o in called.advance()]
-        assert replayed.rounds.tapes or name == "streaming_diloco"  # which slices with torch
+        assert replayed.round_engine.tapes or name == "streaming_diloco"  # which slices with torch
     else:
         graphed = Fleet(runs[:1])
         graphed.round_engine = GraphEngine(graphed.context)
