@@ -19,9 +19,9 @@ class AsynchronousADPSGD(Algorithm):
 
     Node j is drawn uniformly among the neighbours, so the weights of the graph have no effect. An
     average is atomic. The paper avoids deadlocks with a bipartite graph of active and passive
-    nodes, and `exchange = "background"` has these roles on any graph: only active nodes begin an
-    exchange, and passive ones answer it while they compute. By default every node begins exchanges,
-    each of which locks both nodes for a round trip. That is much slower on long links.
+    nodes, and we give these roles on any graph: only active nodes begin an exchange, and passive
+    ones answer it while they compute. With `exchange = "locked"`, every node begins exchanges, each
+    of which locks both nodes for a round trip. That is much slower on long links.
 
     Fast nodes make more updates. If the nodes' data differ, theirs therefore count more.
 
@@ -44,7 +44,9 @@ class AsynchronousADPSGD(Algorithm):
     search_space = {"exchange": ["background"]}
 
     def __init__(
-        self, *, exchange: Annotated[Literal["locked", "background"], Absent("locked")] = "locked"
+        self,
+        *,
+        exchange: Annotated[Literal["locked", "background"], Absent("locked")] = "background",
     ) -> None:
         if exchange == "background":
             vars(self)["asynchronous"] = exchange

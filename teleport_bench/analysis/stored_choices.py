@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any
 
-from teleport_bench.legacy.dependence import stored_rules
+from teleport_bench.legacy.dependence import later_rules
 from teleport_bench.record import Record, Records
 from teleport_bench.search.choice import Tuned
 from teleport_bench.search.races import Score, Trial
@@ -147,7 +147,7 @@ def _checksum(suite: Suite, entries: Mapping[str, Any], ids: set[str], records: 
     return id_of(
         {
             "suite": {key: suite.source.get(key) for key in keys} | {"method": methods},
-            "rules": stored_rules(suite),
+            "rules": later_rules(suite),
             "choices": entries,
             "results": records.digest_of_results(sorted(ids)),
         }

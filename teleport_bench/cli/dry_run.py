@@ -11,7 +11,6 @@ import torch
 from tqdm import tqdm
 
 from teleport_bench.analysis.outdated import note_changed_data, outdated_runs, without_outdated
-from teleport_bench.analysis.successors import describe_successors
 from teleport_bench.analysis.tune import (
     choose,
     tuned_runs,
@@ -169,8 +168,6 @@ def _print_networks(suite: Suite) -> None:
     networks = networks_of(suite.spec, varied, decides_runs=depends_on_network(suite.source))
     if lines := describe_ranges(networks, {run.spec.nodes for run in runs}):
         print("The network, as it was read:", *lines, sep="\n  ")
-    for sentence in describe_successors(suite):
-        print(sentence)
 
 
 def _describe_rounds(runs: Sequence[PlannedRun]) -> str:

@@ -16,6 +16,11 @@ NetworkName = Literal[
     "wide_area",
     "home",
     "phones",
+    "regions",
+    "datacenter-v1",
+    "wide_area-v1",
+    "home-v1",
+    "phones-v1",
     "datacenter-v2",
     "wide_area-v2",
     "home-v2",
@@ -58,21 +63,39 @@ ROUND_TRIPS = {
 """The milliseconds between the regions of DT-FM and within each, from the file of "wide_area".
 They are ordered along the shortest tour."""
 
-SUCCESSOR = {name: f"{name}-v2" for name in NAMED_NETWORKS}
+NAME = "name "
+"""Followed by a name without a version: the key of the default that says which version it means."""
+
+FIRST_VERSIONS = {NAME + name: f"{name}-v1" for name in NAMED_NETWORKS}
+LATEST_VERSIONS = {NAME + name: f"{name}-v2" for name in (*NAMED_NETWORKS, "regions")}
 
 CLOCK = {"all_reduce": "fastest", "overlap": True, "overhead": OVERHEAD}
 """The settings of the clock in the newest networks, and in those that `measure` writes."""
 
-SECOND_VERSIONS = {SUCCESSOR[name]: links | CLOCK for name, links in NAMED_NETWORKS.items()}
+SECOND_VERSIONS = {f"{name}-v2": links | CLOCK for name, links in NAMED_NETWORKS.items()}
 SECOND_VERSIONS["regions-v2"] = SECOND_VERSIONS["wide_area-v2"] | {
     "latency": None,
     "regions": [[milliseconds / 2000 for milliseconds in row] for row in ROUND_TRIPS.values()],
 }
 
+VERSIONS = {f"{name}-v1": links for name, links in NAMED_NETWORKS.items()} | SECOND_VERSIONS
+"""The settings of each version, which never change."""
+
+EARLIER_DEFAULTS = "earlier_defaults"
+"""The key under which a stored network has those of its defaults, and of the meanings of names
+without a version, that are not today's."""
+
 ADDS_LATENCY = "adds_named_latency"
 """The key of `[network]` that is true in the suites that releases up to 0.3.0 have stored. These
 added a named network's latency to measured ones, and their runs are only found by that rule.
 """
+
+
+def version_of(settings: Mapping[str, Any]) -> str | None:
+    """Return the `name` among a network's settings with its version, or None."""
+    name = str(settings.get("name"))
+    name = {**LATEST_VERSIONS, **settings.get(EARLIER_DEFAULTS, {})}.get(NAME + name, name)
+    return name if name in VERSIONS else None
 
 
 def lost_settings(written: Mapping[str, Any]) -> list[str]:
@@ -83,11 +106,10 @@ def lost_settings(written: Mapping[str, Any]) -> list[str]:
 
 def settings_of_named(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return what the `name` among a network's settings fills in; nothing if there is none."""
-    name = settings.get("name")
-    by_name = NAMED_NETWORKS | SECOND_VERSIONS
-    if not isinstance(name, str) or name not in by_name:
+    name = version_of(settings)
+    if name is None:
         return {}
-    named: dict[str, Any] = {"server_bandwidth": SERVER, "all_reduce": "faster"} | by_name[name]
+    named: dict[str, Any] = {"server_bandwidth": SERVER, "all_reduce": "faster"} | VERSIONS[name]
     has_matrix = any(settings.get(key) is not None for key in ("latencies", "regions"))
     if has_matrix:
         named.pop("regions", None)

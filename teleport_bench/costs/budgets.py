@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import PositiveFloat
 
-from teleport_bench.conditions.network import Network
+from teleport_bench.conditions.network import Network, from_ids
 from teleport_bench.core.absent import Absent
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.seeds import BLOCK
@@ -176,7 +176,7 @@ class Limits:
         machines = dict(budget.network or {})
         if "links" in machines:  # a name has filled it in, and the user is not to be warned of it
             machines.pop("all_reduce", None)
-        network = Network.model_validate(machines) if machines else None
+        network = Network.model_validate(from_ids(machines)) if machines else None
         self._amounts = {**(budget.others or {}), budget.unit: budget.amount}
         self._spending = {unit: Spending(account, unit, network) for unit in self._amounts}
 

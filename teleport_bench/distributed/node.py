@@ -565,7 +565,7 @@ def _resolve(size: int, replica: Replica, settings: dict[str, Any]) -> Run:
     defaults: dict[str, Any] = {
         "algorithm": BuiltIn("dsgd"),
         "lr": 0.0,
-        "problem": BuiltIn("quadratic"),
+        "problem": {"name": BuiltIn("quadratic"), "draw_optimum": False},  # as in checkpoints
     }
     defaults |= {"nodes": size, "rounds": ENDLESS, "eval_every": ENDLESS}
     run = RunSpec(**(defaults | settings)).resolve()

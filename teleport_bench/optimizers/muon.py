@@ -45,9 +45,9 @@ class Muon(Optimizer):
     channel, and give vectors, such as biases, to AdamW with its defaults. A problem without layers
     counts as one vector. As for AdamW, the state has the size of two models.
 
-    Muon's authors also give embeddings and the last layer to AdamW: set `hidden_only = true` for
-    that. Otherwise these count as matrices, and an embedding gives a warning. With `hidden_only`,
-    so does a matrix that looks like the head or a table of positions: add it to `adamw_layers`.
+    As Muon's authors do, we also give embeddings and the last layer to AdamW, and so all of a
+    linear model. Another matrix that looks like the head or a table of positions gives a warning:
+    add it to `adamw_layers`.
 
     Source: Jordan et al. 2024, https://kellerjordan.github.io/posts/muon/, and
     https://github.com/KellerJordan/Muon.
@@ -76,7 +76,7 @@ class Muon(Optimizer):
         iterations: Annotated[int, Field(gt=0, lt=100)] = 5,
         scale: Literal["original", "match_rms_adamw"] = "original",
         adamw_factor: NonNegativeFloat = 1.0,
-        hidden_only: Annotated[bool, Absent(False)] = False,
+        hidden_only: Annotated[bool, Absent(False)] = True,
         adamw_layers: Annotated[list[str] | None, Absent(None)] = None,
     ) -> None:
         self.beta = beta
@@ -127,13 +127,6 @@ class Muon(Optimizer):
                     TeleportRuntimeWarning,
                     stacklevel=1,
                 )
-        if embeddings := chosen.intersection(layers.embeddings):
-            warnings.warn(
-                f"teleport_bench: muon orthogonalises the embedding '{min(embeddings)}', which its "
-                "authors give to AdamW: set its option hidden_only = true",
-                TeleportRuntimeWarning,
-                stacklevel=1,
-            )
         return chosen
 
     def _of_matrices(self, g: Tensor, m: Tensor) -> Tensor:

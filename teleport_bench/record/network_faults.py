@@ -16,6 +16,7 @@ from teleport_bench.conditions.named_networks import (
     SECOND_VERSIONS,
     lost_settings,
 )
+from teleport_bench.conditions.network import from_ids
 from teleport_bench.conditions.network_files import FILES, facts_in, is_graph, listed_facts
 from teleport_bench.conditions.node_names import names_in
 from teleport_bench.conditions.node_order import NodeOrder
@@ -66,7 +67,9 @@ def adds_named_latency(_record: Record, network: Settings) -> bool:
 def loses_override(record: Record) -> bool:
     """Whether a counted run's budget was spent on a named network without one of its overrides."""
     network = (record.spec.get("budget") or {}).get("network") or {}
-    return bool(set(lost_settings(network)) - ({"all_reduce"} if "links" in network else set()))
+    return bool(
+        set(lost_settings(from_ids(network))) - ({"all_reduce"} if "links" in network else set())
+    )
 
 
 def may_lack_unit(_record: Record, network: Settings) -> bool:

@@ -129,10 +129,10 @@ class Tune(TunedValues):
     trials: Annotated[int, Field(gt=0, le=MAX_TRIALS)] | None = None
     """The number of combinations that each method tries, in place of all. A method searches the
     settings of `[tune]` that it has, and the `search_space` of its algorithm."""
-    strategy: Literal["box", "climb"] = "box"
-    """How the `trials` are chosen. "climb" is recommended, since it depends less on luck: it starts
-    from good guesses, and changes one or two settings at a time, with a new seed in each stage.
-    "box" draws quasi-random trials from a shrinking box, and runs each with all seeds."""
+    strategy: Literal["box", "climb"] = "climb"
+    """How the `trials` are chosen. "climb" starts from good guesses, and changes one or two
+    settings at a time, with a new seed in each stage. "box" draws quasi-random trials from a
+    shrinking box, and runs each with all seeds, which favours methods with few hyperparameters."""
     stages: Annotated[int, Field(gt=0, le=MAX_STAGES)] = 1
     """The number of stages among which the `trials` are divided. The first covers the whole space,
     and later ones search around the best trial so far. A climb needs one seed more than it has
@@ -186,7 +186,7 @@ class Tune(TunedValues):
     @classmethod
     def _give_climb_its_stages(cls, data: Any) -> Any:
         """Give a climb as many stages as its seeds and trials allow, unless the suite sets them."""
-        if not (isinstance(data, dict) and data.get("strategy") == "climb"):
+        if not (isinstance(data, dict) and data.get("strategy", "climb") == "climb"):
             return data
         seeds, trials = data.get("seeds"), data.get("trials")
         if not (isinstance(seeds, list) and type(trials) is int):
@@ -222,12 +222,15 @@ class Tune(TunedValues):
 
     @model_validator(mode="after")
     def _suits_strategy(self) -> Tune:
+        if self.trials is None and self.strategy == "climb" and "strategy" in self.model_fields_set:
+            raise error_at(("strategy", "a climb needs a number of trials: add trials = 56"))
         if not self.climbs:
             is_set = {"studies": self.studies > 1, "sweeps": self.sweeps, "start": self.start}
             is_set |= {"free_studies": self.free_studies, "pair_sweeps": self.pair_sweeps}
             is_set |= {"short_trials": self.short_trials, "per_seed": self.per_seed}
             if key := next((key for key in is_set if is_set[key]), None):
-                raise error_at((key, f'{key} belongs to a climb: add strategy = "climb"'))
+                remedy = 'set strategy = "climb"' if self.trials else "add trials = 56"
+                raise error_at((key, f"{key} belongs to a climb: {remedy}"))
             return self
         if self.short_trials and self.metric in TO_TARGET:
             message = "a short trial would miss the target of a whole run: remove short_trials"
@@ -235,12 +238,11 @@ class Tune(TunedValues):
         if self.free_studies > self.studies:
             message = f"free_studies counts among the studies: set studies = {self.free_studies}"
             raise error_at(("free_studies", f"{message} or more"))
-        if self.trials is None:
-            raise error_at(("strategy", "a climb needs a number of trials: add trials = 56"))
         if len(self.seeds) < (needed := max(self.stages, 2) + 1):
             message = (
                 f"a climb has two seeds in its first stage and a new one in each later stage, so "
-                f"it needs at least {needed}, got {len(self.seeds)}: list more seeds"
+                f"it needs at least {needed}, got {len(self.seeds)}: list more seeds, or set "
+                'strategy = "box"'
             )
             raise error_at(("seeds", message))
         if self.per_seed and self.runners_up:
@@ -264,8 +266,8 @@ class Tune(TunedValues):
 
     @property
     def climbs(self) -> bool:
-        """Whether the strategy is "climb"."""
-        return self.strategy == "climb"
+        """Whether there are `trials`, which a climb chooses."""
+        return self.trials is not None and self.strategy == "climb"
 
     @property
     def deciding_seeds(self) -> list[int]:

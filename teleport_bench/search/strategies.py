@@ -22,7 +22,7 @@ def strategy_of(tune: Tune | Mapping[str, Any]) -> type[Strategy[Any]]:
     keys = vars(tune) if isinstance(tune, Tune) else tune
     if keys.get("trials") is None:
         return Grid
-    return STRATEGIES.get(str(keys.get("strategy")), Box)
+    return STRATEGIES.get(str(keys.get("strategy")), Climb)
 
 
 def make_strategy(tune: Tune, own: MethodTune, values: Space, n_nodes: Any) -> Strategy[Any]:

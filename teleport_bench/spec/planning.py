@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from teleport_bench.algorithms import Algorithm
 from teleport_bench.algorithms.origin import is_built_in
 from teleport_bench.conditions.named_networks import lost_settings
-from teleport_bench.conditions.network import Network
+from teleport_bench.conditions.network import Network, as_in_ids, from_ids
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.memo import Memo
 from teleport_bench.core.registry import BuiltIn
@@ -301,8 +301,8 @@ def _as_written(network: Network | None) -> list[dict[str, Any] | None]:
     """
     if network is None:
         return [None]
-    short = network.model_dump(mode="json", exclude_defaults=True) | {"compute": network.compute}
-    overrides = {key: getattr(network, key) for key in lost_settings(short)}
+    short = as_in_ids(network)
+    overrides = {key: getattr(network, key) for key in lost_settings(from_ids(short))}
     return [short, short | overrides] if overrides else [short]
 
 

@@ -6,6 +6,7 @@ import functools
 from collections.abc import Mapping
 from typing import Any
 
+from teleport_bench.core import defaults
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.metrics import TO_TARGET, after_ending, of_test_set
 from teleport_bench.core.registry import Choice
@@ -112,6 +113,17 @@ class PointSpecs:
                 mistake.
             **changes: Settings that override all others.
         """
+        with defaults.using(self._rules.defaults):  # trials are planned after their suite
+            return self._spec_at(point, tuned, length, may_skip, changes)
+
+    def _spec_at(
+        self,
+        point: Point,
+        tuned: Mapping[str, Any],
+        length: float | None,
+        may_skip: bool,
+        changes: dict[str, Any],
+    ) -> tuple[RunSpec, Converted]:
         merged = self._base
         key = "network"
         try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import warnings
+from collections.abc import Mapping
 from typing import Any
 
 from teleport_bench.core import plugins
@@ -12,8 +13,10 @@ from teleport_bench.core.errors import (
     UserError,
 )
 from teleport_bench.core.registry import replaced, used_versions
-from teleport_bench.legacy.dependence import stored_rules
+from teleport_bench.legacy.dependence import earlier_rules
 from teleport_bench.legacy.rules import Rules
+from teleport_bench.legacy.suite_files import FORMAT, migrated
+from teleport_bench.suite.defaults import changed_since, defaults_for
 from teleport_bench.suite.plan import SuitePlan
 from teleport_bench.suite.styles import checked_style
 from teleport_bench.suite.suite import Suite, plan_suite
@@ -22,12 +25,13 @@ from teleport_bench.suite.toml import SourceMap, check_plain
 
 def to_json(suite: Suite) -> str:
     """Serialise everything about a suite that is needed to rebuild its report."""
-    content: dict[str, Any] = {"name": suite.name, "suite": suite.source}
+    content: dict[str, Any] = {"format": FORMAT, "name": suite.name, "suite": suite.source}
     if suite.overrides:
         content["overrides"] = suite.overrides
     if any(suite.styles):
         content["styles"] = suite.styles
-    content |= stored_rules(suite)
+    if rules := earlier_rules(suite):
+        content["rules"] = rules
     if suite.plan.epoch_lengths:
         content["epoch_lengths"] = suite.plan.epoch_lengths
     if suite.plan.lengths:
@@ -36,14 +40,16 @@ def to_json(suite: Suite) -> str:
         content["file"] = suite.file
     if used := used_versions(suite.source):
         content["plugins"] = used
-    text = json.dumps(content, indent=2, sort_keys=True)
-    if choices := suite.plan.choices:
-        # One line for each configuration, since indenting thousands of scores triples their size.
-        lines = ",\n".join(
-            f"    {json.dumps(key)}: {_compact(choices[key])}" for key in sorted(choices)
-        )
-        text = text.removesuffix("\n}") + f',\n  "choices": {{\n{lines}\n  }}\n}}'
-    return f"{text}\n"
+    # Indenting thousands of scores would triple their size, so these have a line for each entry.
+    in_lines = {
+        "defaults": defaults_for(suite.source, suite.plan.rules.defaults),
+        "choices": suite.plan.choices,
+    }
+    text = json.dumps(content, indent=2, sort_keys=True).removesuffix("\n}")
+    for name, entries in in_lines.items():
+        if lines := [f"    {json.dumps(key)}: {_compact(entries[key])}" for key in sorted(entries)]:
+            text += f',\n  "{name}": {{\n' + ",\n".join(lines) + "\n  }"
+    return f"{text}\n}}\n"
 
 
 def _compact(value: Any) -> str:
@@ -56,16 +62,28 @@ def is_stored_as(suite: Suite, text: str) -> bool:
     return is_sorted and to_json(suite) == text
 
 
+def parse(text: str) -> dict[str, Any]:
+    """Return the content of a suite.json of any release, in today's format."""
+    return migrated(json.loads(text))
+
+
+def rules_of(content: Mapping[str, Any]) -> Rules:
+    """Return the rules and defaults by which a result of `parse` becomes its runs."""
+    earlier = changed_since(content["suite"], content["defaults"])
+    return Rules(**content.get("rules", {}), defaults=earlier)
+
+
 def from_json(text: str, path: str = "suite.json") -> Suite:
     """Load a suite that `to_json` wrote. Raises UserError for another file."""
     remedy = "run the suite again"
+    content = {}
     try:
-        content = json.loads(text)
+        content = parse(text)
         choices = content.pop("choices", {})  # their checksum vouches for them
         check_plain(content, SourceMap(path, ""))
         where = SourceMap(path, "", stored=True)
         epochs = {key: float(length) for key, length in content.get("epoch_lengths", {}).items()}
-        plan = SuitePlan.empty(Rules.of_stored(content), epochs, content.get("lengths"))
+        plan = SuitePlan.empty(rules_of(content), epochs, content.get("lengths"))
         plan.choices = choices if isinstance(choices, dict) else {}
         suite = plan_suite(content["name"], content["suite"], where, plan)
         suite.overrides = [str(override) for override in content.get("overrides", [])]
@@ -74,7 +92,9 @@ def from_json(text: str, path: str = "suite.json") -> Suite:
         style_map = SourceMap(path, "")
         suite.styles = (checked_style(defaults, style_map), checked_style(options, style_map))
     except UserError as error:
-        needed = content.get("plugins", {}) if isinstance(content, dict) else {}
+        if not content:
+            raise UserError(f"{path}: {error}") from None
+        needed = content.get("plugins", {})
         if isinstance(needed, dict) and (missing := needed.keys() - plugins.LOADED.keys()):
             names = ", ".join(sorted(missing))
             remedy = (

@@ -185,7 +185,9 @@ def test_a_fetch_takes_its_bytes_and_time(overlap):
         time += 4 * 10 + 2 * (k - 1) * (0.5 + 1 / k)
         if len(returning):
             time += 0.5 + (1 if overlap else 2) * np.bincount(sources).max()
-    costs = tb.simulate(run, tb.Network(compute=10, latency=0.5, upload=VECTOR, overlap=overlap))
+    costs = tb.simulate(
+        run, tb.Network(all_reduce="ring", compute=10, latency=0.5, upload=VECTOR, overlap=overlap)
+    )
     assert costs.total_bytes[-1] == tb.run(run).final("bytes_total") == size
     assert costs.time[-1] == pytest.approx(time)
 
@@ -230,7 +232,7 @@ def test_two_workers_swap_four_bits_for_each_value(algorithm):
 )
 def test_overlap_hides_the_messages(algorithm, computing, sending):
     for overlap, mode in itertools.product([False, True], ["synchronous", "barrier_free"]):
-        network = tb.Network(compute=10, latency=1, overlap=overlap, mode=mode)
+        network = tb.Network(all_reduce="ring", compute=10, latency=1, overlap=overlap, mode=mode)
         before, after = tb.simulate(spec(algorithm), network, [10, 20]).time
         assert (after - before) / 10 == computing + (0 if overlap else sending)
 

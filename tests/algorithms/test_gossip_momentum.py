@@ -61,7 +61,7 @@ def test_replayed_and_captured_rounds_have_the_bits_of_plain_ones(name, compiled
 
 @pytest.mark.parametrize("name", METHODS)
 def test_the_momentum_is_a_second_vector_on_each_link_and_no_second_phase(name):
-    latency_only = Network(compute=0.0, latency=1.0, transmission=0.0)
+    latency_only = Network(form="simple", compute=0.0, latency=1.0, transmission=0.0)
     gossiped, usual = a_run(name), a_run(name, gossip_momentum=False)
     extra = tb.run(gossiped).final("bytes_total") - tb.run(usual).final("bytes_total")
     assert extra == ROUNDS * 2 * K * 4 * DIM

@@ -43,7 +43,9 @@ def test_four_groups_of_four_reduce_at_the_same_time() -> None:
     """A ring of four has 6 steps, in each of which every node sends a quarter of the vector."""
     run = spec(16)
     assert np.diff(tb.run(run).curves["bytes_total"]).tolist() == [4 * 6 * VECTOR] * 6
-    costs = tb.simulate(run, tb.Network(compute=10, latency=1, upload=VECTOR / 8), [1, 6])
+    costs = tb.simulate(
+        run, tb.Network(all_reduce="ring", compute=10, latency=1, upload=VECTOR / 8), [1, 6]
+    )
     assert costs.time.tolist() == [10 + 6 * (1 + 2), 6 * 28]
     assert costs.busiest_bytes.tolist() == [6 * VECTOR / 4, 36 * VECTOR / 4]
     halving = tb.Network(compute=0, latency=1, all_reduce="halving")
@@ -52,7 +54,7 @@ def test_four_groups_of_four_reduce_at_the_same_time() -> None:
 
 def test_groups_of_unequal_size() -> None:
     """Seven nodes form lines of 3, 3 and 1, and then of 3, 2 and 2."""
-    costs = tb.simulate(spec(7), tb.Network(compute=0, latency=1), [1, 2])
+    costs = tb.simulate(spec(7), tb.Network(all_reduce="ring", compute=0, latency=1), [1, 2])
     assert costs.total_bytes.tolist() == [(4 + 4) * VECTOR, (8 + 4 + 2 + 2) * VECTOR]
     assert costs.time.tolist() == [4, 8]
 

@@ -146,7 +146,7 @@ def test_the_error_falls_as_one_over_rounds_and_active_nodes(
         monkeypatch.setattr(FleetQuadratic, "initial", lambda *_: start)
     schedule = {"name": "harmonic", "steps": steps, "since": since}
     problem = ALIKE | {"zeta2": 0.0} if name in WALKING else ALIKE
-    shared = {"problem": problem, "lr": 1.0, "schedule": schedule}
+    shared = {"problem": problem | {"draw_optimum": False}, "lr": 1.0, "schedule": schedule}
     shared |= {"rounds": 64, "eval_every": 16}
     runs = [spec(name, steps, nodes=n, active=k, **shared) for n, k in sizes]
     rounds, gap = mean_over_seeds(runs, 16, GAP)

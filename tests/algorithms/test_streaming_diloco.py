@@ -33,7 +33,7 @@ def test_it_sends_the_bytes_of_diloco_with_a_third_of_its_peak(delay: int) -> No
     stages = run.resolve().account().round(2).stages
     assert [stage.size for stage in stages if isinstance(stage, AllReduce)] == [4 * 2000] * 3
     assert tb.run(run).final("bytes_total") == 5 * 6 * 4 * 6000
-    costs = tb.simulate(run, tb.Network(compute=10, latency=1), [1, 5])
+    costs = tb.simulate(run, tb.Network(all_reduce="ring", compute=10, latency=1), [1, 5])
     assert costs.time.tolist() == [6 * 10 + 3 * 6, 5 * 78]
 
 

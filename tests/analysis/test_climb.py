@@ -43,7 +43,7 @@ SOURCE = {
 
 FILE = """title = "Climb"
 method = [{ algorithm = "local_sgd" }, { algorithm = "dsgd" }]
-run = { nodes = 4, rounds = 20, problem = { name = "quadratic", dim = 3 } }
+run = { nodes = 4, rounds = 20, problem = { name = "quadratic", dim = 3, draw_optimum = false } }
 [tune]
 strategy = "climb"
 trials = 6
@@ -638,10 +638,10 @@ def test_a_small_space_is_tried_once(make_record):
         ("[100, 101, 102]", "[100]", "needs at least 3, got 1: list more seeds"),
         ("trials = 6", "trials = 6\nstages = 3", "needs at least 4, got 3"),
         ('"climb"', '"clim"', "climb"),
-        ('strategy = "climb"', "studies = 3", 'add strategy = "climb"'),
-        ('strategy = "climb"', "pair_sweeps = 3", 'add strategy = "climb"'),
+        ('"climb"', '"box"\nstudies = 3', 'set strategy = "climb"'),
+        ('"climb"', '"box"\npair_sweeps = 3', 'set strategy = "climb"'),
         ("trials = 6", "trials = 6\nfree_studies = 2", "set studies = 2 or more"),
-        ('strategy = "climb"', "short_trials = 0.1", 'add strategy = "climb"'),
+        ('"climb"', '"box"\nshort_trials = 0.1', 'set strategy = "climb"'),
         ("trials = 6", "trials = 6\nshort_trials = 10", "short_trials"),
         ("trials = 6", 'trials = 6\nwhole_runs = ["momentum"]', "add short_trials"),
         ("trials = 6", "trials = 6\nwhole_lists = true", "add whole_runs"),

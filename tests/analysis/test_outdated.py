@@ -1,6 +1,7 @@
 """Which stored searches for k are outdated."""
 
 import pytest
+from earlier_rules import with_rules
 
 import teleport_bench as tb
 from teleport_bench.analysis.outdated import outdated_runs
@@ -23,6 +24,6 @@ topology = %s
 )
 def test_only_a_search_with_other_candidates_than_today(topology, is_outdated, tmp_path):
     (tmp_path / "s.toml").write_text(SUITE % topology)
-    earlier = tb.Suite.load(str(tmp_path / "s.toml")).with_candidates("powers_of_two")
+    earlier = with_rules(tb.Suite.load(str(tmp_path / "s.toml")), candidates="powers_of_two")
     records = {run.spec.id: tb.run(run.spec, "cpu") for run in earlier.tuning}
     assert (outdated_runs(earlier, records) is not None) == is_outdated

@@ -103,7 +103,7 @@ def test_a_folder_keeps_its_rule_for_ties_even_if_its_suite_grows(tuned, tmp_pat
     suite, records = tuned(lambda _, lr, __: ROUNDED[lr], HIGHER)
     grown = Suite.from_source("hand", suite.source | {"grid": {"nodes": [4], "seed": [0, 1, 2]}})
     today = json.loads(to_json(suite))
-    earlier = {key: today[key] for key in today if key != "tie_tolerance"}
+    earlier = today | {"rules": {"tie_tolerance": 0.0}}
     for content, lr in ((today, 0.1), (earlier, 0.4)):
         (tmp_path / "suite.json").write_text(text := json.dumps(content))
         kept = [with_stored_tuning(each, tmp_path) for each in (suite, grown)]

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from earlier_rules import with_rules
 
 import teleport_bench as tb
 from teleport_bench.analysis.outdated import outdated_runs
@@ -84,11 +85,11 @@ def test_a_short_run_does_not_win_by_missing_the_target_early(tmp_path):
 )
 def test_results_of_earlier_rules_stay_whole_and_marked_until_an_update(written, tmp_path):
     def run(rules=(), **options):
-        suite = tb.Suite.from_source("t", written, **dict(rules))
+        suite = with_rules(tb.Suite.from_source("t", written), **dict(rules))
         return set(tb.run_suite(suite, tmp_path, progress=False, **options).records)
 
-    earlier = run({"tuning_rules": EARLIER_RULES})
-    assert "tuning_rules" not in json.loads((tmp_path / "t/suite.json").read_text())
+    earlier = run({"tuning_version": EARLIER_RULES})
+    assert json.loads((tmp_path / "t/suite.json").read_text())["rules"] == {"tuning_version": 1}
     assert set(outdated_runs(*open_report(tmp_path / "t")).faults) == earlier
     assert run() == earlier
     assert run(update=True) != earlier

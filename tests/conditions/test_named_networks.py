@@ -1,4 +1,4 @@
-"""The successors of the named networks, and nodes in regions."""
+"""The versions of the named networks, and nodes in regions."""
 
 import itertools
 
@@ -7,7 +7,7 @@ import pytest
 
 import teleport_bench as tb
 from teleport_bench.analysis.simulate import trace
-from teleport_bench.conditions.named_networks import OVERHEAD, ROUND_TRIPS, SUCCESSOR
+from teleport_bench.conditions.named_networks import NAMED_NETWORKS, OVERHEAD, ROUND_TRIPS
 from teleport_bench.conditions.network import LinkTimes
 
 MATRIX = np.array([*ROUND_TRIPS.values()])
@@ -17,10 +17,13 @@ def a_run(algorithm, nodes=8):
     return tb.RunSpec(algorithm=algorithm, nodes=nodes, problem="quadratic", lr=0.1, rounds=3)
 
 
-@pytest.mark.parametrize("name", SUCCESSOR)
-def test_a_successor_only_changes_the_clock(name):
-    first = tb.Network(name=name, compute=1, overlap=True, all_reduce="fastest", overhead=OVERHEAD)
-    second = tb.Network(name=SUCCESSOR[name], compute=1)
+@pytest.mark.parametrize("name", NAMED_NETWORKS)
+def test_a_name_means_the_second_version_which_only_changes_the_clock(name):
+    first = tb.Network(
+        name=f"{name}-v1", compute=1, overlap=True, all_reduce="fastest", overhead=OVERHEAD
+    )
+    second = tb.Network(name=name, compute=1)
+    assert second == tb.Network(name=f"{name}-v2", compute=1)
     assert first.model_dump(exclude={"name"}) == second.model_dump(exclude={"name"})
 
 
@@ -51,21 +54,8 @@ def test_regions_need_no_table_of_all_nodes():
     assert LinkTimes(tb.Network(name="regions-v2", compute=1), 200_000).slowest() == 0.1325
 
 
-@pytest.mark.parametrize("name", ["wide_area", "wide_area-v2"])
+@pytest.mark.parametrize("name", ["wide_area-v1", "wide_area"])
 def test_a_timeline_shows_the_overlap(name):
     spans, _ = trace(a_run("extra"), tb.Network(name=name, compute=0.05), 1, 3, nodes=[0])
     first = min(span.start for span in spans if span.activity == "sending")
-    assert first == pytest.approx(0.05 if name == "wide_area" else 0)
-
-
-@pytest.mark.parametrize(
-    ("name", "method", "gains"),
-    [("home", "allreduce", True), ("home", "dsgd", False), ("home-v2", "allreduce", False)],
-)
-def test_a_dry_run_points_to_the_successor(name, method, gains, bench, tmp_path):
-    (tmp_path / "s.toml").write_text(f"""title = "Named"
-network = {{ name = "{name}", compute = 0.01 }}
-run = {{ nodes = 16, rounds = "5 s", lr = 0.1, problem = "quadratic" }}
-method = [{{ algorithm = "{method}" }}]""")
-    done = bench("run", tmp_path / "s.toml", "--out", tmp_path, "--dry-run")
-    assert (done.code, 'name = "home-v2"' in done.out) == (0, gains)
+    assert first == pytest.approx(0.05 if name == "wide_area-v1" else 0)

@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from earlier_rules import with_rules
 
 import teleport_bench as tb
 from teleport_bench.cli import main
@@ -241,7 +242,7 @@ def test_a_folder_of_an_earlier_release_opens_by_its_rule_and_is_marked(keys, tm
     methods = [{"algorithm": "dsgd"}, METHODS["scaffold"]]
     content = source(**keys, method=methods, table=table)
     del content["network"]
-    earlier = tb.Suite.from_source("earlier", content, lengths=None)
+    earlier = with_rules(tb.Suite.from_source("earlier", content), counts_idle_nodes=True)
     assert [run.spec.rounds for run in earlier.planned()[::3]] == [8, 2]
     tb.run_suite(earlier, out=tmp_path, progress=False)
     folder = tmp_path / "earlier"

@@ -412,7 +412,13 @@ def test_a_table_cannot_give_them_another_network():
 def test_a_search_skips_graphs_that_change_and_pays_for_the_ending(tmp_path: Path):
     graphs = [{"name": "base", "degree": 1}, "hypercube", "ring"]
     space = {"lr": {"low": 0.01, "high": 0.1}, "topology": graphs, "algorithm.local_steps": [1, 2]}
-    tune = {"trials": 4, "stages": 2, "seeds": [7], "metric": "objective_gap"} | space
+    tune = {
+        "strategy": "box",
+        "trials": 4,
+        "stages": 2,
+        "seeds": [7],
+        "metric": "objective_gap",
+    } | space
     run = SUITE["run"] | {"nodes": 8, "ending": "average"}
     source = SUITE | {"run": run, "tune": tune, "grid": {}, "method": SUITE["method"][1:]}
     results = tb.run_suite(tb.Suite.from_source("slow", source), tmp_path, progress=False)

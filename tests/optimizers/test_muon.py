@@ -19,7 +19,7 @@ DIGITS = {"name": "classification", "model": {"name": "mlp", "hidden": [96]}, "d
 
 
 def first_direction(gradients: dict[str, Tensor]) -> list[Tensor]:
-    muon = tb.OPTIMIZERS["muon"].component()
+    muon = tb.OPTIMIZERS["muon"].component(hidden_only=False)
     muon.layers = tb.Layers.of({name: g.shape[1:] for name, g in gradients.items()})
     grad = muon.layers.join(gradients.values())
     kept = [torch.zeros_like(grad), torch.zeros_like(grad)]
@@ -43,7 +43,7 @@ def test_a_run_takes_the_steps_of_torch(
     ours: Any, theirs: Any, rounded: bool, compiled: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """At the gradients of the run. Torch iterates in bfloat16, unless that is turned off here."""
-    optimizer = {"name": "muon", "adamw_factor": 0.5} | ours
+    optimizer = {"name": "muon", "adamw_factor": 0.5, "hidden_only": False} | ours
     settings = {"nodes": 1, "problem": DIGITS, "lr": 0.02, "weight_decay": 0.1, "rounds": 10}
     run = tb.RunSpec(algorithm="dsgd", optimizer=optimizer, **settings)
     layers = run.resolve().problem.parameter_layers()
@@ -120,14 +120,13 @@ def test_embeddings_and_the_last_layer_can_go_to_adamw(head):
     assert orthogonalised(head, hidden_only=True) == ["1.weight"]
 
 
-def test_the_default_orthogonalises_an_embedding_with_a_warning():
-    with pytest.warns(RuntimeWarning, match=r"embedding '0\.weight'.*hidden_only = true"):
-        assert orthogonalised() == ["0.weight", "1.weight", "2.weight"]
-    assert tb.OPTIMIZERS.resolve("muon").keys().isdisjoint({"hidden_only", "adamw_layers"})
+def test_embeddings_and_the_head_are_only_orthogonalised_on_request():
+    assert orthogonalised() == ["1.weight"]
+    assert orthogonalised(hidden_only=False) == ["0.weight", "1.weight", "2.weight"]
 
 
 def test_layers_can_be_named_for_adamw():
-    assert orthogonalised(adamw_layers=["0.weight", "1.weight"]) == ["2.weight"]
+    assert orthogonalised(hidden_only=False, adamw_layers=["0.weight", "1.weight"]) == ["2.weight"]
     with pytest.raises(tb.UserError, match=r"has '0\.weigth'.*0\.weight"):
         orthogonalised(adamw_layers=["0.weigth"])
 

@@ -408,7 +408,7 @@ def test_worst_model_and_own_classes_are_metrics_on_request():
     plain = tb.RunSpec(problem=problem | {"partition": partition}, **shared)
     names = ("test_accuracy_worst", "test_accuracy_local")
     asked = tb.RunSpec(**plain.model_dump(exclude={"metrics", "losses"}), metrics=names)
-    assert "metrics" not in plain.settings()
+    assert "metrics" not in plain.model_dump()
     assert asked.id != plain.id
     usual, more = tb.run(plain), tb.run(asked)
     assert set(more.curves) == {*usual.curves, *names}

@@ -185,7 +185,10 @@ def quadratic(problem, decay):
 @pytest.mark.parametrize("decay", [0.0, 0.5])
 @pytest.mark.parametrize("family", ["paper", "curvature"])
 def test_metrics_of_quadratics_are_those_of_ridge_regression(family, decay):
-    record = quadratic({"name": "quadratic", "family": family, "dim": 3, "zeta2": 9.0}, decay)
+    record = quadratic(
+        {"name": "quadratic", "family": family, "dim": 3, "zeta2": 9.0, "draw_optimum": False},
+        decay,
+    )
     i = np.arange(1, 5)[:, None]
     a = i / 2
     b = generator(0, "quadratic", family=family, nodes=4, dim=3).standard_normal((4, 3)) * 3 / i
@@ -214,13 +217,13 @@ class Shifted(Quadratic):
 
 def test_exact_gradients_reach_the_minimum_of_a_subclass_with_weight_decay():
     PROBLEMS.register("shifted")(Shifted)
-    problem = {"name": "shifted", "dim": 3, "sigma2": 0.0}
+    problem = {"name": "shifted", "dim": 3, "sigma2": 0.0, "draw_optimum": False}
     settings = {"algorithm": "allreduce", "nodes": 4, "lr": 0.5, "rounds": 80, "weight_decay": 0.5}
     record = tb.run(tb.RunSpec(problem=problem, **settings), keep="mean")
     for name in ("objective_gap", "gradient_norm2", "distance", "distance_rows"):
         assert record.final(name) < 1e-10
     x = record.state_dict()["x"].double().numpy()
-    hessian = Shifted(dim=3).world(0, 4).hessian.mean(0)
+    hessian = Shifted(dim=3, draw_optimum=False).world(0, 4).hessian.mean(0)
     expected = 0.5 * (x - 2) @ hessian @ (x - 2) + 0.25 * x @ x
     assert record.final("objective") == pytest.approx(expected, rel=1e-6)
 

@@ -13,6 +13,7 @@ from teleport_bench.problems import Member
 
 NODES, DIM, ZETA2 = 12, 5, 10.0
 PAPER = {"name": "quadratic", "family": "paper", "dim": DIM, "zeta2": ZETA2, "sigma2": 0.0}
+PAPER["draw_optimum"] = False
 
 
 def functions(seed):

@@ -25,7 +25,7 @@ FAMILIES = ["curvature", "spectrum", "regression"]
 
 
 def quadratic(**options):
-    return PROBLEMS.build(PROBLEMS.resolve({"name": "quadratic", **options}))
+    return PROBLEMS.build(PROBLEMS.resolve({"name": "quadratic", "draw_optimum": False, **options}))
 
 
 def single(problem, seed, n_nodes):

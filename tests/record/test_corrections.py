@@ -5,6 +5,7 @@ import lzma
 
 import pytest
 import torch
+from earlier_rules import with_rules
 from torch import nn
 
 import teleport_bench as tb
@@ -79,9 +80,10 @@ def test_affected_runs_are_marked_everywhere_until_they_are_updated(bench, tmp_p
 
 def test_an_earlier_search_keeps_its_candidates_until_it_is_updated(bench, tmp_path):
     (tmp_path / "s.toml").write_text(SEARCH)
-    earlier = tb.Suite.load(str(tmp_path / "s.toml")).with_candidates("powers_of_two")
+    earlier = with_rules(tb.Suite.load(str(tmp_path / "s.toml")), candidates="powers_of_two")
     tb.run_suite(earlier, tmp_path, device="cpu", progress=False)
-    assert "candidates" not in json.loads((tmp_path / "s" / "suite.json").read_text())
+    stored = json.loads((tmp_path / "s" / "suite.json").read_text())
+    assert stored["rules"] == {"candidates": "powers_of_two"}
 
     def searched():
         return [*json.loads((tmp_path / "s" / "search.json").read_text())[0]["scores"]]

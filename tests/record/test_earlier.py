@@ -20,6 +20,7 @@ from teleport_bench import load_results
 from teleport_bench.record import Store
 from teleport_bench.record.schema import digest_of
 from teleport_bench.record.store import RECORDS_FILE, merge
+from teleport_bench.spec.absent import to_stored
 from teleport_bench.spec.run import id_of
 
 EARLIER = Path(__file__).parent / "earlier"
@@ -49,7 +50,7 @@ def test_every_record_of_an_earlier_release_is_read(earlier: Path, tmp_path: Pat
         assert records.keys() == expected.keys()
         for key, record in records.items():
             assert record.curves == expected[key]["curves"]
-            assert record.spec == expected[key]["spec"]
+            assert to_stored(record.spec) == expected[key]["spec"]
             assert record.made.model_dump()["code"] == expected[key]["made"]["code"]
     assert not store.faults
     with Store(tmp_path / "new") as new:

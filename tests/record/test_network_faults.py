@@ -114,7 +114,7 @@ class MeanWhileMoving(tb.Algorithm):
 )
 def test_a_counted_step_spends_its_budget_on_the_network_that_it_was_given(settings):
     tb.ALGORITHMS.register("mean_while_moving")(MeanWhileMoving)
-    network = tb.Network(**{"name": "wide_area", "compute": 0.01} | settings)
+    network = tb.Network(**{"name": "wide_area-v1", "compute": 0.01} | settings)
     spec = tb.RunSpec(algorithm="mean_while_moving", **RUN | {"nodes": 16, "rounds": 1})
     record = tb.run(tb.with_budget(spec, network, "10 s"), "cpu")
     spent = tb.simulate(record, network).time[-1]

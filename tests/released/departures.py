@@ -12,7 +12,31 @@ fashion_slow_links fashion_slow_machines"""
 WIDENED = """ad_psgd_async choco_sgd deep_squeeze demo diloco eager_diloco momentum_tracking moshpit
 motef noloco proxskip relaysgd streaming_diloco"""
 
+ONE_LOCAL_STEP = "TELEPORTATION's one local step was printed as none."
+
 CHANGED: dict[str, str] = {
+    **dict.fromkeys(
+        (
+            "ALGORITHMS ad_psgd_async.exchange: default",
+            "OPTIMIZERS muon.hidden_only: default",
+            "PROBLEMS quadratic.draw_optimum: default",
+            "suite.tune[].strategy: default",
+            "teleport_bench.Network keys.all_reduce: default",
+            "teleport_bench.Network keys.form: default",
+        ),
+        "The default is what we recommend. The pinned programs write out the earlier one.",
+    ),
+    **dict.fromkeys(
+        (
+            "teleport_bench.Suite.candidates:",
+            "teleport_bench.Suite.depends_on_candidates:",
+            "teleport_bench.Suite.with_candidates:",
+            "teleport_bench.Suite.from_source(candidates):",
+            "teleport_bench.Suite.from_source(tuning_rules):",
+        ),
+        "They offered the faulty rules of earlier releases as options.",
+    ),
+    "programs, convex_anew, gap.csv, row 3, algorithm.local_steps:": ONE_LOCAL_STEP,
     **{
         f"programs, search_spaces, {method}:": "A method has one space, that of the local search."
         for method in WIDENED.split()
@@ -36,6 +60,11 @@ CHANGED: dict[str, str] = {
 """What programs get otherwise than from the latest release. A new release empties it."""
 
 CORRECTED: dict[str, str] = {
+    **{
+        f"{release}, convex_folder, {step}, gap.csv, row 3, algorithm.local_steps:": ONE_LOCAL_STEP
+        for release in ("a7cd79ad", "9f1a6881")
+        for step in ("reported again", "merged")
+    },
     **dict.fromkeys(
         (
             "a7cd79ad, convex_folder, reported again, gap.csv, row 2, time_mean:",

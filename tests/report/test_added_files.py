@@ -30,7 +30,7 @@ def tables_of(source):
     [
         {"claim": [BY_NETWORK]},
         {"tune": TUNE | {"momentum": [0.0, 0.5]}},
-        {"tune": TUNE | {"trials": 2, "declared": False}},
+        {"tune": TUNE | {"trials": 2, "strategy": "box", "declared": False}},
     ],
 )
 def test_a_table_named_like_an_added_one_replaces_none(keys):
@@ -47,6 +47,7 @@ def test_a_claim_named_like_a_table_of_another_replaces_none():
 
 def test_without_claims_a_table_may_have_their_name(tmp_path):
     source = {"title": "T", "run": RUN | {"lr": 0.1}, "method": BASE["method"]}
+    source["run"] |= {"problem": RUN["problem"] | {"draw_optimum": False}}
     suite = tb.Suite.from_source("s", source | {"table": [table("claims")]})
     tables = [tb.run_suite(suite, tmp_path, progress=False).table("claims")]
     assert result_sentence(tables).startswith("D-SGD against ")

@@ -145,7 +145,10 @@ def test_methods_are_equal_if_the_interval_is_within_the_margin(claim, factor, m
 
 
 def test_a_claim_about_the_simulated_time_is_written(claim):
-    _, files = build(*claim(gap(0.5), metric="time", better="D-SGD", than="*k=2"))
+    def two_hops(source):
+        source["network"] = {"form": "simple"}
+
+    _, files = build(*claim(gap(0.5), two_hops, metric="time", better="D-SGD", than="*k=2"))
     (stored,) = json.loads(files["claims.json"])["claims"]
     assert [case["wins"] for case in stored["cases"]] == [5, 5]
 

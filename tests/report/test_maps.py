@@ -67,7 +67,13 @@ def test_each_network_of_a_grid_pays_for_its_own_rounds():
 
 
 def test_a_point_of_the_grid_has_the_runs_of_a_suite_with_that_network():
-    tune = {"trials": 2, "seeds": [9], "metric": "objective_gap", "momentum": [0.0, 0.5]}
+    tune = {
+        "strategy": "box",
+        "trials": 2,
+        "seeds": [9],
+        "metric": "objective_gap",
+        "momentum": [0.0, 0.5],
+    }
     keys = {"method": [{"algorithm": "dsgd"}, {"algorithm": "swift"}], "tune": tune, "map": []}
     networks = [{"latency": 3.0, "compute": SLOW}, {"latency": 0.5, "compute": "1 s"}]
     varied = suite(**keys, grid={"*": [{"network": network} for network in networks]})

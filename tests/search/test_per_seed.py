@@ -139,7 +139,7 @@ def test_a_method_without_a_space_searches_what_dsgd_does(per_seed):
 @pytest.mark.parametrize(
     ("tune", "remedy"),
     [
-        ({"strategy": "box"}, 'add strategy = "climb"'),
+        ({"strategy": "box"}, 'set strategy = "climb"'),
         ({"runners_up": True}, "remove runners_up"),
         ({"per_seed": False, "start": {"dsgd": {"0": {"lr": 0.1}}}}, "add per_seed = true"),
         ({"start": {"dsgd": {"0": {"momentun": 0.1}}}}, "did you mean 'momentum'"),

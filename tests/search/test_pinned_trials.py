@@ -10,6 +10,7 @@ import math
 from pathlib import Path
 
 import pytest
+from earlier_rules import with_rules
 
 import teleport_bench as tb
 from teleport_bench.analysis.tune import choose, tuned_runs, tuning_stages
@@ -20,10 +21,18 @@ from teleport_bench.suite.sources import read_source
 
 PINS = json.loads(Path(__file__).with_name("pinned_trials.json").read_text("utf-8"))
 
+UNSHIFTED = {"name": "quadratic", "draw_optimum": False}
 RANGE = {"low": 0.01, "high": 1.0, "log": True}
 STEPS = {"low": 1, "high": 8, "log": True, "integer": True}
 LISTS = {"momentum": [0.9, 0.0], "topology": ["ring", "complete"]}
-BOX = {"trials": 12, "stages": 3, "lr": RANGE, "algorithm.local_steps": STEPS, **LISTS}
+BOX = {
+    "strategy": "box",
+    "trials": 12,
+    "stages": 3,
+    "lr": RANGE,
+    "algorithm.local_steps": STEPS,
+    **LISTS,
+}
 CLIMB = BOX | {"strategy": "climb", "active": [2, 4], "seeds": [100, 101, 102, 103]}
 TARGET = {"stop": {"metric": "objective_gap", "value": 0.1}}
 SEARCH, BEST = ({"algorithm": "teleportation", "active": word} for word in ("search", "best"))
@@ -37,8 +46,8 @@ CHOCO = {"algorithm": "choco_sgd", "tune": CHOCO_SPACE}
 def source_of(methods, tune, run=(), **keys):
     return keys | {
         "title": "Pinned",
-        "network": {"name": "datacenter-v2", "compute": "10 ms"},
-        "run": {"nodes": 4, "rounds": 20, "problem": {"name": "quadratic", "dim": 3}} | dict(run),
+        "network": {"name": "datacenter-v2", "compute": "10 ms", "form": "simple"},
+        "run": {"nodes": 4, "rounds": 20, "problem": UNSHIFTED | {"dim": 3}} | dict(run),
         "method": [each if isinstance(each, dict) else {"algorithm": each} for each in methods],
         "tune": {"seeds": [100, 101], "metric": "objective_gap", "runners_up": True} | tune,
     }
@@ -61,7 +70,13 @@ PROCEDURES = {
     "box of lists": source_of(["local_sgd"], BOX | {"lr": [0.2, 0.1], "trials": 24, "stages": 6}),
     "box with invalid trials": source_of(
         ["dsgd"],
-        {"trials": 8, "stages": 4, "lr": RANGE, "momentum": [0.0, 0.5, 0.7, 0.9]},
+        {
+            "strategy": "box",
+            "trials": 8,
+            "stages": 4,
+            "lr": RANGE,
+            "momentum": [0.0, 0.5, 0.7, 0.9],
+        },
         {"nesterov": True},
     ),
     "box of a narrow range": source_of(["dsgd"], BOX | {"lr": {"low": 0.1, "high": 0.101}}),
@@ -91,10 +106,10 @@ PROCEDURES = {
 
 EARLIER = {
     "k": {"candidates": "powers_of_two"},
-    "grid to a target": {"tuning_rules": 1},
-    "box of a narrow range": {"tuning_rules": 1},
+    "grid to a target": {"tuning_version": 1},
+    "box of a narrow range": {"tuning_version": 1},
 }
-"""The arguments of `Suite.from_source` that give a procedure the rules of an earlier release."""
+"""The fields of `Rules` that give a procedure the rules of an earlier release."""
 
 SEARCHES = [name for name, path in built_in().items() if "\ntrials =" in path.read_text("utf-8")]
 
@@ -137,7 +152,7 @@ def pin_of_built_in(name, make_record):
     grid = {key: values[:1] for key, values in source["grid"].items()}
     kept = {key: source[key] for key in ("title", "network", "run", "tune") if key in source}
     # Data would have to be downloaded, and budgets take minutes to plan. PROCEDURES has budgets.
-    kept["run"] = kept["run"] | {"problem": "quadratic", "metrics": [], "rounds": 40}
+    kept["run"] = kept["run"] | {"problem": UNSHIFTED, "metrics": [], "rounds": 40}
     kept["run"].pop("eval_every", None)
     kept["tune"] = kept["tune"] | {"metric": "objective_gap"}
     grid = {key: grid[key] for key in grid if not key.startswith("problem")}
@@ -152,7 +167,7 @@ def test_a_procedure_keeps_its_trials_and_its_choice(name, make_record):
 
 @pytest.mark.parametrize("name", EARLIER)
 def test_the_rules_of_earlier_releases_keep_theirs(name, make_record):
-    suite = tb.Suite.from_source("pinned", PROCEDURES[name], **EARLIER[name])
+    suite = with_rules(tb.Suite.from_source("pinned", PROCEDURES[name]), **EARLIER[name])
     assert pin_of(suite, make_record) == PINS[f"{name}, earlier"] != PINS[name]
 
 

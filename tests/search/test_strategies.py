@@ -27,7 +27,12 @@ def test_a_new_strategy_only_needs_its_races_and_its_entry(monkeypatch, tmp_path
     monkeypatch.setitem(STRATEGIES, "box", Halving)
     source = {"title": "Halving", "method": [{"algorithm": "dsgd"}]}
     source["run"] = {"nodes": 4, "rounds": 10, "problem": {"name": "quadratic", "dim": 3}}
-    source["tune"] = {"trials": 8, "seeds": [100, 101], "metric": "objective_gap"}
+    source["tune"] = {
+        "strategy": "box",
+        "trials": 8,
+        "seeds": [100, 101],
+        "metric": "objective_gap",
+    }
     source["tune"]["lr"] = {"low": 0.01, "high": 1.0, "log": True}
     results = tb.run_suite(source, tmp_path, compile="off", progress=False)
     gaps = results.tuning.pivot_table("objective_gap", "lr", "seed")

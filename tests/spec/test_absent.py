@@ -62,7 +62,7 @@ def test_reports_read_the_values_that_ids_leave_out(key, value):
     assert value_of(settings_of(spec), key) == value
 
 
-@pytest.mark.parametrize("model", [Settings, Network])
-def test_a_dump_of_settings_gives_the_same_settings(model):
-    """Unlike a choice of a component, their dumps do not keep a value that is no default."""
-    assert all(mark.is_default for mark in absent_values(model))
+def test_a_dump_of_settings_gives_the_same_settings():
+    assert all(mark.is_default for mark in absent_values(Settings))  # or it would drop that value
+    for network in (Network(), Network(form="simple", all_reduce="ring")):
+        assert Network(**network.model_dump()) == network

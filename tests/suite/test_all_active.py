@@ -52,7 +52,7 @@ def test_it_does_not_matter_where_a_suite_says_it(keys):
     assert {run.label for run in runs} == {"TELEPORTATION, k=n"}
 
 
-@pytest.mark.parametrize("search", [{}, {"trials": 8}])
+@pytest.mark.parametrize("search", [{}, {"strategy": "box", "trials": 8}])
 def test_tuning_tries_all_nodes_once(search):
     tune = {"seeds": [100], "metric": "objective_gap"} | search
     trials = suite(tune=tune, method=[{"tune": {"active": [2, 4, "all"]}}]).tuning

@@ -21,11 +21,12 @@ pytestmark = pytest.mark.usefixtures("undrawn")
 
 SOURCE = {
     "title": "Search",
-    "network": {"name": "home", "compute": "10 ms"},
+    "network": {"name": "home-v1", "compute": "10 ms"},
     "run": {"nodes": 4, "rounds": "1 s", "problem": {"name": "quadratic", "dim": 3}},
     "grid": {"seed": [0, 1]},
     "method": [{"algorithm": "dsgd"}, {"algorithm": "teleportation"}],
     "tune": {
+        "strategy": "box",
         "trials": 8,
         "seeds": [100],
         "metric": "objective_gap",
@@ -39,11 +40,12 @@ SOURCE = {
 
 FILE = """title = "Stages"
 method = [{ algorithm = "dsgd" }, { algorithm = "local_sgd" }]
-network = { name = "home", compute = "10 ms" }
+network = { name = "home-v1", compute = "10 ms" }
 run = { nodes = 4, rounds = "1 s", problem = { name = "quadratic", dim = 3 } }
 [tune]
 trials = 9
 stages = 3
+strategy = "box"
 seeds = [100]
 metric = "objective_gap"
 lr = { low = 0.01, high = 1.0, log = true }
@@ -364,6 +366,7 @@ run = { nodes = 16, rounds = 30, problem = { name = "quadratic", zeta2 = 100.0 }
 seeds = [100]
 metric = "objective_gap"
 trials = 8
+strategy = "box"
 stages = 4
 lr = { low = 0.01, high = 1.0, log = true }
 momentum = [0.0, 0.5, 0.7, 0.9]

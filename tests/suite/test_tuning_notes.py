@@ -100,7 +100,9 @@ def warnings_of(algorithm, key, values, rounds=16, tune=(), equal="rounds"):
     return " ".join(tb.Suite.from_source("t", source).tuning_warnings)
 
 
-@pytest.mark.parametrize("tune", [{}, {"trials": 4, "declared": False}], ids=["grid", "trials"])
+@pytest.mark.parametrize(
+    "tune", [{}, {"strategy": "box", "trials": 4, "declared": False}], ids=["grid", "trials"]
+)
 @pytest.mark.parametrize(
     ("algorithm", "key", "values", "unfair"),
     [

@@ -35,7 +35,9 @@ def test_base_n_averages_groups_of_n_nodes(radix):
         lambda graph: {"grid": {"topology": ["ring", graph]}},
         lambda graph: {"method": [{"algorithm": "dsgd", "topology": graph}]},
         lambda graph: {"tune": TUNE | {"topology": ["ring", graph]}},
-        lambda graph: {"tune": TUNE | {"topology": ["ring", graph], "trials": 4}},
+        lambda graph: {
+            "tune": TUNE | {"topology": ["ring", graph], "strategy": "box", "trials": 4}
+        },
         lambda graph: {"run": RUN | {"topology": graph}, "equal": "bytes"},
     ],
 )

@@ -2,7 +2,7 @@
 
     python suites/bench/clock/clock.py           # without barriers, on three kinds of machines
     python suites/bench/clock/clock.py overlap   # overlap, overhead and links, in both modes
-    python suites/bench/clock/clock.py rounds    # each method on wide_area and its successors
+    python suites/bench/clock/clock.py rounds    # each method on the versions of wide_area
 
 The first two take some minutes. They print the clock's time over the event simulation's: the lowest
 and the highest of some seeds. Below 1, the clock flatters a method.
@@ -35,7 +35,7 @@ VECTOR = 4 * PARAMETERS
 
 LATENCY = 0.02
 
-NAMES = ("wide_area", "wide_area-v2", "regions-v2")
+NAMES = ("wide_area-v1", "wide_area-v2", "regions-v2")
 
 METHODS: dict[str, tuple[dict[str, Any], str]] = {
     "D-SGD, ring": ({"algorithm": "dsgd"}, "simple"),

@@ -85,11 +85,20 @@ LIMITED = {name: {"algorithm": name, "active": 3} for name in (*SAMPLED, "telepo
 LIMITED |= {name: {"algorithm": name} for name in ("lbfgs", "opapc", "swift", "own_silent")}
 
 
+def network_of(**keys):
+    """A network of 0.7.0, after the changelog's upgrade steps for its three defaults."""
+    name = keys.get("name")
+    if name and not name.endswith("-v2"):
+        keys["name"] = f"{name}-v1"
+    all_reduce = {} if name or "links" in keys else {"all_reduce": "ring"}
+    return tb.Network(**{"form": "simple"} | all_reduce | keys)
+
+
 def networks():
     found = {}
     for name, keys in NETWORKS.items():
         for own in ({}, TELE):
-            costs = tb.simulate(tb.RunSpec(**BASE | own | {"nodes": 4}), tb.Network(**keys))
+            costs = tb.simulate(tb.RunSpec(**BASE | own | {"nodes": 4}), network_of(**keys))
             found[f"{name} {own}"] = [float(costs.time[-1]), int(costs.busiest_bytes[-1])]
     return {name: dict(enumerate(costs)) for name, costs in found.items()}
 
@@ -98,7 +107,7 @@ def machines():
     """The rounds that three seconds pay for, and their costs."""
     found = {}
     for name, keys in MACHINE_NETWORKS.items():
-        network = tb.Network(**keys)
+        network = network_of(**keys)
         for method in ON_MACHINES:
             own = {"active": 2} if method in ("teleportation", "fedavg") else {}
             spec = tb.RunSpec(**BASE | own | {"nodes": 4, "algorithm": method})
@@ -114,7 +123,7 @@ def clocks():
     """The rounds that two seconds pay for with `overlap`, `overhead`, `all_reduce` and `links`."""
     found = {}
     for name, keys in CLOCKS.items():
-        network = tb.Network(**keys)
+        network = network_of(**keys)
         graph = {"topology": "network"} if "links" in keys else {}
         for method, own in (ON_CLOCKS | (ON_LINKS if graph else {})).items():
             spec = tb.RunSpec(**BASE | own | {"nodes": 4})
@@ -132,7 +141,7 @@ def two_limits():
     """The rounds and costs of budgets that the time ends, and of those that the gradients end."""
     found = {}
     for name, keys in LIMITED_NETWORKS.items():
-        network = tb.Network(**keys)
+        network = network_of(**keys)
         for method, own in LIMITED.items():
             for budget in ("3 s or 4000 gradients", "30 s or 40 gradients"):
                 spec = tb.with_budget(tb.RunSpec(**BASE | own | {"nodes": 4}), network, budget)
@@ -146,9 +155,9 @@ def two_limits():
 def new_costs():
     """A gossiped momentum doubles a message and takes two hops; names may end a row of
     latencies."""
-    network = tb.Network(name="home-v2", compute=SLOW, form="fused")
+    network = network_of(name="home-v2", compute=SLOW, form="fused")
     cases = {name: (own, network) for name, own in (GOSSIPED | ONE_PEER).items()}
-    cases["names last"] = {"nodes": 4}, tb.Network(**NETWORKS["table"] | {"latencies": "last.csv"})
+    cases["names last"] = {"nodes": 4}, network_of(**NETWORKS["table"] | {"latencies": "last.csv"})
     costs = {name: tb.simulate(tb.RunSpec(**BASE | own), on) for name, (own, on) in cases.items()}
     return {
         k: {"time": float(c.time[-1]), "bytes": int(c.total_bytes[-1])} for k, c in costs.items()

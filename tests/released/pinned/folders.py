@@ -90,6 +90,8 @@ def climb_folder(kept):
 def measured_files(kept):
     """`run` reads what `measure` wrote, and `launch --method` takes the tuned step size from it."""
     shutil.copytree(kept / "measured", ".", dirs_exist_ok=True)
+    suite = Path("ours-measured.toml")  # the upgrade step of a default
+    suite.write_text(suite.read_text("utf-8").replace("dim = 4", "dim = 4, draw_optimum = false"))
     command("run", "ours-measured.toml", "--device", "cpu")
     command("launch", "ours-measured.toml", "--method", "D-SGD", "--processes", 2)
     real = tb.load_results("results/ours-measured-real").runs["objective_gap"].to_dict()
@@ -199,7 +201,7 @@ def tie_in(folder):
     rates = {results.records[run].spec["lr"] for run in results.runs.index}
     return {
         "lr": sorted(rates),
-        "tolerance": repr(json.loads((folder / "suite.json").read_bytes()).get("tie_tolerance")),
+        "tolerance": repr(results.suite.plan.rules.tie_tolerance or None),
     }
 
 

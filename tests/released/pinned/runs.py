@@ -16,8 +16,10 @@ BASE = {
     "lr": 0.05,
     "rounds": 12,
     "algorithm": "dsgd",
-    "problem": {"name": "quadratic", "dim": 6},
+    "problem": {"name": "quadratic", "dim": 6, "draw_optimum": False},
 }
+LOCKED = {"name": "ad_psgd_async", "exchange": "locked"}
+MUON = {"name": "muon", "hidden_only": False}
 DIGITS = {"name": "classification", "model": "logistic", "data": "digits", "batch_size": 4}
 MLP, TELE = {"name": "mlp", "hidden": [8]}, {"algorithm": "teleportation", "active": 3}
 PLAIN = [
@@ -73,7 +75,8 @@ RUNS |= {name: {"topology": name} for name in GRAPHS} | {
     "d2, nesterov": {"algorithm": "d2", "momentum": 0.5, "nesterov": True, "topology": "complete"},
     "stays": TELE
     | {"algorithm": {"name": "teleportation", "momentum_buffer": "stays"}, "momentum": 0.5},
-    "paper": TELE | {"problem": {"name": "quadratic", "family": "paper", "dim": 4}},
+    "paper": TELE
+    | {"problem": {"name": "quadratic", "family": "paper", "dim": 4, "draw_optimum": False}},
     "relaysum": {"problem": {"name": "relaysum_quadratic", "dim": 4}},
     "logistic": {"problem": LOGISTIC, "metrics": ["test_accuracy", "test_loss"]},
     "epochs": TELE
@@ -94,15 +97,15 @@ BY_SIZE = DIGITS | {"model": MLP, "partition": {"name": "by_size", "alpha": 1}}
 LATER = ["accelerated_gossip", "moshpit", "motef", "streaming_diloco", "own_silent", "own_peers"]
 RUNS |= {name: {"algorithm": name} for name in LATER}
 RUNS |= {
-    name: {"algorithm": name, "network": STRAGGLING} for name in ("ad_psgd_async", "swift")
-} | {
+    "ad_psgd_async": {"algorithm": LOCKED, "network": STRAGGLING},
+    "swift": {"algorithm": "swift", "network": STRAGGLING},
     "own_push": {"algorithm": "own_push", "network": UNEQUAL},
     "own_layers": {"algorithm": "own_layers", "problem": BY_SIZE, "weight_decay": 0.01},
     "own_holders": TELE | {"algorithm": "own_holders", "problem": BY_SIZE},
     "walk": TELE | {"algorithm": "teleportation_walk"},
     "d_cliques": {"algorithm": {"name": "d_cliques", "clique_size": 3}, "problem": BY_SIZE},
     "float64 demo": F64 | {"algorithm": "demo", "lr": 0.01},
-    "muon": {"optimizer": "muon", "problem": BY_SIZE, "lr": 0.01},
+    "muon": {"optimizer": MUON, "problem": BY_SIZE, "lr": 0.01},
     "ending": TELE | {"ending": "average", "metrics": ["objective_gap_rows"]},
     "bytes": {"algorithm": "gradient_tracking", "rounds": "2 kB", "schedule": "cosine"},
     "gradients": {"algorithm": "local_sgd", "rounds": "200 gradients"},
@@ -146,7 +149,7 @@ RUNS |= {name: {"algorithm": name} for name in NEWEST} | {
     "trapezoid": {"schedule": {"name": "trapezoid", "decay": 0.5, "warmup": 2}},
     "no decay": {"schedule": {"name": "trapezoid", "decay": 0.0}},
     "float64 regression": F64
-    | {"problem": {"name": "quadratic", "family": "regression", "dim": 4}},
+    | {"problem": {"name": "quadratic", "family": "regression", "dim": 4, "draw_optimum": False}},
     "float64 rotate": F64 | {"problem": LOGISTIC | {"rotate": True}, "optimizer": "adamw"},
 }
 for name in ("allreduce", "diloco", "slowmo"):
@@ -156,7 +159,7 @@ for name in BUFFERED:
     RUNS[f"{name}, momentum"] = dict(algorithm=name, momentum=0.5, **active)
 SAMPLED = ["sampled_allreduce", "sampled_allreduce_compressed", "sampled_aggregator"]
 DRAWN = {"name": "quadratic", "family": "regression", "dim": 4, "draw_optimum": True}
-TWO_RATES = {"name": "muon", "adamw_factor": 0.1}
+TWO_RATES = MUON | {"adamw_factor": 0.1}
 RUNS |= {f"float64 {name}": F64 | {"algorithm": name, "active": 3} for name in SAMPLED} | {
     "float64 lbfgs": F64 | with_options("lbfgs", pairs=3, max_step=1.0) | {"problem": LOGISTIC},
     "float64 opapc": F64 | with_options("opapc", tau=0.2, pull=0.1, gossips=2),
