@@ -11,12 +11,10 @@ from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.core.metrics import setting
 from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.table import Titled, equation
-from teleport_bench.spec.run import canonical, flatten
+from teleport_bench.spec.run import canonical
 from teleport_bench.suite.effects import changes_problem
-from teleport_bench.suite.pairing import varies
-from teleport_bench.suite.points import TABLES
+from teleport_bench.suite.roles import overlaps
 from teleport_bench.suite.settings import (
-    NOT_COMPARED,
     Scalar,
     component_text,
     options_of,
@@ -64,68 +62,52 @@ def with_written_lengths(view: Results) -> Results:
     return replace(view, runs=[*map(rewrite, view.runs)])
 
 
-def further_settings(
-    view: Results, named: Sequence[str], preferred: Sequence[str] = NAMED_FIRST
-) -> list[str]:
+def unnamed_axes(runs: Sequence[ReportedRun], named: Sequence[str] = ()) -> list[str]:
     """Find the settings that an item must show besides its own, so that it only averages seeds.
 
     Args:
-        view: The runs of the item.
+        runs: The runs of the item.
         named: The settings that the item names itself, as in `pivot` or `x`.
-        preferred: The settings that stand for all others that vary together with them.
 
     Returns:
-        Dotted keys, those of the problem first. A setting that only follows from others, such as
-        the model that goes with a data set, is left out.
+        Dotted keys of what its methods sweep, those of the problem first. A setting that goes with
+        another, as a model with its data set, is left out, and so is one that a label shows.
     """
-    # One seed stands for a configuration, since a budget may pay for other rounds with each seed.
-    cells = grouped(view.runs, lambda run: run.cell).values()
-    runs = [run for cell in cells for run in cell if run.spec.seed == cell[0].spec.seed]
+    cells = [of[0] for of in grouped(runs, lambda run: run.planned.configuration).values()]
 
     def count_groups(keys: Sequence[str]) -> int:
-        return len({(run.label, *_planned_values(run, keys)) for run in runs})
+        return len({(run.label, *_planned_values(run, keys)) for run in cells})
 
-    further: list[str] = []
+    axes: list[str] = []
     n_groups = count_groups(named)
-    for key in _candidates(view, runs, preferred):
-        if n_groups == len(runs):
+    for key in _names_of_axes(cells):
+        if n_groups == len(cells):
             break
-        if (n_with_key := count_groups([*named, *further, key])) > n_groups:
-            further.append(key)
+        if (n_with_key := count_groups([*named, *axes, key])) > n_groups:
+            axes.append(key)
             n_groups = n_with_key
-    return sorted(further, key=lambda key: (not is_part(key, "problem"), key))
+    return sorted(axes, key=lambda key: (not is_part(key, "problem"), key))
 
 
-def _candidates(view: Results, runs: Sequence[ReportedRun], preferred: Sequence[str]) -> list[str]:
-    """List the settings of runs, beginning with those of the grids, from which others follow."""
-    spec = view.suite.spec
-    grids = [spec.grid, *(method.get("grid", {}) for method in spec.method)]
-    listed = {key for grid in grids for key in grid}
-    in_tables = {key for grid in grids for table in grid.get(TABLES, ()) for key in flatten(table)}
-    others = {key for run in runs for key in run.planned_settings}
-
-    def by_name(keys: Iterable[str]) -> list[str]:
-        # Sorted, since a suite that is loaded from its results has its keys sorted.
-        names = {key.removesuffix(".name") for key in keys} - {"seed", TABLES}
-        return sorted(names, key=lambda key: (key in NOT_COMPARED, key))
+def _names_of_axes(cells: Sequence[ReportedRun]) -> list[str]:
+    """List the keys that may stand for what the grids vary, beginning with the best names."""
+    roles = {run.planned.roles for run in cells}
+    lists = {key.removesuffix(".name") for each in roles for key in each.lists}
+    swept = {key for each in roles for key in each.swept}
+    varied = swept | {key for each in roles for key in each.following}
+    settings = {key for run in cells for key in run.planned_settings}
+    options = {key for key in settings if overlaps(key, varied)}
 
     def preference(key: str) -> list[bool]:
-        return [not (is_part(key, first) or is_part(first, key)) for first in preferred]
+        return [not overlaps(key, [first]) for first in NAMED_FIRST]
 
-    of_grids = sorted([*by_name(listed), *by_name(in_tables)], key=preference)
-    return [*dict.fromkeys([*of_grids, *by_name(others)])]
+    # Sorted, since a suite that is loaded from its results has its keys sorted.
+    of_grids = sorted([*sorted(lists), *sorted(swept)], key=preference)
+    return [*dict.fromkeys([*of_grids, *sorted(options)])]
 
 
 def _planned_values(run: ReportedRun, keys: Sequence[str]) -> Values:
     return tuple(value_of(run.planned_settings, key) for key in keys)
-
-
-def methods_that_vary(runs: Sequence[ReportedRun], key: str) -> list[str]:
-    """Return the labels of the methods whose runs differ in a setting that is not tuned."""
-    by_label = grouped(runs, lambda run: run.method)
-    apart_from = ["nodes"] if key == "active" else []  # k = n is no choice of k
-    planned = {label: [run.planned for run in of] for label, of in by_label.items()}
-    return [label for label in planned if varies(planned[label], key, apart_from)]
 
 
 def with_settings_in_labels(view: Results, keys: Sequence[str]) -> Results:
@@ -133,10 +115,9 @@ def with_settings_in_labels(view: Results, keys: Sequence[str]) -> Results:
     if not keys:
         return view
     titles = Titles(view.runs)
-    varied_by = {key: methods_that_vary(view.runs, key) for key in keys}
 
     def relabel(run: ReportedRun) -> ReportedRun:
-        own = [key for key in keys if run.method in varied_by[key]]
+        own = [key for key in keys if run.planned.varies(key)]
         names = map(titles.phrase, own, _planned_values(run, own))
         return replace(run, label=", ".join([run.label, *names]))
 

@@ -90,7 +90,7 @@ class Provenance:
         names = results.search_names()
         for key, choice in results.choices.items():
             if choice.lr is None:
-                yield f"No step size of the grid worked for {names[key]}: it has no results."
+                yield f"No learning rate of the grid worked for {names[key]}: it has no results."
 
     def unfinished(self) -> Iterator[dict[str, Any]]:
         """Yield a "title" for each reason why runs have no result, and "lines" naming them."""
@@ -113,7 +113,7 @@ class Provenance:
         records = [self._records[run.spec.id] for run in runs if run.spec.id in self._records]
         diverged_at = {record.diverged_at for record in records if record.diverged_at is not None}
         values_by_name = {
-            "step size": [f"{lr:g}" for lr in sorted({run.spec.lr for run in runs})],
+            "learning rate": [f"{lr:g}" for lr in sorted({run.spec.lr for run in runs})],
             "seed": [str(seed) for seed in sorted({run.spec.seed for run in runs})],
             "seen after round": [str(t) for t in sorted(diverged_at)],
         }

@@ -8,39 +8,76 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-from teleport_bench.core.metrics import METRICS
+from teleport_bench.core.errors import counted
+from teleport_bench.core.metrics import METRICS, PRICES
 from teleport_bench.report.ranks import is_ahead
 from teleport_bench.report.results import grouped
 from teleport_bench.report.statistics import NO_STEP_SIZE, Comparison, compare_on_common_seeds
 from teleport_bench.report.table import Stat, in_prose, listed
-from teleport_bench.suite.effects import condition_of
+from teleport_bench.suite.roles import GRAPH
 
 AHEAD, BEHIND, UNCLEAR = "ahead", "behind", "no clear difference"
 
-FAILURES = {"diverged": "diverged", "failed": "failed", NO_STEP_SIZE: "had no working step size"}
+FAILURES = {
+    "diverged": "diverged",
+    "failed": "failed",
+    NO_STEP_SIZE: "had no working learning rate",
+}
 """What a method has done whose runs have these states."""
 
 MAX_GROUPS = 6  # a setting with more values does not get a line for each, unless it is the graph
+MAX_LINES = 16  # more graphs or baselines than this are summed up in one line
 MAX_BASELINES = 2  # if a suite names no pair, more baselines get only one line each
-GRAPH = "topology"
+MAX_LEADERS = 4  # of groups of methods that do not meet, only so many get a verdict
+MAX_SCOPE = 3  # the values of a setting that a heading lists
+
+
+@dataclass(frozen=True, eq=False)
+class Side:
+    """A cell of a table, as its verdict sees it."""
+
+    name: str
+    """The name of its method."""
+    result: Stat
+    settings: Mapping[str, str]
+    """Its values of what its method sweeps, such as "ring" and "n = 8", by the settings' keys."""
+    costs: Sequence[Stat] = ()
+    """What it has paid, if the table shows that."""
 
 
 @dataclass(frozen=True)
 class Match:
     """One configuration of a method against one of a baseline."""
 
-    method: str
-    baseline: str
-    own: Stat
-    """The method's result."""
-    other: Stat
-    """The baseline's result."""
+    sides: tuple[Side, Side]
     settings: Mapping[str, str]
-    """Where they are compared, such as "ring" and "n = 8", by the settings' keys."""
+    """Where they are compared, in the form of `Side.settings`."""
+    baseline_name: str = ""
+    """What the baseline is called, if not by its own name: "the best D-SGD", for example."""
+
+    @property
+    def method(self) -> str:
+        """The name of the method."""
+        return self.sides[0].name
+
+    @property
+    def baseline(self) -> str:
+        """The name of the baseline."""
+        return self.baseline_name or self.sides[1].name
+
+    @property
+    def own(self) -> Stat:
+        """The method's result."""
+        return self.sides[0].result
+
+    @property
+    def other(self) -> Stat:
+        """The baseline's result."""
+        return self.sides[1].result
 
     def reversed(self) -> Match:
         """Return the same comparison from the baseline's side."""
-        return Match(self.baseline, self.method, self.other, self.own, self.settings)
+        return Match((self.sides[1], self.sides[0]), self.settings)
 
     @cached_property
     def comparison(self) -> Comparison:
@@ -95,33 +132,47 @@ class Match:
         return (self.outcome == AHEAD) - (self.outcome == BEHIND)
 
 
-def verdict(matches: Sequence[Match], *, names_pairs: bool, metric: str = "") -> str:
+def verdict(
+    matches: Sequence[Match], cells: Sequence[Side], *, names_pairs: bool, metric: str = ""
+) -> str:
     """Account for all comparisons of a table, in a few lines.
 
     Args:
         matches: The comparisons. Their settings are in the order in which they may make groups.
+        cells: All cells of the table, also those that are in no comparison.
         names_pairs: Whether the suite says who is compared with whom. If not, the method that is
             ahead most often is compared with each of the others.
         metric: The label of the metric, if the lines must name it.
 
     Returns:
         For each pair of methods, a heading such as `A against B:`, and an indented line for each
-        value of one setting. If a pair meets at only one of the graphs or conditions that other
-        pairs vary, its heading names it. Empty if there are no comparisons.
+        value of one setting. If a pair covers only a part of the table, its heading says which.
+        Empty if there are no comparisons.
     """
     has_one_seed = all(len(stat.by_seed) == 1 for m in matches for stat in (m.own, m.other))
     suffix = (f", in {metric}" if metric else "") + (", with one seed" if has_one_seed else "")
+    coverage = _Coverage(cells)
     lines = []
-    for contest in [matches] if names_pairs else _around_leaders(matches):
+    for index, contest in enumerate([matches] if names_pairs else _around_leaders(matches)):
+        if index == MAX_LEADERS:
+            lines.append("Further methods do not meet these: name them in a difference.")
+            break
         by_pair = grouped(contest, lambda match: (in_prose(match.method), in_prose(match.baseline)))
         if not names_pairs and len(by_pair) > MAX_BASELINES:
-            heading = f"{in_prose(contest[0].method)} against the other methods{suffix}"
-            lines += _paragraph(heading, {name: of for (_, name), of in by_pair.items()})
+            leader = in_prose(contest[0].method)
+            if len(by_pair) > MAX_LINES:
+                heading = f"{leader} against {len(by_pair)} other methods{coverage.of(contest)}"
+                lines += _paragraph(heading + suffix, {"": contest})
+                continue
+            groups = {
+                name + coverage.of(of_pair): of_pair for (_, name), of_pair in by_pair.items()
+            }
+            lines += _paragraph(f"{leader} against the other methods{suffix}", groups)
             continue
-        varied = {key for of_pair in by_pair.values() for key in _varied_conditions(of_pair)}
         for (method, baseline), of_pair in by_pair.items():
-            heading = f"{method} against {baseline}{_scope(of_pair, varied)}{suffix}"
-            lines += _paragraph(heading, _by_one_setting(of_pair))
+            key, groups = _by_one_setting(of_pair)
+            heading = f"{method} against {baseline}{coverage.of(of_pair, key)}{suffix}"
+            lines += _paragraph(heading, groups)
     return "\n".join(lines)
 
 
@@ -141,26 +192,54 @@ def _around_leaders(matches: Sequence[Match]) -> Iterator[list[Match]]:
         matches = [match for match in matches if not {match.method, match.baseline} <= met]
 
 
-def _varied_conditions(matches: Sequence[Match]) -> set[str]:
-    """Return the keys of the conditions, and of the graph, if these comparisons vary them."""
-    keys = (key for key in matches[0].settings if key == GRAPH or condition_of(key))
-    return {key for key in keys if len({match.settings[key] for match in matches}) > 1}
+class _Coverage:
+    """Says which part of a table some comparisons cover."""
+
+    def __init__(self, cells: Sequence[Side]) -> None:
+        self._by_name = grouped(cells, lambda cell: cell.name)
+        self._values: dict[str, set[str]] = {}
+        for cell in cells:
+            for key, value in cell.settings.items():
+                self._values.setdefault(key, set()).add(value)
+
+    def of(self, matches: Sequence[Match], key_of_lines: str = "") -> str:
+        """Write `, for ring only`, and count other cells that are left out; "" for the whole."""
+        named: dict[str, dict[str, None]] = {}  # the values that the heading or the lines name
+        scope = []
+        for key in _keys_of(matches):
+            met = dict.fromkeys(match.settings.get(key, "") for match in matches)
+            is_partial = "" not in met and bool(self._values.get(key, set()) - met.keys())
+            if key == key_of_lines:
+                named[key] = met
+            elif is_partial and len(met) <= MAX_SCOPE:
+                named[key] = met
+                scope.append(" or ".join(met))
+
+        compared = {side for match in matches for side in match.sides}
+        names = {name for match in matches for name in (match.method, match.baseline)}
+        others = (c for name in names for c in self._by_name.get(name, ()) if c not in compared)
+        n_left_out = sum(
+            all(value in named[key] for key, value in cell.settings.items() if key in named)
+            for cell in others
+        )
+        text = f", for {listed(scope, len(scope))} only" if scope else ""
+        if n_left_out:
+            text += f", leaving out {counted(n_left_out, 'cell')} without a counterpart"
+        return text
 
 
-def _scope(matches: Sequence[Match], varied: set[str]) -> str:
-    """Write `, for ring only` if a pair has one value of a condition that other pairs vary."""
-    fixed = varied - _varied_conditions(matches)
-    values = [value for key, value in matches[0].settings.items() if key in fixed]
-    return f", for {listed(values, len(values))} only" if values else ""
+def _keys_of(matches: Sequence[Match]) -> list[str]:
+    """Return the settings at which comparisons stand, beginning with the graph."""
+    return sorted(matches[0].settings, key=lambda key: key != GRAPH)
 
 
-def _by_one_setting(matches: Sequence[Match]) -> dict[str, list[Match]]:
+def _by_one_setting(matches: Sequence[Match]) -> tuple[str, dict[str, list[Match]]]:
     """Group comparisons by the graph, or else by the first setting that has a few values."""
-    for key in sorted(matches[0].settings, key=lambda key: key != GRAPH):
-        groups = grouped(matches, lambda match: match.settings[key])  # noqa: B023
-        if len(groups) > 1 and (key == GRAPH or len(groups) <= MAX_GROUPS):
-            return groups
-    return {"": [*matches]}
+    for key in _keys_of(matches):
+        groups = grouped(matches, lambda match: match.settings.get(key, ""))  # noqa: B023
+        if "" not in groups and 1 < len(groups) <= (MAX_LINES if key == GRAPH else MAX_GROUPS):
+            return key, groups
+    return "", {"": [*matches]}
 
 
 def _paragraph(heading: str, groups: Mapping[str, Sequence[Match]]) -> list[str]:
@@ -180,10 +259,44 @@ def _sum_up(matches: Sequence[Match]) -> str:
         decided = [m for m in matches if m.outcome == outcome and outcome in (AHEAD, BEHIND)]
         size = _size_of_leads(decided)
         if len(matches) == 1:
-            return f"{outcome} {size}".rstrip()
+            return ", ".join(filter(None, [f"{outcome} {size}".rstrip(), _costs(matches)]))
         of_all = "" if parts else f" of {len(matches)} cases"
         parts.append(f"{outcome} in {count}{of_all}" + (f", {size}" if size else ""))
-    return "; ".join(parts)
+    return "; ".join(filter(None, [*parts, _costs(matches)]))
+
+
+def _costs(matches: Sequence[Match]) -> str:
+    """Write `with 6.2 % of the gradients and 1.5 times the bytes`; "" if no cost is known."""
+    ratios: dict[str, list[float]] = {}
+    for method, baseline in (match.sides for match in matches):
+        for own, other in zip(method.costs, baseline.costs, strict=True):
+            if (ratio := _ratio_of_costs(own, other)) is not None:
+                ratios.setdefault(PRICES[own.metric], []).append(ratio)
+    shares = [_share_of(cost, min(of_cost), max(of_cost)) for cost, of_cost in ratios.items()]
+    return f"with {listed(shares, len(shares))}" if shares else ""
+
+
+def _ratio_of_costs(own: Stat, other: Stat) -> float | None:
+    """Return the ratio that a row of differences shows, or without one that of the means."""
+    if own.summary.mean is None or not other.summary.mean:
+        return None
+    paired = compare_on_common_seeds(own.by_seed, other.by_seed, "higher", log=True)
+    if paired.ratio and paired.effect:
+        return paired.effect
+    return own.summary.mean / other.summary.mean
+
+
+def _share_of(cost: str, least: float, most: float) -> str:
+    """Write `equal bytes`, `2.3 to 19 % of the bytes` or `1.5 times the bytes`."""
+    if all(math.isclose(ratio, 1, rel_tol=5e-4) for ratio in (least, most)):
+        return f"equal {cost}"
+    factor, words = (100, "% of") if most <= 1 else (1, "times")
+
+    def number(ratio: float) -> str:
+        digits = 2 if abs(ratio - 1) >= 0.05 else 4  # 99.7 % is not 100 %
+        return f"{float(f'{factor * ratio:.{digits}g}'):,.10g}"
+
+    return f"{' to '.join(dict.fromkeys(map(number, (least, most))))} {words} the {cost}"
 
 
 def _size_of_leads(matches: Sequence[Match]) -> str:

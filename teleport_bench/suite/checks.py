@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -31,18 +31,18 @@ from teleport_bench.costs.timetable import check_same_machines
 from teleport_bench.spec.components import build_problem
 from teleport_bench.spec.run import RunSpec, canonical, family_of, flatten
 from teleport_bench.steps.rehearsal import SHORT
-from teleport_bench.suite.items import ClaimSpec, FigureSpec, Item, as_list
+from teleport_bench.suite.comparisons import comparisons_of_claim, explain_unmet
+from teleport_bench.suite.items import ClaimSpec, FigureSpec, Item, TableSpec, as_list
 from teleport_bench.suite.keys import ITEMS, SuiteSpec, depends_on_network, merge
 from teleport_bench.suite.method_notes import notes_on_methods
 from teleport_bench.suite.mistakes import Mistakes
 from teleport_bench.suite.networks import networks_of, notes_on_orders
-from teleport_bench.suite.pairing import NO_PAIR, pairs_of_claim
 from teleport_bench.suite.plan import PlannedRun, SuitePlan
 from teleport_bench.suite.points import EXCLUDE
 from teleport_bench.suite.settings import (
-    Scalar,
     is_device,
     keys_of,
+    labels_like,
     matches,
     names_of_value,
     show,
@@ -150,8 +150,7 @@ def check_report(
         mistakes: If given, mistakes are added to it instead of being raised.
 
     Raises:
-        UserError: If an item names a metric, setting or method that its runs do not have, or would
-            average over anything but seeds.
+        UserError: If an item names a metric, setting or method that its runs do not have.
     """
     tune = suite.tune
     if where.stored:
@@ -176,7 +175,7 @@ def check_report(
     for kind in ITEMS:
         for i, item in enumerate(getattr(suite, kind)):
             if (kind, i) not in collected.removed:
-                checker.check(item, kind, (kind, i))
+                checker.check(item, (kind, i))
     if mistakes is None:
         collected.raise_if_any()
 
@@ -199,8 +198,8 @@ class _Checker:
         """Collect an error in a `with` block, unless it only follows from an earlier mistake."""
         return self.mistakes.collecting(self._removed_from_runs)
 
-    def check(self, item: Item, kind: str, place: Loc) -> None:
-        """Check one table, figure or claim (`kind`), whose path in the file is `place`."""
+    def check(self, item: Item, place: Loc) -> None:
+        """Check one table, figure or claim, whose path in the file is `place`."""
         n_before = len(self.mistakes.lines)
         selected = self._select_runs(item, place)
         for key, setting in item.named("setting"):
@@ -226,23 +225,36 @@ class _Checker:
             self._check_panel_titles(item, selected, place)
         labels = [run.label for run in selected]
         settings = [run.settings for run in selected]
-        if (groups := item.groups(labels, settings)) is not None:
-            with self.collecting():
-                self._check_average(f"{kind} '{item.name}'", groups, selected, place)
         if self.mistakes.has_all_labels:
             with self.collecting():
                 for wrong_key, message in item.mistakes_with(labels, settings):
                     wrong_place = (*place, wrong_key) if wrong_key else place
                     raise UserError(self.where.at(wrong_place, message))
                 if isinstance(item, ClaimSpec):
-                    self._check_pairs(item, groups or [], selected, place)
+                    self._check_pairs(item, selected, place)
+                if isinstance(item, TableSpec):
+                    self._check_best_baselines(item, selected, place)
 
-    def _check_pairs(
-        self, claim: ClaimSpec, by: Sequence[str], runs: Sequence[PlannedRun], place: Loc
+    def _check_best_baselines(
+        self, table: TableSpec, runs: Sequence[PlannedRun], place: Loc
     ) -> None:
+        """Refuse a pattern in `difference` that matches a method without a tuning score."""
+        is_tuned = {run.label: bool(run.tuned) for run in runs}
+        for method, pattern in table.pairs:
+            for label in () if pattern in is_tuned else labels_like(pattern, is_tuned):
+                if label != method and not is_tuned[label]:
+                    message = (
+                        f"{pattern!r} stands for the method with the best tuning score, but "
+                        f"{label!r} is not tuned: tune it, leave it out with methods, or name one "
+                        "baseline by its label"
+                    )
+                    raise UserError(self.where.at((*place, "difference"), message))
+
+    def _check_pairs(self, claim: ClaimSpec, runs: Sequence[PlannedRun], place: Loc) -> None:
         """Refuse a claim whose methods never agree in `by`, and note one without any other pair."""
-        if pairs_of_claim(claim, dict(enumerate(runs))):
+        if comparisons_of_claim(claim, runs):
             return
+        by = [key for _, key in claim.named("setting")]
         cases = [(run.label, tuple(value_of(run.settings, key) for key in by)) for run in runs]
         better, than = ({at for label, at in cases if claim.sides_of(label)[i]} for i in (0, 1))
         if better.isdisjoint(than):
@@ -251,7 +263,8 @@ class _Checker:
                 f'{", ".join(by)}; list the settings that must agree, as in by = ["nodes"]'
             )
             raise UserError(self.where.at(place, message))
-        self.where.note(place, f"the claim cannot be tested, since its methods have {NO_PAIR}")
+        reason = explain_unmet(runs, claim.pairs, metric=claim.metric)
+        self.where.note(place, f"the claim cannot be tested for its methods, since {reason}")
 
     def check_evaluated(self, metric: str, why: str, place: Loc) -> None:
         """Refuse a metric that has no values during a run."""
@@ -432,28 +445,6 @@ class _Checker:
             message = f"{'.'.join(map(str, place))}: '{key}' is {what} of these runs"
             axes = AXIS_LABELS if place[-1] == "x" else ()
             raise UserError(self.where.at(place, message + suggest_name(key, {*common, *axes})))
-
-    def _check_average(
-        self, what: str, groups: Sequence[str], selected: Sequence[PlannedRun], place: Loc
-    ) -> None:
-        """Refuse a claim or profile that would average over more than seeds."""
-        first_of_group: dict[tuple[Any, ...], Mapping[str, Scalar]] = {}
-        for run in selected:
-            label = run.label
-            settings = run.settings
-            reference = first_of_group.setdefault(
-                (label, *(value_of(settings, key) for key in groups)), settings
-            )
-            names = dict.fromkeys([*reference, *settings])
-            differing = [k for k in names if k != "seed" and reference.get(k) != settings.get(k)]
-            if differing:
-                top, *inner = differing[0].split(".")
-                hint = "{" + top + "".join(f"[{part}]" for part in inner) + "}"
-                message = (
-                    f"{what} would average over {', '.join(differing)} for {label}: separate them "
-                    f"with by or where, or by a label such as '{label}, {hint}'"
-                )
-                raise UserError(self.where.at(place, message))
 
 
 def tuned_by_test_metric(suite: SuiteSpec, plan: SuitePlan) -> dict[str, str]:

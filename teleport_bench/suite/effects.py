@@ -52,6 +52,20 @@ def condition_of(key: str) -> Condition | None:
     return next((effect for whole, effect in EFFECTS.items() if is_part(key, whole)), None)
 
 
+OF_OBJECTIVE = (
+    *("objective", "objective_gap", "objective_gap_rows", "gradient_norm2"),
+    *("distance", "distance_rows", "relative_error"),
+)
+"""The metrics that refer to the function which a run minimises, or to its minimum."""
+
+
+def objective_of(metric: str) -> list[str]:
+    """Return the settings of the objective that change what a metric measures."""
+    if metric in OF_OBJECTIVE:
+        return [key for key in EFFECTS if EFFECTS[key] is Condition.OBJECTIVE]
+    return ["problem.l2"] if metric == "train_loss" else []  # that loss includes the regulariser
+
+
 def changes_problem(key: str) -> bool:
     """Tell whether a setting changes what is minimised, unlike the batch size, for example."""
     return is_part(key, "problem") and condition_of(key) is not None

@@ -37,9 +37,9 @@ from teleport_bench.core.metrics import (
 from teleport_bench.core.strict_model import StrictModel, error_at
 from teleport_bench.suite.settings import (
     Scalar,
+    labels_like,
     matches,
     meets,
-    varying,
     with_full_graph_names,
 )
 from teleport_bench.suite.styles import Limits, StyleSpec
@@ -135,8 +135,8 @@ Selected = TypeVar("Selected", bound=Labelled)
 class Item(StrictModel):
     """The keys that all items of a report have.
 
-    A kind of item sets `files`, `refers` and `stand_in`. It overrides `groups` if it averages runs,
-    and `mistakes_with` if it has further demands on them.
+    A kind of item sets `files`, `refers` and `stand_in`. It overrides `mistakes_with` if it has
+    further demands on its runs.
     """
 
     name: Name
@@ -210,21 +210,8 @@ class Item(StrictModel):
         has_bytes = not axes.isdisjoint(BYTES)
         return any(map(is_simulated, axes)) or (has_links and has_bytes)
 
-    def groups(self, labels: Sequence[str], settings: Runs) -> list[str] | None:
-        """Return the settings by which the runs of one method are grouped for averaging.
-
-        Args:
-            labels: The method label of each run that the item shows.
-            settings: The settings of each of those runs.
-
-        Returns:
-            Dotted keys; runs with equal values for all of them are averaged. None if the item
-            itself separates all runs that differ in more than their seed.
-        """
-        return None
-
     def mistakes_with(self, labels: Sequence[str], settings: Runs) -> Iterator[Mistake]:
-        """Yield why the item cannot be made of these runs, which are given as for `groups`."""
+        """Yield why the item cannot be made of these runs, given their labels and settings."""
         yield from ()
 
     def select(self, runs: Sequence[Selected]) -> list[Selected]:
@@ -318,14 +305,17 @@ class TableSpec(CaptionedItem):
     """The labels of two methods. Each block gets a row with the first minus the second, paired by
     seed, with its 95 % interval. For a metric on a logarithmic scale, it is their ratio. With
     more labels, each is compared with the last. A list of pairs, such as
-    `[["A", "B"], ["A", "C"]]`, gives a row for each pair."""
+    `[["A", "B"], ["A", "C"]]`, gives a row for each pair. A baseline may be a pattern such as
+    "D-SGD*". It stands for the matching method with the best tuning score on the same graph,
+    problem, n and budget, which is marked with *."""
     chosen: str | None = None
-    """Shows the value that tuning chose for a setting, such as "lr", "active" or "momentum". It
-    needs `pivot`, and takes the place of `values`."""
+    """Shows the value that tuning chose for a setting, such as "lr", "active" or "momentum", beside
+    the `values`. Without these, it needs `pivot`."""
     best: Literal["bold"] | None = None
     """Highlights the best value of each column, among the runs that are compared."""
     scale: PositiveFloat | dict[MetricName, PositiveFloat] = 1.0
-    """A factor on the values, for all metrics or by metric. 100 shows percentages."""
+    """A factor on the values, for all metrics or by metric. 100 shows percentages, and 1e-9 shows
+    bytes as GB. Without `scale` and `format`, millions of bytes get a unit that suits them."""
     format: NumberFormat | dict[MetricName, NumberFormat] | None = None
     """A number format such as "{:.3f}", for all metrics or by metric."""
     columns: Annotated[list[str], AfterValidator(distinct)] = []
@@ -346,15 +336,14 @@ class TableSpec(CaptionedItem):
     def _check_content(self) -> TableSpec:
         if not self.values and not self.chosen:
             raise error_at(("values", 'is missing: list metrics, as in values = ["train_loss"]'))
-        if self.values and self.chosen:
-            raise error_at(("chosen", "a table has either values or chosen: remove one of them"))
-        if self.chosen and not self.pivot:
-            raise error_at(("chosen", "chosen needs the setting of the columns: set pivot"))
+        if not self.values and not self.pivot:
+            message = "chosen needs the setting of the columns, or results: set pivot or values"
+            raise error_at(("chosen", message))
         keys = [name for _, name in self.named("setting")]
         if repeated := [key for key in keys if keys.count(key) > 1]:
             place = "rows" if repeated[0] in as_list(self.rows) else "pivot"
             raise error_at((place, f"rows and pivot name {repeated[0]} twice: remove one"))
-        if self.difference and (not self.pairs or self.chosen):
+        if self.difference and not (self.pairs and self.values):
             message = 'difference needs values, and the labels of two methods, as in ["A", "B"]'
             raise error_at(("difference", message))
         return self
@@ -366,13 +355,12 @@ class TableSpec(CaptionedItem):
         pairs = [entry for entry in self.difference if not isinstance(entry, str)]
         return pairs or [(label, labels[-1]) for label in labels[:-1]]
 
-    @property
-    def compared(self) -> list[str]:
-        """The labels that `difference` names."""
-        return [*dict.fromkeys(label for pair in self.pairs for label in pair)]
-
     def mistakes_with(self, labels: Sequence[str], settings: Runs) -> Iterator[Mistake]:
-        return _check_labels("table", (("difference", label) for label in self.compared), labels)
+        """Refuse a `difference` whose method is no label, or whose baseline matches no other."""
+        for method, baseline in self.pairs:
+            has_baseline = {*labels_like(baseline, dict.fromkeys(labels))} - {method}
+            names = [method] if has_baseline else [method, baseline]
+            yield from _check_labels("table", (("difference", name) for name in names), labels)
 
 
 def _check_formulas(label: str) -> str:
@@ -511,7 +499,8 @@ class ClaimSpec(Item):
     than: Patterns
     """The baselines that they are compared with: a label pattern, or a list of them."""
     by: list[str] | None = None
-    """The settings that split the claim into cases. By default, all that vary within a method."""
+    """Settings that name the cases, and in which the two methods must agree. Whatever else a method
+    sweeps makes further cases."""
     match: list[str] = []
     """Further settings in which the two compared methods must agree, such as "topology.name"."""
     margin: float | None = None
@@ -612,11 +601,6 @@ class ClaimSpec(Item):
         grid = itertools.product(*(self.networks[key] for key in keys))
         return [{**self.network, **dict(zip(keys, values, strict=True))} for values in grid]
 
-    def groups(self, labels: Sequence[str], settings: Runs) -> list[str]:
-        """Return the settings that split the claim into cases."""
-        by = varying(labels, settings) if self.by is None else self.by
-        return list(dict.fromkeys([*by, *self.match]))
-
     def mistakes_with(self, labels: Sequence[str], settings: Runs) -> Iterator[Mistake]:
         """Refuse to compare a method with itself."""
         sides = {label: self.sides_of(label) for label in sorted(set(labels))}
@@ -637,6 +621,11 @@ class ClaimSpec(Item):
         axis = {**AXES, **COST_AXES}[self.x]
         label = f"{axis}, to a given {METRICS[self.metric].label}"
         return Metric(label, "lower", "{:.4g}", log=True)
+
+    @property
+    def pairs(self) -> list[tuple[str, str]]:
+        """Each label or pattern of `better` with each of `than`."""
+        return [*itertools.product(as_list(self.better), as_list(self.than))]
 
     def sides_of(self, label: str) -> tuple[bool, bool]:
         """Tell whether a method is among those claimed to be better, and among the baselines."""
@@ -681,7 +670,7 @@ class ProfileSpec(CaptionedItem):
     metric: MetricName
     """The cost to compare: a metric for which lower is better."""
     by: list[str] | None = None
-    """The settings that define the cases. By default, all that vary within a method."""
+    """Further settings in which the methods of a case must agree, such as "topology"."""
 
     files = ("table", "figure")
     stand_in = {"metric": STAND_IN_METRIC}
@@ -693,10 +682,6 @@ class ProfileSpec(CaptionedItem):
             message = f"a profile needs a metric of which less is better, got {self.metric}"
             raise error_at(("metric", message))
         return self
-
-    def groups(self, labels: Sequence[str], settings: Runs) -> list[str]:
-        """Return the settings that define the cases."""
-        return list(dict.fromkeys(varying(labels, settings) if self.by is None else self.by))
 
 
 class MapSpec(CaptionedItem):

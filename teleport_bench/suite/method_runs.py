@@ -55,6 +55,7 @@ from teleport_bench.suite.points import (
     find_in_values,
     part_of,
 )
+from teleport_bench.suite.roles import roles_in_grid, roles_of_run
 from teleport_bench.suite.settings import RECORDED, fill_label
 
 MAX_CHECKED_POINTS = 100
@@ -110,6 +111,7 @@ class MethodRuns:
                 self.grid = self.grid.without(key)
             if not check_tuned_key(suite, index, self.method, key, mistakes):
                 self.removed.add(tuple(key.split(".")))
+        self._roles = roles_in_grid(self.grid)
 
     @property
     def has_own_mistakes(self) -> bool:
@@ -269,6 +271,13 @@ class MethodRuns:
         origin = Origin(
             self.suite, self._index, point, plan.rules, plan.epoch_lengths, plan.lengths
         )
+        roles = roles_of_run(
+            self._roles,
+            self._index,
+            self.method.label,
+            spec.algorithm,
+            tuned=strategy.keys if placeholder else (),
+        )
         return PlannedRun(
             label=label,
             cell=f"{label} | {canonical(common)}",
@@ -284,6 +293,7 @@ class MethodRuns:
             has_outdated_length=any(lengths.is_outdated for _, lengths in planned.values()),
             network=with_files(network, self.suite),
             data_label=_label_of_data(converted.settings, spec),
+            roles=roles,
         )
 
     def _nodes_at(self, point: Point) -> Any:
@@ -360,7 +370,8 @@ class MethodRuns:
         for index, run in enumerate(self.runs):
             label = extended_label(run.label, run.settings, keys, this)
             cell = label + run.cell.removeprefix(run.label)
-            self.runs[index] = dataclasses.replace(run, label=label, cell=cell)
+            roles = run.roles.showing(keys)
+            self.runs[index] = dataclasses.replace(run, label=label, cell=cell, roles=roles)
 
 
 def _label_of_data(settings: Mapping[str, Any], spec: RunSpec) -> str | None:

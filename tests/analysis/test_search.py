@@ -208,7 +208,7 @@ def tuned(tmp_path_factory, bench):
 
 def test_tune_only_makes_the_tuning_runs(tuned):
     folder, done = tuned
-    assert "Step sizes" in done.out
+    assert "Learning rates" in done.out
     assert "The search for k within 2T rounds" in done.out
     assert "missing" not in done.out
     records = Store(folder / "out/searching").every()

@@ -287,8 +287,8 @@ def test_the_table_of_step_sizes_shows_every_score_and_the_choice(tuned, score, 
     assert cells(markdown, "D-SGD") == ["D-SGD", "4", *row]
     assert "averaged over 2 tuning seeds" in markdown
     ends = {"0.1 *": "1 of 2 choices lies", "0.9": "0 of 2 choices lie"}.get(row[0], "")
-    assert f"{ends} at an end of the grid of step sizes" in markdown or not ends
-    words = "No step size of the grid worked for D-SGD, n = 4: it has no results."
+    assert f"{ends} at an end of the grid of learning rates" in markdown or not ends
+    words = "No learning rate of the grid worked for D-SGD, n = 4: it has no results."
     assert (words in files["index.html"].decode()) == (row[3] == "none")
     result = cells(files["tables/results.md"].decode(), "D-SGD")  # which keeps its row
     assert result[1]
@@ -377,7 +377,7 @@ def test_if_every_step_size_diverges_the_report_has_no_results(tuned_run, tmp_pa
     assert set(records) == {run.spec.id for run in suite.tuning}
     assert {record.status for record in records.values()} == {"diverged"}
     folder = tmp_path / "out" / "tuned"
-    assert (folder / "index.html").read_text().count("No step size of the grid worked for") == 6
+    assert (folder / "index.html").read_text().count("No learning rate of the grid worked for") == 6
     assert (folder / "figures" / "curves.svg").is_file()
     rows = (folder / "tables" / "details.csv").read_text().splitlines()[1:]
     assert len(rows) == 6

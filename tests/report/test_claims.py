@@ -543,7 +543,6 @@ WRONG = {
         {"by": ["nods"]},
         "not a setting of these runs; did you mean 'nodes'",
     ),
-    "an average": ({"by": []}, "claim 'lower' would average over nodes"),
     "a metric of another problem": ({"metric": "test_accuracy"}, "does not report"),
     "rounds to no target": ({"metric": "rounds_to_target"}, "has no target"),
     "a margin that is no factor": ({"margin": 0.0}, "is a factor, so it must be positive"),

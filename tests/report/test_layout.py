@@ -142,7 +142,7 @@ def test_small_numbers_have_one_notation_and_are_rounded_once(results):
 def test_each_scale_has_its_note_and_keeps_its_digits(results):
     scale = {"objective_gap": 100, "rounds": 1e-3}
     table = table_of(results, table=TABLE | {"values": [*scale], "scale": scale})
-    assert table.format_cells()[0][-1] == "0.004 ± 0"
+    assert table.format_cells()[0][-1] == "0.004"
     assert table.caption == "Final f(x̄) − f* (times 100); rounds (times 0.001)"
 
 

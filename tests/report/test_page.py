@@ -109,7 +109,7 @@ def test_a_page_escapes_hostile_text(hand):
     assert page.tags.count("img") == 1
     text = "".join(page.texts)
     assert text.count(HOSTILE) >= 5  # title, heading, about, captions
-    assert f"{LABEL}, n = 4, step size 0.1, seed 1" in text
+    assert f"{LABEL}, n = 4, learning rate 0.1, seed 1" in text
     assert "alert" not in "".join(page.links)
     assert [source.partition(",")[0] for source in page.sources] == ["data:image/svg+xml"]
     root = ET.fromstring(files["figures/finals.svg"])

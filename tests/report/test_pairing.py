@@ -130,7 +130,8 @@ def test_cells_pairs_and_counts_of_a_random_grid_are_those_of_pandas(results, ke
     assert re.findall(r"\d", table.notes[0]) == sorted({str(s.seed.nunique()) for s in (a, b)})
 
     varied = [{key for key in keys if side[key].nunique() > 1} for side in (a, b)]
-    on = {*CONDITIONS} & (varied[0] | varied[1]) | varied[0] & varied[1] | {pivot} - {None}
+    on = {"problem.dim", "nodes", "rounds", "topology"} & (varied[0] | varied[1])
+    on |= varied[0] & varied[1] | {"weight_decay"} & {*keys}  # the gap depends on the objective
     shown = sorted((c.mean, c.low, c.high, c.n) for c in cells_of(table, Difference))
     np.testing.assert_allclose(shown, ratios_of(a, b, on))
     n_pairs = paired(a, b, on).ngroups
@@ -150,9 +151,9 @@ def test_cells_pairs_and_counts_of_a_random_grid_are_those_of_pandas(results, ke
                     value = value.get("share", value.get("value"))
                 assert f"= {show(value)}" in table.markdown()
 
-    # The settings that one of its methods varies split a claim into cases.
-    expected = ratios_of(b, a, on - {pivot} | varied[0] | varied[1], finite="gap")
-    if len(expected) and not {"lr", "eval_every"} & {*keys}:  # which a claim must list in `by`
+    # A claim has the same comparisons.
+    expected = ratios_of(b, a, on, finite="gap")
+    if len(expected):
         (verdict,) = judge_all(results([first, second], claim=[CLAIM], score=outcome))
         tested = [c for case in verdict.cases if (c := case.comparison) and c.effect]
         np.testing.assert_allclose(sorted((c.effect, c.low, c.high, c.n) for c in tested), expected)
@@ -161,13 +162,15 @@ def test_cells_pairs_and_counts_of_a_random_grid_are_those_of_pandas(results, ke
 @pytest.mark.parametrize("seed", range(20))
 def test_the_best_of_each_contest_is_bold(results, seed):
     rng = random.Random(seed)
-    keys = ["nodes", "topology", rng.choice(["problem.dim", "rounds", "noise", "weight_decay"])]
+    condition = rng.choice(["problem.dim", "rounds", "noise", "weight_decay"])
+    keys = ["nodes", "topology", "momentum", condition]
     (first, a), (second, b) = (random_method(rng, method, keys) for method in (A, B))
-    table = table_of(results([first, second], {"format": "{:.9f}"}, score=outcome))
+    layout = {"format": "{:.9f}", "difference": [], "pivot": rng.choice([None, "nodes"])}
+    table = table_of(results([first, second], layout, score=outcome))
     varied = [{key for key in keys if side[key].nunique() > 1} for side in (a, b)]
-    on = ({*keys} - {"topology"}) & (varied[0] | varied[1]) | varied[0] & varied[1]
-    contests = pd.concat([a, b]).assign(all=0).groupby(["all", *on])
-    best = contests["mean"].min()[contests.cell.nunique() > 1]
+    on = {"nodes", condition} | {"topology"} & (varied[0] | varied[1]) | varied[0] & varied[1]
+    contests = pd.concat([a, b]).groupby([*on])
+    best = contests["mean"].min()[contests.method.nunique() > 1]
     bold = sorted(table.rows[r][i].summary.mean for r, i in table.bold)
     assert bold == pytest.approx(sorted(best[best < np.inf]))
 
@@ -210,8 +213,8 @@ def test_settings_of_a_problem_that_vary_together_still_agree(results):
     assert len(cells_of(table_of(results(grid=grid)), Difference)) == 2
 
 
-@pytest.mark.parametrize("own", [{"weight_decay": 0.5}, {"stop": {"every": 2}}])
-def test_own_weight_decay_and_checks_of_the_target_need_no_request(results, own):
+def test_own_checks_of_the_target_need_no_request(results):
+    own = {"stop": {"every": 2}}
     stop = {"metric": "consensus", "value": 0.5}
     run = {"problem": "quadratic", "nodes": 4, "lr": 0.1, "rounds": 4, "stop": stop}
     assert len(table_of(results([A | own, B], {"difference": []}, run=run)).bold) == 1
@@ -254,7 +257,7 @@ def test_methods_with_budgets_of_their_own_only_compete_on_request(results, layo
 
 
 def test_methods_without_a_pair_get_a_warning_and_no_verdict(results):
-    methods = [A | {"noise": 0.5}, B | {"grid": {"noise": [0.0, 0.25]}}]
+    methods = [A | {"nodes": 6}, B | {"grid": {"nodes": [4, 8]}}]
     data = results(methods)
     table = table_of(data)
     assert "no difference between A and B" in warnings_on(data.suite, [table])[0]
@@ -304,10 +307,13 @@ def test_a_value_of_zero_gives_a_row_that_is_called_a_difference(results):
     assert "A minus B" in table.markdown()
 
 
-def test_the_graph_is_named_unless_the_table_asks_for_what_varies_with_it(results):
+def test_the_graph_stands_for_what_varies_with_it(results):
     grid = {"*": [{"topology": "ring", "momentum": 0.5}, {"topology": "star", "momentum": 0.9}]}
     assert table_of(results(grid=grid)).keys[0] == "topology"
-    assert table_of(results(grid=grid, table={"rename": {"momentum": "m"}})).columns[0] == "m"
+    assert table_of(results(grid=grid, table={"rows": ["momentum"]})).keys[:2] == [
+        "momentum",
+        "method",
+    ]
 
 
 @pytest.mark.parametrize("layout", [{}, {"difference": []}])

@@ -60,7 +60,7 @@ def test_one_bad_seed_replaces_the_number_everywhere(hand, status):
     assert f"{word} (1 of 2)" in files["tables/gap.tex"].decode()
     page = Page(files["index.html"].decode())
     (item,) = [item for item in page.items if item.startswith("D-SGD, n = 4")]
-    assert item.startswith("D-SGD, n = 4, step size 0.1, seed 1")
+    assert item.startswith("D-SGD, n = 4, learning rate 0.1, seed 1")
     assert ("seen after round 8" in item) == (status == "diverged")
     reason = {"failed": "failed: RuntimeError: boom"}.get(word, word)
     assert any(text.startswith(f"1 run {reason}") for text in page.texts)

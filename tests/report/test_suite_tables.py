@@ -114,7 +114,7 @@ def test_a_table_of_details_has_the_settings_in_which_its_rows_differ(zetas):
     table = {"name": "t", "values": ["objective_gap"], "where": {"nodes": 4}}
     _, files = build(*zetas(lambda source: source.update(table=[table])))
     header, _, *rows = rows_of(files["tables/t.md"].decode())
-    assert header[:5] == ["method", "n", "ζ²", "σ²", "step size"]
+    assert header[:5] == ["method", "n", "ζ²", "σ²", "learning rate"]
     assert len({tuple(row) for row in rows}) == len(rows) == 3 * 4
     for row in csv_rows(files["tables/t.csv"]):
         expected = 400 + 10 * float(row["problem.zeta2"]) + float(row["problem.sigma2"])
@@ -184,7 +184,7 @@ tune = { lr = [0.01, 0.1], seeds = [9], metric = "objective_gap" }
 """
     printed = run(write(text, "bare")).out
     assert "Final results" in printed
-    assert "Step sizes" not in printed
+    assert "Learning rates" not in printed
     results = load_results(tmp_path / "out/bare")
     for name in ("results", "step-sizes"):
         table = results.table(name)

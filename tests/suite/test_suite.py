@@ -65,9 +65,7 @@ def test_items_are_checked_against_every_seed_and_step_size(source):
     grid = {"nodes": [4], "lr": [0.1, 0.2], "seed": [0, 1, 2]}
     table = {"name": "gap", "values": ["objective_gap"]}
     assert expand(source, grid=grid, table=[table | {"where": {"seed": 1}}])
-    profile = {"name": "ranks", "metric": "objective_gap"}
-    with pytest.raises(UserError, match="would average over lr"):
-        expand(source, grid=grid, profile=[profile])
+    assert expand(source, grid=grid, table=[table | {"where": {"lr": 0.2}}])
 
 
 def test_every_method_runs_on_the_whole_grid_and_on_its_own(source):

@@ -8,8 +8,10 @@ from collections.abc import Collection, Sequence
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.report.items.cells import SMALL
 from teleport_bench.report.notes import Legend
+from teleport_bench.report.results import grouped
 from teleport_bench.report.statistics import Comparison, compare_on_common_seeds, format_advantage
 from teleport_bench.report.table import Cell, Difference, Stat, in_prose
+from teleport_bench.suite.comparisons import Pair
 from teleport_bench.suite.items import TableSpec
 
 
@@ -23,12 +25,14 @@ def difference_of(a: Stat, b: Stat) -> Cell:
     paired = compare_on_common_seeds(*sides, metric.better, metric.log)
     if paired.effect is None or paired.low is None or paired.high is None:
         return "no interval"
-    text = format_advantage(metric, paired, _ratio_format(paired, a))
+    is_exact = a.is_exact and b.is_exact
+    text = format_advantage(metric, paired, _ratio_format(paired, a), is_exact=is_exact)
     if not paired.ratio and math.isfinite(half_width := (paired.high - paired.low) / 2):
         size = a.format(abs(paired.effect))
         sign = "" if size == a.format(0) else "−" if paired.effect < 0 else "+"
-        text = f"{sign}{size} ± {a.format(half_width)}"
-    return Difference(text, paired.effect, paired.low, paired.high, paired.n, paired.ratio)
+        text = f"{sign}{size}" + ("" if is_exact else f" ± {a.format(half_width)}")
+    numbers = paired.effect, paired.low, paired.high, paired.n
+    return Difference(text, *numbers, is_ratio=paired.ratio, is_exact=is_exact)
 
 
 def _ratio_format(paired: Comparison, stat: Stat) -> str | None:
@@ -75,19 +79,26 @@ def with_both_names(spec: TableSpec, word: str, method: str, baseline: str) -> s
     return f"{in_prose(method.removeprefix(stem))} {sign} {in_prose(baseline)}"
 
 
-def explain(cells: Collection[Cell], spec: TableSpec, n_seeds: int) -> list[Legend]:
-    """Say what the differences and ratios among some cells are."""
+def explain(cells: Collection[Cell], pairs: Sequence[Pair], n_seeds: int) -> list[Legend]:
+    """Say what the differences and ratios among some cells are, given the names of the pairs."""
     differences = [cell for cell in cells if isinstance(cell, Difference)]
     if not differences:
         return []
     fewest = min(cell.n for cell in differences)
     paired = "paired by seed" + (f" (at least {fewest} are common)" if fewest < n_seeds else "")
     minus = divided = ""  # with several pairs, each row names its methods
-    if len(spec.pairs) == 1:
-        method, baseline = (in_prose(spec.rename.get(label, label)) for label in spec.pairs[0])
+    if len(pairs) == 1:
+        method, baseline = map(in_prose, pairs[0])
         minus, divided = f"{method} minus {baseline}, ", f" of {method} divided by {baseline}"
     forms = {
         False: f"Differences are {minus}{paired}, ± half of the 95 % interval.",
         True: f"Ratios are geometric means{divided}, {paired}, with the 95 % interval in brackets.",
     }
-    return [Legend(forms[kind]) for kind in dict.fromkeys(cell.is_ratio for cell in differences)]
+    exact = {False: f"Differences are {minus[:-2]}.", True: f"Ratios are those{divided}."}
+    legends = []
+    for is_ratio, of_kind in grouped(differences, lambda cell: cell.is_ratio).items():
+        if not all(cell.is_exact for cell in of_kind):
+            legends.append(Legend(forms[is_ratio]))
+        elif len(pairs) == 1:
+            legends.append(Legend(exact[is_ratio]))
+    return legends

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import itertools
 import textwrap
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,11 +14,12 @@ from matplotlib.patches import Rectangle
 
 from teleport_bench.core.metrics import METRICS, Metric, after_ending
 from teleport_bench.report.drawing import Content, Drawing, canvas, render
+from teleport_bench.report.items.matches import Meetings
 from teleport_bench.report.items.unequal_settings import note_on_settings
 from teleport_bench.report.layout import (
     Titles,
     Values,
-    further_settings,
+    unnamed_axes,
     with_written_lengths,
 )
 from teleport_bench.report.limits import limits_of
@@ -34,7 +35,8 @@ from teleport_bench.report.statistics import (
     summarise,
 )
 from teleport_bench.report.table import Cell, Stat, Table, Titled
-from teleport_bench.report.verdict import Match, verdict
+from teleport_bench.report.verdict import verdict
+from teleport_bench.suite import comparisons as listing
 from teleport_bench.suite.items import MapSpec
 from teleport_bench.suite.settings import show, value_of
 
@@ -65,6 +67,10 @@ class Contest:
     """Each method's rank, from the best to the worst; empty while runs are missing."""
     runs: Sequence[ReportedRun] = ()
     """One run of each method."""
+    comparisons: Sequence[listing.Comparison] = ()
+    """Those among these runs."""
+    is_fair: bool = True
+    """Whether all of them may be compared. If not, they have no ranks."""
 
     @classmethod
     def of(cls, runs: Sequence[ReportedRun], name: str) -> Contest:
@@ -79,8 +85,12 @@ class Contest:
             for label, of_method in by_label.items()
         }
         is_complete = all(run.status != "missing" for run in runs)
-        ranks = shared_ranks(results, METRICS[name]) if is_complete else {}
-        return cls(METRICS[name], results, summaries, ranks, [of[0] for of in by_label.values()])
+        first_runs = [of_method[0] for of_method in by_label.values()]
+        named = [*itertools.combinations(by_label, 2)]  # a map asks for every pair in a cell
+        listed = listing.comparisons((run.planned for run in first_runs), named, metric=name)
+        is_fair = len(listed) == len(named)
+        ranks = shared_ranks(results, METRICS[name]) if is_complete and is_fair else {}
+        return cls(METRICS[name], results, summaries, ranks, first_runs, listed, is_fair)
 
     @property
     def winners(self) -> list[str]:
@@ -109,7 +119,7 @@ def content(results: Results, spec: MapSpec) -> Content:
 
 def _with_all_rows(results: Results, spec: MapSpec) -> MapSpec:
     """Add the settings that vary, but that a map does not name, to its rows."""
-    further = further_settings(results.view(spec), [*spec.rows, *spec.columns])
+    further = unnamed_axes(results.view(spec).runs, [*spec.rows, *spec.columns])
     return spec.model_copy(update={"rows": [*further, *spec.rows]})
 
 
@@ -138,7 +148,7 @@ def _table(results: Results, spec: MapSpec, by_place: Cells) -> Table:
     titles = Titles(view.runs)
     name, what = _scored_metric(results, spec)
     rows: list[dict[str, Cell]] = []
-    matches: list[Match] = []
+    by_cell: dict[Hashable, list[Stat]] = {}
     for (row, column), contest in by_place.items():
         values = dict(zip((*spec.rows, *spec.columns), (*row, *column), strict=True))
         place = {
@@ -149,8 +159,7 @@ def _table(results: Results, spec: MapSpec, by_place: Cells) -> Table:
             label: Stat(contest.summaries[label], name, by_seed=dict(enumerate(of_seeds)))
             for label, of_seeds in contest.results.items()
         }
-        phrases = {k: spec.rename.get(show(v), titles.phrase(k, v)) for k, v in values.items()}
-        matches += [Match(a, b, stats[a], stats[b], phrases) for a, b in _pairs(contest, spec)]
+        by_cell |= {run.planned.configuration: [stats[run.label]] for run in contest.runs}
         for label in contest.ranks or contest.results:
             cells: dict[str, Cell] = {"method": label, **place}
             cells["rank"] = contest.ranks.get(label, "")
@@ -163,7 +172,9 @@ def _table(results: Results, spec: MapSpec, by_place: Cells) -> Table:
             rows.append(cells)
     heads = {"score": what, "advantage": f"advantage of {spec.focus}"}
     warnings = _notes_on_seeds(by_place.values())
-    pairs = (pair for each in by_place.values() for pair in itertools.combinations(each.runs, 2))
+    compared = [each for contest in by_place.values() for each in contest.comparisons]
+    meetings = Meetings(view.runs, by_cell, titles_of_values=spec.rename)
+    matches = [*map(meetings.match, _judged(compared, spec))]
     notes: list[str] = [
         Legend("One seed." if warnings else "Mean ± sample standard deviation over the seeds."),
         Legend(
@@ -171,9 +182,12 @@ def _table(results: Results, spec: MapSpec, by_place: Cells) -> Table:
             "from the best method of that rank."
         ),
     ]
+    if not all(contest.is_fair for contest in by_place.values()):
+        notes.append(Legend("Methods whose conditions do not agree have no ranks."))
     if spec.focus:
         notes.append(Legend("An advantage is a difference or a ratio (×), with that interval."))
-    notes += [*note_on_settings(view.runs, pairs, lambda *_: False), *limits_of(view), *warnings]
+    notes += [*note_on_settings(view.runs, compared, lambda *_: False), *limits_of(view)]
+    notes += warnings
     return Table.of(
         spec.name,
         spec.caption or f"Methods by {what}",
@@ -182,17 +196,18 @@ def _table(results: Results, spec: MapSpec, by_place: Cells) -> Table:
         notes=notes,
         item=spec,
         texts=range(1 + len(spec.rows) + len(spec.columns)),
-        headline=verdict(matches, names_pairs=bool(spec.against)),
+        headline=verdict(matches, meetings.sides, names_pairs=bool(spec.against)),
         warnings=warnings,
     )
 
 
-def _pairs(contest: Contest, spec: MapSpec) -> list[tuple[str, str]]:
-    """Return the labels of the methods that the verdict compares in a cell."""
-    if spec.against:
-        pairs = itertools.permutations(contest.results, 2)
-        return [pair for pair in pairs if pair == (spec.focus, spec.against)]
-    return [*itertools.combinations(contest.results, 2)]
+def _judged(compared: Sequence[listing.Comparison], spec: MapSpec) -> Iterator[listing.Comparison]:
+    """Yield the comparisons of the verdict: all, or those of `focus` with `against`."""
+    for each in compared:
+        if not spec.against or each.pair == (spec.focus, spec.against):
+            yield each
+        elif each.pair == (spec.against, spec.focus):
+            yield listing.Comparison(each.baseline, each.method)
 
 
 def _draw(results: Results, spec: MapSpec, cells: Cells) -> Drawing:
@@ -239,6 +254,8 @@ def _scored_metric(results: Results, spec: MapSpec) -> tuple[str, str]:
 
 def _winner(contest: Contest) -> tuple[str, str]:
     """Return the text and the colour of a cell that names the best method."""
+    if not contest.is_fair:
+        return "not comparable", COLOURS[None]
     if not contest.winners:
         return "none has finished" if contest.ranks else "runs are missing", COLOURS[None]
     best, *tied = contest.winners

@@ -1,122 +1,224 @@
-"""Finds the cells of a table that are compared, and hands them to the verdict."""
+"""The comparisons of a table, from which its differences, bold type, notes and verdict are made."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import dataclasses
+import math
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from typing import TypeVar
 
-from teleport_bench.core.metrics import METRICS
-from teleport_bench.report.items.cells import Configuration, find_rivals, methods_of
-from teleport_bench.report.layout import Titles, further_settings, methods_that_vary
+from teleport_bench.core.metrics import METRICS, PRICES
+from teleport_bench.report.items.best_baselines import against_the_best, name_of
+from teleport_bench.report.items.cells import Configuration
+from teleport_bench.report.layout import Titles, unnamed_axes
 from teleport_bench.report.results import ReportedRun, Results, grouped
-from teleport_bench.report.table import in_prose
-from teleport_bench.report.verdict import GRAPH, Match, verdict
+from teleport_bench.report.table import Stat, in_prose
+from teleport_bench.report.verdict import Match, Side, verdict
+from teleport_bench.suite.comparisons import Comparison, Pair, comparisons, explain_unmet, variants
 from teleport_bench.suite.effects import condition_of
-from teleport_bench.suite.items import TableSpec, as_list
-from teleport_bench.suite.pairing import NO_PAIR, Key, pairs
-from teleport_bench.suite.settings import value_of
+from teleport_bench.suite.items import TableSpec
+from teleport_bench.suite.plan import PlannedRun
+from teleport_bench.suite.roles import GRAPH, Role, overlaps
+from teleport_bench.suite.settings import RECORDED, Scalar, labels_like, show, value_of
 
-Pair = tuple[Configuration, Configuration]
+Place = TypeVar("Place", bound=Hashable)
 
 
-def asked_pairs(
-    cells: Mapping[Key, Configuration], spec: TableSpec, shared: Sequence[str]
-) -> dict[tuple[str, str], list[tuple[Key, Key]]]:
-    """Return the cells that `spec.difference` compares, by the labels of method and baseline."""
-    methods = methods_of(cells)
-    named = [key for _, key in spec.named("setting")]
-    return {
-        (method, baseline): pairs(
-            methods.get(method, {}),
-            methods.get(baseline, {}),
-            same=named,
-            same_if_varied=shared,
-            is_deliberate=True,
+def places_of(shown: Mapping[Place, Configuration]) -> dict[Hashable, list[Place]]:
+    """Return where a table shows each cell: in one place, unless it gives seeds their own."""
+    places: dict[Hashable, list[Place]] = {}
+    for place, configuration in shown.items():
+        for cell in dict.fromkeys(run.planned.configuration for run in configuration.runs):
+            places.setdefault(cell, []).append(place)
+    return places
+
+
+class Meetings:
+    """Puts cells and comparisons into the words of a verdict, whatever the table's layout."""
+
+    def __init__(
+        self,
+        runs: Sequence[ReportedRun],
+        stats: Mapping[Hashable, Sequence[Stat]],
+        *,
+        names: Mapping[str, str] = {},
+        titles_of_values: Mapping[str, str] = {},
+    ) -> None:
+        """Take each cell's result and then its costs, by its `configuration`."""
+        self._keys = unnamed_axes(runs)
+        self._titles = Titles(runs)
+        self._titles_of_values = titles_of_values
+        self._sides: dict[Hashable, Side] = {}
+        for key, of_cell in grouped(runs, lambda run: run.planned.configuration).items():
+            cell = of_cell[0].planned
+            swept = filter(cell.varies, self._keys)
+            settings = {name: self._phrase(name, value_of(cell.settings, name)) for name in swept}
+            result, *costs = stats[key]
+            self._sides[key] = Side(names.get(cell.label, cell.label), result, settings, costs)
+
+    @property
+    def sides(self) -> list[Side]:
+        """All cells."""
+        return [*self._sides.values()]
+
+    def match(self, comparison: Comparison, baseline_name: str = "") -> Match:
+        """Return a comparison with its results, and with the settings at which it stands."""
+
+        def has_place(key: str) -> bool:
+            role = comparison.holder_of(key).role_of(key)
+            is_shared = overlaps(key, [GRAPH]) or condition_of(RECORDED.get(key, key))
+            if role is Role.FIXED:
+                return bool(is_shared) and comparison.agrees_in([key])
+            return role > Role.FIXED
+
+        keys = filter(has_place, self._keys)
+        settings = {key: self._phrase(key, comparison.where(key)) for key in keys}
+        own, other = (
+            self._sides[c.configuration] for c in (comparison.method, comparison.baseline)
         )
-        for method, baseline in spec.pairs
-    }
+        return Match((own, other), settings, baseline_name)
+
+    def _phrase(self, key: str, value: Scalar | None) -> str:
+        return self._titles_of_values.get(show(value), self._titles.phrase(key, value))
 
 
-def compared_cells(
-    cells: Mapping[Key, Configuration], spec: TableSpec, shared: Sequence[str]
-) -> list[Pair]:
-    """Return all pairs of two methods' cells that a difference, bold type or a verdict compares."""
-    keys = [pair for asked in asked_pairs(cells, spec, shared).values() for pair in asked]
-    if spec.best or not spec.difference:
-        keys += [pair for name in spec.values for pair in find_rivals(cells, spec, shared, name)]
-    compared = ((cells[a], cells[b]) for a, b in dict.fromkeys(keys))
-    return [(a, b) for a, b in compared if a.method != b.method]
+class TableComparisons:
+    """The comparisons of a table, in each of its metrics.
 
-
-def verdict_of(
-    view: Results, cells: Mapping[Key, Configuration], spec: TableSpec, shared: Sequence[str]
-) -> str:
-    """Say who is ahead in the first metric of a table."""
-    if not spec.values:
-        return ""
-    metric = spec.values[0]
-    places = _Places(view, spec)
-
-    def name(label: str) -> str:
-        return spec.rename.get(label, label)
-
-    asked = asked_pairs(cells, spec, shared)
-    found = [pair for of_methods in asked.values() for pair in of_methods]
-    found = found if asked else find_rivals(cells, spec, shared, metric)
-    named = [(name(cells[a].method), name(cells[b].method), a, b) for a, b in found]
-    named = [each for each in named if each[0] != each[1] or asked]
-    if len(methods_of(cells)) == 1:
-        named = [*_variants_of_one_method(cells, places, name(view.runs[0].method))]
-
-    matches = []
-    for method, baseline, a, b in named:
-        settings = places.of(cells[a].runs[0], cells[b].runs[0])
-        results = cells[a].stats[metric], cells[b].stats[metric]
-        matches.append(Match(method, baseline, *results, settings))
-    label = METRICS[metric].label if len(spec.values) > 1 else ""
-    lines = [verdict(matches, names_pairs=bool(asked), metric=label)]
-    lines += [
-        f"{in_prose(name(a))} against {in_prose(name(b))}: not compared, since they have {NO_PAIR}"
-        for (a, b), of_methods in asked.items()
-        if not of_methods
-    ]
-    return "\n".join(filter(None, lines))
-
-
-class _Places:
-    """Names the settings at which two runs of a table are compared."""
+    Attributes:
+        listed: All comparisons between its methods, by metric.
+        asked: Those of each pair in `difference`, by metric. A pattern has only the best baseline.
+        variants: The groups of cells of one method that compete with each other, by metric.
+    """
 
     def __init__(self, view: Results, spec: TableSpec) -> None:
-        rows, pivot = as_list(spec.rows), as_list(spec.pivot)
-        further = further_settings(view, [*rows, *pivot])
-        self.keys = [*dict.fromkeys([*rows, *further, *pivot])]
-        self._titles = Titles(view.runs)
-        self._varied_by = {key: methods_that_vary(view.runs, key) for key in (GRAPH, *self.keys)}
+        self._spec = spec
+        self._labels = {run.method: None for run in view.runs}
+        self._runs = view.runs if len(self._labels) > 1 else _split_only_method(view.runs, spec)
+        by_cell = grouped(self._runs, lambda run: run.planned.configuration)
+        self._cells = {key: Configuration.of(runs, spec) for key, runs in by_cell.items()}
+        cells = [runs[0].planned for runs in by_cell.values()]
+        self.listed = {name: comparisons(cells, spec.pairs, metric=name) for name in spec.values}
+        self.variants = {name: variants(cells, metric=name) for name in spec.values}
+        self.asked: dict[str, dict[Pair, list[Comparison]]] = {}
+        for name, listed in self.listed.items():
+            by_pair = grouped(listed, lambda comparison: comparison.pair)
+            self.asked[name] = {pair: by_pair.get(pair, []) for pair in spec.pairs}
+            for pair, of_pair in self.asked[name].items():
+                if pair[1] not in self._labels:
+                    self.asked[name][pair] = against_the_best(of_pair, view)
 
-    def of(self, method: ReportedRun, baseline: ReportedRun) -> dict[str, str]:
-        """Return each setting in words, with the baseline's value if only that varies it."""
-        return {
-            key: self.phrase(key, baseline if method.method not in labels else method)
-            for key, labels in self._varied_by.items()
+    @property
+    def named_labels(self) -> set[str]:
+        """The labels that `difference` names or matches."""
+        names = (name for pair in self._spec.pairs for name in pair)
+        return {label for name in names for label in labels_like(name, self._labels)}
+
+    @property
+    def best_baselines(self) -> list[PlannedRun]:
+        """The cells that a pattern in `difference` has chosen."""
+        asked = (item for by_pair in self.asked.values() for item in by_pair.items())
+        cells = (c.baseline for (_, name), of in asked if name not in self._labels for c in of)
+        return [cell for cell in cells if not self._cells[cell.configuration].runs[0].untuned]
+
+    @property
+    def unpaired(self) -> list[Pair]:
+        """The pairs of `difference` that meet in none of the metrics."""
+        by_metric = self.asked.values()
+        return [pair for pair in self._spec.pairs if not any(asked[pair] for asked in by_metric)]
+
+    @property
+    def shown(self) -> list[Comparison]:
+        """The comparisons between two methods that a difference, bold type or the verdict shows."""
+        shown = [c for asked in self.asked.values() for of_pair in asked.values() for c in of_pair]
+        if len(self._labels) > 1 and (self._spec.best or not self._spec.difference):
+            shown += [each for name in self.listed for each in self._unasked(name)]
+        return [*{(c.method.configuration, c.baseline.configuration): c for c in shown}.values()]
+
+    @staticmethod
+    def parts_that_meet(
+        comparison: Comparison,
+        shown: Mapping[Place, Configuration],
+        places: Mapping[Hashable, Sequence[Place]],
+    ) -> Iterator[tuple[Place, Place]]:
+        """Yield the places of two compared cells; if seeds have their own, seed by seed."""
+        own, others = (places[c.configuration] for c in (comparison.method, comparison.baseline))
+        if len(own) == len(others) == 1:
+            yield own[0], others[0]
+            return
+        of_seed = {run.spec.seed: place for place in others for run in shown[place].runs}
+        for place in own:
+            seeds = (run.spec.seed for run in shown[place].runs)
+            yield from (
+                (place, b) for b in dict.fromkeys(of_seed[s] for s in seeds if s in of_seed)
+            )
+
+    def verdict(self) -> str:
+        """Say who is ahead in the first metric, and at what cost."""
+        spec = self._spec
+        if not spec.values:
+            return ""
+        metric, *others = spec.values
+        shown = [metric, *(name for name in others if name in PRICES)]
+        stats: dict[Hashable, list[Stat]] = {
+            key: [cell.stats[name] for name in shown] for key, cell in self._cells.items()
         }
+        meetings = Meetings(self._runs, stats, names=spec.rename)
+        matches = []
+        unmet = []
+        for pair, of_pair in self.asked[metric].items():
+            method, baseline = (name_of(name, spec, self._labels) for name in pair)
+            baseline = baseline if pair[1] in (*self._labels, *spec.rename) else f"the {baseline}"
+            matches += [meetings.match(each, baseline) for each in of_pair]
+            if not of_pair:
+                heading = f"{in_prose(method)} against {in_prose(baseline)}"
+                reason = explain_unmet([run.planned for run in self._runs], [pair], metric=metric)
+                unmet.append(f"{heading}: not compared, since {reason}")
+        if not spec.pairs:
+            unasked = map(meetings.match, self._unasked(metric))
+            matches = [match for match in unasked if match.method != match.baseline]
+        is_obvious = not others or (metric not in PRICES and len(shown) == len(spec.values))
+        label = "" if is_obvious else METRICS[metric].label
+        lines = verdict(matches, meetings.sides, names_pairs=bool(spec.pairs), metric=label)
+        return "\n".join(filter(None, [lines, *unmet]))
 
-    def phrase(self, key: str, run: ReportedRun) -> str:
-        """Return the value that a run was given, such as "Base-2" or "n = 8"."""
-        return self._titles.phrase(key, value_of(run.planned_settings, key))
+    def _unasked(self, metric: str) -> Iterator[Comparison]:
+        """Yield all listed comparisons, and those of each method's best variant with its others."""
+        yield from self.listed[metric]
+        for groups in grouped(self.variants[metric], lambda group: group[0].roles.method).values():
+            best = self._best_variant(groups, metric)
+            for group in groups:
+                for leader in (cell for cell in group if cell.label == best):
+                    yield from (Comparison(cell, leader) for cell in group if cell.label != best)
+
+    def _best_variant(self, groups: Sequence[Sequence[PlannedRun]], metric: str) -> str:
+        """Return the label that has the best mean rank in these groups; the last of equal ones."""
+
+        def loss(cell: PlannedRun) -> float:
+            mean = self._cells[cell.configuration].stats[metric].summary.mean
+            return math.inf if mean is None else -METRICS[metric].sign * mean
+
+        ranks: dict[str, list[float]] = {cell.label: [] for group in groups for cell in group}
+        for group in groups:
+            last_first = group[::-1]
+            for rank, cell in enumerate(sorted(last_first, key=loss)):
+                ranks[cell.label].append(rank / (len(group) - 1))
+        return min(reversed(ranks), key=lambda label: sum(ranks[label]) / len(ranks[label]))
 
 
-def _variants_of_one_method(
-    cells: Mapping[Key, Configuration], places: _Places, method: str
-) -> Iterator[tuple[str, str, Key, Key]]:
-    """Pair the cells of a table's only method that differ in one of its settings, as its graph."""
-    own = [key for key in places.keys if not condition_of(key) and key != "seed"]
+def _split_only_method(runs: Sequence[ReportedRun], spec: TableSpec) -> Sequence[ReportedRun]:
+    """Make variants of a table's only method: one for each graph, or value of another setting."""
+    own = [key for key in unnamed_axes(runs) if not condition_of(RECORDED.get(key, key))]
     if not own:
-        return
-    varied = GRAPH if GRAPH in own else own[0]
-    others = [key for key in places.keys if key != varied]
-    by_name = grouped(cells, lambda at: f"{method}, {places.phrase(varied, cells[at].runs[0])}")
-    variants = [
-        (name, {at: cells[at].runs[0].planned for at in of}) for name, of in by_name.items()
-    ]
-    for i, (name, runs) in enumerate(variants):
-        for other, other_runs in variants[i + 1 :]:
-            yield from ((name, other, a, b) for a, b in pairs(runs, other_runs, same=others))
+        return runs
+    key = GRAPH if GRAPH in own else own[0]
+    titles = Titles(runs)
+    name = spec.rename.get(runs[0].method, runs[0].method)
+
+    def as_variant(run: ReportedRun) -> ReportedRun:
+        cell = run.planned
+        label = f"{name}, {titles.phrase(key, value_of(cell.settings, key))}"
+        planned = dataclasses.replace(cell, label=label, roles=cell.roles.showing([key]))
+        return dataclasses.replace(run, label=label, planned=planned)
+
+    return [*map(as_variant, runs)]

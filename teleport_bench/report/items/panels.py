@@ -12,9 +12,9 @@ from teleport_bench.core.metrics import AXIS_LABELS
 from teleport_bench.report.layout import (
     Titles,
     Values,
-    further_settings,
     in_order,
     problem_of,
+    unnamed_axes,
     values_of,
     with_settings_in_labels,
     with_written_lengths,
@@ -30,7 +30,7 @@ from teleport_bench.report.style import (
     styles_of,
 )
 from teleport_bench.suite.items import FigureSpec, as_list
-from teleport_bench.suite.pairing import lacks
+from teleport_bench.suite.roles import GRAPH
 from teleport_bench.suite.settings import show
 
 
@@ -62,7 +62,7 @@ def arrange(results: Results, spec: FigureSpec) -> Layout:
     """Give every setting that varies in a figure its panels or its lines."""
     view = results.view(spec, [*(AXIS_LABELS if spec.curve else [spec.x]), spec.y])
     view = with_written_lengths(view)
-    further = further_settings(view, spec.keys)
+    further = unnamed_axes(view.runs, spec.keys)
     of_panels = [key for key in further if key == "nodes" or is_part(key, "problem")]
     of_lines = [key for key in further if key not in of_panels]
     view = with_settings_in_labels(view, of_lines)
@@ -101,7 +101,7 @@ def _panel_values(
 
 def _ignores(run: ReportedRun, key: str) -> bool:
     """Tell whether a setting is the topology, and the run's algorithm has its own graph instead."""
-    return is_part(key, "topology") and lacks(run.planned, key)
+    return is_part(key, GRAPH) and GRAPH in run.planned.roles.unused
 
 
 def runs_at(runs: Sequence[ReportedRun], at: dict[str, Any]) -> list[ReportedRun]:

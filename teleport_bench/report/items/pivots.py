@@ -2,31 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from teleport_bench.core.dotted_keys import is_part
-from teleport_bench.core.metrics import METRICS, setting
+from teleport_bench.core.metrics import setting
 from teleport_bench.report.items import differences
-from teleport_bench.report.items.cells import Configuration, find_best, methods_of
-from teleport_bench.report.items.matches import asked_pairs, compared_cells, verdict_of
+from teleport_bench.report.items.best_baselines import name_of
+from teleport_bench.report.items.bold import find_best
+from teleport_bench.report.items.cells import Configuration
+from teleport_bench.report.items.matches import TableComparisons, places_of
 from teleport_bench.report.items.unequal_settings import note_on_settings
 from teleport_bench.report.layout import (
     Titles,
     Values,
-    further_settings,
     in_order,
-    methods_that_vary,
+    unnamed_axes,
     values_of,
     with_settings_in_labels,
-    with_written_lengths,
 )
 from teleport_bench.report.notes import Audience, Note
 from teleport_bench.report.results import ReportedRun, Results, chosen_value, grouped
-from teleport_bench.report.table import Cell, Table, Titled, heading_of, in_prose
-from teleport_bench.suite.items import TableSpec, as_list
-from teleport_bench.suite.pairing import NO_PAIR, is_open, sets_task, varies
+from teleport_bench.report.table import Cell, Table, Titled, heading_of, in_prose, label_of
+from teleport_bench.suite.comparisons import NO_PAIR
+from teleport_bench.suite.effects import changes_problem
+from teleport_bench.suite.items import TableSpec, as_list, of_metric
 from teleport_bench.suite.plan import PlannedRun
+from teleport_bench.suite.roles import Role, overlaps
+from teleport_bench.suite.settings import RECORDED
 
 USUAL = ("nodes", "active", "lr", "seed")  # settings whose columns have no _ before the value
 
@@ -52,65 +54,52 @@ class _Place(NamedTuple):
 class _Compared(NamedTuple):
     """A method's configuration against one of the baseline."""
 
-    pair: tuple[str, str]
-    """The labels of the method and the baseline in the suite."""
     names: tuple[str, str]
     """The labels of their rows."""
     place: _Place
     """Its label has only what follows the word "difference" or "ratio"."""
-    cells: dict[str, Cell]
-    """By metric."""
+    metric: str
+    cell: Cell
 
 
 _Rows = dict[tuple[Values, str], dict[_Column, Cell]]
 """The cells of a table, by the block and the label of their row, and then by their column."""
 
 
-def build_pivot(view: Results, spec: TableSpec) -> Table:
+def axes_of_one_method(runs: Sequence[ReportedRun], keys: Sequence[str]) -> list[str]:
+    """Select the settings whose blocks would leave the only method that sweeps them alone."""
+    methods = {(run.method, run.planned.roles): run.planned for run in runs}.values()
+    if len({cell.label for cell in methods}) == 1:
+        return []
+    return [key for key in keys if len({cell.label for cell in methods if cell.varies(key)}) == 1]
+
+
+def build_pivot(view: Results, spec: TableSpec, compared: TableComparisons) -> Table:
     """Tabulate methods and the values of `spec.rows` against metrics and those of `spec.pivot`."""
-    view = with_written_lengths(view)
-    further = further_settings(view, [key for _, key in spec.named("setting")])
-    return _tabulate(view, spec, further, [key for key in further if not sets_task(key)])
-
-
-def build_pivot_as_before(view: Results, spec: TableSpec) -> Table:
-    """Tabulate with the names of 0.5.0, for a suite whose `columns` or `rename` need them."""
-    further = further_settings(view, [key for _, key in spec.named("setting")], preferred=())
-    named = (*spec.columns, *spec.rename)
-    return _tabulate(view, spec, further, [key for key in further if key not in named])
-
-
-def settings_of_one_method(runs: Sequence[ReportedRun], keys: Sequence[str]) -> list[str]:
-    """Select the settings whose blocks would leave the only method that varies them alone."""
-    has_rivals = len({run.label for run in runs}) > 1
-    return [key for key in keys if has_rivals and len(methods_that_vary(runs, key)) == 1]
-
-
-def _tabulate(
-    view: Results, spec: TableSpec, further: list[str], may_join_labels: Sequence[str]
-) -> Table:
-    """Lay out a table in which the `further` settings vary besides those that it names."""
     pivot = as_list(spec.pivot)
-    own = settings_of_one_method(view.runs, may_join_labels)
+    further = unnamed_axes(view.runs, [key for _, key in spec.named("setting")])
+    of_task = [key for key in further if key in ("nodes", "rounds") or changes_problem(key)]
+    own = axes_of_one_method(view.runs, [key for key in further if key not in of_task])
     view = with_settings_in_labels(view, own)
-    shared = [key for key in further if key not in own]
-    row_keys = [*shared, *as_list(spec.rows)]
+    row_keys = [*(key for key in further if key not in own), *as_list(spec.rows)]
     by_method_first = isinstance(spec.rows, str) and bool(pivot) and not (further or spec.pairs)
 
     cells = _configurations(view, spec, row_keys)
     at_values = [values_of(run, pivot) for run in view.runs]
     at_values = in_order(at_values, alphabetical=isinstance(spec.pivot, str))
-    names = [spec.chosen] if spec.chosen else spec.values
+    names = [*dict.fromkeys([*spec.values, *as_list(spec.chosen)])]
     columns = [_Column(name, at) for name in names for at in at_values if None not in at]
-    compared = [*_compare(cells, spec, shared)]
-    rows = _rows_of(cells, compared, spec)
-    ordered = _order_rows(view, spec, cells, rows, by_method_first=by_method_first)
-    best = find_best(cells, spec, lambda place: (place.block, place.at), shared)
+    rows = _rows_of(cells, [*_compare(cells, spec, compared, [*row_keys, *pivot])], spec)
+    ordered = _order_rows(view, spec, cells, rows, compared, by_method_first=by_method_first)
+    best = find_best(cells, spec, compared, lambda place: (place.block, place.at))
+    places = places_of(cells)
+    chosen = {place for cell in compared.best_baselines for place in places[cell.configuration]}
 
     titles = Titles(view.runs)
     stub = ["method", *row_keys] if by_method_first else [*row_keys, "method"]
     lines = []
     bold = set()
+    marked = set()
     for r, (block, label) in enumerate(ordered):
         settings = dict(zip(row_keys, map(titles.cell, row_keys, block), strict=True))
         results = [rows[block, label].get(column, "") for column in columns]
@@ -118,6 +107,8 @@ def _tabulate(
         for i, (name, at) in enumerate(columns, len(stub)):
             if (_Place(block, label, at), name) in best:
                 bold.add((r, i))
+            if _Place(block, label, at) in chosen:  # each column of a pivot may have another
+                marked.add((r, i if pivot else stub.index("method")))
     heads = [heading_of(key, (line[i] for line in lines)) for i, key in enumerate(stub)]
     headings = [_headings(spec, column, titles) for column in columns]
     return Table(
@@ -130,10 +121,10 @@ def _tabulate(
         short=[*heads, *(heading.short for heading in headings)],
         groups=[*[""] * len(stub), *(heading.group for heading in headings)],
         bold=frozenset(bold),
+        marked=frozenset(marked),
         blocks=0 if by_method_first else len(row_keys),
-        notes=[*_note_on_settings(view, cells, spec, shared, own)],
-        headline=verdict_of(view, cells, spec, shared),
-        warnings=[*_warn_of_unpaired(compared, spec)],
+        notes=[*_note_on_settings(view, spec, compared, [*row_keys, *own, *pivot])],
+        warnings=[*_warn_of_unpaired(compared)],
     )
 
 
@@ -147,11 +138,14 @@ class _Headings(NamedTuple):
 
 def _headings(spec: TableSpec, column: _Column, titles: Titles) -> _Headings:
     """Name a column. The last setting of the pivot stands below a heading with all the rest."""
-    label = setting(column.name).label if spec.chosen else METRICS[column.name].label
+    if column.name in spec.values:
+        label = label_of(column.name, of_metric(spec.scale, column.name, 1.0))
+    else:
+        label = setting(column.name).label
     if not column.at:
         return _Headings(label, "", label)
     *outer, short = map(titles.equation, as_list(spec.pivot), column.at)
-    above = [label, *outer] if len(spec.values) > 1 else outer
+    above = [label, *outer] if len(spec.values) + bool(spec.chosen) > 1 else outer
     return _Headings(", ".join([*above, short]), ", ".join(above) or label, short)
 
 
@@ -179,40 +173,33 @@ def _configurations(
 
 
 def _compare(
-    cells: Mapping[_Place, Configuration], spec: TableSpec, shared: Sequence[str]
+    cells: Mapping[_Place, Configuration],
+    spec: TableSpec,
+    compared: TableComparisons,
+    keys: Sequence[str],
 ) -> Iterator[_Compared]:
-    """Compare the methods of `spec.difference`, where their runs make a pair."""
-    methods = methods_of(cells)
-    named = [*as_list(spec.rows), *as_list(spec.pivot)]
-    for (method, baseline), pairs in asked_pairs(cells, spec, shared).items():
-        first, second = methods.get(method, {}), methods.get(baseline, {})
-        # A difference stands where the method is, except in settings that only the baseline has.
-        of_baseline = [
-            _hold_on(key, second.values()) > _hold_on(key, first.values())
-            for key in (*shared, *named)
-        ]
-        name = differences.csv_suffix(spec, method, baseline)
-        for a, b in pairs:
-            sides = zip(a.block + a.at, b.block + b.at, of_baseline, strict=True)
-            values = tuple(other if is_others else own for own, other, is_others in sides)
-            label = name + a.label.removeprefix(method) + b.label.removeprefix(baseline)
-            by_metric = {
-                metric: differences.difference_of(cells[a].stats[metric], cells[b].stats[metric])
-                for metric in spec.values
-            }
-            place = _Place(values[: len(a.block)], label, values[len(a.block) :])
-            names = (_renamed(spec, a.label, method), _renamed(spec, b.label, baseline))
-            yield _Compared((method, baseline), names, place, by_metric)
+    """Give each comparison of `spec.difference` its place, whose values are those of `keys`."""
+    places = places_of(cells)
+    labels = {cell.method for cell in cells.values()}
 
+    def title(place: _Place, name: str) -> str:
+        """Name a row, whose label may extend that of its method, as `difference` calls it."""
+        whole = name_of(name, spec, labels) + place.label.removeprefix(cells[place].method)
+        return spec.rename.get(place.label, whole) if name in labels else whole
 
-def _renamed(spec: TableSpec, label: str, method: str) -> str:
-    """Apply `rename` to the label of a row, which may extend that of its method."""
-    return spec.rename.get(label, spec.rename.get(method, method) + label.removeprefix(method))
-
-
-def _hold_on(key: str, runs: Collection[PlannedRun]) -> int:
-    """Return 2 if a method varies a setting, 1 if it has one value, and 0 if it has none."""
-    return 0 if is_open(runs, key) else 1 + varies(runs, key, apart_from=["nodes"])
+    for metric in spec.values:
+        for (method, baseline), asked in compared.asked[metric].items():
+            suffix = differences.csv_suffix(spec, method, baseline)
+            for comparison in asked:
+                is_own = [comparison.holder_of(key) is comparison.method for key in keys]
+                for a, b in compared.parts_that_meet(comparison, cells, places):
+                    sides = zip(a.block + a.at, b.block + b.at, is_own, strict=True)
+                    values = tuple(own if holds else other for own, other, holds in sides)
+                    ends = (each.label.removeprefix(cells[each].method) for each in (a, b))
+                    n_keys = len(a.block)
+                    place = _Place(values[:n_keys], suffix + "".join(ends), values[n_keys:])
+                    cell = differences.difference_of(cells[a].stats[metric], cells[b].stats[metric])
+                    yield _Compared((title(a, method), title(b, baseline)), place, metric, cell)
 
 
 def _rows_of(
@@ -225,15 +212,16 @@ def _rows_of(
         row.update({_Column(metric, at): stat for metric, stat in stats.items()})
         if spec.chosen:
             chosen = chosen_value([run for run in runs if not run.untuned], spec.chosen)
-            row[_Column(spec.chosen, at)] = "none" if chosen is None else chosen
+            is_unused = runs[0].planned.role_of(spec.chosen) is Role.UNUSED
+            cell = "" if is_unused and spec.values else "none" if chosen is None else chosen
+            row.setdefault(_Column(spec.chosen, at), cell)
     labels = {place.label for place in cells}
-    for _, names, (block, suffix, at), by_metric in compared:
-        for metric, cell in by_metric.items():
-            word = differences.name_of_row(spec.values, cell)
-            label = f"({word}{suffix})" if word + suffix in labels else word + suffix
-            if len(spec.pairs) > 1:
-                label = Titled(label, differences.with_both_names(spec, word, *names))
-            rows.setdefault((block, label), {})[_Column(metric, at)] = cell
+    for names, (block, suffix, at), metric, cell in compared:
+        word = differences.name_of_row(spec.values, cell)
+        label = f"({word}{suffix})" if word + suffix in labels else word + suffix
+        if len(spec.pairs) > 1:
+            label = Titled(label, differences.with_both_names(spec, word, *names))
+        rows.setdefault((block, label), {})[_Column(metric, at)] = cell
     return rows
 
 
@@ -242,51 +230,44 @@ def _order_rows(
     spec: TableSpec,
     cells: Mapping[_Place, Configuration],
     rows: _Rows,
+    compared: TableComparisons,
     *,
     by_method_first: bool,
 ) -> list[tuple[Values, str]]:
     """Sort the rows by block and method. Differences follow the last method that they compare."""
     method_of = {place.label: cell.runs[0].method for place, cell in cells.items()}
-    methods = view.suite.style(spec).sorted(dict.fromkeys(method_of.values()))
-    after = max((i for i, method in enumerate(methods) if method in spec.compared), default=0)
+    in_style = view.suite.style(spec).sorted(dict.fromkeys(method_of.values()))
+    methods = {method: i for i, method in enumerate(in_style)}
+    after = max((methods[label] for label in compared.named_labels), default=0)
     ordered = in_order((block for block, _ in rows), alphabetical=by_method_first)
     blocks = {at: i for i, at in enumerate(ordered) if not (by_method_first and None in at)}
 
     def rank(row: tuple[Values, str]) -> tuple[Any, ...]:
         block, label = row
-        method = methods.index(method_of[label]) if label in method_of else after + 0.5
+        method = methods[method_of[label]] if label in method_of else after + 0.5
         return (method, blocks[block]) if by_method_first else (blocks[block], method)
 
     return sorted((row for row in rows if row[0] in blocks), key=rank)
 
 
 def _note_on_settings(
-    view: Results,
-    cells: Mapping[_Place, Configuration],
-    spec: TableSpec,
-    shared: Sequence[str],
-    own: Sequence[str],
+    view: Results, spec: TableSpec, compared: TableComparisons, in_layout: Sequence[str]
 ) -> Sequence[Note]:
     """Name the settings in which compared cells differ, unless their rows or columns do."""
-    in_layout = [*shared, *own, *(key for _, key in spec.named("setting"))]
-    varied_by = {key: methods_that_vary(view.runs, key) for key in in_layout}
 
-    def is_shown(method: str, key: str) -> bool:
+    def is_shown(cell: PlannedRun, key: str) -> bool:
         # A method with one value is also compared in blocks and columns in which it has no cell.
-        related = (name for name in in_layout if is_part(key, name) or is_part(name, key))
-        return key == spec.chosen or any(method in varied_by[name] for name in related)
+        related = (name for name in in_layout if overlaps(key, [RECORDED.get(name, name)]))
+        return key == spec.chosen or any(map(cell.varies, related))
 
-    pairs = ((a.runs[0], b.runs[0]) for a, b in compared_cells(cells, spec, shared))
-    return note_on_settings(view.runs, pairs, is_shown, spec.rename)
+    return note_on_settings(view.runs, compared.shown, is_shown, spec.rename)
 
 
-def _warn_of_unpaired(compared: Sequence[_Compared], spec: TableSpec) -> Iterator[Note]:
-    """Yield a warning for each pair of `spec.difference` that is never compared."""
-    for method, baseline in spec.pairs:
-        if all(each.pair != (method, baseline) for each in compared):
-            advice = (
-                f"There is no difference between {in_prose(method)} and {in_prose(baseline)}, "
-                f"since they have {NO_PAIR} that also agree in the table's rows and columns: give "
-                "them common settings, or remove difference."
-            )
-            yield Note(advice, Audience.AUTHOR)
+def _warn_of_unpaired(compared: TableComparisons) -> Iterator[Note]:
+    """Yield a warning for each pair of `difference` that is compared in none of the metrics."""
+    for method, baseline in compared.unpaired:
+        advice = (
+            f"There is no difference between {in_prose(method)} and {in_prose(baseline)}, since "
+            f"they have {NO_PAIR}: give them common settings, or remove difference."
+        )
+        yield Note(advice, Audience.AUTHOR)

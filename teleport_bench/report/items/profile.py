@@ -5,9 +5,12 @@ Source: Dolan and More, Benchmarking optimization software with performance prof
 
 from __future__ import annotations
 
+import itertools
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 
+import networkx as nx
 import numpy as np
 import pandas as pd
 from matplotlib.lines import Line2D
@@ -15,13 +18,13 @@ from matplotlib.ticker import LogLocator, NullLocator, PercentFormatter
 
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.report.drawing import Content, Drawing, panels, render
-from teleport_bench.report.layout import with_written_lengths
 from teleport_bench.report.limits import limits_of
 from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.style import styles_of
 from teleport_bench.report.table import Cell, Table
+from teleport_bench.suite.comparisons import Comparison, comparisons, variants
 from teleport_bench.suite.items import ProfileSpec
-from teleport_bench.suite.settings import value_of
+from teleport_bench.suite.plan import PlannedRun
 
 
 @dataclass(frozen=True)
@@ -60,12 +63,35 @@ def content(results: Results, spec: ProfileSpec) -> Content:
 
 def profile(results: Results, spec: ProfileSpec) -> Profile:
     """Collect the cost of every method on every problem and seed, for a performance profile."""
-    runs = with_written_lengths(results.view(spec, [spec.metric])).runs
-    by = spec.groups([run.label for run in runs], [run.written for run in runs])
-    cases = grouped(runs, lambda run: (*(value_of(run.settings, k) for k in by), run.spec.seed))
-    costs = [{run.label: _cost(run, spec.metric) for run in case} for case in cases.values()]
+    runs = results.view(spec, [spec.metric]).runs
+    by_cell = grouped(runs, lambda run: run.planned.configuration)
+    cases = [
+        case
+        for cells in _contests([of_cell[0].planned for of_cell in by_cell.values()], spec)
+        for case in grouped(
+            (run for cell in cells for run in by_cell[cell.configuration]),
+            lambda run: run.spec.seed,
+        ).values()
+    ]
+    costs = [{run.label: _cost(run, spec.metric) for run in case} for case in cases]
     labels = list(dict.fromkeys(run.label for run in runs))
-    return Profile(spec, pd.DataFrame(costs, columns=labels))
+    return Profile(spec, pd.DataFrame(costs, columns=labels, dtype=float))
+
+
+def _contests(cells: Sequence[PlannedRun], spec: ProfileSpec) -> list[list[PlannedRun]]:
+    """Return the largest groups of cells that are all compared with each other."""
+    if len({cell.label for cell in cells}) == 1:
+        return [[cell] for cell in cells]
+    listed = comparisons(cells, metric=spec.metric)
+    for group in variants(cells, metric=spec.metric):
+        listed += itertools.starmap(Comparison, itertools.combinations(group, 2))
+    position = {cell.configuration: i for i, cell in enumerate(cells)}
+    graph = nx.Graph(
+        (position[each.method.configuration], position[each.baseline.configuration])
+        for each in listed
+        if each.method.label != each.baseline.label and each.agrees_in(spec.by or ())
+    )
+    return [[cells[i] for i in clique] for clique in sorted(map(sorted, nx.find_cliques(graph)))]
 
 
 def _cost(run: ReportedRun, metric: str) -> float:

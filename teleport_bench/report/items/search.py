@@ -41,7 +41,7 @@ class SearchResult:
     lr: float
     """The chosen step size."""
     scores: dict[int, float | None]
-    """The score of each k at its own best step size; None if all of its runs diverged."""
+    """The score of each k at its own best learning rate; None if all of its runs diverged."""
     active: int
     """The chosen k."""
     rounds: int
@@ -193,10 +193,10 @@ def table(suite: Suite, searches: Sequence[SearchResult]) -> Table:
     heads |= {"active_alone": "best k apart", "regret": "loss by the search"}
     seeds = counted(len(suite.spec.tune.seeds), "tuning seed")
     notes = [
-        f"Mean {metric.label} over {seeds}, every k at its own best step size; * marks the chosen "
-        "k: the best one, or the smaller of equal ones (this rule is assumed; that 2T rounds are "
-        "enough is the paper's).",
-        "rounds: for one step size. All k except the largest run at the same time on disjoint "
+        f"Mean {metric.label} over {seeds}, every k at its own best learning rate; * marks the "
+        "chosen k: the best one, or the smaller of equal ones (this rule is assumed; that 2T "
+        "rounds are enough is the paper's).",
+        "rounds: for one learning rate. All k except the largest run at the same time on disjoint "
         "nodes for T rounds, then the largest for T more, 2T in all, as counted from the drawn "
         f"nodes (at most {max(search.most_active for search in searches)} active at once). rounds "
         "apart: if every k ran separately.",

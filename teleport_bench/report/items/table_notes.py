@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from teleport_bench.core.metrics import METRICS, setting
 from teleport_bench.report.items import differences
+from teleport_bench.report.items.best_baselines import name_of
 from teleport_bench.report.limits import limits_of
 from teleport_bench.report.notes import Audience, Legend, Note
 from teleport_bench.report.results import Results, grouped
-from teleport_bench.report.table import Cell, Stat, Table, listed
+from teleport_bench.report.table import Cell, Stat, Table, label_of, listed, unit_of
 from teleport_bench.suite.checks import TUNED_SETTINGS
+from teleport_bench.suite.comparisons import Pair
 from teleport_bench.suite.items import TableSpec, of_metric
 
 CENSORED = Legend("Not reached: some runs ended before the target, so the mean is a lower bound.")
+MARKED = Legend("* marks the baseline with the best tuning score.")
 BOLD = Legend("The best mean of each comparison is bold.", Audience.PAGE | Audience.PAPER)
 
 
@@ -23,24 +26,31 @@ def with_notes(table: Table, view: Results, spec: TableSpec) -> Table:
     """Give a table its title, its legend, and the notes on what limits its result."""
     # Only a pivot of one metric has headings that do not name it.
     is_named = not spec.pivot or len(spec.values) > 1
-    title, *legend = _title_and_legend(table, spec, spec.values, is_named=is_named)
+    labels = {run.method for run in view.runs}
+    pairs = [(name_of(a, spec, labels), name_of(b, spec, labels)) for a, b in spec.pairs]
+    cells = (cell for row in table.rows for cell in row)
+    in_columns = {cell.metric for cell in cells if isinstance(cell, Stat)}
+    metrics = [name for name in spec.values if name in in_columns] or spec.values
+    title, *legend = _title_and_legend(table, spec, metrics, pairs, is_named=is_named)
     notes = [*legend, *table.notes]
     if table.csv_only:
         text = f"The CSV file and the table {TUNED_SETTINGS} have the other tuned settings."
         notes.append(Note(text, Audience.TERMINAL | Audience.PAGE))
     notes += [*limits_of(view, spec.rename), *table.warnings]
     legends = {
-        METRICS[name].label: _title_and_legend(table, spec, [name], is_named=False)
-        for name in (spec.values if spec.pivot and len(spec.values) > 1 else ())
+        label_of(name, of_metric(spec.scale, name, 1.0)): _title_and_legend(
+            table, spec, [name], pairs, is_named=False
+        )
+        for name in (metrics if spec.pivot and len(spec.values) > 1 else ())
     }
     return replace(table, caption=title, notes=notes, legends=legends)
 
 
 def _title_and_legend(
-    table: Table, spec: TableSpec, metrics: Sequence[str], *, is_named: bool
+    table: Table, spec: TableSpec, metrics: Sequence[str], pairs: Sequence[Pair], *, is_named: bool
 ) -> list[str]:
     """Say what the columns of some metrics show, whose headings may have named them."""
-    if spec.chosen:
+    if spec.chosen and not metrics:
         what = f"The choice of tuning: {setting(spec.chosen).label}"
         return [spec.caption, Legend(f"{what}.")] if spec.caption else [what]
     columns = sorted({i for row in table.rows for i, c in enumerate(row) if _shows(c, metrics)})
@@ -50,6 +60,9 @@ def _title_and_legend(
     # "5" if all cells have five seeds, and "3 to 5" otherwise.
     n = " to ".join(map(str, dict.fromkeys([counts[0], counts[-1]])))
     spread = f"mean ± sample standard deviation over {n} seeds" if n != "1" else "one seed"
+    is_exact = bool(stats) and all(stat.is_exact for stat in stats)
+    if is_exact:
+        spread = f"the same for all {n} seeds"
 
     says_percent = re.search(r"(?i)per ?cent|\(%\)|\bin %", spec.caption)
     scales = {name: of_metric(spec.scale, name, 1.0) for name in metrics}
@@ -58,14 +71,24 @@ def _title_and_legend(
     is_in_caption = len(spec.values) == 1 and _mentions(spec.caption, metrics[0])
     legend: list[str] = [Legend(f"{spread.capitalize()}.")]
     if spec.caption and (is_named or is_in_caption):
-        legend += _notes_on_scales(scales)
+        headings = {name: _headings_of(table, name) for name in metrics}
+        legend += _notes_on_scales(scales, headings)
     elif spec.caption:
-        legend = [Legend(f"{what}, {'as' if n != '1' else 'with'} {spread}.")]
+        link = "" if is_exact else "with " if n == "1" else "as "
+        legend = [Legend(f"{what}, {link}{spread}.")]
     if any(stat.summary.censored for stat in stats):
         legend.append(CENSORED)
     if any(i in columns for _, i in table.bold):
         legend.append(BOLD)
-    return [spec.caption or what, *legend, *differences.explain(cells, spec, counts[-1])]
+    if table.marked:
+        legend.append(MARKED)
+    return [spec.caption or what, *legend, *differences.explain(cells, pairs, counts[-1])]
+
+
+def _headings_of(table: Table, metric: str) -> list[str]:
+    """Return the headings of the columns that show a metric."""
+    shown = {i for row in table.rows for i, cell in enumerate(row) if _shows(cell, [metric])}
+    return [table.columns[i] for i in shown]
 
 
 def _shows(cell: Cell, metrics: Sequence[str]) -> bool:
@@ -83,18 +106,29 @@ def _is_percent(metric: str, scale: float) -> bool:
 
 
 def _with_unit(metric: str, scale: float) -> str:
+    if unit_of(metric, scale):
+        return label_of(metric, scale)
     unit = " (%)" if _is_percent(metric, scale) else f" (times {scale:g})" if scale != 1 else ""
     return METRICS[metric].label + unit
 
 
-def _notes_on_scales(scales: dict[str, float]) -> Iterator[Legend]:
-    """Yield a note for each factor by which the values of some metrics are multiplied."""
+def _notes_on_scales(
+    scales: Mapping[str, float], headings: Mapping[str, Sequence[str]]
+) -> Iterator[Legend]:
+    """Yield a note for each factor on the values of some metrics, unless their headings have it."""
 
     def how(name: str) -> str:
         scale = scales[name]
+        if unit := unit_of(name, scale):
+            return f"in {unit}"
         return "in percent" if _is_percent(name, scale) else f"multiplied by {scale:g}"
 
-    for words, names in grouped((name for name in scales if scales[name] != 1), how).items():
+    def is_in_headings(name: str) -> bool:
+        sign = "%" if _is_percent(name, scales[name]) else unit_of(name, scales[name])
+        return bool(sign) and all(sign in heading for heading in headings[name])
+
+    unsaid = (name for name in scales if scales[name] != 1 and not is_in_headings(name))
+    for words, names in grouped(unsaid, how).items():
         labels = [METRICS[name].label for name in names]
         which = "" if len(names) == len(scales) else f" of {listed(labels, len(labels))}"
         yield Legend(f"Values{which} are {words}.")
@@ -102,5 +136,7 @@ def _notes_on_scales(scales: dict[str, float]) -> Iterator[Legend]:
 
 def _as_title(labels: str) -> str:
     """Begin the labels of metrics with a capital, or with a word if a formula comes first."""
+    if re.match(r"[kMGT]B ", labels):
+        return labels
     begins_with_word = re.match(r"[^\W\d_]{3,}\b(?!\()", labels)
     return labels[0].upper() + labels[1:] if begins_with_word else f"Final {labels}"

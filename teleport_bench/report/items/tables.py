@@ -20,39 +20,38 @@ from teleport_bench.core.errors import UserError, counted, suggest_name
 from teleport_bench.core.metrics import AXES, METRICS, ROUND_TIME, is_simulated
 from teleport_bench.report.drawing import Content
 from teleport_bench.report.edges import edges_of
-from teleport_bench.report.items.cells import Configuration, find_best, with_one_notation
-from teleport_bench.report.items.matches import compared_cells, verdict_of
-from teleport_bench.report.items.pivots import (
-    build_pivot,
-    build_pivot_as_before,
-    settings_of_one_method,
-)
+from teleport_bench.report.items.bold import find_best
+from teleport_bench.report.items.cells import Configuration, with_one_notation
+from teleport_bench.report.items.matches import TableComparisons
+from teleport_bench.report.items.pivots import axes_of_one_method, build_pivot
 from teleport_bench.report.items.table_notes import with_notes
 from teleport_bench.report.items.trials import chosen_trials, notes_on_scores, score_label
-from teleport_bench.report.items.unequal_settings import note_on_settings
-from teleport_bench.report.layout import base_graph_title, methods_that_vary
+from teleport_bench.report.items.unequal_settings import note_on_settings, shows_k
+from teleport_bench.report.layout import base_graph_title, unnamed_axes, with_written_lengths
 from teleport_bench.report.results import (
     ReportedRun,
     Results,
     chosen_value,
+    column_settings,
     grouped,
     name_limits,
     other_tuned_keys,
 )
 from teleport_bench.report.statistics import Result, compare, summarise
-from teleport_bench.report.table import Cell, Table, Titled, equation, percent
+from teleport_bench.report.table import Cell, Table, Titled, equation, label_of, percent
 from teleport_bench.search.choice import Tuned
 from teleport_bench.search.keys import Tune
 from teleport_bench.search.races import Trial
 from teleport_bench.suite.checks import TUNED_SETTINGS
-from teleport_bench.suite.items import TableSpec
+from teleport_bench.suite.items import TableSpec, as_list, of_metric
 from teleport_bench.suite.keys import format_value
-from teleport_bench.suite.pairing import BUDGET
 from teleport_bench.suite.plan import PlannedRun
-from teleport_bench.suite.settings import Scalar, show, varying
+from teleport_bench.suite.roles import Role
+from teleport_bench.suite.settings import Scalar, show
 
 T = TypeVar("T")
 
+BUDGET = "rounds"
 COST_COLUMNS = ("gradients", "megabytes_per_node")
 GRAPH, DEGREE = "topology.name", "topology.degree"
 
@@ -99,10 +98,19 @@ def tuning_tables(results: Results) -> list[Table]:
 def build_table(results: Results, spec: TableSpec) -> Table:
     """Return a table of a suite. With `spec.pivot`, each value of this setting has a column."""
     view = results.view(spec, spec.values)
-    table = _build_whole(view, with_one_notation(spec, view.runs))
-    table = _select_and_rename(replace(with_notes(table, view, spec), item=spec), spec)
+    noted = with_one_notation(_with_scaled_gradients(spec), view.runs)
+    table = _select_and_rename(_build_whole(view, noted), spec)
+    table = replace(with_notes(table, view, noted), item=spec)
     names_degree = DEGREE in (*spec.columns, *spec.rename)
     return _with_graph_titles(table) if _lists_details(spec) and not names_degree else table
+
+
+def _with_scaled_gradients(spec: TableSpec) -> TableSpec:
+    """Add the gradients, which a table of details lists anyway, if it gives them a notation."""
+    by_metric = [option for option in (spec.scale, spec.format) if isinstance(option, dict)]
+    if not (_lists_details(spec) and any("gradients" in option for option in by_metric)):
+        return spec
+    return spec.model_copy(update={"values": [*dict.fromkeys([*spec.values, "gradients"])]})
 
 
 def unknown_names(results: Results, spec: TableSpec) -> Iterator[tuple[str, str, str]]:
@@ -133,13 +141,13 @@ def _unknown_names(table: Table, spec: TableSpec) -> Iterator[tuple[str, str, st
 
 def _build_whole(view: Results, spec: TableSpec) -> Table:
     """Return a table with all of its columns, under their own names."""
+    with_budgets = with_written_lengths(view)
+    compared = TableComparisons(with_budgets, spec)
     if _lists_details(spec):
-        return _build_details(view, spec)
-    table = build_pivot(view, spec)
-    if any(_unknown_names(table, spec)):
-        earlier = build_pivot_as_before(view, spec)
-        return table if any(_unknown_names(earlier, spec)) else earlier
-    return table
+        table = _build_details(view, spec, compared)
+    else:
+        table = build_pivot(with_budgets, spec, compared)
+    return replace(table, headline=compared.verdict())
 
 
 def _lists_details(spec: TableSpec) -> bool:
@@ -182,6 +190,7 @@ def _select(table: Table, keys: Sequence[str]) -> Table:
         blocks=len([*leading]),
         texts=[j for j, i in enumerate(chosen) if i in table.texts],
         bold=frozenset((r, chosen.index(i)) for r, i in table.bold if i in chosen),
+        marked=frozenset((r, chosen.index(i)) for r, i in table.marked if i in chosen),
     )
 
 
@@ -201,16 +210,22 @@ def _with_graph_titles(table: Table) -> Table:
     return _select(titled, [key for key in table.keys if key != DEGREE])
 
 
-def _build_details(results: Results, spec: TableSpec) -> Table:
-    """Return a row for each configuration and step size, with the costs of its runs."""
-    cells = [*grouped(results.runs, lambda run: run.seed_group).values()]
+def _build_details(results: Results, spec: TableSpec, compared: TableComparisons) -> Table:
+    """Return a row for each configuration and learning rate, with the costs of its runs."""
+    cells = [
+        *grouped(results.runs, lambda run: (run.seed_group, run.planned.configuration)).values()
+    ]
     settings = [runs[0].planned_settings for runs in cells]
     tuned_keys = other_tuned_keys(results.runs)
-    differ = [key for key in varying([runs[0].label for runs in cells], settings) if key != "nodes"]
+    chosen_keys = [*dict.fromkeys(["lr", *tuned_keys, *as_list(spec.chosen)])]
+    if _needs_k(results.runs) and "active" not in chosen_keys:
+        chosen_keys.insert(0, "active")
+    differ = [key for key in column_settings(runs[0].planned for runs in cells) if key != "nodes"]
+    differ += unnamed_axes(results.runs, ["nodes", *differ, *chosen_keys])
     has_limits = any(run.planned.has_several_limits for run in results.runs)
     rows = []
     configurations = dict(enumerate(Configuration.of(runs, spec) for runs in cells))
-    has_budgets = bool(methods_that_vary(results.runs, BUDGET))
+    has_budgets = any(runs[0].planned.varies(BUDGET) for runs in cells)
     for r, columns in enumerate(setting_columns(differ, settings)):
         runs, stats = configurations[r]
         row: dict[str, Cell] = {"method": runs[0].label, "nodes": runs[0].spec.nodes, **columns}
@@ -220,13 +235,16 @@ def _build_details(results: Results, spec: TableSpec) -> Table:
             row[BUDGET] = Titled(columns[BUDGET], show(runs[0].written[BUDGET]))
         if "rounds" in spec.values:  # the rounds that were made, beside those that were set
             row = {"budget" if key == "rounds" else key: cell for key, cell in row.items()}
-        for key in ("lr", *tuned_keys):
+        for key in chosen_keys:
             is_unchosen = all(run.lacks_choice_of(key) for run in runs)
             row[key] = "none" if is_unchosen else show(chosen_value(runs, key))
+        if "active" in row and runs[0].planned.role_of("active") is Role.UNUSED:
+            row["active"] = ""
         row |= stats
-        row |= dict.fromkeys(COST_COLUMNS, "")
+        row |= {key: "" for key in COST_COLUMNS if key not in stats}
         if finals := [run.final for run in runs if run.status == "finished"]:
-            row["gradients"] = round(np.mean([final["gradients"] for final in finals]))
+            if "gradients" not in stats:
+                row["gradients"] = round(np.mean([final["gradients"] for final in finals]))
             megabytes = np.mean([final["bytes_per_node"] for final in finals]) / 1e6
             row["megabytes_per_node"] = round(megabytes, 2)  # numpy rounds 0.735 up
             if megabytes and not row["megabytes_per_node"]:
@@ -235,27 +253,31 @@ def _build_details(results: Results, spec: TableSpec) -> Table:
             row["limit"] = name_limits(runs)
         rows.append(row)
     heads = {"megabytes_per_node": "MB sent per node"}
-    heads |= {name: METRICS[name].label for name in spec.values}
+    heads |= {name: label_of(name, of_metric(spec.scale, name, 1.0)) for name in spec.values}
     # A column for each option of every method would push the results off the page.
     is_crowded = len(tuned_keys) > MAX_COLUMNS and not spec.columns
-    hidden = [key for key in tuned_keys if is_crowded and key not in spec.rename]
+    hidden = [key for key in tuned_keys if is_crowded and key not in (*spec.rename, spec.chosen)]
     csv_only = {key: [str(row.pop(key)) for row in rows] for key in hidden}
-    own = settings_of_one_method(results.runs, differ)
+    own = axes_of_one_method(results.runs, differ)
     shared = [key for key in differ if key not in own]
     best = find_best(
-        configurations, spec, lambda r: [*map(cells[r][0].written.get, shared)], shared
+        configurations, spec, compared, lambda r: (*map(cells[r][0].written.get, shared),)
     )
     bold = frozenset((r, [*rows[r]].index(metric)) for r, metric in best)
     table = Table.of(spec.name, spec.caption, rows, heads, csv_only=csv_only, bold=bold)
 
-    def is_shown(_method: str, key: str) -> bool:
+    def is_shown(_cell: PlannedRun, key: str) -> bool:
         columns = [*differ, *table.keys] if not spec.columns else spec.columns
         return any(is_part(column, key) for column in columns)
 
-    pairs = ((a.runs[0], b.runs[0]) for a, b in compared_cells(configurations, spec, shared))
-    notes = note_on_settings(results.runs, pairs, is_shown, spec.rename)
-    headline = verdict_of(results, configurations, spec, shared)
-    return replace(table, notes=[*notes], headline=headline)
+    notes = note_on_settings(results.runs, compared.shown, is_shown, spec.rename)
+    return replace(table, notes=[*notes])
+
+
+def _needs_k(runs: Sequence[ReportedRun]) -> bool:
+    """Tell whether rows with the same label and n could have different k."""
+    cells = (run.planned for run in runs if not shows_k(run.label))
+    return any(cell.varies("active") or cell.role_of("active") is Role.TUNED for cell in cells)
 
 
 def setting_columns(
@@ -335,12 +357,12 @@ def step_sizes(results: Results, tune: Tune) -> Table:
     what = "the same grid and the same seeds" if _has_one_grid(results) else "the same seeds"
     return Table.of(
         "step-sizes",
-        f"Step sizes (learning rates), tuned on {what} for every method",
+        f"Learning rates, tuned on {what} for every method",
         rows,
         {key: f"{lr:g}" for key, lr in grid.items()} | {"resamples": "bootstrap"},
         notes=[*_tuning_notes(results, tune), *notes_on_scores(results, tune)],
         texts=(0, len(rows[0]) - 1),
-        groups=["step size" if key in grid else "" for key in rows[0]],
+        groups=["learning rate" if key in grid else "" for key in rows[0]],
     )
 
 
@@ -402,12 +424,12 @@ def _tuning_notes(results: Results, tune: Tune) -> list[str]:
         f"{_describe_scores(results, tune)} * marks the chosen value: the best one, or the smaller "
         "of equal ones.",
         f"{edges} of {counted(len(cells), 'choice')} {'lies' if edges == 1 else 'lie'} at an end "
-        "of the grid of step sizes.",
+        "of the grid of learning rates.",
     ]
     if not _has_one_grid(results):
         notes.append(
-            "A method did not try the step sizes whose entries are empty. If it tunes other "
-            "settings too, each step size is shown at their best values."
+            "A method did not try the learning rates whose entries are empty. If it tunes other "
+            "settings too, each learning rate is shown at their best values."
         )
     chosen = [
         (spec.nodes, choice.active, sorted(choice.by_active))
@@ -475,7 +497,8 @@ def tuning_cost(results: Results) -> Table:
         opening = "Every method may draw equally many trials, but they do not have the same cost"
     elif has_one_grid:
         opening = (
-            "Every method has the same step sizes and seeds to choose from, but not the same cost"
+            "Every method has the same learning rates and seeds to choose from, but not the same "
+            "cost"
         )
     else:
         opening = (

@@ -16,8 +16,10 @@ from teleport_bench.report.results import ReportedRun, chosen_value, grouped
 from teleport_bench.report.table import heading_of, in_prose, listed
 from teleport_bench.spec.run import flatten
 from teleport_bench.spec.settings import usual_eval_every
-from teleport_bench.suite.pairing import differing_keys, lacks, varies
-from teleport_bench.suite.settings import RECORDED, Scalar, named_settings, value_of
+from teleport_bench.suite.comparisons import Comparison
+from teleport_bench.suite.plan import PlannedRun
+from teleport_bench.suite.roles import GRAPH, Role
+from teleport_bench.suite.settings import Scalar, named_settings, value_of
 
 NOT_NAMED = ("algorithm.name", "seed", "share", "active")
 """The label stands for the algorithm, seeds are paired, and k is named for every method."""
@@ -28,16 +30,16 @@ MAX_VALUE = 60  # characters of a value, which may be a list of edges
 
 def note_on_settings(
     runs: Sequence[ReportedRun],
-    pairs: Iterable[tuple[ReportedRun, ReportedRun]],
-    is_shown: Callable[[str, str], bool],
+    comparisons: Iterable[Comparison],
+    is_shown: Callable[[PlannedRun, str], bool],
     rename: Mapping[str, str] = {},
 ) -> list[Limit]:
     """Name each method's k, and what else differs within a pair and is not visible anyway.
 
     Args:
         runs: The runs of a table.
-        pairs: One run of each side of its comparisons.
-        is_shown: Tells, given a method's label and a dotted key, whether the table shows the value.
+        comparisons: Its comparisons.
+        is_shown: Tells, given a cell and a dotted key, whether the table shows the value.
         rename: The labels that the table gives to methods.
 
     Returns:
@@ -45,17 +47,19 @@ def note_on_settings(
     """
     titles = Titles(runs)
     values: dict[str, dict[str, dict[str, None]]] = {run.method: {} for run in runs}
-    for pair in pairs:
-        for run, key, value in _differences(*pair):
+    for comparison in comparisons:
+        for run, key, value in _differences(comparison):
             title = textwrap.shorten(titles.of(key, value), MAX_VALUE, placeholder=" ..")
             is_in_label = _is_in_label(rename.get(run.label, run.label), value, title)
-            if not (is_in_label or is_shown(run.method, key)):
-                values[run.method].setdefault(key, {})[title] = None
+            if not (is_in_label or is_shown(run, key)):
+                values[run.label].setdefault(key, {})[title] = None
 
     users: dict[str, list[str]] = {}  # the methods, by equation
     for method, of_method in grouped(runs, lambda run: run.method).items():
         label, own = rename.get(method, method), values[method]
-        parts = [] if is_shown(method, "active") else [*_active_nodes(label, of_method)]
+        parts = (
+            [] if is_shown(of_method[0].planned, "active") else [*_active_nodes(label, of_method)]
+        )
         # An option that differs from one rival may be named with its component for another.
         keys = [key for key in own if not any(is_part(key, other) for other in own.keys() - {key})]
         for part in (*parts, *(_equation(key, [*own[key]]) for key in sorted(keys))):
@@ -69,10 +73,10 @@ def note_on_settings(
     return [Limit(f"We use {', and '.join(filter(None, [', '.join(uses[:-1]), uses[-1]]))}.")]
 
 
-def _differences(a: ReportedRun, b: ReportedRun) -> Iterator[tuple[ReportedRun, str, Scalar]]:
+def _differences(comparison: Comparison) -> Iterator[tuple[PlannedRun, str, Scalar]]:
     """Yield each run of a pair with the key and its value of each setting in which they differ."""
-    tuned_by_one = sorted(RECORDED.get(key, key) for key in {*a.tuned} ^ {*b.tuned})
-    keys = [*differing_keys([a.planned, b.planned]), *tuned_by_one]
+    a, b = comparison.method, comparison.baseline
+    keys = [*comparison.differs, *sorted(a.roles.tuned ^ b.roles.tuned)]
     keys = [key for key in keys if not any(is_part(key, other) for other in NOT_NAMED)]
     # Another component stands for all of its options.
     components = [key.removesuffix(".name") for key in keys if key.endswith(".name")]
@@ -85,18 +89,18 @@ def _differences(a: ReportedRun, b: ReportedRun) -> Iterator[tuple[ReportedRun, 
             yield from ((run, key, value) for run, value in sides)
 
 
-def _value_in(run: ReportedRun, key: str) -> Scalar | None:
+def _value_in(run: PlannedRun, key: str) -> Scalar | None:
     """Return a setting as the suite gives it, without the placeholders of tuned options."""
-    tuned = [RECORDED.get(name, name) for name in run.tuned]
+    tuned = run.roles.tuned
     if any(is_part(key, name) for name in tuned):
         return TUNED
-    if is_part(key, "topology") and lacks(run.planned, key):
+    if is_part(key, GRAPH) and GRAPH in run.roles.unused:
         return None
     given = {k: v for k, v in run.written.items() if not any(is_part(k, name) for name in tuned)}
     return value_of(given, key)
 
 
-def _goes_without_saying(key: str, run: ReportedRun, value: Scalar) -> bool:
+def _goes_without_saying(key: str, run: PlannedRun, value: Scalar) -> bool:
     """Tell whether a setting that only one method has is its default, or the suite's network."""
     if key in run.written.keys() - named_settings(run.written).keys():
         return True
@@ -109,8 +113,8 @@ def _goes_without_saying(key: str, run: ReportedRun, value: Scalar) -> bool:
     return str(value) == str(value_of(defaults, key))
 
 
-def _is_evaluated_as_usual(run: ReportedRun) -> bool:
-    return run.planned.spec.eval_every == usual_eval_every(run.planned.spec.rounds)
+def _is_evaluated_as_usual(run: PlannedRun) -> bool:
+    return run.spec.eval_every == usual_eval_every(run.spec.rounds)
 
 
 def _is_in_label(label: str, value: Scalar, title: str) -> bool:
@@ -121,23 +125,27 @@ def _is_in_label(label: str, value: Scalar, title: str) -> bool:
 
 
 def _equation(key: str, values: Sequence[str]) -> str:
-    """Write `momentum β = 0.9`, `graph = ring or star`, or `a tuned step size`."""
+    """Write `momentum β = 0.9`, `graph = ring or star`, or `a tuned learning rate`."""
     name = re.sub(r"^(algorithm|problem)\.", "", key).replace(".", " ").replace("_", " ")
     if key in SETTINGS:
         name = "budget" if heading_of(key, values) == "budget" else SETTINGS[key].label
     return f"a tuned {name}" if values == [TUNED] else f"{name} = {' or '.join(values)}"
 
 
+def shows_k(label: str) -> bool:
+    """Tell whether a label has the number of active nodes, as in "A, k=4"."""
+    return bool(re.search(r"\bk ?=", label))
+
+
 def _active_nodes(label: str, runs: Sequence[ReportedRun]) -> Iterator[str]:
     """Yield the k of a method that has active nodes, unless its label or the layout shows it."""
     runs = [run for run in runs if not run.untuned]
-    planned = [run.planned for run in runs]
-    is_shown = re.search(r"\bk ?=", label) or varies(planned, "active", apart_from=["nodes"])
-    if not runs or is_shown or lacks(planned[0], "active"):
+    role = runs[0].planned.role_of("active") if runs else Role.UNUSED
+    if role in (Role.UNUSED, Role.SWEPT) or shows_k(label):
         return
     by_nodes = grouped(runs, lambda run: run.spec.nodes)
     chosen = {n: chosen_value(by_nodes[n], "active") for n in sorted(by_nodes)}
     k = ", ".join(f"{k} at n = {n}" for n, k in chosen.items())
     if len({*chosen.values()}) == 1:
         k = chosen_value(runs, "active")
-    yield f"a tuned k = {k}" if "active" in planned[0].tuned else f"k = {k}"
+    yield f"a tuned k = {k}" if role is Role.TUNED else f"k = {k}"
