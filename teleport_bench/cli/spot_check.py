@@ -11,7 +11,7 @@ from pathlib import Path
 
 from teleport_bench.analysis.spot_sample import StoredRun, choose_stretches
 from teleport_bench.cli import OK, SOME_FAILED, run_command, warn
-from teleport_bench.cli.execute import setup_of
+from teleport_bench.cli.execute import setup_of, stoppable
 from teleport_bench.cli.parser import CHECK_SECONDS
 from teleport_bench.cli.report import (
     print_wrapped,
@@ -80,7 +80,8 @@ def spot_check(options: argparse.Namespace) -> int:
     stretches = choose_stretches(list(runs.values()), seconds)
     if stretches:
         print(f"Training a sample again, for up to about {seconds:g} s", file=sys.stderr)
-    repeats = repeat(stretches, setup, options.compile, seconds)
+    with stoppable():  # so that SIGTERM also ends a second process, and removes its files
+        repeats = repeat(stretches, setup, options.compile, seconds)
 
     left_out = Counter(repeats.obstacles.values())
     left_out["the time ran out; raise --seconds for more."] = (

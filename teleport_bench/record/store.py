@@ -453,8 +453,7 @@ def merge(store: Store, records: Records, folder: Path) -> int:
     if not suite_file.is_file():
         with writing(store.folder):
             write_atomically(suite_file, suite)
-    origin = records_folder(folder).absolute()
-    store.faults.update({str(origin / name): fault for name, fault in other.faults.items()})
+    store.faults.adopt(other.faults, other.faults)
     return len(new)
 
 
