@@ -8,7 +8,6 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from teleport_bench.analysis.changed_weights import changed_weights
 from teleport_bench.analysis.tune import tuned_runs
 from teleport_bench.benchmark.contests import (
     Outcome,
@@ -53,11 +52,13 @@ def run_suite(
     keep: Keep | None = None,
     update: bool = False,
     share_frozen: bool = False,
+    accept_outdated: bool = False,
 ) -> LoadedResults:
     """Run a suite and write its report, like `teleport-bench run`.
 
-    Runs that already have a record are not repeated. After an interrupt, the results so far are
-    returned without a new report, and the same call resumes.
+    Runs that already have a record are not repeated, unless you have edited their code or data.
+    After an interrupt, the results so far are returned without a new report, and the same call
+    resumes.
 
     Args:
         suite: The name of a built-in suite, the path of a suite file, a `Suite`, or a dict with the
@@ -73,15 +74,17 @@ def run_suite(
         keep: The trained models of the reported runs to save: "mean" for the mean of all nodes'
             models, "rows" for each active node's model too, or None. They are written to the
             subfolder `models`, in the format of `save_models`.
-        update: Repeat the runs that a later correction of the code, or changed data, have outdated.
+        update: Repeat the runs that an upgrade has outdated, such as a correction of ours.
         share_frozen: Save the frozen parameters once for all kept models, which must then be read
             with `tb.load_state_dict`.
+        accept_outdated: Keep outdated runs as they are, as after an edit of a comment.
 
     Returns:
         The results as data frames, tables and figures.
 
     Raises:
-        UserError: If the suite or an option is invalid, or the folder cannot be written.
+        UserError: If the suite or an option is invalid, if the folder cannot be written, or if an
+            upgrade has outdated runs and neither `update` nor `accept_outdated` is given.
 
     Example:
         >>> run = {"nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": 10}
@@ -114,7 +117,11 @@ def run_suite(
     if not (rerun or update):
         suite = folders.with_stored_tuning(suite, folder)
     setup = Setup(
-        str(pick_device(device)), is_auto=device == "auto", keep=keep, share_frozen=share_frozen
+        str(pick_device(device)),
+        is_auto=device == "auto",
+        keep=keep,
+        share_frozen=share_frozen,
+        accept_outdated=accept_outdated,
     )
     with Store(folder) as store, Meter(show=progress, callbacks=callbacks) as meter:
         executor = LocalExecutor(meter)
@@ -125,8 +132,6 @@ def run_suite(
         except KeyboardInterrupt:
             print("interrupted: repeat the call to resume", file=sys.stderr)
             return load_results(folder)
-        for text in changed_weights(records.values()):
-            print(f"{suite.name}: {text}; use rerun=True to repeat all of them", file=sys.stderr)
         results = load_results(folder)
         reported = (records[run.spec.id] for run in tuned_runs(suite, records))
         if keep and (n_unsaved := count_unkept(reported, folder / MODELS_FOLDER, keep)):
@@ -146,6 +151,8 @@ def rank(
     *,
     device: str = "auto",
     progress: bool = True,
+    update: bool = False,
+    accept_outdated: bool = False,
 ) -> Ranking:
     """Tune and run methods as the baselines were, and rank them, like `teleport-bench rank`.
 
@@ -161,13 +168,15 @@ def rank(
         out: The folder for the page, the figure, the tables and the records.
         device: "cpu", "cuda", "cuda:N", or "auto" for CUDA if it is available.
         progress: Whether to show progress bars.
+        update: Repeat the runs that an upgrade has outdated, such as a correction of ours.
+        accept_outdated: Keep outdated runs as they are, as after an edit of a comment.
 
     Returns:
         The places of the methods among the baselines, as tables and a figure.
 
     Raises:
-        UserError: If a name is unknown, a method breaks a rule of the benchmark, or the call is
-            interrupted.
+        UserError: If a name is unknown, a method breaks a rule of the benchmark, an upgrade has
+            outdated runs that are neither updated nor accepted, or the call is interrupted.
 
     Example:
         >>> ranking = tb.rank("allreduce", "quadratic-v3", progress=False)
@@ -194,7 +203,14 @@ def rank(
         contest = planned.after_baselines() or planned
         entries = contest.entries()
         if not are_up_to_date(entries):
-            run_suite(contest.suite, contest.out, device=device, progress=progress, update=True)
+            run_suite(
+                contest.suite,
+                contest.out,
+                device=device,
+                progress=progress,
+                update=update,
+                accept_outdated=accept_outdated,
+            )
             entries = contest.entries()
         results.append((contest, entries))
         if entries is None:

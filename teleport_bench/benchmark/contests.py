@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from teleport_bench.analysis.changed_weights import changed_weights
 from teleport_bench.analysis.outdated import note_changed_data
 from teleport_bench.benchmark.contestants import Contestant, assignments
 from teleport_bench.benchmark.entries import Entry, baselines, entries_of, is_tuned_less
@@ -57,8 +56,7 @@ class Contest:
     def entries(self) -> list[Entry] | None:
         """Read the results; None unless all runs have records.
 
-        Runs on data that have changed since are outdated. For runs with other pretrained weights,
-        which `--update` does not repeat, it raises UserError.
+        Runs on data or pretrained weights that have changed since are outdated.
         """
         folder, _ = folders.place_of(self.suite, self.out / self.suite.name)
         if not (folder / SUITE_FILE).is_file():
@@ -66,11 +64,6 @@ class Contest:
         stored, records = folders.open_report(folder, self.suite)
         if canonical(stored.source) != canonical(self.suite.source):
             return None
-        for text in changed_weights(records.values()):
-            raise UserError(
-                f"{text} in {folder}, so they cannot be ranked with today's: use --rerun, or "
-                "choose another folder with --out"
-            )
         note_changed_data(self.suite, records)
         entries = entries_of(self.task, Results.of(stored, records))
         return entries if all(entry.is_complete for entry in entries) else None

@@ -6,7 +6,6 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from teleport_bench.analysis.outdated import how_made
 from teleport_bench.benchmark.entries import Entry
 from teleport_bench.benchmark.flaws import flaws_of
 from teleport_bench.benchmark.noise_floor import notes_on_floor
@@ -216,7 +215,7 @@ def warnings_of(standings: Sequence[Standings]) -> Iterator[str]:
                     f"{in_prose(entry.label)} on {each.task.name}"
                 )
     for fault, names in affected.items():
-        yield f"Outdated: {listed(names)} may be wrong. The runs were made {how_made(fault)}."
+        yield f"Outdated: {listed(names)} may be wrong, since {fault}."
 
 
 def warnings_on_tuning(standings: Sequence[Standings]) -> Iterator[str]:

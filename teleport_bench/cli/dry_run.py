@@ -10,7 +10,6 @@ from pathlib import Path
 import torch
 from tqdm import tqdm
 
-from teleport_bench.analysis.outdated import note_changed_data, outdated_runs, without_outdated
 from teleport_bench.analysis.tune import (
     choose,
     tuned_runs,
@@ -26,6 +25,7 @@ from teleport_bench.execution import memory
 from teleport_bench.execution.duration import core_seconds
 from teleport_bench.execution.executors.choice import ExecutorChoice
 from teleport_bench.execution.preflight import mistakes_with_data
+from teleport_bench.execution.review import review
 from teleport_bench.execution.timed_sample import timed_seconds
 from teleport_bench.execution.work_units import Setup, Unit, group_into_units
 from teleport_bench.native.calls import CPU
@@ -58,12 +58,13 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
     compiled = options.compile != "off"
     records = Records() if options.rerun else folders.load_records(suite, Store(folder))
     report.warn_of_faults(records)
-    note_changed_data(suite, records)
-    if options.update:
-        records = without_outdated(records, suite)
-    elif outdated := outdated_runs(suite, records):
+    decided = review(suite, records, update=options.update, accept_outdated=setup.accept_outdated)
+    if decided.outdated and decided.must_ask:
         command = run_command(options, options.suite, options.scale, suite.overrides)
-        report.warn_of_outdated(outdated, command)
+        report.warn_of_outdated(decided.outdated, command)
+    if decided.replaced:
+        print(f"{decided.summary}, and would be set aside and made again.")
+        records = records.without(decided.replaced)
     phases = {"tuning": tuning_runs(suite, records)}
     chosen = choose(suite, records)
     untuned = [run for run in suite.planned() if run.tuned and run.search_key not in chosen]

@@ -27,7 +27,7 @@ from teleport_bench.benchmark.stored_baselines import (
 )
 from teleport_bench.benchmark.summary import summaries, warnings_on
 from teleport_bench.benchmark.tasks import BASELINES, GROUP
-from teleport_bench.cli import OK, WAITING, execute, report, warn
+from teleport_bench.cli import BAD_INPUT, OK, WAITING, execute, report, warn
 from teleport_bench.cli.side_by_side import run_side_by_side
 from teleport_bench.core import plugins
 from teleport_bench.core.errors import UserError, counted
@@ -148,11 +148,16 @@ def _execute_side_by_side(
             indices[f"{contest.method} on {contest.task.name}"] = index
     if len(indices) < 2:
         return done
-    flag = "--rerun" if options.rerun else "--update"
-    commands = {label: [*_words(options, contests[i]), flag] for label, i in indices.items()}
+    flags = ["--rerun"] if options.rerun else []
+    commands = {label: [*_words(options, contests[i]), *flags] for label, i in indices.items()}
     with execute.stoppable():
         codes = run_side_by_side(commands)
-    return done | {i: (codes[label], contests[i].entries()) for label, i in indices.items()}
+    # A contest that was refused is left to the caller, which then ends with its error.
+    return done | {
+        i: (codes[label], contests[i].entries())
+        for label, i in indices.items()
+        if codes[label] != BAD_INPUT
+    }
 
 
 def _execute(
@@ -162,15 +167,10 @@ def _execute(
     entries = None if options.rerun else contest.entries()
     if are_up_to_date(entries) and not options.dry_run:
         return OK, entries
-    if _is_elsewhere(options) and any(entry.outdated for entry in entries or ()):
-        raise UserError(
-            f"the runs of '{contest.method}' on {contest.task.name} are outdated, but shards "
-            f"cannot replace runs: delete {contest.out}, or choose another --out"
-        )
     title = f"{position}: {contest.method} on {contest.task.name}"
     if options.dry_run or _is_elsewhere(options) or not sys.stderr.isatty():
         print(title, file=sys.stderr)  # otherwise the progress bar shows it
-    of_suite = _as_run(options, contest, update=not _is_elsewhere(options))
+    of_suite = _as_run(options, contest)
     with execute.stoppable():
         code = execute.execute_suite(
             of_suite, setup, contest.task.suite, contest.suite, shown=(), title=title
@@ -200,9 +200,9 @@ def chosen_methods(
     )
 
 
-def _as_run(options: argparse.Namespace, contest: Contest, *, update: bool) -> argparse.Namespace:
+def _as_run(options: argparse.Namespace, contest: Contest) -> argparse.Namespace:
     """Return the options of the command `run` that executes a contest."""
-    changes = {"suite": contest.task.suite, "out": contest.out, "update": update}
+    changes = {"suite": contest.task.suite, "out": contest.out}
     return argparse.Namespace(**(vars(options) | changes | {"arguments": _words(options, contest)}))
 
 
@@ -215,6 +215,8 @@ def _words(options: argparse.Namespace, contest: Contest) -> list[str]:
     words += ["--device", options.device, "--compile", options.compile]
     words += ["--data", options.data] if options.data else []
     words += ["--deterministic"] if options.deterministic else []
+    words += ["--update"] if options.update else []
+    words += ["--accept-outdated"] if options.accept_outdated else []
     for path in options.plugins:
         words += ["--plugin", path]
     return words

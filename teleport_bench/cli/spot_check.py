@@ -35,6 +35,7 @@ from teleport_bench.suite.suite import Suite
 WITHOUT_EFFECT = {
     "--rerun": "rerun",
     "--update": "update",
+    "--accept-outdated": "accept_outdated",
     "--keep": "keep",
     "--share-frozen": "share_frozen",
     "--dry-run": "dry_run",

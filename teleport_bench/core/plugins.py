@@ -18,11 +18,13 @@ from types import ModuleType
 
 from teleport_bench.core.errors import UserError, summarise_error
 from teleport_bench.core.files import read_limited
+from teleport_bench.core.imports import versions_of_imports
 
 GROUP = "teleport_bench.plugins"
 """The entry point group for plugins. Its modules are imported at the first look-up of a component.
 """
 
+MODULE_PREFIX = "plugin "  # precedes the name of a plugin's file in `sys.modules`
 MAX_BYTES = 2**24  # limit on the size of a plugin's file
 
 
@@ -67,7 +69,7 @@ def load_file(path: Path, registering: Registering) -> None:
             "start again if you have edited the file"
         )
     load_installed(registering)
-    module = ModuleType(f"plugin {path.name}")
+    module = ModuleType(MODULE_PREFIX + path.name)
     module.__file__ = str(path)
     try:
         with registering() as names:
@@ -84,6 +86,7 @@ def load_file(path: Path, registering: Registering) -> None:
             '@teleport_bench.ALGORITHMS.register("name") above each component'
         )
     LOADED[path.name] = Plugin(version, frozenset(names))
+    versions_of_imports([module.__name__])  # hashes its modules before anybody can edit them
 
 
 def load_installed(registering: Registering) -> None:

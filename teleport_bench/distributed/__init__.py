@@ -6,6 +6,6 @@
 - in_flight.py, pending.py: computing while messages travel
 - connections.py, rendezvous.py, threads.py: the wires between processes
 - runs.py, executor.py, job.py: the command `launch`
-- node.py, replica.py, node_checkpoints.py: `tb.Node`, for a user's own loop
+- node.py, replica.py, node_checkpoints.py, node_training.py: `tb.Node`, for a user's own loop
 - refusals.py, silence.py: what cannot run, and who has stopped answering
 """

@@ -34,6 +34,7 @@ from teleport_bench.distributed.node_states import (
     restore_generators,
     with_python_numbers,
 )
+from teleport_bench.distributed.node_training import Training
 from teleport_bench.distributed.pending import complete
 from teleport_bench.distributed.process_rounds import Form, Nodes
 from teleport_bench.distributed.rendezvous import PATIENCE, connect_node
@@ -45,7 +46,6 @@ from teleport_bench.distributed.replica import (
 )
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.problems.base import FleetProblem
-from teleport_bench.record.own_components import own_components
 from teleport_bench.spec.run import Run, RunSpec, id_of
 
 ENDLESS = 2**30
@@ -87,7 +87,7 @@ class Node:
             node. None, or the name of one of ours, uses the algorithm's own steps, with settings
             such as `lr`.
         scheduler: The optimiser's scheduler, or several, to save in checkpoints. Your loop still
-            calls their `step`, after `node.step`.
+            calls their `step`, after `node.step`. With `checkpoints`, it must be passed.
         form: How models move, if they do. With "fused", the next active nodes make a round's
             gossip, which saves a latency. Between rounds a module then has its parameters before
             that gossip, except after the last of `rounds`.
@@ -96,6 +96,7 @@ class Node:
             the global random generators of torch, NumPy and Python.
         every: The number of rounds between two checkpoints, at which all processes wait for each
             other.
+        accept_outdated: Whether to resume although the code of your components has been edited.
         patience: Seconds to wait for missing processes.
         silence: Seconds to wait for a message before `PeerError` is raised. Long before that, one
             process prints a line that names the silent one.
@@ -105,8 +106,8 @@ class Node:
             a schedule that depends on the length of the run, and by an `ending`.
 
     Raises:
-        UserError: If a setting is invalid, the modules or plugins of the processes do not match, or
-            a process has lost its checkpoints.
+        UserError: If a setting is invalid, the modules or plugins of the processes do not match, a
+            process has lost its checkpoints, or these belong to another training.
         PeerError: As soon as a neighbour is gone.
 
     Example:
@@ -136,6 +137,7 @@ class Node:
         form: Form = "simple",
         checkpoints: str | Path | None = None,
         every: int = 100,
+        accept_outdated: bool = False,
         patience: float = PATIENCE,
         silence: float = SILENCE,
         wire: Wire | None = None,
@@ -178,9 +180,15 @@ class Node:
         """The states of the global random generators after the last round with a checkpoint."""
         self._checkpoints = None
         if checkpoints:
-            self._checkpoints = NodeCheckpoints(
-                Path(checkpoints), self.wire, id_of(dumped | of_form), own_components(dumped)
+            self._training = Training(
+                self._run.spec,
+                id_of(dumped | of_form),
+                optimizer,
+                self._schedulers,
+                accept_outdated=accept_outdated,
             )
+            self._training.refuse_unsaved_scheduler()
+            self._checkpoints = NodeCheckpoints(Path(checkpoints), self.wire, self._training)
             # only a round that all processes save can be resumed
             self._every = math.lcm(*all_gather(self.wire, torch.tensor(every)).tolist())
         self._begin(self._restore())
@@ -236,6 +244,8 @@ class Node:
                 f"the node has made all of its {counted(self.round, 'round')}: end your loop "
                 "there, or pass more `rounds`"
             )
+        if self._checkpoints and not self.round:  # a scheduler may have been made after the node
+            self._training.refuse_unsaved_scheduler()
         self._read_module()
         self._save_if_due()
         self._loss = loss
@@ -443,8 +453,6 @@ class Node:
         if not self._is_checkpoint_due or self._checkpoints is None:
             return
         self._is_checkpoint_due = False
-        if self.round == self._every and not self._schedulers:
-            self._warn_of_unsaved_scheduler()
         self._nodes.finish(self._state)
         content = {
             "state": self._state,
@@ -469,13 +477,6 @@ class Node:
         if self.optimizer:
             self.optimizer.load_state_dict(checkpoint["optimizer"])
         saved = checkpoint.get("schedulers", [])
-        if saved and len(saved) != len(self._schedulers):
-            raise UserError(
-                f"the checkpoint has {counted(len(saved), 'scheduler')}, got "
-                f"{len(self._schedulers)}: pass the same as `scheduler` as before"
-            )
-        if not saved:
-            self._warn_of_unsaved_scheduler()
         for scheduler, scheduler_state in zip(self._schedulers, saved, strict=False):
             scheduler.load_state_dict(scheduler_state)
         self._generators = checkpoint.get("generators")
@@ -483,18 +484,6 @@ class Node:
         if "format" not in checkpoint:
             return upgrade_state(self._run.spec.algorithm["name"], state, self.wire)
         return state
-
-    def _warn_of_unsaved_scheduler(self) -> None:
-        groups = self.optimizer.param_groups if self.optimizer else []
-        # torch's schedulers add "initial_lr" to the parameter groups
-        if self._schedulers or any("initial_lr" in group for group in groups):
-            warnings.warn(
-                f"teleport_bench: the checkpoint of round {self.round} lacks the optimiser's "
-                "scheduler, which begins again after a restart. To save it, pass it as "
-                "tb.Node(.., scheduler=scheduler).",
-                TeleportUserWarning,
-                stacklevel=4,
-            )
 
 
 def _warn(text: str) -> None:

@@ -19,13 +19,14 @@ from teleport_bench.core.files import PART, remove, remove_abandoned, write_atom
 from teleport_bench.distributed.collectives import barrier, gather_objects, scatter_objects
 from teleport_bench.distributed.connections import Wire
 from teleport_bench.distributed.node_states import load_with_numpy
+from teleport_bench.distributed.node_training import Training
 
 KEPT = 2
 """The number of rounds that are kept of those that all have saved, in case a file is damaged."""
 
 FORMAT = 2
 """The version of the checkpoint format. Checkpoints of release 0.2 have no version. The keys
-"layout", "schedulers", "generators" and "own" are optional.
+"layout", "schedulers", "generators", "own", "making" and "hyperparameters" are optional.
 """
 
 
@@ -49,15 +50,13 @@ class NodeCheckpoints:
     Args:
         folder: The folder, which several processes may share.
         wire: The connections of this process.
-        settings: A digest of the settings; checkpoints with another one are refused.
-        own: The user's components among the settings, whose names may also be built in.
+        training: What is trained. The checkpoints of another training are refused.
     """
 
-    def __init__(self, folder: Path, wire: Wire, settings: str, own: list[str]) -> None:
+    def __init__(self, folder: Path, wire: Wire, training: Training) -> None:
         self._folder = folder
         self._wire = wire
-        self._settings = settings
-        self._own = own
+        self._training = training
         self._mark = folder / f"node{wire.rank}.started"
         """Exists until the first checkpoint, to tell one that is not yet saved from a lost one."""
         self._was_read_back = False
@@ -66,7 +65,7 @@ class NodeCheckpoints:
 
     def save(self, round_number: int, content: dict[str, Any]) -> None:
         """Write the checkpoint after so many rounds, with the content that `resume` returns."""
-        header = {"format": FORMAT, "settings": self._settings, "own": self._own}
+        header = {"format": FORMAT, **self._training.header}
         file = io.BytesIO()
         torch.save(header | content, file)
         path = _path_of(self._folder, self._wire.rank, round_number)
@@ -104,8 +103,8 @@ class NodeCheckpoints:
             The round and the content of its checkpoint, or None if no round was ever saved by all.
 
         Raises:
-            UserError: In all processes, before any file is changed, if checkpoints are lost or have
-                other settings.
+            UserError: In all processes, before any file is changed, if checkpoints are lost or
+                belong to another training.
         """
         wire = self._wire
         gathered = gather_objects(wire, self._examine()._asdict())
@@ -136,11 +135,8 @@ class NodeCheckpoints:
             except (OSError, RuntimeError, pickle.UnpicklingError) as cause:
                 error = f"{path} cannot be loaded: {cause}"
                 continue
-            if saved["settings"] != self._settings or saved.get("own", self._own) != self._own:
-                error = (
-                    f"{path} belongs to another algorithm, other settings or another number of "
-                    "nodes: remove it, or choose another folder"
-                )
+            if objection := self._training.objection_to(saved):
+                error = f"{path} {objection}"
             has_model[round_number] = len(saved["state"].get("x", ())) > 0
         return _Disk(
             folder=str(self._folder),

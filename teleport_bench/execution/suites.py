@@ -3,38 +3,45 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
 
 from teleport_bench.analysis.other_suites import records_to_borrow
-from teleport_bench.analysis.outdated import note_changed_data, without_outdated
+from teleport_bench.analysis.outdated import ExecutionOf, note_changed_data, outdated_records
 from teleport_bench.analysis.tune import remember_choices, tuned_runs, tuning_runs, tuning_stages
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.global_settings import default_settings
+from teleport_bench.core.metrics import MEASURED_TIME, ROUND_TIME
 from teleport_bench.core.registry import refresh_versions, replaced
+from teleport_bench.core.strict_model import walk_nested
 from teleport_bench.core.waiting import with_progress
 from teleport_bench.data.watched import forget_changed_data
 from teleport_bench.execution.device import pick_engine
 from teleport_bench.execution.kept import MODELS_FOLDER
 from teleport_bench.execution.progress import Meter
+from teleport_bench.execution.review import ask_user, carry_out, review
+from teleport_bench.execution.set_aside import set_aside, set_models_aside
 from teleport_bench.execution.shards import Shard, assign
 from teleport_bench.execution.work_units import (
     Executor,
     Phase,
+    RealExecutor,
     Setup,
     Unit,
     group_into_units,
     units,
 )
-from teleport_bench.record.own_components import namesakes_in, replaces_built_ins
 from teleport_bench.record.provenance import code
 from teleport_bench.record.records import Records
 from teleport_bench.record.schema import Status
 from teleport_bench.record.store import Store
+from teleport_bench.record.validity import SIMULATED
 from teleport_bench.spec.run import RunSpec, warn_of_users_code
+from teleport_bench.suite.keys import ITEMS
 from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.stored import to_json
 from teleport_bench.suite.suite import Suite
@@ -54,7 +61,7 @@ def run_suite(
     exhaustive: bool = False,
     update: bool = False,
 ) -> Records:
-    """Execute the runs of a suite that have no record yet, or a failed one.
+    """Execute the runs of a suite that have no valid record yet, or a failed one.
 
     Args:
         suite: The suite.
@@ -68,29 +75,30 @@ def run_suite(
         tuning_only: Whether to stop after the tuning runs.
         exhaustive: If the suite searches for the number of active nodes, whether to also run each
             candidate separately.
-        update: Whether to also repeat the runs that a correction, changed data or an edited
-            plugin have outdated.
+        update: Whether to also repeat the runs that an upgrade has outdated. Those that the user's
+            own edit has outdated are always repeated, unless the setup accepts them.
 
     Returns:
         The records of the suite's runs, by run id.
 
     Raises:
-        UserError: If a run is invalid, or if the results folder cannot be used.
+        UserError: If a run is invalid, if the results folder cannot be used, or if an upgrade has
+            outdated runs that are neither to be updated nor accepted.
     """
     forget_changes()
     setup = _prepare_setup(suite, meter, setup, compile)
     store.prepare()
     records = store.pack()
-    if not rerun and not update:
-        _refuse_namesakes(suite, store, records)
-    store.keep(to_json(suite))
-    if suite.spec.runs_from and not rerun:
-        _borrow_records(suite, store, records)
-    note_changed_data(suite, records)
-    store.keep_changed_data(records)
     if update:
         suite.plan.choices = {}  # today's code decides again
-        records = without_outdated(records, suite)
+    if not rerun:
+        if suite.spec.runs_from:
+            _borrow_records(suite, store, records, meter.warn)
+        execution_of = None if tuning_only else _execution_of(suite, executor)
+        choice = {"update": update, "accept_outdated": setup.accept_outdated}
+        decided = review(suite, records, execution_of=execution_of, **choice)
+        carry_out(decided, store, records, meter.warn)
+    store.keep(to_json(suite))
 
     sweep = _Sweep(suite, store, executor, meter, setup, Records() if rerun else records, rerun)
     trials: list[PlannedRun] = []
@@ -114,9 +122,9 @@ def run_suite(
                 "run has finished: remove that folder unless you want to resume"
             )
     stored = store.pack()
-    if stored.changed_data:  # some of those runs may have been repeated
+    if stored.changed_data or rerun:  # those runs may have been repeated, and others have not
         note_changed_data(suite, stored)
-        store.keep_changed_data(stored)
+        store.keep_changes(stored)
     runs = trials if tuning_only else [*trials, *tuned_runs(suite, sweep.records)]
     return sweep.records.of(run.id for run in runs)
 
@@ -132,6 +140,7 @@ def run_shard(
     *,
     compile: str = "auto",  # noqa: A002
     tuning_only: bool = False,
+    update: bool = False,
 ) -> dict[int, int]:
     """Execute one part (`--shard I/N`) of the missing runs, while other processes do the rest.
 
@@ -149,6 +158,7 @@ def run_shard(
             PyTorch with a warning.
         tuning_only: Whether to stop after the tuning runs. Only then are failed tuning runs
             repeated, since another shard may already have chosen learning rates without them.
+        update: Whether to also repeat the runs that an upgrade has outdated.
 
     Returns:
         For each shard that this one is waiting for, its number of unfinished fleets of tuning runs.
@@ -158,10 +168,10 @@ def run_shard(
         UserError: If a run is invalid, or if the results folder cannot be used.
     """
     setup = _prepare_setup(suite, meter, setup, compile)
-    records = store.read()
-    _refuse_namesakes(suite, store, records)
-    note_changed_data(suite, records)
-    store.keep_changed_data(records)
+    records = review_for_shards(
+        suite, store, meter.warn, update=update, accept_outdated=setup.accept_outdated
+    )
+    store.keep(to_json(suite))
     sweep = _Sweep(suite, store, executor, meter, setup, records)
 
     for trials, n_later in sweep.stages():
@@ -181,33 +191,68 @@ def run_shard(
     return {}
 
 
-def _refuse_namesakes(suite: Suite, store: Store, records: Records) -> None:
-    """Raise UserError if stored runs have the ids of the suite's, but had other components."""
-    if not (replaces_built_ins() or records.mentions("plugins") or records.mentions("own")):
-        return
-    for run in (*tuning_runs(suite, records), *tuned_runs(suite, records)):
-        if records.has_result(run.spec.id) and (namesakes := namesakes_in(records[run.spec.id])):
-            raise UserError(
-                f"{store.folder} has runs of {run.label} in which {namesakes[0]}: load the same "
-                "plugins as then, choose another folder with --out, or replace these runs with "
-                "--update"
-            )
+def review_for_shards(
+    suite: Suite, store: Store, note: Callable[[str], None], *, update: bool, accept_outdated: bool
+) -> Records:
+    """Deal with the outdated runs of a folder that several processes share, and return the rest.
+
+    The first process sets them aside while the others wait, and these then find none.
+
+    Raises:
+        UserError: If the user has to decide first, or if earlier shards are still running.
+    """
+    if update:
+        suite.plan.choices = {}  # today's code decides again
+    decide = functools.partial(review, suite, update=update, accept_outdated=accept_outdated)
+    records = store.read()
+    decided = decide(records)
+    if not decided.changes_folder:
+        if decided.must_ask:
+            raise ask_user(decided, store)
+        return records
+    with store.turn():
+        records = store.read()
+        if (decided := decide(records)).replaced:
+            store.refuse_workers()
+            records = store.combine()
+            decided = decide(records)
+        carry_out(decided, store, records, note)
+    return records
 
 
-def _borrow_records(suite: Suite, store: Store, records: Records) -> None:
-    """Copy missing records from the suite that `runs_from` names, in the same output folder."""
+def _execution_of(suite: Suite, executor: Executor) -> ExecutionOf | None:
+    """Return how the reported runs must have been executed; None if any way gives their results."""
+    if isinstance(executor, RealExecutor):
+        return executor.execution_of
+    # Real nodes compute what the simulator does, so only their measured times are of no use to it.
+    shown = walk_nested([suite.source.get(key) for key in ITEMS], numbers=False)
+    if any(isinstance(name, str) and name in (ROUND_TIME, MEASURED_TIME) for _, name in shown):
+        return lambda _: SIMULATED
+    return None
+
+
+def _borrow_records(
+    suite: Suite, store: Store, records: Records, note: Callable[[str], None]
+) -> None:
+    """Copy the records that the suite lacks from the one that `runs_from` names.
+
+    A valid one also takes the place of an outdated one. Outdated ones are judged like its own.
+    """
     source = records_to_borrow(suite, store.folder)
     note_changed_data(suite, source)
     note_changed_data(suite, records)
-    source = without_outdated(source, suite)
-    run_ids = [run.spec.id for run in (*tuning_runs(suite, source), *tuned_runs(suite, source))]
-    usable = without_outdated(records, suite)
-    missing = [
-        run_id for run_id in run_ids if source.has_result(run_id) and not usable.has_result(run_id)
-    ]
-    if missing:
+    invalid = outdated_records(suite, source)
+    own_invalid = outdated_records(suite, records)
+    run_ids = {run.id for run in (*tuning_runs(suite, source), *tuned_runs(suite, source))}
+    offered = {run_id for run_id in run_ids if source.has_result(run_id)}
+    valid = {run_id for run_id in offered if source.stored_id(run_id) not in invalid}
+    if replaced := own_invalid.keys() & map(records.stored_id, valid):
+        set_aside(store, records, replaced)
+    if missing := [run_id for run_id in sorted(offered) if not records.has_result(run_id)]:
         records.take(source.of(missing))
         store.write(records)
+        for text in store.faults.unreported(lost=False):
+            note(text)
 
 
 def forget_changes() -> None:
@@ -309,8 +354,11 @@ class _Sweep:
         if phase == "reported" and self.setup.keep:
             models = self.store.report.relative_to(self.store.folder) / MODELS_FOLDER
             units = [dataclasses.replace(unit, models=models.as_posix()) for unit in units]
+        run_ids = {spec.id for spec in self.left(units)}
         if self.starts_again:
-            self.store.discard_checkpoints({spec.id for spec in self.left(units)})
+            self.store.discard_checkpoints(run_ids)
+        if run_ids and (target := set_models_aside(self.store, run_ids)):
+            self.meter.warn(f"the earlier models of the repeated runs are set aside in {target}")
         self.executor.map(units, self.store.folder, self._load_records)
 
     def _load_records(self, unit: Unit, statuses: Mapping[str, Status]) -> None:

@@ -4,6 +4,7 @@
 - store.py, records.py: the folder of a suite
 - checkpoint.py: runs that have not ended
 - provenance.py, corrections.py: what made a record, and what has been corrected since
+- validity.py, own_components.py: whether a stored result still answers the question
 """
 
 from teleport_bench.record.records import Records

@@ -7,7 +7,7 @@ import hashlib
 import itertools
 import json
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +15,16 @@ import numpy as np
 import torch
 
 from teleport_bench.core import files, sigterm
+from teleport_bench.legacy.checkpoints import migrate_header
 from teleport_bench.record.fingerprint import Fingerprint, differences
 from teleport_bench.spec.run import RunSpec
 
 EVERY = 60.0
 """Seconds from one checkpoint of a fleet (runs trained together) to the next."""
+
+FORMAT = 1
+"""The layout of a checkpoint's state. Whoever changes what a fleet or an algorithm saves must raise
+this number, and convert the earlier states when they are loaded."""
 
 DIGEST = hashlib.sha256().digest_size
 """Bytes of a SHA-256 digest."""
@@ -36,18 +41,21 @@ class Checkpoint:
     A file is only replaced by the process that has written or loaded it. One that cannot be used
     stays, and the new one gets a number: `NAME.pt`, `NAME-2.pt`, ..
 
-    The file begins with the SHA-256 digest of the rest. A line of JSON with the ids of the runs and
-    their fingerprint follows, and then the state, as `torch.save` writes it.
+    The file begins with the SHA-256 digest of the rest. A line of JSON with its format, the ids of
+    the runs and their fingerprint follows, and then the state, as `torch.save` writes it.
 
     Args:
         folder: The folder of the file.
         specs: The runs of the fleet, whose ids decide the file's name.
-        fingerprint: Everything else that decides the results. The state of another `run` is not
-            used, and that of another `platform` is used with a note.
+        fingerprint: Everything else that decides the results. The state of another `platform` is
+            used with a note.
         note: Called with a line for the user about a file that is not used or cannot be written.
+        objections: Given the `run` of a file's fingerprint, says why its state is not valid now.
 
     Attributes:
         spent: Seconds that earlier processes took to reach the state that was loaded.
+        corrections: The number of the last correction that all of their code contained; None if
+            nothing was loaded.
     """
 
     def __init__(
@@ -56,6 +64,7 @@ class Checkpoint:
         specs: Sequence[RunSpec],
         fingerprint: Fingerprint | None = None,
         note: Callable[[str], None] = lambda _: None,
+        objections: Callable[[Mapping[str, Any]], Sequence[str]] = lambda _: (),
     ) -> None:
         self._folder = folder
         self._ids = [spec.id for spec in specs]
@@ -64,10 +73,12 @@ class Checkpoint:
         """The file that this object has loaded or saved."""
         self._fingerprint = fingerprint or Fingerprint()
         self._note = note
+        self._objections = objections
         self._has_failed = False
         self._began = time.monotonic()
         self._last = self._began
         self.spent = 0.0
+        self.corrections: int | None = None
 
     @property
     def due(self) -> bool:
@@ -106,7 +117,9 @@ class Checkpoint:
         """
         spent = self.spent + time.monotonic() - self._began
         path = self._path or self._free_path()
-        header = {"ids": self._ids, **self._fingerprint._asdict()}
+        header = {"format": FORMAT, "ids": self._ids, **self._fingerprint._asdict()}
+        if self.corrections is not None:
+            header["run"] = {**self._fingerprint.run, "corrections": self.corrections}
         try:
             with files.replacing(path) as file:
                 file.write(bytes(DIGEST) + json.dumps(header).encode() + b"\n")
@@ -144,19 +157,20 @@ class Checkpoint:
         except OSError as error:
             return f"it cannot be read ({error.strerror or error})"
         header = _header_of(path)
-        if header is None:
-            return "it is kept for the earlier version of teleport-bench that has saved it"
-        if changed := differences(header["run"], self._fingerprint.run, THEN_AND_NOW):
-            return f"it differs in {changed}, and is kept so that you can undo that and resume"
+        if header is None or header.get("format") != FORMAT:
+            return "it is kept for the version of teleport-bench that has saved it"
+        if objections := self._objections(header["run"]):
+            return f"it is outdated ({'; '.join(objections)}), and is kept"
         return None
 
     def _resume(self, path: Path) -> dict[str, Any]:
         """Take over a usable file, and return its state."""
         with path.open("rb") as file:
             file.seek(DIGEST)
-            platform = json.loads(file.readline())["platform"]
+            header = migrate_header(json.loads(file.readline()))
             self.spent, state = torch.load(file, "cpu", weights_only=True)
-        if changed := differences(platform, self._fingerprint.platform, THEN_AND_NOW):
+        self.corrections = header["run"].get("corrections")
+        if changed := differences(header["platform"], self._fingerprint.platform, THEN_AND_NOW):
             self._note(
                 f"resuming from {path}, but the bits may differ from those of an uninterrupted "
                 f"run, because of {changed}"
@@ -190,7 +204,7 @@ def _header_of(path: Path) -> dict[str, Any] | None:
         file.seek(DIGEST)
         header = json.loads(file.readline())
         if isinstance(header, dict) and "ids" in header:
-            return header
+            return migrate_header(header)
     return None
 
 

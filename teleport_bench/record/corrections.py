@@ -2,7 +2,8 @@
 
 A record has the number of the last correction that its code contained (`made.code.corrections`).
 To add a correction, append it to `CORRECTIONS`, `CLOCK_CORRECTIONS` or `FILE_CORRECTIONS` with the
-next number.
+next number. It is also asked about checkpoints, as records without curves. If it cannot tell from
+those, the run resumes and keeps its earlier number, so that it is judged when it has finished.
 """
 
 from __future__ import annotations
@@ -26,7 +27,6 @@ from teleport_bench.core.registry import ALGORITHMS, component_cache, used_versi
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.record import network_faults
 from teleport_bench.record.checkpoint import EVERY
-from teleport_bench.record.own_components import NAMESAKE, namesakes_in
 from teleport_bench.record.records import has_one_scale
 from teleport_bench.record.schema import Record
 from teleport_bench.spec.checks import check_declared_values
@@ -723,7 +723,6 @@ def faults_of(
     if of_suite and (network or network_faults.has_own_graph(record)):
         lacking = (c for c in FILE_CORRECTIONS if c.number > contained)
         faults += [c.fault for c in lacking if c.affects(record, of_suite)]
-    faults += [f"{NAMESAKE}: {namesake}" for namesake in namesakes_in(record)]
     # Two early corrections changed the ids of the affected runs, and so have no number.
     if record.id != run_id and has_one_scale(record.spec):
         faults.append("QSGD had one scale for a whole message")

@@ -19,7 +19,7 @@ class Fingerprint(NamedTuple):
     """
 
     run: Mapping[str, Any] = {}
-    """What makes it another run, such as "the data" or "the plugin mine.py"."""
+    """What makes it another run, such as "the data" or "the module utils"."""
     platform: Mapping[str, Any] = {}
     """What only changes its rounding, such as "the processor" or "the version of torch"."""
 

@@ -1,34 +1,81 @@
-"""Tells the records of a user's component from those of a built-in one with the same name.
+"""Finds the user's components of a run, and their code.
 
-The settings and the ids of their runs can be equal, so a record notes which components were the
-user's.
+A user's component may have the name of a built-in one. The settings and the ids of their runs are
+then equal, so a record notes which components were the user's.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from teleport_bench.core import plugins, registry
+from teleport_bench.core.digests import digest_of
+from teleport_bench.core.imports import imports_inside, versions_of_imports
 from teleport_bench.problems.losses import BUILT_IN_MEASURES, MEASURES
-from teleport_bench.record.schema import Record
-
-NAMESAKE = "another component of the same name"
-"""The start of the fault of a record for which `namesakes_in` finds any."""
+from teleport_bench.record.schema import Code, Record
 
 UNKNOWN_NAMESAKE = "a plugin that is not loaded took the place of a built-in component"
 
 
+def users_components(settings: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the description and the object of each user's component and metric of a run."""
+    for name in sorted(registry.chosen_names(settings)):
+        for kind in registry.KINDS:
+            if kind.is_users(name):
+                yield kind.describe(name), kind.entries()[name].component
+    for name in filter(_is_users_metric, _metrics_of(settings)):
+        yield _describe_metric(name), MEASURES[name].function
+
+
 def own_components(settings: Mapping[str, Any]) -> list[str]:
     """List the user's components and metrics that a run chooses, as in "algorithm 'mine'"."""
-    own = {
-        kind.describe(name)
-        for name in registry.chosen_names(settings)
+    return sorted(dict(users_components(settings)))
+
+
+def own_modules(settings: Mapping[str, Any]) -> dict[str, str]:
+    """Hash the user's modules that define the components of a run, and those that they import."""
+    roots: list[str] = []
+    of_script = {}
+    for description, component in users_components(settings):
+        module = getattr(component, "__module__", "__main__")
+        roots += [module, *imports_inside(component)]
+        # `used_versions` has the other components of a script.
+        if module == "__main__" and description.startswith("metric "):
+            of_script[description] = digest_of(component) or ""
+    if not roots:
+        return {}
+    # A plugin may configure a component that another module defines. It may also just collect
+    # several methods, which have nothing to do with each other.
+    names = registry.chosen_names(settings)
+    files = [name for name, plugin in plugins.LOADED.items() if plugin.components & names]
+    defining = {
+        str(getattr(entry.component, "__module__", ""))
         for kind in registry.KINDS
-        if kind.is_users(name)
+        for entry in kind.entries().values()
     }
-    metrics = [name for name in _metrics_of(settings) if _is_users_metric(name)]
-    return sorted(own | {_describe_metric(name) for name in metrics})
+    modules = [plugins.MODULE_PREFIX + name for name in files]
+    of_plugins = versions_of_imports(modules, skipped=defining.difference(modules))
+    return of_plugins | versions_of_imports(roots) | of_script
+
+
+def own_code(settings: Mapping[str, Any]) -> Code:
+    """Describe the user's code of a run, as its record does; nothing if it has none."""
+    code = Code()
+    if versions := registry.used_versions(settings):
+        code["plugins"] = versions
+    if (own := own_components(settings)) or versions:
+        code["own"] = own
+    if own and (modules := own_modules(settings)):
+        code["modules"] = modules
+    return code
+
+
+def describe_module(name: str) -> str:
+    """Name a key of `own_modules` in a message: "my.py" for a plugin, or "the module utils"."""
+    if name.startswith(plugins.MODULE_PREFIX) or name.endswith("'"):
+        return name.removeprefix(plugins.MODULE_PREFIX)
+    return f"the module {name}"
 
 
 def replaces_built_ins() -> bool:

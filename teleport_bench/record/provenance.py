@@ -18,11 +18,9 @@ import torch
 
 import teleport_kernels
 from teleport_bench import native
-from teleport_bench.core import registry
 from teleport_bench.core.digests import is_own
 from teleport_bench.core.version import installed_version
 from teleport_bench.record.corrections import LATEST
-from teleport_bench.record.fingerprint import Fingerprint
 
 GIT_TIMEOUT = 60  # seconds to wait for git, which reads every file, even on a slow disk
 
@@ -31,9 +29,7 @@ CHANGES = ("--porcelain", "--untracked-files=all", "--", "teleport_bench", "kern
 
 SOURCES = (".py", ".cpp", ".hpp")  # suffixes of the files in these packages that are code
 
-OF_PROCESS = ("__main__", "__mp_main__", "sitecustomize", "usercustomize")
-"""The modules that only tell how a process was started. The components of a script have versions
-of their own."""
+OURS = ("teleport_bench", "teleport_kernels")
 
 PACKAGES = (  # packages whose versions are in records
     *("torch", "numpy", "triton", "scikit-learn", "mlxtend"),
@@ -96,43 +92,15 @@ def code() -> dict[str, Any]:
     return facts | {"sources": _digest(_source_files())[:12], "corrections": LATEST}
 
 
-def loaded() -> Fingerprint:
-    """Identify the imported code: plugins and the user's modules by content, others by version."""
-    plugin_packages = {
-        component.component.__module__.partition(".")[0]
-        for kind in registry.KINDS
-        for component in kind.entries().values()
-    } - {__name__.partition(".")[0]}
-    modules = tuple(item for item in sys.modules.copy().items() if isinstance(item[1], ModuleType))
-    return _identify_modules(modules, frozenset(plugin_packages))
-
-
-@functools.lru_cache(maxsize=1)  # every fleet asks, and there are thousands of modules
-def _identify_modules(
-    modules: tuple[tuple[str, ModuleType], ...], plugin_packages: frozenset[str]
-) -> Fingerprint:
-    """Hash the named modules that are the user's or in these packages; list others' versions."""
-    sources = {}
-    libraries = {}
-    for name, module in modules:
-        top = name.partition(".")[0]
-        if top in OF_PROCESS or top in sys.stdlib_module_names:
-            continue
-        file = str(vars(module).get("__file__"))
-        is_users = top in plugin_packages or is_own(module)
-        version = vars(module).get("__version__")
-        if is_users and file.endswith(".py"):
-            sources[describe_module(name)] = _content(Path(file))
-        elif is_users and file.endswith((".so", ".pyd")):  # each machine may compile its own
-            libraries[describe_module(name)] = _content(Path(file))
-        elif name == top and isinstance(version, str):
-            libraries[f"the version of {name}"] = str(version)
-    return Fingerprint(sources, libraries)
-
-
-def describe_module(name: str) -> str:
-    """Name an entry of `sys.modules` as `loaded` does: "the plugin my.py", "the module utils"."""
-    return f"the {name}" if name.startswith("plugin ") else f"the module {name}"
+def library_versions() -> dict[str, str]:
+    """Return the version of each imported library, by a description: "the version of torch"."""
+    return {
+        f"the version of {name}": str(version)
+        for name, module in sys.modules.copy().items()
+        if "." not in name and name not in sys.stdlib_module_names and name not in OURS
+        if isinstance(module, ModuleType)
+        if isinstance(version := vars(module).get("__version__"), str) and not is_own(module)
+    }
 
 
 def _source_files() -> Iterator[Path]:
@@ -147,9 +115,8 @@ def _digest(files: Iterable[Path]) -> str:
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()
 
 
-@functools.cache
 def _content(path: Path) -> str:
-    """Return the SHA-256 that a file had when this was first called for it in this process."""
+    """Return the SHA-256 of a file."""
     try:
         return hashlib.sha256(path.read_bytes()).hexdigest()
     except OSError:

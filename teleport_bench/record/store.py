@@ -7,10 +7,11 @@ import itertools
 import json
 import os
 import tempfile
+import time
 import weakref
 from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from teleport_bench.core import files, heartbeats, locks, references
 from teleport_bench.core.errors import DISK_FULL, UserError, first_few
@@ -25,9 +26,13 @@ SUITE_FILE = "suite.json"  # the suite as it was run, overrides applied; the rep
 RECORDS_FILE = "records.jsonl.xz"  # all records of the folder, one per line
 DAMAGED_FILE = "records.damaged-{}.jsonl.xz"  # keeps a RECORDS_FILE that could not be read whole
 CHANGED_DATA_FILE = "changed-data.json"  # `Records.changed_data`, unless that is empty
+ACCEPTED_FILE = "accepted-changes.json"  # `Records.accepted`, unless that is empty
+SET_ASIDE_FOLDER = "set-aside"  # has numbered folders with the runs that others have replaced
 LOCK_FILE = ".lock"  # locked by the process that has the folder, until it ends in any way
 
 OWNER_FILE = ".owner"  # names the process that has the folder, or executes a unit
+TURN_FILE = ".turn"  # names the shard that is dealing with outdated records
+TURN_PAUSE = 0.5  # seconds between two attempts of the other shards
 
 FLEET = "[0-9a-f]" * 20  # matches the folder of a fleet in checkpoints/, where users have others
 CHECKPOINT = f"{FLEET}/{FLEET}*"  # matches a checkpoint there, without its ending
@@ -39,6 +44,8 @@ KEPT = (
     f"is an earlier {RECORDS_FILE} that could not be read whole, and whose intact records were "
     "taken over: remove it unless you want to repair it"
 )
+
+Notes = TypeVar("Notes", dict[str, str], list[str])
 
 
 class Store:
@@ -142,10 +149,26 @@ class Store:
                 held.enter_context(Heartbeat(self._owner, exclusive=True))
             except BlockingIOError:
                 raise self._in_use_error(heartbeats.read_worker(self._owner)) from None
-            if workers := list(self.working().values()):
-                raise self._in_use_error(workers[0])
+            self.refuse_workers()
             self._held = held.pop_all()
         weakref.finalize(self, self._held.close)
+
+    def refuse_workers(self) -> None:
+        """Raise UserError if any process is executing runs into this folder."""
+        if workers := list(self.working().values()):
+            raise self._in_use_error(workers[0])
+
+    @contextlib.contextmanager
+    def turn(self) -> Iterator[None]:
+        """Let one of the processes that have joined the folder into this block; the others wait."""
+        with contextlib.ExitStack() as held:
+            with writing(self.folder):
+                while True:
+                    with contextlib.suppress(BlockingIOError):
+                        held.enter_context(Heartbeat(self.folder / TURN_FILE, exclusive=True))
+                        break
+                    time.sleep(TURN_PAUSE)
+            yield
 
     def revision(self) -> object:
         """Return a value that changes when a run stores another suite, or packs new records."""
@@ -312,31 +335,33 @@ class Store:
         )
         for path in sorted(self.folder.glob(DAMAGED_FILE.format("*"))):
             self.faults[path.name] = Fault(KEPT, lost=False)
-        records.changed_data = self._read_changed_data()
+        records.changed_data = self._read_notes(CHANGED_DATA_FILE, dict)
+        records.accepted = set(map(str, self._read_notes(ACCEPTED_FILE, list)))
         return records
 
-    def _read_changed_data(self) -> dict[str, str]:
-        """Return what `keep_changed_data` has written."""
-        path = self.folder / CHANGED_DATA_FILE
+    def _read_notes(self, name: str, kind: type[Notes]) -> Notes:
+        """Return a file that `keep_changes` has written; empty if it is missing or damaged."""
+        path = self.folder / name
         refuse_link(path)
         if not path.is_file():
-            return {}
-        try:
-            return dict(json.loads(path.read_bytes()).items())
-        except (OSError, ValueError, AttributeError):
-            why = "is damaged: run the suite to find the runs whose data have changed"
-            self.faults[CHANGED_DATA_FILE] = Fault(why, lost=False)
-            return {}
+            return kind()
+        with contextlib.suppress(OSError, ValueError, RecursionError):
+            if isinstance(notes := json.loads(path.read_bytes()), kind):
+                return notes
+        why = "is damaged: run the suite to find the runs that are outdated"
+        self.faults[name] = Fault(why, lost=False)
+        return kind()
 
-    def keep_changed_data(self, records: Records) -> None:
-        """Store which runs read data that have changed, so that reports do not need the data."""
-        path = self.folder / CHANGED_DATA_FILE
-        content = json.dumps(records.changed_data, indent=0, sort_keys=True)
+    def keep_changes(self, records: Records) -> None:
+        """Store the changes of data, which reports do not read, and those that were accepted."""
+        notes = {CHANGED_DATA_FILE: records.changed_data, ACCEPTED_FILE: sorted(records.accepted)}
         with writing(self.folder):
-            if records.changed_data:
-                write_atomically(path, f"{content}\n".encode())
-            else:
-                files.remove(path)
+            for name, content in notes.items():
+                if content:
+                    text = json.dumps(content, indent=0, sort_keys=True)
+                    write_atomically(self.folder / name, f"{text}\n".encode())
+                else:
+                    files.remove(self.folder / name)
 
     def _unpacked_files(self) -> Iterator[Path]:
         """Yield the files with records that are not yet in the combined file, the newest first."""
@@ -355,16 +380,22 @@ class Store:
         Returns:
             All records of the folder.
         """
+        records = self.combine()
+        with contextlib.suppress(OSError):  # the folder has other files
+            self.runs.rmdir()
+        return records
+
+    def combine(self) -> Records:
+        """Do what `pack` does, but leave the folder `runs` to processes that have just joined."""
         loose = [*self._unpacked_files()]
         records = self._read(loose)
         damaged = {name.partition(",")[0] for name, fault in self.faults.items() if fault.lost}
         intact = [path for path in loose if self._name(path) not in damaged]
         if intact or self._is_damaged:
             self.write(records)
-        with contextlib.suppress(OSError):  # it is a folder, or the folder has other files
+        with contextlib.suppress(OSError):  # it is a folder
             for path in intact:
                 files.remove(path)
-            self.runs.rmdir()
         return records
 
     def write(self, records: Records) -> None:
@@ -383,10 +414,7 @@ class Store:
         packed = self.folder / RECORDS_FILE
         paths = (self.folder / DAMAGED_FILE.format(number) for number in itertools.count(1))
         backup = next(path for path in paths if not os.path.lexists(path))
-        try:
-            os.link(packed, backup)
-        except OSError:  # the file system has no links
-            write_atomically(backup, packed.read_bytes())
+        files.link_or_copy(packed, backup)
 
     def load(self, spec: RunSpec) -> Record | None:
         """Return the record of a run, or None; `read` is faster for many."""
@@ -449,7 +477,7 @@ def merge(store: Store, records: Records, folder: Path) -> int:
         )
     records.take(new)
     store.write(records)
-    store.keep_changed_data(records)
+    store.keep_changes(records)
     if not suite_file.is_file():
         with writing(store.folder):
             write_atomically(suite_file, suite)

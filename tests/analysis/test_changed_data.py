@@ -10,10 +10,10 @@ from PIL import Image
 from sklearn.datasets import dump_svmlight_file
 
 import teleport_bench as tb
-from teleport_bench.analysis.outdated import CHANGED_DATA, outdated_runs
+from teleport_bench.analysis.outdated import outdated_runs
 from teleport_bench.core.registry import DATA
 from teleport_bench.data import load
-from teleport_bench.record.store import CHANGED_DATA_FILE
+from teleport_bench.record.store import CHANGED_DATA_FILE, Store
 from teleport_bench.report.folders import open_report
 
 X = np.random.default_rng(0).normal(size=(40, 3)).round(3)
@@ -125,49 +125,51 @@ def test_a_changed_graph_file_gives_another_run(data):
     assert runs[0].id != runs[1].id
 
 
-def test_runs_on_earlier_data_are_marked_until_they_are_updated(data, tmp_path, capsys):
+def test_runs_on_earlier_data_are_repeated(data, tmp_path, capsys):
     out = tmp_path / "out"
     choice = write_libsvm(data, X[:, 0])
     first = run_suite(out, choice, "dsgd").runs
     write_libsvm(data, 10 * X[:, 0])
-    mixed = run_suite(out, choice, "dsgd", "nids").runs
-    assert mixed["outdated"].tolist() == [CHANGED_DATA, ""]
-    assert "data that have changed" in capsys.readouterr().err
-    assert "a change of the data" in (out / "s" / "tables" / "gap.md").read_text()
-
-    assert "before you compare" in (out / "s" / "index.html").read_text()
-
-    (out / "s" / CHANGED_DATA_FILE).unlink()  # as in a folder of an earlier release
-    assert len(outdated_methods(out)) == 1
-
-    updated = run_suite(out, choice, "dsgd", "nids", update=True).runs
-    assert updated.index.tolist() == mixed.index.tolist()
+    updated = run_suite(out, choice, "dsgd", "nids").runs
+    assert "1 stored run is outdated by a change of the data" in capsys.readouterr().err
     assert "outdated" not in updated
     gap = first["objective_gap"].iloc[0]
     assert updated["objective_gap"].iloc[0] == pytest.approx(100 * gap, rel=1e-4)
     assert not (out / "s" / CHANGED_DATA_FILE).exists()
 
 
+def test_a_later_run_on_other_data_marks_the_earlier_ones_unless_they_are_accepted(data, tmp_path):
+    out = tmp_path / "out"
+    run_suite(out, write_libsvm(data, X[:, 0]), "dsgd")
+    with Store(out / "s") as store:  # dates count in seconds
+        (record,) = store.every()
+        made = record.made.model_copy(update={"date": "2020"})
+        store.save(record.model_copy(update={"made": made}))
+    choice = write_libsvm(data, 10 * X[:, 0])
+    run_suite(out, choice, "dsgd", "nids", accept_outdated=True)
+    assert outdated_methods(out) == []
+    (out / "s" / "accepted-changes.json").unlink()  # as in a folder of an earlier release
+    assert tb.load_results(out / "s").runs["outdated"].tolist() == ["the data have changed", ""]
+
+
 def test_the_mark_needs_no_data_and_ends_if_the_file_is_restored(data, tmp_path):
     out = tmp_path / "out"
     run_suite(out, write_npz(data, X[:, 0]), "dsgd")
     choice = write_npz(data, X[:, 1])
-    run_suite(out, choice, "dsgd")
-    table = (out / "s" / "tables" / "gap.md").read_text()
-    assert "Outdated" in table
-
+    run_suite(out, choice, "nids")  # another report in the same folder
     shutil.rmtree(data)
     tb.load_results(out / "s").to_report(tmp_path / "elsewhere")
-    assert (tmp_path / "elsewhere" / "tables" / "gap.md").read_text() == table
+    assert "a change of the data" in (tmp_path / "elsewhere" / "tables" / "gap.md").read_text()
 
     data.mkdir()
     np.savez_compressed(data / "set.npz", y=X[:, 0], x=X)  # other bytes, but the same samples
     run_suite(out, choice, "dsgd")
     assert outdated_methods(out) == []
+    assert not (out / "s" / "set-aside").exists()
 
 
 def test_samples_that_move_to_another_client_are_a_change(data, tmp_path):
     by_user = {"partition": {"name": "by_column", "column": "user"}}
-    for first, expected in ((20, []), (10, ["D-SGD"])):
+    for first, is_change in ((20, False), (10, True)):
         run_suite(tmp_path / "out", write_leaf(data, X[:, 0], first), "dsgd", problem=by_user)
-        assert outdated_methods(tmp_path / "out") == expected
+        assert (tmp_path / "out" / "s" / "set-aside").exists() == is_change

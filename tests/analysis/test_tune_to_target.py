@@ -91,6 +91,6 @@ def test_results_of_earlier_rules_stay_whole_and_marked_until_an_update(written,
     earlier = run({"tuning_version": EARLIER_RULES})
     assert json.loads((tmp_path / "t/suite.json").read_text())["rules"] == {"tuning_version": 1}
     assert set(outdated_runs(*open_report(tmp_path / "t")).faults) == earlier
-    assert run() == earlier
+    assert run(accept_outdated=True) == earlier
     assert run(update=True) != earlier
     assert outdated_runs(*open_report(tmp_path / "t")) is None

@@ -12,6 +12,7 @@ import torch
 import teleport_bench as tb
 from teleport_bench.benchmark.contests import notes_on, plan_contests
 from teleport_bench.benchmark.own_tasks import read_tasks
+from teleport_bench.record import Store
 
 OUT = Path("ranking")
 DIGITS = {"name": "classification", "model": "logistic", "data": "digits"}
@@ -86,7 +87,7 @@ def test_a_module_that_changes_in_place_gives_other_runs():
     assert run_ids().isdisjoint(before)
 
 
-def test_baselines_with_other_pretrained_weights_are_refused():
+def test_baselines_with_other_pretrained_weights_are_made_again():
     @tb.MODELS.register("from_file")
     def from_file(_input_shape, n_classes):
         base = torch.nn.Linear(64, 4).requires_grad_(False)
@@ -98,8 +99,14 @@ def test_baselines_with_other_pretrained_weights_are_refused():
         return scores(None, task(DIGITS | {"model": "from_file"}, "validation_accuracy_rows"))
 
     rank(0.1)
-    with pytest.raises(tb.UserError, match=r"other weights of model 'from_file'.*--rerun"):
-        rank(0.0)
+    rank(0.0)
+    (folder,) = Path().glob("*/baselines/*")
+    then, now = (
+        {record.made.code["weights"] for record in Store(each).every()}
+        for each in (folder / "set-aside" / "1", folder)
+    )
+    assert len(then) == len(now) == 1
+    assert then != now
 
 
 def test_the_data_of_all_tasks_are_checked_before_the_first_runs():

@@ -77,3 +77,10 @@ def test_for_other_committed_suites_the_error_says_where_the_records_are(bench, 
 def test_in_a_checkout_the_error_has_the_path(bench, out):
     assert str(ROOT / "results") in bench("report", "demo", "--out", out).err
     assert "Our records" not in bench("report", "versus/quick", "--out", out).err
+
+
+def test_a_check_of_a_folder_skips_the_suites_that_were_never_run(bench, tmp_path):
+    assert bench("report", "paper", "--check", "--out", tmp_path).code == 2
+    assert bench("run", "paper/table2", "--device", "cpu", "--out", tmp_path).code == 0
+    done = bench("report", "paper", "--check", "--out", tmp_path)
+    assert (done.code, done.out.count("byte for byte")) == (0, 1)

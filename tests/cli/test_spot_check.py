@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import shutil
+import signal
+import subprocess
 from pathlib import Path
 
 import numpy as np
 import pytest
+from systems import needs_posix
 from torch.backends.cpu import get_cpu_capability
 
 import teleport_bench as tb
 from teleport_bench import native
+from teleport_bench.cli import INTERRUPTED
 from teleport_bench.core import plugins
 from teleport_bench.execution.suites import forget_changes
 from teleport_bench.record import Store
@@ -170,6 +174,27 @@ def test_a_record_gets_its_own_instructions(folder, check):
     assert "Compared 12 of 12" in done.out
     assert "What differs from the records: build: changed (2 runs) " in done.out
     assert "instructions:" not in done.out
+
+
+@needs_posix
+@pytest.mark.skipif(get_cpu_capability() != "AVX512", reason="needs two sets of instructions")
+def test_sigterm_ends_the_second_process_and_removes_its_files(folder, check, monkeypatch):
+    edit(folder, lambda record: record.made.environment.update(instructions="AVX2"), n_runs=2)
+    started = []
+    communicate = subprocess.Popen.communicate
+
+    def signalled(process, *arguments, **options):
+        if str(process.args[-1]).endswith(".pickle"):
+            started.append(process)
+            assert signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
+            signal.raise_signal(signal.SIGTERM)
+        return communicate(process, *arguments, **options)
+
+    monkeypatch.setattr(subprocess.Popen, "communicate", signalled)
+    assert check().code == INTERRUPTED
+    (process,) = started
+    assert process.wait() == -signal.SIGKILL
+    assert not Path(process.args[-1]).parent.exists()
 
 
 def test_set_chooses_among_the_reports(folder, check, finished_tables, run):

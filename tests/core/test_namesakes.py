@@ -161,7 +161,8 @@ def test_a_folder_with_the_runs_of_the_other_one_is_refused_marked_and_updated(
     with now():
         refused = bench(*command)
         assert refused.code == 2
-        assert "in which the algorithm 'extra' was" in refused.err
+        assert "of the same name: the algorithm 'extra' was" in refused.err
+        assert bench(*command, "--accept-outdated").code == 2
         with pytest.warns(RuntimeWarning, match=r"suite\.json was run with"):
             tb.load_results("out/s")
         assert "of the same name: the algorithm 'extra' was" in capsys.readouterr().err

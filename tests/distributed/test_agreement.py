@@ -77,7 +77,7 @@ class Scaled(tb.Algorithm):
 @pytest.mark.parametrize(
     ("edited", "named"),
     [
-        ("scaled.py", "the code of the algorithm 'scaled'; the plugin scaled.py"),
+        ("scaled.py", "the code of the algorithm 'scaled'; scaled.py"),
         ("helper_of_nodes.py", "the module helper_of_nodes"),
         ("factor_of_nodes.py", "the module factor_of_nodes"),
         ("data_of_nodes.py", None),

@@ -11,6 +11,7 @@ from torch import nn
 from torch.optim import lr_scheduler
 
 import teleport_bench as tb
+from teleport_bench.core import plugins
 from teleport_bench.core.errors import UserError
 from teleport_bench.distributed.threads import Mailboxes
 
@@ -305,12 +306,94 @@ def test_a_restart_keeps_the_scheduler_and_the_unfrozen_parameters(name, togethe
     assert resumed == whole
 
 
-def test_a_scheduler_that_is_not_saved_is_reported(tmp_path):
-    options = {"passed": False, "checkpoints": tmp_path, "every": 3}
-    with pytest.warns(UserWarning, match="round 3 lacks the optimiser's scheduler"):
-        scheduled(Mailboxes(1).wire(0), "milestones", 7, **options)
-    with pytest.warns(UserWarning, match="round 6 lacks the optimiser's scheduler"):
-        scheduled(Mailboxes(1).wire(0), "milestones", 7, **options)
+def test_a_scheduler_that_would_not_be_saved_is_refused_before_the_first_round(tmp_path):
+    with pytest.raises(tb.UserError, match="has a scheduler, which would begin again"):
+        scheduled(Mailboxes(1).wire(0), "milestones", 7, passed=False, checkpoints=tmp_path)
+    module = Net()
+    node = tb.Node(
+        module, sgd(module.parameters()), wire=Mailboxes(1).wire(0), checkpoints=tmp_path
+    )
+    SCHEDULERS["milestones"](node.optimizer)
+    with pytest.raises(tb.UserError, match="make it before the node"):
+        node.step(lambda: loss_of(module, 0, 0))
+
+
+def test_a_checkpoint_without_its_scheduler_only_resumes_with_an_advanced_one(tmp_path):
+    def start(n_steps=None):
+        module = Net()
+        optimizer = torch.optim.SGD(module.parameters(), 0.1)
+        schedulers = [] if n_steps is None else [SCHEDULERS["function"](optimizer)]
+        for _ in range(n_steps or 0):
+            optimizer.step()
+            schedulers[0].step()
+        options = {"wire": Mailboxes(1).wire(0), "checkpoints": tmp_path, "every": 2}
+        return tb.Node(module, optimizer, scheduler=schedulers, **options)
+
+    node = start()
+    node.step(lambda: loss_of(node.module, 0, 0))
+    SCHEDULERS["function"](node.optimizer)
+    node.step(lambda: loss_of(node.module, 1, 0))
+    for n_steps in (None, 0):
+        with pytest.raises(tb.UserError, match="lacks the optimiser's scheduler"):
+            start(n_steps)
+    assert start(1).round == 2
+
+
+@pytest.mark.parametrize(
+    ("change", "named"),
+    [
+        ({}, None),
+        ({"foreach": False}, None),
+        ({"lr": 0.2}, r"lr of the optimiser \(0.1 then, 0.2 now\)"),
+        ({"weight_decay": 0.5}, "weight_decay of the optimiser"),
+        ({"kind": torch.optim.AdamW}, r"the optimiser \(Adam then, AdamW now\)"),
+        ({"gamma": 0.9}, "gamma of the scheduler"),
+    ],
+)
+def test_a_checkpoint_of_other_hyperparameters_is_refused(change, named, together, tmp_path):
+    def train(wire, kind=torch.optim.Adam, gamma=0.5, lr=0.1, **options):
+        module = Net()
+        optimizer = kind(module.parameters(), lr, **options)
+        scheduler = lr_scheduler.StepLR(optimizer, 1, gamma)
+        node = tb.Node(
+            module, optimizer, scheduler=scheduler, wire=wire, checkpoints=tmp_path, every=2
+        )
+        began = node.round
+        while node.round < 4:
+            node.step(lambda: loss_of(module, node.round, wire.rank))
+            scheduler.step()
+        node.close()
+        return began
+
+    def restart(wire):
+        if named is None:
+            return train(wire, **change)
+        with pytest.raises(tb.UserError, match=named):
+            train(wire, **change if wire.rank else {})
+        return train(wire)
+
+    assert together(train, 2) == [0, 0]
+    assert together(restart, 2) == [4, 4]
+
+
+def test_a_checkpoint_of_an_edited_method_is_refused_unless_accepted(tmp_path):
+    def start(comment, **options):
+        plugins.LOADED.clear()
+        (tmp_path / "mine.py").write_text(
+            "import teleport_bench as tb\n"
+            "@tb.ALGORITHMS.register('mine')\n"
+            f"class Mine(tb.ALGORITHMS['dsgd'].component): pass  # {comment}\n"
+        )
+        tb.load_plugin(tmp_path / "mine.py")
+        options |= {"wire": Mailboxes(1).wire(0), "checkpoints": tmp_path, "every": 1}
+        return tb.Node(Net(), algorithm="mine", lr=0.1, **options)
+
+    node = start("first")
+    node.step(lambda: loss_of(node.module, 0, 0))
+    assert start("first").round == 1
+    with pytest.raises(tb.UserError, match=r"mine\.py has been edited"):
+        start("second")
+    assert start("second", accept_outdated=True).round == 1
 
 
 def compare_with_ddp():

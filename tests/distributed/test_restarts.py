@@ -269,8 +269,8 @@ def test_a_launched_run_resumes_to_the_bit(launch, settings, form):
 @pytest.mark.parametrize(
     ("change", "named"),
     [
-        ({"size": 1}, "the number of processes (2 then, 1 now)"),
-        ({"form": "fused"}, "--form (simple then, fused now)"),
+        ({"size": 1}, "made on 2 real processes, not on 1 real process"),
+        ({"form": "fused"}, "not on 2 real processes with --form fused"),
     ],
 )
 def test_another_launch_says_what_differs_and_leaves_the_checkpoint(launch, change, named):

@@ -18,12 +18,11 @@ from teleport_bench import RunSpec, UserError
 from teleport_bench.cli.execute import stoppable
 from teleport_bench.engine import pacing
 from teleport_bench.engine.fleet import Fleet, Tick
-from teleport_bench.execution import fleets
+from teleport_bench.execution import fingerprints, fleets
 from teleport_bench.execution.fleets import execute_fleet
 from teleport_bench.execution.work_units import Setup, Unit, perform
 from teleport_bench.record import Store, checkpoint
 from teleport_bench.record.checkpoint import Checkpoint
-from teleport_bench.record.fingerprint import Fingerprint
 from teleport_bench.record.store import OWNER_FILE
 
 SETTINGS: dict[str, Any] = {"nodes": 5, "lr": 0.1, "rounds": 150, "momentum": 0.9}
@@ -211,10 +210,9 @@ def test_the_seconds_of_all_processes_are_counted(
         assert 2000 < record.made.seconds < 2100
 
 
-def test_a_checkpoint_of_other_code_is_ignored(
+def test_a_checkpoint_of_other_code_of_ours_resumes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The checkout may be dirty both times, with the same commit."""
     monkeypatch.setattr(checkpoint, "EVERY", 0)
     specs, device, rounds, said = SPECS, torch.device("cpu"), [0], list[str]()
 
@@ -227,7 +225,7 @@ def test_a_checkpoint_of_other_code_is_ignored(
             execute_fleet(specs, device, killed, False, tmp_path)
         with monkeypatch.context() as patch:
             for name, value in facts.items():
-                patch.setattr(fleets, name, lambda *_, value=value: value)
+                patch.setattr(fingerprints, name, lambda *_, value=value: value)
             rounds.clear()
             execute_fleet(
                 specs, device, lambda t: rounds.append(t.round), False, tmp_path, said.append
@@ -238,17 +236,14 @@ def test_a_checkpoint_of_other_code_is_ignored(
 
     code = fleets.code()
     assert first_round() == 64
-    assert first_round(code=dict(code)) == 64
+    assert first_round(code=code | {"sources": "0" * 12, "version": "99"}) == 64
     assert not said
-    assert first_round(code=code | {"sources": "0" * 12}) == 0
-    (note,) = said
-    assert "it differs in the code of teleport-bench" in note
 
 
 def test_a_checkpoint_depends_on_data_and_libraries(compiled: bool) -> None:
     digits = {"name": "classification", "model": "logistic", "data": "digits"}
     specs = [RunSpec(algorithm="dsgd", problem=digits, **SETTINGS)]
-    fingerprint = fleets.fingerprint_of(Fleet(specs, compiled=compiled))
+    fingerprint = fingerprints.fingerprint_of(Fleet(specs, compiled=compiled))
     assert len(fingerprint.run["the data"]) == 64
     assert ("the compiled C++" in fingerprint.platform) == compiled
 
@@ -279,7 +274,7 @@ def test_other_hardware_resumes_with_a_note(compiled, tmp_path, monkeypatch):
     first_round_of(tmp_path / "whole")
     first_round_of(tmp_path, Unit(UNIT.specs, Setup(compiled=compiled)), stopped_after=66)
     machine = fleets.environment(torch.device("cpu")) | {"processor": "another"}
-    monkeypatch.setattr(fleets, "environment", lambda _: machine)
+    monkeypatch.setattr(fingerprints, "environment", lambda _: machine)
     said = []
     assert first_round_of(tmp_path, said=said) == 64
     (note,) = said
@@ -293,23 +288,22 @@ def test_other_hardware_resumes_with_a_note(compiled, tmp_path, monkeypatch):
 
 @pytest.mark.usefixtures("always")
 def test_the_checkpoint_of_another_run_outlives_this_one(tmp_path, monkeypatch):
-    def with_plugin(version):
-        loaded = Fingerprint({"the plugin mine.py": version * 64})
-        monkeypatch.setattr(fleets, "loaded", lambda: loaded)
+    def with_data(version):
+        monkeypatch.setattr(fingerprints, "version_of_data", lambda _: version * 64)
 
     store, said = Store(tmp_path), []
-    with_plugin("a")
+    with_data("a")
     first_round_of(tmp_path, stopped_after=66)
     (path,) = store.checkpoints.glob("*/*.pt")
     content = path.read_bytes()
-    with_plugin("b")
+    with_data("b")
     assert first_round_of(tmp_path, said=said, stopped_after=130) == 0
-    assert "it differs in the plugin mine.py, and is kept" in said[0]
+    assert "it is outdated (the data have changed), and is kept" in said[0]
     assert first_round_of(tmp_path) == 128
     assert store.clear_checkpoints() == [path]
     assert path.read_bytes() == content
 
-    with_plugin("a")
+    with_data("a")
     shutil.rmtree(store.runs)
     store.discard_checkpoints({SPECS[0].id})  # the other run still needs it
     assert first_round_of(tmp_path, stopped_after=66) == 64

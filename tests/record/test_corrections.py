@@ -63,7 +63,8 @@ def test_affected_runs_are_marked_everywhere_until_they_are_updated(bench, tmp_p
     assert "outdated" not in bench(*command).err.replace(str(tmp_path), "")
     make_earlier(folder)
 
-    done = bench(*command)
+    assert bench(*command).code == 2
+    done = bench(*command, "--accept-outdated")
     assert (done.code, "4 runs, 0 of them new" in done.err) == (0, True)
     assert "Results of stopped are outdated" in done.err
     assert "(2) were made by earlier rules, by which a target could count as reached" in done.err
@@ -88,8 +89,9 @@ def test_an_earlier_search_keeps_its_candidates_until_it_is_updated(bench, tmp_p
     def searched():
         return [*json.loads((tmp_path / "s" / "search.json").read_text())[0]["scores"]]
 
-    for command in ("report", "run"):
-        done = bench(command, tmp_path / "s.toml", "--out", tmp_path)
+    assert bench("run", tmp_path / "s.toml", "--out", tmp_path).code == 2
+    for command in (["report"], ["run", "--accept-outdated"]):
+        done = bench(*command, tmp_path / "s.toml", "--out", tmp_path)
         assert "the search for k ended with a power of two" in done.err
         assert searched() == ["1", "2", "4"]
     assert "0 of them new" in done.err

@@ -63,7 +63,7 @@ def test_runs_of_an_earlier_release_are_reported_and_not_repeated(
 ) -> None:
     before = written(earlier)
     suite = (EARLIER / "earlier.toml", "--out", earlier.parent)
-    done = bench("run", *suite, "--device", "cpu", "--compile", "off")
+    done = bench("run", *suite, "--device", "cpu", "--compile", "off", "--accept-outdated")
     assert done.code == 0, done.err
     assert f"6 runs, {6 - len(before)} of them new" in done.err
     assert Store(earlier).read().keys() >= before.keys()
@@ -113,7 +113,7 @@ algorithm = "dsgd"
         return text in (out / "q" / "index.html").read_text()
 
     assert rule()
-    assert "0 of them new" in bench("run", suite, "--out", out).err
+    assert "0 of them new" in bench("run", suite, "--out", out, "--accept-outdated").err
     assert rule()
     assert bench("run", suite, "--out", out, "--rerun").code == 0
     assert not rule()

@@ -3,7 +3,6 @@
 import os
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import numpy as np
@@ -102,33 +101,3 @@ def test_sources_are_identified_by_their_content(tmp_path):
     names = {path.name for path in provenance._source_files()}
     assert {"fleet.py", "rounds.cpp", "mixing.hpp", "cpu_mix.cpp", "ops.py"} <= names
     assert provenance.code()["sources"] == provenance._digest(provenance._source_files())[:12]
-
-
-def test_code_from_outside_is_identified_by_its_content(tmp_path, monkeypatch):
-    before = provenance.loaded()
-    (tmp_path / "helper_of_a_test.py").write_text("x = 1\n")
-    monkeypatch.syspath_prepend(tmp_path)
-    __import__("helper_of_a_test")
-    assert provenance.loaded() != before
-    del sys.modules["helper_of_a_test"]
-    assert provenance.loaded() == before
-
-
-@pytest.mark.parametrize(
-    ("name", "file", "counts"),
-    [
-        ("cuda_utils", "cuda_utils.cpython-311-x86_64-linux-gnu.so", False),
-        ("__triton_launcher", "__triton_launcher.so", False),
-        ("torch._inductor.runtime.compile_tasks.c", f"c{'a2z' * 17}.py", False),
-        ("kernel", f"c{'a2z' * 17}.main.so", False),
-        ("cuda_utils", "cuda_utils.py", True),
-    ],
-)
-def test_modules_that_compilers_build_are_not_code_of_the_user(
-    name, file, counts, tmp_path, monkeypatch
-):
-    before = provenance.loaded()
-    module = type(sys)(name)
-    module.__file__ = str(tmp_path / file)
-    monkeypatch.setitem(sys.modules, name, module)
-    assert (provenance.loaded() != before) == counts

@@ -38,12 +38,16 @@ def test_a_run_uses_and_records_the_present_weights(suite, tmp_path):
     assert first.curves == again.curves != changed.curves
 
 
-def test_a_suite_warns_about_results_of_other_weights(suite, tmp_path, capsys):
-    def warns(**options):
-        tb.run_suite(suite, tmp_path, progress=False, **options)
-        return "other weights of model 'from_file' made 1 of the runs" in capsys.readouterr().err
+def test_a_suite_repeats_the_runs_of_other_weights(suite, tmp_path, capsys):
+    def run():
+        runs = tb.run_suite(suite, tmp_path, progress=False).runs
+        return runs["objective"].item(), "a change of the weights" in capsys.readouterr().err
 
     save(tmp_path, 0.1)
-    assert [warns(), warns()] == [False, False]
+    first, _ = run()
+    assert run() == (first, False)
     save(tmp_path, 0.0)
-    assert [warns(), warns(rerun=True)] == [True, False]
+    changed, is_said = run()
+    assert is_said
+    assert changed != first
+    assert run() == (changed, False)

@@ -179,8 +179,8 @@ def test_outdated_results_of_a_suite_with_a_file_stay_until_an_update_replaces_t
         assert [*Path("results").rglob(SUITE_FILE)] == [Path("results/s", SUITE_FILE)]
         return tb.load_results("results/s").runs["rounds"].item(), "outdated" in outcome.err
 
-    monkeypatch.setattr("teleport_bench.analysis.outdated.faults_of", faults_of)
-    assert run() == (1, True)
+    monkeypatch.setattr("teleport_bench.record.validity.faults_of", faults_of)
+    assert run("--accept-outdated") == (1, True)
     assert run("--update") == (Suite.load("s.toml").planned()[0].spec.rounds, False)
 
 

@@ -26,7 +26,7 @@ def finished(kept, name="short"):
         command(*words)
     for word in ("report", "export"):
         command(word, f"{name}.toml", "--out", "out")
-    command("run", f"{name}.toml", "--out", "out", "--device", "cpu", new=0)
+    command("run", f"{name}.toml", "--out", "out", "--device", "cpu", "--accept-outdated", new=0)
     return found | {"reported again": content(folder), "merged": content(merged)}
 
 
@@ -289,5 +289,5 @@ def early_folder(kept):
     command("export", suite, "--out", "out")
     for words in (("status", folder), ("compare", folder, folder), ("merge", "merged", folder)):
         command(*words)
-    command("run", suite, "--out", "out", "--device", "cpu", new=0)
+    command("run", suite, "--out", "out", "--device", "cpu", "--accept-outdated", new=0)
     return {"missing": missing, "merged": dict.fromkeys(sorted(ids_in(Path("merged"))), True)}

@@ -1,0 +1,159 @@
+"""Decides before any training what happens to the outdated runs of a suite."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from teleport_bench.analysis.outdated import (
+    ExecutionOf,
+    Outdated,
+    note_changed_data,
+    outdated_records,
+    outdated_runs,
+)
+from teleport_bench.analysis.tune import tuned_runs, tuning_runs
+from teleport_bench.core.errors import UserError, counted, first_few
+from teleport_bench.execution.set_aside import set_aside
+from teleport_bench.record import Records, Store
+from teleport_bench.record.validity import Kind, Reason
+from teleport_bench.suite.suite import Suite
+
+
+@dataclass(frozen=True)
+class Review:
+    """What is to be done about the stored runs of a suite."""
+
+    outdated: Outdated | None = None
+    """The runs of the suite that are outdated."""
+    replaced: Mapping[str, list[Reason]] = field(default_factory=dict)
+    """The reasons against each record that is to be set aside, by its stored id."""
+    accepted: frozenset[str] = frozenset()
+    """The changes that the user has just accepted."""
+    must_ask: bool = False
+    """Whether nothing may be trained before the user has decided."""
+
+    @property
+    def changes_folder(self) -> bool:
+        """Whether there is anything to write."""
+        return bool(self.replaced or self.accepted)
+
+    @property
+    def summary(self) -> str:
+        """Say how many runs are replaced, and why."""
+        causes = {reason.cause for reasons in self.replaced.values() for reason in reasons}
+        verb = "is" if len(self.replaced) == 1 else "are"
+        n_runs = counted(len(self.replaced), "stored run")
+        return f"{n_runs} {verb} outdated by {' and '.join(sorted(causes))}"
+
+
+def review(
+    suite: Suite,
+    records: Records,
+    *,
+    update: bool = False,
+    accept_outdated: bool = False,
+    execution_of: ExecutionOf | None = None,
+) -> Review:
+    """Judge the stored runs of a suite. This reads its data, and writes nothing.
+
+    Args:
+        suite: The suite.
+        records: All records of its folder, in which changes of the data are noted.
+        update: Whether to also replace the runs that the user has not outdated.
+        accept_outdated: Whether to keep the runs that an edit or an upgrade has outdated.
+        execution_of: Says how each reported run is to be executed, if that matters.
+
+    Raises:
+        UserError: If both `update` and `accept_outdated` are given.
+    """
+    if update and accept_outdated:
+        raise UserError(
+            "--update repeats the outdated runs, and --accept-outdated keeps them: remove one"
+        )
+    note_changed_data(suite, records)
+    outdated = outdated_runs(suite, records, execution_of)
+    candidates = _candidates(suite, records, outdated)
+    if update:
+        return Review(outdated, candidates)
+    asking = [Kind.NAMESAKE] if accept_outdated else [Kind.NAMESAKE, Kind.UPGRADE]
+    if outdated and outdated.of_kind(*asking):
+        return Review(outdated, must_ask=True)
+    repeated = [Kind.EXECUTION] if accept_outdated else [Kind.EXECUTION, Kind.EDIT]
+    replaced = {
+        key: reasons
+        for key, reasons in candidates.items()
+        if any(reason.kind in repeated for reason in reasons)
+    }
+    changes = {r.change for reasons in candidates.values() for r in reasons if r.change}
+    return Review(outdated, replaced, frozenset(changes if accept_outdated else ()))
+
+
+def carry_out(decided: Review, store: Store, records: Records, note: Callable[[str], None]) -> None:
+    """Act on a review of the records in a folder's combined file, which nobody else is writing.
+
+    Raises:
+        UserError: If the user has to decide first.
+    """
+    if decided.must_ask:
+        store.keep_changes(records)
+        raise ask_user(decided, store)
+    if decided.accepted:
+        records.accepted |= decided.accepted
+        records.derived.clear()
+        if decided.outdated:
+            for run_id in decided.outdated.faults:
+                records.changed_data.pop(run_id, None)
+        note(f"accepted {counted(len(decided.accepted), 'change')}: the stored runs stay valid")
+    if decided.replaced:
+        target = set_aside(store, records, decided.replaced.keys())
+        note(f"{decided.summary}: set aside in {target}, and made again")
+    store.keep_changes(records)
+
+
+def ask_user(decided: Review, store: Store) -> UserError:
+    """Return the error that says why the runs of a review cannot be used, and what to do."""
+    outdated = decided.outdated
+    assert outdated
+    remedy = "keep them as they are with --accept-outdated (accept_outdated=True)"
+    if outdated.of_kind(Kind.NAMESAKE):
+        remedy = "load the same plugins as then, or choose another folder with --out"
+    return UserError(
+        "\n".join(
+            [
+                f"{store.folder} has {counted(len(outdated.faults), 'outdated run')} "
+                f"({first_few(outdated.methods)}), so nothing was trained.",
+                *outdated.reasons,
+                f"Repeat them with --update (in Python update=True), or {remedy}.",
+            ]
+        )
+    )
+
+
+def _candidates(
+    suite: Suite, records: Records, outdated: Outdated | None
+) -> dict[str, list[Reason]]:
+    """Return the reasons against each record that the suite uses or may come to use."""
+    trials = tuning_runs(suite, records)
+    is_searching = bool(trials) and (
+        outdated is not None or not all(records.has_result(run.id) for run in trials)
+    )
+    if not (outdated or is_searching):
+        return {}
+    used = {records.stored_id(run.id) for run in (*trials, *tuned_runs(suite, records))}
+    # A search may choose any settings, but leaves the runs of other methods and sizes alone.
+    searched = {_method_of(dict(run.spec)) for run in suite.tuning} if is_searching else set()
+    candidates = {
+        key: reasons
+        for key, reasons in outdated_records(suite, records).items()
+        if key in used or _method_of(records[key].spec) in searched
+    }
+    if outdated:
+        for run_id in outdated.of_kind(Kind.EXECUTION):
+            candidates[records.stored_id(run_id) or run_id] = outdated.faults[run_id]
+    return candidates
+
+
+def _method_of(settings: Mapping[str, Any]) -> tuple[str, int]:
+    return settings["algorithm"]["name"], settings["nodes"]

@@ -1,0 +1,242 @@
+"""Decides whether a stored result still answers the question that is asked now.
+
+Records and checkpoints are judged by `reasons_against`, and a kept model shares its record's fate.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+import sys
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from teleport_bench.core.errors import counted
+from teleport_bench.core.registry import used_versions
+from teleport_bench.record.checkpoint import EVERY
+from teleport_bench.record.corrections import faults_of
+from teleport_bench.record.own_components import describe_module, namesakes_in, own_modules
+from teleport_bench.record.schema import Made, RealNetwork, Record
+from teleport_bench.spec.run import RunSpec
+
+CHECKSUMS = ("sha256", "clients_sha256")
+"""The keys in a record's description of its data that depend on their content."""
+
+NO_WEIGHTS = "none"  # the version of the weights of a model that is known to load none
+HASH = re.compile("[0-9a-f]{64}")  # the version of a file; an installed package has a number
+
+
+class Kind(enum.Enum):
+    """Who has outdated a result, which decides what happens to it."""
+
+    EDIT = enum.auto()
+    """The user has edited code, data or weights. The run is repeated."""
+    EXECUTION = enum.auto()
+    """It was simulated and is asked of real nodes, or the like. The run is repeated."""
+    UPGRADE = enum.auto()
+    """We have corrected a fault, or Python or an installed plugin is another. The user is asked."""
+    NAMESAKE = enum.auto()
+    """A name stands for another component, as when a plugin was forgotten. The user is asked."""
+
+    @property
+    def is_acceptable(self) -> bool:
+        """Whether the user may take such a result as it is."""
+        return self in (Kind.EDIT, Kind.UPGRADE)
+
+
+class Reason(NamedTuple):
+    """Why a stored result is outdated."""
+
+    kind: Kind
+    """Who has outdated it."""
+    text: str
+    """The reason as a clause: "mine.py has been edited"."""
+    cause: str
+    """The reason after the word "by": "an edit of mine.py"."""
+    how_made: str
+    """The reason after "The runs were made": "with another version of mine.py"."""
+    change: str | None = None
+    """Names both versions of what has changed, if the user may accept them as equal."""
+
+    @classmethod
+    def of_correction(cls, fault: str) -> Reason:
+        """Return the reason for what earlier code of this package did wrong."""
+        return cls(Kind.UPGRADE, fault, "a later correction", f"by earlier rules, by which {fault}")
+
+
+class Inputs(NamedTuple):
+    """The versions of what a run reads besides code. Each is "" if it is not known."""
+
+    data: str = ""
+    """The checksums of the data, joined by spaces."""
+    weights: str = ""
+    """A digest of the frozen or pretrained weights that the model loads."""
+
+    @classmethod
+    def of(cls, record: Record) -> Inputs:
+        """Return those that a run has read."""
+        return cls(version_of_data(record.problem), record.made.code.get("weights", ""))
+
+
+class Execution(NamedTuple):
+    """How a run is executed, which decides its measured times and bytes."""
+
+    processes: int = 0
+    """The number of real processes; 0 in the simulator."""
+    form: str = "simple"
+    """How models move between real nodes."""
+
+    @classmethod
+    def of(cls, record: Record) -> Execution:
+        """Return how a run was executed."""
+        network = record.made.network
+        return cls(network.processes, network.form) if network else cls()
+
+    def __str__(self) -> str:
+        form = " with --form fused" if self.form == "fused" else ""
+        if not self.processes:
+            return "in the simulator"
+        return f"on {counted(self.processes, 'real process')}{form}"
+
+
+SIMULATED = Execution()
+
+
+class Question(NamedTuple):
+    """A run as it is asked now. Its code is that which this process has loaded."""
+
+    run_id: str
+    """Its id today. Some corrections changed the ids of the runs that they affect."""
+    inputs: Inputs = Inputs()
+    """Its data and weights."""
+    execution: Execution | None = None
+    """How it is to be executed; None if that does not matter."""
+    planned_on: Mapping[str, Any] | None = None
+    """The network on which a suite has turned its budget into rounds, if any."""
+    network: Mapping[str, Any] | None = None
+    """The network that its suite gives it, whether or not it has a budget."""
+    accepted: Collection[str] = ()
+    """The `Reason.change`s of which the user has said that they do not matter."""
+    modules: Mapping[str, str] | None = None
+    """The versions of its code, if they are found otherwise than by `own_modules`."""
+
+
+def reasons_against(record: Record, question: Question) -> list[Reason]:
+    """Say why a stored run does not answer a question. What its record does not tell is no reason.
+
+    Args:
+        record: The record. That of a checkpoint has the status "interrupted", and no curves.
+        question: The run as it is asked now.
+
+    Returns:
+        The reasons; none if the run is valid, or if it has failed and so has no result.
+    """
+    if record.status == "failed":
+        return []
+    faults = faults_of(record, question.run_id, question.planned_on, question.network)
+    reasons = [*map(Reason.of_correction, faults)]
+    if namesakes := namesakes_in(record):
+        cause = "another component of the same name"
+        reasons += [
+            Reason(Kind.NAMESAKE, text, cause, f"with {cause}: {text}") for text in namesakes
+        ]
+    else:
+        reasons += _changes_of_code(record, question.modules)
+    reasons += changes_of_inputs(Inputs.of(record), question.inputs).values()
+    if question.execution not in (None, then := Execution.of(record)):
+        how_made = f"{then}, not {question.execution}"
+        texts = f"it was made {how_made}", "another way of execution", how_made
+        reasons.append(Reason(Kind.EXECUTION, *texts))
+    return [reason for reason in dict.fromkeys(reasons) if reason.change not in question.accepted]
+
+
+def unfinished_record(
+    spec: RunSpec, making: Mapping[str, Any], problem: Any, fleet: Mapping[str, int]
+) -> Record:
+    """Turn what a checkpoint says of a run into a record, so that it can be judged like one.
+
+    Args:
+        spec: The run.
+        making: The user's "code" as in a record, the number of our "corrections", the version of
+            "python", and if they are known the "weights", "engine", "processes" and "form".
+        problem: Facts about its problem and its data.
+        fleet: The numbers of "runs" and "rows" that were trained together.
+    """
+    network = None
+    if processes := making.get("processes"):
+        network = RealNetwork(processes=processes, form=making["form"], seconds=0.0, bytes_sent=0)
+    code = {"corrections": making["corrections"], "weights": making.get("weights", "")}
+    machine: Any = {"python": making["python"]}
+    made = Made.model_construct(
+        date="",
+        seconds=EVERY,  # at least
+        fleet=dict(fleet),
+        engine=making.get("engine"),
+        network=network,
+        phases={},
+        environment=machine,
+        code=making["code"] | code,
+    )
+    settings = spec.model_dump(mode="json")
+    return Record.model_construct(
+        id=spec.id, status="interrupted", spec=settings, problem=problem, made=made
+    )
+
+
+def changes_of_inputs(then: Inputs, now: Inputs) -> dict[str, Reason]:
+    """Compare data and weights as far as both sides know them; by the version that is outdated."""
+    reasons = {}
+    # Earlier records have fewer checksums.
+    if any(a != b for a, b in zip(then.data.split(), now.data.split(), strict=False)):
+        texts = "the data have changed", "a change of the data", "on data that have changed since"
+        reasons[then.data] = Reason(Kind.EDIT, *texts, _change("data", then.data, now.data))
+    if then.weights and now.weights not in ("", then.weights):
+        texts = "the model's weights have changed", "a change of the weights", "with other weights"
+        change = _change("weights", then.weights, now.weights)
+        reasons[then.weights] = Reason(Kind.EDIT, *texts, change)
+    return reasons
+
+
+def version_of_data(description: Mapping[str, Any]) -> str:
+    """Join the checksums of the data in a problem's description; "" if it has none."""
+    data = description.get("data")
+    if not isinstance(data, Mapping):
+        return ""
+    return " ".join(str(data[key]) for key in CHECKSUMS if key in data)
+
+
+def _changes_of_code(record: Record, modules: Mapping[str, str] | None) -> Iterator[Reason]:
+    """Compare the plugins of a run, and the user's modules that they import, with today's."""
+    code = record.made.code
+    # An empty "own" means that a string in the settings only happens to be a plugin's name.
+    if code.get("own") == []:
+        return
+    if then := code.get("plugins"):
+        now = used_versions(record.spec)
+        gone = " ".join(sorted(then[name] for name in then.keys() - now.keys()))
+        for name, version in now.items():
+            # a file that was only renamed has the same version
+            if version not in then.values() and (earlier := then.get(name, gone)):
+                yield _change_of_code(record, name, earlier, version)
+    if then := code.get("modules"):
+        for name, version in (modules or own_modules(record.spec)).items():
+            if then.get(name, version) != version:
+                yield _change_of_code(record, describe_module(name), then[name], version)
+
+
+def _change_of_code(record: Record, name: str, then: str, now: str) -> Reason:
+    """Return the reason for another version of a plugin, a module or a script's component."""
+    python = str(record.made.environment.get("python", ""))
+    is_same_python = not python or python.startswith("{}.{}.".format(*sys.version_info))
+    how_made, change = f"with another version of {name}", _change(name, then, now)
+    if not HASH.fullmatch(now):
+        text = f"another version of {name} is installed"
+        return Reason(Kind.UPGRADE, text, f"an upgrade of {name}", how_made, change)
+    if name.endswith("'") and not is_same_python:  # a script's component is hashed as bytecode
+        text = f"the {name} cannot be compared with that of Python {python}"
+        return Reason(Kind.UPGRADE, text, "an upgrade of Python", f"with Python {python}", change)
+    return Reason(Kind.EDIT, f"{name} has been edited", f"an edit of {name}", how_made, change)
+
+
+def _change(name: str, *versions: str) -> str:
+    return f"{name}: {' = '.join(sorted(versions))}"
