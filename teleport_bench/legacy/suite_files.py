@@ -40,6 +40,7 @@ def _rules_of_format_1(content: Mapping[str, Any]) -> dict[str, Any]:
         "counts_idle_nodes": content.get("lengths") is None,
         "adds_named_latency": True,
         "guesses_spaces": "spaces" not in content,
+        "excludes_resolved": True,
         # A suite that was stored without tuning has no choices to keep.
         "tie_tolerance": float(content.get("tie_tolerance", 0.0 if has_tuned else TIE_TOLERANCE)),
     }

@@ -33,12 +33,8 @@ from teleport_bench.spec.lengths import (
 )
 from teleport_bench.spec.run import RunSpec, canonical, flatten, is_plain_lr
 from teleport_bench.spec.settings import ALL_NODES, MAX_SEED, has_all_active
-from teleport_bench.suite.exclusions import (
-    Exclusion,
-    excludes_run,
-    excludes_settings,
-    read_exclusions,
-)
+from teleport_bench.suite import earlier_exclusions
+from teleport_bench.suite.exclusions import Exclusions, as_planned, as_written
 from teleport_bench.suite.keys import SuiteSpec, set_nested
 from teleport_bench.suite.labels import Namesake, distinguishing_keys, extended_label
 from teleport_bench.suite.method_checks import check_algorithm, check_tuned_key, note_replaced
@@ -81,7 +77,7 @@ class MethodRuns:
         index: int,
         mistakes: Mistakes,
         plan: SuitePlan,
-        shared_exclusions: Sequence[Exclusion] = (),
+        shared_exclusions: Exclusions,
     ) -> None:
         self.suite = suite
         self.mistakes = mistakes
@@ -93,8 +89,10 @@ class MethodRuns:
         self.place = self.specs.place
         self.removed = self.specs.removed
         self.grid = self.specs.grid
-        self.own_exclusions = read_exclusions(self.method.grid, self.place, mistakes)
-        self._exclusions = [*shared_exclusions, *self.own_exclusions]
+        self.own_exclusions = Exclusions(self.method.grid, self.place, mistakes)
+        self._exclusions = [
+            each for each in (shared_exclusions, self.own_exclusions) if each.entries
+        ]
         self.runs: list[PlannedRun] = []
         self._points: list[Point] = []  # of `runs`
         self._topology_of_run: dict[str, str] = {}  # as first written, if the algorithm ignores it
@@ -144,15 +142,31 @@ class MethodRuns:
 
     def _add_run_at(self, point: Point) -> None:
         """Plan the run at a grid point, unless it is excluded or repeats one for another graph."""
-        if self._exclusions:
-            # First as written, since an excluded point need not be a valid run.
-            with contextlib.suppress(PointError):  # which `_run_at` reports with its line
-                if excludes_settings(self._exclusions, self.grid.settings_at(point)):
-                    return
+        # First as written, since an excluded point need not be a valid run.
+        if self._is_excluded(point):
+            return
         run = _with_own_search(self._run_at(point))
-        if not (excludes_run(self._exclusions, run) or self._only_has_other_graph(run, point)):
+        if not (self._is_excluded(point, run) or self._only_has_other_graph(run, point)):
             self.runs.append(run)
             self._points.append(point)
+
+    def _is_excluded(self, point: Point, run: PlannedRun | None = None) -> bool:
+        """Tell whether `exclude` names a point. Its run also knows the defaults of all options."""
+        if not self._exclusions:
+            return False
+        try:
+            settings = self.grid.settings_at(point)
+        except PointError:  # which `_run_at` reports with its line
+            return False
+        forms = [*as_written(settings), *([as_planned(run)] if run else [])]
+        tuned = [*self.space.keys, *(["active"] if self.method.search else [])]
+        matches = [each.match(forms, tuned) for each in self._exclusions]  # each notes its own
+        if not self._plan.rules.excludes_resolved:
+            return any(matches)
+        entries = [entry for each in self._exclusions for entry in each.entries]
+        if run:
+            return earlier_exclusions.excluded_run(entries, run)
+        return earlier_exclusions.excluded_settings(entries, settings)
 
     def _only_has_other_graph(self, run: PlannedRun, point: Point) -> bool:
         """Tell whether a method with its own graph has this run already, for another topology."""

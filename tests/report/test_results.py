@@ -72,8 +72,8 @@ def test_simulated_costs_are_table_values_for_finished_runs(hand):
     rows = rows_of(files["tables/t.md"].decode())
     assert rows[2] == ["D-SGD", "diverged (1 of 2)", "40"]
     assert rows[7] == ["D-SGD", "diverged (1 of 2)", "48"]
-    assert rows[3] == ["TELEPORTATION, k=1", "40", "40 ± 0"]
-    assert rows[8] == ["TELEPORTATION, k=1", "8 ± 0", "8 ± 0"]
+    assert rows[3] == ["TELEPORTATION, k=1", "40", "40"]
+    assert rows[8] == ["TELEPORTATION, k=1", "8", "8"]
 
 
 @pytest.mark.parametrize("status", ["failed", None])

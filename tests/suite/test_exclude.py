@@ -1,4 +1,6 @@
-"""`exclude` leaves out exactly the runs that the same filter selects as a `where`."""
+"""`exclude` leaves out the points that it names, and nothing else."""
+
+import json
 
 import pytest
 
@@ -91,7 +93,7 @@ def test_budgets_match_as_written_and_networks_by_their_key():
         ({"lr": 0.1}, r"\[tune\] chooses lr, so exclude cannot name it"),
         ("nodes", "exclude needs tables of settings, as in"),
         ({}, "exclude needs tables of settings"),
-        ({"nodes": [[4]]}, "expected a string, a number"),
+        ({"nodes": [{"n": 4}]}, "expected a string, a number"),
         ({"nodes": [4, 8]}, "exclude leaves this method no run"),
     ],
     ids=str,
@@ -118,3 +120,93 @@ def test_all_reduce_runs_once_for_all_graphs_and_needs_no_line(graphs):
     both = suite(graphs | {"nodes": [4], "seed": [0, 1]}, [METHODS[0], {"algorithm": "allreduce"}])
     assert [run.label for run in both.planned()] == 4 * ["D-SGD"] + 2 * ["All-reduce SGD"]
     assert not both.notes()
+
+
+DSGD, ALL_REDUCE = {"algorithm": "dsgd"}, {"algorithm": "allreduce"}
+OURS = {"algorithm": "teleportation", "active": 4, "label": "Ours"}
+
+
+def left(planned):
+    return [(run.spec.algorithm["name"], run.spec.nodes) for run in planned.planned()]
+
+
+@pytest.mark.parametrize("graph", ["complete", "ring"])
+def test_a_graph_does_not_remove_a_method_that_has_none(graph):
+    grid = {"nodes": [4, 8], "exclude": [{"nodes": 8, "topology": graph}]}
+    graphs = {"topology": ["ring", "complete"]}
+    for planned in (
+        suite(grid | graphs, [DSGD, ALL_REDUCE]),
+        suite(grid, [DSGD | {"grid": graphs}, ALL_REDUCE]),
+    ):
+        assert left(planned) == [("dsgd", 4)] * 2 + [
+            ("dsgd", 8),
+            ("allreduce", 4),
+            ("allreduce", 8),
+        ]
+
+
+def test_k_does_not_remove_a_method_without_active_nodes():
+    grid = {"nodes": [4, 8], "exclude": [{"nodes": 4, "active": 4}]}
+    assert left(suite(grid, [DSGD, OURS])) == [("dsgd", 4), ("dsgd", 8), ("teleportation", 8)]
+
+
+def test_rounds_do_not_remove_a_budget_that_pays_for_as_many():
+    grid = {"nodes": [4], "rounds": [5, "20 gradients"], "exclude": [{"rounds": 5}]}
+    (run,) = suite(grid, [DSGD]).planned()
+    assert (run.written["rounds"], run.spec.rounds) == ("20 gradients", 5)
+
+
+@pytest.mark.parametrize("method", [ALL_REDUCE, OURS])
+@pytest.mark.parametrize("default", [{}, {"weight_decay": 0}, {"problem.sigma2": 1}], ids=str)
+@pytest.mark.parametrize("key", ["message_loss", "loss"])
+def test_an_entry_may_mix_names_renamed_settings_and_defaults(method, default, key):
+    entry = {"algorithm": method["algorithm"], key: 0.2} | default
+    planned = suite({"nodes": [8], "message_loss": [0, 0.2], "exclude": [entry]}, [DSGD, method])
+    assert [run.spec.message_loss for run in planned.planned()] == [0, 0.2, 0]
+
+
+@pytest.mark.parametrize("value", [[32, 32], [[32, 32]], [[32, 32], [8]]], ids=str)
+def test_a_setting_that_is_a_list_can_be_named(value):
+    key = "problem.model.hidden"
+    run = RUN | {
+        "nodes": 4,
+        "problem": {"name": "classification", "model": "mlp", "data": "digits"},
+    }
+    planned = suite({key: [[32], [32, 32]], "exclude": [{key: value}]}, [DSGD], run=run)
+    assert [run.settings[key] for run in planned.planned()] == ["[32]"]
+    assert len(planned.notes()) == ([8] in value)
+
+
+def test_a_misspelt_value_in_a_list_is_named():
+    grid = {"nodes": [4], "topology": ["ring", "star", "exponential"]}
+    (note,) = suite(grid | {"exclude": [{"topology": ["star", "exponental"]}]}, [DSGD]).notes()
+    assert "no run has topology = 'exponental'" in note
+
+
+def test_an_empty_list_leaves_out_nothing():
+    grid = {"nodes": [4], "exclude": []}
+    assert left(suite(grid, [DSGD | {"grid": {"exclude": []}}])) == [("dsgd", 4)]
+
+
+def test_thousands_of_entries_leave_the_rest_and_few_notes():
+    entries = [{"seed": seed} for seed in range(1, 6500, 2)]
+    planned = suite({"nodes": [4], "seed": [*range(200)], "exclude": entries}, [DSGD])
+    assert [run.spec.seed for run in planned.planned()] == [*range(0, 200, 2)]
+    assert "3140 further values without effect" in planned.notes()[-1]
+
+
+@pytest.mark.parametrize(
+    ("entry", "then"),
+    [
+        ({"nodes": 4, "active": 4}, [("dsgd", 8), ("teleportation", 8)]),
+        (
+            {"algorithm": "teleportation", "message_loss": 0.2, "nodes": 4},
+            [("dsgd", 4), ("dsgd", 8), ("teleportation", 4), ("teleportation", 8)],
+        ),
+    ],
+)
+def test_a_suite_that_0_7_0_stored_keeps_its_runs(entry, then):
+    today = suite({"nodes": [4, 8], "message_loss": [0.2], "exclude": [entry]}, [DSGD, OURS])
+    stored = from_json(json.dumps({"name": "s", "suite": today.source}))
+    assert left(stored) == left(from_json(to_json(stored))) == then
+    assert left(today) == left(from_json(to_json(today))) != then
