@@ -55,15 +55,19 @@ def parse_heading(text: str, name: str, units: Mapping[str, float]) -> Heading |
     return Heading(unit, n_names + n_synonyms > 0, "a minimum, not minutes" if is_minimum else None)
 
 
-def units_in(text: str, units: Mapping[str, float]) -> dict[str, float]:
-    """Return the units that a title or a cell mentions without a number, with their factors."""
+def units_in(text: str, units: Mapping[str, float], *, is_stated: bool = False) -> dict[str, float]:
+    """Return the units that a title or a cell mentions without a number, with their factors.
+
+    With `is_stated`, they must be marked as units, as in "(ms)" or "in ms".
+    """
+    text = re.sub(r"\bUS\b|\bus-", " ", text)  # places, not microseconds
     words = _with_slashes(FILLERS.sub(" ", _words(text))).split()
     factors = {}
     for before, word in zip(["", *words], words, strict=False):
         is_marked = re.search(rf"(?i)([(\[]|\bin |\bunits?\W+){re.escape(word)}\b", text)
         is_ordinary = word.lower() in ("s", "h", "us", "min", "second", "hour", "day", "days")
         factor = _factor(word, units)
-        if factor and (is_marked or not (is_ordinary or before.isdecimal())):
+        if factor and (is_marked or not (is_stated or is_ordinary or before.isdecimal())):
             factors[word] = factor
     return factors
 

@@ -29,7 +29,8 @@ def read_latencies(path: Path) -> list[list[float]]:
 
     The table may have a heading and a column with the names or ids of the nodes; if it has both,
     the columns may be in another order than the rows. The diagonal may be empty. A latency of 0
-    elsewhere gives a warning, since many tables mark missing measurements in this way.
+    elsewhere gives a warning, since many tables mark missing measurements in this way. If the title
+    says that the times are round trips, they are halved.
 
     Args:
         path: The file, in any form that `read_cells` reads.
@@ -67,11 +68,24 @@ def read_matrix(path: Path, *, has_links: bool = False) -> Measurements:
             "link was not measured, fill in an estimate, or remove the node"
         )
     remarks = " ".join([*table.remarks, *filter(is_word, table.rows[0].cells[:1])])
-    is_round_trip = re.search(r"(?i)\brtt|round.?trip", remarks)
-    if is_round_trip and not re.search(r"(?i)hal[fv]|one.?way|/ ?2", remarks):
-        warn(f"{path} speaks of round trips, but is read as one-way times: halve them, and say so")
-    units = set(units_in(remarks, SECONDS).values())
+    if _has_round_trips(remarks, path):
+        matrix = [[time and time / 2 for time in times] for times in matrix]
+    units = {factor for factor in units_in(remarks, SECONDS).values() if factor <= 1}
     return Measurements(matrix, _names(table, len(rows)), units.pop() if len(units) == 1 else None)
+
+
+def _has_round_trips(remarks: str, path: Path) -> bool:
+    """Whether a file says that its times are round trips. Raises UserError if that is unclear."""
+    round_trip = r"(\brtt|round.?trip)"
+    is_one_way = re.search(r"(?i)hal[fv]|one.?way|/ ?2\b", remarks)
+    if is_one_way or not re.search(f"(?i){round_trip}", remarks):
+        return False
+    if re.search(rf"(?i)\b(from|on|by|not?|without)\W+(\w+\W+){{0,2}}{round_trip}", remarks):
+        raise UserError(
+            f"{path} speaks of round trips, but its times may be one-way: write either "
+            "'round trips' or 'one-way' into its title"
+        )
+    return True
 
 
 def _latencies(rows: list[Row], path: Path, *, has_links: bool) -> list[list[float | None]]:

@@ -1,4 +1,4 @@
-"""Reads a setting's column from a file with a row for each node, and warns if it is in doubt."""
+"""Reads a setting's column from a file with a row for each node, in the unit that it states."""
 
 from __future__ import annotations
 
@@ -31,6 +31,9 @@ OF_IDS = re.compile(r"(node|machine|host|client|worker|rank|name|index|#)?[ _]?(
 OF_RATES = re.compile(r"(?i)speed|throughput|(steps|samples|images|\bit)/s|per sec|^(up|down)load")
 """A comment that suggests that the numbers below it are no times."""
 
+OTHER_QUANTITIES = re.compile(r"(?i)compute|upload|download|latenc|delay|\bping|rtt")
+"""The words by which a title tells what its unit belongs to."""
+
 USUAL_MEGABITS = (5, 1000)
 """Bandwidths in this range are usual in Mbit/s, and hardly ever meant as bytes per second."""
 
@@ -38,7 +41,8 @@ USUAL_MEGABITS = (5, 1000)
 def read_machines(setting: NodeSetting, path: Path) -> Measurements:
     """Read the column that has the setting's name, or the only one.
 
-    A unit may follow each number or the heading, as in "upload (Mbit/s)".
+    A unit may follow each number or the heading, as in "upload (Mbit/s)", or stand in the title or
+    in a column "unit". Raises UserError if the file suggests another unit than it would be read in.
     """
     table = read_table(path)
     if not table.rows:
@@ -47,30 +51,55 @@ def read_machines(setting: NodeSetting, path: Path) -> Measurements:
     column, heading = _find_column(headings, setting, path)
     if not rows:
         raise UserError(f"{path} has only headings: add a row for each node")
+    cells = _with_units(setting, headings, rows, column)
+    n_bare = len(_bare_numbers(cells))
+    unit = heading.unit or _unit_in_title(setting, table.remarks)
     values = []
-    for row in rows:
+    for row, cell in zip(rows, cells, strict=True):
         try:
-            values.append(setting.read_value(row.cells[column], heading.unit or 1.0))
+            values.append(setting.read_value(cell, unit or 1.0))
         except UserError as error:
             raise UserError(f"{path}, line {row.line}: {error}") from None
 
-    cells = [row.cells[column] for row in rows]
-    n_bare = len(_bare_numbers(cells))
     doubt = heading.doubt and f"the heading {brief(headings[column])} may mean {heading.doubt}"
-    if not doubt and n_bare and not heading.unit:
+    if not doubt and n_bare and not unit:
         doubt = _sign_of_another_unit(setting, table, headings, cells)
     if doubt and n_bare:
-        unit = "bytes per second" if setting.is_bandwidth else "seconds"
-        warn(
-            f"{path}: {setting.name} is read as {'minutes' if heading.unit else unit}, but "
-            f"{doubt}. Check the numbers, and name their unit as in {_example(setting)}"
+        raise UserError(
+            f"{path}: the unit of {setting.name} is unclear, since {doubt}: check the numbers, "
+            f"and give them a heading such as {_example(setting)}"
         )
     _warn_of_labels(setting, path, headings, rows, column)
     is_double_spaced = len(table.empty_lines) >= len(table.rows) - 1
     if len(headings) == 1 and table.empty_lines and not is_double_spaced:
         warn(f"{path}, line {table.empty_lines[0]} is empty, and no node: fill it in or remove it")
-    has_unit = heading.unit is not None or n_bare < len(cells)
+    has_unit = unit is not None or n_bare < len(cells)
     return Measurements(values, _names_of_nodes(headings, rows, column), 1.0 if has_unit else None)
+
+
+def _with_units(
+    setting: NodeSetting, headings: list[str], rows: list[Row], column: int
+) -> list[str]:
+    """Return the cells of a column, with the setting's units from any column "unit"."""
+    cells = [row.cells[column] for row in rows]
+    for index, text in enumerate(headings):
+        units = [row.cells[index] for row in rows]
+        is_of_units = text.lower() in ("unit", "units") and setting.units.keys() >= set(units)
+        if is_of_units and len(_bare_numbers(cells)) == len(cells):
+            return [f"{cell} {unit}" for cell, unit in zip(cells, units, strict=True)]
+    return cells
+
+
+def _unit_in_title(setting: NodeSetting, remarks: list[str]) -> float | None:
+    """Return the factor of the one unit that titles state, unless it may be another quantity's."""
+    text = " ".join(remarks)
+    factors = set(units_in(text, setting.units).values())
+    is_stated = factors == set(units_in(text, setting.units, is_stated=True).values())
+    others = {name.lower() for name in OTHER_QUANTITIES.findall(text)} - {setting.name}
+    if len(factors) != 1 or not is_stated or others:
+        return None
+    (factor,) = factors
+    return factor if setting.is_bandwidth or factor <= 1 else None  # "set up in minutes"
 
 
 def _example(setting: NodeSetting) -> str:

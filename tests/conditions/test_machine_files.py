@@ -105,20 +105,43 @@ def test_a_first_node_without_a_limit_is_no_heading(read):
     [
         ("upload", "Sponsor,Ping,Upload\nA,20.1,8000000\n", "speedtest-cli"),
         ("upload", "upload,download (Mbit/s)\n2000,1\n", "says .download"),
-        ("upload", "upload,unit\n2000,kbit/s\n", "also has .kbit/s"),
         ("upload", "node,upload\na,40\nb,100\n", "look like Mbit/s"),
         ("upload", "upload time\n1\n2\n", "other than a bandwidth"),
         ("compute", "node,compute_speed\na,1\nb,4\n", "a speed, not a time"),
         ("compute", "# relative speed of each\n1\n4\n", "says .relative speed"),
-        ("compute", 'compute\n1\n""\n4\n', "line 3 is empty"),
-        ("compute", "compute time\n7 20\n3 35\n", "like an index"),
         ("compute", "# upload (Mbit/s)\n8\n20\n", "says .upload"),
         ("compute", "compute_min\n1\n4\n", "a minimum"),
-        ("compute", "All times in ms\nnode,compute\na,20\nb,35\n", "says .All times"),
-        ("compute", "# ResNet on our GPUs (ms)\n20\n35\n", "says .ResNet"),
         ("compute", "compute\n20 ms\n35\n", "also has .20 ms"),
-        ("compute", "compute time\n0 20\n1 35\n2 50\n", "like an index"),
         ("compute", "compute ms\n7 20\n3 35\n", "also has .ms"),
+        ("compute", "Latencies in ms\nnode,compute\na,20\nb,35\n", "says .Latencies"),
+        ("compute", "Set up in minutes\nnode,compute\na,20\nb,35\n", "says .Set up"),
+    ],
+)
+def test_a_file_whose_unit_is_unclear_is_refused(key, text, message, read):
+    with pytest.raises(ValueError, match=message):
+        read(key, text)
+
+
+@pytest.mark.parametrize(
+    ("key", "text", "values"),
+    [
+        ("compute", "All times in ms\nnode,compute\na,20\nb,35\n", [0.02, 0.035]),
+        ("compute", "# ResNet on our GPUs (ms)\n20\n35\n", [0.02, 0.035]),
+        ("compute", "Machines in US and in us-east\nnode,compute\na,2\nb,3\n", [2, 3]),
+        ("upload", "Speeds in Mbit/s\nnode,upload\na,8\nb,80\n", [1e6, 1e7]),
+        ("upload", "upload,unit\n2000,kbit/s\n8,Mbit/s\n", [250e3, 1e6]),
+    ],
+)
+def test_a_unit_may_stand_in_the_title_or_in_a_column(key, text, values, read):
+    assert read(key, text) == pytest.approx(values)
+
+
+@pytest.mark.parametrize(
+    ("key", "text", "message"),
+    [
+        ("compute", 'compute\n1\n""\n4\n', "line 3 is empty"),
+        ("compute", "compute time\n7 20\n3 35\n", "like an index"),
+        ("compute", "compute time\n0 20\n1 35\n2 50\n", "like an index"),
         ("compute", pd.Series(COMPUTE).to_csv(index=False), "heading of pandas"),
     ],
 )
@@ -186,11 +209,23 @@ def test_names_that_do_not_match_give_a_warning(names, join):
 
 
 @pytest.mark.parametrize(
-    ("title", "message"), [("latency (s)", "its unit is 1 s"), ("RTT in ms", "round trips")]
+    ("title", "message"),
+    [("latency (s)", "its unit is 1 s"), ("estimated from the RTT", "may be one-way")],
 )
-def test_a_matrix_that_suggests_something_else_gives_a_warning(title, message, join):
-    with pytest.warns(tb.TeleportWarning, match=message):
+def test_a_matrix_that_suggests_something_else_is_refused(title, message, join):
+    with pytest.raises(ValueError, match=message):
         join(FRAME.to_csv(), saved(PING, title))
+
+
+@pytest.mark.parametrize(
+    ("title", "factor"),
+    [("RTT in ms", 0.5), ("Round-trip times (ms)", 0.5), ("RTT / 2 in ms", 1), ("ping [ms]", 1)],
+)
+def test_a_matrix_is_read_as_its_title_says(title, factor, tmp_path):
+    (tmp_path / "ping.txt").write_text(saved(PING, title))
+    network = tb.Network(compute=0, latencies=str(tmp_path / "ping.txt"))
+    assert network.latencies == (factor * PING).tolist()
+    assert network.latencies_unit == "ms"
 
 
 def test_a_comment_above_a_matrix_names_no_nodes_unless_the_machines_have_them(join):
