@@ -403,7 +403,7 @@ def with_baseline(name: str, model: str) -> tuple[RunSpec, RunSpec]:
     kind = ALGORITHMS[name].component
     dsgd |= {"nodes": 16, "problem": PROBLEMS[model], "momentum": 0.9 if kind.momentum else 0.0}
     dsgd["lr"] = 1e-4 if name == "slowmo" else 0.01  # with two momenta it would diverge
-    own = {"algorithm": name, "active": ACTIVE if kind.partial else None}
+    own = {"algorithm": name, "active": ACTIVE if kind.partial_participation else None}
     return RunSpec(**dsgd | own), RunSpec(**dsgd)
 
 
