@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -101,3 +102,11 @@ def test_processes_use_addresses_that_other_machines_can_reach() -> None:
         found = [_address(rank, ends) for rank in range(4)]
         assert found == ["10.0.0.1", "10.0.0.1", "10.0.0.2", "10.0.0.3"]
     assert _address(1, [("127.0.0.1", "127.0.0.1")] * 2) == "127.0.0.1"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems have one loopback address")
+def test_the_store_only_listens_on_the_address_that_the_others_use() -> None:
+    world, _store = Rendezvous(0, 2, "127.0.0.2").open(5)
+    socket.create_connection(("127.0.0.2", world.port)).close()
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(("127.0.0.1", world.port))

@@ -4,6 +4,7 @@ and its tables byte for byte."""
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import json
 import os
 import re
@@ -17,6 +18,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import psutil
 import pytest
 import torch
 from systems import KILLED, needs_posix
@@ -255,14 +257,48 @@ def test_the_commands_of_the_page_on_clusters_work(
     assert results(tmp_path / "results" / "demo") == serial
 
 
+def test_a_local_cluster_of_dask_admits_no_other_client() -> None:
+    distributed = pytest.importorskip("distributed")
+    with contextlib.closing(ExecutorChoice("dask").build(Meter(show=False))) as executor:
+        address = executor._client.scheduler.address
+        assert address.startswith("tls://127.0.0.1:")
+        with pytest.raises(OSError, match="certificate does not match"):
+            distributed.Client(address, security=distributed.Security.temporary(), timeout=1)
+        with pytest.raises(OSError, match=r"Timed out|closed"):
+            distributed.Client(address.replace("tls", "tcp"), timeout=1)
+
+
+@pytest.fixture
+def own_ray(tmp_path):
+    """A home with a cluster's file, without which Ray asks the clouds' servers where it runs."""
+    if not importlib.util.find_spec("ray"):
+        pytest.skip("not in CI, since Ray is large")
+    (tmp_path / "ray_bootstrap_config.yaml").write_text("{}")
+    with mock.patch.dict(os.environ, HOME=str(tmp_path)):
+        yield
+
+
+@pytest.mark.usefixtures("own_ray")
+def test_a_local_cluster_of_ray_is_private() -> None:
+    with contextlib.closing(ExecutorChoice("ray").build(Meter(show=False))) as executor:
+        address = executor._ray.get_runtime_context().gcs_address
+        sockets = [s for p in psutil.Process().children(True) for s in p.net_connections()]
+        hosts = {s.laddr.ip for s in sockets if s.status == psutil.CONN_LISTEN}
+        assert {host.removeprefix("::ffff:") for host in hosts} == {"127.0.0.1"}
+        client = [sys.executable, "-c", f"import ray; ray.init({address!r})"]
+        wrong = os.environ | {"RAY_AUTH_TOKEN": "another"}
+        done = subprocess.run(client, env=wrong, capture_output=True, text=True, check=False)
+        assert "AuthenticationError" in done.stderr
+
+
+@pytest.mark.usefixtures("own_ray")
 def test_ray_makes_the_results_of_one_process(go, tmp_path, serial) -> None:
-    """Not in CI: Ray is large, and listens on the machine's own address."""
-    pytest.importorskip("ray")
     done = go("run", "--executor", "ray")
     assert done.code == 0, done.err
     assert results(tmp_path / "out" / "shared") == serial
 
 
+@mock.patch.dict(os.environ)
 def test_ray_says_that_it_has_no_gpu(suite, tmp_path, monkeypatch, capsys) -> None:
     ray = mock.Mock(**{"cluster_resources.return_value": {"CPU": 2.0}})
     ray.wait.side_effect = TimeoutError
@@ -275,8 +311,8 @@ def test_ray_says_that_it_has_no_gpu(suite, tmp_path, monkeypatch, capsys) -> No
     assert "waiting for a node with a GPU" in capsys.readouterr().err
 
 
+@pytest.mark.usefixtures("own_ray")
 def test_mistakes_found_by_a_worker_of_ray_are_explained(suite, tmp_path) -> None:
-    pytest.importorskip("ray")
     unit = units(Suite.load(str(suite)), "tuning", Setup(plugins=("nowhere.py",)))[0]
     with (
         contextlib.closing(ExecutorChoice("ray").build(Meter(show=False))) as executor,

@@ -26,7 +26,8 @@ class DaskExecutor:
     Args:
         meter: Receives the progress whenever a fleet has finished.
         address: The address of the scheduler. Without one, a cluster with a worker for each core is
-            started on this machine; on CUDA, one worker for each GPU is used.
+            started on this machine; on CUDA, one worker for each GPU is used. It admits no other
+            client.
 
     Raises:
         UserError: If Dask is missing, the cluster does not start, or no scheduler answers.
@@ -35,6 +36,9 @@ class DaskExecutor:
     def __init__(self, meter: Meter, address: str = "") -> None:
         with importing_extra("dask"):
             import distributed
+
+            # TLS with a key that only these processes have: any client could run code on workers
+            security = None if address else distributed.Security.temporary()
         self._meter = meter
         self._dask = distributed
         self._address = address
@@ -46,6 +50,8 @@ class DaskExecutor:
                     threads_per_worker=1,
                     memory_limit=0,  # no limit: runs that do not fit are refused with a message
                     host="127.0.0.1",
+                    security=security,
+                    scheduler_kwargs={"dashboard": False},  # it asks for no key
                     dashboard_address="127.0.0.1:0",  # another cluster may have the usual port
                 )
             )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import secrets
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -15,6 +17,8 @@ from teleport_bench.execution.work_units import (
     perform_here,
 )
 
+_TOKEN = secrets.token_hex(32)  # one for all clusters of this process, since Ray reads it once
+
 
 class RayExecutor:
     """Executes fleets on a Ray cluster, each on one core and at most one GPU.
@@ -22,13 +26,18 @@ class RayExecutor:
     Args:
         meter: Receives the progress whenever a fleet has finished.
         address: The address of the cluster, or "auto" for the cluster that this machine is part of.
-            Without one, Ray is started on this machine.
+            Without one, Ray is started on this machine's loopback address, and admits no other
+            client.
 
     Raises:
         UserError: If Ray is missing or does not start, or if no cluster answers.
     """
 
     def __init__(self, meter: Meter, address: str = "") -> None:
+        if not address:  # Ray reads these as it is imported
+            os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # on Linux too: only loopback
+            os.environ["RAY_AUTH_MODE"] = "token"
+            os.environ["RAY_AUTH_TOKEN"] = _TOKEN
         with importing_extra("ray"):
             import ray
         self._meter = meter
