@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import re
 from pathlib import Path
@@ -186,30 +187,18 @@ def _has_labels(rows: list[Row], path: Path) -> bool:
         return True
     if all(map(is_word, names)):
         return True
-    has_diagonal = any(row.cells[i] for i, row in enumerate(body, 1))
-    is_named = any(map(_is_name, names + first_column)) or any(
-        map(counts_up, [names, first_column])
-    )
-    if not corner and has_diagonal and is_named:
+    if not corner and _has_labels_beside_empty_corner(rows):
         return True
-    ids = [name.removesuffix(".0") for name in names] if not corner and has_diagonal else names
-    if not _are_ids(ids) or sorted(map(_number, names)) != sorted(map(_number, first_column)):
+    if not _are_ids(names) or sorted(names) != sorted(first_column):
         return False
     # The first row of a symmetric matrix also equals its first column. Ids differ from the rest
     # of the table if most of that is fractional or not symmetric.
-    links = [(i, j) for i in range(1, len(rows)) for j in range(1, len(rows)) if i != j]
+    links = [*itertools.permutations(range(1, len(rows)), 2)]
     n_unlike = sum(
         not rows[i].cells[j].isdecimal() or rows[i].cells[j] != rows[j].cells[i] for i, j in links
     )
-    stand_out = len(names) > 2 and 2 * n_unlike > len(links) and ids == names
-    is_sorted_otherwise = has_diagonal and names != first_column
-    if not corner and (stand_out or "0" in ids or is_sorted_otherwise):
-        return True
-    if (
-        not corner
-        and has_diagonal
-        and 2 * sum(_is_no_triangle(rows, *x) for x in links) > len(links)
-    ):
+    stand_out = len(names) > 2 and 2 * n_unlike > len(links)
+    if not corner and (stand_out or "0" in names):
         return True
     if not corner or stand_out:
         raise UserError(
@@ -218,6 +207,20 @@ def _has_labels(rows: list[Row], path: Path) -> bool:
             "heading that names the nodes"
         )
     return False
+
+
+def _has_labels_beside_empty_corner(rows: list[Row]) -> bool:
+    """Whether a table with a filled diagonal has a first row and column that cannot be times."""
+    if not any(row.cells[i] for i, row in enumerate(rows)):
+        return False
+    names = [cell.removesuffix(".0") for cell in rows[0].cells[1:]]
+    first_column = [row.cells[0].removesuffix(".0") for row in rows[1:]]
+    if any(map(_is_name, names + first_column)) or counts_up(names) or counts_up(first_column):
+        return True
+    if not _are_ids(names) or sorted(names) != sorted(first_column):
+        return False
+    links = [*itertools.permutations(range(1, len(rows)), 2)]
+    return names != first_column or 2 * sum(_is_no_triangle(rows, *x) for x in links) > len(links)
 
 
 def _is_no_triangle(rows: list[Row], i: int, j: int) -> bool:

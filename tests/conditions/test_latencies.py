@@ -226,3 +226,26 @@ method = [{{ algorithm = "dsgd" }}]
     )
     with pytest.raises(tb.UserError, match=f"s.toml, line 3: .*{key}.*: cannot read"):
         tb.Suite.load(str(tmp_path / "s.toml"))
+
+
+def test_a_time_with_a_unit_needs_links_in_seconds():
+    with pytest.raises(ValueError, match="compute has a unit"):
+        Network(compute="10 ms")
+    assert seconds(spec(rounds=100), compute="10 ms", latency=0) == pytest.approx(1)
+
+
+def test_a_folder_that_was_stored_with_mixed_units_keeps_its_times(tmp_path):
+    suite = {
+        "title": "Mixed units",
+        "run": {"nodes": 8, "rounds": 100, "lr": 0.1, "problem": "quadratic"},
+        "network": {"compute": 0.01},
+        "method": [{"algorithm": "dsgd"}],
+        "table": [{"name": "time", "values": ["time"]}],
+    }
+    tb.run_suite(suite, tmp_path, device="cpu", progress=False)
+    suite["run"]["problem"] = {"name": "quadratic", "draw_optimum": True}
+    stored = {"name": "suite", "suite": suite | {"network": {"compute": "10 ms"}}}  # as by 0.7.0
+    (tmp_path / "suite" / "suite.json").write_text(json.dumps(stored))
+    with pytest.warns(tb.TeleportWarning, match="compute has a unit"):
+        table = tb.load_results(tmp_path / "suite").table("time")
+    assert table.to_frame().filter(like="time").iloc[0, 0] == pytest.approx(101)

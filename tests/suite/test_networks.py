@@ -57,5 +57,5 @@ def test_a_dry_run_prints_the_range_of_each_setting(path, capsys, monkeypatch):
 
 def test_the_unit_of_a_file_needs_a_network_in_seconds(path):
     path.write_text(SUITE.replace("network = ", "# "))
-    with pytest.warns(tb.TeleportWarning, match="compute has a unit"):
+    with pytest.raises(tb.UserError, match="compute has a unit"):
         tb.Suite.load(str(path))
