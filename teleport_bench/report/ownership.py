@@ -14,6 +14,7 @@ from pathlib import Path, PurePosixPath
 
 from teleport_bench.core.errors import UserError, first_few
 from teleport_bench.record.store import (
+    ACCEPTED_FILE,
     CHANGED_DATA_FILE,
     FLEET,
     RECORDS_FILE,
@@ -147,7 +148,7 @@ def files_of(kind: str, name: str) -> list[str]:
 def files_of_results(suite: Suite) -> Iterator[str]:
     """Yield the paths of the files that running a suite may write into its folder."""
     yield from (SUITE_FILE, RECORDS_FILE, CHANGED_DATA_FILE, MENU_FILE, PAGE, RUNS_FILE)
-    yield from (CLAIMS_FILE, SEARCH_FILE)
+    yield from (CLAIMS_FILE, SEARCH_FILE, ACCEPTED_FILE)
     yield from (f"slurm/{job}.sh" for job in ("tuning", "reported", "report"))
     of_items = [(kind, n) for item in suite.spec.items for kind in item.files for n in item.names]
     if not any(kind == "table" for kind, _ in of_items):

@@ -62,7 +62,8 @@ def test_a_run_keeps_the_users_other_files_and_announces_all_of_its_own(
         assert run(suite, "--keep", "mean", *options).code == 0
     files = files_in(folder)
     assert [files.get(name) for name in names] == [MINE] * len(names)
-    ours = {name for name in files.keys() - names if not name.startswith((".lock", "models/"))}
+    never_foreign = (".lock", "models/", "set-aside/")  # named by a run's id, or by a free number
+    ours = {name for name in files.keys() - names if not name.startswith(never_foreign)}
     assert ours <= {*files_of_results(tb.Suite.load(str(suite)))}
 
 
