@@ -49,7 +49,7 @@ def test_a_round_of_teleportation_waits_for_its_slowest_teleport_and_gossip(dist
 
     gossips = sum(slowest(held, held[1:] + held[:1]) for held in holders)
     teleports = sum(map(slowest, holders[:-1], holders[1:]))
-    found = seconds(run, latency=1e-4, delay=5e-6, distance=distance, compute=1e-3)
+    found = seconds(run, latency=1e-4, delay=5e-6, distance=distance, compute=1e-3, form="simple")
     assert found == pytest.approx(20 * 1e-3 + gossips + teleports)
 
 

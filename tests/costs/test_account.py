@@ -21,7 +21,7 @@ RING = 16 * VECTOR
 
 
 def a_run(algorithm, **settings):
-    problem = {"name": "quadratic", "dim": 50}
+    problem = {"name": "quadratic", "dim": 50, "draw_optimum": False}
     shared = {"nodes": 8, "problem": problem, "lr": 0.05, "rounds": 10}
     return tb.RunSpec(algorithm=algorithm, **(shared | settings))
 
@@ -40,7 +40,9 @@ def seconds(run, rounds=1, **network):
 def every_method():
     for entry in tb.ALGORITHMS:
         active = {"active": 3} if entry.component.partial_participation else {}
-        yield pytest.param({"algorithm": entry.name} | active, id=entry.name)
+        # in the background, an update's messages depend on its node's role, and are not listed
+        options = {"exchange": "locked"} if entry.name == "ad_psgd_async" else {}
+        yield pytest.param({"algorithm": {"name": entry.name} | options} | active, id=entry.name)
     yield {"algorithm": {"name": "scaffold", "sampled": 3}}
     yield {"algorithm": "moshpit", "away": {"share": 0.3, "spell": 2}}
     yield {"algorithm": "dsgd", "away": {"share": 0.3, "spell": 2}, "topology": "random_regular"}

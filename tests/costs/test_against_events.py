@@ -21,6 +21,7 @@ def a_run(algorithm: Any, seed: int, **given: Any) -> tb.RunSpec:
 
 
 def on_the_clock(spec: tb.RunSpec, **network: Any) -> float:
+    network = {"form": "simple"} | ({} if "links" in network else {"all_reduce": "ring"}) | network
     return float(tb.simulate(spec, tb.Network(**network), [spec.rounds], PARAMETERS).time[0])
 
 

@@ -199,7 +199,9 @@ def test_costs_after_a_round_do_not_depend_on_the_other_requested_rounds(spec, n
 @pytest.mark.parametrize("mode", MODES)
 def test_all_reduce_waits_for_the_slowest_node(mode):
     spec = a_run("allreduce", nodes=5, seed=3)
-    network = Network(compute=2, mode=mode, stragglers={"share": 0.2, "factor": 4})
+    network = Network(
+        all_reduce="ring", compute=2, mode=mode, stragglers={"share": 0.2, "factor": 4}
+    )
     luck = [
         generator(3, "stragglers", nodes=5, active=5, block=b).random((BLOCK, 5)) for b in range(2)
     ]
@@ -217,7 +219,7 @@ def test_bytes_of_the_simple_form_equal_those_of_a_run(name, algorithm):
     settings = {"rounds": 150, "eval_every": 7, "loss": 0.3} | active
     spec = a_run(algorithm, nodes=5, topology=name, **settings)
     curves = tb.run(spec, device="cpu", compile="off").curves
-    costs = simulate(spec, Network(tau=5))
+    costs = simulate(spec, Network(form="simple", tau=5))
     assert curves["rounds"] == costs.rounds.tolist()
     assert curves["bytes_total"] == costs.total_bytes.tolist()
     assert (costs.busiest_bytes >= np.array(curves["bytes_per_node"])).all()
@@ -240,7 +242,7 @@ def test_each_message_has_one_latency_and_a_node_sends_vectors_in_turn():
 
 
 def test_each_step_of_an_all_reduce_has_a_latency():
-    spec, network = a_run("allreduce", nodes=5), Network(transmission=0.5)
+    spec, network = a_run("allreduce", nodes=5), Network(all_reduce="ring", transmission=0.5)
     assert simulate(spec, network, [1]).time[0] == pytest.approx(1 + 8 * (1 + 0.5 / 5))
     served = a_run("fedavg", nodes=5, active=2)
     assert simulate(served, network, [2]).time[0] == 2 * (4 + 1 + 2 * 0.5) + 1 + 2 * 0.5

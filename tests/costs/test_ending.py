@@ -7,7 +7,9 @@ import teleport_bench as tb
 
 PROBLEM = {"name": "quadratic", "dim": 25}  # a message has 100 bytes
 SHARED = {"nodes": 8, "problem": PROBLEM, "lr": 0.1, "rounds": 10}
-NETWORK = tb.Network(compute=1.0, latency=0.5, upload=100, server_bandwidth=400, all_reduce="ring")
+NETWORK = tb.Network(
+    compute=1.0, latency=0.5, upload=100, server_bandwidth=400, all_reduce="ring", form="simple"
+)
 
 RING = 14 * (0.5 + 1 / 8), 14 * 100
 """The seconds and bytes of a ring all-reduce: 2 (n - 1) steps with an n-th of the vector."""

@@ -157,7 +157,7 @@ def test_no_node_computes_or_sends_faster_than_it_can(algorithm, mode):
 def test_an_all_reduce_by_halving_has_fewer_latencies_and_the_same_bytes(nodes, halving):
     spec = a_run("allreduce", nodes=nodes)
     machines = {"latency": 1, "upload": 4}
-    assert round_time(spec, **machines) == 2 * (nodes - 1) * (1 + 1 / nodes)
+    assert round_time(spec, **machines, all_reduce="ring") == 2 * (nodes - 1) * (1 + 1 / nodes)
     assert round_time(spec, **machines, all_reduce="halving") == halving
     assert round_time(spec, **machines, all_reduce="faster") == halving
     assert round_time(spec, upload=4, all_reduce="faster") == 2 * (nodes - 1) / nodes
@@ -167,7 +167,7 @@ def test_an_all_reduce_by_halving_has_fewer_latencies_and_the_same_bytes(nodes, 
 
 @pytest.mark.parametrize("name", NAMED_NETWORKS)
 def test_a_named_network_fills_in_what_is_not_set(name):
-    network = tb.Network(name=name, compute=0.01, upload=5)
+    network = tb.Network(name=f"{name}-v1", compute=0.01, upload=5)
     assert (network.upload, network.latency) == (5, NAMED_NETWORKS[name]["latency"])
     assert network.in_seconds
     assert network.all_reduce == "faster"
@@ -221,7 +221,7 @@ def test_seconds_in_a_network_that_counts_messages_give_a_warning(compute):
 
 
 def test_measured_latencies_replace_that_of_a_named_network():
-    network = {"name": "wide_area", "latencies": np.full((4, 4), 50), "latencies_unit": "ms"}
+    network = {"name": "wide_area-v1", "latencies": np.full((4, 4), 50), "latencies_unit": "ms"}
     ports = 2 * 4 / (523e6 / 8)
     assert round_time(a_run(), **network) == 0.05 + ports
     assert round_time(a_run(), **network, latency=0.01) == 0.06 + ports

@@ -52,7 +52,9 @@ def shipped_scores(version=2):
             score = float(f"{statistics.fmean(scores):.6g}") if scores else None
             settings = entry["settings"]
             if by_seed := entry.get("choices"):
+                # The Muon baseline now writes out the default that it had.
                 text = json.dumps(by_seed, sort_keys=True)
+                text = text.replace(' "optimizer.hidden_only": false,', "")
                 settings = {"choices": hashlib.sha256(text.encode()).hexdigest()[:8]}
             found[entry["task"]][entry["label"]] = {"score": score} | settings
     return found
