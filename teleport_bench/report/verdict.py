@@ -43,6 +43,8 @@ class Side:
     """Its values of what its method sweeps, such as "ring" and "n = 8", by the settings' keys."""
     costs: Sequence[Stat] = ()
     """What it has paid, if the table shows that."""
+    may_lead: bool = True
+    """False for a variant of a method, such as one k, that only meets the best of its siblings."""
 
 
 @dataclass(frozen=True)
@@ -178,17 +180,20 @@ def verdict(
 
 def _around_leaders(matches: Sequence[Match]) -> Iterator[list[Match]]:
     """Yield the comparisons of the best method, and then those of methods that it does not meet."""
+    may_lead = {side.name for match in matches for side in match.sides if side.may_lead}
     while matches:
         scores: dict[str, list[int]] = {}
         for match in matches:
             scores.setdefault(match.method, []).append(match.score)
             scores.setdefault(match.baseline, []).append(-match.score)
         # Of equally good methods, the last is taken, since suites list their baselines first.
-        leader = max(reversed(scores), key=lambda name: sum(scores[name]) / len(scores[name]))
+        candidates = [name for name in reversed(scores) if name in may_lead] or [*reversed(scores)]
+        leader = max(candidates, key=lambda name: sum(scores[name]) / len(scores[name]))
         involved = (match for match in matches if leader in (match.method, match.baseline))
         contest = [match if match.method == leader else match.reversed() for match in involved]
         yield contest
         met = {leader, *(match.baseline for match in contest)}
+        may_lead -= met
         matches = [match for match in matches if not {match.method, match.baseline} <= met]
 
 

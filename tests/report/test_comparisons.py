@@ -301,3 +301,14 @@ def test_a_long_sweep_has_few_lines_and_comparisons_in_proportion(results, monke
     table = table_of(results(methods, {"difference": []}, grid))
     assert 1 <= len(table.headline.splitlines()) <= 16
     assert len(judged) <= 3 * 60
+
+
+def test_the_best_value_of_a_sweep_leads_even_if_few_differences_are_clear(results):
+    def gap(spec):  # the first rate has the best mean, and the second wins on most seeds
+        return {0.01: [1.0] * 9 + [1.1], 0.02: [0.1] * 9 + [30.0]}.get(spec.lr, [1.2] * 10)[
+            spec.seed
+        ]
+
+    grid = {"lr": [(i + 1) / 100 for i in range(20)], "seed": [*range(10)]}
+    (line,) = table_of(results([B], {"difference": []}, grid, gap)).headline.splitlines()
+    assert line.startswith("B (learning rate = 0.01) against 19 other methods: ahead in 18 of 19")

@@ -15,10 +15,11 @@ COSTS = {"values": [GAP, "gradients", "bytes_total"], "best": None}
 def paid(make_record):
     """Tabulate a suite in which a run takes 40 gradients and `size` bytes for each active node."""
 
-    def paid(table, size=2.5e8, **keys):
+    def paid(table, size=2.5e8, spread=0.0, **keys):
         def record(spec, *status, **finals):
             made = make_record(spec, *status, **finals)
-            costs = {"gradients": 40 * spec.n_active, "bytes_total": size * spec.n_active**2}
+            sent = size * spec.n_active**2 * (1 + spread * spec.seed / spec.n_active)
+            costs = {"gradients": 40 * spec.n_active, "bytes_total": sent}
             ends = {
                 name: [0] * (len(made.curves[GAP]) - 1) + [cost] for name, cost in costs.items()
             }
@@ -41,6 +42,13 @@ def test_exact_costs_have_no_spread_and_the_verdict_names_them(paid):
     assert table.to_frame()["bytes_total_mean"].tolist() == pytest.approx([1e9, 4e9, 0.25])
     words = "ahead by a factor of 2.0, with 50 % of the gradients and 25 % of the bytes"
     assert table.headline == f"A against B: {words}"
+
+
+@pytest.mark.parametrize("form", [{}, {"scale": {"bytes_total": 1e-9}, "format": "{:.2f}"}])
+@pytest.mark.parametrize(("spread", "is_shown"), [(1e-6, False), (0.1, True)])
+def test_a_cost_has_a_spread_and_an_interval_if_its_digits_show_them(paid, form, spread, is_shown):
+    own, _, ratio = (row[-1] for row in paid(form, spread=spread).format_cells())
+    assert ("±" in own, "[" in ratio) == (is_shown, is_shown)
 
 
 def test_a_verdict_gives_the_range_of_its_costs(paid):
@@ -147,6 +155,8 @@ def test_each_column_of_a_pivot_has_its_own_best_baseline(tuned):
     table = tuned([A, *BASELINES], layout, heavy_wins_on_the_ring, heavy_is_worse, GRAPHS)
     assert table.marked == {(2, 1), (1, 2)}
     assert [row[0] for row in table.rows] == ["A", "B", "B, heavy", "ratio"]
+    bold = tuned([A, *BASELINES], layout | {"best": "bold"}, heavy_wins_on_the_ring, lambda _: 1.0)
+    assert "**1 ± 0** *" in bold.markdown()
 
 
 @pytest.mark.parametrize("own", [{"rounds": 9}, {"nodes": 6}, {"topology": "star"}])

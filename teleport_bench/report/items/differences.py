@@ -14,6 +14,9 @@ from teleport_bench.report.table import Cell, Difference, Stat, in_prose
 from teleport_bench.suite.comparisons import Pair
 from teleport_bench.suite.items import TableSpec
 
+NARROW = 1.005
+"""A ratio's interval whose ends differ by less than this factor hardly shows in three digits."""
+
 
 def difference_of(a: Stat, b: Stat) -> Cell:
     """Return a - b, paired by seed; a / b for positive values on a logarithmic scale."""
@@ -25,7 +28,8 @@ def difference_of(a: Stat, b: Stat) -> Cell:
     paired = compare_on_common_seeds(*sides, metric.better, metric.log)
     if paired.effect is None or paired.low is None or paired.high is None:
         return "no interval"
-    is_exact = a.is_exact and b.is_exact
+    is_narrow = not paired.ratio or paired.high <= NARROW * paired.low
+    is_exact = a.is_exact and b.is_exact and is_narrow
     text = format_advantage(metric, paired, _ratio_format(paired, a), is_exact=is_exact)
     if not paired.ratio and math.isfinite(half_width := (paired.high - paired.low) / 2):
         size = a.format(abs(paired.effect))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
 from teleport_bench.core.metrics import METRICS, PRICES
@@ -43,6 +43,7 @@ class Meetings:
         *,
         names: Mapping[str, str] = {},
         titles_of_values: Mapping[str, str] = {},
+        lesser_variants: Collection[str] = (),
     ) -> None:
         """Take each cell's result and then its costs, by its `configuration`."""
         self._keys = unnamed_axes(runs)
@@ -52,9 +53,12 @@ class Meetings:
         for key, of_cell in grouped(runs, lambda run: run.planned.configuration).items():
             cell = of_cell[0].planned
             swept = filter(cell.varies, self._keys)
-            settings = {name: self._phrase(name, value_of(cell.settings, name)) for name in swept}
+            settings = {axis: self._phrase(axis, value_of(cell.settings, axis)) for axis in swept}
             result, *costs = stats[key]
-            self._sides[key] = Side(names.get(cell.label, cell.label), result, settings, costs)
+            name = names.get(cell.label, cell.label)
+            self._sides[key] = Side(
+                name, result, settings, costs, cell.label not in lesser_variants
+            )
 
     @property
     def sides(self) -> list[Side]:
@@ -163,7 +167,8 @@ class TableComparisons:
         stats: dict[Hashable, list[Stat]] = {
             key: [cell.stats[name] for name in shown] for key, cell in self._cells.items()
         }
-        meetings = Meetings(self._runs, stats, names=spec.rename)
+        lesser = {each.method.label for each in self._with_best_variants(metric)}
+        meetings = Meetings(self._runs, stats, names=spec.rename, lesser_variants=lesser)
         matches = []
         unmet = []
         for pair, of_pair in self.asked[metric].items():
@@ -182,9 +187,12 @@ class TableComparisons:
         lines = verdict(matches, meetings.sides, names_pairs=bool(spec.pairs), metric=label)
         return "\n".join(filter(None, [lines, *unmet]))
 
-    def _unasked(self, metric: str) -> Iterator[Comparison]:
-        """Yield all listed comparisons, and those of each method's best variant with its others."""
-        yield from self.listed[metric]
+    def _unasked(self, metric: str) -> list[Comparison]:
+        """Return the comparisons of a table that names no pair."""
+        return [*self.listed[metric], *self._with_best_variants(metric)]
+
+    def _with_best_variants(self, metric: str) -> Iterator[Comparison]:
+        """Compare the variants of each method with the best of them."""
         for groups in grouped(self.variants[metric], lambda group: group[0].roles.method).values():
             best = self._best_variant(groups, metric)
             for group in groups:

@@ -107,7 +107,8 @@ def build_pivot(view: Results, spec: TableSpec, compared: TableComparisons) -> T
         for i, (name, at) in enumerate(columns, len(stub)):
             if (_Place(block, label, at), name) in best:
                 bold.add((r, i))
-            if _Place(block, label, at) in chosen:  # each column of a pivot may have another
+            # Each column of a pivot may have another best baseline.
+            if _Place(block, label, at) in chosen and name in spec.values:
                 marked.add((r, i if pivot else stub.index("method")))
     heads = [heading_of(key, (line[i] for line in lines)) for i, key in enumerate(stub)]
     headings = [_headings(spec, column, titles) for column in columns]

@@ -60,7 +60,7 @@ def _title_and_legend(
     # "5" if all cells have five seeds, and "3 to 5" otherwise.
     n = " to ".join(map(str, dict.fromkeys([counts[0], counts[-1]])))
     spread = f"mean ± sample standard deviation over {n} seeds" if n != "1" else "one seed"
-    is_exact = bool(stats) and all(stat.is_exact for stat in stats)
+    is_exact = bool(stats) and all(stat.is_exact and not stat.summary.std for stat in stats)
     if is_exact:
         spread = f"the same for all {n} seeds"
 
