@@ -9,7 +9,8 @@ import json
 from collections.abc import Callable, Collection, Iterable
 from typing import cast
 
-from teleport_bench.analysis.tune import choose, step_sizes
+from teleport_bench.analysis.outdated import note_changed_data, outdated_runs
+from teleport_bench.analysis.tune import choose, step_sizes, tuning_runs
 from teleport_bench.cli import OK, run_command, warn
 from teleport_bench.cli.execute import checked_setup, execute_suite, run, setup_of, stoppable
 from teleport_bench.cli.parser import Default, suites_of
@@ -151,17 +152,28 @@ def _tuned_runs(
 
     folder = options.out / suite.name
     suite = with_stored_tuning(suite, place_of(suite, folder)[0])
-    choices = choose(suite, Store(folder).read())
+    records = Store(folder).read()
+    choices = choose(suite, records)
+    command = run_command(options, name, options.scale, options.overrides)
     searches = {trial.search_key: trial.label for trial in suite.tuning if trial.label in labels}
     for key, label in searches.items():
         if key not in choices:
-            command = run_command(options, name, options.scale, options.overrides)
             raise UserError(
                 f"{folder} lacks the trials that tune {label}: make them first, with `{command}`"
             )
         if not choices[key].chosen:
             raise UserError(
                 f"all trials of {label} have diverged or failed: tune it with other values"
+            )
+    if searches and not options.accept_outdated:
+        note_changed_data(suite, records)
+        outdated = outdated_runs(suite, records)
+        trials = {run.id for run in tuning_runs(suite, records) if run.label in labels}
+        if outdated and not trials.isdisjoint(outdated.faults):
+            flag = " --update" if outdated.needs_update else ""
+            raise UserError(
+                f"the trials in {folder} are outdated by {outdated.cause}: make them again with "
+                f"`{command}{flag}`, or keep their choice with --accept-outdated"
             )
     reported = suite.reported(step_sizes(choices))
     return list({each.spec.id: each for each in reported if each.label in labels}.values())

@@ -11,7 +11,8 @@ import os
 import sys
 import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from pathlib import Path, PurePosixPath
 from typing import Annotated, Any, Literal, TypeVar
 
@@ -342,6 +343,19 @@ def of_first_copy(
     )
 
 
+_MAY_DOWNLOAD = ContextVar("may_download", default=True)
+
+
+@contextmanager
+def without_downloads() -> Iterator[None]:
+    """Only use the copies of data sets that this machine has, in this block."""
+    token = _MAY_DOWNLOAD.set(False)
+    try:
+        yield
+    finally:
+        _MAY_DOWNLOAD.reset(token)
+
+
 def copies(source: Source, missing: list[str]) -> Iterator[tuple[Path, dict[str, str]]]:
     """Look for copies of a data set: in the --data folder, in the hub's cache, then on the hub.
 
@@ -399,6 +413,8 @@ def copies(source: Source, missing: list[str]) -> Iterator[tuple[Path, dict[str,
         missing.append(f"{snapshot} lacks {len(absent)} files, such as {absent[0]}")
     elif is_certain:
         yield snapshot, {"source": source.id, "revision": snapshot.name}
+    if not _MAY_DOWNLOAD.get():
+        return
     try:
         folder = _download(source, snapshot.name if snapshot else None)
     except UserError:

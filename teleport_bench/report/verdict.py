@@ -17,6 +17,7 @@ from teleport_bench.report.table import Stat, in_prose, listed
 from teleport_bench.suite.roles import GRAPH
 
 AHEAD, BEHIND, UNCLEAR = "ahead", "behind", "no clear difference"
+OUTDATED = "no verdict on outdated runs"
 
 FAILURES = {
     "diverged": "diverged",
@@ -88,9 +89,16 @@ class Match:
         sides = self.own.by_seed, self.other.by_seed
         return compare_on_common_seeds(*sides, metric.better, metric.log)
 
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the user's code or data of either side have changed since."""
+        return self.own.is_outdated or self.other.is_outdated
+
     @cached_property
     def outcome(self) -> str:
         """`AHEAD`, `BEHIND` or `UNCLEAR` by the paired interval, or why there is none."""
+        if self.is_outdated:
+            return OUTDATED
         if self.own.summary.states or self.other.summary.states:
             return self._failure()
         if not self.comparison.n:
@@ -129,7 +137,7 @@ class Match:
     @property
     def score(self) -> int:
         """1 if the method is ahead or only the baseline has no result; -1 for the opposite."""
-        if self.own.summary.states or self.other.summary.states:
+        if not self.is_outdated and (self.own.summary.states or self.other.summary.states):
             return bool(self.other.summary.states) - bool(self.own.summary.states)
         return (self.outcome == AHEAD) - (self.outcome == BEHIND)
 
@@ -273,7 +281,7 @@ def _sum_up(matches: Sequence[Match]) -> str:
 def _costs(matches: Sequence[Match]) -> str:
     """Write `with 6.2 % of the gradients and 1.5 times the bytes`; "" if no cost is known."""
     ratios: dict[str, list[float]] = {}
-    for method, baseline in (match.sides for match in matches):
+    for method, baseline in (match.sides for match in matches if not match.is_outdated):
         for own, other in zip(method.costs, baseline.costs, strict=True):
             if (ratio := _ratio_of_costs(own, other)) is not None:
                 ratios.setdefault(PRICES[own.metric], []).append(ratio)

@@ -12,7 +12,7 @@ from sklearn.datasets import dump_svmlight_file
 import teleport_bench as tb
 from teleport_bench.analysis.outdated import outdated_runs
 from teleport_bench.core.registry import DATA
-from teleport_bench.data import load
+from teleport_bench.data import hub, load
 from teleport_bench.record.store import CHANGED_DATA_FILE, Store
 from teleport_bench.report.folders import open_report
 
@@ -166,6 +166,16 @@ def test_the_mark_needs_no_data_and_ends_if_the_file_is_restored(data, tmp_path)
     run_suite(out, choice, "dsgd")
     assert outdated_methods(out) == []
     assert not (out / "s" / "set-aside").exists()
+
+
+@pytest.mark.parametrize("write", [write_npz, write_table])
+def test_a_report_notices_a_changed_file_and_downloads_nothing(write, data, tmp_path, monkeypatch):
+    monkeypatch.setattr(hub, "_download", lambda *_: pytest.fail("a report has downloaded data"))
+    run_suite(tmp_path, write(data, X[:, 0]), "dsgd")
+    write(data, X[:, 1])
+    assert tb.load_results(tmp_path / "s").runs["outdated"].tolist() == ["the data have changed"]
+    shutil.rmtree(data)
+    assert "outdated" not in tb.load_results(tmp_path / "s").runs
 
 
 def test_samples_that_move_to_another_client_are_a_change(data, tmp_path):

@@ -134,6 +134,55 @@ def test_merge_takes_back_what_was_set_aside(command):
     assert len([*FOLDER.glob("models/*")]) == 6
 
 
+JUDGED = """
+title = "With every kind of verdict"
+method = [{ algorithm = "local_sgd" }, { algorithm = "dsgd" }, { algorithm = "lazy" }]
+run = { nodes = 4, rounds = 30, lr = 0.1, problem = "quadratic" }
+grid.seed = [0, 1, 2]
+grid.topology = ["ring", "complete"]
+
+[[table]]
+name = "error"
+values = ["distance_rows"]
+difference = [["lazy", "D-SGD"], ["D-SGD", "Local SGD"]]
+
+[[map]]
+name = "best"
+metric = "distance_rows"
+columns = ["topology"]
+
+[[claim]]
+name = "better"
+text = "It is better."
+source = "assumed"
+metric = "distance_rows"
+better = "D-SGD"
+than = "lazy"
+"""
+
+
+def test_a_report_shows_the_values_of_edited_code_with_a_mark_and_without_a_verdict(command):
+    Path("s.toml").write_text(JUDGED)
+    first = command(*RUN)
+    assert "lazy against D-SGD" in first.out, first.err
+    earlier = final_errors()
+    share(1.0)
+    done = command("report", "s.toml", "--plugin", "lazy.py")
+    of_lazy, _, of_others = done.out.partition("lazy against D-SGD")[2].partition("D-SGD against")
+    assert (of_lazy.count("no verdict on outdated runs"), "behind" in of_lazy) == (2, False)
+    assert "behind" in of_others
+    assert done.out.count("(outdated)") == 2
+    assert "not tested" in (FOLDER / "claims.json").read_text()
+
+    results = tb.load_results(FOLDER)
+    assert final_errors() == earlier
+    assert "6 outdated" in repr(results)
+    for frame in (results.runs, results.curves):
+        assert ((frame["outdated"] != "") == (frame["method"] == "lazy")).all()
+    assert "my_share" in results.table("error").to_frame()["outdated"][0]
+    assert results.table("best").to_frame()["rank"].isna().all()
+
+
 def test_earlier_and_current_runs_are_never_averaged(command):
     command(*RUN, "--out", "earlier")
     share(1.0)
@@ -225,3 +274,47 @@ def test_a_launch_only_uses_runs_on_as_many_processes(command):
     assert processes(*RUN) == ({2}, False)
     Path("s.toml").write_text(Path("s.toml").read_text().replace("distance_rows", "round_time"))
     assert processes(*RUN) == ({None}, True)
+
+
+def test_a_launch_of_a_method_does_not_take_the_choice_of_outdated_trials(command):
+    Path("s.toml").write_text(TUNED)
+    command("tune", *RUN[1:])
+    share(1.0)
+    launch = ("launch", "s.toml", "--plugin", "lazy.py", "--processes", 1, "--method")
+    refused = command(*launch, "lazy")
+    assert (refused.code, "outdated by an edit of the module my_share" in refused.err) == (2, True)
+    assert command(*launch, "local_sgd").code == 0
+
+
+TASK = """
+title = "A task"
+method = [{ algorithm = "dsgd" }]
+run = { nodes = 4, rounds = "30 ms", problem = "quadratic", ending = "average" }
+network = { name = "datacenter", compute = "1 ms" }
+grid.seed = [0, 1, 2]
+
+[tune]
+strategy = "climb"
+trials = 4
+lr = { low = 0.01, high = 0.3 }
+seeds = [7, 8, 9]
+metric = "objective_gap"
+"""
+
+
+def test_rank_repeats_after_an_edit_and_asks_after_a_correction(command, monkeypatch):
+    Path("task.toml").write_text(TASK)
+    rank = ("rank", "task.toml", "--plugin", "lazy.py", "--device", "cpu")
+    first = command(*rank)
+    assert first.code == 0, first.err
+    share(1.0)
+    again = command(*rank)
+    assert again.err.count("outdated by an edit of the module my_share") == 1
+    fresh = command(*rank, "--out", "fresh")
+    assert again.out == fresh.out.replace("fresh", "ranking") != first.out
+
+    later = Correction(10**6, "all was wrong", lambda _: True)
+    monkeypatch.setattr(corrections, "CORRECTIONS", (later,))
+    assert command(*rank).code == 2
+    accepted = command(*rank, "--accept-outdated")
+    assert (accepted.code, "all was wrong" in accepted.err) == (0, True)

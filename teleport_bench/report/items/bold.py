@@ -75,14 +75,15 @@ def _strongest(group: Sequence[Place], stats: Mapping[Place, Stat]) -> Collectio
     bounds = {at: sign * s.bound for at, s in summaries.items() if s.bound is not None}
     missing = [at for at, s in summaries.items() if {*dict(s.states)} == {"missing"}]
     by_value = [at for of in (means, bounds) for at in sorted(of, key=of.__getitem__)[-2:]]
-    return [*by_value, *missing[:1]]
+    outdated = [place for place in group if stats[place].is_outdated]
+    return [*by_value, *missing[:1], *outdated[:1]]
 
 
 def _is_no_worse(a: Stat, b: Stat) -> bool:
     """Tell whether a mean is known to be no worse; means that are printed alike are equal."""
     mean, other = a.summary.mean, b.summary.mean
     sign = METRICS[a.metric].sign
-    if mean is None:
+    if mean is None or a.is_outdated or b.is_outdated:
         return False
     if b.summary.bound is not None:
         return sign * (mean - b.summary.bound) >= 0

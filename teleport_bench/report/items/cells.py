@@ -43,6 +43,7 @@ def stat_of(runs: Sequence[ReportedRun], metric: str, spec: TableSpec) -> Stat:
         scale=of_metric(spec.scale, metric, 1.0),
         form=of_metric(spec.format, metric, None),
         by_seed={run.spec.seed: result for run, result in zip(runs, results, strict=True)},
+        is_outdated=any(run.is_edited for run in runs),
     )
 
 

@@ -20,7 +20,7 @@ NARROW = 1.005
 
 def difference_of(a: Stat, b: Stat) -> Cell:
     """Return a - b, paired by seed; a / b for positive values on a logarithmic scale."""
-    if a.summary.states or b.summary.states:
+    if a.summary.states or b.summary.states or a.is_outdated or b.is_outdated:
         return ""
     metric = METRICS[a.metric]
     # If lower values are better, then a - b is the advantage of b over a.

@@ -71,6 +71,8 @@ class Contest:
     """Those among these runs."""
     is_fair: bool = True
     """Whether all of them may be compared. If not, they have no ranks."""
+    outdated: Collection[str] = ()
+    """The methods whose code or data have changed since. With any, there are no ranks."""
 
     @classmethod
     def of(cls, runs: Sequence[ReportedRun], name: str) -> Contest:
@@ -84,13 +86,14 @@ class Contest:
             label: summarise(results[label], [run.status for run in of_method])
             for label, of_method in by_label.items()
         }
-        is_complete = all(run.status != "missing" for run in runs)
+        is_complete = not any(run.status == "missing" or run.is_edited for run in runs)
         first_runs = [of_method[0] for of_method in by_label.values()]
         named = [*itertools.combinations(by_label, 2)]  # a map asks for every pair in a cell
         listed = listing.comparisons((run.planned for run in first_runs), named, metric=name)
         is_fair = len(listed) == len(named)
         ranks = shared_ranks(results, METRICS[name]) if is_complete and is_fair else {}
-        return cls(METRICS[name], results, summaries, ranks, first_runs, listed, is_fair)
+        outdated = {run.label for run in runs if run.is_edited}
+        return cls(METRICS[name], results, summaries, ranks, first_runs, listed, is_fair, outdated)
 
     @property
     def winners(self) -> list[str]:
@@ -156,7 +159,12 @@ def _table(results: Results, spec: MapSpec, by_place: Cells) -> Table:
             for key, value in values.items()
         }
         stats = {  # all methods have the same seeds
-            label: Stat(contest.summaries[label], name, by_seed=dict(enumerate(of_seeds)))
+            label: Stat(
+                contest.summaries[label],
+                name,
+                by_seed=dict(enumerate(of_seeds)),
+                is_outdated=label in contest.outdated,
+            )
             for label, of_seeds in contest.results.items()
         }
         by_cell |= {run.planned.configuration: [stats[run.label]] for run in contest.runs}
@@ -256,6 +264,8 @@ def _winner(contest: Contest) -> tuple[str, str]:
     """Return the text and the colour of a cell that names the best method."""
     if not contest.is_fair:
         return "not comparable", COLOURS[None]
+    if contest.outdated:
+        return "outdated", COLOURS[None]
     if not contest.winners:
         return "none has finished" if contest.ranks else "runs are missing", COLOURS[None]
     best, *tied = contest.winners

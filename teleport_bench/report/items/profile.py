@@ -95,7 +95,7 @@ def _contests(cells: Sequence[PlannedRun], spec: ProfileSpec) -> list[list[Plann
 
 
 def _cost(run: ReportedRun, metric: str) -> float:
-    if run.status in ("missing", "failed"):
+    if run.status in ("missing", "failed") or run.is_edited:
         return math.nan
     cost = run.result(metric)
     return math.inf if cost.censored else cost.value
