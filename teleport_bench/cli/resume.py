@@ -1,0 +1,41 @@
+"""`run FOLDER`: goes on with the suite that a folder of results has stored, without its file."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import os
+from pathlib import Path
+
+from teleport_bench.core.errors import UserError
+from teleport_bench.record.store import SUITE_FILE
+from teleport_bench.suite.sources import is_built_in
+from teleport_bench.suite.suite import Suite
+
+
+def stored_folder(options: argparse.Namespace) -> Path | None:
+    """Return the folder of results that the command names as `report` does; None for a suite."""
+    name = options.suite
+    if is_built_in(name) or name.endswith(".toml") or os.path.isfile(name):  # noqa: PTH113
+        return None
+    from teleport_bench.cli.report import results_of  # loads pandas
+
+    folder = results_of(name, options.scale, options.out)
+    return folder if os.path.lexists(folder / SUITE_FILE) else None
+
+
+def stored_suite(folder: Path, options: argparse.Namespace) -> Suite:
+    """Load a folder's suite. To repeat runs, plan it by today's rules, as its file would be."""
+    from teleport_bench.report.folders import open_report
+
+    suite, _ = open_report(folder)
+    # The commands that messages suggest repeat the overrides, which the stored suite has.
+    if others := [text for text in options.overrides if text not in suite.overrides]:
+        raise UserError(
+            f"{folder} is a folder of results, whose suite cannot be changed by --set {others[0]}: "
+            "remove that, or run the suite's file"
+        )
+    if options.update or options.rerun:
+        anew = Suite.from_source(suite.name, suite.source)
+        return dataclasses.replace(suite, spec=anew.spec, plan=anew.plan)
+    return suite
