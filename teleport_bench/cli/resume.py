@@ -9,8 +9,10 @@ from pathlib import Path
 
 from teleport_bench.core.errors import UserError
 from teleport_bench.record.store import SUITE_FILE
+from teleport_bench.suite.plan import SuitePlan
 from teleport_bench.suite.sources import is_built_in
-from teleport_bench.suite.suite import Suite
+from teleport_bench.suite.suite import Suite, plan_suite
+from teleport_bench.suite.toml import SourceMap
 
 
 def stored_folder(options: argparse.Namespace) -> Path | None:
@@ -25,7 +27,7 @@ def stored_folder(options: argparse.Namespace) -> Path | None:
 
 
 def stored_suite(folder: Path, options: argparse.Namespace) -> Suite:
-    """Load a folder's suite. To repeat runs, plan it by today's rules, as its file would be."""
+    """Load a folder's suite. To repeat runs, plan it by today's rules, but with its defaults."""
     from teleport_bench.report.folders import open_report
 
     suite, _ = open_report(folder)
@@ -36,6 +38,9 @@ def stored_suite(folder: Path, options: argparse.Namespace) -> Suite:
             "remove that, or run the suite's file"
         )
     if options.update or options.rerun:
-        anew = Suite.from_source(suite.name, suite.source)
+        then = suite.plan.rules
+        rules = dataclasses.replace(then.of_new_suite(suite.name), defaults=then.defaults)
+        where = SourceMap(suite.name, "", stored=True)
+        anew = plan_suite(suite.name, suite.source, where, SuitePlan.empty(rules, None, None))
         return dataclasses.replace(suite, spec=anew.spec, plan=anew.plan)
     return suite

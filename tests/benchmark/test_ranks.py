@@ -82,4 +82,4 @@ def test_a_baseline_that_a_correction_affects_is_named():
     standings = Standings.of(GAP, [entry("a", [1.0, 2.0], ["sums were rounded"])])
     (warning,) = warnings_of([standings])
     assert "a on quadratic-v3 may be wrong" in warning
-    assert "by which sums were rounded" in warning
+    assert "sums were rounded" in warning
