@@ -88,6 +88,22 @@ def test_a_folder_of_an_earlier_default_keeps_its_results(instruction, tmp_path)
     assert numbers(run(unchanged, tmp_path / "anew")) != expected
 
 
+@pytest.mark.filterwarnings("ignore:.*Tuning algorithm.compressor")
+def test_a_search_whose_spaces_have_grown_does_not_start_anew(tmp_path):
+    keys = {
+        "run": {key: RUN[key] for key in RUN if key != "lr"},
+        "tune": TUNE | {"strategy": "box"},
+    }
+    suite = SUITE | keys | {"method": [{"algorithm": "choco_sgd"}]}
+    run(suite, tmp_path)
+    as_format_1(tmp_path / "s", suite)
+    stored = json.loads((path := tmp_path / "s/suite.json").read_text())
+    del stored["suite"]["method"][0]["tune"]["algorithm.compressor"]
+    path.write_text(json.dumps(stored))
+    with pytest.raises(tb.UserError, match="give that folder to `run`"):
+        run(suite, tmp_path)
+
+
 def test_a_default_without_effect_does_not_stop_a_run(tmp_path):
     suite = SUITE | TIMED | {"method": [{"algorithm": "dsgd"}]}
     expected = numbers(run(suite, tmp_path))
