@@ -297,7 +297,7 @@ def test_accumulation_and_means_are_the_simulator_s(settings: Any, together: Tog
     spec = a_run(problem=DIGITS, **settings)
     sent = sent_as_simulated(together, spec, 5, "simple")
     if spec.resolve().algorithm.communication != "server":  # which shares a process with a node
-        assert sent == simulate(spec, Network(), [spec.rounds]).total_bytes[0]
+        assert sent == simulate(spec, Network(form="simple"), [spec.rounds]).total_bytes[0]
 
 
 @pytest.mark.parametrize("algorithm", ["dsgd", "choco_sgd", "gossip_pga", "allreduce"])

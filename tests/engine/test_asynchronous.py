@@ -52,6 +52,8 @@ def mine(step: Any, asynchronous: str = "broadcast", **attributes: Any) -> str:
 
 
 def spec(algorithm: Any, **given: Any) -> tb.RunSpec:
+    if algorithm == "ad_psgd_async":  # test_background_exchange.py has the other exchange
+        algorithm = {"name": algorithm, "exchange": "locked"}
     usual = {"nodes": 7, "problem": NOISY, "lr": 0.05, "rounds": 70, "network": SLOW}
     return tb.RunSpec.model_validate({"algorithm": algorithm} | usual | given)
 
@@ -384,7 +386,7 @@ def test_a_suite_tunes_and_runs_them_on_its_network(tmp_path: Path):
     results = tb.run_suite(tb.Suite.from_source("slow", SUITE), tmp_path, progress=False)
     rows = pd.read_csv(tmp_path / "slow" / "tables" / "end.csv", index_col="method")
     assert rows["time_mean"].between(52, 60).all()
-    assert (rows["gradients"].iloc[1:] > 1.8 * rows["gradients"].iloc[0]).all()
+    assert (rows["gradients_mean"].iloc[1:] > 1.8 * rows["gradients_mean"].iloc[0]).all()
     assert list(tb.load_results(tmp_path / "slow").runs.index) == list(results.runs.index)
 
 
@@ -421,13 +423,14 @@ def test_a_search_skips_graphs_that_change_and_pays_for_the_ending(tmp_path: Pat
     } | space
     run = SUITE["run"] | {"nodes": 8, "ending": "average"}
     source = SUITE | {"run": run, "tune": tune, "grid": {}, "method": SUITE["method"][1:]}
+    network = source["network"] = SLOW | {"all_reduce": "ring"}
     results = tb.run_suite(tb.Suite.from_source("slow", source), tmp_path, progress=False)
     assert {record.status for record in results.records.values()} == {"finished"}
     for name in results.runs.index:
         record = results.records[name]
-        ended = tb.simulate(record, tb.Network(**SLOW))
+        ended = tb.simulate(record, tb.Network(**network))
         without = tb.RunSpec.model_validate(record.spec | {"ending": "none"})
-        before = tb.simulate(without, tb.Network(**SLOW))
+        before = tb.simulate(without, tb.Network(**network))
         assert 57 < ended.time[-1] <= 60
         assert ended.time[-1] - before.time[-1] == pytest.approx(14 * 0.3)
         assert record.final("bytes_total") == before.total_bytes[-1] + 14 * 24

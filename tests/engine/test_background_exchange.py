@@ -128,7 +128,8 @@ def test_an_exchange_pays_for_each_link():
     assert routed / direct == pytest.approx(2, rel=0.1)
 
 
-def test_the_default_keeps_its_id():
-    assert spec(algorithm=BACKGROUND | {"exchange": "locked"}).algorithm == {
-        "name": "ad_psgd_async"
-    }
+def test_the_default_is_in_the_background_and_ids_leave_out_the_locked_exchange():
+    assert spec(algorithm="ad_psgd_async").id == spec().id
+    locked = BACKGROUND | {"exchange": "locked"}
+    as_in_0_7_0 = spec(algorithm=locked, problem=QUADRATIC | {"draw_optimum": False})
+    assert as_in_0_7_0.id == "75ee355e848e"

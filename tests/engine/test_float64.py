@@ -18,7 +18,7 @@ from teleport_bench.engine.fleet import Fleet
 from teleport_bench.problems.quadratic import Quadratic
 from teleport_bench.record import checkpoint
 
-EXACT = {"name": "quadratic", "dim": 5, "sigma2": 0.0}
+EXACT = {"name": "quadratic", "dim": 5, "sigma2": 0.0, "draw_optimum": False}
 
 
 def spec_of(**settings: Any) -> tb.RunSpec:

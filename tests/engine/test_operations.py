@@ -51,7 +51,8 @@ def first_round(run):
 
 
 def seconds(run, **network):
-    return tb.simulate(run, tb.Network(**({"latency": 1, "compute": 0} | network)), [1]).time[0]
+    usual = {"latency": 1, "compute": 0, "all_reduce": "ring"}
+    return tb.simulate(run, tb.Network(**(usual | network)), [1]).time[0]
 
 
 def descend(state, r):
@@ -411,7 +412,9 @@ def test_the_mean_loss_of_a_quadratic_is_its_objective():
         r.log("loss", r.loss(state["x"]))
         return state
 
-    record = finished(a_run(step, problem={"name": "quadratic", "sigma2": 0.0}))
+    # with a drawn optimum, the loss hides the constant that would reveal it
+    problem = {"name": "quadratic", "sigma2": 0.0, "draw_optimum": False}
+    record = finished(a_run(step, problem=problem))
     assert record.final("log.loss") == pytest.approx(record.final("objective"), rel=1e-5)
 
 

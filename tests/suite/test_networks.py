@@ -39,8 +39,8 @@ def test_files_keep_their_names_and_those_of_their_nodes_in_a_stored_suite(path)
 def test_a_suite_of_an_earlier_release_opens_with_the_machines_of_its_runs(path):
     stored = json.loads(to_json(tb.Suite.load(str(path))))
     del stored["suite"]["network"]["files"], stored["suite"]["network"]["adds_named_latency"]
-    del stored["suite"]["table"]
-    with pytest.warns(tb.TeleportWarning, match="added the latency of 'home'"):
+    del stored["suite"]["table"], stored["format"], stored["defaults"]
+    with pytest.warns(tb.TeleportWarning, match="added the latency of 'home-v1'"):
         machines = from_json(json.dumps(stored)).planned()[0].spec.network
     assert (machines["compute"], machines["latency"]) == ([0.03, 0.02, 0.01], 0.014)
 

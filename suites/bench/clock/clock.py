@@ -78,7 +78,7 @@ def ratio(method: str, machines: str, compute: float, seed: int, rounds: int) ->
         "download": (VECTOR / receiving).tolist(),
         "latency": LATENCY,
     }
-    network = tb.Network(mode="barrier_free", form=form, **nodes)
+    network = tb.Network(mode="barrier_free", form=form, all_reduce="ring", **nodes)
     steps = events.steps_of(spec, VECTOR, fused=form == "fused")
     reference = events.duration(events.World(NODES, **nodes), steps, barriers=False)
     return float(tb.simulate(spec, network, [rounds], PARAMETERS).time[0] / reference)

@@ -106,7 +106,9 @@ class Case:
 
     def on(self, **network: Any) -> tb.Network:
         default = {} if self.network.keys() & {"upload", "latency"} else {"transmission": 0.0}
-        return tb.Network(**(default | self.network | network))
+        # the forms that the real nodes of a case take, unless it names others
+        forms = {"form": "simple", "all_reduce": "ring"}
+        return tb.Network(**(default | forms | self.network | network))
 
 
 DSGD: dict[str, Any] = {"algorithm": "dsgd"}

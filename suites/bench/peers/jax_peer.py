@@ -50,6 +50,7 @@ Gradient = Callable[[Any, Any, Any], Any]
 
 N_PAIRS = 7
 QUADRATIC = {"name": "quadratic", "family": "regression", "dim": 32, "mu": 0.001, "zeta2": 100.0}
+QUADRATIC["draw_optimum"] = False  # the code in JAX has its minimum at the origin
 MLP = {"name": "mlp", "hidden": [32]}
 BATCH_SIZE = 16
 

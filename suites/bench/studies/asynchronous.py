@@ -38,7 +38,9 @@ def compare(method: str, repetitions: int) -> list[object]:
     data = model.inputs, model.labels
     world = World.random(tb.topology("ring", NODES).matrix().numpy(), 0, 4 * sum(model.sizes), 0.1)
     problem = tb.from_module(model.module, data, data, validation=0, batch_size=model.batch)
-    settings = {"algorithm": method, "nodes": NODES, "problem": problem, "lr": LR}
+    # the loop waits for its partner
+    algorithm = {"name": method} | ({"exchange": "locked"} if method == "ad_psgd_async" else {})
+    settings = {"algorithm": algorithm, "nodes": NODES, "problem": problem, "lr": LR}
     settings["network"] = world.network()
     spec = tb.RunSpec(**settings, rounds=ROUNDS, eval_every=ROUNDS)
     run = spec.resolve()
