@@ -181,7 +181,7 @@ def _choice_from_json(content: Mapping[str, Any], run: PlannedRun, suite: Suite)
         finalists=dict(zip(trials, scores, strict=True)),
         best=None if content["chosen"] is None else trials[content["chosen"]],
         metric=suite.spec.tune.metric,
-        space=run.space,
+        space=run.space.extended_to(trials),
         given_lr=run.spec.lr,
         n_tried=content["tried"],
         n_scored=content["scored"],

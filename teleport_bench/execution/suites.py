@@ -102,14 +102,15 @@ def run_suite(
 
     sweep = _Sweep(suite, store, executor, meter, setup, Records() if rerun else records, rerun)
     trials: list[PlannedRun] = []
-    extra = suite.exhaustive.tuning if exhaustive and suite.exhaustive else []
+    has_long_stages = bool(suite.spec.tune and suite.spec.tune.trials)
     planned = [] if tuning_only else [run.spec for run in suite.planned()]
-    for runs, n_later in sweep.stages(extra):
+    for runs, n_later in sweep.stages(suite.exhaustive if exhaustive else None):
         trials += runs
         tuning = sweep.pending_of(runs)
         # The bar counts placeholders for the runs that are not known yet: the reported ones, and
-        # later stages, which are about as long as this one.
-        meter.start([*sweep.left(tuning) * (1 + n_later), *planned] if tuning else [])
+        # later stages of trials, which are about as long as this one. `extend` adds few runs.
+        n_stages = 1 + n_later * has_long_stages
+        meter.start([*sweep.left(tuning) * n_stages, *planned] if tuning else [])
         sweep.execute("tuning", tuning)
     reported = tuned_runs(suite, sweep.records)
     remember_choices(suite, sweep.records)
@@ -303,16 +304,18 @@ class _Sweep:
     starts_again: bool = False
     """Whether runs start at round 0 even if they have a checkpoint."""
 
-    def stages(self, extra: Sequence[PlannedRun] = ()) -> Iterator[tuple[list[PlannedRun], int]]:
+    def stages(self, extra: Suite | None = None) -> Iterator[tuple[list[PlannedRun], int]]:
         """Yield the runs of each stage of tuning, and the number of later stages.
 
         The caller executes them before it asks for the next stage, which their records decide.
-        The first stage also has the `extra` runs.
+        Each stage also has that of the `extra` suite, which has no more stages.
         """
+        suites = [self.suite, extra] if extra else [self.suite]
         n_stages = len(tuning_stages(self.suite, self.records))
-        yield [*self.suite.tuning, *extra], n_stages - 1
+        yield [run for suite in suites for run in suite.tuning], n_stages - 1
         for stage in range(1, n_stages):
-            yield tuning_stages(self.suite, self.records)[stage], n_stages - 1 - stage
+            known = (tuning_stages(suite, self.records)[stage : stage + 1] for suite in suites)
+            yield [run for stages in known for runs in stages for run in runs], n_stages - 1 - stage
 
     def pending_of(self, runs: Sequence[PlannedRun]) -> list[Unit]:
         """Group runs into fleets, and return the fleets that have unfinished runs.

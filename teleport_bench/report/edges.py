@@ -6,11 +6,13 @@ from collections.abc import Iterable, Mapping
 
 from teleport_bench.core.errors import counted, first_few
 from teleport_bench.report.notes import Audience, Limit, Note
-from teleport_bench.report.results import AnyRun
+from teleport_bench.report.results import AnyRun, ReportedRun
 from teleport_bench.report.table import in_prose, listed
 from teleport_bench.search.choice import Tuned
 
 ENDS = {"low": "smallest", "high": "largest"}
+
+WIDEN = "extend the values in [tune]"
 
 
 def edges_of(run: AnyRun, choices: Mapping[str, Tuned]) -> dict[str, str]:
@@ -36,11 +38,24 @@ def notes_on_edges(runs: Iterable[AnyRun], choices: Mapping[str, Tuned]) -> list
         for key, edge in sorted(labels, key=lambda pair: (pair[0] != "lr", pair))
     ]
     noun = "configuration" if all(run.tuned_for is None for run in tuned) else "search"
+    remedy = WIDEN
+    if short := [run for run in tuned if "lr" in edges_of(run, choices)]:
+        remedy = _remedy_for_step_sizes(short[0], has_others=len({key for key, _ in labels}) > 1)
     advice = (
         f"in {len(at_edge)} of {counted(len(tuned), noun)}, tuning chose a value at an end of its "
-        f"grid: {first_few(findings)}. A better value may lie beyond, so extend the values in "
-        "[tune]."
+        f"grid: {first_few(findings)}. A better value may lie beyond, so {remedy}."
     )
     cases = f"{len(at_edge)} of {counted(len(tuned), 'case')}"
     limit = Limit(f"In {cases} a tuned value lies at an end of its range.")
     return [limit, Note(advice, Audience.AUTHOR)]
+
+
+def _remedy_for_step_sizes(run: AnyRun, *, has_others: bool) -> str:
+    """Say how to try further step sizes, and further values of other settings too."""
+    strategy = (run.planned if isinstance(run, ReportedRun) else run).strategy
+    if strategy is None or strategy.tune.trials:
+        return WIDEN
+    remedy = "set extend = 3 in [tune], which adds learning rates as needed"
+    if extend := strategy.tune.extend:
+        remedy = f"move the list of learning rates, or raise extend = {extend} in [tune]"
+    return f"{remedy}, and list more values of the other settings" if has_others else remedy

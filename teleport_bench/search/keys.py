@@ -126,6 +126,10 @@ class Tune(TunedValues):
     """The seeds of the tuning runs, which must differ from the reported seeds."""
     metric: MetricName
     """The metric whose final value decides."""
+    extend: Annotated[int, Field(ge=0, le=MAX_STAGES)] = 0
+    """How many learning rates tuning may add beyond each end of a list, at the ratio of its last
+    two. It adds one while that end is the best, or beats its neighbour, and a lower one if all have
+    diverged. A list of one learning rate stays as it is. It does not go with `trials`."""
     trials: Annotated[int, Field(gt=0, le=MAX_TRIALS)] | None = None
     """The number of combinations that each method tries, in place of all. A method searches the
     settings of `[tune]` that it has, and the `search_space` of its algorithm."""
@@ -198,6 +202,16 @@ class Tune(TunedValues):
         if self.stages > (self.trials or 1):
             message = f"{self.stages} stages need at least as many trials: set more trials"
             raise error_at(("stages", message))
+        return self
+
+    @model_validator(mode="after")
+    def _has_list_to_extend(self) -> Tune:
+        if self.extend and self.trials:
+            message = (
+                "extend adds to a list of which all values are tried, but trials only tries some: "
+                "remove one of the two, or widen the range of lr"
+            )
+            raise error_at(("extend", message))
         return self
 
     @model_validator(mode="after")

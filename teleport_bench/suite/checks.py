@@ -542,6 +542,8 @@ def notes_on(suite: SuiteSpec, plan: SuitePlan, source: dict[str, Any]) -> Itera
                 "[tune] runners_up needs several tune.seeds, got one: add seeds, or remove "
                 "runners_up"
             )
+        if tune.extend and all(len(run.space.step_sizes) < 2 for run in plan.reported):
+            yield "[tune] extend has no effect without a list of learning rates: list two or more"
         for key in ("lr", *tune.others) if tune.lr else tune.others:
             if suite.method and all(key in flatten(raw.get("tune", {})) for raw in suite.method):
                 yield f"[tune] {key} has no effect, since every method has its own list: remove it"

@@ -12,7 +12,7 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 
-from teleport_bench.analysis.tune import choose
+from teleport_bench.analysis.tune import choose, tuning_runs
 from teleport_bench.core.errors import counted
 from teleport_bench.core.metrics import METRICS, Metric
 from teleport_bench.core.seeds import BLOCK
@@ -91,7 +91,8 @@ def find(results: Results) -> list[SearchResult]:
                 separate_by_setting[cell[len(label) :]] = tuned[cell]
 
     searches = []
-    trials = grouped((r for r in suite.tuning if r.search == "search"), lambda run: run.cell)
+    searching = (run for run in tuning_runs(suite, results.records) if run.search == "search")
+    trials = grouped(searching, lambda run: run.cell)
     for cell, runs in trials.items():
         choice = results.choices.get(cell)
         if choice is None or choice.lr is None or choice.active is None:

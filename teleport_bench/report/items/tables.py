@@ -335,11 +335,11 @@ def step_sizes(results: Results, tune: Tune) -> Table:
     """Tabulate the tuning score of every step size for each configuration; mark the best."""
     rows = []
     cells = [(run, row) for run, row in _cell_columns(results) if run.space.step_sizes]
-    all_step_sizes = {lr for run, _ in cells for lr in run.space.step_sizes}
-    grid = {f"lr{lr:g}": lr for lr in sorted(all_step_sizes)}
+    of_cell = {run.cell: results.choices.get(run.cell, run).space.step_sizes for run, _ in cells}
+    grid = {f"lr{lr:g}": lr for lr in sorted({lr for each in of_cell.values() for lr in each})}
     for run, row in cells:
         row |= dict.fromkeys(grid, "")
-        tried = {f"lr{lr:g}": lr for lr in sorted(run.space.step_sizes)}
+        tried = {f"lr{lr:g}": lr for lr in sorted(of_cell[run.cell])}
         if choice := results.choices.get(run.cell):
             for key, lr in tried.items():
                 score = choice.scores[lr]
@@ -426,7 +426,9 @@ def _tuning_notes(results: Results, tune: Tune) -> list[str]:
         f"{edges} of {counted(len(cells), 'choice')} {'lies' if edges == 1 else 'lie'} at an end "
         "of the grid of learning rates.",
     ]
-    if not _has_one_grid(results):
+    if tune.extend:
+        notes.append(_describe_added(results, tune))
+    if tune.extend or not _has_one_grid(results):
         notes.append(
             "A method did not try the learning rates whose entries are empty. If it tunes other "
             "settings too, each learning rate is shown at their best values."
@@ -450,6 +452,21 @@ def _tuning_notes(results: Results, tune: Tune) -> list[str]:
         f"validation data stay the same.{run if tune.runners_up else ''}"
     )
     return notes
+
+
+def _describe_added(results: Results, tune: Tune) -> str:
+    """Return the sentences that say how many step sizes `extend` could add, and has added."""
+    listed = {run.cell: run.space for run in results.suite.planned() if run.space.step_sizes}
+    added = [
+        len(results.choices[cell].space.step_sizes) - len(space.step_sizes)
+        for cell, space in listed.items()
+        if cell in results.choices
+    ]
+    return (
+        f"Every list could grow by {counted(tune.extend, 'learning rate')} at each end, as long as "
+        f"the score rose towards that end. Tuning added {sum(added)} to "
+        f"{sum(map(bool, added))} of {counted(len(listed), 'list')}."
+    )
 
 
 def _format_shares(choice: Tuned) -> str:
@@ -505,17 +522,20 @@ def tuning_cost(results: Results) -> Table:
             "Each configuration tries every combination of the listed values on every tuning seed, "
             "which favours methods with more combinations. Trials also differ in cost"
         )
+    notes = [
+        f"{opening}: a trial of k active nodes computes k gradients in a round, a trial that "
+        "reaches its target ends there, and a search for k has a trial for every k. Trials "
+        "that share the network count its rounds once."
+    ]
+    if (tune := results.suite.spec.tune) and tune.extend:
+        notes.append(_describe_added(results, tune))
     return Table.of(
         "tuning-cost",
         "Cost of tuning",
         rows,
         {"rounds": "rounds of the network", "cells": "configurations"},
         texts=(0,) if has_one_grid else (0, 2),
-        notes=[
-            f"{opening}: a trial of k active nodes computes k gradients in a round, a trial that "
-            "reaches its target ends there, and a search for k has a trial for every k. Trials "
-            "that share the network count its rounds once."
-        ],
+        notes=notes,
     )
 
 
