@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import math
-import statistics
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -30,6 +29,10 @@ AMPLIFIED = 10.0
 OF_SPREAD = 5.0
 """But it may not move a run further than so many standard deviations between seeds. The nudge is
 trained by the code under test, so a bug that makes a run unstable would otherwise excuse itself."""
+
+OF_FINAL_SPREAD = 1000.0
+"""Nor may it move a final value further than so many of that value's own standard deviations. These
+can be far below the largest of the curve, as when a schedule lets the models settle."""
 
 LEAST_SEEDS = 5
 """With fewer seeds, the standard deviation is too uncertain for that."""
@@ -156,15 +159,23 @@ class Comparison:
         """Return a value's standard deviation between seeds; NaN if fewer than `least` have it."""
         is_final = deviation.round == last_round(self.stored)
         values = []
-        for seed in self.seeds:
-            rounds = seed.curves.get("rounds", [])
+        for seed, position in zip(self.seeds, self._positions_in_seeds, strict=True):
             curve = seed.curves.get(deviation.name)
             if curve and is_final and seed.status == "finished":  # budgets differ between seeds
                 values.append(curve[-1])
-            elif curve and deviation.round in rounds:
-                values.append(curve[rounds.index(deviation.round)])
+            elif curve and deviation.round in position:
+                values.append(curve[position[deviation.round]])
         values = [value for value in values if math.isfinite(value)]
-        return statistics.stdev(values) if len(values) >= least else math.nan
+        if len(values) < least:
+            return math.nan
+        # Subtracting one value leaves equal ones without any spread, however their mean rounds.
+        shifted = [value - values[0] for value in values]
+        mean = sum(shifted) / len(values)
+        return math.hypot(*(value - mean for value in shifted)) / math.sqrt(len(values) - 1)
+
+    @functools.cached_property
+    def _positions_in_seeds(self) -> list[dict[float, int]]:
+        return [*map(_positions, self.seeds)]
 
     @functools.cached_property
     def in_spreads(self) -> float:
@@ -173,19 +184,30 @@ class Comparison:
         Each metric has its largest one among the compared evaluations, since a single one may be
         small by chance. The result is 0 if the seeds are too few or do not differ.
         """
-        spreads: dict[str, float] = {}
-        for deviation in self.deviations:
-            spread = self.spread(deviation, LEAST_SEEDS)
-            if deviation.name not in AXES and spread > spreads.get(deviation.name, 0.0):
-                spreads[deviation.name] = spread
-        beyond = (d for d in self.deviations if d.name in spreads and d.size > ROUNDING)
-        ratios = (abs(d.stored - d.repeated) / spreads[d.name] for d in beyond)
+        beyond = [d for d in self.deviations if d.name not in AXES and d.size > ROUNDING]
+        spreads = dict.fromkeys((deviation.name for deviation in beyond), 0.0)
+        for each in self.deviations:
+            if each.name in spreads:  # max keeps its first argument if the second is NaN
+                spreads[each.name] = max(spreads[each.name], self.spread(each, LEAST_SEEDS))
+        ratios = (abs(d.stored - d.repeated) / spreads[d.name] for d in beyond if spreads[d.name])
         return max(filter(math.isfinite, ratios), default=0.0)
+
+    @functools.cached_property
+    def ends_far_from_seeds(self) -> bool:
+        """Whether a final value has moved beyond its bound, and beyond `OF_FINAL_SPREAD`."""
+        last = last_round(self.stored)
+        return self.has_final_value and any(
+            abs(d.stored - d.repeated) > OF_FINAL_SPREAD * self.spread(d, LEAST_SEEDS) > 0
+            for d in self.deviations
+            if d.round == last and d.name not in AXES and d.size > ROUNDING
+        )
 
     @property
     def cannot_be_rounding(self) -> bool:
         """Whether no sensitivity of the run would excuse its deviations, if it has any."""
-        return self.must_be_identical or math.isinf(self.excess) or self.in_spreads > OF_SPREAD
+        if self.must_be_identical or math.isinf(self.excess):
+            return True
+        return self.in_spreads > OF_SPREAD or self.ends_far_from_seeds
 
     @property
     def needs_nudge(self) -> bool:
@@ -213,9 +235,14 @@ def last_round(record: Record) -> int:
     return round(record.curves["rounds"][-1]) if record.curves else 0
 
 
+def _positions(record: Record) -> dict[float, int]:
+    """Return the index of each evaluation in a record's curves, by its round."""
+    return {t: i for i, t in enumerate(record.curves.get("rounds", ()))}
+
+
 def _deviations(stored: Record, repeated: Record) -> Iterator[Deviation]:
     """Pair the values of common evaluations. Metrics that a later release has added are skipped."""
-    position = {t: i for i, t in enumerate(repeated.curves.get("rounds", ()))}
+    position = _positions(repeated)
     consensus = filter(math.isfinite, stored.curves.get("consensus", ()))
     smallest = {"consensus": max(SMALLEST, OF_CONSENSUS * max(consensus, default=0.0))}
     for i, t in enumerate(stored.curves.get("rounds", ())):

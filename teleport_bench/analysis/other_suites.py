@@ -1,10 +1,14 @@
-"""Finds the results of other suites beside those of a suite."""
+"""Finds the results of other suites beside those of a suite, or in the package."""
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from teleport_bench.record import Records, Store
+from teleport_bench.record.store import SUITE_FILE
+from teleport_bench.suite.keys import Scale
+from teleport_bench.suite.published import shipped_results
 from teleport_bench.suite.sources import suite_name
 from teleport_bench.suite.suite import Suite
 
@@ -26,8 +30,22 @@ def output_folder(suite: Suite, folder: Path) -> Path:
     return out
 
 
+def published_in_place_of(name: str, scale: Scale, out: Path) -> Path | None:
+    """Return the folder of a suite's results that come with the package, if `out` has none."""
+    if scale != "full" or os.path.lexists(out / name / SUITE_FILE):
+        return None
+    return shipped_results(name)
+
+
+def published_to_borrow(suite: Suite, folder: Path) -> Path | None:
+    """Return the folder of the published results if a suite's `runs_from` leads to these."""
+    name = suite.spec.runs_from
+    scale: Scale = "small" if suite.scale_note else "full"
+    return published_in_place_of(name, scale, output_folder(suite, folder)) if name else None
+
+
 def records_to_borrow(suite: Suite, folder: Path) -> Records:
-    """Read the records of the suite that `runs_from` names, in the same output folder."""
+    """Read the records that `runs_from` names: in the same output folder, or else published."""
     assert suite.spec.runs_from
     name = suite_name(suite.spec.runs_from, "small" if suite.scale_note else "full")
-    return Store(output_folder(suite, folder) / name).read()
+    return Store(published_to_borrow(suite, folder) or output_folder(suite, folder) / name).read()

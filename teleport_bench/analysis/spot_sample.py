@@ -80,19 +80,29 @@ def choose_stretches(runs: Sequence[StoredRun], seconds: float) -> list[Stretch]
     return [stretch for turn in itertools.zip_longest(*queues) for stretch in turn if stretch]
 
 
+def whole_runs(runs: Iterable[StoredRun]) -> list[Stretch]:
+    """List the finished runs from their first round to their last, the cheapest first."""
+    finished = (run for run in runs if run.record.status == "finished")
+    return sorted(map(_whole, finished), key=lambda stretch: (stretch.seconds, stretch.spec.id))
+
+
+def _whole(run: StoredRun) -> Stretch:
+    return Stretch(run.spec, run.record, None, sum(run.record.made.phases.values()), run.seeds)
+
+
 def _stretches_of(run: StoredRun) -> list[Stretch]:
     """List the stretches up to each evaluation after round 0; the last is the whole run."""
-    phases = run.record.made.phases
     rounds = [round(t) for t in run.record.curves.get("rounds", ())]
     if run.record.diverged_at is not None:
         rounds.append(run.record.diverged_at)
-    whole = sum(phases.values())
-    evaluating = phases.get("metric", 0.0)
+    whole = _whole(run)
+    evaluating = run.record.made.phases.get("metric", 0.0)
+    training = whole.seconds - evaluating
     stretches = []
     for n_evaluations, t in enumerate(rounds[1:-1], start=2):
-        seconds = (whole - evaluating) * t / rounds[-1] + evaluating * n_evaluations / len(rounds)
+        seconds = training * t / rounds[-1] + evaluating * n_evaluations / len(rounds)
         stretches.append(Stretch(run.spec, run.record, t, seconds, run.seeds))
-    return [*stretches, Stretch(run.spec, run.record, None, whole, run.seeds)]
+    return [*stretches, whole]
 
 
 def _spread(keys: Iterable[tuple[str, str, str]]) -> list[tuple[str, str, str]]:

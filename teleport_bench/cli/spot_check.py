@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from teleport_bench.analysis.spot_sample import StoredRun, choose_stretches
+from teleport_bench.analysis.spot_sample import StoredRun, choose_stretches, whole_runs
 from teleport_bench.cli import OK, SOME_FAILED, run_command, warn
 from teleport_bench.cli.execute import setup_of, stoppable
 from teleport_bench.cli.parser import CHECK_SECONDS
@@ -79,16 +79,17 @@ def spot_check(options: argparse.Namespace) -> int:
 
     seconds = options.seconds or CHECK_SECONDS
     stretches = choose_stretches(list(runs.values()), seconds)
-    if stretches:
+    whole = whole_runs(runs.values())
+    if stretches or whole:
         print(f"Training a sample again, for up to about {seconds:g} s", file=sys.stderr)
     with stoppable():  # so that SIGTERM also ends a second process, and removes its files
-        repeats = repeat(stretches, setup, options.compile, seconds)
+        repeats = repeat(stretches, setup, options.compile, seconds, whole)
 
     left_out = Counter(repeats.obstacles.values())
-    left_out["the time ran out; raise --seconds for more."] = (
-        len(stretches) - len(repeats.comparisons) - len(repeats.obstacles)
-    )
-    left_out["no evaluation is early enough for --seconds."] = len(runs) - len(stretches)
+    untried = runs.keys() - repeats.comparisons.keys() - repeats.obstacles.keys()
+    sampled = {stretch.spec.id for stretch in stretches}
+    left_out["the time ran out; raise --seconds for more."] = len(untried & sampled)
+    left_out["no evaluation is early enough for --seconds."] = len(untried - sampled)
     left_out["there is no stored result."] = len(without_result - runs.keys())
     summary = SpotSummary(runs, repeats.comparisons, +left_out)
     if not repeats.comparisons:

@@ -36,8 +36,21 @@ from teleport_kernels.build import LEVELS
 INSTRUCTIONS_VARIABLE = "ATEN_CPU_CAPABILITY"
 """Chooses the instructions of torch, and with them our C++ library, when a process starts."""
 
+PATIENCE = 4.0
+"""The first whole run is only given up after so many times the time of its process."""
+
 Job = tuple[Stretch, Setup]
 """What to train, with the device and the engine."""
+
+
+@dataclass
+class Jobs:
+    """What one process may train, with one set of instructions."""
+
+    whole: list[Job] = field(default_factory=list)
+    """Whole runs, the cheapest first, of which it begins with one."""
+    sample: list[Job] = field(default_factory=list)
+    """The stretches that follow."""
 
 
 @dataclass
@@ -52,8 +65,14 @@ class Repeats:
     """The time of the training, without reading data."""
 
 
-def repeat(stretches: Sequence[Stretch], setup: Setup, mode: str, seconds: float) -> Repeats:
-    """Train stretches of runs in their order, until the time is spent.
+def repeat(
+    stretches: Sequence[Stretch],
+    setup: Setup,
+    mode: str,
+    seconds: float,
+    whole: Sequence[Stretch] = (),
+) -> Repeats:
+    """Train a whole run, and then stretches of runs in their order, until the time is spent.
 
     A run gets the instructions of its record, if this processor has them. Where the user leaves
     the choice to "auto", a run that was made on a CPU or in torch stays there.
@@ -63,6 +82,8 @@ def repeat(stretches: Sequence[Stretch], setup: Setup, mode: str, seconds: float
         setup: The options of this process.
         mode: The value of `--compile`.
         seconds: The time for training. Reading data and starting processes do not count.
+        whole: Whole runs, the cheapest first. Each set of instructions begins with one that fits
+            into its time, and prefers one that this machine can repeat exactly.
 
     Returns:
         The comparisons, and the reasons why other runs cannot be trained.
@@ -71,22 +92,23 @@ def repeat(stretches: Sequence[Stretch], setup: Setup, mode: str, seconds: float
         UserError: If the mode needs the C++ library, and that is missing.
     """
     may_compile = pick_engine(mode, torch.device(setup.device))
-    jobs_by_instructions: dict[str, list[Job]] = defaultdict(list)
-    for stretch in stretches:
+    jobs_by_instructions: dict[str, Jobs] = defaultdict(Jobs)
+    for index, stretch in enumerate([*whole, *stretches]):
         made = stretch.stored.made
         device = "cpu" if setup.is_auto and made.environment["device"] == "cpu" else setup.device
         compiled = may_compile and (mode == "on" or made.engine != "torch")
         job = stretch, dataclasses.replace(setup, device=device, compiled=compiled)
-        jobs_by_instructions[_available(made.environment.get("instructions"))].append(job)
+        jobs = jobs_by_instructions[_available(made.environment.get("instructions"))]
+        (jobs.whole if index < len(whole) else jobs.sample).append(job)
 
     repeats = Repeats()
     # The smaller group comes first, since the other can use the time that it leaves.
-    groups = sorted(jobs_by_instructions.items(), key=lambda item: len(item[1]))
+    groups = sorted(jobs_by_instructions.items(), key=lambda item: len(item[1].sample))
     for n_done, (instructions, jobs) in enumerate(groups):
-        share = (seconds - repeats.seconds) / (len(groups) - n_done)
+        share = max((seconds - repeats.seconds) / (len(groups) - n_done), seconds / len(groups))
         part = None
         if instructions != get_cpu_capability():
-            part = _train_apart(instructions, jobs, share)
+            part = _train_apart(instructions, setup, jobs, share)
         part = part or _train(jobs, share)
         repeats.comparisons |= part.comparisons
         repeats.obstacles |= part.obstacles
@@ -103,11 +125,12 @@ def _available(instructions: object) -> str:
 
 
 @default_settings()
-def _train(jobs: Sequence[Job], seconds: float) -> Repeats:
-    """Train in this process each job that fits into the remaining time."""
+def _train(jobs: Jobs, seconds: float) -> Repeats:
+    """Train in this process one whole run, and each stretch that fits into the remaining time."""
     repeats = Repeats()
     errors_by_data: dict[str, str | None] = {}
-    for stretch, setup in jobs:
+
+    def train(stretch: Stretch, setup: Setup, limit: float) -> None:
         spec = stretch.spec
         data = canonical(stretch.stored.spec["problem"].get("data", spec.problem["name"]))
         # All data are read, so that missing ones are named even if the time does not reach them.
@@ -117,14 +140,28 @@ def _train(jobs: Sequence[Job], seconds: float) -> Repeats:
             repeats.obstacles[spec.id] = error
         elif repeats.seconds + stretch.seconds <= seconds:
             began = time.monotonic()
-            # This machine may be much slower than that of the record.
-            deadline = began + (1 + LONGEST) * seconds - repeats.seconds
+            deadline = began + limit - repeats.seconds
             if _lacks_memory(spec, setup):
                 repeats.obstacles[spec.id] = "more memory is needed than is free"
             elif comparison := _compare(stretch, setup, deadline):
                 repeats.comparisons[spec.id] = comparison
             repeats.seconds += time.monotonic() - began
+
+    # There are limits, since this machine may be much slower than that of the record.
+    for job in sorted(jobs.whole, key=lambda job: not _is_exact(*job)):
+        if not repeats.comparisons:
+            train(*job, PATIENCE * seconds)
+    for job in jobs.sample:
+        if job[0].spec.id not in repeats.comparisons:
+            train(*job, (1 + LONGEST) * seconds)
     return repeats
+
+
+def _is_exact(stretch: Stretch, setup: Setup) -> bool:
+    """Tell whether this process rounds as a record's did: in C++, with the same instructions."""
+    made = stretch.stored.made
+    then = made.engine == "compiled", *map(made.environment.get, ("device", "instructions"))
+    return then == (True, "cpu", get_cpu_capability()) and setup.compiled and setup.device == "cpu"
 
 
 def _why_unreadable(spec: RunSpec) -> str | None:
@@ -174,7 +211,7 @@ def _train_one(spec: RunSpec, setup: Setup, until: int | None, deadline: float) 
     return record
 
 
-def _train_apart(instructions: str, jobs: Sequence[Job], seconds: float) -> Repeats | None:
+def _train_apart(instructions: str, setup: Setup, jobs: Jobs, seconds: float) -> Repeats | None:
     """Train in a new process with other instructions; return None if that process fails."""
     variables = {
         INSTRUCTIONS_VARIABLE: instructions.lower(),
@@ -183,7 +220,7 @@ def _train_apart(instructions: str, jobs: Sequence[Job], seconds: float) -> Repe
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "jobs.pickle")
         with path.open("wb") as file:
-            pickle.dump(jobs[0][1], file)  # apart from the jobs, which may need its plugins
+            pickle.dump(setup, file)  # apart from the jobs, which may need its plugins
             pickle.dump((jobs, seconds), file)
         # not with multiprocessing, which would execute the caller's script again
         command = [sys.executable, "-P", "-c", f"import {__name__} as m; m.serve()", str(path)]

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import torch
 
-from teleport_bench.analysis.other_suites import records_to_borrow
+from teleport_bench.analysis.other_suites import published_to_borrow, records_to_borrow
 from teleport_bench.analysis.outdated import ExecutionOf, note_changed_data, outdated_records
 from teleport_bench.analysis.tune import remember_choices, tuned_runs, tuning_runs, tuning_stages
 from teleport_bench.core.errors import UserError, counted
@@ -250,6 +250,9 @@ def _borrow_records(
     if replaced := own_invalid.keys() & map(records.stored_id, valid):
         set_aside(store, records, replaced)
     if missing := [run_id for run_id in sorted(offered) if not records.has_result(run_id)]:
+        if published_to_borrow(suite, store.folder):
+            taken = counted(len(missing), "published record")
+            note(f"using {taken} of {suite.spec.runs_from}; --rerun trains the runs here")
         records.take(source.of(missing))
         store.write(records)
         for text in store.faults.unreported(lost=False):

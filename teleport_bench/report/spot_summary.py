@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from teleport_bench.analysis.deviations import Comparison, Deviation, last_round
-from teleport_bench.analysis.spot_sample import StoredRun
+from teleport_bench.analysis.spot_sample import StoredRun, whole_runs
+from teleport_bench.core.durations import format_duration
 from teleport_bench.core.errors import counted, plural
 from teleport_bench.core.metrics import AXES
 from teleport_bench.record import Record
@@ -114,23 +115,33 @@ class SpotSummary:
         return ["What differs from the records:", *lines]
 
     def result(self) -> list[str]:
-        """State the verdict, and name the first runs that differ."""
+        """State the verdict, and name the first runs that differ, or what it does not cover."""
         if different := self.different:
             lines = [f"{self._name(key)}: {_why(self.comparisons[key])}" for key in different]
             if len(lines) > MAX_LISTED:
                 lines[MAX_LISTED:] = [f"and {len(lines) - MAX_LISTED} more, which --verbose lists"]
             total = counted(len(self.comparisons), "compared run")
             return [f"Different: {len(different)} of {total}.", *lines]
+        whole = whole_runs(self.runs.values())
+        if whole and not any(each.has_final_value for each in self.comparisons.values()):
+            return [
+                f"{self._agreement()} But no run was compared to its end: raise --seconds. The "
+                f"cheapest whole run took {format_duration(whole[0].seconds)} when it was recorded."
+            ]
+        return [self._agreement()]
+
+    def _agreement(self) -> str:
+        """Say how closely the runs agree with their records, if none differs."""
         rounded = [each for each in self.comparisons.values() if each.verdict == "rounding"]
         if not rounded:
-            return ["All compared runs are identical to their records."]
+            return "All compared runs are identical to their records."
         text = f"The compared runs agree with their records, {len(rounded)} of them up to rounding."
         if n_nudged := sum(each.nudged is not None for each in rounded):
             text += (
                 f" Of these, {n_nudged} amplify rounding, as a tiny change of their learning rate "
                 "has shown, so only large errors would be seen in them."
             )
-        return [text]
+        return text
 
     def _name(self, key: str) -> str:
         run = self.runs[key]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import statistics
 
 import pytest
 
@@ -45,6 +46,40 @@ def test_the_first_runs_cover_all_methods_and_problems(make_record):
 def test_the_bound_of_each_kind_of_value(make_record, metric, stored, repeated, verdict):
     records = (make_record(SPEC, **{metric: value}) for value in (stored, repeated))
     assert Comparison(*records).verdict == verdict
+
+
+@pytest.mark.parametrize(("final", "verdict"), [(1e-5, "rounding"), (0.1, "different")])
+def test_a_run_settles_where_all_seeds_do(make_record, final, verdict):
+    """The seeds differ widely during training, which must not excuse any final value."""
+
+    def record(*gaps):
+        curves = {"rounds": [0, 50, 100], "objective_gap": [1.0, *gaps]}
+        return make_record(SPEC).model_copy(update={"curves": curves})
+
+    seeds = [record(0.1 * i, 1e-6 * i) for i in range(1, 6)]
+    comparison = Comparison(seeds[0], record(0.1, final), record(0.2, final), seeds)
+    assert comparison.verdict == verdict
+
+
+def test_comparing_reads_each_evaluation_a_fixed_number_of_times(make_record):
+    n_reads = 0
+
+    class Round(int):
+        __hash__ = int.__hash__
+
+        def __eq__(self, other):
+            nonlocal n_reads
+            n_reads += 1
+            return int(self) == other
+
+    def record(value):
+        curves = {"rounds": [*map(Round, range(500))], "objective_gap": [1.0] + [value] * 499}
+        return make_record(SPEC).model_copy(update={"curves": curves})
+
+    values = (1.0, 0.9, 1.3, 1.1, 1.05)
+    comparison = Comparison(record(1.0), record(2.0), None, [*map(record, values)])
+    assert comparison.in_spreads == pytest.approx(1 / statistics.stdev(values))
+    assert n_reads < 50 * 500
 
 
 @pytest.mark.parametrize("status", ["diverged", "failed"])

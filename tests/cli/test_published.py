@@ -58,6 +58,23 @@ def test_a_report_takes_published_records_and_a_run_does_not(bench):
 
 
 @pytest.mark.usefixtures("installed")
+def test_runs_from_finds_the_published_records(bench):
+    table = '{ name = "own", values = ["objective_gap"] }'
+    Path("mine.toml").write_text(f'title = "Mine"\nruns_from = "{NAME}"\ntable = [{table}]\n')
+    assert "All runs are finished" in bench("run", "mine.toml", "--dry-run").out
+    assert not Path("results").exists()
+    assert f"using the published records of {NAME}" in bench("report", "mine.toml").err
+    reported = Path("results/mine/tables/own.md").read_text("utf-8")
+    assert bench("report", "mine.toml", "--check").code == 0
+
+    done = bench("run", "mine.toml", "--out", "other")
+    assert f"using 12 published records of {NAME}" in done.err
+    assert "12 runs, 0 of them new" in done.err
+    assert Path("other/mine/tables/own.md").read_text("utf-8") == reported
+    assert "12 of them new" in bench("run", "mine.toml", "--rerun", "--device", "cpu").err
+
+
+@pytest.mark.usefixtures("installed")
 def test_a_folder_of_suites_takes_those_that_are_published(bench):
     done = bench("report", "versus", "--to", "paper")
     assert done.code == 0, done.err

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 import signal
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -18,6 +20,7 @@ from teleport_bench.cli import INTERRUPTED
 from teleport_bench.core import plugins
 from teleport_bench.execution.suites import forget_changes
 from teleport_bench.record import Store
+from teleport_bench.spec import schedules
 
 AMPLE = ("--check", "--seconds", "1e6")
 needs_cpp = pytest.mark.skipif(not native.available(), reason="no C++ compiler on this machine")
@@ -29,6 +32,21 @@ import teleport_bench as tb
 class Mine(tb.Algorithm):
     def step(self, state, r):
         return state | {"x": r.sgd_mix(state["x"], r.gradient(state["x"]), None)}
+"""
+
+WITH_COSINE = """
+title = "Cosine"
+method = [{ algorithm = "dsgd" }]
+grid.seed = [0, 1, 2, 3, 4]
+style.formats = []
+
+[run]
+nodes = 4
+problem = { name = "quadratic", dim = 20, sigma2 = 1.0 }
+lr = 0.1
+rounds = 100
+eval_every = 20
+schedule = { name = "cosine", warmup = 20 }
 """
 
 
@@ -119,6 +137,32 @@ def test_a_long_run_stops_early_and_one_without_an_early_evaluation_is_left_out(
     assert done.code == 0
     assert "Compared 11 of 12 reported runs, with 80 rounds and 9 final values" in done.out
     assert "Not checked (1 run): no evaluation is early enough" in done.out
+
+
+def test_a_cosine_that_never_decays_is_found(write, run, tmp_path, monkeypatch):
+    """The shares of the time end with the warm-up, but all of it pays for one whole run."""
+    suite = write(WITH_COSINE)
+    assert run(suite).code == 0
+
+    def slow(record):
+        record.made.phases.update(gradient=9e5)
+        record.made.code.update(sources="other")
+
+    edit(tmp_path / "out" / "tiny", slow, n_runs=5)
+    assert "with 180 rounds and 1 final value" in run(suite, *AMPLE).out
+    monkeypatch.setattr(schedules, "math", SimpleNamespace(**vars(math) | {"cos": lambda _: 1.0}))
+    done = run(suite, *AMPLE)
+    assert done.code == 1
+    assert "Different: 1 of 5" in done.out
+
+
+def test_it_says_if_no_whole_run_fits(write, run, tmp_path):
+    suite = write(WITH_COSINE)
+    run(suite)
+    edit(tmp_path / "out" / "tiny", lambda r: r.made.phases.update(gradient=1.2e6), n_runs=5)
+    done = run(suite, *AMPLE)
+    assert done.code == 0
+    assert "no run was compared to its end: raise --seconds" in " ".join(done.out.split())
 
 
 @pytest.mark.usefixtures("folder")

@@ -43,6 +43,17 @@ def test_a_run_that_the_deadline_stops_before_an_evaluation_is_not_compared(monk
     assert repeated(record, seconds=1) is None
 
 
+@pytest.mark.skipif(not native.available(), reason="only C++ repeats a run exactly")
+@pytest.mark.parametrize(("seconds", "chosen"), [(1e6, 1), (1500, 0), (500, None)])
+def test_it_begins_with_the_cheapest_whole_run_that_is_exact_and_fits(seconds, chosen):
+    specs = [SPEC.varied(seed=seed).validated() for seed in range(3)]
+    records = [tb.run(spec, "cpu", "on") for spec in specs]
+    records[0].made.environment.pop("instructions")
+    whole = [Stretch(specs[i], records[i], None, 1000 * (1 + i)) for i in range(3)]
+    done = repeats.repeat([], Setup(), "auto", seconds, whole)
+    assert [*done.comparisons] == ([] if chosen is None else [specs[chosen].id])
+
+
 def test_a_run_that_amplifies_rounding_is_recognised_by_a_nudge():
     problem = {"name": "classification", "model": "logistic", "data": "digits"}
     spec = tb.RunSpec(algorithm="dsgd", nodes=4, problem=problem, lr=30.0, rounds=100)

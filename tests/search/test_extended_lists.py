@@ -103,6 +103,7 @@ def test_adding_the_key_only_makes_the_new_runs(bench, tmp_path, monkeypatch):
     bench("run", "suite.toml")
     before = tb.load_results("results/suite")
     Path("suite.toml").write_text(SUITE)
+    assert "tune.extend was not there and is 3" in bench("report", "suite.toml").err
     plan = bench("run", "suite.toml", "--dry-run").out
     assert ["all", "1", "1"] in [line.split() for line in plan.splitlines()]
     bench("run", "suite.toml")
@@ -111,6 +112,7 @@ def test_adding_the_key_only_makes_the_new_runs(bench, tmp_path, monkeypatch):
     kept = before.records.keys() & after.records.keys()
     assert len(kept) == 2
     assert all(before.records[key] == after.records[key] for key in kept)
+    assert "keeps its report" in bench("run", "suite.toml", "--set", "tune.extend=1").err
 
 
 @pytest.mark.usefixtures("undrawn")
