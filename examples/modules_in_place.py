@@ -1,8 +1,7 @@
-"""D-SGD with your own torch modules: teleport_kernels mixes their parameters in place.
+"""Decentralized training of your own torch modules: by D-SGD, by TELEPORTATION, and with Adam.
 
-Eight nodes on a ring have a model, an optimiser and data each. Their parameters are views of one
-(nodes, n_params) tensor, so that a gossip round is a single call without copies. Buffers, such as
-the statistics of BatchNorm, are not parameters, and stay at their node.
+Eight nodes have a model and data each. The kernels mix the models' parameters in place. Buffers,
+such as the statistics of BatchNorm, stay at their node.
 
     pip install ./kernels
     python examples/modules_in_place.py
@@ -10,53 +9,59 @@ the statistics of BatchNorm, are not parameters, and stay at their node.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import copy
 
 import torch
 from torch import Tensor, nn
 
 import teleport_kernels as tk
 
-NODES, ROUNDS = 8, 100
+NODES, ACTIVE, ROUNDS = 8, 4, 200
 
 
-def as_rows(models: Sequence[nn.Module]) -> Tensor:
-    """Move the parameters of each model into a row of a new (nodes, n_params) tensor."""
-    rows = torch.stack([nn.utils.parameters_to_vector(model.parameters()) for model in models])
-    rows = rows.detach()
-    for model, row in zip(models, rows, strict=True):
-        nn.utils.vector_to_parameters(row, model.parameters())  # as views: nothing is copied
-    return rows
+def ring(k: int) -> tk.Mixing:
+    """Return the matrix by which each of k nodes averages itself and its two neighbours."""
+    eye = torch.eye(k)
+    return tk.Mixing.from_dense((eye + eye.roll(1, 0) + eye.roll(-1, 0)) / 3)
 
 
-def main() -> tuple[float, float]:
-    """Train, and return the mean loss and the squared distance of the models to their mean."""
+def train(method: str) -> tuple[float, float]:
+    """Return the loss of the mean model, and the squared distance of the models to it."""
     torch.manual_seed(0)
-    ring = torch.eye(NODES) + torch.eye(NODES).roll(1, 0) + torch.eye(NODES).roll(-1, 0)
-    mixing = tk.Mixing.from_dense(ring / 3)  # each node averages itself and its two neighbours
-
     inputs = torch.randn(NODES, 64, 2)
     inputs += torch.randn(NODES, 1, 2)  # every node sees another part of the plane
     wanted = (inputs[..., :1] * inputs[..., 1:]).tanh()
+    model = nn.Sequential(nn.Linear(2, 32), nn.Tanh(), nn.Linear(32, 1))
+    models = nn.ModuleList(copy.deepcopy(model) for _ in range(NODES))
 
-    models = [nn.Sequential(nn.Linear(2, 32), nn.Tanh(), nn.Linear(32, 1)) for _ in range(NODES)]
-    optimisers = [torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9) for model in models]
-    rows = as_rows(models)
+    def loss(node: int) -> Tensor:
+        return nn.functional.mse_loss(models[node](inputs[node]), wanted[node])
 
-    for _ in range(ROUNDS):
-        losses = []
-        for model, optimiser, x, y in zip(models, optimisers, inputs, wanted, strict=True):
-            optimiser.zero_grad()
-            loss = nn.functional.mse_loss(model(x), y)
-            loss.backward()
-            optimiser.step()  # writes into the node's row
-            losses.append(loss.detach())
-        tk.gossip_mix(rows, mixing, out=rows)  # and the models have their neighbours' average
+    if method == "adam":
+        adam = torch.optim.Adam(models.parameters(), lr=0.01)
+        rows, mixing = tk.as_rows(models), ring(NODES)
+        for _ in range(ROUNDS):
+            adam.zero_grad()
+            for node in range(NODES):
+                loss(node).backward()
+            adam.step()
+            rows.gossip(mixing)
+        mean, distance = rows.consensus()
+    else:
+        mixing = ring(ACTIVE if method == "teleportation" else NODES)
+        optimizer = tk.GossipSGD(models, mixing, lr=0.03, momentum=0.9)
+        for _ in range(ROUNDS):
+            optimizer.zero_grad()
+            for node in optimizer.active:
+                loss(node).backward()
+            optimizer.step()
+        mean, distance = optimizer.consensus()
 
-    _, distance = tk.consensus(rows)
-    return torch.stack(losses).mean().item(), distance.item()
+    model.load_state_dict(mean)
+    return nn.functional.mse_loss(model(inputs), wanted).item(), distance.item()
 
 
 if __name__ == "__main__":
-    loss, distance = main()
-    print(f"after {ROUNDS} rounds: mean loss {loss:.4f}, distance to the mean model {distance:.4f}")
+    for method in ("dsgd", "teleportation", "adam"):
+        loss, distance = train(method)
+        print(f"{method}: loss of the mean model {loss:.4f}, distance to it {distance:.4f}")

@@ -9,19 +9,41 @@ import pytest
 import torch
 
 import teleport_bench as tb
+import teleport_kernels as tk
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 
 
-def test_your_own_modules_are_mixed_in_place() -> None:
-    names = runpy.run_path(str(EXAMPLES / "modules_in_place.py"))
-    models = [torch.nn.Linear(2, 1), torch.nn.Linear(2, 1)]
-    rows = names["as_rows"](models)
-    rows[1] = 7.0
-    assert all(bool((p == 7.0).all()) for p in models[1].parameters()), "parameters are the rows"
-    loss, distance = names["main"]()
+@pytest.mark.parametrize("method", ["dsgd", "teleportation", "adam"])
+def test_your_own_modules_are_trained_in_place(method) -> None:
+    loss, distance = runpy.run_path(str(EXAMPLES / "modules_in_place.py"))["train"](method)
     assert loss < 0.1
     assert distance < 0.5
+
+
+@pytest.mark.parametrize(("topology", "k"), [("ring", 5), ("base-2", 6), ("exponential", 12)])
+@pytest.mark.parametrize("nesterov", [False, True])
+def test_the_optimiser_has_the_bits_of_the_simulator(topology, k, nesterov):
+    n, rounds = 12, 40
+    method = {"algorithm": "teleportation", "active": k} if k < n else {"algorithm": "dsgd"}
+    step = {"lr": 0.01, "momentum": 0.9, "nesterov": nesterov}
+    settings = {"nodes": n, "topology": topology, "rounds": rounds, "problem": "quadratic"}
+    spec = tb.RunSpec(**method, **step, **settings)
+    run = spec.resolve()
+    problem = run.problem.fleet([run.member], torch.device("cpu"))
+    holders, noise = run.holders(0), torch.from_numpy(problem.draw(0, 0, run.holders(0)))
+    models = [torch.nn.ParameterList([problem.initial(0).flatten().clone()]) for _ in range(n)]
+    graph = tb.topology(topology, k)
+    matrices = [graph.mixing(t) for t in range(graph.period)]
+    optimizer = tk.GossipSGD(models, matrices, **step, active=holders[0])
+    for t in range(rounds):
+        optimizer.zero_grad()
+        x = torch.stack([models[node][0] for node in optimizer.active])
+        x.backward(problem.gradient(x.detach(), torch.tensor(optimizer.active), noise[t]))
+        optimizer.step(active=holders[t + 1])
+    record = tb.run(spec, "cpu", keep="rows", compile="off")
+    for row, node in enumerate(optimizer.active):
+        assert torch.equal(models[node][0], record.state_dict(row)["x"])
 
 
 @pytest.mark.parametrize("topology", ["ring", "exponential"])

@@ -40,11 +40,13 @@ def test_the_python_example_prints_what_the_readme_says(capsys: pytest.CaptureFi
 def test_the_example_of_the_kernels_is_a_round_of_teleportation() -> None:
     example, _, _ = blocks("python")
     names: dict = {}
+    torch.manual_seed(0)
     exec(compile(example, "README.md", "exec"), names)
-    x, source, target = names["x"], names["source"], names["target"]
-    stepped = x[source] - 0.1 * names["grad"]
-    expected = (stepped + stepped.roll(1, 0) + stepped.roll(-1, 0)) / 3
-    torch.testing.assert_close(x[target], expected)
+    active = names["optimizer"].active
+    assert len(active) == 4
+    for node in active:
+        weight = names["models"][node].weight
+        torch.testing.assert_close(weight, torch.ones(1, 20), atol=0.05, rtol=0)
 
 
 @pytest.mark.slow

@@ -1,7 +1,7 @@
 """Mixing kernels for decentralized learning: gossip averaging and teleport on flat node tensors.
 
 Every simulated node is a row of an `(n, n_params)` tensor, and a sparse `Mixing` matrix says from
-which rows each row receives. The library does not depend on any model or training loop.
+which rows each row receives. `GossipSGD` puts the kernels into a training loop of torch modules.
 
 The public names are imported on first use, so that `build` can be used before torch is imported.
 """
@@ -15,12 +15,17 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from teleport_kernels.backends import backend
     from teleport_kernels.mixing import Mixing, block_diag
+    from teleport_kernels.module_rows import ModuleRows, as_rows
     from teleport_kernels.ops import consensus, gossip_mix, sgd_mix, teleport_mix
+    from teleport_kernels.optimiser import GossipSGD
     from teleport_kernels.warning import TeleportWarning
 
 _MODULE_OF = {
+    "GossipSGD": "optimiser",
     "Mixing": "mixing",
+    "ModuleRows": "module_rows",
     "TeleportWarning": "warning",
+    "as_rows": "module_rows",
     "backend": "backends",
     "block_diag": "mixing",
     "consensus": "ops",
@@ -30,8 +35,11 @@ _MODULE_OF = {
 }
 
 __all__ = [
+    "GossipSGD",
     "Mixing",
+    "ModuleRows",
     "TeleportWarning",
+    "as_rows",
     "backend",
     "block_diag",
     "consensus",

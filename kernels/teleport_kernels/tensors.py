@@ -55,7 +55,9 @@ def _way_to_tensor(name: str, value: object) -> str:
     if isinstance(value, Mapping):
         return f"{each} of {name}.values(), which must have a row for each node"
     if isinstance(first, torch.nn.Module):
-        return f"{each} tensor that torch.func.stack_module_state(list({name})) returns"
+        return f"use tk.GossipSGD({name}, mixing, lr), or tk.as_rows({name}).gossip(mixing)"
+    if hasattr(value, "gossip"):  # the result of `as_rows`
+        return f"use {name}.gossip(mixing) or {name}.consensus(), or {each} of {name}.tensors()"
     if isinstance(first, Mapping):
         return f"{each} torch.stack([node[key] for node in {name}]), for key in {name}[0]"
     if isinstance(first, Tensor):

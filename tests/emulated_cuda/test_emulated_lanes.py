@@ -14,7 +14,7 @@ MISSING = process.missing_requirement()
 pytestmark = pytest.mark.skipif(MISSING is not None, reason=MISSING or "")
 
 CHECKS = "tests/emulated_cuda/checks"
-FIRST_LANE = f"{CHECKS}/test_ops.py", f"{CHECKS}/test_runs.py"
+FIRST_LANE = f"{CHECKS}/test_ops.py", f"{CHECKS}/test_optimiser.py", f"{CHECKS}/test_runs.py"
 EXAMPLES = (
     "tests/test_readme.py::test_the_python_example_prints_what_the_readme_says",
     "tests/test_pages.py::test_a_smaller_tutorial_ends_with_a_latex_table_and_a_pdf",

@@ -288,11 +288,11 @@ def test_the_examples_of_the_readme_run():
     readme = (Path(__file__).parents[2] / "kernels" / "README.md").read_text()
     example = "\n".join(re.findall(r"```python\n(.*?)```", readme, re.DOTALL))
     names = {}
+    torch.manual_seed(0)
     exec(compile(example.replace("1_000_000", "1000"), "README.md", "exec"), names)
-    assert names["x"].shape == (8, 1000)
-    torch.testing.assert_close(
-        names["parameters"]["weight"], torch.ones(8, 1, 20), atol=0.05, rtol=0
-    )
+    assert names["x"].shape == (16, 1000)
+    for model in names["models"]:
+        torch.testing.assert_close(model.weight, torch.ones(1, 20), atol=0.05, rtol=0)
 
 
 @pytest.mark.skipif(not INTERPRETED, reason="every other lane rounds bfloat16 to nearest")

@@ -68,7 +68,7 @@ REFUSED = {
     "x must be contiguous, got strides (20, 1, 5): use x.contiguous()": (X.mT, None),
     "call the op on each of x.values()": ({"weight": X}, None),
     "use torch.stack(x) if it has a tensor for each node": (list(X), None),
-    "torch.func.stack_module_state(list(x))": (nn.ModuleList(MODULES), None),
+    "tk.GossipSGD(x, mixing, lr)": (nn.ModuleList(MODULES), None),
     "torch.stack([node[key] for node in x])": ([m.state_dict() for m in MODULES], None),
 }
 

@@ -44,7 +44,9 @@ def enforce(
         RuntimeError: With CUDA's message, if it would refuse the call.
     """
     if name == "_copy_from":
-        if not all(tensor.is_cuda for tensor in tensors):
+        # The driver stages a small copy from the host, and returns before the device has made it.
+        is_staged = arguments.get("non_blocking") and arguments["self"].is_cpu
+        if not (is_staged or all(tensor.is_cuda for tensor in tensors)):
             wait_for_device("a copy between host and device")
         return
     indices = tensors_in(arguments["indices"]) if name in INDEXING else []
