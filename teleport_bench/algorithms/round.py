@@ -23,8 +23,9 @@ class Rate:
     """A coefficient that depends on the learning rate: `factor * eta ** power`.
 
     Runs with different learning rates advance together, so each model has its own eta. `Round.lr`
-    is therefore a `Rate` and not a float. Negate it, multiply it by a number or divide a number by
-    it, and pass the result to `Round.combine`. Where eta is 0, 1 / eta counts as 0.
+    is therefore a `Rate` and not a float. Negate it, scale it or divide a number by it, and pass
+    the result to `Round.combine`. Where eta is 0, 1 / eta counts as 0. For other formulas,
+    `Round.step_sizes` returns the values.
 
     Example:
         >>> from teleport_bench.algorithms import Rate
@@ -45,17 +46,26 @@ class Rate:
         return -1.0 * self
 
     def __mul__(self, factor: float) -> Rate:
-        if isinstance(factor, Tensor) and factor.ndim:
-            raise UserError(
-                "each row has its own step size, so r.lr cannot multiply a tensor: pass both to "
-                "r.combine, as in r.combine((1, x), (-r.lr, g)), or use r.step_sizes()"
-            )
+        _refuse_tensor(factor, "multiply", "(-r.lr, g)")
         return Rate(factor * self.factor, self.power)
 
     __rmul__ = __mul__
 
     def __rtruediv__(self, factor: float) -> Rate:
+        _refuse_tensor(factor, "divide", "(1 / r.lr, v)")
         return Rate(factor / self.factor, -self.power)
+
+    def __truediv__(self, divisor: float) -> Rate:
+        _refuse_tensor(divisor, "be divided by", "(-r.lr, 1 / v)")
+        return Rate(self.factor / divisor, self.power)
+
+
+def _refuse_tensor(operand: object, verb: str, term: str) -> None:
+    if isinstance(operand, Tensor) and operand.ndim:
+        raise UserError(
+            f"each row has its own step size, so r.lr cannot {verb} a tensor: pass both to "
+            f"r.combine, as in r.combine((1, x), {term}), or use r.step_sizes()"
+        )
 
 
 class Neighbours(NamedTuple):

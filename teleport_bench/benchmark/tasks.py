@@ -13,11 +13,11 @@ from teleport_bench.core.errors import UserError, brief, suggest_name
 from teleport_bench.core.metrics import METRICS, Metric, after_ending
 from teleport_bench.core.registry import PROBLEMS
 from teleport_bench.problems.quadratic import Quadratic
-from teleport_bench.suite.catalog import built_in
+from teleport_bench.suite.catalog import TASKS, built_in
 from teleport_bench.suite.keys import has_links
 from teleport_bench.suite.suite import Suite
 
-GROUP = "leaderboard"
+GROUP = TASKS
 """The folder of the tasks among the suites, and of their results."""
 
 BASELINES = "baselines.json"

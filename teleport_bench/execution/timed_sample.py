@@ -22,6 +22,8 @@ from teleport_bench.spec.run import RunSpec
 N_SAMPLES = 6
 SAMPLE_SECONDS = 0.2
 """The `core_seconds` that a sample spends on rounds, and as much again on evaluations."""
+MOST_ROUNDS = 2048
+"""The most rounds of a sample. Those of a tiny problem take far longer than their arithmetic."""
 MOST_SECONDS = 4.0
 """A run is not timed if its first round and two evaluations have more `core_seconds`."""
 
@@ -60,7 +62,7 @@ def timed_seconds(
     with contextlib.suppress(Exception), warnings.catch_warnings(action="ignore"):
         for i, specs in with_progress("timing a few rounds", samples.items()):
             cost = core_seconds(specs, compiled=compiled)
-            rounds = math.ceil(specs[0].rounds * min(1, SAMPLE_SECONDS / cost))
+            rounds = min(math.ceil(specs[0].rounds * min(1, SAMPLE_SECONDS / cost)), MOST_ROUNDS)
             _extrapolate(specs[:1], 1, compiled=compiled)  # fills the caches that fleets share
             of_fleet = _extrapolate(specs, rounds, compiled=compiled) * costs[i] / cost
             seconds += repeats[i] * of_fleet * drawn[i] / (N_SAMPLES * shares[i])

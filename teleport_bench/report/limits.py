@@ -25,7 +25,7 @@ def limits_of(view: Results, rename: Mapping[str, str] = {}) -> list[Note]:
     """Return the notes on the runs of a table, whose methods may have other labels there."""
     return [
         *_ignored_settings(view.runs, rename),
-        *notes_on_edges(view.runs, view.choices),
+        *notes_on_edges(view.suite, view.runs, view.choices),
         *_mixed_origins(view.runs),
     ]
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from teleport_bench.algorithms import Algorithm
 from teleport_bench.core.errors import counted
 from teleport_bench.steps.calls import Gossip, RoundCalls
 from teleport_bench.steps.facts import StepFacts
-from teleport_bench.steps.flow import END, Needs, Part
+from teleport_bench.steps.flow import END, Job, Needs, Part
 
 MAX_KINDS = 3
 """The most kinds of rounds that are described."""
@@ -41,7 +41,7 @@ def describe_rounds(facts: StepFacts, rounds: int) -> Iterator[str]:
 
 
 def _describe_round(calls: RoundCalls, algorithm: Algorithm) -> Iterator[str]:
-    """Yield a numbered line for each job of a round, and one for the state that it returns."""
+    """Yield a numbered line for each job of a round, and one for each entry of its state."""
     flow = calls.flow
     if flow is None:
         yield "does not end on made-up values"
@@ -51,14 +51,14 @@ def _describe_round(calls: RoundCalls, algorithm: Algorithm) -> Iterator[str]:
             work = _describe_gossip(calls.gossips[job.number], algorithm)
         else:
             work = counted(job.number, job.kind)
-        yield f"({number}) {work}, after {_describe_needs(job.needs)}"
+        yield f"({number}) {work}, which depends on {_describe_needs(job.needs, flow.jobs)}"
     if len(flow.jobs) > MAX_JOBS:
         yield f"and {len(flow.jobs) - MAX_JOBS} more"
     needs_by_name: dict[str, Needs] = {}
     for part, needs in flow.state:
         needs_by_name[part.name] = needs_by_name.get(part.name, ()) + needs
-    returned = (f"{name} after {_describe_needs(needs)}" for name, needs in needs_by_name.items())
-    yield f"returns {'; '.join(returned)}"
+    for name, needs in needs_by_name.items():
+        yield f'the new state["{name}"] depends on {_describe_needs(needs, flow.jobs)}'
 
 
 def _describe_gossip(gossip: Gossip, algorithm: Algorithm) -> str:
@@ -70,11 +70,13 @@ def _describe_gossip(gossip: Gossip, algorithm: Algorithm) -> str:
     return f"{pattern} of {gossip.size:,} {'compressed ' * gossip.compressed}bytes{along}{senders}"
 
 
-def _describe_needs(needs: Needs) -> str:
-    names = (f"({need + 1})" if isinstance(need, int) else _describe_part(need) for need in needs)
-    return ", ".join(sorted(set(names))) or "nothing"
+def _describe_needs(needs: Needs, jobs: Sequence[Job]) -> str:
+    """Name the jobs in their order, and then the parts of the state before the round."""
+    numbers = sorted({need for need in needs if isinstance(need, int)})
+    parts = sorted({_describe_part(need) for need in needs if not isinstance(need, int)})
+    return ", ".join([*(f"the {jobs[i].kind} ({i + 1})" for i in numbers), *parts]) or "nothing"
 
 
 def _describe_part(part: Part) -> str:
     columns = f"[:, {part.start or ''}:{'' if part.stop == END else part.stop}]"
-    return f"the last {part.name}" + columns * (part != Part(part.name))
+    return f'state["{part.name}"]' + columns * (part != Part(part.name))

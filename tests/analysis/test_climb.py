@@ -650,7 +650,7 @@ def test_a_small_space_is_tried_once(make_record):
         ("trials = 6", "trials = 6\nstart.dsgd = { lr = -1 }", "must be a positive number"),
         ("trials = 6", "trials = 6\nstart.dsgd = { momentun = 0.9 }", "momentum"),
         ("trials = 6", "trials = 6\nstart.sgd = { lr = 1 }", "dsgd"),
-        ("log = true", "log = true, off = 3", "off must be a number in the range"),
+        ("log = true", "log = true, off = 3", "off must be 0 or a number in the range"),
         ('"local_sgd" }', '"teleportation", active = "best" }', "a climb chooses k itself"),
         ('"local_sgd" }', '"local_sgd", tune = { simpler = "x" } }', "allreduce"),
         ("[0.0, 0.9]", "[0.0, -0.9]", "momentum"),
@@ -714,3 +714,26 @@ def test_shards_and_processes_make_the_same_choice(write, run, bench, tmp_path):
     for suite, records in others:
         assert set(records) == set(whole[1])
         assert chosen_by_method(suite, records) == chosen_by_method(*whole)
+
+
+def test_a_logarithmic_range_is_switched_off_at_zero_below_its_low_end():
+    mu = tb.Range(0.005, 0.9, log=True, off=0)
+
+    class Tracking(tb.ALGORITHMS["dsgd"].component):
+        search_space = {"mu": mu}
+
+        def __init__(self, *, mu: float = 0.1) -> None:
+            self.mu = mu
+
+    tb.ALGORITHMS.register("tracking")(Tracking)
+    run = suite_of("tracking").planned()[0]
+    space, key = run.space, "algorithm.mu"
+    start = start_from(space, SIMPLER, run.strategy.own.usual, switched_off=True)
+    assert start[key] == 0
+    assert key not in space.edges(start, 8)
+    for value in (0, 0.005, 0.9):
+        assert space.trial_at(space.shares_of(start | {key: value}))[key] == value
+    near = Neighbours(space, np.random.default_rng(0), [start]).draw(start, 30, 0.14)
+    values = {trial[key] for trial in near}
+    assert 0 in values  # a change of another setting leaves the option off
+    assert 0.005 <= min(values - {0}) <= max(values) <= 0.9

@@ -127,3 +127,16 @@ def test_the_built_in_methods_pass(name):
 def test_without_a_known_method_it_says_what_to_add(arguments, capsys):
     assert main(["check", *arguments]) == 2
     assert ("dsgd" if arguments else "--plugin FILE") in capsys.readouterr().err
+
+
+def test_each_entry_of_the_state_has_a_line_that_names_what_it_depends_on(check):
+    lines = [line.strip() for line in check()[1].splitlines()]
+    assert '(1) 1 gradient, which depends on state["x"]' in lines
+    assert 'the new state["x"] depends on the gradient (1), the gossip (2)' in " ".join(lines)
+
+
+@pytest.mark.parametrize("line", ["g = g - r.differences(x) / r.lr", "g = r.lr / g", "g *= r.lr"])
+def test_a_tensor_with_the_learning_rate_is_pointed_to_step_sizes(line, check):
+    code, output = check(line)
+    assert code == 1
+    assert "r.step_sizes()" in output

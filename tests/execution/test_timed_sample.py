@@ -30,10 +30,10 @@ def clock(monkeypatch):
         now[0] += last - first
         return advance(self, state, block, first, last)
 
-    def evaluation(self, t, *arguments):
+    def evaluation(self, t, *arguments, **options):
         with self.context.phases("metric"):
             now[0] += 10 * (t in self.runs[0].evaluations())
-        evaluate(self, t, *arguments)
+        evaluate(self, t, *arguments, **options)
 
     monkeypatch.setattr(time, "perf_counter", lambda: now[0])
     monkeypatch.setattr(TorchEngine, "advance", rounds)
@@ -58,3 +58,11 @@ def test_unequal_fleets_are_drawn_without_favouring_the_long_ones():
 def test_a_run_that_fails_leaves_its_error_to_the_real_command(monkeypatch):
     monkeypatch.setattr(TorchEngine, "advance", lambda *_: 1 / 0)
     assert estimate([[SPEC]]) is None
+
+
+def test_a_tiny_problem_is_not_trained_for_all_of_its_rounds(clock, monkeypatch):
+    monkeypatch.setattr(timed_sample, "SAMPLE_SECONDS", 0.2)
+    long = SPEC.varied(rounds=200_000, eval_every=100_000)
+    monkeypatch.setattr(timed_sample, "core_seconds", lambda *_, **__: 0.1)  # as for C++
+    assert estimate([[long]]) > 200_000
+    assert clock[0] < 3000

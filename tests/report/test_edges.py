@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import tomllib
+
 import pytest
 
 import teleport_bench as tb
+from teleport_bench.suite.suite import Suite
 
 SUITE = """
 title = "Edges"
@@ -50,3 +53,27 @@ def test_a_list_of_k_of_which_none_fits_is_refused():
     source["tune"] = {"seeds": [9], "metric": "objective_gap"}
     with pytest.raises(tb.UserError, match="active"):
         tb.Suite.from_source("k", source)
+
+
+@pytest.mark.parametrize("has_own_range", [False, True])
+def test_on_a_fixed_task_the_advice_is_only_about_the_users_own_ranges(has_own_range, tmp_path):
+    @tb.ALGORITHMS.register("slow")
+    class Slow(tb.Algorithm):
+        search_space = {"share": [0.1, 0.2]} if has_own_range else {}
+
+        def __init__(self, *, share: float = 0.1) -> None:
+            self.share = share
+
+        def step(self, state, r):
+            return {"x": r.sgd_mix(state["x"], self.share * r.gradient(state["x"]), None)}
+
+    tune = {"algorithm.share": [0.1, 0.2]} if has_own_range else {}
+    source = tomllib.loads(SUITE) | {"method": [{"algorithm": "slow", "tune": tune}]}
+    source = {key: source[key] for key in ("title", "run", "grid", "method", "tune")}
+    source["tune"]["lr"] = [0.001, 0.002]
+    suite = Suite.from_source("leaderboard/edges-v1", source)
+    notes = " ".join(tb.run_suite(suite, tmp_path, progress=False).table("results").notes)
+    assert "a tuned value lies at an end of its range" in notes
+    assert "[tune]" not in notes
+    assert "largest lr" not in notes
+    assert ("algorithm.share for slow" in notes and "search_space" in notes) == has_own_range
