@@ -6,17 +6,23 @@ from typing import Annotated, Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
-from pydantic import Field, NonNegativeInt, PositiveFloat, PositiveInt
+from pydantic import AfterValidator, Field, PositiveFloat, PositiveInt, ValidationInfo
 
 from teleport_bench.core.absent import Absent
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import PARTITIONS
+from teleport_bench.data.labels import Label, as_number
 from teleport_bench.data.partition import MAX_SAMPLES, NONE, Shards, classes_of, dirichlet_shares
 
 Weights = Literal["samples", "nodes"]  # how the nodes' functions are weighted: see `partition`
 
-Classes = Annotated[list[NonNegativeInt], Field(min_length=1)]
+Classes = Annotated[list[Label], Field(min_length=1)]
 PIECES = 2  # of a node in "by_class", by default
+
+
+def _or_without_classes(equal_shards: bool, info: ValidationInfo) -> bool:
+    """Return whether shards are equal. Pieces always are, so that this does not change their id."""
+    return equal_shards or info.data.get("classes") is None
 
 
 @PARTITIONS.register("by_class")
@@ -28,11 +34,12 @@ def by_class(
     *,
     pieces: PositiveInt = PIECES,
     classes: Annotated[list[Classes] | None, Absent(None)] = None,
+    equal_shards: Annotated[bool, AfterValidator(_or_without_classes), Absent(True)] = False,
 ) -> Shards:
     """Samples are sorted by class and cut into equal pieces, of which each node gets a few.
 
-    All shards have the same size. Source: McMahan et al. 2017, with 2 pieces of 300 MNIST images at
-    each of 100 nodes.
+    All shards of pieces have the same size. Source: McMahan et al. 2017, with 2 pieces of 300 MNIST
+    images at each of 100 nodes.
 
     Args:
         labels: The class or regression target of each sample, (N,).
@@ -41,12 +48,15 @@ def by_class(
         rng: The source of randomness.
         pieces: The number of pieces at each node. With few pieces, a node has few classes, or few
             ranges of a regression target.
-        classes: The classes of each node in place of random pieces, as in [[0, 1], [1, 2]]. A class
-            is divided equally among the nodes that list it, and all shards are then cut to the size
-            of the smallest, as in the code of Takezawa et al. 2023.
+        classes: The classes of each node in place of random pieces, as in [[3, 4], [4, 5]]. They
+            are labels as the files write them. If no label is a number, integers count the classes
+            from 0. All samples of a class are divided equally among the nodes that list it. Every
+            node has the same weight in the objective.
+        equal_shards: Whether the shards of `classes` are then cut to the size of the smallest, as
+            in the code of Takezawa et al. 2023. An epoch still counts the whole training set.
 
     Returns:
-        Disjoint sample ids, (n_nodes, shard_size). With `classes`, they may end with padding.
+        Disjoint sample ids, (n_nodes, shard_size). With `classes`, rows may be longer and padded.
 
     Raises:
         UserError: If a target is not a single number, a shard has fewer samples than pieces, or
@@ -55,7 +65,12 @@ def by_class(
     if classes is not None:
         if pieces != PIECES:
             raise UserError("partition 'by_class' takes pieces or classes, got both: remove one")
-        return _deal_listed_classes(classes_of(labels, "by_class"), classes, n_nodes, rng)
+        listed = _deal_listed_classes(classes_of(labels, "by_class"), classes, n_nodes, rng)
+        largest = (min if equal_shards else max)(map(len, listed))
+        shards = np.full((n_nodes, max(shard_size, largest)), NONE)
+        for shard, ids in zip(shards, listed, strict=True):
+            shard[: min(len(ids), largest)] = ids[:largest]
+        return shards
     if labels.ndim != 1:
         raise UserError(
             "partition 'by_class' needs one number as the target of each sample, which these do "
@@ -75,9 +90,9 @@ def by_class(
 
 
 def _deal_listed_classes(
-    labels: NDArray[Any], classes: list[list[int]], n_nodes: int, rng: np.random.Generator
-) -> Shards:
-    """Return equal shards of each node's classes, padded to (n_nodes, N // n_nodes)."""
+    labels: NDArray[Any], classes: list[Classes], n_nodes: int, rng: np.random.Generator
+) -> list[NDArray[np.int64]]:
+    """Return the shuffled sample ids of each node, given the numbers of its classes."""
     if len(classes) != n_nodes:
         raise UserError(
             f"partition 'by_class' lists the classes of {len(classes)} nodes, but the run has "
@@ -87,19 +102,9 @@ def _deal_listed_classes(
     for label in sorted(set().union(*classes)):
         owners = [node for node in range(n_nodes) if label in classes[node]]
         ids = rng.permutation(np.flatnonzero(labels == label))
-        if len(ids) < len(owners):
-            raise UserError(
-                f"partition 'by_class' gives class {label} to {len(owners)} of the nodes, but it "
-                f"has {len(ids)} training samples: list classes from 0 to {labels.max()} that have "
-                "a sample for each of their nodes"
-            )
         for node, part in zip(owners, np.array_split(ids, len(owners)), strict=True):
             parts[node].append(part)
-    shuffled = [rng.permutation(np.concatenate(of_node)) for of_node in parts]
-    size = min(map(len, shuffled))
-    shards = np.full((n_nodes, len(labels) // n_nodes), NONE)
-    shards[:, :size] = [ids[:size] for ids in shuffled]
-    return shards
+    return [rng.permutation(np.concatenate(of_node)) for of_node in parts]
 
 
 @PARTITIONS.register("by_column")
@@ -114,7 +119,8 @@ def by_column(
 ) -> Shards:
     """All samples with the same value in a column, such as their author, go to the same node.
 
-    If there are more values than nodes, each node has the same number of values, to within one.
+    If the values are the numbers of the nodes, 0 to n - 1, node i gets the value i. Other values
+    are shuffled by the run's seed, and each node gets the same number of them, to within one.
 
     Args:
         labels: Each sample's value in the column, (N,).
@@ -136,8 +142,16 @@ def by_column(
             f"column '{column}' has only {len(values)} values for {n_nodes} nodes: use at most "
             f"{len(values)} nodes, or another partition"
         )
-    node_of_value = rng.permutation(len(values)) % n_nodes
+    node_of_value = as_node_numbers(values, n_nodes)
+    if node_of_value is None:
+        node_of_value = rng.permutation(len(values)) % n_nodes
     return _group_by_node(node_of_value[value_ids], n_nodes)
+
+
+def as_node_numbers(values: NDArray[Any], n_nodes: int) -> NDArray[np.int64] | None:
+    """Return the distinct values of a column as integers if they are 0 to n - 1, or else None."""
+    numbers = [as_number(value) for value in values.tolist()] if len(values) == n_nodes else []
+    return np.array(numbers).astype(np.int64) if set(numbers) == set(range(n_nodes)) else None
 
 
 @PARTITIONS.register("by_size")

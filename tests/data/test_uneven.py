@@ -81,9 +81,18 @@ def test_shards_by_class_are_equal_and_have_few_neighbouring_targets(labels, see
     assert largest < pieces
 
 
-def test_listed_classes_are_shared_equally_and_shards_are_cut_to_the_smallest():
+def test_all_samples_of_listed_classes_are_shared_equally():
     labels = np.repeat(np.arange(4), 60)
     shards = partition_samples(choice("by_class", classes=[[0, 1], [1], [2, 1]]), labels, 3, 0)
+    counts = label_histogram(labels, shards, 4)
+    assert counts.tolist() == [[60, 20, 0, 0], [0, 20, 0, 0], [0, 20, 60, 0]]
+    assert held(shards) == list(range(180))
+
+
+def test_equal_shards_of_listed_classes_are_cut_to_the_smallest():
+    labels = np.repeat(np.arange(4), 60)
+    partition = choice("by_class", classes=[[0, 1], [1], [2, 1]], equal_shards=True)
+    shards = partition_samples(partition, labels, 3, 0)
     counts = label_histogram(labels, shards, 4)
     assert counts.sum(1).tolist() == [20, 20, 20]  # the second node has a third of class 1
     assert (counts > 0).tolist() == [[1, 1, 0, 0], [0, 1, 0, 0], [0, 1, 1, 0]]
@@ -127,7 +136,7 @@ def test_samples_of_one_value_of_a_column_are_at_one_node(owner, seed, data):
         ),
         ({"name": "by_class", "classes": [[0]] * 4}, QUANTITIES, r"needs classes"),
         ({"name": "by_class", "classes": [[0]] * 3}, CLASSES, r"of 3 nodes, but the run has 4"),
-        ({"name": "by_class", "classes": [[0, 7]] * 4}, CLASSES, r"class 7 .* from 0 to 1"),
+        ({"name": "by_class", "classes": [[0, 7]] * 4}, CLASSES, r"class 7, .* labels \(0, 1\)"),
         ({"name": "by_class", "classes": [[0]] * 4, "pieces": 3}, CLASSES, r"pieces or classes"),
         ({"name": "by_size"}, QUANTITIES, r"either shares or alpha"),
         ({"name": "by_size", "alpha": 1.0, "shares": [1]}, TEXTS, r"either shares or alpha"),

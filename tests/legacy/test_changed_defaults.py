@@ -16,6 +16,7 @@ MACHINES = {"compute": 0.01, "latency": 0.02}
 TIMED = {"table": [{"name": "t", "values": ["time"]}]}
 TOKENS = {"method": [{"algorithm": "teleportation", "active": 4}]}
 MLP = {"name": "classification", "model": "mlp", "data": "digits"}
+LISTED = {"name": "by_class", "classes": [[0, 8, 9], *([label] for label in range(1, 8))]}
 TUNE = {"trials": 4, "seeds": [100, 101, 102], "metric": "objective_gap"}
 TUNE["lr"] = {"low": 0.01, "high": 1.0}
 
@@ -44,6 +45,10 @@ CASES = {
     "add hidden_only = false to the optimizer 'muon'": (
         {"run": RUN | {"problem": MLP, "optimizer": "muon"}},
         {"run": RUN | {"problem": MLP, "optimizer": {"name": "muon", "hidden_only": False}}},
+    ),
+    "add equal_shards = true to the partition 'by_class'": (
+        {"run": RUN | {"problem": MLP | {"partition": LISTED}}},
+        {"run": RUN | {"problem": MLP | {"partition": LISTED | {"equal_shards": True}}}},
     ),
 }
 """By the instruction: the keys of a suite of 0.7.0, and those that the instruction changes."""
@@ -104,8 +109,9 @@ def test_a_search_whose_spaces_have_grown_does_not_start_anew(tmp_path):
         run(suite, tmp_path)
 
 
-def test_a_default_without_effect_does_not_stop_a_run(tmp_path):
-    suite = SUITE | TIMED | {"method": [{"algorithm": "dsgd"}]}
+@pytest.mark.parametrize("problem", [RUN["problem"], MLP | {"partition": "by_class"}])
+def test_a_default_without_effect_does_not_stop_a_run(problem, tmp_path):
+    suite = SUITE | TIMED | {"method": [{"algorithm": "dsgd"}], "run": RUN | {"problem": problem}}
     expected = numbers(run(suite, tmp_path))
     as_format_1(tmp_path / "s", suite)
     assert numbers(run(suite, tmp_path)) == expected

@@ -18,8 +18,10 @@ from teleport_bench.core.registry import Choice
 from teleport_bench.data.array_files import ArrayData, Arrays, are_integers, checksum_of
 from teleport_bench.data.partition import (
     NONE,
+    Divided,
     Shards,
     checked_shard_size,
+    has_own_sizes,
     label_histogram,
     partition_samples,
     shard_sizes,
@@ -144,8 +146,9 @@ class LinearProblem(Problem):
         if (seed, n_nodes) not in self._partitions:
             if sum(shards.size for shards in self._partitions.values()) > MAX_KEPT_IDS:
                 self._partitions.clear()
+            labels, columns, written = self.divided
             self._partitions[seed, n_nodes] = partition_samples(
-                self.partition, self._labels, n_nodes, seed, self.features.columns
+                self.partition, labels, n_nodes, seed, columns, written
             )
         return self._partitions[seed, n_nodes].copy()
 
@@ -155,6 +158,15 @@ class LinearProblem(Problem):
         _ = self.train  # refuses targets that the loss does not take
         targets = self.features.train.targets
         return np.unique(targets, return_inverse=True)[1] if are_integers(targets) else targets
+
+    @functools.cached_property
+    def divided(self) -> Divided:
+        """The labels and columns by which the partition divides the samples."""
+        targets = self.features.train.targets
+        written = np.unique(targets).tolist() if are_integers(targets) else []
+        if self.features.labels:
+            written = [self.features.labels[int(target)] for target in written]
+        return Divided(self._labels, self.features.columns, written)
 
     def count_samples(self, seed: int, n_nodes: int) -> NDArray[np.int64]:
         shards = self.shards(seed, n_nodes)
@@ -227,6 +239,8 @@ class LinearProblem(Problem):
         # partitions with the option `weights` have shards of any size, and so use every sample
         if "weights" in self.partition:
             return n_samples / n_nodes
+        if has_own_sizes(self.partition):
+            return float(shard_sizes(self.shards(0, n_nodes)).mean())
         return checked_shard_size(self.partition, n_samples, n_nodes)
 
     def epochs(self, n_nodes: int, gradients: int) -> float:

@@ -3,30 +3,22 @@
 from __future__ import annotations
 
 import functools
-import math
 from collections.abc import Sequence
 from typing import Annotated, Literal
 
 import numpy as np
 import torch
-from pydantic import AfterValidator, Field, NonNegativeFloat
+from pydantic import Field, NonNegativeFloat
 
 from teleport_bench.core.absent import Absent
-from teleport_bench.core.errors import UserError, counted
+from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import DATA, PARTITIONS, PROBLEMS, Choice
 from teleport_bench.data.array_files import Arrays
+from teleport_bench.data.labels import Label, classes_named, describe_labels
 from teleport_bench.problems.base import Member
 from teleport_bench.problems.convex.fleet import FleetLinear
 from teleport_bench.problems.convex.linear import BatchSize, LinearProblem
 from teleport_bench.problems.convex.losses import Floats, LogisticLoss, SquaredLoss
-
-
-def _as_integer_if_whole(label: float | str) -> float | str:
-    """Turn 1.0 into 1, so that both give the same run id."""
-    return int(label) if isinstance(label, float) and label.is_integer() else label
-
-
-Label = Annotated[int | float | str, AfterValidator(_as_integer_if_whole)]
 
 
 @PROBLEMS.register("logistic_regression")
@@ -100,10 +92,7 @@ class LogisticRegression(LinearProblem):
         targets = np.unique(np.concatenate([arrays.targets for arrays in parts]))
         written = self.features.labels
         labels = [written[int(target)] for target in targets] if written else targets.tolist()
-        listed = ", ".join(
-            label if isinstance(label, str) else f"{label:g}" for label in labels[:10]
-        )
-        subject = f"{self.features.name} has {counted(len(labels), 'label')} ({listed})"
+        subject = f"{self.features.name} has {describe_labels(labels)}"
         if self.positive is None:
             if len(labels) != 2:
                 raise UserError(
@@ -111,20 +100,10 @@ class LogisticRegression(LinearProblem):
                     "'positive', or use the problem 'classification' or 'least_squares'"
                 )
             return targets[1:]
-        values = [_as_number(label) for label in labels]
-        if all(value is None for value in values):
-            values = targets.tolist()
         is_table = DATA.built_in_name(self.data) == "table"
         if is_table and self.data["standardise"] and not written:
             self._check_classes_of_table(targets)
-        chosen = [
-            {
-                target
-                for target, *names in zip(targets, labels, values, strict=True)
-                if name in names
-            }
-            for name in self.positive
-        ]
+        chosen = [targets[classes_named(name, labels)].tolist() for name in self.positive]
         positive = sorted(set().union(*chosen))
         if not all(chosen) or len(positive) == len(targets):
             raise UserError(
@@ -197,12 +176,3 @@ class LeastSquares(LinearProblem):
                 f"{labels[0]!r}, expected numbers: use the problem 'classification'"
             )
         return arrays
-
-
-def _as_number(label: float | str) -> float | None:
-    """Return the value of a label, also of a string such as "7"; None if it is no number."""
-    try:
-        value = float(label)
-    except ValueError:
-        return None
-    return value if math.isfinite(value) else None

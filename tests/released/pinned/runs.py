@@ -189,6 +189,7 @@ RUNS |= {
     "dashes in names": {"nodes": 4, "topology": {"name": "graph", "edges": "dashes.csv"}},
 }
 CLASSES = {"name": "by_class", "classes": [[0, 1, 2], [2, 3], [4, 5, 6], [7, 8, 9, 0]]}
+CLASSES["equal_shards"] = True
 GOSSIPED = {
     "dsgd": with_options("dsgd", gossip_momentum=True) | {"momentum": 0.5},
     "teleportation": with_options("teleportation", gossip_momentum=True, local_steps=2)
